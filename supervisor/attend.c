@@ -96,6 +96,12 @@ static int checked(int result, const char *what) {
     return result;
 }
 
+static const char *pinned(const char *path) {
+    const char *result = path;
+    checked(pin_parent(&result), path);
+    return result;
+}
+
 /* --- commands --------------------------------------------------------------------------------------------- */
 
 int is_named(const char *variable, char **among, size_t count) {
@@ -156,10 +162,8 @@ static int has_sent_output(int at) {
 
 static int is_wrapper_gone(void) {
     static pid_t wrapper;
-    char path[64], digits[12];
     if (!wrapper && !(wrapper = wrapper_of(followed.key))) return tenths_since_boot() - followed.since > START_TENTHS;
-    JOIN(path, "/proc/", digits_of(wrapper, digits));
-    return !is_there(path);
+    return !is_alive(wrapper);
 }
 
 /* Send a byte periodically until the wrapper process exits. Used for a command that an earlier connection started. */
@@ -176,7 +180,7 @@ static _Noreturn void watch(const char *key) {
 static int has_told_more(void) {
     if (is_told) return 0;
     const char *end = is_there(EMPTY) ? end_of_pod() : NULL;
-    if (*followed.key && !end && is_there(AGAIN)) end = "restarted";
+    if (*followed.key && !end && !is_kept && is_there(AGAIN)) end = "restarted";
     int is_gone = *followed.key && !end && is_wrapper_gone() && !end_of_pod();
     if (*followed.key && has_sent_output(0) | has_sent_output(1)) return 1;
     if (end) ANSWER('O', end);
@@ -213,7 +217,7 @@ static _Noreturn void turn_to_verb(size_t count, char **words) {
 static void set_mode_and_time(const char *path, unsigned mode, long seconds, long nanoseconds) {
     struct file found;
     if (is_same(path, file_path)) change_open_mode_and_time(file, mode, seconds, nanoseconds);
-    else if (!describe(HERE, path, &found) && (found.mode & 0170000) != 0120000)
+    else if (!pin_parent(&path) && !describe(HERE, path, &found) && (found.mode & 0170000) != 0120000)
         change_mode(path, mode), change_time(path, seconds, nanoseconds);
 }
 
@@ -235,17 +239,17 @@ static void carry_out(char kind, size_t count, char **words) {
     case 'F': follow(words); break;
     case 'T': signal_command(words); break;
     case 'V': turn_to_verb(count, words);
-    case 'D': checked(put_directory(words[0]), words[0]); break;
+    case 'D': checked(put_directory(pinned(words[0])), words[0]); break;
     case 'O': if (choose_owner(words[0])) fail(words[0], "its image has no such user or group"); break;
     case 'Y':
-        checked(put_link(words[0], words[1]), words[0]);
-        if (count > 2) change_time(words[0], number_in(words[2]), number_in(words[3]));
+        checked(put_link(pinned(words[0]), words[1]), words[0]);
+        if (count > 2) change_time(pinned(words[0]), number_in(words[2]), number_in(words[3]));
         break;
     case 'X': checked(remove_all(HERE, words[0], 0), words[0]); break;
     case 'W':
         close(file);
         JOIN(file_path, words[0]);
-        file = checked(put_file(file_path), file_path);
+        file = checked(put_file(pinned(file_path)), file_path);
         break;
     case 'M': set_mode_and_time(words[0], number_in(words[1]), number_in(words[2]), number_in(words[3])); break;
     default: leave(0);
@@ -292,9 +296,9 @@ int attend(int count, char **words) {
     (void)count, (void)words;
     if (!is_ready()) fail(HOME, "a step has removed what was there");
     set_umask(022);
-    while (is_kept) take_order();
+    while (is_kept && !*followed.key) take_order();
     unsigned heard_at = tenths_since_boot();
-    for (int wait_ms = 0; tenths_since_boot() - heard_at < IDLE_TENTHS;) {
+    for (int wait_ms = 0; is_kept || tenths_since_boot() - heard_at < IDLE_TENTHS;) {
         int is_busy = poll(&wait, 1, wait_ms) > 0;
         if (is_busy) {
             do take_order(); while (input.begin < input.end);

@@ -9,15 +9,18 @@
 #define HEAD 6
 #define SLOTS_MAX 64
 #define WORDS_MAX 255
-#define INPUT_WINDOW 524288
+#define INPUT_WINDOW 2097152
 #define CHUNK_MAX 65536
 #define FRAME_COST 128          /* credit that an output frame uses besides its data */
 #define CREDIT_MAX (1u << 30)
 #define UNKNOWN_USER 4096       /* above all error numbers */
 #define INVALID 2
+#define START 3                 /* the pipe after the standard streams, which reports the result of the start */
+#define PIPES 4
+#define BULK_PIPE_BYTES 1048576
 
 static struct slot {
-    int is_open, fds[3];        /* our ends of the program's streams; -1 once closed */
+    int is_open, fds[PIPES];    /* our ends of the pipes; -1 once closed */
     pid_t pid;                  /* 0 once it has exited */
     int code;                   /* -1 unless an exit code is still to be sent */
     unsigned credit;
@@ -39,6 +42,8 @@ static void send_frame(char kind, const struct slot *slot, unsigned value, size_
 static void receive_input(struct slot *slot, size_t count) {
     if (count > INPUT_WINDOW - slot->count) leave(INVALID);
     if (!slot->count) slot->begin = 0;
+    /* Each write is confirmed, so a small pipe would wake the agent and the engine far more often. */
+    if (slot->is_open && count > CHUNK_MAX && slot->used <= CHUNK_MAX) resize_pipe(slot->fds[0], BULK_PIPE_BYTES);
     for (size_t more; count; count -= more, slot->count += more) {
         size_t end = (slot->begin + slot->count) % INPUT_WINDOW;
         read_or_leave(slot->input + end, more = smaller(count, INPUT_WINDOW - end));
@@ -57,27 +62,34 @@ static int become_program(char **words) {
     return -execve(words[1], words + 1, environ);
 }
 
-/* Start a program with three new pipes. Returns 0 or the error number, which the child sends through a fourth. */
-static int start_program(struct slot *slot, char **words) {
-    int ends[4][2], error = 0;
-    for (int at = 0; at < 4; at++) {
+static void close_pipes(struct slot *slot) {
+    for (int at = 0; slot->is_open && at < PIPES; at++) close_once(&slot->fds[at]);
+}
+
+static void report_start(struct slot *slot, int error) {
+    if (!error) read(slot->fds[START], &error, sizeof error);
+    close_once(&slot->fds[START]);
+    if (error) slot->pid = 0, slot->code = -1;
+    send_frame('O', slot, error, 0);
+}
+
+/* Start a program without waiting for it: the child may be stopped, or block while it looks up its user. */
+static void start_program(struct slot *slot, char **words) {
+    int ends[PIPES][2], error = 0;
+    for (int at = 0; at < PIPES; at++) {
         ends[at][0] = ends[at][1] = -1;
         if (!error) error = -make_pipe(ends[at]);
+        never_block(slot->fds[at] = ends[at][!at]);
     }
-    pid_t child = error ? -error : fork();
-    if (!child) {
-        for (int at = 0; at < 3; at++) copy_fd(ends[at][at > 0], at);
+    if (!(slot->pid = error ? -error : fork())) {
+        for (int at = 0; at < SLOTS_MAX; at++) close_pipes(&slots[at]);
+        for (int at = 0; at < START; at++) copy_fd(ends[at][at > 0], at);
         error = become_program(words);
-        write_all(ends[3][1], (char *)&error, sizeof error);
+        write_all(ends[START][1], (char *)&error, sizeof error);
         leave(126);
     }
-    for (int at = 0; at < 4; at++) close(ends[at][at > 0]);
-    for (int at = 0; at < 3; at++) never_block(slot->fds[at] = ends[at][!at]);
-    if (child < 0) error = -child;
-    else read(ends[3][0], &error, sizeof error);
-    close(ends[3][0]);
-    slot->pid = error ? 0 : child;
-    return error;
+    for (int at = 0; at < PIPES; at++) close(ends[at][at > 0]);
+    if (slot->pid < 0) report_start(slot, -slot->pid);
 }
 
 static void open_slot(struct slot *slot, size_t length) {
@@ -95,11 +107,11 @@ static void open_slot(struct slot *slot, size_t length) {
     /* No fork escapes this call, which spares only the caller and process 1. Only in a container is there no parent. */
     if (count == 3 && is_same(words[2], "clear") && !getppid() && is_there(READY)) kill(-1, SIGKILL);
     slot->is_open = 1, slot->code = -1, slot->count = slot->credit = 0;
-    send_frame('O', slot, start_program(slot, words), 0);
+    start_program(slot, words);
 }
 
 static void close_slot(struct slot *slot) {
-    for (int at = 0; at < 3; at++) close_once(&slot->fds[at]);
+    close_pipes(slot);
     while (slot->used) slot->input[--slot->used] = 0;   /* the input may have had secrets */
     slot->is_open = slot->pid = slot->count = 0;
     send_frame('C', slot, 0, 0);
@@ -138,7 +150,8 @@ static void pass_output(struct slot *slot, int stream) {
     else if (count != -EAGAIN) close_once(&slot->fds[stream]);
 }
 
-static void serve_slot(struct slot *slot, const struct pollfd waits[3]) {
+static void serve_slot(struct slot *slot, const struct pollfd waits[PIPES]) {
+    if (waits[START].revents) report_start(slot, 0);
     if (waits[0].revents) pass_input(slot);
     for (int stream = 1; stream < 3; stream++)
         if (waits[stream].revents) pass_output(slot, stream);
@@ -157,14 +170,14 @@ int channel(int count, char **words) {
     (void)count, (void)words;
     forbid_tracing();
     block_signals();
-    static struct pollfd waits[2 + 3 * SLOTS_MAX];
+    static struct pollfd waits[2 + PIPES * SLOTS_MAX];
     waits[0] = (struct pollfd){0, POLLIN, 0};
     waits[1] = (struct pollfd){open_signals(), POLLIN, 0};
     for (;;) {
         struct pollfd *next = waits + 2;
         for (struct slot *slot = slots; slot < slots + SLOTS_MAX; slot++)
-            for (int at = 0; slot->is_open && at < 3; at++) {
-                int is_wanted = at ? has_credit(slot) : slot->count > 0;
+            for (int at = 0; slot->is_open && at < PIPES; at++) {
+                int is_wanted = slot->fds[START] >= 0 ? at == START : at ? has_credit(slot) : slot->count > 0;
                 *next++ = (struct pollfd){is_wanted ? slot->fds[at] : -1, at ? POLLIN : POLLOUT, 0};
             }
         int result = poll(waits, next - waits, -1);
@@ -173,7 +186,7 @@ int channel(int count, char **words) {
         if (waits[1].revents) reap_programs(waits[1].fd);
         next = waits + 2;
         for (struct slot *slot = slots; slot < slots + SLOTS_MAX; slot++)
-            if (slot->is_open) serve_slot(slot, next), next += 3;
+            if (slot->is_open) serve_slot(slot, next), next += PIPES;
         if (waits[0].revents) take_frame();
     }
 }

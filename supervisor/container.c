@@ -1,5 +1,5 @@
-/* Support for a container that several steps share: its init process, its users, and the subcommands that read a
- * command's output files ("spools") or signal its processes. */
+/* Support for a container that several steps share: its init process, its users, and the output files ("spools") and
+ * processes of its commands. */
 
 #include "supervisor.h"
 
@@ -183,32 +183,6 @@ int open_spool(const char *key, const char *name) {
     int file = open_file_below(directory, name);
     close(directory);
     return file;
-}
-
-static void copy(const char *key, const char *name, const char *offset, int to) {
-    static char bytes[65536];
-    long count;
-    int from = open_spool(key, name);
-    if (from < 0) return;
-    skip_to(from, number_in(offset));
-    while ((count = read(from, bytes, sizeof bytes)) > 0) write_all(to, bytes, count);
-    close(from);
-}
-
-/* spool KEY OFFSET OFFSET WORD: print a command's standard output and standard error from the given offsets.
- *
- * Each stream starts with the marker WORD, because an engine that cannot start an exec prints its own error in place
- * of the output. Exits with 3 if the command is unknown, 0 if it was still running before reading started, and 1
- * otherwise. */
-int spool(int count, char **words) {
-    pid_t pids[3];
-    if (count < 4 || !pids_of(words[0], pids)) return NOTHING_RUNS;
-    int is_running = is_alive(pids[0]);
-    write_all(1, words[3], length_of(words[3]));
-    write_all(2, words[3], length_of(words[3]));
-    copy(words[0], "out", words[1], 1);
-    copy(words[0], "err", words[2], 2);
-    return !is_running;
 }
 
 /* drain KEY: keep a command from blocking on the streams of its exec after the agent has stopped reading them.

@@ -193,6 +193,8 @@ int bytes_waiting(int pipe) {
 
 void close_on_exec(int fd) { ask(FCNTL, fd, F_SETFD, FD_CLOEXEC); }
 void lock(int fd) { ask(FLOCK, fd, LOCK_EX); }
+void resize_pipe(int fd, int size) { ask(FCNTL, fd, 1031 /* F_SETPIPE_SZ */, size); }
+
 void never_block(int fd) { ask(FCNTL, fd, F_SETFL, ask(FCNTL, fd, F_GETFL) | O_NONBLOCK); }
 
 int poll(struct pollfd *waits, int count, int most_ms) {

@@ -64,6 +64,7 @@ int make_pipe(int ends[2]);                             /* both ends are close-o
 void skip_to(int fd, unsigned long long offset);
 int bytes_waiting(int pipe);
 void close_on_exec(int fd);
+void resize_pipe(int fd, int size);
 void never_block(int fd);
 void lock(int fd);                                      /* waits for an exclusive lock, which lasts until close */
 int poll(struct pollfd *waits, int count, int most_ms); /* a timeout of -1 waits forever */

@@ -47,7 +47,7 @@ int main(int count, char **words) {
         const char *name;
         int (*verb)(int, char **);
     } verbs[] = {
-        {"init", init}, {"run", run}, {"spool", spool}, {"drain", drain}, {"tell", tell}, {"guard", guard}, {"feed", feed},
+        {"init", init}, {"run", run}, {"drain", drain}, {"tell", tell}, {"guard", guard}, {"feed", feed},
         {"list", list}, {"contents", contents}, {"who", who}, {"rename", rename_variables}, {"hold", hold},
         {"attend", attend}, {"keep", keep}, {"launch", launch}, {"shell", shell}, {"forward", forward},
         {"obey", obey}, {"oom", oom}, {"tunnel", tunnel}, {"seed", seed}, {"channel", channel}, {"respond", respond},

@@ -213,7 +213,7 @@ int clear(int count, char **words) {
     (void)count, (void)words;
     for (int tries = 0; tries < 100 && is_there(READY); tries++) {
         look(&list);
-        if (list.count == 3) return 0;
+        if (list.count == 3) return kills_for_memory() > 0;     /* files in memory may still fill the container */
         poll(NULL, 0, tries < 10 ? 1 : 20);
     }
     return 1;

@@ -57,7 +57,7 @@ static void tell_end(struct stream *stream) {
 
 /* Return the number of OOM kills in this container, or -1 if it is unknown. A container that shares the host's
  * cgroup namespace finds its own cgroup below the root. */
-static long kills_for_memory(void) {
+long kills_for_memory(void) {
     char group[512], below[600];
     size_t length = read_text("/proc/self/cgroup", group, sizeof group);
     if (length) group[length - 1] = 0;

@@ -72,6 +72,7 @@ void tell_begun(void);
 int is_named(const char *variable, char **among, size_t count);    /* whether `among` has a variable of that name */
 
 /* run.c */
+long kills_for_memory(void);
 int run_kept(char **words);
 int run_detached(char **words);
 
@@ -83,6 +84,7 @@ void extend_lease(unsigned until);
 
 /* unpack.c: each function returns 0 or the negated error number. */
 int choose_owner(const char *name);
+int pin_parent(const char **path);
 int put_directory(const char *path);
 int put_link(const char *path, const char *target);
 int put_file(const char *path);         /* returns a descriptor instead of 0 */
@@ -92,7 +94,6 @@ int remove_all(int directory, const char *name, int depth);
 int init(int count, char **words);
 int run(int count, char **words);
 int oom(int count, char **words);
-int spool(int count, char **words);
 int drain(int count, char **words);
 int tell(int count, char **words);
 int guard(int count, char **words);

@@ -1,8 +1,10 @@
 /* Writing files into a container. Existing files are replaced, and no write follows a symbolic link at the end of its
- * path. Each function first tries to create its file, because the parent usually exists and the file does not. */
+ * path, or anywhere below the workspace. Other parents may be links of the image, as a home directory can be.
+ * Each function first tries to create its file, because the parent usually exists and the file does not. */
 
 #include "supervisor.h"
 
+#define WORKSPACE "/workspace/"
 #define DEPTH_MAX 100           /* each level keeps a descriptor open */
 
 static struct {
@@ -21,6 +23,52 @@ int choose_owner(const char *name) {
 static int hand_over(const char *path, int error) {
     if (!error && owner.is_chosen) change_link_owner(path, owner.user, owner.group);
     return error;
+}
+
+static const char *path_below(int directory, const char *name) {
+    static char path[PATH_MAX];
+    char digits[12];
+    JOIN(path, "/proc/self/fd/", digits_of(directory, digits), "/", name);
+    return path;
+}
+
+/* Open a directory of the workspace, whose relative path ends with a slash. Missing directories are created. */
+static int open_in_workspace(char *path) {
+    int directory = open_below(HERE, WORKSPACE ".");
+    if (directory == -ENOENT && !hand_over(WORKSPACE, make_directory(WORKSPACE))) directory = open_below(HERE, WORKSPACE);
+    for (char *end; directory >= 0 && (end = find(path, "/")); path = end + 1) {
+        if (end == path) continue;
+        *end = 0;
+        int below = open_below(directory, path);
+        if (below == -ENOENT) {
+            const char *missing = path_below(directory, path);
+            below = hand_over(missing, make_directory(missing));
+            if (!below || below == -EEXIST) below = open_below(directory, path);
+        }
+        *end = '/';
+        close(directory);
+        directory = below;
+    }
+    return directory;
+}
+
+/* Replace a path in the workspace with one that leads through its open parent, which no process can redirect.
+ * The result is valid until the next call. */
+int pin_parent(const char **path) {
+    static char opened[PATH_MAX];
+    static int directory = -1;
+    char parent[PATH_MAX];
+    if (!begins_with(*path, WORKSPACE)) return 0;
+    const char *relative = *path + sizeof WORKSPACE - 1;
+    size_t length = JOIN(parent, relative);
+    while (length && parent[length - 1] != '/') parent[--length] = 0;
+    if (directory < 0 || !is_same(parent, opened)) {
+        close_once(&directory);
+        JOIN(opened, parent);
+        if ((directory = open_in_workspace(parent)) < 0) return directory;
+    }
+    *path = path_below(directory, relative + length);
+    return 0;
 }
 
 static int is_directory(int directory, const char *name) {

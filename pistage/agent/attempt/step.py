@@ -181,6 +181,9 @@ class StepRunner:
         if (known := self._progress.finished.get(step.id)) is not None:
             if self._caches.is_saving(step):  # an earlier agent process was interrupted
                 return await self._wrap_up(step, known.result, cases)
+            if step.publish is None and step.context not in self._left:  # it may have leftover processes
+                self._left[step.context] = 0
+                self._executor.retire(self._assign.task.context_of(step))
             return self._note(step, known.result)
         reason = skip_reason or step.skip_reason
         if reason is not None:

@@ -19,11 +19,11 @@ class AgentProcess:
         self._prefix = prefix
         self._process: subprocess.Popen[bytes] | None = None
 
-    def start(self) -> None:
+    def start(self, command: Sequence[str] = program.PISTAGE) -> None:
         flags = flags_of(self._settings)
         clean = {name: value for name, value in os.environ.items() if not name.startswith("PISTAGE_")}
         self._process = program.start(
-            ["serve", "--role", "agent", *flags], clean | {"PISTAGE_TOKEN": TOKEN}, prefix=self._prefix
+            ["serve", "--role", "agent", *flags], clean | {"PISTAGE_TOKEN": TOKEN}, prefix=self._prefix, program=command
         )
 
     def kill(self) -> None:

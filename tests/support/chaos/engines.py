@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import tempfile
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from pistage.agent.runtimes.docker.engine.errors import EngineError
+from pistage.agent.runtimes.supervisor import PATH
+from tests.support.agent.runtimes.contexts import client_of
 from tests.support.chaos import log_faults
 from tests.support.chaos.cluster import Shape
 from tests.support.chaos.faults import Scene
@@ -32,6 +36,24 @@ class LiveEngine(OwnEngine):
         runtimes = dict(log_faults.RUNTIMES)
         runtimes[log_faults.DOCKER] = (*runtimes[log_faults.DOCKER], "--engine", f"unix://{self.socket}")
         return replace(log_faults.SHAPE, runtimes=runtimes)
+
+    def channel_harm(self) -> Harm:
+        """Return the fault that repeatedly kills the channels of this engine's containers. It allows no gaps."""
+
+        async def kill(scene: Scene, seconds: float) -> None:
+            killed = 0
+            async with client_of(f"unix://{self.socket}") as client:
+                for _ in range(max(1, round(seconds / _BACK_S))):
+                    for container in await client.listed("containers", ["pistage.context"]):
+                        with suppress(EngineError, ProcessLookupError):  # its step has ended
+                            top = await client.json("GET", f"containers/{container['Id']}/top")
+                            for row in (one for one in top["Processes"] or () if one[-1] == f"{PATH} channel"):
+                                os.kill(int(row[top["Titles"].index("PID")]), signal.SIGKILL)
+                                killed += 1
+                    await asyncio.sleep(_BACK_S)
+            (scene.say if killed else scene.fail)(f"{killed} channels were killed")
+
+        return Harm("channels are killed -9", kill, 10.0)
 
     def harms(self) -> tuple[Harm, Harm]:
         """Return the engine faults. Logs may have gaps, because dockerd loses output that it has read but not

@@ -28,7 +28,7 @@ async def session(directory: Path, timeline: Timeline, seed: int, rounds: int) -
         ):
             async with a_group(harmed, engine.shape(), network) as group:
                 scene = Scene(group, random.Random(seed), timeline, network)
-                for harm in (*log_faults.HARMS, *engine.harms()) * rounds:
+                for harm in (*log_faults.HARMS, engine.channel_harm(), *engine.harms()) * rounds:
                     done.append(await log_faults.trial(scene, harm, harm.seconds))
                 problems += scene.problems
     for replicas in (1, 2):

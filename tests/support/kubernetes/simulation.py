@@ -28,6 +28,7 @@ import trustme
 from aiohttp import WSMsgType, web
 
 from pistage.agent.runtimes.supervisor.frames import SupervisorAnswer, SupervisorOrder, frame
+from tests.support.agent.runtimes import channels
 
 _HEAD = struct.Struct(">cI")
 _PODS_A_NODE = 50
@@ -45,7 +46,7 @@ class SimulatedCluster:
         self.running: dict[str, bytes] = {}  # with the nonce of each
         self.orders: list[tuple[str, str, list[bytes]]] = []  # with their containers; excludes pings and leases
         self._nonces: dict[tuple[str, bytes], bytes] = {}  # by pod and key
-        self._followers: dict[web.WebSocketResponse, tuple[str, bytes]] = {}  # with the pod and the key of each
+        self._followers: dict[_Connection, tuple[str, bytes]] = {}  # with the pod and the key of each
         self._is_finished = False
         self._others: dict[str, dict[str, Any]] = {}  # by path
         self._changes: list[bytes] = []  # a change's version is the number of earlier changes
@@ -55,26 +56,24 @@ class SimulatedCluster:
     async def finish(self) -> None:
         """Make all commands exit with 0, including those that no client is following."""
         self._is_finished = True
-        for socket in list(self._followers):
+        for link in list(self._followers):
             with suppress(ConnectionError):
-                await self._send_end(socket)
+                await self._send_end(link)
 
     async def interrupt(self, printed: bytes, *, ends_pod: bool) -> None:
         """Make followed commands print something, then stop their pods or only break their exec connections."""
-        for socket in list(self._followers):
-            await socket.send_bytes(b"\x01" + frame(SupervisorAnswer.STDOUT, printed))
+        for link in list(self._followers):
+            await link.send(frame(SupervisorAnswer.STDOUT, printed))
             if ends_pod:
-                await socket.send_bytes(b"\x01" + frame(SupervisorAnswer.OVER, b"killed"))
+                await link.send(frame(SupervisorAnswer.OVER, b"killed"))
             else:
-                del self._followers[socket]
-                await socket.close()
+                del self._followers[link]
+                await link.socket.close()
 
-    async def _send_end(self, socket: web.WebSocketResponse) -> None:
-        if socket in self._followers:
-            trailer = b"\x01" + self._nonces[self._followers.pop(socket)] + b":0:blank\n"  # no summary
-            await socket.send_bytes(
-                b"\x01" + frame(SupervisorAnswer.STDOUT, trailer) + frame(SupervisorAnswer.STDERR, trailer)
-            )
+    async def _send_end(self, link: _Connection) -> None:
+        if link in self._followers:
+            trailer = b"\x01" + self._nonces[self._followers.pop(link)] + b":0:blank\n"  # no summary
+            await link.send(frame(SupervisorAnswer.STDOUT, trailer) + frame(SupervisorAnswer.STDERR, trailer))
 
     async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
         kind, name, part = [*request.path.split("/namespaces/")[1].split("/")[1:], "", ""][:3]
@@ -144,37 +143,55 @@ class SimulatedCluster:
         """Play the supervisor's side of an exec, as far as a step without files needs."""
         socket = web.WebSocketResponse(protocols=["v5.channel.k8s.io"])
         await socket.prepare(request)
-        orders, pod = b"", request.path.split("/")[-2]
+        unread, slots, direct = b"", dict[int, _Connection](), _Connection(socket, None)
         with suppress(ConnectionError):
             async for message in socket:
-                orders += message.data[1:] if message.type is WSMsgType.BINARY else b""
-                while len(orders) >= _HEAD.size and len(orders) >= (end := _HEAD.size + _HEAD.unpack_from(orders)[1]):
-                    kind, words, orders = chr(orders[0]), orders[_HEAD.size : end].split(b"\0"), orders[end:]
-                    if kind == SupervisorOrder.PING:
-                        await socket.send_bytes(
-                            b"\x01" + frame(SupervisorAnswer.CLOCK, b"%d" % (10 * time.monotonic()))
-                        )
-                    elif kind != SupervisorOrder.LEASE:
-                        self.orders.append((request.query["container"], kind, words[:-1]))
-                        await self._obey(socket, pod, kind, words)
-        self._followers.pop(socket, None)
+                unread += message.data[1:] if message.type is WSMsgType.BINARY else b""
+                if request.query.getall("command")[1] == "attend":
+                    await self._take(request, direct, unread)
+                    unread = b""
+                while len(unread) >= channels.HEAD.size and not unread.startswith(b"Q"):
+                    kind, slot, value = channels.HEAD.unpack_from(unread)
+                    if len(unread) < (end := channels.HEAD.size + (0 if kind == b"A" else value)):
+                        break
+                    data, unread = unread[channels.HEAD.size : end], unread[end:]
+                    if kind == b"0":
+                        await socket.send_bytes(b"\x01" + channels.answer(b"A", slot, value))
+                        await self._take(request, slots.setdefault(slot, _Connection(socket, slot)), data)
+                    elif kind != b"A":
+                        if kind == b"C" and slot in slots:
+                            self._followers.pop(slots.pop(slot), None)
+                        await socket.send_bytes(b"\x01" + channels.answer(kind, slot))
+        for link in (direct, *slots.values()):
+            self._followers.pop(link, None)
         return socket
 
-    async def _obey(self, socket: web.WebSocketResponse, pod: str, kind: str, words: list[bytes]) -> None:
+    async def _take(self, request: web.BaseRequest, link: _Connection, data: bytes) -> None:
+        orders = link.unread + data
+        while len(orders) >= _HEAD.size and len(orders) >= (end := _HEAD.size + _HEAD.unpack_from(orders)[1]):
+            kind, words, orders = chr(orders[0]), orders[_HEAD.size : end].split(b"\0"), orders[end:]
+            if kind == SupervisorOrder.PING:
+                await link.send(frame(SupervisorAnswer.CLOCK, b"%d" % (10 * time.monotonic())))
+            elif kind != SupervisorOrder.LEASE:
+                self.orders.append((request.query["container"], kind, words[:-1]))
+                await self._obey(link, request.path.split("/")[-2], kind, words)
+        link.unread = orders
+
+    async def _obey(self, link: _Connection, pod: str, kind: str, words: list[bytes]) -> None:
         if kind == SupervisorOrder.START:
             key, nonce = words[int(words[0]) + 1 :][:2]
             self.running[pod] = self._nonces[pod, key] = nonce
         elif kind == SupervisorOrder.FOLLOW:
             printed = frame(SupervisorAnswer.STDOUT, b"at work\n"[int(words[1]) :])
-            await socket.send_bytes(b"\x01" + frame(SupervisorAnswer.BEGUN, b"") + printed)
-            self._followers[socket] = (pod, words[0])
+            await link.send(frame(SupervisorAnswer.BEGUN, b"") + printed)
+            self._followers[link] = (pod, words[0])
             if words[0].startswith((b"ports", b"check-")) or (self._is_finished and words[0] != b"service"):
-                await self._send_end(socket)
+                await self._send_end(link)
         elif kind == SupervisorOrder.SIGNAL and words[1] == b"service":
             for follower in [one for one, followed in self._followers.items() if followed == (pod, words[1])]:
                 await self._send_end(follower)
         elif kind == SupervisorOrder.VERB:  # an empty list of files
-            await socket.send_bytes(b"\x01" + frame(SupervisorAnswer.VERB, b"") + b"\0")
+            await link.send(frame(SupervisorAnswer.VERB, b"") + b"\0")
 
 
 @asynccontextmanager
@@ -203,6 +220,18 @@ def resident_bytes(pid: int) -> int:
     found = re.search(r"VmHWM:\s*(\d+) kB", Path(f"/proc/{pid}/status").read_text())
     assert found is not None
     return 1024 * int(found[1])
+
+
+class _Connection:
+    """The supervisor's end of an exec, or of one slot of its channel."""
+
+    def __init__(self, socket: web.WebSocketResponse, slot: int | None) -> None:
+        self.socket, self._slot, self.unread = socket, slot, b""
+
+    async def send(self, data: bytes) -> None:
+        await self.socket.send_bytes(
+            b"\x01" + (data if self._slot is None else channels.answer(b"1", self._slot, data=data))
+        )
 
 
 def _with_state(pod: dict[str, Any], phase: str, state: dict[str, Any]) -> dict[str, Any]:

@@ -69,6 +69,17 @@ async def test_logs_are_complete_despite_kills_partitions_and_full_disks(scene: 
     assert scene.problems == []
 
 
+@pytest.mark.nightly("tests/system/agent/runtimes/docker/test_subcommands.py")
+async def test_killed_channels_lose_no_byte(tmp_path: Path) -> None:
+    require_engine()
+    async with a_live_engine() as engine, a_group(tmp_path, engine.shape()) as group:
+        scene = Scene(group, random.Random(1), Timeline())
+        await log_faults.trial(
+            scene, engine.channel_harm(), 4.0, [one for one in log_faults.works(4.0) if one.is_shared]
+        )
+        assert scene.problems == []
+
+
 @pytest.mark.nightly("tests/system/agent/runtimes/test_engine_outages.py")
 async def test_engine_outage_loses_only_the_reported_gaps(tmp_path: Path) -> None:
     require_engine()

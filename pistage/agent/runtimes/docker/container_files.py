@@ -5,24 +5,21 @@ The supervisor in the container lists and reads files (files.c), and writes them
 
 from __future__ import annotations
 
-import posixpath
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import Awaitable, Callable
 
-from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.docker.engine.client import Engine
+from pistage.agent.runtimes.docker.engine.errors import ChannelError
 from pistage.agent.runtimes.docker.failures import EngineExecutionError, translated_errors
-from pistage.agent.runtimes.docker.subcommands import (
-    complete_user,
-    linked,
-)
-from pistage.agent.runtimes.supervisor.file_requests import FramedLink, SupervisorFileTree
+from pistage.agent.runtimes.docker.subcommands import ChannelLink, complete_user, start_subcommand
+from pistage.agent.runtimes.supervisor.connection import SupervisorEndpoint, SupervisorLink
+from pistage.agent.runtimes.supervisor.file_requests import SupervisorFileTree
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.core.plans.plan import FailureClass
+from pistage.core.plans.users import is_root
 
 
 class ContainerTree(SupervisorFileTree):
-    """Lists, reads and writes the files below the absolute path `top` in a Docker container. Implements `FileTree`.
+    """Sets up the file tree below `top` for a Docker container.
 
     The callback `opened` must ensure that the container is running, and return its id. New files belong to `user`.
     `home` is the value of $HOME if the image sets one.
@@ -32,19 +29,21 @@ class ContainerTree(SupervisorFileTree):
         self, engine: Engine, opened: Callable[[], Awaitable[str]], *, top: str, user: str, home: str = ""
     ) -> None:
         # Root writes the files, so that a cache can be restored into a directory that the step's user cannot create.
-        super().__init__(
-            top, spools=posixpath.dirname(supervisor.PATH), become=order(SupervisorOrder.OWNER, complete_user(user))
-        )
-        self._engine, self._opened, self._user, self._home = engine, opened, user, home
+        owner = order(SupervisorOrder.OWNER, complete_user(user))
+        become = b"" if is_root(user) else order(SupervisorOrder.USER, complete_user(user))
+        super().__init__(_FileEndpoint(engine, opened), top=top, become=become, owner=owner)
+        self._home = home
 
-    @asynccontextmanager
-    async def linked(self, user: str = "") -> AsyncIterator[FramedLink]:
+
+class _FileEndpoint(SupervisorEndpoint):
+    broken = ChannelError
+
+    def __init__(self, engine: Engine, opened: Callable[[], Awaitable[str]]) -> None:
+        self._engine, self._opened = engine, opened
+
+    async def connect(self) -> SupervisorLink:
         with translated_errors():
-            async with linked(self._engine, await self._opened(), user) as link:
-                yield link
+            return ChannelLink(await start_subcommand(self._engine, await self._opened(), "respond"))
 
-    def linked_as_user(self) -> AbstractAsyncContextManager[FramedLink]:
-        return self.linked(self._user)
-
-    def broken(self, what: str) -> Exception:
-        return EngineExecutionError(FailureClass.LOST, what)
+    def lost(self, error: Exception) -> Exception:
+        return EngineExecutionError(FailureClass.LOST, f"its container became unreachable: {error}")

@@ -57,11 +57,9 @@ from pistage.agent.runtimes.docker.services import Services, archive_of_links, r
 from pistage.agent.runtimes.docker.shared_container import SharedContainer, image_home, is_supervised_container
 from pistage.agent.runtimes.docker.shell_exec import ShellExec
 from pistage.agent.runtimes.docker.step_files import StepFiles
-from pistage.agent.runtimes.docker.subcommands import (
-    start_subcommand,
-)
+from pistage.agent.runtimes.docker.subcommands import start_subcommand
 from pistage.agent.runtimes.docker.supervised_service import ExecService, needs_supervisor
-from pistage.agent.runtimes.docker.workspace import WorkspaceAccess, WorkspaceTree, can_serve_workspace
+from pistage.agent.runtimes.docker.workspace import WorkspaceAccess, WorkspaceTree, can_serve_workspace, is_lone_script
 from pistage.agent.runtimes.gateway.attempt import AttemptGateway
 from pistage.agent.runtimes.supervisor.ports import forward_argv, wait_until_forwarding
 from pistage.background import all_of
@@ -304,7 +302,7 @@ class DockerExecutor:
         if command.is_resumed:  # its container is gone, and a new one must not run the command again
             return False
         image = await self._images.ensure(context.image, context.auth)
-        if self._needs_wrapper(context, command, image):
+        if can_serve_workspace(self._assign.task) or self._needs_wrapper(context, command, image):
             return True
         runs_as_root = is_root(command.user or (image.get("Config") or {}).get("User"))
         return not (runs_as_root and self._resources.has_init) and not brings_init(command, image)
@@ -379,6 +377,8 @@ class DockerExecutor:
     async def _start_workspace_helper(self) -> str:
         """Start a container that mounts the workspace and runs no step, and return its name."""
         name, context = f"{self._prefix}-files", self._assign.task.context_of(self._assign.task.first_step())
+        if self._notebook.is_inherited and self._removals:  # these containers may have leftover processes
+            await asyncio.wait(self._removals.values())
         mounts, vetted = self._attachments.mounts_of(context)
         spec = policy.ContainerSpec(
             image=context.image,
@@ -489,6 +489,7 @@ class DockerExecutor:
             mounts=mounts,
             resources=context.resources,
             shm_bytes=context.shm_bytes,
+            has_supervisor_volume=can_serve_workspace(self._assign.task) and is_lone_script(self._assign.task),
             has_secret_files=any(use.is_file for step in self._assign.task.steps_in(context) for use in step.secrets),
         )
         return await self._create(f"{self._prefix}-{context.id}", spec, context.auth, vetted)
@@ -618,7 +619,7 @@ class DockerExecutor:
         name = f"{self._prefix}-{context.id}"
         if self._workspace.take_over():
             self._resources.in_background(self._workspace.kill_leftovers())
-        elif name not in self._made:
+        elif name not in self._made and not self._notebook.is_inherited:
             self._gpus.release(context)
         elif name not in self._removals:
             self._removals[name] = removal = self._resources.remove_in_background(name, self._notebook)

@@ -14,6 +14,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from pistage.agent.gpus import CDI_GPU_PREFIX, KFD, Gpu, device_request
+from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common import volumes
 from pistage.agent.runtimes.common.containers import SECRETS
 from pistage.agent.runtimes.common.contract import refused
@@ -42,6 +43,7 @@ _TOP_LEVEL = frozenset(
         "NetworkingConfig",
         "Healthcheck",
         "StopTimeout",
+        "Volumes",
         "AttachStdin",
         "AttachStdout",
         "AttachStderr",
@@ -69,6 +71,7 @@ _MOUNT = frozenset({"Type", "Source", "Target", "ReadOnly"})
 _RENDER_NODE = re.compile(r"/dev/dri/renderD\d{1,4}")
 _GPU_ID = re.compile(rf"(?:{re.escape(CDI_GPU_PREFIX)})?(?:[0-9]{{1,3}}|GPU-[0-9a-fA-F-]{{8,64}})")
 _SHM_OPTIONS = "rw,nosuid,nodev,noexec,mode=1777,size="
+_SUPERVISOR_VOLUME: dict[str, Any] = {supervisor.PATH.rpartition("/")[0]: {}}
 _LOG_DRIVERS = frozenset({"local", "json-file"})
 
 
@@ -110,6 +113,7 @@ class ContainerSpec(Frozen):
     log_driver: str = "local"
     shm_bytes: int = 0
     has_secret_files: bool = False
+    has_supervisor_volume: bool = False  # kaniko snapshots and deletes the root file system, but skips mounts
     stop_timeout_s: int | None = None  # None selects the engine's default
 
     def render(self) -> dict[str, Any]:
@@ -135,6 +139,8 @@ class ContainerSpec(Frozen):
             test = {"Test": ["CMD-SHELL", self.health.command]} if self.health.command else {}
             interval = round(self.health.interval_s * 1e9)
             body["Healthcheck"] = {**self.image_check, **test, "Interval": interval, "Retries": self.health.retries}
+        if self.has_supervisor_volume:
+            body["Volumes"] = _SUPERVISOR_VOLUME
         if self.stop_timeout_s is not None:
             body["StopTimeout"] = self.stop_timeout_s
         return body
@@ -184,6 +190,7 @@ def refuse_unless_allowed(body: Mapping[str, Any], *, vetted_binds: Sequence[str
     """
     host = body.get("HostConfig", {})
     stray = [key for key in body if key not in _TOP_LEVEL] + [key for key in host if key not in _HOST_CONFIG]
+    stray += ["Volumes"] * (body.get("Volumes", _SUPERVISOR_VOLUME) != _SUPERVISOR_VOLUME)
     if stray:
         raise refused(f"a container may not be given {', '.join(sorted(stray))}")
     names = list(body.get("NetworkingConfig", {}).get("EndpointsConfig", {}))

@@ -17,9 +17,11 @@ from pistage.agent.runtimes.common.contract import ExecutionError, Exit, Sink, S
 from pistage.agent.runtimes.common.packages import Packages
 from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
 from pistage.agent.runtimes.docker import policy
+from pistage.agent.runtimes.docker.command import DockerContainer
 from pistage.agent.runtimes.docker.engine.client import Engine
+from pistage.agent.runtimes.docker.engine.resource_exhaustion import retry_during_shortage
 from pistage.agent.runtimes.docker.networks_and_volumes import remove_unused_volume
-from pistage.agent.runtimes.docker.shared_container import ExecProcess, launch_exec
+from pistage.agent.runtimes.supervisor.command import SupervisedCommand
 from pistage.config.services import AgentConfig
 from pistage.core.plans.plan import Context, FailureClass, Program, RegistryAuth
 from pistage.value import replace
@@ -171,7 +173,7 @@ class DockerPrograms:
 
     async def _run(self, container: str, command: StepCommand, words: Sequence[str], said: Sink) -> Exit:
         await self._engine.unpack(container, supervisor.archive(self._engine.architecture))
-        await self._engine.start(container)
-        nonce = os.urandom(12).hex()
-        launch = partial(launch_exec, self._engine, container, command, words, nonce=nonce, user="0")
-        return await ExecProcess(self._engine, container, command.key, nonce, user="0", relaunch=launch).ended(said)
+        await retry_during_shortage(lambda: self._engine.start(container))
+        running = SupervisedCommand(DockerContainer(self._engine, container), command.key, os.urandom(12).hex())
+        running.relaunch = partial(running.start, words, command.env, workdir=command.workdir)
+        return await running.ended(said)

@@ -1,17 +1,10 @@
-"""Runs several steps in one container: the supervisor keeps it alive, and starts each command through the channel.
-
-The supervisor's wrapper (run.c) copies the command's stdout and stderr both to spool files in the container and to the
-channel. When the command exits, the wrapper appends a trailer with a nonce and the exit code to each. Once the agent
-has read both trailers, it has all output and the exit status, even if a background process still holds the streams
-open. After a restart or a broken channel, the agent reads the same data from the spool files.
-"""
+"""Runs several steps in one container: the supervisor keeps it alive, and starts each command through the channel."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import os
-import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -21,44 +14,24 @@ from pistage.agent.runtimes.common.containers import container_argv, owner_of, s
 from pistage.agent.runtimes.common.contract import (
     AttemptNotes,
     ExecutionError,
-    Exit,
     RunningCommand,
     ShellLauncher,
-    Sink,
     StepCommand,
+    refused,
 )
-from pistage.agent.runtimes.common.output_tail import OutputTail
-from pistage.agent.runtimes.docker import policy, secret_files, spool
-from pistage.agent.runtimes.docker.archives import can_redirect_downloads
+from pistage.agent.runtimes.docker import policy
+from pistage.agent.runtimes.docker.command import DockerContainer
 from pistage.agent.runtimes.docker.engine.client import Engine
-from pistage.agent.runtimes.docker.engine.errors import ChannelError, EngineError, EngineGoneError
-from pistage.agent.runtimes.docker.engine.process_end import has_seen_kill
+from pistage.agent.runtimes.docker.engine.errors import ChannelError, EngineError
 from pistage.agent.runtimes.docker.engine.resource_exhaustion import retry_during_shortage
 from pistage.agent.runtimes.docker.engine.tar_stream import without_padding
-from pistage.agent.runtimes.docker.main_process import wait_for_engine
-from pistage.agent.runtimes.docker.subcommands import (
-    NOT_STARTED,
-    linked,
-    run_subcommand,
-    start_subcommand,
-)
-from pistage.agent.runtimes.supervisor.channel import ChannelProcess
+from pistage.agent.runtimes.docker.subcommands import start_subcommand
+from pistage.agent.runtimes.supervisor.command import SupervisedCommand
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
-from pistage.agent.runtimes.supervisor.requests import archive_orders, start_arguments
-from pistage.agent.runtimes.supervisor.trailer import TrailerReader, exit_of
+from pistage.agent.runtimes.supervisor.requests import archive_orders, secret_orders, secret_removals
 from pistage.core.plans.plan import FailureClass
-from pistage.value import replace
 
-_POLL_S = 0.5
-_UNREACHABLE_S, _UNREACHABLE_TRIES = 120.0, 3  # after both, a container without a working channel is given up
-_STOPPING_S = 30.0
-_NOTHING_RUNS = 3
-_HAS_ENDED = 1
-_IS_RUNNING = 0
-_HAS_KILLED, _HAS_NOT_KILLED = 4, 5  # exit codes of the supervisor's `oom` command
 _SUPERVISOR = "supervisor:"  # journal key prefix, plus the container's name, for the version of its supervisor
-_KILLED = frozenset({137, 143})  # exit codes for SIGKILL and SIGTERM
-_OOM = Exit(code=137, is_oom=True)
 
 
 class _ContainerStoppedError(ExecutionError):
@@ -125,8 +98,7 @@ class SharedContainer:
         await self.started()
         async with self._lock:
             if self._directories:
-                async with linked(self._engine, self.container) as link:
-                    await link.carry_out(self._directories)
+                await DockerContainer(self._engine, self.container).carry_out(self._directories)
                 self._directories = b""
         return self.container
 
@@ -140,8 +112,7 @@ class SharedContainer:
 
     async def shell(self, command: StepCommand) -> ShellLauncher:
         container, user = await self.opened(), self._user(command)
-        if command.secret_files:
-            await secret_files.write_files(self._engine, container, command, user)
+        await self._change_secrets(command, *secret_orders(command))
         pipes = await start_subcommand(self._engine, container, "shell", user=user)
         env = {**image_home(self._config), **command.env, **secret_paths(command)}
         return ShellLauncher(pipes=pipes, env=env, workdir=command.workdir)
@@ -149,27 +120,38 @@ class SharedContainer:
     async def forget_secrets(self, command: StepCommand) -> None:
         """Remove the command's secret files from the container."""
         if self.container:
-            await secret_files.remove_files(self._engine, self.container, command, self._user(command))
+            await self._change_secrets(command, *secret_removals(command))
+
+    async def _change_secrets(self, command: StepCommand, *orders: bytes) -> None:
+        if orders:
+            with await DockerContainer(self._engine, self.container, self._user(command)).connect() as link:
+                try:
+                    await link.carry_out(*orders)
+                except ExecutionError as error:
+                    raise refused(f"its secrets could not be written as files: {error.reason}") from None
 
     async def _start_new(self, command: StepCommand, note: str) -> RunningCommand:
-        if command.secret_files:
-            await secret_files.write_files(self._engine, self.container, command, self._user(command))
+        await self._change_secrets(command, *secret_orders(command))
         nonce = os.urandom(12).hex()
         self._notebook.write(note, nonce)
         await self._notebook.flush()  # otherwise a command could start twice in a container that survives a reboot
-        process = partial(ExecProcess, self._engine, self.container, command.key, nonce, user=self._user(command))
-        try:
-            return process(stream=await self._launch(command, nonce))
-        except ChannelError:  # the spool shows whether the command has arrived
-            return process(relaunch=partial(self._launch, command, nonce))
+        running = self._command(self.container, command, nonce)
+        with contextlib.suppress(ChannelError):  # the spool shows whether the command has arrived
+            await self._launch(running, command)
+            running.relaunch = None
+        return running
 
     async def _found(self, command: StepCommand, nonce: str) -> RunningCommand:
         try:
             container = await self.opened()
         except _ContainerStoppedError:
             container = self._name  # the stopped container still has the command's output
-        relaunch = partial(self._launch, command, nonce)
-        return ExecProcess(self._engine, container, command.key, nonce, user=self._user(command), relaunch=relaunch)
+        return self._command(container, command, nonce)
+
+    def _command(self, container: str, command: StepCommand, nonce: str) -> SupervisedCommand:
+        running = SupervisedCommand(DockerContainer(self._engine, container, self._user(command)), command.key, nonce)
+        running.relaunch = partial(self._launch, running, command)
+        return running
 
     async def _open(self) -> None:
         image = await self._image()
@@ -223,33 +205,16 @@ class SharedContainer:
             raise ExecutionError(FailureClass.LOST, reason)
         raise _ContainerStoppedError(FailureClass.LOST, f"the container of context {self._context_id} is {status}")
 
-    async def _launch(self, command: StepCommand, nonce: str) -> ChannelProcess:
-        if command.archive:
-            async with linked(self._engine, self.container) as link:
-                await link.carry_out(*archive_orders(command.archive))
-        command = replace(command, env={**image_home(self._config), **command.env})
+    async def _launch(self, running: SupervisedCommand, command: StepCommand) -> None:
+        env = {**image_home(self._config), **command.env, **secret_paths(command)}
         words = container_argv(command, self._config.get("Entrypoint") or (), self._config.get("Cmd") or ())
-        return await launch_exec(self._engine, self.container, command, words, nonce=nonce, user=self._user(command))
+        files = list(archive_orders(command.archive)) if command.archive else []
+        await running.start(
+            words, env, workdir=command.workdir, stdin=command.input, before=files, launch=command.launch
+        )
 
     def _user(self, command: StepCommand) -> str:
         return command.user or self._config.get("User") or ""
-
-
-async def launch_exec(
-    engine: Engine, container: str, command: StepCommand, words: Sequence[str], *, nonce: str, user: str
-) -> ChannelProcess:
-    """Run the command line `words` under the supervisor's wrapper, and return the stream for an `ExecProcess`."""
-    env = {**command.env, **secret_paths(command)}
-    arguments = start_arguments(words, env, key=command.key, nonce=nonce, workdir=command.workdir, stdin=command.input)
-    request = order(SupervisorOrder.EXEC, *arguments)
-    process = await start_subcommand(engine, container, "obey", command.key, user=user)
-    command.launch.begin()
-    try:
-        await process.write_in(request)
-    except BaseException:
-        await process.close()
-        raise
-    return process
 
 
 def image_home(config: Mapping[str, Any]) -> dict[str, str]:
@@ -263,208 +228,3 @@ def is_supervised_container(known: Mapping[str, Any]) -> bool:
     words = [known["Path"], *known["Args"]]
     # Older versions used a shell as the main process.
     return words[:2] == [supervisor.PATH, "init"] or (words[0] == "/bin/sh" and words[3:4] == ["pistage"])
-
-
-class ExecProcess:
-    """Follows a command in a container that several commands share."""
-
-    def __init__(
-        self,
-        engine: Engine,
-        container: str,
-        key: str,
-        nonce: str,
-        *,
-        user: str,
-        relaunch: Callable[[], Awaitable[ChannelProcess]] | None = None,
-        stream: ChannelProcess | None = None,
-    ) -> None:
-        self._engine = engine
-        self.container = container
-        self._key = key
-        self._nonce = nonce
-        self._user = user
-        self._is_drained = False
-        self._failures: list[float] = []  # when channels failed, since the last one that worked
-        self._relaunch = relaunch
-        self._stream = stream
-
-    async def ended(self, sink: Sink) -> Exit:
-        while True:
-            try:
-                return await self._read(sink)
-            except EngineGoneError as gone:
-                await wait_for_engine(self._engine, gone)
-            except EngineError as error:
-                reason = f"its container is gone: {error.message}"
-                raise ExecutionError(FailureClass.LOST, reason, is_cut_off=True) from None
-
-    async def _read(self, sink: Sink) -> Exit:
-        if self._stream is not None and (ended := await self._listen(sink)) is not None:
-            return ended
-        try:
-            return await self._read_spool(sink)
-        except (EngineError, EngineGoneError) as error:
-            if await self._is_starved():
-                return await self._read_starved(sink)
-            if self._is_unreachable(error):
-                known = await self._engine.inspect(self.container)
-                if (
-                    known
-                    and has_seen_kill(self._engine, known)
-                    and await self._engine.processes(self.container) is None
-                ):
-                    return await self._read_starved(sink)
-                await self._engine.kill(self.container, "SIGKILL")
-                await self._engine.wait(self.container)
-            elif isinstance(error, EngineGoneError) or not await self._has_stopped():
-                raise
-        return await self._read_stopped(sink)
-
-    def _is_unreachable(self, error: Exception) -> bool:
-        times = self._failures = [*self._failures, time.monotonic()] if isinstance(error, ChannelError) else []
-        return len(times) >= _UNREACHABLE_TRIES and times[-1] - times[0] >= _UNREACHABLE_S
-
-    async def _is_starved(self) -> bool:
-        """Return whether the wrapper has exited in a running container that has run out of memory.
-
-        If files in memory fill the container, a kill frees nothing, and no helper can start.
-        """
-        known = await self._engine.inspect(self.container)
-        if known is None or known["State"]["Status"] != "running" or not has_seen_kill(self._engine, known):
-            return False
-        wrappers = [f"{supervisor.PATH} {verb} {self._key} " for verb in ("obey", "run")]
-        lines = await self._engine.processes(self.container)
-        return lines is not None and not any(one in f"{line} " for one in wrappers for line in lines)
-
-    async def _read_starved(self, sink: Sink) -> Exit:
-        """Download the saved output of a command whose container is too full for an exec, and return the exit status.
-
-        If the download could contain another file, only its exit status is used, and unread output becomes a gap.
-        """
-        target = OutputTail() if can_redirect_downloads(await self._engine.inspect(self.container)) else sink
-        scanners = await spool.read_stopped(self._engine, self.container, self._key, self._nonce, target)
-        for stream in scanners:
-            if target.length_of(stream) > sink.length_of(stream):
-                await sink.note_gap(stream, sink.length_of(stream))
-        return exit_of(scanners) or _OOM
-
-    async def _has_stopped(self) -> bool:
-        """Wait briefly for the container to stop, and return whether it did.
-
-        The engine only reports a stop some time after the processes are gone.
-        """
-        try:
-            async with asyncio.timeout(_STOPPING_S):
-                await self._engine.wait(self.container)
-        except TimeoutError:
-            return False
-        return True
-
-    async def _read_stopped(self, sink: Sink) -> Exit:
-        """Copy a command's saved output from its stopped container to `sink`, and return the command's exit status.
-
-        Raise `ExecutionError` (`lost`) if the command was still running when the container stopped, unless the kernel
-        killed the container for its memory usage.
-        """
-        ended = exit_of(await spool.read_stopped(self._engine, self.container, self._key, self._nonce, sink))
-        if ended is not None and (ended.code not in _KILLED or ended.is_oom):
-            return ended
-        state = (await self._engine.inspect(self.container) or {}).get("State") or {}
-        if state.get("OOMKilled") and state.get("ExitCode") == _OOM.code:
-            return _OOM
-        raise ExecutionError(FailureClass.LOST, "its container stopped while the command was running")
-
-    async def _listen(self, sink: Sink) -> Exit | None:
-        """Copy the command's live output from the channel to `sink`, and return the exit status.
-
-        The step supervisor reports the status in a marker at the end of both stdout and stderr. Return None if the
-        connection ends before both markers have arrived.
-        """
-        stream, self._stream = self._stream, None
-        assert stream is not None
-        reader = TrailerReader(self._nonce, sink)
-        with contextlib.suppress(ChannelError):
-            await _copy(stream, reader)
-        return reader.exit
-
-    async def _read_spool(self, sink: Sink) -> Exit:
-        """Copy a command's saved output from files in the container to `sink`, and return the exit status.
-
-        The stdout and stderr files are polled until both end with the exit status marker that the step supervisor
-        appends.
-        """
-        while True:
-            if not self._is_drained:  # a channel that still exists but is not read would block the command
-                with contextlib.suppress(ExecutionError):
-                    self._is_drained = await self._run("drain", user=self._user) == 0
-            reader = TrailerReader(self._nonce, sink)
-            offsets = map(str, reader.offsets.values())
-            helper = await start_subcommand(self._engine, self.container, "spool", self._key, *offsets, "")
-            await _copy(helper, reader)
-            state, self._failures = helper.code, []
-            if reader.exit is not None:
-                return reader.exit
-            if state == _NOTHING_RUNS and self._relaunch is not None:
-                # The agent stopped or lost its connection before the wrapper had the command, so that never ran.
-                self._stream, self._relaunch = await self._relaunch(), None
-                if (ended := await self._listen(sink)) is not None:
-                    return ended
-            elif state != _IS_RUNNING:
-                return await self._untold(state, reader, sink)
-            else:
-                self._relaunch = None
-                await asyncio.sleep(_POLL_S)
-
-    async def _untold(self, state: int | None, reader: TrailerReader, sink: Sink) -> Exit:
-        """Determine the exit status of a command whose output lacks the final marker that normally carries it.
-
-        This happens if the wrapper process that writes the marker was killed or could not start.
-        """
-        has_read_all = state in {_HAS_ENDED, _NOTHING_RUNS}  # otherwise the helper was killed too
-        if has_read_all:
-            await reader.flush()
-        known = await self._engine.inspect(self.container) or {"State": {"Status": "gone"}}
-        if await self._has_killed_for_memory(known):
-            return _OOM
-        if known["State"]["Status"] != "running" or (not has_read_all and await self._has_stopped()):
-            return await self._read_stopped(sink)
-        if state == _NOTHING_RUNS:
-            reason = "the command could not be started in its container; see its log"
-            raise ExecutionError(FailureClass.FAILURE, reason, exit_code=NOT_STARTED)
-        return Exit(code=137)
-
-    async def _has_killed_for_memory(self, known: Mapping[str, Any]) -> bool:
-        """Return whether the kernel has OOM-killed a process in the container since the command started.
-
-        Evidence from outside counts only if the supervisor cannot tell, because it may be missing or concern an earlier
-        command.
-        """
-        with contextlib.suppress(EngineError, ChannelError):
-            if (code := await self._run("oom")) in {_HAS_KILLED, _HAS_NOT_KILLED}:
-                return code == _HAS_KILLED
-        return has_seen_kill(self._engine, known)
-
-    async def _run(self, verb: str, user: str = "") -> int | None:
-        return await run_subcommand(self._engine, self.container, verb, self._key, user=user)
-
-    async def signal(self, name: str) -> None:
-        """Send the signal with an exec of its own, so that a channel that hangs cannot delay it."""
-        self._relaunch = None
-        body = {
-            "Cmd": [supervisor.PATH, "tell", name, self._key],
-            "User": "0",
-            "AttachStdout": True,
-            "AttachStderr": True,
-        }
-        with contextlib.suppress(EngineGoneError, EngineError):
-            await self._engine.detach_exec(await self._engine.create_exec(self.container, body))
-
-
-async def _copy(process: ChannelProcess, reader: TrailerReader) -> None:
-    """Pass output to `reader` until both trailers have arrived or the process exits, and close the process."""
-    try:
-        while reader.exit is None and (output := await process.read_out()) is not None:
-            await reader.feed(*output)
-    finally:
-        await process.close()

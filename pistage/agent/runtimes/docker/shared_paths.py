@@ -21,6 +21,7 @@ from pistage.agent.runtimes.common.contract import refused
 from pistage.agent.runtimes.docker import policy
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError
+from pistage.agent.runtimes.docker.engine.resource_exhaustion import retry_during_shortage
 from pistage.wire import new_id
 
 _TARGET: Final = "/pistage-shared"
@@ -74,7 +75,7 @@ class SharedPaths:
     async def _compare(self, container: str, sample: Path, inside: Path) -> str:
         """Return how the file `inside` the container differs from `sample`, or "" if it does not."""
         await self._engine.unpack(container, supervisor.archive(self._engine.architecture))
-        await self._engine.start(container)
+        await retry_during_shortage(lambda: self._engine.start(container))
         before = await asyncio.to_thread(sample.stat)
         async with self._engine.packed(container, str(inside), timeout_s=_PATIENCE_S) as archive:
             seen_s = await _first_mtime(archive)

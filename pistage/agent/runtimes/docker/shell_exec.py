@@ -12,6 +12,7 @@ from contextlib import suppress
 import aiohttp
 
 from pistage.agent.runtimes import supervisor
+from pistage.agent.runtimes.common.contract import STDERR
 from pistage.agent.runtimes.docker.engine.aiodocker_adapter import Stream, transport_of
 from pistage.agent.runtimes.docker.engine.attached import close
 from pistage.agent.runtimes.docker.engine.client import Engine
@@ -20,8 +21,8 @@ from pistage.agent.runtimes.docker.engine.client import Engine
 class ShellExec:
     """Carries the supervisor's input and output over a `docker exec` stream. Implements `ShellPipes`."""
 
-    def __init__(self, stream: Stream) -> None:
-        self.stream = stream
+    def __init__(self, stream: Stream, *, skips_errors: bool = False) -> None:
+        self.stream, self._skips_errors = stream, skips_errors
 
     @classmethod
     async def start(cls, engine: Engine, container: str, user: str, *, words: Sequence[str] = ("shell",)) -> ShellExec:
@@ -32,7 +33,9 @@ class ShellExec:
         """
         streams = {"AttachStdin": True, "AttachStdout": True, "AttachStderr": True}
         body = {"Cmd": [supervisor.PATH, *words], "User": user, "WorkingDir": "/", **streams}
-        return cls(await engine.start_exec(await engine.create_exec(container, body)))
+        return cls(
+            await engine.start_exec(await engine.create_exec(container, body)), skips_errors=words[0] == "channel"
+        )
 
     async def write(self, data: bytes) -> None:
         if (transport := transport_of(self.stream)) is not None and not transport.is_closing():
@@ -42,7 +45,7 @@ class ShellExec:
     async def read(self) -> bytes:
         with suppress(OSError, aiohttp.ClientError):
             while (message := await self.stream.read_out()) is not None:
-                if message.data:
+                if message.data and not (self._skips_errors and message.stream == STDERR):
                     return message.data
         return b""
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from collections.abc import AsyncIterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from collections.abc import Sequence
+from contextlib import AsyncExitStack, suppress
 from functools import partial
+from http import HTTPStatus
 from typing import Final
 
 from pistage.agent.runtimes import supervisor
@@ -15,7 +16,8 @@ from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import ChannelError, EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.shell_exec import ShellExec
 from pistage.agent.runtimes.supervisor.channel import UNKNOWN_USER, ChannelProcess, SupervisorChannel
-from pistage.agent.runtimes.supervisor.file_requests import FramedLink
+from pistage.agent.runtimes.supervisor.connection import SupervisorLink
+from pistage.agent.runtimes.supervisor.listed_files import SupervisorCommandOutput
 from pistage.core.plans.plan import FailureClass
 
 NOT_STARTED: Final = 125  # the exit code of a command that could not start
@@ -31,8 +33,8 @@ async def start_subcommand(engine: Engine, container: str, *words: str, user: st
     try:
         connect, is_paused = partial(_connect, engine, container), partial(_is_paused, engine, container)
         return await _start(await engine.channels.ensure(container, connect, is_paused), words, user)
-    except ChannelError as error:  # an engine reports a failed exec in the exec's output
-        if supervisor.PATH in str(error) and "no such file" in str(error).lower():
+    except ChannelError:  # an engine reports a failed exec only as text in the exec's output
+        if await _lacks_supervisor(engine, container):
             raise _removed() from None
         raise
 
@@ -48,23 +50,15 @@ async def run_subcommand(engine: Engine, container: str, *words: str, user: str 
     return process.code
 
 
-@asynccontextmanager
-async def linked(engine: Engine, container: str, user: str = "") -> AsyncIterator[FramedLink]:
-    """Yield a connection on which the supervisor executes requests as `user`."""
-    process = await start_subcommand(engine, container, "respond", user=user)
-    try:
-        yield _ChannelLink(process)
-    finally:
-        await process.close()
-
-
 def complete_user(user: str) -> str:
     """Return USER[:GROUP] without an empty part, which engines allow."""
     name, _, group = user.partition(":")
     return f"{name or 0}:{group}".removesuffix(":")
 
 
-class _ChannelLink(FramedLink):
+class ChannelLink(SupervisorLink):
+    """A connection to a subcommand in a slot of the channel."""
+
     def __init__(self, process: ChannelProcess) -> None:
         super().__init__(ChannelError)
         self._process = process
@@ -72,10 +66,21 @@ class _ChannelLink(FramedLink):
     async def write_in(self, data: bytes) -> None:
         await self._process.write_in(data)
 
-    async def receive(self) -> bytes:
+    async def receive(self) -> SupervisorCommandOutput:
         if (output := await self._process.read_out()) is None:
             raise ChannelError(f"its container's supervisor exited with {self._process.code}")
-        return output.data
+        return output
+
+    def drop(self) -> None:
+        self._process.drop()
+
+
+async def _lacks_supervisor(engine: Engine, container: str) -> bool:
+    try:
+        async with engine.packed(container, supervisor.PATH, timeout_s=_CONNECT_S):
+            return False
+    except EngineError as error:
+        return error.status == HTTPStatus.NOT_FOUND and await engine.status(container) == "running"
 
 
 async def _is_paused(engine: Engine, container: str) -> bool:

@@ -7,22 +7,23 @@ the leftovers of its last command were killed. Otherwise a helper container does
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
 
 from pistage.agent.runtimes.common.containers import WORKSPACE
 from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.agent.runtimes.common.file_trees import ContentChunk, FoundFiles
+from pistage.agent.runtimes.common.file_trees import FoundFiles
 from pistage.agent.runtimes.common.linked_paths import way_to
 from pistage.agent.runtimes.docker.container_files import ContainerTree
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.failures import translated_errors
 from pistage.agent.runtimes.docker.shared_container import SharedContainer
 from pistage.agent.runtimes.docker.subcommands import run_subcommand
+from pistage.core import limits
 from pistage.core.paths.selection import Selection
 from pistage.core.plans.plan import Task
-from pistage.wire.bundles import BundleEntry, FileKind
+from pistage.wire.bundles import FileKind
 
 _CLEAR_S: Final = 10.0
 
@@ -33,16 +34,24 @@ def can_serve_workspace(task: Task) -> bool:
         return False
     context, steps = task.contexts[0], list(task.steps())
     return (
-        not (context.resources.memory_bytes or context.resources.gpus)
-        and (context.resources.cpus_milli or 1000) >= 1000
+        not context.resources.gpus
+        and not 0 < (context.resources.memory_bytes or 0) < 32 * limits.MIB
+        and (context.resources.cpus_milli or 1000) >= 250
         and all(f"{mount.target}/".startswith(f"{WORKSPACE}/") for mount in context.mounts)
         and not any(step.program and step.program.requirements for step in steps)
-        # Any other single step may be the main process, and rely on PID 1 or on an unchanged root directory.
+        # Any other single step stays the main process: it has no files, or may be an init.
         and (
             task.is_shared(context)
+            or is_lone_script(task)
             or any(one.cache or one.secrets or (one.build and one.build.may_push) for one in steps)
         )
     )
+
+
+def is_lone_script(task: Task) -> bool:
+    """Return whether the task's only step is a script, and needs a checkout, artifacts or reports."""
+    is_script = [step.script is not None or step.program is not None for step in task.steps()]
+    return is_script == [True] and (task.has_files or bool(task.reports))
 
 
 class WorkspaceAccess:
@@ -88,27 +97,15 @@ class WorkspaceAccess:
 
 
 class WorkspaceTree(ContainerTree):
-    """The workspace. Only the helper works below a link, which might lead to other files of the steps' container."""
+    """The workspace. Only the helper reads below a link, which might lead to other files of the steps' container."""
 
     def __init__(self, access: WorkspaceAccess, user: str) -> None:
         super().__init__(access.engine, access.opened, top=WORKSPACE, user=user)
         self._access = access
 
     async def find(self, selection: Selection) -> FoundFiles:
-        await self._avoid_links(selection.roots, ())
-        return await super().find(selection)
-
-    async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]) -> None:
-        await self._avoid_links((one.path for one in entries), entries)
-        await super().write(entries, contents)
-
-    async def _avoid_links(self, paths: Iterable[str], written: Sequence[BundleEntry]) -> None:
-        """Switch to the helper if a parent of one of `paths` is a link, or is about to become one."""
-        if self._access.own is None:
-            return
-        parents = {part for parent in {path.rpartition("/")[0] for path in paths} - {""} for part in way_to(parent)}
-        if any(
-            one.kind is FileKind.LINK and one.path in parents for one in (*await self.look_at([*parents]), *written)
-        ):
+        parents = {part for root in selection.roots for part in way_to(root) if part != root}
+        if self._access.own is not None and any(one.kind is FileKind.LINK for one in await self.look_at([*parents])):
             with translated_errors():
                 await self._access.opened(needs_helper=True)
+        return await super().find(selection)

@@ -10,7 +10,6 @@ from typing import Final, TypeVar
 from pistage.agent.runtimes.common import output_files
 from pistage.agent.runtimes.common.containers import WORKSPACE, container_argv, owner_of, secret_paths
 from pistage.agent.runtimes.common.contract import (
-    STDOUT,
     AttemptNotes,
     ExecutionError,
     FetchLogin,
@@ -33,10 +32,7 @@ from pistage.agent.runtimes.gateway.attempt import AttemptGateway
 from pistage.agent.runtimes.gateway.store import GatewayStore
 from pistage.agent.runtimes.kubernetes import specs
 from pistage.agent.runtimes.kubernetes.api.client import Manifest
-from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
-from pistage.agent.runtimes.kubernetes.command import PodCommand
-from pistage.agent.runtimes.kubernetes.exec_connection import ContainerLink
-from pistage.agent.runtimes.kubernetes.files import PodTree
+from pistage.agent.runtimes.kubernetes.command import PodSupervisor
 from pistage.agent.runtimes.kubernetes.images import NodeSource, PodImages, PodLogins, as_pulled
 from pistage.agent.runtimes.kubernetes.namespace import AgentNamespace, translated_errors
 from pistage.agent.runtimes.kubernetes.placement import CREATED, PodPlacement
@@ -45,6 +41,7 @@ from pistage.agent.runtimes.kubernetes.private_engine import EngineLink, PodEngi
 from pistage.agent.runtimes.kubernetes.scratch_registry import NO_SCRATCH_REGISTRY, refuse_scratch_names
 from pistage.agent.runtimes.kubernetes.scripts import PodScripts
 from pistage.agent.runtimes.kubernetes.services import PodService
+from pistage.agent.runtimes.supervisor.file_requests import SupervisorFileTree
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.requests import bundle_orders, directory_orders, secret_orders, secret_removals
 from pistage.background import run_concurrently
@@ -61,6 +58,7 @@ from pistage.wire import Assign
 Container = TypeVar("Container", Context, Service)
 
 _POD: Final = "pod:running"  # journal key for the pod's uid, lease duration and security level
+_CHANNEL: Final = "pod:channel"  # journal key: the agent that created the pod gave it a supervisor with a channel
 _STARTED: Final = "exec:"  # journal key prefix that marks a command as started
 _BUNDLE: Final = "ca-bundle:"  # journal key prefix that marks a container as having the CA bundle
 _COMPLAINTS_S: Final = 30.0
@@ -123,6 +121,7 @@ class KubernetesExecutor:
             lease_s=lease_s,
             outlasts_agents_lease=self._assign.task.on_partition is OnPartition.CONTINUE,
             used=used,
+            has_channel=bool(self._notebook.read(_CHANNEL)),
         )
 
     def _pod(self) -> AttemptPod:
@@ -137,6 +136,8 @@ class KubernetesExecutor:
         """
         if self._running is not None:
             return False
+        if not self._notebook.is_inherited:
+            self._notebook.write(_CHANNEL, True)
         specs.refuse_unless_possible(self._assign, self._site.settings)
         refuse_scratch_names(self._site.settings, self._assign.task)
         with self.pulls.time_pull_or_start(Phase.PULL):
@@ -198,7 +199,7 @@ class KubernetesExecutor:
         """Write the agent's CA bundle only once, because a running command may be reading it."""
         async with self._bundle_lock:
             if self.provisions.ca_bundle and not self._notebook.read(_BUNDLE + container):
-                await self._pod().carry_out(container, *bundle_orders(self.provisions))
+                await PodSupervisor(self._pod(), container).carry_out(*bundle_orders(self.provisions))
                 self._notebook.write(_BUNDLE + container, True)
 
     def _services(self) -> list[PodService]:
@@ -210,7 +211,7 @@ class KubernetesExecutor:
 
     async def start(self, context: Context, command: StepCommand) -> RunningCommand:
         container = self._containers[context.id]
-        running = PodCommand(self._pod(), container.name, command.key)
+        running = PodSupervisor(self._pod(), container.name).command(command.key)
         if self._notebook.read(_STARTED + command.key):
             self._furnished.add(container.name)
             return running
@@ -232,7 +233,8 @@ class KubernetesExecutor:
     async def shell(self, context: Context, command: StepCommand) -> ShellLauncher:
         container = self._containers[context.id]
         command, before = await self._prepared(container, context, command)
-        pipes = await ShellLink.start(self._pod(), container.name, b"".join(before))
+        await self._pod().refuse_if_ending()
+        pipes = await PodSupervisor(self._pod(), container.name).pipes_to(["shell"], b"".join(before))
         return ShellLauncher(pipes=pipes, env=command.env, workdir=command.workdir)
 
     async def _prepared(
@@ -278,16 +280,16 @@ class KubernetesExecutor:
         return order(SupervisorOrder.USER, name) if name else b""
 
     async def forget_secrets(self, context: Context, command: StepCommand) -> None:
-        await self._pod().carry_out(context.id, *secret_removals(command))
+        await PodSupervisor(self._pod(), context.id).carry_out(*secret_removals(command))
 
     async def outputs(self, context: Context) -> Mapping[str, bytes]:
-        return await PodTree(self._pod(), context.id, top=output_files.DIRECTORY).small_files(output_files.VARIABLE)
+        return await self._files(context.id, output_files.DIRECTORY).small_files(output_files.VARIABLE)
 
     async def variables(self, step: Step) -> Mapping[str, bytes]:
-        return await PodTree(self._pod(), step.context, top=output_files.variables_directory(step.id)).small_files(ENV)
+        return await self._files(step.context, output_files.variables_directory(step.id)).small_files(ENV)
 
     async def summary(self, step: Step, bytes_max: int) -> bytes:
-        tree = PodTree(self._pod(), step.context, top=output_files.SUMMARIES)
+        tree = self._files(step.context, output_files.SUMMARIES)
         return await tree.start_of_file(output_files.summary_name(step.id), bytes_max)
 
     async def workspace(self) -> FileTree:
@@ -311,7 +313,10 @@ class KubernetesExecutor:
 
     async def _tree(self, step: Step, top: str) -> FileTree:
         become = await self._become(self._containers[step.context], step.user)
-        return PodTree(self._pod(), step.context, top=top, become=become)
+        return self._files(step.context, top, become=become)
+
+    def _files(self, container: str, top: str, become: bytes = b"") -> SupervisorFileTree:
+        return SupervisorFileTree(PodSupervisor(self._pod(), container), top=top, become=become)
 
     async def complaints(self) -> Sequence[str]:
         """Return messages that describe failed services."""
@@ -327,12 +332,13 @@ class KubernetesExecutor:
         """
         task = self._assign.task
         # With a single container and no artifacts this is unnecessary, because the pod is about to be deleted.
-        if context.id in self._furnished and (len(task.contexts) > 1 or task.artifacts):
+        is_used = context.id in self._furnished or self._notebook.is_inherited
+        if is_used and (len(task.contexts) > 1 or task.artifacts):
             self._site.begin(self._kill_leftovers(context.id))
 
     async def _kill_leftovers(self, container: str) -> None:
-        with suppress(KubernetesGoneError, ExecutionError):  # they are killed with the pod at the latest
-            await self._pod().try_once(container, order(SupervisorOrder.SIGNAL, "KILL", ""))
+        with suppress(ExecutionError):  # they are killed with the pod at the latest
+            await PodSupervisor(self._pod(), container).carry_out(order(SupervisorOrder.SIGNAL, "KILL", ""))
 
     async def kill(self) -> None:
         if self._running is not None:
@@ -357,48 +363,3 @@ class KubernetesExecutor:
             await pod.wait_stopped()
             if pod.is_unreachable:  # force the deletion, because no kubelet will confirm it
                 await api.delete("pods", self._name, grace_s=0)
-
-
-class ShellLink:
-    """Carries the input and output of a debug shell over an exec connection to a pod. Implements `ShellPipes`."""
-
-    def __init__(self, pod: AttemptPod, link: ContainerLink) -> None:
-        self._pod, self._link = pod, link
-        self._has_ended = False
-
-    @classmethod
-    async def start(cls, pod: AttemptPod, container: str, before: bytes) -> ShellLink:
-        """Start the helper process that serves a debug shell in a pod's container, and return the connection to it.
-
-        `before` contains encoded requests to execute first, such as a switch of user. A failure is not retried.
-        """
-        await pod.refuse_if_ending()
-        try:
-            link = await pod.open(container)
-            try:
-                await link.turn_into("shell", before=before)
-            except BaseException:
-                pod.drop(link)
-                raise
-        except KubernetesGoneError as gone:
-            raise ExecutionError(FailureClass.LOST, f"its pod cannot be reached: {gone}") from None
-        return cls(pod, link)
-
-    async def write(self, data: bytes) -> None:
-        with suppress(KubernetesGoneError):
-            await self._link.write_in(data)
-
-    async def read(self) -> bytes:
-        """Return the next chunk of output from a debug shell's connection, or empty bytes once it has ended.
-
-        Anything that arrives on stderr is an error message. It is returned as the last chunk.
-        """
-        if not self._has_ended:
-            with suppress(KubernetesGoneError):
-                stream, data = await self._link.read_out()
-                self._has_ended = stream != STDOUT
-                return data
-        return b""
-
-    async def close(self) -> None:
-        self._pod.drop(self._link)

@@ -9,23 +9,21 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.api.pod_states import ContainerState, PodState, state_of
-from pistage.agent.runtimes.kubernetes.exec_connection import SILENCE_S, ContainerLink
+from pistage.agent.runtimes.kubernetes.exec_connection import SILENCE_S, ContainerLink, PodExec
 from pistage.agent.runtimes.kubernetes.namespace import AgentNamespace
 from pistage.agent.runtimes.kubernetes.pod_lease import PodLease
 from pistage.agent.runtimes.kubernetes.specs import PROGRAM
+from pistage.agent.runtimes.supervisor.channel import ChannelProcess, OpenChannels
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
-from pistage.core.backoff import BackoffDelay
 from pistage.core.plans.plan import FailureClass
-
-T = TypeVar("T")
 
 RESTARTED: Final = "restarted"
 #: Messages for the supervisor's reason codes for stopping a pod.
@@ -56,6 +54,7 @@ class AttemptPod:
         lease_s: float,
         outlasts_agents_lease: bool,
         used: Sequence[str] = (),
+        has_channel: bool = False,  # the supervisor of version 0.5 has none
     ) -> None:
         self._site = site
         self._loop = asyncio.get_running_loop()
@@ -65,7 +64,8 @@ class AttemptPod:
         )
         self._watched = site.watch.follow(name)
         self._busy = set(used)  # containers in which commands may be running
-        self._links: set[ContainerLink] = set()
+        self._links: dict[ContainerLink, str] = {}  # with their containers
+        self._channels, self._has_channel = OpenChannels(KubernetesGoneError, site.begin), has_channel
         self._trouble = ""  # why the pod is being stopped; empty while it is healthy
         self._expects_reason = False  # Kubernetes may have stopped the pod without reporting why yet
         self._last_error = ""
@@ -99,72 +99,45 @@ class AttemptPod:
 
     # --- links ----------------------------------------------------------------------------------------------
 
-    async def open(self, container: str) -> ContainerLink:
-        """Open an exec connection to one of the pod's containers.
+    async def open(self, container: str, *, is_urgent: bool = False) -> ContainerLink:
+        """Connect to a container's supervisor, and renew the lease. Raise `KubernetesGoneError` on failure.
 
-        This also renews the pod's lease, the time for which its commands may run without contact with the agent. Raise
-        `KubernetesGoneError` on failure, without retrying.
+        An urgent connection has an exec of its own, so that a channel that hangs cannot delay it.
         """
-        state = self._watched.state
-        try:
-            async with self._lease.patience(SILENCE_S), self._site.execs_on(state.node if state else ""):
-                socket = await self._site.api.execute(self.name, container, (PROGRAM, "attend"))
-        except KubernetesError as error:
-            raise KubernetesGoneError(error.message) from None
-        link = ContainerLink(socket, self._lease, partial(self._note_over, container))
-        self._links.add(link)
-        try:
-            await link.carry_out()
-        except BaseException:
-            self.drop(link)
-            raise
+        async with self._lease.patience(SILENCE_S):
+            is_direct = is_urgent or not self._has_channel
+            streams = await self._execute(container, "attend") if is_direct else await self._open_slot(container)
+        link = ContainerLink(streams, self._lease, partial(self._note_over, container), self.drop)
+        self._links[link] = container
+        await link.kept_after(link.carry_out())
         return link
 
-    def drop(self, link: ContainerLink) -> None:
-        """Close an exec connection in the background."""
-        if link in self._links:
-            self._links.remove(link)
-            self._site.begin(self._close(link))
+    async def _open_slot(self, container: str) -> ChannelProcess:
+        channel = await self._channels.ensure(container, partial(self._execute, container, "channel"))
+        return channel.start((PROGRAM, "attend"))
 
-    async def _close(self, link: ContainerLink) -> None:
-        await link.quit()
-        await self._site.api.hang_up(link.socket)
-
-    @asynccontextmanager
-    async def linked(self, container: str) -> AsyncIterator[ContainerLink]:
-        """Yield an exec connection to one of the pod's containers, and close the connection afterwards."""
-        link = await self.open(container)
+    async def _execute(self, container: str, subcommand: str) -> PodExec:
+        state = self._watched.state
         try:
-            yield link
-        finally:
-            self.drop(link)
+            async with self._site.execs_on(state.node if state else ""):
+                return PodExec(self._site, await self._site.api.execute(self.name, container, (PROGRAM, subcommand)))
+        except KubernetesError as error:
+            raise KubernetesGoneError(error.message) from None
 
-    async def persist(self, job: Callable[[], Awaitable[T]]) -> T:
-        """Run `job`, an operation on the pod, and retry it whenever the connection to the pod breaks.
+    def drop(self, link: ContainerLink) -> None:
+        """Close a connection in the background, and also its channel if that may hang."""
+        if container := self._links.pop(link, None):
+            link.streams.drop()
+            if link.has_timed_out and isinstance(link.streams, ChannelProcess):
+                self._channels.end(container)
+            self._check_stopped()
 
-        If the pod stops, raise `ExecutionError` (`lost`), but only once none of its processes can still be running.
-        """
-        backoff = BackoffDelay(_RETRY_MIN_S, _RETRY_MAX_S)
-        while True:
-            try:
-                return await job()
-            except KubernetesGoneError as gone:
-                await self.recover(gone, backoff.take())
-
-    async def recover(self, gone: KubernetesGoneError, wait_s: float = _RETRY_MAX_S) -> None:
+    async def recover(self, gone: Exception, wait_s: float = _RETRY_MAX_S) -> None:
         """Wait before retrying after a broken connection. Raise `ExecutionError` (`lost`) if the pod has stopped."""
         if self._stopped.is_set():
             raise await self.lose(self._trouble, is_cut_off=True)
         self._last_error = str(gone)
         await asyncio.sleep(wait_s)
-
-    async def carry_out(self, container: str, *orders: bytes) -> None:
-        """Send the encoded requests `orders` to the step supervisor in a container, and wait until it has executed
-        them.
-
-        They are sent again if the connection breaks, so they must be idempotent.
-        """
-        await self.persist(lambda: self.try_once(container, *orders))
 
     async def try_once(self, container: str, *orders: bytes) -> None:
         """Send the encoded requests `orders` to the step supervisor in a container, and wait until it has executed
@@ -172,7 +145,7 @@ class AttemptPod:
 
         If the connection fails, raise `KubernetesGoneError` instead of retrying.
         """
-        async with self.linked(container) as link:
+        with await self.open(container, is_urgent=True) as link:
             await link.carry_out(*orders)
 
     # --- lease ----------------------------------------------------------------------------------------------
@@ -223,6 +196,8 @@ class AttemptPod:
         self._check_stopped()
 
     def _check_stopped(self) -> None:
+        for container in set(self._containers) - set(self._links.values()) if self._trouble else ():
+            self._channels.end(container)  # a container does not exit while an exec runs in it
         if self._trouble and not self._busy:
             self._stopped.set()
 
@@ -253,11 +228,10 @@ class AttemptPod:
         while container in self._busy:
             # After a plain deletion the kubelet reports the exit, so no exec is needed.
             if self._is_to_kill or not self._is_deleted:
-                with suppress(KubernetesGoneError, ExecutionError):
-                    async with self.linked(container) as link:
-                        while container in self._busy:
-                            await link.carry_out(order(SupervisorOrder.KILL) if self._is_to_kill else b"")
-                            await asyncio.sleep(_RETRY_MIN_S)
+                with suppress(KubernetesGoneError, ExecutionError), await self.open(container, is_urgent=True) as link:
+                    while container in self._busy:
+                        await link.carry_out(order(SupervisorOrder.KILL) if self._is_to_kill else b"")
+                        await asyncio.sleep(_RETRY_MIN_S)
             await asyncio.sleep(_RETRY_MAX_S)
 
     async def lose(self, reason: str, *, is_cut_off: bool = False) -> ExecutionError:

@@ -82,7 +82,7 @@ class PodLease:
         return self._is_given_up
 
     @asynccontextmanager
-    async def patience(self, most_s: float) -> AsyncIterator[None]:
+    async def patience(self, most_s: float) -> AsyncIterator[asyncio.Timeout]:
         """Limit the `async with` block, which waits for a response from the pod, to `most_s` seconds.
 
         Raise `KubernetesGoneError` when the time is up, or as soon as the agent abandons the pod with `give_up`.
@@ -91,7 +91,7 @@ class PodLease:
             async with asyncio.timeout(0 if self._is_given_up else most_s) as wait:
                 self._waits.add(wait)
                 try:
-                    yield
+                    yield wait
                 finally:
                     self._waits.discard(wait)
         except TimeoutError:

@@ -10,6 +10,7 @@ from pistage.agent.runtimes.common.contract import STDOUT, AttemptNotes, Executi
 from pistage.agent.runtimes.common.private_engine import ENGINE, as_service
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
+from pistage.agent.runtimes.kubernetes.command import PodSupervisor
 from pistage.agent.runtimes.kubernetes.exec_connection import ContainerLink
 from pistage.agent.runtimes.kubernetes.images import PodImages
 from pistage.agent.runtimes.kubernetes.pod import AttemptPod
@@ -48,7 +49,7 @@ class PodEngine(PodService):
 
     async def launch(self, words: Sequence[str]) -> None:
         if self._files:
-            await self._pod.carry_out(self._container.name, *self._files)
+            await self._supervisor.carry_out(*self._files)
         await super().launch(words)
 
 
@@ -67,15 +68,11 @@ class EngineLink:
 
         async def connect() -> EngineLink:
             link = await pod.open(ENGINE)
-            try:
-                await link.turn_into("feed", "/dev/stdin", "/bin/sh", "-c", script, PROGRAM, *words)
-            except BaseException:
-                pod.drop(link)
-                raise
+            await link.kept_after(link.turn_into("feed", "/dev/stdin", "/bin/sh", "-c", script, PROGRAM, *words))
             return cls(pod, link, is_tunnel=is_tunnel)
 
         await pod.refuse_if_ending()
-        return await pod.persist(connect)
+        return await PodSupervisor(pod, ENGINE).persist(connect)
 
     async def write(self, data: bytes) -> None:
         with suppress(KubernetesGoneError):  # `read` reports it

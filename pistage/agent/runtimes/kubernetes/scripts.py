@@ -15,9 +15,9 @@ from urllib.parse import urlsplit
 from pistage.agent.runtimes.common import programs
 from pistage.agent.runtimes.common.contract import ExecutionError, Exit, Sink, StepCommand
 from pistage.agent.runtimes.common.file_trees import ContentChunk
-from pistage.agent.runtimes.kubernetes.command import PodCommand
-from pistage.agent.runtimes.kubernetes.files import PodTree
+from pistage.agent.runtimes.kubernetes.command import PodSupervisor
 from pistage.agent.runtimes.kubernetes.pod import AttemptPod
+from pistage.agent.runtimes.supervisor.file_requests import SupervisorFileTree
 from pistage.agent.runtimes.supervisor.requests import program_orders
 from pistage.config.services import AgentConfig, Interpreter
 from pistage.core import limits
@@ -32,8 +32,7 @@ class PodScripts:
 
     def __init__(self, pod: AttemptPod, container: str, settings: AgentConfig, env: Mapping[str, str]) -> None:
         self._installer_env = {"HOME": "/tmp", **env}
-        self._pod = pod
-        self._container = container
+        self._supervisor = PodSupervisor(pod, container)
         self._settings = settings
         self._lock = asyncio.Lock()
         self._installed: set[str] = set()
@@ -64,7 +63,7 @@ class PodScripts:
     async def _run_installer(self, program: Program, source: Interpreter, key: str, packages: str) -> None:
         index = f"{programs.INDEX}/{key}"
         words = programs.install_argv(program, program.command, source, packages=packages, index=index)
-        command = PodCommand(self._pod, self._container, f"install-{key}")
+        command = self._supervisor.command(f"install-{key}")
 
         async def run(said: Sink) -> Exit:
             if source.packages is not None:
@@ -91,7 +90,7 @@ class PodScripts:
                         yield file
 
             entries = [BundleEntry(path=file.name, size=size, mode=0o644) for file, size in sizes.items()]
-            await PodTree(self._pod, self._container, top=index).write(entries, contents())
+            await SupervisorFileTree(self._supervisor, top=index).write(entries, contents())
         except OSError as error:
             raise programs.unreadable(directory, error) from None
 

@@ -9,7 +9,7 @@ import asyncio
 import os
 import re
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from typing import Final
 
 from pistage.agent.runtimes.common.containers import LOG_EXCERPT_CHARS, secret_paths
@@ -26,12 +26,13 @@ from pistage.agent.runtimes.common.contract import (
 )
 from pistage.agent.runtimes.common.output_tail import OutputTail
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
-from pistage.agent.runtimes.kubernetes.command import PodCommand
-from pistage.agent.runtimes.kubernetes.files import PodTree
+from pistage.agent.runtimes.kubernetes.command import PodSupervisor
 from pistage.agent.runtimes.kubernetes.images import PodImages
 from pistage.agent.runtimes.kubernetes.pod import AttemptPod
 from pistage.agent.runtimes.kubernetes.specs import HOME, PROGRAM, SPOOLS, PodContainer
-from pistage.agent.runtimes.supervisor.frames import SupervisorAnswer, SupervisorOrder, order
+from pistage.agent.runtimes.supervisor.command import STREAM_OF
+from pistage.agent.runtimes.supervisor.file_requests import SupervisorFileTree
+from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.ports import forward_argv, wait_until_forwarding
 from pistage.agent.runtimes.supervisor.requests import link_orders, secret_orders
 from pistage.agent.runtimes.supervisor.services import KEY, SupervisedService
@@ -60,7 +61,8 @@ class PodService(SupervisedService):
         self._pod = pod
         self._container = container
         self._images = images
-        self._command = PodCommand(pod, container.name, KEY)
+        self._supervisor = PodSupervisor(pod, container.name)
+        self._command = self._supervisor.command(KEY)
         self._adapted: dict[str, str] = {}  # extra variables that let the image run as an unexpected user
         self._workdir = "."
 
@@ -145,7 +147,7 @@ class PodService(SupervisedService):
         # The containers of a pod share localhost, so a port only needs forwarding if it is mapped to another number.
         routes = ((port, "127.0.0.1") for port in self._service.ports if port.local != port.target)
         if forward := forward_argv(PROGRAM, routes):
-            forwarder = PodCommand(self._pod, self._container.name, "ports")
+            forwarder = self._supervisor.command("ports")
             await forwarder.start(forward, {}, workdir="/")
             await wait_until_forwarding(forwarder)
         await self._adapt_postgres()
@@ -158,7 +160,7 @@ class PodService(SupervisedService):
         return self._command
 
     async def check(self, key: str, words: Sequence[str], said: Sink) -> int:
-        command = PodCommand(self._pod, self._container.name, key)
+        command = self._supervisor.command(key)
         await command.start(words, self._environment(), workdir=self._workdir, before=[await self._become()])
         return (await command.ended(said)).code
 
@@ -170,10 +172,10 @@ class PodService(SupervisedService):
         return {**self.command.env, **self._adapted, **secret_paths(self.command)}
 
     async def look(self) -> tuple[Exit | None, bytes]:
-        spools = PodTree(self._pod, self._container.name, top=f"{SPOOLS}/{KEY}")
+        spools = SupervisorFileTree(self._supervisor, top=f"{SPOOLS}/{KEY}")
         found = {entry.path: entry.size for entry in await spools.look_at(["out", "err"])}
         sizes = {STDOUT: found.get("out", 0), STDERR: found.get("err", 0)}
-        reader, said = await self._pod.persist(lambda: self._read_ends(sizes))
+        reader, said = await self._supervisor.persist(lambda: self._read_ends(sizes))
         ended = reader.scanners[STDOUT].exit
         if self._pod.container(self._container.name).is_oom:
             await reader.flush()
@@ -182,18 +184,13 @@ class PodService(SupervisedService):
 
     async def _read_ends(self, sizes: dict[int, int]) -> tuple[TrailerReader, OutputTail]:
         offsets = {number: max(0, size - LOG_EXCERPT_CHARS) for number, size in sizes.items()}
-        said, has_begun = OutputTail(), False
-        reader = TrailerReader(self._command.nonce, said)
-        if any(sizes.values()):
-            async with self._pod.linked(self._container.name) as link:
-                await link.send(order(SupervisorOrder.FOLLOW, KEY, *offsets.values()))
-                while any(offsets[number] < size for number, size in sizes.items()):
-                    kind, data = await link.next()
-                    if kind in {SupervisorAnswer.STDOUT, SupervisorAnswer.STDERR}:
-                        offsets[int(kind)] += len(data)
-                        await reader.feed(int(kind), data)
-                    elif kind is SupervisorAnswer.BEGUN:
-                        has_begun = True
-                    elif kind is SupervisorAnswer.UNKNOWN or (has_begun and kind is not SupervisorAnswer.CLOCK):
-                        break
+        reader = TrailerReader(self._command.nonce, said := OutputTail())
+        reader.offsets = dict(offsets)
+        async with aclosing(self._supervisor.follow(KEY, None, reader)) as frames:
+            while any(offsets[number] < size for number, size in sizes.items()):
+                kind, data = await anext(frames)
+                if kind not in STREAM_OF:
+                    break
+                offsets[STREAM_OF[kind]] += len(data)
+                await reader.feed(STREAM_OF[kind], data)
         return reader, said

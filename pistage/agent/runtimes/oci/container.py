@@ -10,8 +10,8 @@ import hashlib
 import json
 import os
 import stat
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager, closing, suppress
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import Final
 
@@ -20,6 +20,7 @@ from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.private_engine import ENGINE
 from pistage.agent.runtimes.common.volumes import SEEDED
 from pistage.agent.runtimes.oci import runc
+from pistage.agent.runtimes.oci.command import OciSupervisor
 from pistage.agent.runtimes.oci.images.store import StoredImage
 from pistage.agent.runtimes.oci.machine import OciMachine, container_creation_error, make_directory
 from pistage.agent.runtimes.oci.specification import (
@@ -29,7 +30,7 @@ from pistage.agent.runtimes.oci.specification import (
     specification_of,
     with_privileges,
 )
-from pistage.agent.runtimes.oci.supervisor_connection import LinkBrokenError, SocketLink, is_listening, listen
+from pistage.agent.runtimes.oci.supervisor_connection import listen
 from pistage.agent.runtimes.oci.tools import ToolError
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.core.plans.plan import FailureClass
@@ -42,7 +43,7 @@ _GONE_S: Final = 60.0
 _AGAIN_S: Final = 0.05
 
 
-class OciContainer:
+class OciContainer(OciSupervisor):
     """Starts, stops and connects to one container of an attempt.
 
     Creating this object does not create the container. The container may not exist yet, or may have been started before
@@ -52,15 +53,13 @@ class OciContainer:
     def __init__(
         self, machine: OciMachine, attempt_id: str, name: str, setup: Callable[[], list[bytes]] = list
     ) -> None:
+        super().__init__(machine, machine.attempts / attempt_id / name)
         self._setup = setup
-        self._machine = machine
         self._attempt_id = attempt_id
         self._child: int | None = None  # pid of runc, if this agent process started it
         self._turn = asyncio.Lock()
         self.name = name
         self.id = f"{attempt_id}-{name}"
-        self.bundle = machine.attempts / attempt_id / name
-        self.home = self.bundle / "home"  # mounted in the container as the supervisor's directory
 
     async def start(
         self,
@@ -112,8 +111,8 @@ class OciContainer:
         await helper.start(image, OciContainerOptions(mounts=aside), None)
         async with helper.linked() as link:
             await link.turn_into("seed", *(one.target for pair in zip(volumes, aside, strict=True) for one in pair))
-            said = link.take_unread()
-            while more := await asyncio.get_running_loop().sock_recv(link.socket, 4096):
+            said = b""
+            while more := await link.read():
                 said += more
         await helper.remove()
         if said != b"done":
@@ -130,34 +129,6 @@ class OciContainer:
             target.mkdir() if stat.S_ISDIR(os.fstat(descriptor).st_mode) else target.touch()
         (self.bundle / "config.json").write_text(specification, encoding="ascii")
 
-    @asynccontextmanager
-    async def linked(self) -> AsyncIterator[SocketLink]:
-        """Open a connection to the container's supervisor for the duration of the block."""
-        with closing(SocketLink(self.bundle)) as link:
-            yield link
-
-    async def carry_out(self, *orders: bytes) -> None:
-        """Send the encoded requests `orders`, such as file writes, to the container's step supervisor, and wait until
-        they are done.
-
-        Raise `ExecutionError` if one fails.
-        """
-        async with self.linked() as link:
-            await link.carry_out(*orders)
-
-    @property
-    def is_there(self) -> bool:
-        """Return whether the container is running, starting, or has only just exited."""
-        return is_listening(self.bundle)
-
-    async def answers(self) -> bool:
-        """Return whether the container's supervisor responds, waiting for it if it is still starting."""
-        try:
-            await self.carry_out()
-        except LinkBrokenError:
-            return False
-        return True
-
     def become(self, user: str) -> bytes:
         """Return the step supervisor request that switches to `user`, a user in the container's image.
 
@@ -171,12 +142,6 @@ class OciContainer:
             reason = f"this agent cannot run as the user {user}: {'; '.join(privileges.lacks)}"
             raise ExecutionError(FailureClass.REFUSED, reason)
         return b""
-
-    @property
-    def has_killed_for_memory(self) -> bool:
-        """Return whether the OOM killer has killed a process in the container. Only known while it runs."""
-        groups = self._machine.host.groups
-        return groups is not None and groups.has_killed(self.id)
 
     async def stop(self) -> None:
         """Kill all the container's processes and wait until they are gone, leaving its files in place.

@@ -14,10 +14,10 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError
-from pistage.agent.runtimes.oci.command import OciCommand
 from pistage.agent.runtimes.oci.container import OciContainer
 from pistage.agent.runtimes.oci.machine import OciMachine
 from pistage.agent.runtimes.oci.mounts import WORKSPACE_DIRECTORY
+from pistage.agent.runtimes.supervisor.command import SupervisedCommand, nonce_of
 from pistage.background import all_of, start_in_group
 from pistage.core import ids
 from pistage.core.plans.plan import FailureClass
@@ -74,14 +74,14 @@ class AttemptContainers:
             self._open.add(name)
         return container
 
-    def command(self, name: str, key: str) -> OciCommand:
+    def command(self, name: str, key: str) -> SupervisedCommand:
         """Return an object for starting or following the command with the id `key` in the container `name`.
 
         This does not start the command.
         """
         if (salt := self._notebook.read(_SALT)) is None:
             self._notebook.write(_SALT, salt := os.urandom(12).hex())
-        return OciCommand(self.named(name), key, salt)
+        return SupervisedCommand(self.named(name), key, nonce_of(salt, key))
 
     def is_used(self, name: str) -> bool:
         """Return whether the journal shows that a command may already have started in the container `name`."""

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -30,7 +30,6 @@ from pistage.agent.runtimes.common.step_users import marked_if_private
 from pistage.agent.runtimes.common.volumes import RUN_RESOURCE_PREFIX, declared_name, own_volumes
 from pistage.agent.runtimes.gateway.attempt import AttemptGateway
 from pistage.agent.runtimes.oci.best_effort import possible_resources, with_possible_user
-from pistage.agent.runtimes.oci.command import OciCommand
 from pistage.agent.runtimes.oci.container import JoinedNetworks, OciContainer
 from pistage.agent.runtimes.oci.containers import AttemptContainers
 from pistage.agent.runtimes.oci.images.store import StoredImage
@@ -39,8 +38,8 @@ from pistage.agent.runtimes.oci.mounts import check_volumes, empty_volumes, moun
 from pistage.agent.runtimes.oci.private_engine import OciEngine, with_socket
 from pistage.agent.runtimes.oci.scripts import OciPackages
 from pistage.agent.runtimes.oci.services import OciService
-from pistage.agent.runtimes.oci.specification import HOME, OciContainerOptions
-from pistage.agent.runtimes.oci.supervisor_connection import LinkBrokenError, SocketLink
+from pistage.agent.runtimes.oci.specification import OciContainerOptions
+from pistage.agent.runtimes.supervisor.command import SupervisedCommand
 from pistage.agent.runtimes.supervisor.file_requests import SupervisorFileTree
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.ports import forward_argv, wait_until_forwarding
@@ -51,7 +50,6 @@ from pistage.agent.runtimes.supervisor.requests import (
     secret_orders,
     secret_removals,
 )
-from pistage.agent.runtimes.supervisor.socket_pipes import SocketPipes
 from pistage.core.phases import Phase
 from pistage.core.plans.env_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, Step
@@ -89,7 +87,7 @@ class OciExecutor:
         self._containers = AttemptContainers(
             machine, assign.attempt_id, notebook, lambda: bundle_orders(self.provisions)
         )
-        self._commands: list[OciCommand] = []
+        self._commands: list[SupervisedCommand] = []
         self._services = [
             OciService(service, f"s{index}", self._containers, self._images, notebook, machine=machine, assign=assign)
             for index, service in enumerate(assign.task.services)
@@ -130,12 +128,14 @@ class OciExecutor:
         return (await self._images.ensure(image, None)).id
 
     def gateway(self) -> AttemptGateway:
-        store, start = self._machine.images.gateway, partial(self._pipes_to, ENGINE)
+        store, start = self._machine.images.gateway, self._containers.named(ENGINE).pipes_to
         return AttemptGateway(store, self._assign, self._notebook, self._fetch_login, start, remark=self.pulls.remark)
 
     async def start(self, context: Context, command: StepCommand) -> RunningCommand:
         running = self._containers.command(context.id, command.key)
-        if self._notebook.is_inherited and (self._notebook.read(_STARTED + command.key) or running.has_spool):
+        if self._notebook.is_inherited and (
+            self._notebook.read(_STARTED + command.key) or self._containers.named(context.id).has_spool(command.key)
+        ):
             return running
         command, before = await self._prepared(context, command)
         await self._forward_ports(context)
@@ -162,18 +162,8 @@ class OciExecutor:
 
     async def shell(self, context: Context, command: StepCommand) -> ShellLauncher:
         command, before = await self._prepared(context, command)
-        pipes = await self._pipes_to(context.id, ["shell"], b"".join(before))
+        pipes = await self._containers.named(context.id).pipes_to(["shell"], b"".join(before))
         return ShellLauncher(pipes=pipes, env=command.env, workdir=command.workdir)
-
-    async def _pipes_to(self, container: str, words: Sequence[str], before: bytes = b"") -> SocketPipes:
-        """Run the supervisor's subcommand `words` in a container after the requests `before`, and connect to it."""
-        link = SocketLink(self._containers.named(container).bundle)
-        try:
-            await link.turn_into(*words, before=before)
-        except BaseException:
-            link.close()
-            raise
-        return SocketPipes(link.socket, link.take_unread())
 
     async def _prepared(self, context: Context, command: StepCommand) -> tuple[StepCommand, list[bytes]]:
         """Return the command with its full environment, and the setup requests that must precede its start.
@@ -257,19 +247,13 @@ class OciExecutor:
         return await self._small_files(step.context, output_files.variables_directory(step.id), ENV)
 
     async def summary(self, step: Step, bytes_max: int) -> bytes:
-        async def container() -> OciContainer:
-            return self._containers.named(step.context)
-
-        tree = OciTree(container, top=output_files.SUMMARIES)
+        tree = SupervisorFileTree(self._containers.named(step.context), top=output_files.SUMMARIES)
         return await tree.start_of_file(output_files.summary_name(step.id), bytes_max)
 
     async def _small_files(self, context_id: str, directory: str, variable: str) -> Mapping[str, bytes]:
-        async def container() -> OciContainer:
-            return self._containers.named(context_id)
-
         if not self._containers.is_used(context_id):
             return {}
-        return await OciTree(container, top=directory).small_files(variable)
+        return await SupervisorFileTree(self._containers.named(context_id), top=directory).small_files(variable)
 
     async def workspace(self) -> FileTree:
         """Return the workspace, accessed through a dedicated container.
@@ -292,8 +276,8 @@ class OciExecutor:
             own += await self._marked(context, [WORKSPACE])
             await container.carry_out(order(SupervisorOrder.DIRECTORIES, owner, "--", *own))
 
-        become = self._containers.named(_FILES).become(user)
-        return OciTree(partial(self._containers.opened, _FILES, make), top=WORKSPACE, become=become)
+        helper, prepare = self._containers.named(_FILES), partial(self._containers.opened, _FILES, make)
+        return SupervisorFileTree(helper, top=WORKSPACE, become=helper.become(user), prepare=prepare)
 
     async def known_user(self, step: Step) -> str | None:
         context = self._assign.task.context_of(step)
@@ -310,7 +294,8 @@ class OciExecutor:
     async def files_of(self, step: Step) -> FileTree:
         context = self._assign.task.context_of(step)
         user = step.user or (await self._image(context)).configuration.user
-        return OciTree(partial(self._opened, context), top="/", become=self._containers.named(context.id).become(user))
+        container, prepare = self._containers.named(context.id), partial(self._opened, context)
+        return SupervisorFileTree(container, top="/", become=container.become(user), prepare=prepare)
 
     async def complaints(self) -> Sequence[str]:
         """Return messages that describe failed services."""
@@ -328,22 +313,3 @@ class OciExecutor:
             self._commands.pop().let_go()
         await self._containers.remove()
         self._packages.shelf.let_go(self._assign.attempt_id)
-
-
-class OciTree(SupervisorFileTree):
-    """Lists, reads and writes the files below `top` in an OCI container, through the step supervisor that runs in it.
-
-    The callback `opened` must ensure that the container is running, and return it.
-    """
-
-    def __init__(self, opened: Callable[[], Awaitable[OciContainer]], *, top: str, become: bytes = b"") -> None:
-        super().__init__(top, spools=HOME, become=become)
-        self._opened = opened
-
-    @asynccontextmanager
-    async def linked(self) -> AsyncIterator[SocketLink]:
-        async with (await self._opened()).linked() as link:
-            yield link
-
-    def broken(self, what: str) -> Exception:
-        return LinkBrokenError(what)

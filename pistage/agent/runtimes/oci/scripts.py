@@ -12,12 +12,12 @@ from contextlib import suppress
 from pistage.agent.runtimes.common import programs
 from pistage.agent.runtimes.common.contract import Exit, Provisions, Sink
 from pistage.agent.runtimes.common.packages import Packages
-from pistage.agent.runtimes.oci.command import OciCommand
 from pistage.agent.runtimes.oci.container import OciContainer
 from pistage.agent.runtimes.oci.images.store import StoredImage
 from pistage.agent.runtimes.oci.machine import OciMachine, container_creation_error, make_directory
 from pistage.agent.runtimes.oci.mounts import WORKSPACE_DIRECTORY
 from pistage.agent.runtimes.oci.specification import DirectoryMount, OciContainerOptions
+from pistage.agent.runtimes.supervisor.command import SupervisedCommand
 from pistage.core.plans.plan import Program
 
 
@@ -92,7 +92,7 @@ class OciPackages:
         if source.packages is not None:
             mounts.append(DirectoryMount(source=source.packages.absolute(), target=programs.INDEX, is_read_only=True))
         await installer.start(image, OciContainerOptions(mounts=mounts), ())
-        command = OciCommand(installer, "install", os.urandom(12).hex())
+        command = SupervisedCommand(installer, "install", os.urandom(12).hex())
 
         async def run(said: Sink) -> Exit:
             await command.start(words, {"HOME": "/tmp", **provisions.installer_env}, workdir="/", before=())

@@ -10,13 +10,13 @@ from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
 from pistage.agent.runtimes.common.volumes import own_volumes
 from pistage.agent.runtimes.oci.best_effort import possible_resources
-from pistage.agent.runtimes.oci.command import OciCommand
 from pistage.agent.runtimes.oci.container import OciContainer
 from pistage.agent.runtimes.oci.containers import AttemptContainers
 from pistage.agent.runtimes.oci.images.store import StoredImage
 from pistage.agent.runtimes.oci.machine import OciMachine
 from pistage.agent.runtimes.oci.mounts import empty_volumes, mounts_of
 from pistage.agent.runtimes.oci.specification import OciContainerOptions
+from pistage.agent.runtimes.supervisor.command import SupervisedCommand
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.requests import link_orders, secret_orders
 from pistage.agent.runtimes.supervisor.services import KEY, SupervisedService
@@ -57,7 +57,7 @@ class OciService(SupervisedService):
 
     async def launch(self, words: Sequence[str]) -> None:
         container = await self._containers.opened(self._name, self._make)
-        if not self._containers.command(self._name, KEY).has_spool:
+        if not container.has_spool(KEY):
             service, image = self._service, await self.image()
             own = (*own_volumes(self._assign, service), *empty_volumes(self._machine, self._assign, service))
             await container.carry_out(
@@ -80,7 +80,7 @@ class OciService(SupervisedService):
     async def check(self, key: str, words: Sequence[str], said: Sink) -> int:
         return (await (await self._started(key, words)).ended(said)).code
 
-    async def _started(self, key: str, words: Sequence[str], *orders: bytes) -> OciCommand:
+    async def _started(self, key: str, words: Sequence[str], *orders: bytes) -> SupervisedCommand:
         image, command = await self.image(), self._containers.command(self._name, key)
         before = [self._containers.named(self._name).become(self._service.user or image.user), *orders]
         env = {**self.command.env, **secret_paths(self.command)}
@@ -89,7 +89,8 @@ class OciService(SupervisedService):
         return command
 
     async def look(self) -> tuple[Exit | None, bytes]:
-        ended, said = self._containers.command(self._name, KEY).last_words(LOG_EXCERPT_CHARS)
-        if ended is None and self._containers.is_used(self._name) and not self._containers.named(self._name).is_there:
+        container = self._containers.named(self._name)
+        ended, said = container.last_words(self._containers.command(self._name, KEY), LOG_EXCERPT_CHARS)
+        if ended is None and self._containers.is_used(self._name) and not container.is_there:
             ended = Exit(code=_KILLED)
         return ended, said

@@ -13,8 +13,10 @@ from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Final
 
-from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.agent.runtimes.supervisor.file_requests import FramedLink
+from pistage.agent.runtimes.common.contract import STDOUT, ExecutionError
+from pistage.agent.runtimes.supervisor.connection import SupervisorLink
+from pistage.agent.runtimes.supervisor.listed_files import SupervisorCommandOutput
+from pistage.agent.runtimes.supervisor.socket_pipes import SocketPipes
 from pistage.core import limits
 from pistage.core.plans.plan import FailureClass
 
@@ -62,11 +64,11 @@ def is_listening(bundle: Path) -> bool:
     return True
 
 
-class SocketLink(FramedLink):
+class SocketLink(SupervisorLink):
     """A connection to the step supervisor of an OCI container, over a Unix socket in the container's directory
     (`bundle`).
 
-    It implements `SupervisorLink`. Methods raise `LinkBrokenError` if the connection breaks.
+    Methods raise `LinkBrokenError` if the connection breaks.
     """
 
     def __init__(self, bundle: Path) -> None:
@@ -82,8 +84,7 @@ class SocketLink(FramedLink):
         except OSError as error:
             raise LinkBrokenError(f"it cannot be reached ({error.strerror})") from None
 
-    def close(self) -> None:
-        """Close the connection. A command that was started through it keeps running."""
+    def drop(self) -> None:
         self.socket.close()
 
     async def write_in(self, data: bytes) -> None:
@@ -91,22 +92,18 @@ class SocketLink(FramedLink):
         async with _patience():
             await asyncio.get_running_loop().sock_sendall(self.socket, data)
 
-    async def has_rung(self) -> bool:
-        """Wait until the running command may have new output, and then return True.
+    async def read(self) -> bytes:
+        """Read without a deadline, because a command or a tunnel may be silent for any time."""
+        return await SocketPipes(self.socket, self._frames.rest()).read()
 
-        Return False if the connection has closed, which happens when the wrapper process around the command exits. Call
-        this only after the step supervisor has confirmed the command's start with the `BEGUN` response.
-        """
-        try:
-            return bool(await asyncio.get_running_loop().sock_recv(self.socket, _RECEIVED_BYTES))
-        except OSError:
-            return False
+    async def write(self, data: bytes) -> None:
+        await SocketPipes(self.socket).write(data)
 
-    async def receive(self) -> bytes:
+    async def receive(self) -> SupervisorCommandOutput:
         async with _patience():
             if not (data := await asyncio.get_running_loop().sock_recv(self.socket, _RECEIVED_BYTES)):
                 raise ConnectionResetError
-        return data
+        return SupervisorCommandOutput(STDOUT, data)
 
 
 @asynccontextmanager

@@ -4,6 +4,7 @@ The package contains one binary per architecture, built from supervisor/*.c by s
 nothing from an image or from a step's environment. `frames` and `requests` define its protocol, and `trailer` finds a
 command's exit status in its output. `listed_files` and `file_requests` transfer files, `services` and `ports` support
 services, and `shell` and `socket_pipes` provide debug shells. `channel` multiplexes subcommands over one connection.
+Each container runtime implements `connection`, on which `command` and `file_requests` are built.
 
 See docs/internals/decisions/0015-step-supervisor.md.
 """

@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 import struct
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
+from weakref import WeakValueDictionary
 
 from pistage.agent.runtimes.common.contract import ShellPipes
 from pistage.agent.runtimes.supervisor.frames import encode_words
@@ -28,10 +29,52 @@ _CREDIT: Final = b"A"  # the peer may send this many more bytes
 _EXIT: Final = b"X"  # the exit code, after all output
 _CLOSE: Final = b"C"  # closes the program's streams; the response frees the slot
 _PING: Final = b"P"
-_SLOTS_MAX, _INPUT_WINDOW, _CHUNK_BYTES_MAX, _FRAME_COST, UNKNOWN_USER = 64, 524_288, 65_536, 128, 4096  # channel.c
+_SLOTS_MAX, _INPUT_WINDOW, _CHUNK_BYTES_MAX, _FRAME_COST, UNKNOWN_USER = 64, 2**21, 65_536, 128, 4096  # channel.c
 _OUTPUT_WINDOW: Final = 512 * limits.KIB
+_CLOSED: Final = "the channel to its container was closed"
 _PING_S: Final = 15.0
 _PINGS_MAX: Final = 4  # pings are counted instead of seconds, so that a stall of the agent does not look like a hang
+
+
+class OpenChannels:
+    """Runs the channels to containers until each ends with its container. `begin` starts a background task."""
+
+    def __init__(
+        self, broken: type[Exception], begin: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None] | None]
+    ) -> None:
+        self._broken, self._begin = broken, begin
+        self._running: dict[asyncio.Task[None], tuple[str, SupervisorChannel]] = {}
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    def find(self, container: str) -> SupervisorChannel | None:
+        """Return a channel with a free slot to the container with this id."""
+        return next((one for to, one in self._running.values() if to == container and one.has_free_slot), None)
+
+    async def ensure(
+        self,
+        container: str,
+        connect: Callable[[], Awaitable[ShellPipes]],
+        is_paused: Callable[[], Awaitable[bool]] | None = None,
+    ) -> SupervisorChannel:
+        async with self._locks.setdefault(container, asyncio.Lock()):
+            if (channel := self.find(container)) is None:
+                channel = SupervisorChannel(await connect(), self._broken)
+                if (task := self._begin(channel.run(is_paused))) is None:
+                    raise self._broken("the agent is stopping")
+                self._running[task] = container, channel
+                task.add_done_callback(self._running.pop)
+        return channel
+
+    def end(self, container: str) -> None:
+        """End the channels to a container, in the background."""
+        for task, (to, channel) in self._running.items():
+            if to == container and not channel.end_reason:
+                channel.end_reason = _CLOSED
+                task.get_loop().call_soon(task.cancel)  # only a task that has started closes its connection
+
+    async def close(self) -> None:
+        if cancelled := [task for task in self._running if task.cancel()]:
+            await asyncio.wait(cancelled)
 
 
 class SupervisorChannel:
@@ -57,11 +100,11 @@ class SupervisorChannel:
 
     async def run(self, is_paused: Callable[[], Awaitable[bool]] | None = None) -> None:
         """Relay frames until the connection ends or hangs, or the container violates the protocol."""
-        reason = "the channel to its container was closed"
+        reason = _CLOSED
         try:
             async with running(self._write_frames(), self._ping(is_paused)):
                 await self._read_frames()
-        except ConnectionError as error:
+        except (ConnectionError, self.broken) as error:
             reason = str(error) or reason
         finally:
             self.end_reason = reason
@@ -122,7 +165,7 @@ class ChannelProcess:
 
     def __init__(self, channel: SupervisorChannel, number: int, request: bytes) -> None:
         self._channel, self._number = channel, number
-        self._frames: list[bytes] = []
+        self._frames: list[bytes | memoryview] = []
         self._output: deque[SupervisorCommandOutput] = deque()  # the supervisor waits while it fills the window
         self._credit, self._owed = 0, _OUTPUT_WINDOW  # credit for output: granted, and still to be granted
         self._queued = self._sent = 0  # bytes of input that the supervisor has not confirmed
@@ -154,7 +197,7 @@ class ChannelProcess:
         async with self._writing:
             for at in range(0, len(data), size):
                 await self._until(lambda: self._queued + self._sent + size <= _INPUT_WINDOW)
-                self._send(_INPUT, chunk := data[at : at + size])
+                self._send(_INPUT, chunk := memoryview(data)[at : at + size])
                 self._queued += len(chunk)
             await self._until(lambda: not self._queued + self._sent)
 
@@ -169,6 +212,9 @@ class ChannelProcess:
             await self.write_in(data)
 
     async def close(self) -> None:
+        self.drop()
+
+    def drop(self) -> None:
         """Close the program's streams, without signalling it."""
         self._send(_CLOSE, b"")
         self.is_closed = True
@@ -200,14 +246,14 @@ class ChannelProcess:
         self.has_changed.set()
         return True
 
-    def _send(self, kind: bytes, data: bytes) -> None:
+    def _send(self, kind: bytes, data: bytes | memoryview) -> None:
         if not self.is_closed:
             self._frames += (_HEAD.pack(kind, self._number, len(data)), data)
             self._channel.has_frames.set()
 
     async def _until(self, is_reached: Callable[[], bool]) -> None:
         while not is_reached():
-            if self._channel.end_reason or self.is_closed:
+            if self._channel.end_reason or self.is_closed or self._start_error:
                 raise self._channel.broken(self._channel.end_reason or "the program's streams were closed")
             self.has_changed.clear()
             await self.has_changed.wait()

@@ -48,7 +48,7 @@ class TrailerReader:
     """
 
     def __init__(self, nonce: str, sink: Sink, *, is_from_start: bool = False) -> None:
-        self._sink = sink
+        self.sink = sink
         self.scanners = {stream: TrailerScanner(nonce) for stream in (STDOUT, STDERR)}
         self.offsets = {stream: 0 if is_from_start else sink.length_of(stream) for stream in self.scanners}
 
@@ -72,7 +72,7 @@ class TrailerReader:
 
     async def _write(self, stream: int, text: bytes) -> None:
         if text:
-            await self._sink.write(stream, self.offsets[stream], text)
+            await self.sink.write(stream, self.offsets[stream], text)
             self.offsets[stream] += len(text)
 
 

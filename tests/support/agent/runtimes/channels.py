@@ -3,12 +3,13 @@
 import asyncio
 import struct
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
 
-from pistage.agent.runtimes.docker.engine.channels import OpenChannels
-from pistage.agent.runtimes.supervisor.channel import ChannelProcess, SupervisorChannel
+from pistage.agent.runtimes.docker.engine.errors import ChannelError, EngineError
+from pistage.agent.runtimes.supervisor.channel import ChannelProcess, OpenChannels, SupervisorChannel
 
 HEAD = struct.Struct(">cBI")
 #: Returns the output and the exit code of a subcommand. Without a code, the channel breaks after the output.
@@ -65,7 +66,12 @@ class ChannelEngine:
     """A fake engine with one running container. Each new channel gets the next of `connections`."""
 
     def __init__(self, *connections: QueuedPipes) -> None:
-        self.channels, self._connections, self._open = self, list(connections), OpenChannels()
+        self.channels, self._connections, self._open = (
+            self,
+            list(connections),
+            OpenChannels(ChannelError, asyncio.create_task),  # noqa: TID251 - as in `Engine`
+        )
+        self.has_supervisor = True
         self.find, self.close = self._open.find, self._open.close
 
     async def ensure(self, container: str, *_: object) -> Any:
@@ -73,6 +79,14 @@ class ChannelEngine:
             return self._connections.pop(0)
 
         return await self._open.ensure(container, connect)
+
+    def packed(self, container: str, path: str, **_: object) -> Any:
+        if not self.has_supervisor:
+            raise EngineError(404, "missing")
+        return nullcontext()
+
+    async def status(self, container: str) -> str:
+        return "running"
 
     async def opened(self) -> str:
         return "c"

@@ -33,10 +33,10 @@ from pistage.agent.runtimes.docker.engine import aiodocker_adapter
 from pistage.agent.runtimes.docker.engine.address import find_engine, socket_path
 from pistage.agent.runtimes.docker.engine.aiodocker_adapter import Stream
 from pistage.agent.runtimes.docker.engine.attached import UrgentReads
-from pistage.agent.runtimes.docker.engine.channels import OpenChannels
-from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
+from pistage.agent.runtimes.docker.engine.errors import ChannelError, EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.facts import EngineFacts
 from pistage.agent.runtimes.docker.engine.tar_stream import without_padding
+from pistage.agent.runtimes.supervisor.channel import OpenChannels
 from pistage.core.plans.plan import RegistryAuth
 from pistage.errors import PistageError
 from pistage.files import load_key_pair, tls_trusting_file
@@ -75,7 +75,7 @@ class Engine:
         self.absence_count = 0  # number of engine outages so far
         self._absences: deque[tuple[int, int, float]] = deque(maxlen=_ABSENCES_MAX)
         self.urgent = UrgentReads()
-        self.channels = OpenChannels()
+        self.channels = OpenChannels(ChannelError, asyncio.create_task)  # noqa: TID251 - `close` ends them
         self.is_away = False  # whether the engine is down, as detected by `watch`
         self._docker: aiodocker.Docker | None = None
         self._connector: aiohttp.BaseConnector | None = None
@@ -473,10 +473,6 @@ class Engine:
         """Create an exec in a running container and return its id."""
         answer = await self.json("POST", f"containers/{container}/exec", body=body)
         return str(answer["Id"])
-
-    async def exec_state(self, exec_id: str) -> dict[str, Any] | None:
-        """Return an exec's inspect data, or None if the engine has discarded it."""
-        return await self._or_none("exec inspect", lambda docker: docker.containers.exec(exec_id).inspect())
 
     # --- images ---------------------------------------------------------------------------------------------
 

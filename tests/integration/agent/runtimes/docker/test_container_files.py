@@ -8,17 +8,14 @@ import pytest
 
 from pistage.agent.runtimes.common.contract import STDOUT, ExecutionError, FileChangedError
 from pistage.agent.runtimes.docker.container_files import ContainerTree
+from pistage.agent.runtimes.docker.failures import translated_errors
+from pistage.agent.runtimes.docker.subcommands import start_subcommand
 from pistage.agent.runtimes.supervisor.channel import UNKNOWN_USER
 from pistage.agent.runtimes.supervisor.frames import SupervisorAnswer, frame
 from pistage.core.paths.selection import Selection
 from pistage.core.plans.plan import FailureClass
 from pistage.wire.bundles import BundleEntry, FileKind
-from tests.support.agent.runtimes.channels import (
-    ChannelEngine,
-    QueuedPipes,
-    ScriptedSupervisor,
-    answer,
-)
+from tests.support.agent.runtimes.channels import ChannelEngine, QueuedPipes, ScriptedSupervisor, answer
 
 RESPONSE = frame(SupervisorAnswer.VERB, b"")
 CONTENT = RESPONSE + b"abc"  # a file may look like a frame
@@ -77,17 +74,16 @@ async def test_subcommand_without_output_is_not_an_empty_workspace() -> None:
         (answer(b"O", 0, UNKNOWN_USER), FailureClass.FAILURE, "its image has no user or group node"),
         (answer(b"O", 0, 1), FailureClass.FAILURE, "cannot run /.pistage/supervisor as user node"),
         (answer(b"O", 0, 2), FailureClass.FAILURE, "a step has removed"),
-        (
-            b"OCI runtime exec failed: stat /.pistage/supervisor: no such file",
-            FailureClass.FAILURE,
-            "a step has removed",
-        ),
+        (b"stat /.pistage/supervisor: no such file", FailureClass.LOST, "unexpected output"),
+        (b"any other wording", FailureClass.FAILURE, "a step has removed"),
         (answer(b"O", 0, 12), FailureClass.LOST, "could not start a process"),
         (b"", FailureClass.LOST, "was closed"),
     ],
 )
 async def test_failed_start_is_lost_only_if_a_retry_can_help(output: bytes, failure: FailureClass, reason: str) -> None:
-    async with a_tree(QueuedPipes(output)) as tree:
-        with pytest.raises(ExecutionError, match=reason) as caught:
-            await tree.home()
+    engine: Any = ChannelEngine(QueuedPipes(output))
+    engine.has_supervisor = "removed" not in reason
+    with pytest.raises(ExecutionError, match=reason) as caught, translated_errors():
+        await start_subcommand(engine, "c", "respond", user="node")
+    await engine.close()
     assert caught.value.failure is failure

@@ -20,7 +20,7 @@ from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.executor import DockerExecutor
 from pistage.agent.runtimes.docker.policy import ContainerSpec
 from pistage.agent.runtimes.docker.runtime import DockerRuntime
-from pistage.agent.runtimes.docker.shared_container import ExecProcess
+from pistage.agent.runtimes.supervisor.command import SupervisedCommand
 from pistage.config.services import AgentConfig
 from pistage.core.plans.languages import Installer
 from pistage.core.plans.plan import Attachment, FailureClass, Network, Program, Service, Step, Task
@@ -182,10 +182,10 @@ async def test_package_install_shared_by_two_attempts_survives_the_cancellation_
 ) -> None:
     engine = SlowEngine()
 
-    async def ended(process: ExecProcess, _: object) -> Exit:
+    async def ended(process: SupervisedCommand, _: object) -> Exit:
         return Exit(code=await engine.wait(process.container))
 
-    monkeypatch.setattr(ExecProcess, "ended", ended)
+    monkeypatch.setattr(SupervisedCommand, "ended", ended)
     program = Program(
         language="python", text="x", command=("python",), requirements=("requests",), installer=Installer.PIP
     )

@@ -14,15 +14,13 @@ import pytest
 
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError
-from pistage.agent.runtimes.docker.engine.channels import OpenChannels
+from pistage.agent.runtimes.docker.command import DockerContainer
 from pistage.agent.runtimes.docker.engine.errors import ChannelError, EngineError
-from pistage.agent.runtimes.docker.shared_container import ExecProcess
 from pistage.agent.runtimes.docker.spool import read_stopped
-from tests.support.agent.runtimes.channels import (
-    ChannelEngine,
-    QueuedPipes,
-    ScriptedSupervisor,
-)
+from pistage.agent.runtimes.supervisor.channel import OpenChannels
+from pistage.agent.runtimes.supervisor.command import SupervisedCommand
+from pistage.agent.runtimes.supervisor.frames import SupervisorAnswer, frame
+from tests.support.agent.runtimes.channels import ChannelEngine, QueuedPipes, ScriptedSupervisor
 
 NONCE = "0" * 24
 COMPLAINT = b'connection error: desc = "transport: Error while dialing dial unix containerd.sock"\r\n'
@@ -53,16 +51,21 @@ async def test_engine_errors_and_broken_channels_change_neither_log_nor_result()
         verbs.append(words[0])
         if words[0] == "drain":
             return [], 0
-        rest = b"first\nsecond\n"[int(words[2]) :] + trailer
-        return ([(STDOUT, rest[:-9])], None) if len(verbs) == 2 else ([(STDOUT, rest), (STDERR, trailer)], 1)
+        rest = b"first\nsecond\n"[sink.length_of(STDOUT) :] + trailer
+        start = frame(SupervisorAnswer.CLOCK, b"1") + frame(SupervisorAnswer.BEGUN, b"")
+        if len(verbs) == 2:
+            return [(STDOUT, start + frame(SupervisorAnswer.STDOUT, rest[:-9]))], 137
+        return [(STDOUT, start + frame(SupervisorAnswer.STDOUT, rest) + frame(SupervisorAnswer.STDERR, trailer))], 0
 
-    engine: Any = ChannelEngine(QueuedPipes(COMPLAINT), ScriptedSupervisor(respond), ScriptedSupervisor(respond))
+    engine: Any = ChannelEngine(
+        QueuedPipes(COMPLAINT), ScriptedSupervisor(lambda _: ([], None)), ScriptedSupervisor(respond)
+    )
     sink = Kept()
     sink.streams[STDOUT] = b"fir"  # received before the engine went down
-    assert (await ExecProcess(engine, "c", "1", NONCE, user="").ended(sink)).code == 7
+    assert (await SupervisedCommand(DockerContainer(engine, "c", ""), "1", NONCE).ended(sink)).code == 7
     await engine.close()
     assert sink.streams == {STDOUT: b"first\nsecond\n", STDERR: b""}
-    assert verbs == ["drain", "spool", "spool"]
+    assert verbs == ["drain", "respond"] * 2
 
 
 class PackingEngine:
@@ -75,7 +78,7 @@ class PackingEngine:
         return {"State": {"Status": "exited"}}
 
     @asynccontextmanager
-    async def packed(self, container: str, path: str) -> AsyncIterator[asyncio.StreamReader]:
+    async def packed(self, container: str, path: str, **_: object) -> AsyncIterator[asyncio.StreamReader]:
         reader = asyncio.StreamReader()
         if path.endswith(("/out", "/err")):
             reader.feed_data(self._tars.pop(0) if len(self._tars) > 1 else self._tars[0])
@@ -108,7 +111,7 @@ async def test_truncated_tar_is_downloaded_again_and_then_an_engine_error(tar: b
 class RefusingEngine:
     """A fake engine that rejects execs while the container keeps running."""
 
-    channels = OpenChannels()
+    channels = OpenChannels(ChannelError, asyncio.create_task)  # noqa: TID251 - as in `Engine`
 
     async def status(self, container: str) -> str:
         return "running"
@@ -128,7 +131,7 @@ class RefusingEngine:
 
 async def test_spool_of_a_running_container_is_not_downloaded() -> None:
     with pytest.raises(ExecutionError, match="no room for an exec") as raised:
-        await ExecProcess(RefusingEngine(), "c", "1", NONCE, user="").ended(Kept())
+        await SupervisedCommand(DockerContainer(RefusingEngine(), "c", ""), "1", NONCE).ended(Kept())
     assert raised.value.is_cut_off
 
 
@@ -170,7 +173,9 @@ async def test_download_from_a_starved_container_is_logged_only_if_its_steps_run
     owner: str, received: bytes, logged: bytes, gaps: list[tuple[int, int]], trailer: bytes
 ) -> None:
     engine, sink = StarvedEngine(owner, b"first second" + trailer), KeptWithGaps(received)
-    assert (await ExecProcess(engine, "c", "1", NONCE, user=owner).ended(sink)).code == (7 if trailer else 137)
+    assert (await SupervisedCommand(DockerContainer(engine, "c", owner), "1", NONCE).ended(sink)).code == (
+        7 if trailer else 137
+    )
     assert (sink.streams, sink.gaps) == ({STDOUT: logged, STDERR: logged}, gaps)
 
 
@@ -179,7 +184,7 @@ async def test_command_that_may_still_run_is_not_reported_as_killed(lines: tuple
     engine = StarvedEngine("", b"")
     engine.lines = lines
     with pytest.raises(ExecutionError, match="no room for an exec"):
-        await ExecProcess(engine, "c", "1", NONCE, user="").ended(Kept())
+        await SupervisedCommand(DockerContainer(engine, "c", ""), "1", NONCE).ended(Kept())
 
 
 @pytest.mark.parametrize("lines", [None, (f"{supervisor.PATH} obey 1",)])
@@ -187,7 +192,7 @@ async def test_container_without_a_working_channel_is_given_up(lines: tuple[str,
     engine: Any = StarvedEngine("", b"last words")
     engine.start_exec, engine.lines = AsyncMock(side_effect=ChannelError("no memory")), lines
     engine.json, engine.kill, engine.wait = AsyncMock(), AsyncMock(), AsyncMock()
-    ended = ExecProcess(engine, "c", "1", NONCE, user="").ended(sink := Kept())
+    ended = SupervisedCommand(DockerContainer(engine, "c", ""), "1", NONCE).ended(sink := Kept())
     if lines is None:
         assert (await ended).is_oom
     else:

@@ -28,3 +28,13 @@ async def test_partial_trailer_is_logged_only_once_the_pod_has_ended(
         end = await master.finished(assign)
     expected = (FailureClass.LOST, b"at work\n\x01") if ends_pod else (None, b"at work\n")
     assert (end.result.failure, master.stdout(assign.attempt_id)) == expected
+
+
+async def test_all_steps_of_a_container_share_one_exec(
+    master: FakeMaster, start_agent: StartAgent, tmp_path: Path
+) -> None:
+    async with a_simulated_cluster(tmp_path / "kubeconfig") as cluster:
+        await start_agent(runtime="kubernetes", kubeconfig=tmp_path / "kubeconfig", pull="missing")
+        await cluster.finish()
+        end = await master.run(task(*(script("work", id=str(at), context=f"c{1 + at % 2}") for at in range(1, 9))))
+    assert (end.result.failure, cluster.requests["exec"]) == (None, 2)

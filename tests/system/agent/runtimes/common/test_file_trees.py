@@ -23,10 +23,7 @@ from pistage.core.runtimes import WITH_IMAGES
 from pistage.wire import new_id
 from pistage.wire.bundles import BundleEntry, FileKind
 from tests.support.agent.fake_master import an_assign, script, task
-from tests.support.agent.runtimes.oci import (
-    ON_OCI,
-    oci_settings,
-)
+from tests.support.agent.runtimes.oci import ON_OCI, oci_settings
 from tests.support.kubernetes.agents import settings_in
 
 CACHE = Cache(paths=("x",), key="x")
@@ -291,11 +288,13 @@ async def test_symlink_cannot_escape_the_workspace(room: Room, runtime: str, tmp
     await room.run(f"ln -s {outside} out")
     tree = await room.executor.workspace()
     assert [entry.kind for entry in (await tree.find(Selection(["out"]))).entries] == [FileKind.LINK]
+    link = BundleEntry(path="out/new/x", kind=FileKind.LINK, target="a")
+    for entry in (BundleEntry(path="out/x"), BundleEntry(path="out/x", kind=FileKind.DIRECTORY), link):
+        with pytest.raises(ExecutionError, match="Not a directory"):
+            await tree.write([entry], pieces(b""))
     if runtime in WITH_IMAGES:
         return  # the link's target is inside the container
     assert (await tree.find(Selection(["out/secret", "out/*"]))).entries == []
-    with pytest.raises(ExecutionError, match="cannot be written"):
-        await tree.write([BundleEntry(path="out/x", size=1)], pieces(b"x"))
     assert sorted(path.name for path in (tmp_path / "outside").iterdir()) == ["secret"]
 
 

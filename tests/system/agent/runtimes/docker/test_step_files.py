@@ -17,9 +17,7 @@ from pistage.core.plans.plan import FailureClass, Task
 from pistage.core.plans.runtime_expressions import Output
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent, nothing_left
-from tests.support.agent.runtimes.channels import (
-    replace_subcommand,
-)
+from tests.support.agent.runtimes.channels import replace_subcommand
 
 pytestmark = [pytest.mark.engine]
 
@@ -88,8 +86,8 @@ async def test_interrupted_read_is_repeated(
             with translated_errors():
                 raise EngineError(500, "OCI runtime exec failed")
         if event == "container stops":
-            await tree._engine.kill(await tree._opened(), "SIGKILL")
-            await tree._engine.wait(await tree._opened())
+            await tree._endpoint._engine.kill(await tree._endpoint._opened(), "SIGKILL")
+            await tree._endpoint._engine.wait(await tree._endpoint._opened())
         async with listing(tree, words) as stream:
             yield stream
 

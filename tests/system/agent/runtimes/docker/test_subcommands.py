@@ -12,15 +12,16 @@ from pistage.agent.runtimes.docker.executor import DockerExecutor
 from pistage.agent.runtimes.docker.shared_container import SharedContainer
 from pistage.agent.runtimes.docker.shell_exec import ShellExec
 from pistage.agent.runtimes.supervisor.channel import SupervisorChannel
+from pistage.background import running
 from pistage.core.model import State
 from pistage.core.plans.artifacts_and_caches import Artifact, FilesFrom
-from pistage.core.plans.plan import Block, FailureClass, Step, Task
+from pistage.core.plans.plan import Block, FailureClass, Resources, Step, Task
 from pistage.core.plans.runtime_expressions import Output
 from pistage.wire import StoredFiles
 from pistage.wire.bundles import BundleEntry, FileKind
 from tests.support.agent.fake_master import FakeMaster, program, script, task
 from tests.support.agent.fixtures import StartAgent, StopAgent, nothing_left
-from tests.support.agent.runtimes.contexts import client_of
+from tests.support.agent.runtimes.contexts import client_of, with_contexts
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.engine]
@@ -187,10 +188,11 @@ async def test_users_are_those_of_an_exec(master: FakeMaster, address: str) -> N
     assert "its image has no user or group eve" in result.reason
 
 
-async def test_artifact_below_a_link_replaces_no_file_of_the_container(
-    master: FakeMaster, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("target", "directory"), [("/tmp", "in/link"), ("..", "in/link/new/deep")])
+async def test_artifact_is_not_unpacked_through_a_link(
+    master: FakeMaster, monkeypatch: pytest.MonkeyPatch, target: str, directory: str
 ) -> None:
-    given = (StoredFiles(directory="in/link", bundle=await bundle_of(master, job(script("mkdir out; echo >out/a")))),)
+    given = (StoredFiles(directory=directory, bundle=await bundle_of(master, job(script("mkdir out; echo >out/a")))),)
     prepare = DockerExecutor.prepare
 
     async def no_contents() -> AsyncIterator[bytes]:
@@ -198,12 +200,12 @@ async def test_artifact_below_a_link_replaces_no_file_of_the_container(
 
     async def check_out_link(executor: DockerExecutor) -> None:
         await prepare(executor)
-        link = BundleEntry(path="in/link", kind=FileKind.LINK, mode=0o777, mtime_ns=0, target="/tmp")
+        link = BundleEntry(path="in/link", kind=FileKind.LINK, mode=0o777, mtime_ns=0, target=target)
         await (await executor.workspace()).write([link], no_contents())
 
     monkeypatch.setattr(DockerExecutor, "prepare", check_out_link)
-    end = await master.run(job(script("ls /tmp; readlink in/link; echo >out")), files=given)
-    assert master.stdout(end.attempt_id) == b"/tmp\n", end.result.reason
+    end = await master.run(job(script("echo >out")), files=given)
+    assert "Not a directory" in end.result.reason
 
 
 async def test_wrapper_that_a_stopped_channel_cannot_reap_has_ended(
@@ -212,3 +214,54 @@ async def test_wrapper_that_a_stopped_channel_cannot_reap_has_ended(
     monkeypatch.setattr("pistage.agent.runtimes.supervisor.channel._PING_S", 1.0)
     end = await master.run(job(script(f"kill -STOP {CHANNEL}; kill -9 $PPID; sleep 600")))
     assert end.result.exit_code == 137, end.result.reason
+
+
+@pytest.mark.parametrize(("user", "memory_bytes"), [(None, None), ("1001", 32 << 20)])
+async def test_single_step_with_files_needs_one_container(
+    master: FakeMaster, calls: Counter[str], user: str | None, memory_bytes: int | None
+) -> None:
+    def lone(text: str) -> Task:
+        body = task(script(text, user=user), artifacts=(Artifact(name="out", paths=("out",)),), shares_workspace=True)
+        return with_contexts(body, resources=Resources(memory_bytes=memory_bytes, cpus_milli=500))
+
+    first = await bundle_of(master, lone("mkdir out; head -c 70000000 /dev/zero >out/a"))
+    text = "mkdir out; stat -c%s in/a >out/size; find / -xdev -name supervisor >out/snapshot || true"
+    second = await bundle_of(master, lone(text), files=(StoredFiles(directory="in", bundle=first),))
+    assert master.files.contents(second) == {"size": b"70000000\n", "snapshot": b""}
+    assert calls == {"create": 2, "create_exec": 2, "unpack": 2}
+
+
+async def test_channel_survives_error_output_and_a_start_that_blocks(master: FakeMaster, address: str) -> None:
+    assign = await master.assign(job(script("echo on; until [ -e out ]; do sleep 0.1; done")))
+    await master.until(lambda: bool(master.stdout(assign.attempt_id)))
+    async with client_of(address) as client:
+        text = "echo warning >&2; rm /etc/passwd; mkfifo /etc/passwd; exec /.pistage/supervisor channel"
+        body = {"Cmd": ["sh", "-c", text], "AttachStdin": True, "AttachStdout": True, "AttachStderr": True}
+        stream = await client.start_exec(await client.create_exec(f"pistage-{assign.attempt_id}-c1", body))
+        channel = SupervisorChannel(ShellExec(stream, skips_errors=True), EOFError)
+        async with running(channel.run()):
+            channel.start(["/bin/true"], "ada")
+            assert await channel.start(["/bin/true"]).started() == 0
+            channel.start(["/bin/sh", "-c", "rm /etc/passwd; echo >/workspace/out"])
+            await master.finished(assign)
+    assert (await master.finished(assign)).result.state is State.SUCCEEDED
+
+
+async def test_restarted_agent_kills_leftover_processes_before_it_reads_artifacts(
+    master: FakeMaster, agent: Any, address: str, start_agent: StartAgent, stop_agent: StopAgent
+) -> None:
+    is_due = asyncio.Event()
+
+    async def stall(*_: object) -> None:
+        is_due.set()
+        await asyncio.Event().wait()
+
+    text = "mkdir out; echo >out/a; while :; do echo >>out/a; done &"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(DockerExecutor, "retire", lambda *_: None)
+        patch.setattr(DockerExecutor, "workspace", stall)
+        assign = await master.assign(job(script(text)))
+        await is_due.wait()
+        await stop_agent(agent)
+    await start_agent("docker", engine=address, pull="never")
+    assert (await master.finished(assign)).result.reason == ""

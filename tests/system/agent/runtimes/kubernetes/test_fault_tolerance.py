@@ -45,7 +45,7 @@ async def test_200_mb_of_logs_survive_agent_exec_and_api_server_failures(
         agent.start()
         await in_pod(restricted, assign, "touch /workspace/go1")
         await within(1)
-        execs = """$(ps -o pid,ppid,args | awk '!$2 && $4 == "attend" {print $1}')"""
+        execs = """$(ps -o pid,ppid,args | awk '!$2 && $4 == "channel" {print $1}')"""
         await in_pod(restricted, assign, f"set -e; kill -9 {execs}; touch /workspace/go2")
         await within(2)
         await spare_api_server.restart()
@@ -56,6 +56,15 @@ async def test_200_mb_of_logs_survive_agent_exec_and_api_server_failures(
         assert master.stderr(assign.attempt_id).split()[0].decode() == hashlib.sha256(stream.kept).hexdigest()
         master.check_output(assign.attempt_id)
         await all_deleted(restricted, info_of(master).id)
+
+
+async def test_step_continues_on_a_new_channel_if_the_first_hangs(
+    master: FakeMaster, start_agent: StartAgent, restricted: Namespace
+) -> None:
+    await start_agent(**settings_in(restricted, kubernetes_lease=20))
+    text = """echo 1; kill -STOP $(ps -o pid,args | awk '$3 == "channel" {print $1}'); echo 2"""
+    end = await master.run(task(script(text), script("true", id="2")))
+    assert (end.result.state, master.stdout(end.attempt_id)) == (State.SUCCEEDED, b"1\n2\n"), end.result.reason
 
 
 async def test_pod_stops_its_steps_without_an_agent_but_retains_logs(

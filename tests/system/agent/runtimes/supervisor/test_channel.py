@@ -17,7 +17,7 @@ from tests.support import nightly
 from tests.support.agent.runtimes.channels import HEAD
 
 ARGV = [str(supervisor.of_this_machine()), "channel"]
-WINDOW = 524_288
+WINDOW = 2**21
 
 
 @pytest.fixture

@@ -154,11 +154,10 @@ def test_command_output_is_spooled_with_an_exit_code_trailer(inside: Inside) -> 
         : >/.pistage/ready; echo input >in; printf 'cat; echo error >&2; exit 7' >tool; chmod +x tool
         PATH=/nowhere:/data:$PATH "$@" run key nonce /data in tool >out 2>err
         echo $?; cat out err /.pistage/key/out /.pistage/key/err
-        "$@" spool key 3 14 word 2>err; echo $?; cat err
     """
     end = "\x01nonce:7\n"
     out, err = f"input\n{end}", f"error\n{end}"
-    assert inside(script) == f"7\n{out}{err}{out}{err}word{out[3:]}1\nword{err[14:]}"
+    assert inside(script) == f"7\n{out}{err}{out}{err}"
 
 
 def test_obey_starts_a_command_only_from_a_complete_request(inside: Inside, tmp_path: Path) -> None:
@@ -199,12 +198,14 @@ def test_large_output_reaches_a_slow_reader_completely(inside: Inside) -> None:
     assert inside(script) == "".join(f"{number}\n" for number in range(1, 200001)) + "\x01nonce:0\n"
 
 
-def test_spool_is_readable_at_offsets_beyond_4_gib(inside: Inside) -> None:
+def test_spool_is_readable_at_offsets_beyond_4_gib(inside: Inside, tmp_path: Path) -> None:
+    (tmp_path / "data/request").write_bytes(order(SupervisorOrder.FOLLOW, "key", 5 << 30, 0))
     script = """
         mkdir /.pistage/key; echo 1 >/.pistage/key/pid; truncate -s 5G /.pistage/key/out; echo end >>/.pistage/key/out
-        "$@" spool key 5368709120 0 word 2>err; echo $?
+        : >/.pistage/ready
+        { cat request; until grep -qs end out; do sleep 0.01; done; } | "$@" respond >out; cat out
     """
-    assert inside(script) == "wordend\n0\n"
+    assert inside(script) == "B\0\0\0\0" + "1\0\0\0\4end\n"
 
 
 def test_files_are_listed_with_symlinks_and_read_only_if_unchanged(inside: Inside) -> None:

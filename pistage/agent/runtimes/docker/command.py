@@ -1,0 +1,193 @@
+"""Starts commands in a Docker container, and finds their results if the container stops or runs out of memory."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from pistage.agent.runtimes import supervisor
+from pistage.agent.runtimes.common.contract import ExecutionError, Exit, LaunchGate, Sink
+from pistage.agent.runtimes.common.output_tail import OutputTail
+from pistage.agent.runtimes.docker import spool
+from pistage.agent.runtimes.docker.archives import can_redirect_downloads
+from pistage.agent.runtimes.docker.engine.client import Engine
+from pistage.agent.runtimes.docker.engine.errors import ChannelError, EngineError, EngineGoneError
+from pistage.agent.runtimes.docker.engine.process_end import has_seen_kill
+from pistage.agent.runtimes.docker.main_process import wait_for_engine
+from pistage.agent.runtimes.docker.subcommands import NOT_STARTED, ChannelLink, run_subcommand, start_subcommand
+from pistage.agent.runtimes.supervisor.command import (
+    HAS_KILLED,
+    HAS_NOT_KILLED,
+    OOM_EXIT,
+    CommandFrames,
+    SupervisedCommand,
+    SupervisedContainer,
+)
+from pistage.agent.runtimes.supervisor.connection import SupervisorLink
+from pistage.agent.runtimes.supervisor.frames import SupervisorAnswer, SupervisorFrame, SupervisorOrder, order
+from pistage.agent.runtimes.supervisor.trailer import TrailerReader, exit_of
+from pistage.core.plans.plan import FailureClass
+
+_UNREACHABLE_S, _UNREACHABLE_TRIES = 120.0, 3  # after both, a container without a working channel is given up
+_STOPPING_S = 30.0
+_NOTHING_RUNS = 3
+_KILLED = frozenset({137, 143})  # exit codes for SIGKILL and SIGTERM
+
+
+class DockerContainer(SupervisedContainer):
+    """A container whose main process is the supervisor, as `user` sees it."""
+
+    broken = ChannelError
+
+    def __init__(self, engine: Engine, container: str, user: str = "") -> None:
+        self._engine, self.id, self._user = engine, container, user
+        self._failures: list[float] = []  # when channels failed, since the last one that worked
+
+    async def connect(self) -> SupervisorLink:
+        return ChannelLink(await start_subcommand(self._engine, self.id, "respond", user=self._user))
+
+    async def launch(self, key: str, about: Sequence[object], before: bytes, gate: LaunchGate) -> SupervisorLink:
+        if before:
+            await DockerContainer(self._engine, self.id).carry_out(before)
+        request = order(SupervisorOrder.EXEC, *about)
+        link = ChannelLink(await start_subcommand(self._engine, self.id, "obey", key, user=self._user))
+        gate.begin()
+        return await link.kept_after(link.write_in(request))
+
+    async def follow(self, key: str, link: SupervisorLink | None, reader: TrailerReader) -> CommandFrames:
+        """Yield the wrapper's own output, which applies backpressure and needs no disk, or else the spool files."""
+        if link is not None:
+            with link, contextlib.suppress(ChannelError):
+                while True:
+                    stream, data = await link.receive()
+                    yield SupervisorFrame(SupervisorAnswer(str(stream)), data)
+        elif await self._has_detached(key):
+            link = await DockerContainer(self._engine, self.id).connect()
+            await link.kept_after(link.carry_out())
+            self._failures = []
+            async with contextlib.aclosing(super().follow(key, link, reader)) as frames:
+                async for found in frames:
+                    yield found
+        else:
+            yield SupervisorFrame(SupervisorAnswer.UNKNOWN, b"")
+
+    async def _has_detached(self, key: str) -> bool:
+        """Keep a command from blocking on a channel that nobody reads. Return False if it has not started."""
+        try:
+            code = await run_subcommand(self._engine, self.id, "drain", key, user=self._user)
+        except ExecutionError:  # a step may have removed its user
+            return True
+        if code not in {0, _NOTHING_RUNS}:
+            raise ChannelError(f"its container's supervisor exited with {code}")
+        return code == 0
+
+    async def signal(self, key: str, name: str) -> None:
+        """Send the signal with an exec of its own, so that a channel that hangs cannot delay it."""
+        body = {"Cmd": [supervisor.PATH, "tell", name, key], "User": "0", "AttachStdout": True, "AttachStderr": True}
+        with contextlib.suppress(EngineGoneError, EngineError):
+            await self._engine.detach_exec(await self._engine.create_exec(self.id, body))
+
+    async def diagnose(self, command: SupervisedCommand, last: SupervisorFrame, sink: Sink) -> Exit:
+        known = await self._engine.inspect(self.id) or {"State": {"Status": "gone"}}
+        if await self._has_killed_for_memory(command.key, known):
+            return OOM_EXIT
+        if known["State"]["Status"] != "running":
+            return await self._read_stopped(command, sink)
+        if last.kind is SupervisorAnswer.UNKNOWN:
+            reason = "the command could not be started in its container; see its log"
+            raise ExecutionError(FailureClass.FAILURE, reason, exit_code=NOT_STARTED)
+        return Exit(code=137)
+
+    async def finish(self, command: SupervisedCommand, sink: Sink) -> Exit:
+        while True:
+            try:
+                return await self._read(command, sink)
+            except EngineGoneError as gone:
+                await wait_for_engine(self._engine, gone)
+            except EngineError as error:
+                reason = f"its container is gone: {error.message}"
+                raise ExecutionError(FailureClass.LOST, reason, is_cut_off=True) from None
+
+    async def _read(self, command: SupervisedCommand, sink: Sink) -> Exit:
+        try:
+            return await command.read(sink)
+        except (EngineError, EngineGoneError) as error:
+            if await self._is_starved(command.key):
+                return await self._read_starved(command, sink)
+            if self._is_unreachable(error):
+                known = await self._engine.inspect(self.id)
+                if known and has_seen_kill(self._engine, known) and await self._engine.processes(self.id) is None:
+                    return await self._read_starved(command, sink)
+                await self._engine.kill(self.id, "SIGKILL")
+                await self._engine.wait(self.id)
+            elif isinstance(error, EngineGoneError) or not await self._has_stopped():
+                raise
+        return await self._read_stopped(command, sink)
+
+    def _is_unreachable(self, error: Exception) -> bool:
+        times = self._failures = [*self._failures, time.monotonic()] if isinstance(error, ChannelError) else []
+        return len(times) >= _UNREACHABLE_TRIES and times[-1] - times[0] >= _UNREACHABLE_S
+
+    async def _is_starved(self, key: str) -> bool:
+        """Return whether the wrapper has exited in a running container that has run out of memory.
+
+        If files in memory fill the container, a kill frees nothing, and no helper can start.
+        """
+        known = await self._engine.inspect(self.id)
+        if known is None or known["State"]["Status"] != "running" or not has_seen_kill(self._engine, known):
+            return False
+        wrappers = [f"{supervisor.PATH} {verb} {key} " for verb in ("obey", "run")]
+        lines = await self._engine.processes(self.id)
+        return lines is not None and not any(one in f"{line} " for one in wrappers for line in lines)
+
+    async def _read_starved(self, command: SupervisedCommand, sink: Sink) -> Exit:
+        """Download the saved output of a command whose container is too full for an exec, and return the exit status.
+
+        If the download could contain another file, only its exit status is used, and unread output becomes a gap.
+        """
+        target = OutputTail() if can_redirect_downloads(await self._engine.inspect(self.id)) else sink
+        scanners = await spool.read_stopped(self._engine, self.id, command.key, command.nonce, target)
+        for stream in scanners:
+            if target.length_of(stream) > sink.length_of(stream):
+                await sink.note_gap(stream, sink.length_of(stream))
+        return exit_of(scanners) or OOM_EXIT
+
+    async def _has_stopped(self) -> bool:
+        """Wait briefly for the container to stop, and return whether it did.
+
+        The engine only reports a stop some time after the processes are gone.
+        """
+        try:
+            async with asyncio.timeout(_STOPPING_S):
+                await self._engine.wait(self.id)
+        except TimeoutError:
+            return False
+        return True
+
+    async def _read_stopped(self, command: SupervisedCommand, sink: Sink) -> Exit:
+        """Copy a command's saved output from its stopped container to `sink`, and return the command's exit status.
+
+        Raise `ExecutionError` (`lost`) if the command was still running when the container stopped, unless the kernel
+        killed the container for its memory usage.
+        """
+        ended = exit_of(await spool.read_stopped(self._engine, self.id, command.key, command.nonce, sink))
+        if ended is not None and (ended.code not in _KILLED or ended.is_oom):
+            return ended
+        state = (await self._engine.inspect(self.id) or {}).get("State") or {}
+        if state.get("OOMKilled") and state.get("ExitCode") == OOM_EXIT.code:
+            return OOM_EXIT
+        raise ExecutionError(FailureClass.LOST, "its container stopped while the command was running")
+
+    async def _has_killed_for_memory(self, key: str, known: Mapping[str, Any]) -> bool:
+        """Return whether the kernel has OOM-killed a process in the container since the command started.
+
+        Evidence from outside counts only if the supervisor cannot tell, because it may be missing or concern an earlier
+        command.
+        """
+        with contextlib.suppress(EngineError, ChannelError):
+            if (code := await run_subcommand(self._engine, self.id, "oom", key)) in {HAS_KILLED, HAS_NOT_KILLED}:
+                return code == HAS_KILLED
+        return has_seen_kill(self._engine, known)

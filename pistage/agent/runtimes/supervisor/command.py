@@ -1,0 +1,115 @@
+"""Runs a command under the supervisor exactly once, and reads its log and result, in every container runtime.
+
+The supervisor's wrapper (run.c) saves both streams in spool files, and ends each with a trailer that has a nonce and
+the exit status. After a broken connection or a restart, the agent continues at the offsets that its log has reached.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from abc import abstractmethod
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from contextlib import aclosing
+from typing import Final
+
+from pistage.agent.runtimes.common.contract import STDERR, STDOUT, Exit, LaunchGate, Sink
+from pistage.agent.runtimes.supervisor.connection import SupervisorEndpoint, SupervisorLink
+from pistage.agent.runtimes.supervisor.frames import SupervisorAnswer, SupervisorFrame, SupervisorOrder, order
+from pistage.agent.runtimes.supervisor.requests import start_arguments
+from pistage.agent.runtimes.supervisor.trailer import TrailerReader
+
+STREAM_OF: Final = {SupervisorAnswer.STDOUT: STDOUT, SupervisorAnswer.STDERR: STDERR}
+OOM_EXIT: Final = Exit(code=137, is_oom=True)
+HAS_KILLED, HAS_NOT_KILLED = 4, 5  # exit codes of the supervisor's `oom` (run.c)
+CommandFrames = AsyncGenerator[SupervisorFrame, None]
+
+
+class SupervisedContainer(SupervisorEndpoint):
+    """What a runtime contributes to its commands: their start, their signals and the reason for a missing result."""
+
+    id: str
+
+    @abstractmethod
+    async def launch(self, key: str, about: Sequence[object], before: bytes, gate: LaunchGate) -> SupervisorLink | None:
+        """Start a command with the `start_arguments` in `about`, and return the connection unless it has broken."""
+
+    @abstractmethod
+    async def signal(self, key: str, name: str) -> None: ...
+
+    @abstractmethod
+    async def diagnose(self, command: SupervisedCommand, last: SupervisorFrame, sink: Sink) -> Exit:
+        """Return the exit status of a command whose output has ended without a trailer, or raise `ExecutionError`."""
+
+    async def finish(self, command: SupervisedCommand, sink: Sink) -> Exit:
+        """Read the command's output until it has a result, despite broken connections."""
+        return await self.persist(lambda: command.read(sink))
+
+    async def follow(self, key: str, link: SupervisorLink | None, reader: TrailerReader) -> CommandFrames:
+        """Yield the output from the reader's offsets on, then why it has ended. `link` is the result of `launch`."""
+        with link or await self.connect() as opened:
+            await opened.write_in(order(SupervisorOrder.FOLLOW, key, *reader.offsets.values()))
+            while (found := await opened.next()).kind is not SupervisorAnswer.BEGUN:
+                if found.kind is SupervisorAnswer.UNKNOWN:
+                    yield found
+            yield SupervisorFrame(SupervisorAnswer.STDOUT, b"")  # even a silent command must not be launched again
+            while True:
+                if (found := await opened.next()).kind is not SupervisorAnswer.CLOCK:
+                    yield found
+
+
+class SupervisedCommand:
+    """A `RunningCommand` with a `key` that is unique in its container. Steps must not know its `nonce`."""
+
+    def __init__(self, place: SupervisedContainer, key: str, nonce: str) -> None:
+        self._place, self.container, self.key, self.nonce = place, place.id, key, nonce
+        self._link: SupervisorLink | None = None
+        #: Starts the command if the container turns out not to have received it.
+        self.relaunch: Callable[[], Awaitable[None]] | None = None
+
+    async def start(
+        self,
+        words: Sequence[str],
+        env: Mapping[str, str],
+        *,
+        workdir: str,
+        stdin: str = "",
+        before: Sequence[bytes] = (),
+        launch: LaunchGate | None = None,
+    ) -> None:
+        """Execute the requests `before`, and start the command line `words` unless it was already started."""
+        about = start_arguments(words, env, key=self.key, nonce=self.nonce, workdir=workdir, stdin=stdin)
+        self._link = await self._place.launch(self.key, about, b"".join(before), launch or LaunchGate())
+
+    def let_go(self) -> None:
+        """Close the connection of the start, if the output will not be read at once. The command keeps running."""
+        if self._link is not None:
+            self._link.drop()
+            self._link = None
+
+    async def ended(self, sink: Sink) -> Exit:
+        return await self._place.finish(self, sink)
+
+    async def read(self, sink: Sink) -> Exit:
+        """Copy the rest of the output to `sink` and return the exit status, unless the connection breaks."""
+        while True:
+            link, self._link, reader = self._link, None, TrailerReader(self.nonce, sink)
+            async with aclosing(self._place.follow(self.key, link, reader)) as frames:
+                while (found := await anext(frames, None)) and found.kind in STREAM_OF:
+                    self.relaunch = None
+                    await reader.feed(STREAM_OF[found.kind], found.data)
+                    if reader.exit is not None:
+                        return reader.exit
+            if found and found.kind is SupervisorAnswer.UNKNOWN and self.relaunch is not None:
+                await self.relaunch()
+                self.relaunch = None
+            elif found:
+                await reader.flush()
+                return await self._place.diagnose(self, found, sink)
+
+    async def signal(self, name: str) -> None:
+        self.relaunch = None
+        await self._place.signal(self.key, name)
+
+
+def nonce_of(salt: str, key: str) -> str:
+    return hashlib.sha256(f"{salt}/{key}".encode()).hexdigest()[:24]

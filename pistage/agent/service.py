@@ -305,8 +305,10 @@ class AgentService:
     def _disk_caches(self) -> list[DiskCache]:
         caches = self._own_caches()
         if isinstance(self._runtime, CachingRuntime):
-            own = self._runtime.disk_caches(lambda: {name for one in self._held() for name in one.task.images})
-            caches += self._builders.before_caches(own)
+            own = self._runtime.disk_caches(
+                lambda: self._builders.images.union(*(one.task.images for one in self._held()))
+            )
+            caches += map(self._builders.with_idle, own)
         return caches
 
     async def _keep_session(self) -> None:

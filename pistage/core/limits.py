@@ -26,6 +26,7 @@ SCRIPT_ARGUMENT_BYTES_MAX: Final = 120_000  # Linux rejects an argument of 128 K
 SCRIPT_ARGUMENTS_BYTES_MAX: Final = 512 * KIB  # arguments and environment together must stay below 2 MiB
 SCRIPT_REQUIREMENTS_MAX: Final = 200
 LAYER_CACHES_MAX: Final = 32  # unused layer caches per agent; the least recently used is evicted
+BUILDER_USES_MAX: Final = 10  # attempts per builder, because BuildKit retains memory after each build
 IDLE_BUILDERS_MAX: Final = 4  # idle builders per agent; the least recently used is removed
 LAYER_CACHE_SIZE: Final = "10GB"  # BuildKit evicts layers from a cache that exceeds this size
 PACKAGES_KEPT_MAX: Final = 32  # cached sets of installed packages per agent; the least recently used is evicted

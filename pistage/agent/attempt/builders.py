@@ -9,8 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import logging
+import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, Protocol, runtime_checkable
 
 from pistage.agent.attempt.build_results import GatewayHost
@@ -19,7 +22,7 @@ from pistage.agent.housekeeping import log_errors, retry_until_done
 from pistage.agent.journal.entries import JournalEntry, JournalError
 from pistage.agent.runtimes.common.contract import EngineHost, ExecutionError, RunningCommand, Runtime, StepCommand
 from pistage.agent.runtimes.common.disk_caches import CachedItem, DiskCache
-from pistage.agent.runtimes.common.layer_caches import DEBUGGED
+from pistage.agent.runtimes.common.layer_caches import DEBUGGED, item_name
 from pistage.agent.runtimes.common.output_tail import OutputTail
 from pistage.agent.runtimes.common.private_engine import BUILDER, DOCKER_HOST, ENGINE, reaches_engine, with_engine
 from pistage.agent.runtimes.common.registry.attempt_tags import PIN
@@ -30,6 +33,8 @@ from pistage.core.plans.builds import Build
 from pistage.core.plans.plan import Context, SequenceBlock, Step, Task
 from pistage.value import replace
 from pistage.wire import Assign, new_id
+
+log = logging.getLogger(__name__)
 
 _NOTES: Final = "builder-notes"  # journal key
 _WAIT_S: Final = 20.0  # for a script in a builder, or for its release or removal
@@ -87,6 +92,8 @@ class WarmBuilders:
             try:
                 if is_usable := await builder.succeeds(_PROBE):
                     builder.notes.entry, builder.task = entry, task
+                    builder.uses += 1
+                    log.info("attempt=%s reuses builder=%s", entry.assign.attempt_id, builder.id)
                     builder.is_released.clear()
                     return builder
             finally:
@@ -106,10 +113,11 @@ class WarmBuilders:
         """Take a builder back once the attempt's containers are gone. On return, it is idle or removed."""
         builder.notes.values[DEBUGGED] = entry.read(DEBUGGED)
         may_stay = may_stay and not (entry.read(DEBUGGED) or builder.notes.is_inherited)
+        may_stay = may_stay and builder.uses < limits.BUILDER_USES_MAX
         if may_stay and await builder.succeeds(f"{builder.gateway.reset_script} && {_RESET}") and self._idle_s:
             with suppress(JournalError):
                 entry.write(BUILDER, "")
-                builder.notes.entry = None
+                builder.notes.entry, builder.used_ns = None, time.time_ns()
                 self._idle[builder] = asyncio.get_running_loop().call_later(self._idle_s, self._retire, builder)
                 builder.is_released.set()
                 self._retire(*list(self._idle)[: -limits.IDLE_BUILDERS_MAX])
@@ -117,25 +125,35 @@ class WarmBuilders:
         self._retire(builder)
         await builder.is_released.wait()
 
-    def before_caches(self, caches: Sequence[DiskCache]) -> list[DiskCache]:
-        """Return a runtime's caches, after entries that remove the idle builders when a disk runs low.
+    def with_idle(self, cache: DiskCache) -> DiskCache:
+        """Add the layer caches of idle builders to what a runtime can evict. Evicting one removes its builder."""
 
-        The layer caches and the image of those builders can then be evicted in the same pass.
-        """
+        async def evict(builder: WarmBuilder) -> bool:
+            if builder not in self._idle:
+                return False
+            name = item_name(builder.notes)
+            self._retire(builder)
+            await wait_at_most(builder.is_released, _WAIT_S)
+            return any([await one.evict() for one in await cache.list_unused() if one.name == name])
 
-        async def remove_idle() -> Sequence[CachedItem]:
-            await self._remove_idle()
-            return ()
+        async def list_unused() -> Sequence[CachedItem]:
+            await self._settle()
+            idle = [
+                CachedItem(name=f"builder={one.id}", used_ns=one.used_ns, evict=partial(evict, one))
+                for one in self._idle
+            ]
+            return [*idle, *await cache.list_unused()]
 
-        directories = {one.directory for one in caches if self._idle_s}
-        return [*(DiskCache(directory=one, list_unused=remove_idle) for one in directories), *caches]
+        return replace(cache, list_unused=list_unused) if cache.has_layer_caches else cache
+
+    @property
+    def images(self) -> set[str]:
+        """Return the builders' images, which must not be evicted."""
+        return {name for one in self.by_id.values() for name in one.images}
 
     async def close(self) -> None:
         """Remove all builders except those of running attempts, and keep no further ones."""
         self._idle_s = 0
-        await self._remove_idle()
-
-    async def _remove_idle(self) -> None:
         self._retire(*self._idle)
         await self._settle()
 
@@ -176,7 +194,8 @@ class WarmBuilder:
 
     def __init__(self, runtime: Runtime, assign: Assign, key: str, notes: _BuilderNotes) -> None:
         self.id, self.owner, self.task = assign.attempt_id, assign.layer_cache, assign.task.name
-        self.key, self.notes = key, notes
+        self.key, self.notes, self.images = key, notes, assign.task.images
+        self.uses, self.used_ns = 1, 0
         self.executor = executor = runtime.executor(assign, notes, GpuPool())
         assert isinstance(executor, EngineHost) and isinstance(executor, GatewayHost)
         # This gateway only runs scripts. Each attempt serves the engine through its own.

@@ -114,7 +114,9 @@ class AttemptEngine:
         if self._gateway is not None:
             await self._gateway.begin_step(step.id, options)
 
-    def after_step(self, step: Step) -> None:
+    def after_step(self, step: Step, *, has_failed: bool = False) -> None:
+        if has_failed and step.build and self._loan:
+            self._loan.is_reusable = False
         if self._gateway is not None:
             self._gateway.end_step(step.id)
 
@@ -141,6 +143,12 @@ class AttemptEngine:
                     await self._ready.check("clear", private_engine.CLEAR, OutputTail())
         return ()
 
+    async def kill_builder(self) -> None:
+        """Kill the builder, if any, which is not among the attempt's containers. Raises ExecutionError on failure."""
+        if self._loan and self._loan.builder:
+            self._loan.is_reusable = False
+            await self._loan.builder.executor.kill()
+
     async def release(self, finished: Finished | None) -> None:
         """Give back the builder, if any. Call this once the attempt's containers are gone."""
         if self._loan is not None:
@@ -154,6 +162,7 @@ class BuilderLoan:
     def __init__(self, builders: WarmBuilders, entry: JournalEntry, secrets: AttemptSecrets) -> None:
         self._builders, self._entry, self._secrets = builders, entry, secrets
         self.builder = builders.resume(entry)
+        self.is_reusable = True
         self._ending = asyncio.Lock()  # an expired lease removes an attempt concurrently
 
     async def begin(self, executor: Executor, env: Mapping[str, str]) -> None:
@@ -166,7 +175,8 @@ class BuilderLoan:
             engine = builder_context(assign)
             identity = await executor.engine_identity(engine.image)
             # BuildKit remembers from which hosts it may pull, and that depends on the policy.
-            policies = [step.build.pull for step in assign.task.steps() if step.build]
+            policies = sorted({str(step.build.pull) for step in assign.task.steps() if step.build})
+            self.is_reusable = len(policies) == 1
             key = short_hash(identity, repr(engine.resources), env, policies, self._secrets.fingerprint)
             self.builder = await self._builders.acquire(self._entry, key)
         self.builder.executor.provisions = executor.provisions
@@ -176,7 +186,7 @@ class BuilderLoan:
         async with self._ending:
             builder, self.builder = self.builder, None
             if builder is not None:
-                await self._builders.release(builder, self._entry, may_stay=may_stay)
+                await self._builders.release(builder, self._entry, may_stay=may_stay and self.is_reusable)
 
 
 async def _has_dockerd(engine: EngineContainer) -> bool:

@@ -269,10 +269,14 @@ class Runner:
                 await self._steps.wait_idle()
         # Kill immediately, even if another stop is in progress: a step may be in its grace period, or a helper may
         # hang. The logs of dead containers are still readable, so removal waits until they have been read.
-        await self._retry(self._executor.kill, _KILL_RETRY_S)
+        await self._retry(self._kill, _KILL_RETRY_S)
         await self._steps.wait_idle()
         with suppress(JournalError):  # `run` encounters the same error
             await self._remove()
+
+    async def _kill(self) -> None:
+        await self._executor.kill()
+        await self._engine.kill_builder()
 
     def abandon(self, reason: str) -> None:
         """Stop and remove the attempt without reporting anything, because the masters have discarded it."""
@@ -395,7 +399,7 @@ class Runner:
     async def give_up(self, reason: str) -> None:
         """Abort the attempt after an internal or journal error: report it as lost and remove its resources."""
         with suppress(ExecutionError):  # a lost attempt cannot be confirmed gone
-            await self._executor.kill()
+            await self._kill()
         result = results.failed(FailureClass.LOST, reason)
         lost = masked(Finished(at=now_ms(), attempt_id=self.attempt_id, fence=self.fence, result=result), self._masks)
         is_unreported = self.finished is None and not self.is_abandoned

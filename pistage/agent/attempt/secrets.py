@@ -14,7 +14,7 @@ from pistage.agent.runtimes.common.contract import ExecutionError, FetchLogin, n
 from pistage.agent.session.master_calls import MasterCalls
 from pistage.background import wait_at_most
 from pistage.core.plans.plan import PROVIDER_TOKEN, FailureClass, Service, Step
-from pistage.core.plans.secrets import SECRET_NAME, stored_password_names
+from pistage.core.plans.secrets import ID_TOKEN, SECRET_NAME, stored_password_names
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, field
 from pistage.wire import Assign
@@ -168,7 +168,9 @@ class AttemptSecrets:
     @property
     def fingerprint(self) -> str:
         """Return a digest that changes with any secret's value. It must stay in memory, because it has no salt."""
-        return hashlib.sha256(ascii(sorted(self._values.items())).encode()).hexdigest()
+        tokens = (PROVIDER_TOKEN, ID_TOKEN)  # their values are new in every attempt
+        inputs = [(name, name.startswith(tokens) or value) for name, value in sorted(self._values.items())]
+        return hashlib.sha256(ascii(inputs).encode()).hexdigest()
 
     def title_of(self, value: str) -> str:
         """Return a label by which error messages can refer to a secret without revealing its `value`.

@@ -186,6 +186,7 @@ class StepTries:
     async def _run_command(self, active: ActiveStep, key: str, bounds: StopConditions) -> Exit:
         step, build = active.step, active.build
         command, builds = self._commands.command_of(step, key, build), self._engine.builds
+        ended: Exit | None = None
         try:
             if self._assign.task.needs_engine:
                 with suppress(StoppedError):  # the stop is handled when the command starts
@@ -195,7 +196,7 @@ class StepTries:
                             command = replace(command, env={**command.env, **await builds.prepare(step, build.options)})
             ended = await self._runner.run(active, command, bounds)
         finally:
-            self._engine.after_step(step)
+            self._engine.after_step(step, has_failed=ended is None or ended.code != 0)
         if builds is not None:
             builds.check_pulls(has_failed=bool(ended.code))
         return ended

@@ -35,6 +35,7 @@ class DiskCache(Frozen):
 
     directory: Path | None
     list_unused: Callable[[], Awaitable[Sequence[CachedItem]]]
+    has_layer_caches: bool = False
 
 
 @runtime_checkable

@@ -25,6 +25,11 @@ _NOTE: Final = "layer-cache"  # journal key: the name of the attempt's layer cac
 _RELEASE_S: Final = 10.0  # how long an attempt waits for the cache of one that is being removed
 
 
+def item_name(notebook: AttemptNotes) -> str:
+    """Return the name under which `list_unused` reports an attempt's cache after its release."""
+    return f"layers={notebook.read(_NOTE)}"
+
+
 class _CacheUse(Frozen):
     name: str
     task: str

@@ -183,7 +183,7 @@ class DockerRuntime(DockerResources):
         return [
             *(DiskCache(directory=one, list_unused=images) for one in dict.fromkeys((root, layers or root))),
             DiskCache(directory=root, list_unused=self.packages.shelf.list_unused),
-            DiskCache(directory=root, list_unused=self.layers.list_unused),
+            DiskCache(directory=root, list_unused=self.layers.list_unused, has_layer_caches=True),
             self.gateway.files.disk_cache(needed),
         ]
 

@@ -229,7 +229,7 @@ class OciRuntime:
         assert self._opened is not None, "`open` must be called first"
         machine, packages = self._opened
         shelf = DiskCache(directory=machine.packages, list_unused=packages.shelf.list_unused)
-        layers = DiskCache(directory=machine.root, list_unused=machine.layer_caches.list_unused)
+        layers = DiskCache(directory=machine.root, list_unused=machine.layer_caches.list_unused, has_layer_caches=True)
         return [machine.images.disk_cache(needed), shelf, layers, machine.images.gateway.files.disk_cache(needed)]
 
     async def other_owners(self, cluster_id: str) -> Collection[WorkOwner]:

@@ -6,18 +6,21 @@ import os
 import shlex
 import signal
 import subprocess
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from pistage.agent.attempt.builders import WarmBuilders
 from pistage.agent.disk_space import DiskSpace
 from pistage.agent.service import AgentService
 from pistage.core.limits import GIB
 from pistage.core.model import State
 from pistage.core.plans.builds import ENGINE_IMAGE, Build, BuildLogin, BuildValue
-from pistage.core.plans.plan import Resources, Service, Step, StepSecret, Task
+from pistage.core.plans.plan import PROVIDER_TOKEN, Resources, Service, Step, StepSecret, Task
+from pistage.core.plans.secrets import ID_TOKEN
 from pistage.core.runtimes import PullPolicy
 from pistage.value import replace
 from pistage.wire import Assign, Cancel
@@ -57,7 +60,7 @@ class BuildingAgent:
         self.service = await self._start(**own | settings)
 
     async def fetch_secrets(self, _: Assign) -> dict[str, str]:
-        return dict(self.secrets)
+        return self.secrets | {f"{kind}a": f"token-{time.time_ns()}" for kind in (PROVIDER_TOKEN, ID_TOKEN)}
 
     def task(self, dockerfile: str = COPY, *, tag: str = "shop", then: str = "", **options: Any) -> Task:
         login = BuildLogin(registry=BuildValue(text=self.registry), username=BuildValue(text=USER), password="PASSWORD")
@@ -223,10 +226,10 @@ async def test_a_moved_engine_image_gets_a_new_builder(agent: BuildingAgent, sto
 async def test_concurrent_builds_get_two_builders_and_a_cancellation_removes_one(agent: BuildingAgent) -> None:
     [warm] = await agent.build()
     first, second = await agent.begin(), await agent.begin()
-    [other] = agent.attempt.builders() - {warm}
+    [other] = agent.builders() - {warm}
     await agent.master.send(Cancel(attempt_id=first.attempt_id, reason="a test"))
     assert (await agent.master.finished(first)).result.state is State.CANCELLED
-    assert agent.attempt.builders() == {other}
+    assert agent.builders() == {other}
     await agent.signal(other, "sleep")
     assert await agent.end(second) == {other}
 
@@ -247,26 +250,59 @@ async def test_idle_builders_are_bounded_in_number_and_time(
     monkeypatch.setattr("pistage.core.limits.IDLE_BUILDERS_MAX", 1)
     oldest = await agent.build()
     [newest] = await agent.build(owner="b") - oldest
-    await until(lambda: agent.attempt.builders() == {newest})
+    await until(lambda: agent.builders() == {newest})
     await stop_agent(agent.service)
     await agent.start(builder_keep=0.5)
     await agent.build(owner="b")
     assert "CACHED" in agent.log
-    await until(lambda: not agent.attempt.builders())
+    await until(lambda: not agent.builders())
 
 
 @nightly
-async def test_a_builder_and_its_cache_give_way_on_a_full_disk(
+async def test_a_full_disk_evicts_the_oldest_builder_and_retries_the_job_that_it_crowded_out(
     agent: BuildingAgent, stop_agent: StopAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await stop_agent(agent.service)
     await agent.start(images_dir=None)  # other tests share the usual one
-    assert await agent.build()
+    oldest = await agent.build()
     [marker] = agent.data_dir.glob("oci/" * agent.is_oci + "layer-caches/*")
+    newest = await agent.build(owner="b") - oldest
+    began_ns = time.time_ns()
     full = DiskSpace(directory=agent.data_dir, size=100 * GIB, free=0, lacks_inodes=False)
-    monkeypatch.setattr(DiskSpace, "measure", lambda _: full)
-    await until(lambda: not marker.exists())
-    assert not agent.attempt.builders()
+    monkeypatch.setattr(DiskSpace, "measure", lambda _: full if marker.exists() else replace(full, free=full.size))
+    assert await agent.service._housekeeper.free_more(began_ns, is_said_by_step=False)
+    assert not marker.exists() and agent.builders() == newest
+    assert await agent.build(owner="b") == newest
+
+
+@nightly
+async def test_a_failed_build_mixed_pull_policies_and_the_last_use_end_a_builder(
+    agent: BuildingAgent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pistage.core.limits.BUILDER_USES_MAX", 2)
+    assert await agent.build()
+    assert not await agent.build()
+    write, build = (work := agent.task()).steps()
+    broken, never = agent.task("FROM scratch\nCOPY missing /", pull=PullPolicy.NEVER).steps()
+    for steps in ((broken, replace(build, may_fail=True)), (write, build, replace(never, id="3", name="3"))):
+        assert not await agent.build(replace(work, body=task(*steps).body))
+
+
+@nightly
+async def test_fencing_kills_a_builder_before_its_removal(
+    agent: BuildingAgent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assign = await agent.begin()
+    [builder] = agent.builders()
+    dockerd, release = Path(f"/proc/{agent.pids(builder, 'dockerd')[0]}"), WarmBuilders.release
+
+    async def release_once_dead(*arguments: Any, may_stay: bool) -> None:
+        await until(lambda: not dockerd.exists())
+        await release(*arguments, may_stay=may_stay)
+
+    monkeypatch.setattr(WarmBuilders, "release", release_once_dead)
+    await agent.service._runners[assign.attempt_id].fence_off("a test", grace_s=0)
+    assert not await agent.end(assign, State.LOST)
 
 
 @nightly
@@ -278,9 +314,9 @@ async def test_a_restarted_agent_finishes_a_build_and_removes_all_builders(
     assign = await agent.begin()
     running[agent.service].cancel()  # like a crash, this removes nothing
     await asyncio.wait([running[agent.service]])
-    assert agent.attempt.builders() == {busy, idle}
+    assert agent.builders() == {busy, idle}
     await agent.start()
-    await until(lambda: agent.attempt.builders() == {busy})
+    await until(lambda: agent.builders() == {busy})
     tcp = Path(f"/proc/{agent.pids(busy, 'dockerd')[0]}/net/tcp")
     await until(lambda: ":03F1 00000000:0000 0A" in tcp.read_text())
     await agent.signal(busy, "sleep")
@@ -294,6 +330,6 @@ async def test_a_draining_agent_finishes_its_build_and_leaves_no_builder(
 ) -> None:
     assign = await agent.begin()
     agent.service.request_leave()
-    await agent.signal(*agent.attempt.builders(), "sleep")
+    await agent.signal(*agent.builders(), "sleep")
     await running[agent.service]
     assert not await agent.end(assign)

@@ -237,7 +237,10 @@ static void carry_out(char kind, size_t count, char **words) {
     case 'R': start_command(count, words, run_kept), watch(words[1 + number_in(words[0])]);
     case 'Z': watch(words[0]);
     case 'F': follow(words); break;
-    case 'T': signal_command(words); break;
+    case 'T':                   /* a pod's leftover processes must be dead before the next response */
+        if (!is_kept && !*words[1] && is_same(words[0], "KILL")) tell(2, words);
+        else signal_command(words);
+        break;
     case 'V': turn_to_verb(count, words);
     case 'D': checked(put_directory(pinned(words[0])), words[0]); break;
     case 'O': if (choose_owner(words[0])) fail(words[0], "its image has no such user or group"); break;

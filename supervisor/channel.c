@@ -1,8 +1,9 @@
-/* channel: run many programs for the agent, and carry their standard streams over this process's own.
+/* channel [SECONDS]: run many programs for the agent, and carry their standard streams over this process's own.
  *
  * Each frame starts with a kind, the number of a slot and a 32-bit value. pistage/agent/runtimes/supervisor/channel.py
  * describes the kinds. Each direction of a slot has its own window, so a slow reader never blocks the other slots.
- * The subcommand exits with 0 when its input ends, and with 2 after an invalid frame. The programs outlive it. */
+ * The subcommand exits with 0 when its input ends, and with 2 after an invalid frame. The programs outlive it.
+ * It also exits after SECONDS without input, because a Kubernetes node may never close an abandoned exec. */
 
 #include "supervisor.h"
 
@@ -17,6 +18,7 @@
 #define INVALID 2
 #define START 3                 /* the pipe after the standard streams, which reports the result of the start */
 #define PIPES 4
+#define PAGE_MAX 65536
 #define BULK_PIPE_BYTES 1048576
 
 static struct slot {
@@ -32,11 +34,32 @@ static char frame[HEAD + CHUNK_MAX + 1];
 
 static size_t smaller(size_t one, size_t other) { return one < other ? one : other; }
 
+static unsigned idle_tenths, heard_at;
+
+/* Return the timeout for `poll`, or exit if the agent has been silent for too long. */
+static int timeout_ms(void) {
+    if (!idle_tenths) return -1;
+    unsigned silent = tenths_since_boot() - heard_at;
+    if (silent >= idle_tenths) leave(0);
+    return 100 * (idle_tenths - silent);
+}
+
+/* Read `count` bytes from stdin (0), or write them to stdout (1). */
+static void transfer(int fd, char *bytes, size_t count) {
+    while (count) {
+        long done = fd ? write(fd, bytes, count) : read(fd, bytes, count);
+        if (done == -EAGAIN || done == -EINTR) poll(&(struct pollfd){fd, fd ? POLLOUT : POLLIN, 0}, 1, timeout_ms());
+        else if (done <= 0) leave(0);
+        else bytes += done, count -= done;
+        if (idle_tenths && !fd && done > 0) heard_at = tenths_since_boot();
+    }
+}
+
 static void send_frame(char kind, const struct slot *slot, unsigned value, size_t length) {
     frame[0] = kind, frame[1] = slot - slots;
     for (int at = 2; at < HEAD; at++) frame[at] = value >> 8 * (HEAD - 1 - at);
     frame[HEAD + length] = 0;
-    if (write_all(1, frame, HEAD + length + 1)) leave(0);
+    transfer(1, frame, HEAD + length + 1);
 }
 
 static void receive_input(struct slot *slot, size_t count) {
@@ -46,7 +69,7 @@ static void receive_input(struct slot *slot, size_t count) {
     if (slot->is_open && count > CHUNK_MAX && slot->used <= CHUNK_MAX) resize_pipe(slot->fds[0], BULK_PIPE_BYTES);
     for (size_t more; count; count -= more, slot->count += more) {
         size_t end = (slot->begin + slot->count) % INPUT_WINDOW;
-        read_or_leave(slot->input + end, more = smaller(count, INPUT_WINDOW - end));
+        transfer(0, slot->input + end, more = smaller(count, INPUT_WINDOW - end));
         if (end + more > slot->used) slot->used = end + more;
     }
 }
@@ -95,7 +118,8 @@ static void start_program(struct slot *slot, char **words) {
 static void open_slot(struct slot *slot, size_t length) {
     char *words[WORDS_MAX + 1];
     size_t count = 0;
-    if (!slot->input && !(slot->input = grow("", 0, INPUT_WINDOW))) leave(1);
+    if (!slot->input && !(slot->input = grow("", 0, INPUT_WINDOW + PAGE_MAX))) leave(1);
+    slot->input += -(size_t)slot->input % PAGE_MAX;
     receive_input(slot, length);
     if (!length || slot->input[length - 1]) leave(INVALID);
     for (char *word = slot->input; word < slot->input + length; word += length_of(word) + 1) {
@@ -112,6 +136,7 @@ static void open_slot(struct slot *slot, size_t length) {
 
 static void close_slot(struct slot *slot) {
     close_pipes(slot);
+    if (!discard_pages(slot->input, INPUT_WINDOW)) slot->used = 0;      /* they count against the steps' limit */
     while (slot->used) slot->input[--slot->used] = 0;   /* the input may have had secrets */
     slot->is_open = slot->pid = slot->count = 0;
     send_frame('C', slot, 0, 0);
@@ -119,7 +144,7 @@ static void close_slot(struct slot *slot) {
 
 static void take_frame(void) {
     unsigned char head[HEAD];
-    read_or_leave((char *)head, HEAD);
+    transfer(0, (char *)head, HEAD);
     unsigned value = (unsigned)head[2] << 24 | head[3] << 16 | head[4] << 8 | head[5];
     if (head[1] >= SLOTS_MAX) leave(INVALID);
     struct slot *slot = &slots[head[1]];
@@ -167,7 +192,7 @@ static void reap_programs(int signals) {
 }
 
 int channel(int count, char **words) {
-    (void)count, (void)words;
+    if (count) idle_tenths = 10 * number_in(words[0]), heard_at = tenths_since_boot(), never_block(0), never_block(1);
     forbid_tracing();
     block_signals();
     static struct pollfd waits[2 + PIPES * SLOTS_MAX];
@@ -180,7 +205,7 @@ int channel(int count, char **words) {
                 int is_wanted = slot->fds[START] >= 0 ? at == START : at ? has_credit(slot) : slot->count > 0;
                 *next++ = (struct pollfd){is_wanted ? slot->fds[at] : -1, at ? POLLIN : POLLOUT, 0};
             }
-        int result = poll(waits, next - waits, -1);
+        int result = poll(waits, next - waits, timeout_ms());
         if (result == -EINTR) continue;
         if (result < 0) return 1;
         if (waits[1].revents) reap_programs(waits[1].fd);

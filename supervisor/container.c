@@ -136,11 +136,26 @@ void make_directories(int count, char **words) {
     }
 }
 
-/* init OWNER DIRECTORY… -- OWN…: create the directories, then reap the orphaned processes of steps. */
+/* Replace stdout and stderr with the pipes of the command `key`, so that its log includes writes to /proc/1/fd. */
+static void hold_pipes(const char *key) {
+    for (int fd = 1, ends[2]; fd < 3; fd++) {
+        if (make_pipe(ends)) leave(1);
+        copy_fd(ends[1], fd), close(ends[1]);
+    }
+    int file = open(MAIN, O_WRONLY | O_CREAT | O_CLOEXEC);
+    SAY(file, key);
+    close(file);
+}
+
+/* init [--main KEY] OWNER DIRECTORY… -- OWN…: create the directories, then reap the orphaned processes of steps. */
 int init(int count, char **words) {
     int heard = 0;
     block_signals();
     set_umask(0);
+    if (count > 2 && is_same(words[0], "--main")) {
+        if (getpid() == 1 && !*words[2]) hold_pipes(words[1]);      /* only root can open them */
+        count -= 2, words += 2;
+    }
     make_directories(count, words);
     close(open(READY, O_WRONLY | O_CREAT | O_CLOEXEC));
     for (; heard != SIGTERM && heard != SIGINT; heard = next_signal())

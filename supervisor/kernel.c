@@ -68,6 +68,7 @@ enum {
     LSEEK = PICK(8, 140, 140, 62, 19, 19), /* _llseek on 32-bit architectures */
     IOCTL = PICK(16, 54, 54, 29, 54, 54),
     FCNTL = PICK(72, 55, 55, 25, 55, 55),
+    MADVISE = PICK(28, 219, 220, 233, 205, 219),
     FLOCK = PICK(73, 143, 143, 32, 143, 143),
     PPOLL = PICK(271, 309, 336, 73, 281, 302),
     GETDENTS64 = PICK(217, 220, 217, 61, 202, 220),
@@ -412,6 +413,8 @@ void *memset(void *to, int value, size_t count) {
     for (size_t at = 0; at < count; at++) ((char *)to)[at] = value;
     return to;
 }
+
+int discard_pages(void *start, size_t size) { return ask(MADVISE, start, size, 4); }   /* MADV_DONTNEED */
 
 void *grow(const void *array, size_t count, size_t size) {
     static char *end;

@@ -137,5 +137,6 @@ void *memcpy(void *restrict to, const void *restrict from, size_t count);
 /* Copy `count` bytes of an array into a new block of `size` bytes. Returns NULL if out of memory. Nothing is ever
  * freed. */
 void *grow(const void *array, size_t count, size_t size);
+int discard_pages(void *start, size_t size);            /* frees their memory; they then read as zeros */
 
 #endif

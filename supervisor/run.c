@@ -27,6 +27,7 @@ struct stream {
 
 static char trailer[128];       /* empty until the command exits */
 static int is_detached;
+static int is_main;             /* whether process 1 holds the pipes, which then never end */
 
 static void store(struct stream *stream, size_t count) {
     if (write_all(stream->file, stream->bytes, count) && (is_detached || is_kept)) leave(NOT_BEGUN);
@@ -53,6 +54,7 @@ static void pass_on(struct stream *stream) {
 static void tell_end(struct stream *stream) {
     store(stream, JOIN(stream->bytes, trailer));
     stream->is_told = 1;
+    if (is_main) close_once(&stream->from);
 }
 
 /* Return the number of OOM kills in this container, or -1 if it is unknown. A container that shares the host's
@@ -79,18 +81,24 @@ int oom(int count, char **words) {
     return kills_for_memory() > (long)number_in(before) ? HAS_KILLED : HAS_NOT_KILLED;
 }
 
+static int open_pipe(const char *of_init, int ends[2]) {
+    if (!is_main || (ends[0] = open(of_init, O_RDONLY | O_CLOEXEC)) < 0) return make_pipe(ends);
+    return (ends[1] = open(of_init, O_WRONLY | O_CLOEXEC)) < 0;
+}
+
 /* Create the command's spool directory, files and pipes. Returns 0 on failure, for example if the directory already
  * exists or the container does not become ready. */
 static int has_spool(const char *key, struct stream streams[2]) {
-    char path[256];
+    char path[256], main_key[64];
     if (!is_ready()) return 0;
+    is_main = read_text(MAIN, main_key, sizeof main_key) && is_same(main_key, key);
     JOIN(path, HOME "/", key);
     if (make_directory(path)) return 0;
     for (int at = 0; at < 2; at++) {
         int ends[2];
         JOIN(path, HOME "/", key, at ? "/err" : "/out");
         streams[at].file = open(path, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC);
-        if (make_pipe(ends)) return 0;
+        if (open_pipe(at ? "/proc/1/fd/2" : "/proc/1/fd/1", ends)) return 0;
         streams[at].from = ends[0];
         streams[at].to = ends[1];       /* the pipe's write end, until the command inherits it */
     }

@@ -7,6 +7,7 @@
 
 #define HOME "/.pistage"        /* in a container: holds this program and each command's output files */
 #define READY HOME "/ready"     /* exists once the container's directories have been created */
+#define MAIN HOME "/main"       /* holds the key of the command that shares its output pipes with process 1 */
 #define POD "/.pistage-pod"     /* shared by a pod's containers: holds the lease and why the pod ended */
 #define EMPTY HOME "/empty"     /* exists once the pod has ended and no command runs in this container */
 #define AGAIN HOME "/again"     /* exists if this container exited and was restarted */

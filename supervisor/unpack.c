@@ -1,10 +1,11 @@
 /* Writing files into a container. Existing files are replaced, and no write follows a symbolic link at the end of its
- * path, or anywhere below the workspace. Other parents may be links of the image, as a home directory can be.
+ * path. In the workspace, a parent may be a relative link that stays inside. Elsewhere it may be any link.
  * Each function first tries to create its file, because the parent usually exists and the file does not. */
 
 #include "supervisor.h"
 
 #define WORKSPACE "/workspace/"
+#define LINKS_MAX 40            /* as in Linux */
 #define DEPTH_MAX 100           /* each level keeps a descriptor open */
 
 static struct {
@@ -32,12 +33,42 @@ static const char *path_below(int directory, const char *name) {
     return path;
 }
 
+/* Rewrite the relative path of a directory in the workspace, which ends with a slash, without links and dots.
+ * Returns 0 if it leads through an absolute link, leaves the workspace or has no end. */
+static int has_resolved(char path[PATH_MAX]) {
+    char real[PATH_MAX], target[PATH_MAX], *name = path;
+    size_t top = JOIN(real, WORKSPACE), length = top, links = 0;
+    for (char *end; (end = find(name, "/"));) {
+        *end++ = 0;
+        if (is_same(name, "..")) {
+            if (length == top) return 0;
+            do length--; while (real[length - 1] != '/');
+        } else if (*name && !is_same(name, ".")) {
+            size_t size = end - name, rest = length_of(end) + 1;
+            if (length + size >= PATH_MAX) return 0;
+            memcpy(real + length, name, size);
+            long count = read_link(HERE, real, target, sizeof target);
+            if (count <= 0) length += size, real[length - 1] = '/';
+            else if (*target == '/' || ++links > LINKS_MAX || count + rest >= PATH_MAX) return 0;
+            else {
+                target[count++] = '/';
+                memcpy(target + count, end, rest);
+                end = memcpy(path, target, count + rest);
+            }
+        }
+        name = end;
+    }
+    real[length] = 0;
+    memcpy(path, real + top, length - top + 1);
+    return 1;
+}
+
 /* Open a directory of the workspace, whose relative path ends with a slash. Missing directories are created. */
 static int open_in_workspace(char *path) {
+    if (!has_resolved(path)) return -ENOTDIR;
     int directory = open_below(HERE, WORKSPACE ".");
     if (directory == -ENOENT && !hand_over(WORKSPACE, make_directory(WORKSPACE))) directory = open_below(HERE, WORKSPACE);
     for (char *end; directory >= 0 && (end = find(path, "/")); path = end + 1) {
-        if (end == path) continue;
         *end = 0;
         int below = open_below(directory, path);
         if (below == -ENOENT) {

@@ -9,13 +9,14 @@ from pistage.agent.runtimes.common.contract import Exit, StepCommand
 from pistage.agent.runtimes.docker.command import DockerContainer
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.kubernetes.command import PodSupervisor
-from pistage.agent.runtimes.kubernetes.pod import AttemptPod
+from pistage.agent.runtimes.kubernetes.pod import RunningPod
 from pistage.agent.runtimes.oci.container import OciContainer
 from pistage.agent.runtimes.oci.supervisor_connection import LinkBrokenError
 from pistage.agent.runtimes.supervisor.command import SupervisedCommand, nonce_of
 from pistage.agent.runtimes.supervisor.connection import SupervisorEndpoint, SupervisorLink
-from pistage.agent.runtimes.supervisor.file_requests import SupervisorFileTree
+from pistage.agent.runtimes.supervisor.file_requests import EndpointTree
 from pistage.agent.runtimes.supervisor.requests import secret_orders, secret_removals, start_arguments
+from pistage.former.container_links import SupervisorFileTree
 
 
 class ExecProcess(SupervisedCommand):
@@ -70,7 +71,15 @@ class OciCommand(SupervisedCommand):
         return self._container.last_words(self, count)
 
 
-class OciTree(SupervisorFileTree):
+class _LinkedTree(EndpointTree):
+    def __init__(self, endpoint: SupervisorEndpoint, *, top: str, become: bytes) -> None:
+        super().__init__(endpoint, top=top, become=become)
+        self.linked = endpoint.linked
+
+    write_by = SupervisorFileTree.write_by
+
+
+class OciTree(_LinkedTree):
     """The files of the OCI container that `opened` returns."""
 
     def __init__(self, opened: Callable[[], Awaitable[OciContainer]], *, top: str, become: bytes = b"") -> None:
@@ -86,21 +95,12 @@ class OciTree(SupervisorFileTree):
 class PodCommand(SupervisedCommand):
     """A command in a pod."""
 
-    def __init__(self, pod: AttemptPod, container: str, key: str) -> None:
+    def __init__(self, pod: RunningPod, container: str, key: str) -> None:
         super().__init__(PodSupervisor(pod, container), key, nonce_of(pod.uid, key))
 
 
-class PodTree(SupervisorFileTree):
+class PodTree(_LinkedTree):
     """The files of a pod's container."""
 
-    def __init__(self, pod: AttemptPod, container: str, *, top: str, become: bytes = b"") -> None:
+    def __init__(self, pod: RunningPod, container: str, *, top: str, become: bytes = b"") -> None:
         super().__init__(PodSupervisor(pod, container), top=top, become=become)
-
-
-class ShellLink:
-    """Starts a debug shell in a pod."""
-
-    @staticmethod
-    async def start(pod: AttemptPod, container: str, before: bytes) -> SupervisorLink:
-        await pod.refuse_if_ending()
-        return await PodSupervisor(pod, container).pipes_to(["shell"], before)

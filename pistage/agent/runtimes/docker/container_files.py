@@ -12,13 +12,13 @@ from pistage.agent.runtimes.docker.engine.errors import ChannelError
 from pistage.agent.runtimes.docker.failures import EngineExecutionError, translated_errors
 from pistage.agent.runtimes.docker.subcommands import ChannelLink, complete_user, start_subcommand
 from pistage.agent.runtimes.supervisor.connection import SupervisorEndpoint, SupervisorLink
-from pistage.agent.runtimes.supervisor.file_requests import SupervisorFileTree
+from pistage.agent.runtimes.supervisor.file_requests import EndpointTree
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.core.plans.plan import FailureClass
 from pistage.core.plans.users import is_root
 
 
-class ContainerTree(SupervisorFileTree):
+class ContainerTree(EndpointTree):
     """Sets up the file tree below `top` for a Docker container.
 
     The callback `opened` must ensure that the container is running, and return its id. New files belong to `user`.

@@ -342,6 +342,7 @@ class DockerExecutor:
                 archives=self._output_archives(context),
                 timed=lambda: self.pulls.time_pull_or_start(Phase.CONTAINER),
                 starts_early=can_serve_workspace(self._assign.task),
+                main_key=steps[0].id if is_lone_script(self._assign.task) and not self._has_keeper(context) else "",
             )
         return self._shared[context.id]
 

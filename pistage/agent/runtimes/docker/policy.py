@@ -149,6 +149,8 @@ class ContainerSpec(Frozen):
         config: dict[str, Any] = {"PidsLimit": limits.PIDS_MAX, "LogConfig": _log_config(self.log_driver)}
         if self.has_init:
             config["Init"] = True
+        elif self.has_supervisor_volume:  # the supervisor must be PID 1, whatever the engine's default is
+            config["Init"] = False
         if self.networks:
             config["NetworkMode"] = self.networks[0][0]
         elif not self.has_network:

@@ -61,6 +61,7 @@ class SharedContainer:
         archives: Sequence[bytes] = (),  # unpacked before it starts
         timed: Callable[[], contextlib.AbstractContextManager[object]] = contextlib.nullcontext,  # measures its start
         starts_early: bool = False,  # before the checkout, so its directories are created later
+        main_key: str = "",  # the command whose log also gets writes to /proc/1/fd/1 and /proc/1/fd/2
     ) -> None:
         self._engine = engine
         self._notebook = notebook
@@ -75,7 +76,7 @@ class SharedContainer:
         self._keys = keys  # key prefixes of this container's commands; None matches all
         self._archives = archives
         self._timed = timed
-        self._starts_early = starts_early
+        self._starts_early, self._main_key = starts_early, main_key
         self._directories = b""  # the request that creates them, while it is due
         self._lock = asyncio.Lock()
         self.container = ""  # its id, once it has started
@@ -160,6 +161,7 @@ class SharedContainer:
         words = [owner_of(user or self._config.get("User") for user in self._users), *workdirs, "--", *own]
         if self._starts_early and not self._has_run():
             self._directories, words = order(SupervisorOrder.DIRECTORIES, *words), words[:1]
+        words = ["--main", self._main_key, *words] if self._main_key else words
         spec = policy.ContainerSpec(
             image="", entrypoint=(supervisor.PATH, "init"), command=words, user="0", workdir="/"
         )

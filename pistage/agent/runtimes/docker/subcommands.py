@@ -23,6 +23,7 @@ from pistage.core.plans.plan import FailureClass
 NOT_STARTED: Final = 125  # the exit code of a command that could not start
 _PAUSED_POLL_S: Final = 1.0
 _CONNECT_S: Final = 120.0
+_PROBE_S: Final = 20.0
 
 
 async def start_subcommand(engine: Engine, container: str, *words: str, user: str = "") -> ChannelProcess:
@@ -77,8 +78,10 @@ class ChannelLink(SupervisorLink):
 
 async def _lacks_supervisor(engine: Engine, container: str) -> bool:
     try:
-        async with engine.packed(container, supervisor.PATH, timeout_s=_CONNECT_S):
+        async with asyncio.timeout(_PROBE_S), engine.packed(container, supervisor.PATH, timeout_s=_PROBE_S):
             return False
+    except (EngineGoneError, TimeoutError):
+        return False
     except EngineError as error:
         return error.status == HTTPStatus.NOT_FOUND and await engine.status(container) == "running"
 

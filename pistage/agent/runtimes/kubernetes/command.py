@@ -10,7 +10,7 @@ from typing import Final
 from pistage.agent.runtimes.common.contract import ExecutionError, Exit, LaunchGate, Sink
 from pistage.agent.runtimes.common.output_tail import OutputTail
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
-from pistage.agent.runtimes.kubernetes.pod import ENDS, RESTARTED, AttemptPod
+from pistage.agent.runtimes.kubernetes.pod import ENDS, RESTARTED, RunningPod
 from pistage.agent.runtimes.kubernetes.specs import PROGRAM, SPOOLS
 from pistage.agent.runtimes.supervisor.command import (
     HAS_KILLED,
@@ -31,7 +31,7 @@ class PodSupervisor(SupervisedContainer):
 
     broken = KubernetesGoneError
 
-    def __init__(self, pod: AttemptPod, container: str) -> None:
+    def __init__(self, pod: RunningPod, container: str) -> None:
         self._pod, self._container, self.id = pod, container, f"{pod.name}/{container}"
 
     def command(self, key: str) -> SupervisedCommand:

@@ -8,9 +8,10 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import deque
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from typing import Final, TypeVar
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, nullcontext, suppress
+from functools import partial
+from typing import Final
 
 import aiohttp
 
@@ -18,13 +19,11 @@ from pistage.agent.runtimes.common.contract import STDERR, STDOUT
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.namespace import AgentNamespace
 from pistage.agent.runtimes.kubernetes.pod_lease import PodLease
-from pistage.agent.runtimes.supervisor.channel import ChannelProcess
+from pistage.agent.runtimes.supervisor.channel import ChannelProcess, WaitLimit
 from pistage.agent.runtimes.supervisor.connection import SupervisorLink
 from pistage.agent.runtimes.supervisor.frames import SupervisorAnswer, SupervisorFrame, SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.listed_files import SupervisorCommandOutput
 from pistage.core import limits
-
-T = TypeVar("T")
 
 SILENCE_S: Final = 20.0  # response timeout; an exec to an unreachable node hangs forever
 _VERB_SILENCE_S: Final = 120.0
@@ -38,14 +37,16 @@ class PodExec:
     """The streams of an exec, which runs a channel or a single `attend`. Implements `ShellPipes`."""
 
     def __init__(self, site: AgentNamespace, socket: aiohttp.ClientWebSocketResponse) -> None:
-        self._site, self._socket = site, socket
+        self._site, self.socket = site, socket
         self._is_writing = False
+        self._said = ""  # the end of stderr, as a suffix for errors
 
-    async def write_in(self, data: bytes) -> None:
+    async def write_in(self, data: bytes, limit: WaitLimit = nullcontext) -> None:
         self._is_writing = True
         try:
             for at in range(0, len(data), _MESSAGE_BYTES):
-                await self._socket.send_bytes(_STDIN + data[at : at + _MESSAGE_BYTES])
+                async with limit():
+                    await self.socket.send_bytes(_STDIN + data[at : at + _MESSAGE_BYTES])
         except (aiohttp.ClientError, OSError) as error:
             raise KubernetesGoneError(f"the exec connection broke: {error}") from None
         self._is_writing = False
@@ -53,13 +54,15 @@ class PodExec:
     write = write_in
 
     async def read_out(self) -> SupervisorCommandOutput:
-        while (message := await self._socket.receive()).type is aiohttp.WSMsgType.BINARY:
+        while (message := await self.socket.receive()).type is aiohttp.WSMsgType.BINARY:
             if (data := message.data[1:]) and message.data[0] == _STATUS:
                 # The supervisor never exits on its own. Even `Success` proves nothing: a dying node sends it too.
-                raise KubernetesGoneError(f"the exec has ended: {_status_in(data)}")
+                raise KubernetesGoneError(f"the exec has ended: {_status_in(data)}{self._said}")
+            if data and message.data[0] == STDERR:
+                self._said = f"{self._said}: {data.decode(errors='replace').strip()}"[-_SAID_BYTES:]
             if data:
                 return SupervisorCommandOutput(message.data[0], data)
-        raise KubernetesGoneError("the exec connection broke")
+        raise KubernetesGoneError(f"the exec connection broke{self._said}")
 
     async def read(self) -> bytes:
         while (output := await self.read_out()).stream != STDOUT:
@@ -75,10 +78,10 @@ class PodExec:
             async with asyncio.timeout(1.0):
                 if not self._is_writing:  # otherwise the request would become a part of an interrupted one
                     await self.write_in(order(SupervisorOrder.QUIT, ""))  # also ends a channel, as an invalid frame
-        await self._site.api.hang_up(self._socket)
+        await self._site.api.hang_up(self.socket)
 
 
-class ContainerLink(SupervisorLink):
+class PodLink(SupervisorLink):
     """A connection to `attend` in a pod's container. Reading from it also renews the pod's lease.
 
     If the container no longer runs commands, `on_over` receives the reason. `on_drop` must close `streams`.
@@ -89,7 +92,7 @@ class ContainerLink(SupervisorLink):
         streams: PodExec | ChannelProcess,
         lease: PodLease,
         on_over: Callable[[str], None],
-        on_drop: Callable[[ContainerLink], None],
+        on_drop: Callable[[PodLink], None],
     ) -> None:
         super().__init__(KubernetesGoneError)
         self.streams, self._lease, self._on_over, self._on_drop = streams, lease, on_over, on_drop
@@ -97,27 +100,30 @@ class ContainerLink(SupervisorLink):
         self._asked_at = 0.0
         self._is_verb = False
         self._said = b""  # stderr that has overtaken a response
-        self.has_timed_out = False
+        self.is_channel_silent = self._has_ended = False
 
     def drop(self) -> None:
         self._on_drop(self)
 
     async def write_in(self, data: bytes) -> None:
-        await self._within(
-            _VERB_SILENCE_S if self._is_verb or len(data) > _SAID_BYTES else SILENCE_S, self.streams.write_in(data)
-        )
+        most_s = _VERB_SILENCE_S if self._is_verb or len(data) > _SAID_BYTES else SILENCE_S
+        await self.streams.write_in(data, partial(self._within, most_s))
 
     async def receive(self, most_s: float = _VERB_SILENCE_S) -> SupervisorCommandOutput:
-        if (output := await self._within(most_s, self.streams.read_out())) is None:
-            raise KubernetesGoneError("its supervisor has exited")
+        async with self._within(most_s):
+            if (output := await self.streams.read_out()) is None:
+                raise KubernetesGoneError("its supervisor has exited")
         return output
 
-    async def _within(self, most_s: float, work: Awaitable[T]) -> T:
+    @asynccontextmanager
+    async def _within(self, most_s: float) -> AsyncIterator[None]:
+        channel = self.streams.channel if isinstance(self.streams, ChannelProcess) else None
+        before = channel and channel.received_bytes
         try:
             async with self._lease.patience(most_s) as wait:
-                return await work
-        finally:
-            self.has_timed_out |= wait.expired()
+                yield
+        finally:  # a working channel answers a ping during the wait, even if this slot is slow
+            self.is_channel_silent |= wait.expired() and channel is not None and channel.received_bytes == before
 
     async def carry_out(self, *orders: bytes) -> None:
         await self._ping(*orders)
@@ -170,6 +176,15 @@ class ContainerLink(SupervisorLink):
         if printed := self._frames.rest():
             return SupervisorCommandOutput(STDOUT, printed)
         return SupervisorCommandOutput(STDERR, self._said) if self._said else await self.receive()
+
+    async def read(self) -> bytes:
+        """Return the next output. An error message on stderr is the last."""
+        if not self._has_ended:
+            with suppress(KubernetesGoneError):
+                stream, data = await self.read_out()
+                self._has_ended = stream != STDOUT
+                return data
+        return b""
 
 
 def _status_in(text: bytes) -> str:

@@ -36,12 +36,12 @@ from pistage.agent.runtimes.kubernetes.command import PodSupervisor
 from pistage.agent.runtimes.kubernetes.images import NodeSource, PodImages, PodLogins, as_pulled
 from pistage.agent.runtimes.kubernetes.namespace import AgentNamespace, translated_errors
 from pistage.agent.runtimes.kubernetes.placement import CREATED, PodPlacement
-from pistage.agent.runtimes.kubernetes.pod import AttemptPod
+from pistage.agent.runtimes.kubernetes.pod import RunningPod
 from pistage.agent.runtimes.kubernetes.private_engine import EngineLink, PodEngine
 from pistage.agent.runtimes.kubernetes.scratch_registry import NO_SCRATCH_REGISTRY, refuse_scratch_names
 from pistage.agent.runtimes.kubernetes.scripts import PodScripts
 from pistage.agent.runtimes.kubernetes.services import PodService
-from pistage.agent.runtimes.supervisor.file_requests import SupervisorFileTree
+from pistage.agent.runtimes.supervisor.file_requests import EndpointTree
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.requests import bundle_orders, directory_orders, secret_orders, secret_removals
 from pistage.background import run_concurrently
@@ -105,15 +105,16 @@ class KubernetesExecutor:
         self._placement = PodPlacement(site, assign, notebook, logins, template)
         self._images = PodImages(registries, logins, specs.architecture_of(site.settings, template), self._tags.pin_of)
         self._scripts: dict[str, PodScripts] = {}
+        self._kills: list[asyncio.Task[None] | None] = []  # of leftover processes
         self._furnished: set[str] = set()  # containers whose directories have been created
         self._is_closed = False
-        self._running: AttemptPod | None = None
+        self._running: RunningPod | None = None
         if noted is not None:
             self._hold(used=list(self._containers))
 
     def _hold(self, *, used: Sequence[str] = ()) -> None:
         uid, lease_s, _ = self._notebook.read(_POD)
-        self._running = AttemptPod(
+        self._running = RunningPod(
             self._site,
             self._name,
             uid,
@@ -124,7 +125,7 @@ class KubernetesExecutor:
             has_channel=bool(self._notebook.read(_CHANNEL)),
         )
 
-    def _pod(self) -> AttemptPod:
+    def _pod(self) -> RunningPod:
         if self._running is None:
             raise ExecutionError(FailureClass.LOST, "its pod never started")
         return self._running
@@ -297,6 +298,8 @@ class KubernetesExecutor:
 
         The files are accessed through the first step's container, which lives as long as the pod.
         """
+        if kills := [one for one in self._kills if one]:
+            await asyncio.wait(kills)
         return await self._tree(self._assign.task.first_step(), WORKSPACE)
 
     async def known_user(self, step: Step) -> str | None:
@@ -315,8 +318,8 @@ class KubernetesExecutor:
         become = await self._become(self._containers[step.context], step.user)
         return self._files(step.context, top, become=become)
 
-    def _files(self, container: str, top: str, become: bytes = b"") -> SupervisorFileTree:
-        return SupervisorFileTree(PodSupervisor(self._pod(), container), top=top, become=become)
+    def _files(self, container: str, top: str, become: bytes = b"") -> EndpointTree:
+        return EndpointTree(PodSupervisor(self._pod(), container), top=top, become=become)
 
     async def complaints(self) -> Sequence[str]:
         """Return messages that describe failed services."""
@@ -334,7 +337,7 @@ class KubernetesExecutor:
         # With a single container and no artifacts this is unnecessary, because the pod is about to be deleted.
         is_used = context.id in self._furnished or self._notebook.is_inherited
         if is_used and (len(task.contexts) > 1 or task.artifacts):
-            self._site.begin(self._kill_leftovers(context.id))
+            self._kills.append(self._site.begin(self._kill_leftovers(context.id)))
 
     async def _kill_leftovers(self, container: str) -> None:
         with suppress(ExecutionError):  # they are killed with the pod at the latest

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -17,7 +17,7 @@ from typing import Final
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.api.pod_states import ContainerState, PodState, state_of
-from pistage.agent.runtimes.kubernetes.exec_connection import SILENCE_S, ContainerLink, PodExec
+from pistage.agent.runtimes.kubernetes.exec_connection import SILENCE_S, PodExec, PodLink
 from pistage.agent.runtimes.kubernetes.namespace import AgentNamespace
 from pistage.agent.runtimes.kubernetes.pod_lease import PodLease
 from pistage.agent.runtimes.kubernetes.specs import PROGRAM
@@ -31,6 +31,7 @@ ENDS: Final = {
     "expired": "its pod lost contact with the agent for longer than the lease, and stopped its steps",
     "stopped": "Kubernetes has stopped its pod",
 }
+_IDLE_S: Final = 300  # a channel exits after this time without input
 _RETRY_MIN_S: Final = 0.1
 _RETRY_MAX_S: Final = 2.0
 # How long to wait for the termination reason, which the kubelet publishes only after all containers have exited.
@@ -38,11 +39,13 @@ _REASON_S: Final = 30.0
 _LATE: Final = 1.5  # renewal intervals to wait before opening a connection just to renew the lease
 
 
-class AttemptPod:
+class RunningPod:
     """Controls an attempt's pod once its containers have started: connects to them, monitors them and stops them.
 
     After an agent restart, `used` lists the containers in which commands may already have been started.
     """
+
+    make_link: Callable[..., PodLink] = PodLink
 
     def __init__(
         self,
@@ -64,7 +67,7 @@ class AttemptPod:
         )
         self._watched = site.watch.follow(name)
         self._busy = set(used)  # containers in which commands may be running
-        self._links: dict[ContainerLink, str] = {}  # with their containers
+        self._links: dict[PodLink, str] = {}  # with their containers
         self._channels, self._has_channel = OpenChannels(KubernetesGoneError, site.begin), has_channel
         self._trouble = ""  # why the pod is being stopped; empty while it is healthy
         self._expects_reason = False  # Kubernetes may have stopped the pod without reporting why yet
@@ -99,7 +102,7 @@ class AttemptPod:
 
     # --- links ----------------------------------------------------------------------------------------------
 
-    async def open(self, container: str, *, is_urgent: bool = False) -> ContainerLink:
+    async def open(self, container: str, *, is_urgent: bool = False) -> PodLink:
         """Connect to a container's supervisor, and renew the lease. Raise `KubernetesGoneError` on failure.
 
         An urgent connection has an exec of its own, so that a channel that hangs cannot delay it.
@@ -107,28 +110,28 @@ class AttemptPod:
         async with self._lease.patience(SILENCE_S):
             is_direct = is_urgent or not self._has_channel
             streams = await self._execute(container, "attend") if is_direct else await self._open_slot(container)
-        link = ContainerLink(streams, self._lease, partial(self._note_over, container), self.drop)
+        link = self.make_link(streams, self._lease, partial(self._note_over, container), self.drop)
         self._links[link] = container
         await link.kept_after(link.carry_out())
         return link
 
     async def _open_slot(self, container: str) -> ChannelProcess:
-        channel = await self._channels.ensure(container, partial(self._execute, container, "channel"))
+        channel = await self._channels.ensure(container, partial(self._execute, container, "channel", str(_IDLE_S)))
         return channel.start((PROGRAM, "attend"))
 
-    async def _execute(self, container: str, subcommand: str) -> PodExec:
+    async def _execute(self, container: str, *words: str) -> PodExec:
         state = self._watched.state
         try:
             async with self._site.execs_on(state.node if state else ""):
-                return PodExec(self._site, await self._site.api.execute(self.name, container, (PROGRAM, subcommand)))
+                return PodExec(self._site, await self._site.api.execute(self.name, container, (PROGRAM, *words)))
         except KubernetesError as error:
             raise KubernetesGoneError(error.message) from None
 
-    def drop(self, link: ContainerLink) -> None:
+    def drop(self, link: PodLink) -> None:
         """Close a connection in the background, and also its channel if that may hang."""
         if container := self._links.pop(link, None):
             link.streams.drop()
-            if link.has_timed_out and isinstance(link.streams, ChannelProcess):
+            if link.is_channel_silent:
                 self._channels.end(container)
             self._check_stopped()
 

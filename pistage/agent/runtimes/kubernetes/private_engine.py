@@ -11,9 +11,9 @@ from pistage.agent.runtimes.common.private_engine import ENGINE, as_service
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.command import PodSupervisor
-from pistage.agent.runtimes.kubernetes.exec_connection import ContainerLink
+from pistage.agent.runtimes.kubernetes.exec_connection import PodLink
 from pistage.agent.runtimes.kubernetes.images import PodImages
-from pistage.agent.runtimes.kubernetes.pod import AttemptPod
+from pistage.agent.runtimes.kubernetes.pod import RunningPod
 from pistage.agent.runtimes.kubernetes.services import PodService
 from pistage.agent.runtimes.kubernetes.specs import PROGRAM, PodContainer
 from pistage.agent.runtimes.supervisor.requests import bundle_orders
@@ -32,7 +32,7 @@ class PodEngine(PodService):
 
     def __init__(
         self,
-        pod: AttemptPod,
+        pod: RunningPod,
         container: PodContainer,
         images: PodImages,
         notebook: AttemptNotes,
@@ -56,12 +56,12 @@ class PodEngine(PodService):
 class EngineLink:
     """The `ShellPipes` of a subcommand that the image gateway runs in the engine's container."""
 
-    def __init__(self, pod: AttemptPod, link: ContainerLink, *, is_tunnel: bool) -> None:
+    def __init__(self, pod: RunningPod, link: PodLink, *, is_tunnel: bool) -> None:
         self._pod, self._link, self._is_tunnel = pod, link, is_tunnel
         self._has_ended = False
 
     @classmethod
-    async def start(cls, pod: AttemptPod, words: Sequence[str]) -> EngineLink:
+    async def start(cls, pod: RunningPod, words: Sequence[str]) -> EngineLink:
         """Start the tunnel, or a subcommand that prints text. Raises ExecutionError if the pod has stopped."""
         script = _TUNNEL if (is_tunnel := words[0] == "tunnel") else _COMMAND
         script = f"exec 3>&2 2>/dev/null; {script}"  # containerd closes the input once the error stream is closed

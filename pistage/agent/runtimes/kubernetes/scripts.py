@@ -16,8 +16,8 @@ from pistage.agent.runtimes.common import programs
 from pistage.agent.runtimes.common.contract import ExecutionError, Exit, Sink, StepCommand
 from pistage.agent.runtimes.common.file_trees import ContentChunk
 from pistage.agent.runtimes.kubernetes.command import PodSupervisor
-from pistage.agent.runtimes.kubernetes.pod import AttemptPod
-from pistage.agent.runtimes.supervisor.file_requests import SupervisorFileTree
+from pistage.agent.runtimes.kubernetes.pod import RunningPod
+from pistage.agent.runtimes.supervisor.file_requests import EndpointTree
 from pistage.agent.runtimes.supervisor.requests import program_orders
 from pistage.config.services import AgentConfig, Interpreter
 from pistage.core import limits
@@ -30,7 +30,7 @@ _INDEX_BYTES_MAX: Final = limits.GIB  # the package directory is copied into eac
 class PodScripts:
     """Prepares the script steps of one container in a pod."""
 
-    def __init__(self, pod: AttemptPod, container: str, settings: AgentConfig, env: Mapping[str, str]) -> None:
+    def __init__(self, pod: RunningPod, container: str, settings: AgentConfig, env: Mapping[str, str]) -> None:
         self._installer_env = {"HOME": "/tmp", **env}
         self._supervisor = PodSupervisor(pod, container)
         self._settings = settings
@@ -90,7 +90,7 @@ class PodScripts:
                         yield file
 
             entries = [BundleEntry(path=file.name, size=size, mode=0o644) for file, size in sizes.items()]
-            await SupervisorFileTree(self._supervisor, top=index).write(entries, contents())
+            await EndpointTree(self._supervisor, top=index).write(entries, contents())
         except OSError as error:
             raise programs.unreadable(directory, error) from None
 

@@ -28,10 +28,10 @@ from pistage.agent.runtimes.common.output_tail import OutputTail
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
 from pistage.agent.runtimes.kubernetes.command import PodSupervisor
 from pistage.agent.runtimes.kubernetes.images import PodImages
-from pistage.agent.runtimes.kubernetes.pod import AttemptPod
+from pistage.agent.runtimes.kubernetes.pod import RunningPod
 from pistage.agent.runtimes.kubernetes.specs import HOME, PROGRAM, SPOOLS, PodContainer
 from pistage.agent.runtimes.supervisor.command import STREAM_OF
-from pistage.agent.runtimes.supervisor.file_requests import SupervisorFileTree
+from pistage.agent.runtimes.supervisor.file_requests import EndpointTree
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.ports import forward_argv, wait_until_forwarding
 from pistage.agent.runtimes.supervisor.requests import link_orders, secret_orders
@@ -55,7 +55,7 @@ class PodService(SupervisedService):
     """A service that runs under the supervisor in its own container of the attempt's pod."""
 
     def __init__(
-        self, pod: AttemptPod, container: PodContainer, service: Service, images: PodImages, notebook: AttemptNotes
+        self, pod: RunningPod, container: PodContainer, service: Service, images: PodImages, notebook: AttemptNotes
     ) -> None:
         super().__init__(service, container.name, notebook)
         self._pod = pod
@@ -172,7 +172,7 @@ class PodService(SupervisedService):
         return {**self.command.env, **self._adapted, **secret_paths(self.command)}
 
     async def look(self) -> tuple[Exit | None, bytes]:
-        spools = SupervisorFileTree(self._supervisor, top=f"{SPOOLS}/{KEY}")
+        spools = EndpointTree(self._supervisor, top=f"{SPOOLS}/{KEY}")
         found = {entry.path: entry.size for entry in await spools.look_at(["out", "err"])}
         sizes = {STDOUT: found.get("out", 0), STDERR: found.get("err", 0)}
         reader, said = await self._supervisor.persist(lambda: self._read_ends(sizes))

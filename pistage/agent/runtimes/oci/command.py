@@ -19,7 +19,7 @@ from typing import Final
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError, Exit, LaunchGate, Sink
 from pistage.agent.runtimes.oci.machine import OciMachine, is_full
 from pistage.agent.runtimes.oci.specification import HOME
-from pistage.agent.runtimes.oci.supervisor_connection import LinkBrokenError, SocketLink, is_listening
+from pistage.agent.runtimes.oci.supervisor_connection import LinkBrokenError, OciLink, is_listening
 from pistage.agent.runtimes.supervisor.command import OOM_EXIT, CommandFrames, SupervisedCommand, SupervisedContainer
 from pistage.agent.runtimes.supervisor.connection import SupervisorLink
 from pistage.agent.runtimes.supervisor.frames import SupervisorAnswer, SupervisorFrame, SupervisorOrder, order
@@ -48,7 +48,7 @@ class OciSupervisor(SupervisedContainer):
     async def stop(self) -> None: ...
 
     async def connect(self) -> SupervisorLink:
-        return SocketLink(self.bundle)
+        return OciLink(self.bundle)
 
     @property
     def is_there(self) -> bool:

@@ -40,7 +40,7 @@ from pistage.agent.runtimes.oci.scripts import OciPackages
 from pistage.agent.runtimes.oci.services import OciService
 from pistage.agent.runtimes.oci.specification import OciContainerOptions
 from pistage.agent.runtimes.supervisor.command import SupervisedCommand
-from pistage.agent.runtimes.supervisor.file_requests import SupervisorFileTree
+from pistage.agent.runtimes.supervisor.file_requests import EndpointTree
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.ports import forward_argv, wait_until_forwarding
 from pistage.agent.runtimes.supervisor.requests import (
@@ -247,13 +247,13 @@ class OciExecutor:
         return await self._small_files(step.context, output_files.variables_directory(step.id), ENV)
 
     async def summary(self, step: Step, bytes_max: int) -> bytes:
-        tree = SupervisorFileTree(self._containers.named(step.context), top=output_files.SUMMARIES)
+        tree = EndpointTree(self._containers.named(step.context), top=output_files.SUMMARIES)
         return await tree.start_of_file(output_files.summary_name(step.id), bytes_max)
 
     async def _small_files(self, context_id: str, directory: str, variable: str) -> Mapping[str, bytes]:
         if not self._containers.is_used(context_id):
             return {}
-        return await SupervisorFileTree(self._containers.named(context_id), top=directory).small_files(variable)
+        return await EndpointTree(self._containers.named(context_id), top=directory).small_files(variable)
 
     async def workspace(self) -> FileTree:
         """Return the workspace, accessed through a dedicated container.
@@ -277,7 +277,7 @@ class OciExecutor:
             await container.carry_out(order(SupervisorOrder.DIRECTORIES, owner, "--", *own))
 
         helper, prepare = self._containers.named(_FILES), partial(self._containers.opened, _FILES, make)
-        return SupervisorFileTree(helper, top=WORKSPACE, become=helper.become(user), prepare=prepare)
+        return EndpointTree(helper, top=WORKSPACE, become=helper.become(user), prepare=prepare)
 
     async def known_user(self, step: Step) -> str | None:
         context = self._assign.task.context_of(step)
@@ -295,7 +295,7 @@ class OciExecutor:
         context = self._assign.task.context_of(step)
         user = step.user or (await self._image(context)).configuration.user
         container, prepare = self._containers.named(context.id), partial(self._opened, context)
-        return SupervisorFileTree(container, top="/", become=container.become(user), prepare=prepare)
+        return EndpointTree(container, top="/", become=container.become(user), prepare=prepare)
 
     async def complaints(self) -> Sequence[str]:
         """Return messages that describe failed services."""

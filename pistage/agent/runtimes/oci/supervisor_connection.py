@@ -64,7 +64,7 @@ def is_listening(bundle: Path) -> bool:
     return True
 
 
-class SocketLink(SupervisorLink):
+class OciLink(SupervisorLink):
     """A connection to the step supervisor of an OCI container, over a Unix socket in the container's directory
     (`bundle`).
 
@@ -92,9 +92,12 @@ class SocketLink(SupervisorLink):
         async with _patience():
             await asyncio.get_running_loop().sock_sendall(self.socket, data)
 
+    def take_unread(self) -> bytes:
+        return self._frames.rest()
+
     async def read(self) -> bytes:
         """Read without a deadline, because a command or a tunnel may be silent for any time."""
-        return await SocketPipes(self.socket, self._frames.rest()).read()
+        return await SocketPipes(self.socket, self.take_unread()).read()
 
     async def write(self, data: bytes) -> None:
         await SocketPipes(self.socket).write(data)

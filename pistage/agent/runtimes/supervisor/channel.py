@@ -10,7 +10,7 @@ import asyncio
 import struct
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
@@ -34,6 +34,9 @@ _OUTPUT_WINDOW: Final = 512 * limits.KIB
 _CLOSED: Final = "the channel to its container was closed"
 _PING_S: Final = 15.0
 _PINGS_MAX: Final = 4  # pings are counted instead of seconds, so that a stall of the agent does not look like a hang
+
+#: Limits one wait for progress.
+WaitLimit = Callable[[], AbstractAsyncContextManager[object]]
 
 
 class OpenChannels:
@@ -84,7 +87,7 @@ class SupervisorChannel:
         self._pipes, self.broken = pipes, broken
         self._slots: dict[int, ChannelProcess] = {}
         self._pings = 0  # since the last frame arrived
-        self._unanswered = 0
+        self._unanswered = self.received_bytes = 0
         self.has_frames = asyncio.Event()
         self.end_reason = ""
 
@@ -132,6 +135,7 @@ class SupervisorChannel:
         unread = b""
         while data := await self._pipes.read():
             unread, at = unread + data, 0
+            self.received_bytes += len(data)
             while len(unread) - at > _HEAD.size:
                 kind, number, value = _HEAD.unpack_from(unread, at)
                 size = value if kind in _OUTPUTS else 0
@@ -164,7 +168,7 @@ class ChannelProcess:
     """A program that was started through a channel. Implements `SupervisorCommandStreams` and `ShellPipes`."""
 
     def __init__(self, channel: SupervisorChannel, number: int, request: bytes) -> None:
-        self._channel, self._number = channel, number
+        self.channel, self._number = channel, number
         self._frames: list[bytes | memoryview] = []
         self._output: deque[SupervisorCommandOutput] = deque()  # the supervisor waits while it fills the window
         self._credit, self._owed = 0, _OUTPUT_WINDOW  # credit for output: granted, and still to be granted
@@ -188,27 +192,27 @@ class ChannelProcess:
             return None
         self._owed += len(self._output[0].data) + _FRAME_COST
         if self._owed >= _OUTPUT_WINDOW // 4:
-            self._channel.has_frames.set()
+            self.channel.has_frames.set()
         return self._output.popleft()
 
-    async def write_in(self, data: bytes) -> None:
+    async def write_in(self, data: bytes, limit: WaitLimit = nullcontext) -> None:
         """Write to the program's standard input, and wait until all of it is in the pipe."""
         size = _INPUT_WINDOW // 4
         async with self._writing:
             for at in range(0, len(data), size):
-                await self._until(lambda: self._queued + self._sent + size <= _INPUT_WINDOW)
+                await self._until(lambda: self._queued + self._sent + size <= _INPUT_WINDOW, limit)
                 self._send(_INPUT, chunk := memoryview(data)[at : at + size])
                 self._queued += len(chunk)
-            await self._until(lambda: not self._queued + self._sent)
+            await self._until(lambda: not self._queued + self._sent, limit)
 
     async def read(self) -> bytes:
-        with suppress(self._channel.broken):
+        with suppress(self.channel.broken):
             if output := await self.read_out():
                 return output.data
         return b""
 
     async def write(self, data: bytes) -> None:
-        with suppress(self._channel.broken):
+        with suppress(self.channel.broken):
             await self.write_in(data)
 
     async def close(self) -> None:
@@ -249,11 +253,14 @@ class ChannelProcess:
     def _send(self, kind: bytes, data: bytes | memoryview) -> None:
         if not self.is_closed:
             self._frames += (_HEAD.pack(kind, self._number, len(data)), data)
-            self._channel.has_frames.set()
+            self.channel.has_frames.set()
 
-    async def _until(self, is_reached: Callable[[], bool]) -> None:
+    async def _until(self, is_reached: Callable[[], bool], limit: WaitLimit = nullcontext) -> None:
         while not is_reached():
-            if self._channel.end_reason or self.is_closed or self._start_error:
-                raise self._channel.broken(self._channel.end_reason or "the program's streams were closed")
+            if self._start_error:
+                raise self.channel.broken(f"its container could not start a process (error {self._start_error})")
+            if self.channel.end_reason or self.is_closed:
+                raise self.channel.broken(self.channel.end_reason or "the program's streams were closed")
             self.has_changed.clear()
-            await self.has_changed.wait()
+            async with limit():
+                await self.has_changed.wait()

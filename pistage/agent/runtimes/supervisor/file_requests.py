@@ -18,7 +18,7 @@ from pistage.core.paths.selection import Selection
 from pistage.wire.bundles import BundleEntry
 
 
-class SupervisorFileTree(ListedTree):
+class EndpointTree(ListedTree):
     """The `FileTree` below `top` in a container. Reads are repeated if the connection recovers.
 
     The request `become` switches to the step's user, who also writes unless the request `owner` replaces it.

@@ -474,6 +474,10 @@ class Engine:
         answer = await self.json("POST", f"containers/{container}/exec", body=body)
         return str(answer["Id"])
 
+    async def exec_state(self, exec_id: str) -> dict[str, Any] | None:
+        """Return an exec's inspect data, or None if the engine has discarded it."""
+        return await self._or_none("exec inspect", lambda docker: docker.containers.exec(exec_id).inspect())
+
     # --- images ---------------------------------------------------------------------------------------------
 
     async def image(self, name: str) -> dict[str, Any] | None:

@@ -3,11 +3,13 @@
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from pistage.agent.runtimes.common.contract import STDOUT, ExecutionError, FileChangedError
 from pistage.agent.runtimes.docker.container_files import ContainerTree
+from pistage.agent.runtimes.docker.engine.errors import ChannelError, EngineGoneError
 from pistage.agent.runtimes.docker.failures import translated_errors
 from pistage.agent.runtimes.docker.subcommands import start_subcommand
 from pistage.agent.runtimes.supervisor.channel import UNKNOWN_USER
@@ -87,3 +89,12 @@ async def test_failed_start_is_lost_only_if_a_retry_can_help(output: bytes, fail
         await start_subcommand(engine, "c", "respond", user="node")
     await engine.close()
     assert caught.value.failure is failure
+
+
+@pytest.mark.parametrize("error", [EngineGoneError("no answer"), TimeoutError()])
+async def test_failed_probe_for_the_supervisor_keeps_the_error_of_the_channel(error: Exception) -> None:
+    engine: Any = ChannelEngine(QueuedPipes(b""))
+    engine.packed = Mock(side_effect=error)
+    with pytest.raises(ChannelError):
+        await start_subcommand(engine, "c", "respond")
+    await engine.close()

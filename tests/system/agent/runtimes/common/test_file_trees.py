@@ -281,6 +281,21 @@ async def test_files_visible_to_a_step_are_found_by_absolute_path(room: Room) ->
     assert (await files.find(Selection(["no/such/place"]))).entries == []
 
 
+async def test_containers_write_through_links_that_stay_inside(room: Room, runtime: str) -> None:
+    inside = {"out": "build/out", "build/up": "..", "chain": "./out/..//up/out/", "dangling": "build/new"}
+    outside = {"parent": "..", "hidden": "build/up/../tmp", "loop": "loop", "abs": "/workspace", "indirect": "abs"}
+    await room.run("mkdir -p build/out" + "".join(f"; ln -s {to} {name}" for name, to in (inside | outside).items()))
+    tree = await room.executor.workspace()
+    for at, name in enumerate(inside | outside):
+        write = tree.write([BundleEntry(path=f"{name}/sub/{at}", size=1)], pieces(b"x"))
+        if name in inside and runtime in WITH_IMAGES:
+            await write
+            await room.run(f"test -L {name}; test -s {name}/sub/{at}")
+        else:
+            with pytest.raises(ExecutionError, match="Not a directory"):
+                await write
+
+
 async def test_symlink_cannot_escape_the_workspace(room: Room, runtime: str, tmp_path: Path) -> None:
     (tmp_path / "outside").mkdir()
     (tmp_path / "outside/secret").write_text("secret")

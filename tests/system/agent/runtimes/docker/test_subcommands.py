@@ -188,7 +188,7 @@ async def test_users_are_those_of_an_exec(master: FakeMaster, address: str) -> N
     assert "its image has no user or group eve" in result.reason
 
 
-@pytest.mark.parametrize(("target", "directory"), [("/tmp", "in/link"), ("..", "in/link/new/deep")])
+@pytest.mark.parametrize(("target", "directory"), [("/tmp", "in/link"), ("../..", "in/link/new/deep")])
 async def test_artifact_is_not_unpacked_through_a_link(
     master: FakeMaster, monkeypatch: pytest.MonkeyPatch, target: str, directory: str
 ) -> None:
@@ -265,3 +265,31 @@ async def test_restarted_agent_kills_leftover_processes_before_it_reads_artifact
         await stop_agent(agent)
     await start_agent("docker", engine=address, pull="never")
     assert (await master.finished(assign)).result.reason == ""
+
+
+async def test_single_script_logs_what_it_writes_to_process_1(master: FakeMaster, calls: Counter[str]) -> None:
+    text = "echo >out; for fd in 1 2; do echo $fd >&$fd; seq 50000 >/proc/1/fd/$fd; echo end >&$fd; done; sleep 600 &"
+    end = await master.run(task(script(text), artifacts=(Artifact(name="out", paths=("out",)),), shares_workspace=True))
+    rest = b"".join(b"%d\n" % (at + 1) for at in range(50_000)) + b"end\n"
+    assert (master.stdout(end.attempt_id), master.stderr(end.attempt_id)) == (b"1\n" + rest, b"2\n" + rest)
+    assert (end.result.state, calls["create"]) == (State.SUCCEEDED, 1)
+
+
+async def test_script_runs_once_in_a_container_that_an_older_agent_only_created(
+    master: FakeMaster, agent: Any, address: str, start_agent: StartAgent, stop_agent: StopAgent
+) -> None:
+    is_created = asyncio.Event()
+
+    async def stall(*_: object) -> None:
+        is_created.set()
+        await asyncio.Event().wait()
+
+    step, artifacts = script("echo once >>out; cat out"), (Artifact(name="out", paths=("out",)),)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("pistage.agent.runtimes.docker.executor.can_serve_workspace", lambda _: False)
+        patch.setattr(Engine, "start", stall)
+        assign = await master.assign(task(step, artifacts=artifacts, shares_workspace=True))
+        await is_created.wait()
+        await stop_agent(agent)
+    await start_agent("docker", engine=address, pull="never")
+    assert ((await master.finished(assign)).result.reason, master.stdout(assign.attempt_id)) == ("", b"once\n")

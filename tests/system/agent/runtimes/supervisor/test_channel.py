@@ -20,9 +20,9 @@ ARGV = [str(supervisor.of_this_machine()), "channel"]
 WINDOW = 2**21
 
 
-@pytest.fixture
-def channel(tmp_path: Path) -> SupervisorChannel:
-    return SupervisorChannel(ShellChild(ProcessSpec(argv=ARGV, env={}, directory=tmp_path)), EOFError)
+@pytest.fixture(params=[[], ["300"]], ids=["docker", "pod"])
+def channel(tmp_path: Path, request: pytest.FixtureRequest) -> SupervisorChannel:
+    return SupervisorChannel(ShellChild(ProcessSpec(argv=ARGV + request.param, env={}, directory=tmp_path)), EOFError)
 
 
 async def result_of(process: ChannelProcess) -> tuple[bytes, bytes, int | None]:
@@ -107,3 +107,24 @@ def test_parser_stops_exactly_at_an_invalid_or_incomplete_frame(seed: int) -> No
         frames[-1] = frames[-1][: rng.randrange(len(ping), len(frames[-1]))] if is_valid else frames[-1] + ping
         done = subprocess.run(ARGV, input=b"".join(frames), capture_output=True, timeout=120, check=False)
         assert (done.returncode, done.stdout.count(ping)) == (0 if is_valid else 2, len(frames))
+
+
+FLOOD = HEAD.pack(b"O", 0, 20) + b"\0/bin/cat\0/dev/zero\0" + HEAD.pack(b"A", 0, 2**30)
+
+
+@pytest.mark.parametrize("sent", [b"", FLOOD[:3], FLOOD[:9], FLOOD], ids=["idle", "header", "payload", "unread"])
+def test_abandoned_channel_exits(sent: bytes) -> None:
+    with subprocess.Popen([*ARGV, "1"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
+        assert process.stdin is not None
+        process.stdin.write(sent)
+        assert process.wait(60) == 0
+
+
+async def test_closed_slot_returns_its_memory(channel: SupervisorChannel) -> None:
+    async with running(channel.run()):
+        for process in [channel.start(["/bin/sh", "-c", "cat >/dev/null"]) for _ in range(16)]:
+            await process.write_in(bytes(WINDOW))
+            await process.close()
+        for _ in range(2):  # the first may overtake the last close
+            status, _, _ = await result_of(channel.start(["/bin/sh", "-c", "grep VmRSS /proc/$PPID/status"]))
+    assert int(status.split()[1]) * 1024 < 2 * WINDOW

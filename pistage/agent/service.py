@@ -21,6 +21,7 @@ from pistage.agent.description import describe_agent
 from pistage.agent.directory import lock_directory, renew_id
 from pistage.agent.disk_space import Housekeeper
 from pistage.agent.files.transfers import FileTransfers
+from pistage.agent.files.unpacked_trees import UnpackedTrees
 from pistage.agent.gpus import Gpu, GpuPool, gpus_to_offer
 from pistage.agent.housekeeping import log_errors
 from pistage.agent.idleness import Idleness
@@ -111,6 +112,7 @@ class AgentService:
         self._session = MasterSession(settings.masters, self, self._access, codec=codec, is_idle=self._idleness.is_idle)
         self._fetch_secrets = secret_fetcher(self._session.calls, self._incarnation)
         self._transfers = FileTransfers.of_agent(settings, self._session)
+        self._trees = UnpackedTrees(settings.data_dir.absolute() / "trees", bytes_max=settings.cache_max)
         self._checkouts = Checkouts.of_agent(settings, self._session.calls, self._incarnation)
         self._defaults = AgentDefaults.load(settings, os.environ)
         self._runners: dict[str, Runner] = {}
@@ -256,6 +258,7 @@ class AgentService:
         try:
             async with asyncio.TaskGroup() as group:
                 self._background = group
+                self._trees.find_leftovers()
                 await self._housekeeper.free_at_start(self._own_caches())
                 self._journal = Journal(self._settings.data_dir / "journal")
                 self._entries = {entry.attempt_id: entry for entry in self._journal.load()}
@@ -269,6 +272,7 @@ class AgentService:
                 for entry in self._entries.values():
                     devices.claim(self._gpus, entry.attempt_id, entry, entry.contexts_left())
                 group.create_task(self._lease.watch())
+                group.create_task(log_errors(self._trees.sweep(set(self._entries)), "removing unpacked trees"))
                 group.create_task(log_errors(self._checkouts.serve(), "cleaning up Git mirrors"))
                 group.create_task(log_errors(self._housekeeper.serve(self._disk_caches()), "freeing disk space"))
                 group.create_task(log_errors(self._orphans.serve(), "removing orphans"))
@@ -300,7 +304,7 @@ class AgentService:
         return session
 
     def _own_caches(self) -> list[DiskCache]:
-        return [self._checkouts.mirrors.disk_cache(), self._transfers.disk_cache()]
+        return [self._checkouts.mirrors.disk_cache(), self._transfers.disk_cache(), self._trees.disk_cache()]
 
     def _disk_caches(self) -> list[DiskCache]:
         caches = self._own_caches()
@@ -574,6 +578,7 @@ class AgentService:
             image_files=ImageFiles(self._settings),
             settings=self._settings,
             builders=self._builders,
+            trees=self._trees,
         )
         for event in entry.events:
             self._reports.add(event)

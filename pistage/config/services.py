@@ -583,7 +583,9 @@ class AgentConfig(_Section):
     disk_free_min: Annotated[
         Bytes | None, "free disk space below which the agent accepts no tasks (default: depends on the disk's size)"
     ] = None
-    cache_max: Annotated[Bytes, "disk space for local copies of caches and artifacts"] = 10 * 1024**3
+    cache_max: Annotated[Bytes, "disk space for local copies of caches and artifacts, and again for unpacked trees"] = (
+        10 * 1024**3
+    )
     mirror_max: Annotated[
         Bytes, Meta(gt=0), "disk space for repository mirrors, and the maximum size of one checkout"
     ] = 20 * 1024**3

@@ -47,6 +47,7 @@ _FEATURES: Final = {
     Feature.REUSE: "the key reuse",
     Feature.SPLIT: "the key split",
     Feature.STRICT_FILES: "reports.strict, cache.fallback and $PISTAGE_SPLIT_RELATIVE",
+    Feature.KEPT_TIMES: "the key touch",
     Feature.TAGS: "the key pull",
     Feature.PUSH_KEYS: "the key publish, and passwords with from_env",
     Feature.STORED_IMAGES: "storing an image for publish",
@@ -277,6 +278,8 @@ def _features_of(task: Task) -> Iterator[Feature]:  # noqa: PLR0912, PLR0915 - o
         yield Feature.FILES
     if task.has_strict_files or (task.split and task.split.names_relative):
         yield Feature.STRICT_FILES
+    if any(one.keeps_times for one in task.artifacts):
+        yield Feature.KEPT_TIMES
     if any(one.keeps_paths for one in task.files):
         yield Feature.ORIGINAL_PATHS
     if any(step.is_plugin for step in task.steps()):

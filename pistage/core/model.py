@@ -107,7 +107,8 @@ class Feature(StrEnum):
     STORED_IMAGES = "stored_images"  # stores built images and their layers on the masters, and fetches them
     PUSH_KEYS = "push_keys"  # decodes `publish`, also in a skipped step, and masks a login's `from_env`
     VOLUME_CHECKS = "volume_checks"  # checks that the volumes of earlier tasks still exist
-    JOB_FILES = "job_files"  # detects conflicts between the files of matrix jobs
+    JOB_FILES = "job_files"  # detects conflicts between the files of matrix jobs, and restores outer links
+    KEPT_TIMES = "kept_times"  # `touch: false` of artifacts
     ITEM_STORAGE = "item_storage"  # separate volumes and networks for the items that a call makes during the run
     BUILD = "build"  # requires the setting `allow_build`
     UNTRUSTED_BUILD = "untrusted_build"  # requires the setting `allow_untrusted_build`

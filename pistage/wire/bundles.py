@@ -108,11 +108,14 @@ class BundleRoot(Frozen):
     size: int
     top: str = ""
     outer_links: bytes = b""  # packed like a block of entries
+    keeps_times: bool = False  # an artifact with `touch: false`
 
     def pack(self) -> bytes:
         """Serialize this top-level index of an artifact or cache, so that it can be stored as a single block."""
         lists = [[[one.digest, one.length] for one in blocks] for blocks in (self.contents, self.entries)]
-        rest = [_bytes(self.top), self.outer_links] if self.outer_links else [_bytes(self.top)] if self.top else []
+        rest = [_bytes(self.top), self.outer_links, self.keeps_times]
+        while rest and not rest[-1]:  # so that a root without them keeps its released digest
+            rest.pop()
         packed = pack_value([_VERSION, *lists, self.files, self.size, *rest])
         if len(packed) > BLOCK_BYTES_MAX:
             raise PistageError(Code.INVALID, f"an artifact or cache of {self.size} bytes is too large")
@@ -138,7 +141,13 @@ def unpack_root(packed: bytes) -> BundleRoot:
                 raise _damaged()
             links = rest[1] if rest[1:] and isinstance(rest[1], bytes) else b""
             return BundleRoot(
-                contents=_blocks(contents), entries=_blocks(entries), files=files, size=size, top=top, outer_links=links
+                contents=_blocks(contents),
+                entries=_blocks(entries),
+                files=files,
+                size=size,
+                top=top,
+                outer_links=links,
+                keeps_times=rest[2:3] == [True],
             )
         case _:
             raise _damaged()

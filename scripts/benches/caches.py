@@ -1,5 +1,6 @@
 """A cache of real npm packages: a hit, an unchanged save, and the upload after a change. Needs `scripts/engine start`.
 
+The same tree is also provided as an artifact with `touch: false`. Only root's agents mount trees; others copy them.
 The baselines are the machine's own `tar` and `find`, outside any container. Keep TMPDIR on the engine's file system.
 """
 
@@ -61,12 +62,23 @@ class _Cache:
     async def run(self, script: str) -> dict[str, float]:
         """Return the seconds of each phase, and the agent's CPU seconds as `cpu`."""
         steps = [{"run": "true"}, {"run": script, "cache": {"paths": ["node_modules"], "key": "npm"}}]
+        return await self._run_tasks({"main": {"workspace": "shared", "steps": steps}})  # as with a checkout
+
+    async def pass_on(self) -> dict[str, float]:
+        """Return the phases of a task that receives the tree as an artifact, whose digest is always the same."""
+        unpack = "mkdir node_modules; tar -xf /archives/tree.tar -C node_modules"
+        unpack += "; find node_modules ! -type f -exec touch -h -t 200101010000 {} +"  # BusyBox restores no others
+        install = {"run": unpack, "artifacts": {"modules": {"paths": "node_modules", "touch": False}}}
+        main = {"needs": "install", "files": ["install.modules"], "steps": [{"run": "test -d node_modules"}] * 2}
+        return await self._run_tasks({"install": install, "main": main})
+
+    async def _run_tasks(self, tasks: Mapping[str, object]) -> dict[str, float]:
         volumes = [f"{self.archives}:/archives:ro"]
-        body = json.dumps({"name": "Cache", "image": IMAGE, "volumes": volumes, "tasks": {"main": steps}})
+        body = json.dumps({"name": "Cache", "image": IMAGE, "volumes": volumes, "tasks": tasks})
         url, cpu_s = self.served.url, process_cpu_s(self.served.agent_pid)
         run_id = self.served.id_in(await ask(url, request("POST", "/api/v1/runs", body.encode(), token=TOKEN), _WAIT_S))
         await self.served.succeeded(CONTAINER, run_id)
-        [task] = json.loads(await ask(url, request("GET", f"/api/v1/runs/{run_id}", token=TOKEN), _WAIT_S))["tasks"]
+        *_, task = json.loads(await ask(url, request("GET", f"/api/v1/runs/{run_id}", token=TOKEN), _WAIT_S))["tasks"]
         if "the cache npm" in json.dumps(task):
             raise SystemExit(f"the cache failed: {task['attempts']}")
         phases = {phase["name"]: phase["duration_s"] for phase in task["phases"]}
@@ -84,20 +96,24 @@ async def _measure_hits(cache: _Cache, unpacked: Path, rounds: int) -> None:
         save_s = await timed(partial(_call, "find", unpacked, "-ls"))
         files = sum(len(names) for _, _, names in os.walk(unpacked))
         await asyncio.to_thread(shutil.rmtree, unpacked)
-        return {"cache_restore": restore_s, "cache_save": save_s, "files": files}
+        return {"cache_restore": restore_s, "downloads": restore_s, "cache_save": save_s, "files": files}
 
+    ways = {"bare": bare, "cache": partial(cache.run, "test -d node_modules"), "artifact": cache.pass_on}
+    first_s = (await cache.run("true"))["cache_restore"], (await cache.pass_on())["downloads"]
+    print(f"  unpacking at the first use took {first_s[0]:.2f} s for the cache and {first_s[1]:.2f} s for the artifact")
     stored = cache.stored_bytes()
     # The pause lets the agent remove the previous workspace.
-    results = await in_turn({"bare": bare, "own": partial(cache.run, "test -d node_modules")}, rounds, pause_s=3.0)
+    results = await in_turn(ways, rounds, pause_s=3.0)
     if cache.stored_bytes() != stored:
         raise SystemExit("an unchanged cache was stored again")
-    for phase, baseline, title in (
-        ("cache_restore", "tar x", f"a hit of {results['bare'][0]['files']:,} files (target ≤ 1.5)"),
-        ("cache_save", "find -ls", "saving it unchanged (target ≤ 3)"),
+    for way, phase, baseline, title in (
+        ("cache", "cache_restore", "tar x", f"a hit of {results['bare'][0]['files']:,} files (target ≤ 0.1)"),
+        ("artifact", "downloads", "tar x", "the same files as an artifact (target ≤ 0.1)"),
+        ("cache", "cache_save", "find -ls", "saving it unchanged (target ≤ 3)"),
     ):
-        bare_s, own_s = ([one[phase] for one in results[name]] for name in ("bare", "own"))
+        bare_s, own_s = ([one[phase] for one in results[name]] for name in ("bare", way))
         show(title, "ms", {baseline: bare_s, "pistage": own_s}, scale=1000)
-    print(f"  the agent's CPU for the whole run: {spread((one['cpu'] for one in results['own']), 2)} s")
+    print(f"  the agent's CPU for the whole run: {spread((one['cpu'] for one in results['cache']), 2)} s")
 
 
 async def _measure_uploads(cache: _Cache, tree: Path, samples: Mapping[str, Sequence[str]]) -> None:

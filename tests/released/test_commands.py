@@ -25,6 +25,7 @@ ADDED: dict[int, set[str]] = {7: {"git.simulated", "cache.is_exact_only", "repor
 ADDED[7] |= {"tasks.variants", "legs.variant"}
 ADDED[7] |= {"tasks.concurrency", "plan.parameters", "plans.parameters"}
 ADDED[7] |= {"tasks.wait", "plan.run_timeout_s", "plans.run_timeout_s"}
+ADDED[7] |= {"artifacts.keeps_times"}
 ADDED[7] |= {"verdicts.superseded_by"}
 ADDED[7] |= {"repository.token_branches", "repository.token_tags", "repository.waives_second_approval"}
 ADDED[7] |= {"children[step].publish", "logins.is_from_env", "tasks.renews_layers"}

@@ -3,7 +3,11 @@
 import asyncio
 import json
 import os
+import tempfile
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -47,6 +51,13 @@ def require_engine(*more: str) -> str:
     if missing is None:
         return os.environ["DOCKER_HOST"]
     pytest.skip(missing)
+
+
+@contextmanager
+def directory_beside_volumes() -> Iterator[Path]:
+    """Yield a directory on the test engine's disk, for an agent that mounts trees. `tmp_path` may be in memory."""
+    with tempfile.TemporaryDirectory(prefix="pistage-") as directory:
+        yield Path(directory)
 
 
 def cgroup_version() -> str:

@@ -138,6 +138,7 @@ INSIDE: dict[str, dict[str, set[str]]] = {
 LINUX_ONLY_MODULES = (
     "pistage/platforms.py",
     "pistage/agent/capacity.py",
+    "pistage/agent/files/overlay.py",
     "pistage/agent/runtimes/common/cgroups.py",
     "pistage/agent/runtimes/docker/engine/process_end.py",
     "pistage/agent/runtimes/docker/mounts.py",

@@ -15,9 +15,11 @@ from typing import Any, Final
 
 from pistage.agent.attempt.changing_files import store_when_stable
 from pistage.agent.attempt.foreign_mounts import StepMounts
+from pistage.agent.attempt.mounted_trees import MountedTrees
 from pistage.agent.attempt.warnings import AttemptWarnings, abbreviate_names
 from pistage.agent.files.chunking import block_lengths
 from pistage.agent.files.transfers import FileTransfers, StoredBundle
+from pistage.agent.files.unpacked_trees import UnpackedTree
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.containers import WORKSPACE
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
@@ -38,6 +40,8 @@ _NOTE: Final = "cache:"  # journal key prefix: the state of a step's cache befor
 _REPORTS: Final = "cached-reports:"  # journal key prefix: the reports that a step's cache has restored
 _HOME: Final = "~"
 _PATHS_DIGEST_CHARS: Final = 16
+_TOP: Final = WORKSPACE[1:]
+_ALL: Final = Selection([_TOP])
 
 
 class _Before(Frozen, kw_only=False):
@@ -76,7 +80,9 @@ class StepCaches:
         remarks: AttemptWarnings,
         *,
         report: Callable[[AttemptEvent], Awaitable[None]],
+        mounted: MountedTrees | None = None,
     ) -> None:
+        self._mounted = mounted or MountedTrees(entry, executor, transfers, None)
         self._entry = entry
         self._about: dict[str, Any] = {"attempt_id": entry.attempt_id, "fence": entry.assign.fence}
         self._executor = executor
@@ -97,7 +103,11 @@ class StepCaches:
             found = await self._transfers.cache(wanted)
             if found is not None and (found.is_exact or not step.cache.is_exact_only):
                 with suppress(_OtherPathsError):
-                    stored = await self._transfers.put(found.bundle, places, placed=places.located, is_kept=True)
+                    stored = await self._mount(step, found.bundle, places) or await self._transfers.put(
+                        found.bundle, places, placed=places.located, is_kept=True
+                    )
+                    if places.is_in_workspace:
+                        self._mounted.note_cache(step.cache.key, stored)
                     before = replace(before, stored=stored, is_exact=found.is_exact, seen=places.written)
                     await self._note_reports(step, places.restored)
         except ExecutionError as error:
@@ -106,6 +116,30 @@ class StepCaches:
                 return
         if before is not None:  # recorded last, so that an interrupted restore is repeated
             self._note(step, before)
+
+    async def _mount(self, step: Step, bundle: str, places: _Places) -> StoredBundle | None:
+        """Try to mount a cache, with the same effect on `places` as writing it. Return None if it must be copied."""
+
+        async def unpack(new: UnpackedTree) -> None:
+            await self._transfers.put(bundle, new, placed=places.checked_location, is_kept=True)
+            new.cache_fingerprint = await new.fingerprint(_ALL)
+
+        if not (places.is_in_workspace and self._mounted.wants_cache(bundle)):
+            return None
+        files, place = await self._executor.files_of(step), (places.digest, places.located(f"{_HOME}/"))
+        if (provided := await self._mounted.provide(bundle, place, unpack, files, top=_TOP)) is None:
+            return None
+        (tree, moves), root = provided, await self._transfers.read_root(bundle, is_kept=True)
+        places.written = tree.cache_fingerprint
+        renamed = await files.look_at([tree.prefix + path for path in moves.renamed])
+        # A file that was renamed by itself has a new change time.
+        changed = {one.path: one for one in renamed if one.kind is FileKind.FILE}
+        if changed:
+            entries = (await tree.find(_ALL)).entries
+            places.written = await run_in_thread(fingerprint_of, (changed.get(one.path, one) for one in entries))
+        if (reports := self._report_paths()) is not None:
+            places.restored = (await tree.find(reports)).entries
+        return StoredBundle(bundle, root.files, root.size)
 
     def note_of(self, step: Step) -> str:
         """Return a user-facing note on the cache hit or miss, or "" if the step has no cache."""
@@ -149,6 +183,8 @@ class StepCaches:
         stored = await self._transfers.send(places, entries, named=places.named, is_kept=True, is_cut_by_path=True)
         if before.is_exact and stored == before.stored:  # only change times differ, as after a hard link
             return
+        if places.is_in_workspace and not before.is_exact:  # a cache that changes in every run is not worth unpacking
+            self._mounted.note_cache(cache.key, stored)
         await self._report(
             CacheStored(
                 **self._about,
@@ -162,10 +198,15 @@ class StepCaches:
         )
 
     async def _note_reports(self, step: Step, restored: Sequence[BundleEntry]) -> None:
-        if (asked := self._entry.assign.task.reports) is not None:
-            wanted = Selection(posixpath.normpath(f"{WORKSPACE}/{one}")[1:] for one in (*asked.junit, *asked.coverage))
-            if stamps := await run_in_thread(lambda: [_stamp_of(one) for one in restored if wanted.takes(one.path)]):
-                self._entry.write(_REPORTS + step.id, stamps)
+        if (wanted := self._report_paths()) is None:
+            return
+        if stamps := await run_in_thread(lambda: [_stamp_of(one) for one in restored if wanted.takes(one.path)]):
+            self._entry.write(_REPORTS + step.id, stamps)
+
+    def _report_paths(self) -> Selection | None:
+        if (asked := self._entry.assign.task.reports) is None:
+            return None
+        return Selection(posixpath.normpath(f"{WORKSPACE}/{one}")[1:] for one in (*asked.junit, *asked.coverage))
 
     def _note(self, step: Step, before: _Before) -> None:
         stored = before.stored or StoredBundle("", 0, 0)
@@ -207,6 +248,7 @@ class _Places(LinkedTree):
         self._mounts = mounts
         left_out = self._mounts.left_out(Selection(map(self._absolute, paths)).starts)
         self.selection = Selection(map(self._absolute, paths), left_out)
+        self.is_in_workspace = all(map(_ALL.takes, self.selection.starts))
         self._at_home = Selection(self._absolute(path) for path in paths if path.startswith(f"{_HOME}/"))
         meant = sorted(
             {posixpath.normpath(path if path.startswith(f"{_HOME}/") else self._absolute(path)) for path in paths}
@@ -290,6 +332,12 @@ class _Places(LinkedTree):
         directory.
         """
         return f"{self._home}/{path[len(_HOME) + 1 :]}".strip("/") if path.startswith(f"{_HOME}/") else path
+
+    def checked_location(self, path: str) -> str:
+        """Return `located`, or raise _OtherPathsError if the step does not cache that path."""
+        if not self.selection.takes(located := self.located(path)):
+            raise _OtherPathsError
+        return located
 
     async def hash_of(self, cache: Cache) -> str:
         """Hash the names and contents of the cache's `files`. Return "" if it has no such key."""

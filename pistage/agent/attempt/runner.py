@@ -20,6 +20,7 @@ from pistage.agent.attempt.checkout import AttemptCheckout
 from pistage.agent.attempt.holds import AttemptHolds
 from pistage.agent.attempt.image_reports import ImageReports
 from pistage.agent.attempt.masked_events import masked
+from pistage.agent.attempt.mounted_trees import MountedTrees
 from pistage.agent.attempt.outputs import AttemptOutputs
 from pistage.agent.attempt.phases import PhaseTimer
 from pistage.agent.attempt.private_engine import AttemptEngine, BuilderLoan
@@ -39,6 +40,7 @@ from pistage.agent.attempt.workspace_files import WorkspaceFiles
 from pistage.agent.checkout.checkouts import Checkouts
 from pistage.agent.checkout.stored_checkout import StoredCheckout
 from pistage.agent.files.transfers import FileTransfers
+from pistage.agent.files.unpacked_trees import UnpackedTrees
 from pistage.agent.gpus import GpuPool
 from pistage.agent.journal.entries import JournalEntry, JournalError
 from pistage.agent.logs import masked_log
@@ -110,6 +112,7 @@ class Runner:
         image_files: ImageFiles | None = None,
         settings: AgentConfig | None = None,
         builders: WarmBuilders | None = None,
+        trees: UnpackedTrees | None = None,
     ) -> None:
         self._free_more, self._began_ns = free_more, time.time_ns()
         self._entry, self._assign = entry, entry.assign
@@ -136,6 +139,7 @@ class Runner:
         stored = StoredCheckout(entry.assign, transfers, self._report)
         self._checkout = AttemptCheckout(entry, self._executor, checkouts, self._remarks, stored)
         self._inputs = InputObserver(entry, runtime)
+        self._mounted = MountedTrees(entry, self._executor, transfers, trees)
         self._files = WorkspaceFiles(
             entry, self._executor, transfers, self._brake, self._remarks, report=self._report, grace_s=grace_s
         )
@@ -157,7 +161,9 @@ class Runner:
             self._outputs,
             self._outbox,
             self._brake,
-            caches=StepCaches(self._entry, self._executor, transfers, self._remarks, report=self._report),
+            caches=StepCaches(
+                self._entry, self._executor, transfers, self._remarks, report=self._report, mounted=self._mounted
+            ),
             secrets=self._secrets,
             added=self._added,
             defaults=self._defaults,
@@ -427,6 +433,7 @@ class Runner:
         await self.shells.end()
         await self._retry(self._executor.close, _REMOVAL_RETRY_S)
         await self._engine.release(self.finished)
+        await self._mounted.close()
 
     async def _retry(self, job: Callable[[], Awaitable[None]], wait_s: float) -> None:
         last_reason = ""
@@ -606,6 +613,8 @@ class Runner:
             async with self._brake.scope(cases=cases):
                 with self._phases.timed(Phase.SERVICES, applies=self._assign.task.services):  # Docker launches them
                     await self._executor.prepare()
+                with self._phases.timed(Phase.DOWNLOADS, applies=self._assign.files):
+                    await self._mounted.prepare()
                 is_new = not self._steps.has_begun(self._assign.task.body)
                 if self._assign.task.needs_engine and not self._steps.has_ended(self._assign.task.body):
                     with self._phases.timed(Phase.ENGINE):
@@ -625,7 +634,7 @@ class Runner:
             with self._phases.timed(Phase.CHECKOUT, applies=self._assign.task.checkout):
                 await self._checkout.put()
             with self._phases.timed(Phase.DOWNLOADS, applies=self._assign.files):
-                await self._files.put_at_start(is_on_host=self._runtime.name == "host")
+                await self._files.put_at_start(is_on_host=self._runtime.name == "host", mounted=self._mounted)
             await self._share.put()
         with self._phases.timed(Phase.SERVICES, applies=self._assign.task.services):
             await self._services.start(is_new=is_new)

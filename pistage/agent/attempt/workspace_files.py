@@ -16,9 +16,11 @@ from pistage.agent.attempt import results
 from pistage.agent.attempt.cancellation import StopController, StoppedError
 from pistage.agent.attempt.changing_files import store_when_stable
 from pistage.agent.attempt.foreign_mounts import StepMounts
+from pistage.agent.attempt.mounted_trees import MountedTrees
 from pistage.agent.attempt.warnings import AttemptWarnings, abbreviate_names
 from pistage.agent.files.outer_links import inner_target, outer_target, restore_links
 from pistage.agent.files.transfers import FileTransfers
+from pistage.agent.files.unpacked_trees import UnpackedTree
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.containers import WORKSPACE
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
@@ -82,7 +84,7 @@ class WorkspaceFiles:
         if self._last_chance is not None and not self._last_chance.expired():
             self._last_chance.reschedule(0)
 
-    async def put_at_start(self, *, is_on_host: bool = True) -> None:
+    async def put_at_start(self, *, is_on_host: bool = True, mounted: MountedTrees | None = None) -> None:
         """Restore the artifacts of other tasks and the task's own checkpoints into the workspace.
 
         Call this before the first step. Raises ExecutionError on failure.
@@ -109,9 +111,11 @@ class WorkspaceFiles:
                 below = _clean(files.directory) if files.directory else None
                 # Restored artifacts get the current time as their mtime, like a checkout. Otherwise an artifact of a
                 # reused task could seem older than a cached build that was made from other contents. Only the task's
-                # own checkpoint keeps its original times.
+                # own checkpoint, and an artifact with `touch: false`, keep their original times.
                 is_checkpoint = not (files.directory or files.source)
                 mtime_ns = None if is_checkpoint else now_ns
+                if mounted and mtime_ns and await self._mount(mounted, files.bundle, below, mtime_ns, links):
+                    continue
                 await self._transfers.put(
                     files.bundle, tree, directory=below, is_kept=not is_checkpoint, mtime_ns=mtime_ns, outer_links=links
                 )
@@ -126,6 +130,26 @@ class WorkspaceFiles:
             if artifact.is_resumed and artifact.every_s is not None:
                 found = await tree.find(Selection(artifact.paths, artifact.exclude))
                 self._sizes[artifact.name] = {entry.path: entry.size for entry in found.entries}
+
+    async def _mount(
+        self, mounted: MountedTrees, bundle: str, below: str | None, mtime_ns: int, links: dict[str, BundleEntry]
+    ) -> bool:
+        """Try to mount an artifact, with the same effect on the workspace and `links` as `FileTransfers.put`."""
+
+        async def unpack(new: UnpackedTree) -> None:
+            await self._transfers.put(bundle, new, directory=below, is_kept=True, outer_links=new.outer_links)
+
+        if not mounted.wants_artifact(bundle):
+            return False
+        tree = await self._executor.workspace()
+        if (provided := await mounted.provide(bundle, below, unpack, tree, mtime_ns=mtime_ns)) is None:
+            return False
+        unpacked, root = provided[0], await self._transfers.read_root(bundle, is_kept=True)
+        for replaced in await unpacked.look_at(sorted(links.keys() - unpacked.implied)):
+            del links[replaced.path]
+        for path, link in unpacked.outer_links.items():
+            links[path] = link if root.keeps_times else replace(link, mtime_ns=mtime_ns)
+        return True
 
     # --- artifacts ------------------------------------------------------------------------------------------
 
@@ -239,7 +263,7 @@ class WorkspaceFiles:
         size = sum(entry.size for entry in entries)
         files = sum(entry.kind is not FileKind.DIRECTORY for entry in entries)
         await self._transfers.announce(UploadRequest(**about, size=size, files=files, artifact=artifact.name))
-        stored = await self._transfers.send(tree, entries, top=top)
+        stored = await self._transfers.send(tree, entries, top=top, keeps_times=artifact.keeps_times)
         if self._is_given_up:
             return
         await self._report(

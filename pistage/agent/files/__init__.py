@@ -2,6 +2,7 @@
 
 `transfers` uploads and downloads bundles of files. It splits their contents into content-addressed blocks with
 `chunking`, and sends them with `requests`. `block_cache` retains the blocks of caches on the agent's disk.
+`unpacked_trees` retains large bundles as files, which `overlay` gives to a workspace copy-on-write.
 
 See docs/internals/decisions/0019-artifact-storage.md.
 """

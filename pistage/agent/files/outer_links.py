@@ -63,9 +63,9 @@ async def restore_links(tree: FileTree, links: Collection[BundleEntry], *, is_on
             continue
         omitted.setdefault(reason, []).append(link.path)
     if kept:
-        await tree.write(kept, _no_contents())
+        await tree.write(kept, no_contents())
     return omitted
 
 
-async def _no_contents() -> AsyncIterator[bytes]:
+async def no_contents() -> AsyncIterator[bytes]:
     yield b""

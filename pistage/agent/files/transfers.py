@@ -103,6 +103,7 @@ class FileTransfers:
         named: PathMapper | None = None,
         is_kept: bool = False,
         is_cut_by_path: bool = False,
+        keeps_times: bool = False,
     ) -> StoredBundle:
         """Upload the files `entries` from the file system `tree` as one artifact or cache.
 
@@ -120,7 +121,13 @@ class FileTransfers:
         contents = await self.send_blocks(partial(tree.read, files), lengths, is_kept)
         links = pack_outer_links(_renamed([entry for entry in entries if entry.is_outer], named))
         return await self.send_index(
-            contents, packed_entries, files=_count(entries), top=top, is_kept=is_kept, outer_links=links
+            contents,
+            packed_entries,
+            files=_count(entries),
+            top=top,
+            is_kept=is_kept,
+            outer_links=links,
+            keeps_times=keeps_times,
         )
 
     async def send_index(
@@ -132,12 +139,13 @@ class FileTransfers:
         top: str = "",
         is_kept: bool = False,
         outer_links: bytes = b"",
+        keeps_times: bool = False,
     ) -> StoredBundle:
         """Complete a bundle whose `contents` are stored, by uploading its packed `entries` and its root."""
         index, size = await self._send_all(entries, is_kept), sum(block.length for block in contents)
         root = BundleRoot(contents=contents, entries=index, files=files, size=size, top=top, outer_links=outer_links)
         try:
-            packed = root.pack()
+            packed = replace(root, keeps_times=keeps_times).pack()
         except PistageError as error:
             raise ExecutionError(FailureClass.FAILURE, error.message) from None
         # The root goes last, so it never refers to missing blocks.
@@ -213,15 +221,21 @@ class FileTransfers:
 
     # --- downloads ------------------------------------------------------------------------------------------
 
+    async def read_root(self, bundle: str, is_kept: bool = False) -> BundleRoot:
+        if _NAME.fullmatch(bundle) is None:  # the name comes from another agent and is used in local paths
+            raise _damaged()
+        try:
+            return unpack_root(await self._piece(bundle, is_kept))
+        except PistageError as error:
+            raise ExecutionError(FailureClass.FAILURE, error.message) from None
+
     async def read_index(self, bundle: str, is_kept: bool = False) -> tuple[BundleRoot, list[BundleEntry]]:
         """Download the metadata of the stored artifact or cache whose digest is `bundle`.
 
         Return a pair: the top-level record, which lists the blocks of file data, and the list of files.
         """
-        if _NAME.fullmatch(bundle) is None:  # the name comes from another agent and is used in local paths
-            raise _damaged()
+        root = await self.read_root(bundle, is_kept)
         try:
-            root = unpack_root(await self._piece(bundle, is_kept))
             if is_kept:
                 await self._has_fetched(root.entries)
                 packed = [data async for data in self._each_kept(root.entries)]
@@ -246,7 +260,7 @@ class FileTransfers:
 
         `bundle` is the digest of the artifact or cache. By default the files go to their original paths. Pass
         `directory` to put them under that directory, or the function `placed` to map each path to a new path.
-        `mtime_ns` replaces the stored modification times.
+        `mtime_ns` replaces the stored modification times, unless the artifact has `touch: false`.
 
         Links that point outside the artifact are not created, but added to `outer_links` by path. Links of earlier
         artifacts are removed from there if this one replaces them.
@@ -256,7 +270,7 @@ class FileTransfers:
             raise _damaged()
         above = root.top if directory is None else directory
         entries = await run_in_thread(_renamed, entries, (lambda path: f"{above}/{path}") if above else placed)
-        if mtime_ns is not None:
+        if mtime_ns is not None and not root.keeps_times:
             entries = await run_in_thread(list, (replace(entry, mtime_ns=mtime_ns) for entry in entries))
         if root.outer_links or outer_links:
             entries = await run_in_thread(_defer_outer_links, entries, {} if outer_links is None else outer_links)

@@ -79,6 +79,8 @@ def _terms(artifact: Mapping[str, Any]) -> Iterator[str]:
         yield "forever" if artifact["keep_s"] >= limits.KEEP_FOREVER_S else f"for {_spelled(artifact['keep_s'])}"
     if artifact["may_be_missing"]:
         yield "may be missing"
+    if artifact.get("keeps_times"):
+        yield "with its original times"
 
 
 def _spelled(seconds: float) -> str:

@@ -34,6 +34,7 @@ class Artifact(Frozen):
     every_s: float | None = None
     is_resumed: bool = False
     may_be_missing: bool = False  # otherwise the task fails if no file matches
+    keeps_times: Annotated[bool, Since(7)] = False  # `touch: false`
 
 
 class FilesFrom(Frozen):

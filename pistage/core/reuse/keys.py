@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from pistage.core import codec
-from pistage.core.plans.artifacts_and_caches import Cache, ReportPaths
+from pistage.core.plans.artifacts_and_caches import Artifact, Cache, ReportPaths
 from pistage.core.plans.plan import Block, Context, ParallelBlock, Parameter, SequenceBlock, Service, Step, Task
 from pistage.core.plans.reuse import Reuse
 from pistage.core.plans.shared_parameters import with_shared_parameters
@@ -71,7 +71,7 @@ KEYED: Final[Mapping[type, Mapping[str, str]]] = {
 #: count as two changes.
 _LISTS: Final = frozenset({"parameters", "services"})
 #: Fields that enter a key only if they are set, because released keys lack them.
-_ADDED: Final[Mapping[type, str]] = {Cache: "is_exact_only", ReportPaths: "is_strict"}
+_ADDED: Final[Mapping[type, str]] = {Artifact: "keeps_times", Cache: "is_exact_only", ReportPaths: "is_strict"}
 _OPTIONAL: Final = frozenset({"split", "publish"})
 #: The fields that no step can observe, with the reason.
 NOT_KEYED: Final[Mapping[type, Mapping[str, str]]] = {
@@ -193,8 +193,9 @@ def _parts_of(value: Any, place: str) -> Iterator[tuple[str, object]]:
 
 def _plain(item: object) -> object:
     plain = codec.to_plain(type(item), item)
-    if (name := _ADDED.get(type(item))) and not plain[name]:
-        del plain[name]
+    for one, fields in zip(item, plain, strict=True) if isinstance(item, tuple) else [(item, plain)]:
+        if (name := _ADDED.get(type(one))) and not fields[name]:
+            del fields[name]
     return plain
 
 

@@ -1,4 +1,7 @@
-"""Compares the files of matrix jobs on the leader, for agents up to 0.5.0, which would let the last job win."""
+"""Checks a task's files on the leader, for agents up to 0.5.0.
+
+Those would let the last of several matrix jobs win, and would omit the links that point outside an artifact.
+"""
 
 from __future__ import annotations
 
@@ -38,10 +41,18 @@ class JobFileCheck:
         try:
             async with self._turn:
                 reason = await find_conflict(files, read_index, lambda name: self._blocks.get(bytes.fromhex(name)))
+                reason = reason or await self._find_outer_links(files)
         except (PistageError, ValueError) as error:  # an agent has reported the names of the bundles
-            reason = f"the files of the matrix jobs cannot be compared: {error}"
+            reason = f"the task's files cannot be checked for an older agent: {error}"
             if isinstance(error, PistageError) and error.code in TRANSIENT_CODES:
                 return Result(state=State.LOST, failure=FailureClass.LOST, reason=reason)
         if reason is None:
             return None
         return Result(state=State.FAILED, failure=FailureClass.REFUSED, reason=reason[: limits.REASON_CHARS_MAX])
+
+    async def _find_outer_links(self, files: Sequence[StoredFiles]) -> str | None:
+        for one in files:
+            if (await self._reader.root(one.bundle)).outer_links:
+                name = one.source or one.directory or "its checkpoint"
+                return f"{name} has links that point outside the artifact, which need Pistage 0.6.0: upgrade the agent"
+        return None

@@ -170,8 +170,8 @@ class SessionTraffic:
         while True:
             message = await self._session.outgoing.get()
             is_answer = isinstance(message, wire.HeartbeatAck | wire.Reported | wire.OutputAck | wire.OutputRefused)
-            has_jobs = isinstance(message, wire.Assign) and any(one.job for one in message.files)
-            if (has_jobs and self._session.file_check) or (self._unsent and not is_answer):
+            has_files = isinstance(message, wire.Assign) and message.files
+            if (has_files and self._session.file_check) or (self._unsent and not is_answer):
                 self._unsent += 1
                 await self._deferred.put(message)
             else:
@@ -184,7 +184,7 @@ class SessionTraffic:
             self._unsent -= 1
 
     async def _with_files_checked(self, message: wire.ToAgent) -> wire.ToAgent | None:
-        """Return the message for an older agent. If an assignment's files conflict, end its attempt instead."""
+        """Return the message for an older agent. End the attempt instead if the agent would get its files wrong."""
         if not isinstance(message, wire.Assign) or self._session.file_check is None:
             return message
         if (result := await self._session.file_check.refusal_of(message.files)) is None:

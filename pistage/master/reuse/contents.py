@@ -136,6 +136,7 @@ class ContentDigests:
                 digest.update(await asyncio.to_thread(_without_times, await self._bundles.entries(root, number)))
             if root.outer_links:
                 digest.update(await asyncio.to_thread(_without_times, await self._bundles.outer_links(root)))
+            digest.update(b"keeps times" * root.keeps_times)
             self._recent.keep(bundle, known := digest.hexdigest(), 0)
         return known
 

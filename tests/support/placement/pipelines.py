@@ -83,3 +83,17 @@ def generated_pipeline(seed: int) -> dict[str, Any]:
                 }
                 tasks["after_artifact"] = after
     return {"name": f"Seed {seed}", "tasks": tasks}
+
+
+def installing_pipeline() -> dict[str, Any]:
+    """Return a pipeline in which three successive tasks list and then damage the same two large artifacts."""
+    install = (
+        "for d in kept new; do mkdir -p $d/a; seq 800000 >$d/a/f; ln -s /bin $d/l; touch -t 200101010000 $d/a/f; done"
+    )
+    artifacts = {"kept": {"paths": "kept", "touch": False}, "new": "new"}
+    tasks: dict[str, Any] = {"install": {"run": install, "artifacts": artifacts}}
+    look = "find . | sort | xargs stat -c '%N %a %u'; md5sum */a/f; find . -mtime +1"
+    for name in ("first", "second", "third"):
+        run = f"({look}) {_SEEN}; echo | tee -a */a/f; mv kept/a b; rm -r new"
+        tasks[name] = {"needs": [*tasks], "files": ["install.kept", "install.new"], "outputs": ["seen"], "run": run}
+    return {"name": "Installed", "tasks": tasks}

@@ -11,10 +11,11 @@ import pytest
 from pistage.predefined import predefined_actions
 from tests.support import nightly
 from tests.support.e2e.upgrade.releases import LAST_RELEASE
+from tests.support.engine import directory_beside_volumes
 from tests.support.manual_pipelines import ACTIONS, DEFINITIONS
 from tests.support.paths import ROOT
 from tests.support.placement.clusters import PlacementCluster, a_placement_cluster
-from tests.support.placement.pipelines import SECRETS, building, generated_pipeline, reading
+from tests.support.placement.pipelines import SECRETS, building, generated_pipeline, installing_pipeline, reading
 from tests.support.releases.pipelines import GeneratedCase
 
 pytestmark = [pytest.mark.engine, pytest.mark.root]
@@ -50,6 +51,16 @@ def retried(result: dict[str, Any]) -> list[str]:
 async def test_built_images_volumes_and_artifacts_reach_every_agent(tmp_path: Path, seed: int) -> None:
     async with both_placements(tmp_path, seed) as clusters:
         on_one, on_many = await results_of(clusters, generated_pipeline(seed))
+    assert on_one == on_many
+    assert (on_many["state"], retried(on_many)) == ("succeeded", [])
+
+
+@pytest.mark.parametrize("seed", [0, *nightly.only(2)])
+async def test_agent_with_unpacked_trees_equals_a_new_one(seed: int) -> None:
+    with directory_beside_volumes() as directory:
+        async with both_placements(directory, seed) as clusters:
+            on_one, on_many = await results_of(clusters, installing_pipeline())
+            assert len(list(directory.glob("one/only/trees/lower/*"))) == 2
     assert on_one == on_many
     assert (on_many["state"], retried(on_many)) == ("succeeded", [])
 

@@ -435,6 +435,14 @@ class EngineHost(Protocol):
         """Return the container of the task's private engine, without starting it."""
 
 
+@runtime_checkable
+class WorkspaceHost(Protocol):
+    """An `Executor` whose workspace may be a local directory. Its runtime unmounts whatever is mounted there."""
+
+    async def workspace_directory(self) -> Path | None:
+        """Return the directory, or None if it is not on this machine. Call this after `prepare`."""
+
+
 class Runtime(Protocol):
     """A backend that runs steps, such as Docker, Kubernetes or a sandbox. It creates one `Executor` per attempt."""
 

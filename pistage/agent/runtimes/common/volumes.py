@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Mapping
 from typing import Final
 
-from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError
 from pistage.core.plans.plan import Context, FailureClass, Service, Volume
 from pistage.wire import Assign
 
@@ -16,6 +17,8 @@ NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}")
 RUN_RESOURCE_PREFIX: Final = "pistage-"
 #: The directory below which volumes are mounted while the supervisor copies an image's files into them.
 SEEDED: Final = "/.pistage-volumes"
+#: The journal key of the directory on which the agent has mounted a copy-on-write workspace.
+WORKSPACE_MOUNT: Final = "workspace-mount"
 
 
 class MissingVolumeError(ExecutionError):
@@ -24,6 +27,12 @@ class MissingVolumeError(ExecutionError):
     def __init__(self, volume: str) -> None:
         super().__init__(FailureClass.LOST, f"the volume {volume!r} was removed, with the files of earlier tasks")
         self.volume = volume
+
+
+def check_workspace_mount(notebook: AttemptNotes) -> None:
+    """Raise ExecutionError if a new container would get an empty directory instead of the mounted workspace."""
+    if (directory := notebook.read(WORKSPACE_MOUNT)) and not os.path.ismount(directory):
+        raise ExecutionError(FailureClass.LOST, "its workspace was unmounted, as by a restart of the machine or engine")
 
 
 def physical_volume(volume: Volume, run_id: str, index: int) -> str:

@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from pistage import platforms
@@ -35,7 +36,7 @@ from pistage.agent.runtimes.common.file_trees import FileTree
 from pistage.agent.runtimes.common.private_engine import BUILDER, ENGINE, engine_of, reaches_engine
 from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
 from pistage.agent.runtimes.common.step_users import marked_if_private
-from pistage.agent.runtimes.common.volumes import own_volumes
+from pistage.agent.runtimes.common.volumes import check_workspace_mount, own_volumes
 from pistage.agent.runtimes.docker import policy
 from pistage.agent.runtimes.docker.archives import writable_file
 from pistage.agent.runtimes.docker.attachments import AttemptAttachments
@@ -48,7 +49,7 @@ from pistage.agent.runtimes.docker.failures import removed_externally, translate
 from pistage.agent.runtimes.docker.image_configuration import ConfiguredImages
 from pistage.agent.runtimes.docker.inits import SYSTEM_INITS, brings_init, is_missing
 from pistage.agent.runtimes.docker.main_process import MainProcess, wait_for_engine
-from pistage.agent.runtimes.docker.networks_and_volumes import is_engine
+from pistage.agent.runtimes.docker.networks_and_volumes import is_engine, local_directory
 from pistage.agent.runtimes.docker.private_engine import DockerEngineContainer, socket_mounts
 from pistage.agent.runtimes.docker.pulled_images import IMAGES_LABEL
 from pistage.agent.runtimes.docker.resources import DockerResources
@@ -350,6 +351,10 @@ class DockerExecutor:
         step = self._assign.task.first_step()
         return WorkspaceTree(self._workspace, step.user or await self._image_user(self._assign.task.context_of(step)))
 
+    async def workspace_directory(self) -> Path | None:
+        with translated_errors():
+            return local_directory(await self._engine.volume(self._prefix) or {})
+
     async def known_user(self, step: Step) -> str | None:
         if step.user or not (name := self._assign.task.context_of(step).image):
             return step.user
@@ -583,6 +588,7 @@ class DockerExecutor:
 
     async def _send_creation(self, name: str, body: Mapping[str, Any]) -> str:
         await self._attachments.check_volumes()  # again, because nothing holds them during a pull
+        check_workspace_mount(self._notebook)
         if self._private is not None:
             body = self._private.with_rights(name, body)
         return await self._resources.complete_call(self._engine.create(name, body))

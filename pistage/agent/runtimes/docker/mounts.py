@@ -1,4 +1,4 @@
-"""Creates recursive, optionally read-only bind mounts in the container engine's mount namespace."""
+"""Creates overlays, and recursive, optionally read-only bind mounts in the container engine's mount namespace."""
 
 from __future__ import annotations
 
@@ -36,6 +36,10 @@ def bind(descriptor: int, target: Path) -> None:
     )
     # Make the mount private, or unmounting a submount would also unmount it at the source.
     _check_errno(_libc.mount(None, os.fsencode(target), None, _PRIVATE | _RECURSIVE, None))
+
+
+def overlay(target: Path, options: str) -> None:
+    _check_errno(_libc.mount(b"overlay", os.fsencode(target), b"overlay", 0, os.fsencode(options)))
 
 
 def path_of(descriptor: int) -> str:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 from pistage.agent.runtimes.common.private_engine import ENGINE
+from pistage.agent.runtimes.docker import mounts
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.engine.resource_exhaustion import retry_during_shortage
@@ -124,6 +127,8 @@ class NetworksAndVolumes:
                 if kind == "networks":
                     await self._engine.remove_network(known["Id"])
                 else:
+                    if directory := local_directory(known):
+                        mounts.release(directory)
                     await self._engine.remove_volume(known["Name"])
             except EngineError as error:
                 if await self._exists(kind, known["Name"], labels):
@@ -143,6 +148,12 @@ async def remove_unused_volume(engine: Engine, name: str) -> bool:
             if error.status != 404:
                 raise
     return True
+
+
+def local_directory(volume: Mapping[str, Any]) -> Path | None:
+    """Return the directory of an attempt's workspace volume, if this machine has it."""
+    path, attempt_id = Path(volume.get("Mountpoint") or ""), (volume.get("Labels") or {}).get("pistage.attempt")
+    return path if path.parent.name == f"pistage-{attempt_id}" and os.access(path, os.F_OK) else None
 
 
 def is_engine(container: Mapping[str, Any]) -> bool:

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError
+from pistage.agent.runtimes.docker import mounts
 from pistage.agent.runtimes.oci.container import OciContainer
 from pistage.agent.runtimes.oci.machine import OciMachine
 from pistage.agent.runtimes.oci.mounts import WORKSPACE_DIRECTORY
@@ -133,5 +134,6 @@ async def remove_attempt(machine: OciMachine, attempt_id: str, named: Callable[[
     await stop_containers(machine, attempt_id, named)
     machine.networks.detach_attempt(attempt_id)
     machine.layer_caches.release(attempt_id)
+    mounts.release(machine.attempts / attempt_id / WORKSPACE_DIRECTORY)
     await machine.remove(machine.attempts / attempt_id)
     machine.images.release(attempt_id)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from pistage.agent.runtimes import supervisor
@@ -33,8 +34,8 @@ from pistage.agent.runtimes.oci.best_effort import possible_resources, with_poss
 from pistage.agent.runtimes.oci.container import JoinedNetworks, OciContainer
 from pistage.agent.runtimes.oci.containers import AttemptContainers
 from pistage.agent.runtimes.oci.images.store import StoredImage
-from pistage.agent.runtimes.oci.machine import OciMachine
-from pistage.agent.runtimes.oci.mounts import check_volumes, empty_volumes, mounts_of
+from pistage.agent.runtimes.oci.machine import OciMachine, make_directory
+from pistage.agent.runtimes.oci.mounts import WORKSPACE_DIRECTORY, check_volumes, empty_volumes, mounts_of
 from pistage.agent.runtimes.oci.private_engine import OciEngine, with_socket
 from pistage.agent.runtimes.oci.scripts import OciPackages
 from pistage.agent.runtimes.oci.services import OciService
@@ -278,6 +279,9 @@ class OciExecutor:
 
         helper, prepare = self._containers.named(_FILES), partial(self._containers.opened, _FILES, make)
         return EndpointTree(helper, top=WORKSPACE, become=helper.become(user), prepare=prepare)
+
+    async def workspace_directory(self) -> Path | None:
+        return make_directory(self._machine.attempts / self._assign.attempt_id / WORKSPACE_DIRECTORY)
 
     async def known_user(self, step: Step) -> str | None:
         context = self._assign.task.context_of(step)

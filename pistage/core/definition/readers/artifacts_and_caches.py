@@ -90,6 +90,13 @@ ARTIFACT: Final = level_of(
         default="fail",
         example="ignore",
     ),
+    KeySpec(
+        "touch",
+        "Whether later tasks get the files with the current time. `false` keeps their times, so they can be mounted.",
+        schemas.boolean(),
+        default=True,
+        example=False,
+    ),
 )
 REPORTS: Final = level_of(
     "reports",
@@ -135,7 +142,7 @@ CACHE: Final = level_of(
 )
 #: If `artifacts` has one of these keys next to `paths`, it is a single unnamed artifact in another tool's syntax, not a
 #: mapping of artifact names.
-_OF_ONE_ARTIFACT: Final = (ARTIFACT.keys | {"expire_in", "name", "untracked", "expose_as"}) - {"paths"}
+_OF_ONE_ARTIFACT: Final = (ARTIFACT.keys | {"expire_in", "name", "untracked", "expose_as"}) - {"paths", "touch"}
 
 
 def artifact_schema() -> Schema:
@@ -293,6 +300,7 @@ class FilesReader(Frozen, kw_only=False):
             self.report.error(at, "empty", f"the artifact '{shortened(name)}' has no paths", f"write {name}: dist/")
         node = self._rendered(node)
         missing = choice_field(self.report, node.get("missing"), f"{label}.missing", MissingFilesPolicy)
+        touch = node.get("touch")
         artifact = Artifact(
             name=name,
             paths=_plain(self._patterns(node.get("paths"), label), late),
@@ -302,6 +310,7 @@ class FilesReader(Frozen, kw_only=False):
             every_s=self._every(node.get("every"), f"{label}.every"),
             is_resumed=boolean_field(self.report, node.get("resume"), f"{label}.resume"),
             may_be_missing=missing is MissingFilesPolicy.IGNORE,
+            keeps_times=touch is not None and not boolean_field(self.report, touch, f"{label}.touch"),
         )
         if artifact.is_resumed and artifact.every_s is None and artifact.when is KeepWhen.SUCCESS:
             message = f"{label} is stored only after a success, so an attempt that fails leaves nothing to resume"

@@ -32,12 +32,17 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
         yield api, agent
 
 
-async def extract(cluster: Cluster, of_us: dict[str, bytes], keys: str = "") -> tuple[str, dict[str, str]]:
+async def extract(
+    cluster: Cluster, of_us: dict[str, bytes], keys: str = "", links: dict[str, str] | None = None
+) -> tuple[str, dict[str, str]]:
     """Finish both jobs, and return the id of the run and the region of each bundle."""
     (api, agent), regions = cluster, {}
     run = await api.submit(PIPELINE % keys)
     for assign in [await agent.receive(wire.Assign) for _ in range(2)]:
-        bundle, root = await store_bundle(api, of_us if assign.matrix["region"] == "us" else {"rows": b"eu"})
+        is_us = assign.matrix["region"] == "us"
+        bundle, root = await store_bundle(
+            api, of_us if is_us else {"rows": b"eu"}, outer_links=links if is_us else None
+        )
         regions[bundle] = assign.matrix["region"]
         await agent.accept(assign)
         about = {"at": 1, "attempt_id": assign.attempt_id, "fence": assign.fence}
@@ -69,6 +74,22 @@ async def test_too_many_files_need_an_upgraded_agent(cluster: Cluster, monkeypat
     monkeypatch.setattr(limits, "COMPARED_FILES_MAX", 1)
     run_id, _ = await extract(cluster, {"other": b"us"})
     assert "upgrade the agent" in (await cluster[0].ended(run_id))["reason"]
+
+
+async def test_outer_links_need_an_upgraded_agent(cluster: Cluster) -> None:
+    run_id, _ = await extract(cluster, {"other": b"us"}, links={"python": "/usr/bin/python"})
+    assert "extract.rows has links that point outside the artifact" in (await cluster[0].ended(run_id))["reason"]
+
+
+async def test_outer_links_of_a_plain_task_need_an_upgraded_agent(cluster: Cluster) -> None:
+    api, agent = cluster
+    run = await api.submit(PIPELINE.replace("matrix: {region: [eu, us]}, ", "") % "")
+    await agent.accept(assign := await agent.receive(wire.Assign))
+    bundle, root = await store_bundle(api, {"rows": b""}, outer_links={"ui": "../ui"})
+    about = {"at": 1, "attempt_id": assign.attempt_id, "fence": assign.fence}
+    await agent.report(c.ArtifactStored(**about, name="rows", bundle=bundle, files=root.files, size=root.size))
+    await agent.finish(assign)
+    assert "upgrade the agent" in (await api.ended(run["id"]))["reason"]
 
 
 async def test_only_answers_overtake_a_comparison(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

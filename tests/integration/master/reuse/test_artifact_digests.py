@@ -18,11 +18,15 @@ class OneBlock:
         return function(*arguments)
 
 
-async def digest_of(target: str, mtime_ns: int) -> str:
+async def digest_of(target: str, mtime_ns: int, *, keeps_times: bool = False) -> str:
     links = pack_outer_links([BundleEntry(path="ui", kind=FileKind.LINK, target=target, mtime_ns=mtime_ns)])
-    root = BundleRoot(contents=(), entries=(), files=1, size=0, outer_links=links).pack()
+    root = BundleRoot(contents=(), entries=(), files=1, size=0, outer_links=links, keeps_times=keeps_times).pack()
     return await ContentDigests(BundleReader(OneBlock(root)), None).of_bundle(block_of(root).name)
 
 
 async def test_digest_covers_the_targets_of_outer_links_but_not_their_times() -> None:
     assert await digest_of("../a", 1) == await digest_of("../a", 2) != await digest_of("../b", 1)
+
+
+async def test_digest_covers_whether_files_keep_their_times() -> None:
+    assert await digest_of("../a", 1) != await digest_of("../a", 1, keeps_times=True)

@@ -141,7 +141,7 @@ class GeneratedTask(TaskModel):
             "env": _present(env),
             "paths": self.has_paths and paths,
             "reuse": {"paths": paths} | parameters if self.reuse == "paths" else bool(self.reuse),
-            "artifacts": self.has_artifact and {"out": "out"},
+            "artifacts": self.has_artifact and {"out": {"paths": "out", "touch": False} if self.has_reports else "out"},
             "files": {f"{one}/": f"{one}.out" for one in self.artifacts_of},
             "outputs": self.has_outputs and _OUTPUTS,
             "matrix": self.is_matrix and {"n": list(self.values) or _output(self.shards_of, "shards")},

@@ -142,6 +142,26 @@ async def test_no_artifact_is_unpacked_through_an_outer_link(master: FakeMaster)
 
 
 @pytest.mark.by_day("host")
+async def test_links_of_an_untrusted_artifact_reach_no_file_of_the_machine(master: FakeMaster, tmp_path: Path) -> None:
+    (private := tmp_path / "private").mkdir()
+    (private / "key").write_text("secret")
+    links = await artifact_of(master, "m", f"ln -s {private} directory; ln -s {private}/key key")
+    below = await artifact_of(master, "m/directory", "echo planted >key")
+    for files in ((links,), (links, below), (below, links)):
+        job = keeping("cat m/key m/directory/key || true", Artifact(name="a", paths=("m", "m/key", "m/directory")))
+        end = await master.run(job, files=files, is_trusted=False)
+        stored = master.files.contents(master.artifacts_of(end.attempt_id)["a"].bundle)
+        assert b"secret" not in b"".join([master.stdout(end.attempt_id), *stored.values()])
+    assert [one.read_text() for one in private.iterdir()] == ["secret"]
+
+
+async def test_artifact_without_touch_keeps_its_times(master: FakeMaster) -> None:
+    kept = [Artifact(name=name, paths=(name,), keeps_times=name == "old") for name in ("old", "new")]
+    stored = master.artifacts_of((await master.run(keeping("touch -t 200101010000 old new", *kept))).attempt_id)
+    files = [StoredFiles(directory=".", bundle=one.bundle) for one in stored.values()]
+    assert await output_with(master, "find old new -mtime +1", *files) == (["old"], [])
+
+
 async def test_later_artifact_wins_between_a_file_and_an_outer_link(master: FakeMaster) -> None:
     link, file = [await artifact_of(master, "out", text) for text in ("ln -s ../there a", "echo file >a")]
     assert await output_with(master, "echo link >there; cat out/a", link, file) == (["file"], [])

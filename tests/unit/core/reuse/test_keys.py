@@ -258,3 +258,13 @@ def test_change_is_detected_even_among_too_many_inputs_to_list() -> None:
     many = {f"in/{number}": "1" for number in range(400)}
     old, new = (key_of(replace(INPUTS, artifacts=many | {"in/399": digest})).inputs for digest in "12")
     assert (len(old), changed_inputs(old, new)) == (301, ["further inputs"])
+
+
+def test_only_touch_false_changes_the_released_key_of_artifacts() -> None:
+    def key(*, keeps_times: bool) -> str:
+        artifacts = Artifact(name="a", paths=("a",)), Artifact(name="b", paths=("b",), keeps_times=keeps_times)
+        task = Task(name="a", body=SequenceBlock(children=()), contexts=(), artifacts=artifacts)
+        return key_of(TaskInputs(scope=(), task=task)).key
+
+    of_0_5_0 = "d1db292491e9ed967025597b5bd56d6f5372a0b722f824c66df14c9d87ee2be8"
+    assert key(keeps_times=False) == of_0_5_0 != key(keeps_times=True)

@@ -1,0 +1,152 @@
+"""Decides which artifacts and caches of an attempt are mounted copy-on-write. Its callers copy all others.
+
+See docs/internals/decisions/0039-copy-on-write-workspaces.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+from collections.abc import Hashable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from pistage.agent.checkout.checkouts import mounted_directories
+from pistage.agent.files.outer_links import no_contents
+from pistage.agent.files.overlay import TreeMoves, WorkspaceOverlay, may_mount
+from pistage.agent.files.transfers import FileTransfers, StoredBundle
+from pistage.agent.files.unpacked_trees import UnmountableError, UnpackedTree, UnpackedTrees, UnpackTree
+from pistage.agent.journal.entries import JournalEntry
+from pistage.agent.runtimes.common.contract import ExecutionError, Executor, WorkspaceHost
+from pistage.agent.runtimes.common.file_trees import FileTree
+from pistage.agent.runtimes.common.volumes import WORKSPACE_MOUNT, check_workspace_mount
+from pistage.background import run_in_thread
+from pistage.core import limits
+from pistage.wire.bundles import BundleEntry, BundleRoot, FileKind
+
+log = logging.getLogger(__name__)
+
+#: A tree below both limits is copied about as fast as it is mounted.
+_FILES_MIN, _BYTES_MIN = 500, 4 * limits.MIB
+_TOUCHED_BYTES_MIN: Final = 128 * limits.KIB  # per file; a smaller one is copied faster than it gets a new time
+_BYTES_PER_FILE: Final = 4 * limits.KIB  # what a file occupies beyond its size
+
+
+class MountedTrees:
+    """The copy-on-write workspace of one attempt, if it has one."""
+
+    def __init__(
+        self, entry: JournalEntry, executor: Executor, transfers: FileTransfers, trees: UnpackedTrees | None
+    ) -> None:
+        self._entry, self._executor, self._transfers, self._trees = entry, executor, transfers, trees
+        self._overlay: WorkspaceOverlay | None = None
+        self._target = Path()
+        self._artifacts: set[str] = set()  # the bundles that are worth mounting
+        self._moved: set[UnpackedTree] = set()
+        self._turn = asyncio.Lock()
+
+    async def prepare(self) -> None:
+        """Mount the workspace if a tree is likely to use it. Call this before any container has the workspace."""
+        check_workspace_mount(self._entry)
+        task, trees = self._entry.assign.task, self._trees
+        if trees is None or self._entry.is_inherited or not task.shares_workspace:
+            return
+        has_cache = any(step.cache and trees.was_used(step.cache.key) for step in task.steps())
+        if not (has_cache or self._entry.assign.files) or task.needs_engine or mounted_directories(task):
+            return
+        if isinstance(self._executor, WorkspaceHost) and may_mount():
+            with self._or_copied():
+                await self._choose_artifacts(trees)
+                if (has_cache or self._artifacts) and (target := await self._executor.workspace_directory()):
+                    await run_in_thread(self._mount, trees, target)
+        if self._overlay is not None:
+            self._entry.write(WORKSPACE_MOUNT, str(self._target))
+
+    async def _choose_artifacts(self, trees: UnpackedTrees) -> None:
+        for bundle in {one.bundle for one in self._entry.assign.files if one.directory or one.source}:
+            root = await self._transfers.read_root(bundle, is_kept=True)
+            if _is_large(root) and (root.keeps_times or root.size >= root.files * _TOUCHED_BYTES_MIN):
+                if root.keeps_times or trees.was_used(bundle):
+                    self._artifacts.add(bundle)
+                trees.note_use(bundle)
+
+    def _mount(self, trees: UnpackedTrees, target: Path) -> None:
+        self._overlay = WorkspaceOverlay(trees.lower, trees.attempts / self._entry.attempt_id, target)
+        self._target = target
+
+    def note_cache(self, key: str, stored: StoredBundle) -> None:
+        """Record a cache in the workspace, so that it is mounted when it is used again."""
+        if self._trees is not None and _is_large(stored):
+            self._trees.note_use(key)
+            self._trees.note_use(stored.name)
+
+    def wants_cache(self, bundle: str) -> bool:
+        return self._overlay is not None and self._trees is not None and self._trees.was_used(bundle)
+
+    def wants_artifact(self, bundle: str) -> bool:
+        return self._overlay is not None and bundle in self._artifacts
+
+    async def provide(
+        self,
+        bundle: str,
+        place: Hashable,
+        unpack: UnpackTree,
+        files: FileTree,
+        *,
+        top: str = "",
+        mtime_ns: int | None = None,
+    ) -> tuple[UnpackedTree, TreeMoves] | None:
+        """Put a bundle into the workspace as if it were written to `files`. Return None if it must be copied instead.
+
+        `place` covers all else on which `unpack` depends. `top` is the path of the workspace in `files`.
+        """
+        async with self._turn:
+            if (overlay := self._overlay) is None or self._trees is None:
+                return None
+            with self._or_copied():
+                root, owner = await self._transfers.read_root(bundle, is_kept=True), await self._probe(files, top)
+                key, size = (bundle, place, self._entry.assign.is_trusted), root.size + root.files * _BYTES_PER_FILE
+                tree = await self._trees.hold(self._entry.attempt_id, key, unpack, top=top, owner=owner, size=size)
+                if tree is None or tree in self._moved:
+                    return None
+                moves = await run_in_thread(overlay.plan, tree)
+                expected = {tree.prefix + path: inode for path, inode in moves.existing.items()}
+                if {one.path: one.inode for one in await files.look_at([*expected])} != expected:
+                    return None  # the container has a mount there, such as a volume of its image
+                self._moved.add(tree)
+                await run_in_thread(overlay.move_in, tree, moves, None if root.keeps_times else mtime_ns)
+                log.info("attempt=%s tree=%s was mounted", self._entry.attempt_id, tree.directory.name)
+                return tree, moves
+        return None
+
+    async def _probe(self, files: FileTree, top: str) -> tuple[int, int]:
+        """Return the owner of what is written to `files`. Raises OSError if the container does not see the overlay."""
+        assert self._overlay is not None, "the workspace is mounted"
+        found = await files.look_at([top])
+        if [one.inode and one.inode.number for one in found] != [self._overlay.inode_number()]:
+            raise OSError("the container has another workspace")
+        name = f".pistage-{secrets.token_hex(8)}"
+        await files.write([BundleEntry(path=f"{top}/{name}".lstrip("/"), kind=FileKind.DIRECTORY)], no_contents())
+        return await run_in_thread(self._overlay.remove_marker, name)
+
+    async def close(self) -> None:
+        """Discard the workspace. Call this after the executor has closed."""
+        async with self._turn:
+            overlay, self._overlay = self._overlay, None
+            if overlay is not None:
+                await run_in_thread(overlay.close)
+            if self._trees is not None:
+                await self._trees.release(self._entry.attempt_id)
+
+    @contextmanager
+    def _or_copied(self) -> Iterator[None]:
+        try:
+            yield
+        except (OSError, ExecutionError, UnmountableError) as error:
+            log.info("attempt=%s copies files instead of mounting them: %s", self._entry.attempt_id, error)
+
+
+def _is_large(bundle: BundleRoot | StoredBundle) -> bool:
+    return bundle.files >= _FILES_MIN or bundle.size >= _BYTES_MIN

@@ -1,0 +1,147 @@
+"""A copy-on-write workspace: a subdirectory of an overlayfs whose lower layer has all unpacked trees.
+
+Containers see only that subdirectory. The agent provides a tree by renaming its directories into it, which copies no
+file. Steps may be running by then, so no path in the workspace is opened through a symbolic link. All calls block.
+"""
+
+from __future__ import annotations
+
+import os
+import posixpath
+import stat
+import time
+from pathlib import Path
+from typing import Final
+
+from pistage import platforms
+from pistage.agent.files.unpacked_trees import UnmountableError, UnpackedTree
+from pistage.agent.runtimes.docker import mounts
+from pistage.agent.runtimes.process.open_directories import DIRECTORY, MappedDirectory, OpenDirectories
+from pistage.value import Frozen, field
+from pistage.wire.bundles import Inode
+
+# Without `volatile`, unmounting would sync the whole underlying file system.
+_OPTIONS: Final = "redirect_dir=on,metacopy=on,index=off,volatile"
+_WORKSPACE: Final = "workspace"
+_MOVES_MAX: Final = 2_000  # a rename costs more than writing a small file
+
+
+class TreeMoves(Frozen):
+    """How a tree enters a workspace. Paths are relative to the workspace."""
+
+    renamed: list[str] = field(default_factory=list)
+    merged: list[str] = field(default_factory=list)  # directories that both have, parents first
+    existing: dict[str, Inode] = field(default_factory=dict)  # what is merged or replaced
+
+
+def may_mount() -> bool:
+    """Return whether this process may try a mount that survives its restart, and needs no SELinux label."""
+    if not platforms.IS_LINUX or os.geteuid() or Path("/sys/fs/selinux/enforce").exists():
+        return False
+    try:
+        return Path("/proc/self/ns/mnt").samefile(f"/proc/{os.getppid()}/ns/mnt")
+    except OSError:
+        return False
+
+
+class WorkspaceOverlay:
+    """Mounts a workspace on the empty directory `target`, with its changes in `scratch`. The runtime unmounts it.
+
+    Raises OSError or UnmountableError if that is not possible.
+    """
+
+    def __init__(self, lower: Path, scratch: Path, target: Path) -> None:
+        known = target.lstat()
+        lower.parent.mkdir(mode=0o700, exist_ok=True)
+        lower.mkdir(exist_ok=True)
+        if known.st_dev != lower.stat().st_dev:  # the workspace might have less space there
+            raise UnmountableError("data_dir is on another file system than the workspace")
+        if known.st_uid or not stat.S_ISDIR(known.st_mode) or any(target.iterdir()):
+            raise UnmountableError("the workspace is not an empty directory of root")
+        if set(",:\\") & set(str(lower)):
+            raise UnmountableError("data_dir has a comma, a colon or a backslash")
+        for name in (f"upper/{_WORKSPACE}", "work", "merged"):
+            (scratch / name).mkdir(parents=True)
+        os.chown(scratch / "upper" / _WORKSPACE, known.st_uid, known.st_gid)
+        (scratch / "upper" / _WORKSPACE).chmod(stat.S_IMODE(known.st_mode))
+        self._descriptor = _mount(lower, scratch, target)
+        self._root = Path(f"/proc/self/fd/{self._descriptor}")
+        self._places = [MappedDirectory(directory=self._root / _WORKSPACE)]
+
+    def close(self) -> None:
+        os.close(self._descriptor)
+
+    def inode_number(self) -> int:
+        return (self._root / _WORKSPACE).stat().st_ino
+
+    def remove_marker(self, name: str) -> tuple[int, int]:
+        """Remove an empty directory from the workspace, and return its user and group."""
+        known = (self._root / _WORKSPACE / name).lstat()
+        (self._root / _WORKSPACE / name).rmdir()
+        return known.st_uid, known.st_gid
+
+    def plan(self, tree: UnpackedTree) -> TreeMoves:
+        """Compare a tree with the workspace. Raises UnmountableError if only copying can combine them."""
+        moves, waiting = TreeMoves(), [one.name for one in tree.directory.iterdir()]
+        with OpenDirectories(self._places) as directories:
+            for path in waiting:
+                if len(waiting) > _MOVES_MAX:
+                    raise UnmountableError("too many of them belong in existing directories")
+                above, name = directories.above(path)
+                try:
+                    old = os.lstat(name, dir_fd=above)
+                except FileNotFoundError:
+                    moves.renamed.append(path)
+                    continue
+                moves.existing[path] = Inode(old.st_ino, old.st_uid, old.st_gid, *divmod(old.st_ctime_ns, 10**9))
+                mode = (tree.directory / path).lstat().st_mode
+                if stat.S_ISREG(mode) and stat.S_ISREG(old.st_mode):
+                    moves.renamed.append(path)
+                elif stat.S_ISDIR(mode) and _is_plain_directory(old, tree.owner):
+                    moves.merged.append(path)
+                    waiting += (f"{path}/{one.name}" for one in (tree.directory / path).iterdir())
+                else:
+                    raise UnmountableError("one would replace a link, or a path of another type or owner")
+        return moves
+
+    def move_in(self, tree: UnpackedTree, moves: TreeMoves, mtime_ns: int | None) -> None:
+        """Rename a tree into the workspace, which works only once. `mtime_ns` replaces its modification times."""
+        source, now_ns = self._root / tree.directory.name, time.time_ns()
+        if mtime_ns is not None:
+            for parent, inner, files in os.walk(source):
+                for name in (*inner, *files):
+                    os.utime(posixpath.join(parent, name), ns=(mtime_ns, mtime_ns), follow_symlinks=False)
+        for path in tree.implied:
+            os.utime(source / path, ns=(now_ns, now_ns))
+        wanted = {path: (source / path).lstat() for path in moves.merged if path not in tree.implied}
+        with OpenDirectories(self._places) as directories:
+            for path in moves.renamed:
+                above, name = directories.above(path)
+                os.rename(source / path, name, dst_dir_fd=above)
+            for path, known in wanted.items():
+                directory, _ = directories.above(f"{path}/.")
+                os.fchmod(directory, stat.S_IMODE(known.st_mode))
+                os.utime(directory, ns=(known.st_mtime_ns, known.st_mtime_ns))
+
+
+def _is_plain_directory(known: os.stat_result, owner: tuple[int, int]) -> bool:
+    is_open = known.st_mode & (stat.S_IRWXU | stat.S_ISGID) == stat.S_IRWXU
+    return stat.S_ISDIR(known.st_mode) and is_open and (known.st_uid, known.st_gid) == owner
+
+
+def _mount(lower: Path, scratch: Path, target: Path) -> int:
+    """Return the overlay's open root directory, to which no path leads."""
+    merged = scratch / "merged"
+    mounts.overlay(merged, f"lowerdir={lower},upperdir={scratch}/upper,workdir={scratch}/work,{_OPTIONS}")
+    try:
+        workspace = os.open(merged / _WORKSPACE, DIRECTORY)
+        try:
+            mounts.bind(workspace, target)
+        finally:
+            os.close(workspace)
+        return os.open(merged, DIRECTORY)
+    except OSError:
+        mounts.release(target)
+        raise
+    finally:
+        mounts.release(merged)

@@ -1,0 +1,194 @@
+"""Artifacts and caches that the agent has unpacked, which are the lower layer of copy-on-write workspaces.
+
+Only the agent writes them, and only the process that wrote a tree uses it. A crash therefore needs no recovery.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import secrets
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hashable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Final
+from weakref import WeakValueDictionary
+
+from pistage.agent.disk_space import DiskSpace
+from pistage.agent.runtimes.common.disk_caches import CachedItem, DiskCache
+from pistage.agent.runtimes.common.file_trees import ContentChunk
+from pistage.agent.runtimes.common.linked_paths import way_to
+from pistage.agent.runtimes.docker import mounts
+from pistage.agent.runtimes.process.directory_files import DirectoryTree
+from pistage.agent.runtimes.process.open_directories import MappedDirectory, OpenDirectories
+from pistage.agent.runtimes.process.tree_removal import remove_tree
+from pistage.background import run_in_thread
+from pistage.core import limits
+from pistage.core.bounded_cache import BoundedCache
+from pistage.core.paths.containment import is_clean
+from pistage.value import replace
+from pistage.wire.bundles import BundleEntry, FileKind
+
+log = logging.getLogger(__name__)
+
+_PATH_BYTES_MAX: Final = 240  # overlayfs cannot rename a lower path of 256 bytes, including the tree's name
+_FREE_BYTES_MIN: Final = 2 * limits.GIB
+
+
+class UnmountableError(Exception):
+    """The files of a bundle would not behave like a copy if they were mounted."""
+
+
+class UnpackedTree(DirectoryTree):
+    """The files that one bundle adds to a workspace. `top` is the path of the workspace in the bundle's entries."""
+
+    def __init__(self, directory: Path, top: str = "", owner: tuple[int, int] = (0, 0), size: int = 0) -> None:
+        super().__init__([MappedDirectory(path=top, directory=directory)], names=(), home="")
+        self.directory, self.owner, self.size = directory, owner, size
+        self.prefix = f"{top}/" if top else ""
+        self.implied: set[str] = set()  # parent directories that have no entry, relative to the workspace
+        self.outer_links: dict[str, BundleEntry] = {}  # of an artifact; they are not unpacked
+        self.cache_fingerprint = ""
+        self.holders: set[str] = set()  # attempt ids
+        self.used_ns = 0
+
+    async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]) -> None:
+        """Write the files as the supervisor would. Raises UnmountableError before anything is written."""
+        entries = await run_in_thread(self._with_parents, entries)
+        await super().write(entries, contents)
+        await run_in_thread(self._set_owners_and_link_times, entries)
+
+    def _with_parents(self, entries: Sequence[BundleEntry]) -> list[BundleEntry]:
+        paths = {one.path.removeprefix(self.prefix) for one in entries if one.path.startswith(self.prefix)}
+        if (
+            len(paths) < len(entries)
+            or not is_clean("/".join(paths))
+            or any(len(os.fsencode(path)) > _PATH_BYTES_MAX for path in paths)
+            or any(one.mode & ~0o777 for one in entries)
+        ):
+            raise UnmountableError
+        parents = {path.rpartition("/")[0] for path in paths} - {""}
+        self.implied = {part for parent in parents for part in way_to(parent)} - paths
+        return [
+            *(BundleEntry(path=self.prefix + one, kind=FileKind.DIRECTORY, mode=0o755) for one in sorted(self.implied)),
+            *(one if one.mtime_ns >= 0 else replace(one, mtime_ns=0) for one in entries),
+        ]
+
+    def _set_owners_and_link_times(self, entries: Sequence[BundleEntry]) -> None:
+        is_foreign = self.owner != (os.geteuid(), os.getegid())
+        with OpenDirectories(self._places) as directories:
+            for entry in entries:
+                if is_foreign or entry.kind is FileKind.LINK:
+                    above, name = directories.above(entry.path)
+                    os.chown(name, *self.owner, dir_fd=above, follow_symlinks=False)
+                    os.utime(name, ns=(entry.mtime_ns, entry.mtime_ns), dir_fd=above, follow_symlinks=False)
+
+
+#: Writes a bundle into an empty tree.
+UnpackTree = Callable[[UnpackedTree], Awaitable[object]]
+
+
+class UnpackedTrees:
+    """Keeps up to `bytes_max` of trees in `lower`, and each attempt's changes to them in `attempts`."""
+
+    def __init__(self, directory: Path, *, bytes_max: int) -> None:
+        self.directory, self.lower, self.attempts = directory, directory / "lower", directory / "attempts"
+        self._bytes_max = bytes_max
+        self._trees: dict[Hashable, UnpackedTree] = {}
+        self._leftovers: list[Path] = []
+        self._inherited: set[str] = set()
+        self._turns: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
+        self._seen: BoundedCache[bool] = BoundedCache(limits.MIB)
+        self._unmountable: BoundedCache[bool] = BoundedCache(limits.MIB)
+
+    def note_use(self, name: str) -> None:
+        self._seen.keep(name, True, len(name))
+
+    def was_used(self, name: str) -> bool:
+        return bool(self._seen.get(name))
+
+    async def hold(
+        self, attempt_id: str, key: Hashable, unpack: UnpackTree, *, top: str, owner: tuple[int, int], size: int
+    ) -> UnpackedTree | None:
+        """Return a tree that stays until `release`, or None if the files must be copied. Unpack it if it is new."""
+        key = (key, top, owner)
+        async with self._turns.setdefault(key, asyncio.Lock()):
+            if (tree := self._trees.get(key)) is not None:
+                tree.holders.add(attempt_id)
+                return tree
+            if self._unmountable.get(key) or not await self._make_room(size):
+                return None
+            # A name is never used twice, because mounted overlays remember what they have looked up.
+            tree = self._trees[key] = UnpackedTree(self.lower / secrets.token_hex(6), top, owner, size)
+            tree.holders.add(attempt_id)
+            try:
+                tree.directory.mkdir()
+                await unpack(tree)
+            except BaseException as error:
+                tree.holders.clear()
+                await self._evict(key)
+                if not isinstance(error, UnmountableError):
+                    raise
+                self._unmountable.keep(key, True, 0)
+                return None
+            log.info("attempt=%s tree=%s was unpacked", attempt_id, tree.directory.name)
+            return tree
+
+    async def release(self, attempt_id: str) -> None:
+        """Remove an attempt's changes, and allow the eviction of its trees. Its containers must be gone."""
+        for tree in self._trees.values():
+            if attempt_id in tree.holders:
+                tree.holders.remove(attempt_id)
+                tree.used_ns = time.time_ns()
+        if (self.attempts / attempt_id).exists():
+            await run_in_thread(remove_tree, self.attempts / attempt_id)
+            await self._remove_leftovers()
+
+    def find_leftovers(self) -> None:
+        """Record the trees of earlier agent processes. Any of their attempts may still use any of them."""
+        self._leftovers, self._inherited = list(self.lower.glob("*")), {one.name for one in self.attempts.glob("*")}
+        for merged in self.attempts.glob("*/merged"):  # the agent may have been killed while it mounted
+            mounts.release(merged)
+        for directory in self._leftovers:
+            self._trees[directory] = UnpackedTree(directory)
+            self._trees[directory].holders |= self._inherited
+
+    async def sweep(self, attempts: Collection[str]) -> None:
+        """Remove what earlier agent processes left, unless one of their unfinished `attempts` may use it."""
+        for attempt_id in self._inherited.difference(attempts):
+            await self.release(attempt_id)
+        await self._remove_leftovers()
+
+    async def _remove_leftovers(self) -> None:
+        for directory in self._leftovers:
+            await self._evict(directory)
+
+    def disk_cache(self) -> DiskCache:
+        return DiskCache(directory=self.directory, list_unused=self._list_unused)
+
+    async def _list_unused(self) -> list[CachedItem]:
+        return [
+            CachedItem(name=f"tree={tree.directory.name}", used_ns=tree.used_ns, evict=partial(self._evict, key))
+            for key, tree in self._trees.items()
+            if not tree.holders
+        ]
+
+    async def _make_room(self, size: int) -> bool:
+        def fits() -> bool:
+            return sum(tree.size for tree in self._trees.values()) + size <= self._bytes_max
+
+        disk = DiskSpace.measure(self.directory)
+        if size > self._bytes_max or disk is None or disk.free < size + _FREE_BYTES_MIN:
+            return False
+        for item in sorted(await self._list_unused(), key=lambda one: one.used_ns):
+            if not fits():
+                await item.evict()
+        return fits()
+
+    async def _evict(self, key: Hashable) -> bool:
+        if key not in self._trees or self._trees[key].holders:
+            return False
+        await run_in_thread(remove_tree, self._trees.pop(key).directory)
+        return True

@@ -1,0 +1,194 @@
+"""Copy-on-write workspaces on Docker and `oci`. The oracle is the same task on the same agent, made to copy."""
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+from pistage.agent.attempt import mounted_trees
+from pistage.agent.files.transfers import FileTransfers
+from pistage.agent.runtimes.docker import mounts
+from pistage.agent.runtimes.docker.executor import DockerExecutor
+from pistage.agent.runtimes.oci.executor import OciExecutor
+from pistage.core.model import State
+from pistage.core.plans.artifacts_and_caches import Artifact, Cache, ReportPaths
+from pistage.core.plans.plan import Step
+from pistage.wire import StoredFiles
+from tests.support import nightly
+from tests.support.agent.agent_process import AgentProcess, agent_process
+from tests.support.agent.fake_master import FakeMaster, script, task
+from tests.support.agent.fixtures import StartAgent, nothing_left
+from tests.support.agent.runtimes.oci import an_agent_on, an_oci_process
+from tests.support.engine import directory_beside_volumes
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.engine, pytest.mark.root]
+
+LARGE = "head -c 5000000 /dev/zero >"
+TREE = f"mkdir -p m/a/b m/c; {LARGE}m/large; echo 1 >m/a/b/f; echo 2 >m/c/g; chmod 750 m/c; ln -s a m/l; ln -s /bin m/o"
+AGE = "find . -mindepth 1 | xargs touch -h -d '2001-02-03 04:05:06'"
+#: Lists all that a step can observe. Current times become `now`.
+LIST = """find . | sort | xargs stat -c '%N %F %a %u:%g %Y' | sed -E 's/[0-9]{10}$/now/'
+find . -type f | sort | xargs -r md5sum"""
+#: The inode number shows that `mv` has not fallen back to copying.
+CHANGE = f"""{LIST}; echo 3 >>m/c/g; ln m/large hard; echo >>hard; n=$(stat -c %i m/a); mv m/a moved
+test $n = $(stat -c %i moved); chmod 600 moved/b/f; mv m n; {LIST}; rm -r n; mkdir m; {LIST}"""
+
+
+class Jobs:
+    def __init__(self, master: FakeMaster, caplog: pytest.LogCaptureFixture) -> None:
+        self.master, self._caplog = master, caplog
+
+    async def artifact(self, text: str, *paths: str, keeps_times: bool = True, directory: str = "") -> StoredFiles:
+        kept = Artifact(name="a", paths=paths, keeps_times=keeps_times)
+        end = await self.master.run(task(script(f"{text}; {AGE}"), artifacts=(kept,), shares_workspace=True))
+        assert end.result.state is State.SUCCEEDED, self.master.stderr(end.attempt_id)
+        bundle = self.master.artifacts_of(end.attempt_id)["a"].bundle
+        return StoredFiles(directory=directory, bundle=bundle, source="t.a")
+
+    async def run(self, *steps: Step, reports: ReportPaths | None = None, **fields: Any) -> list[str]:
+        end = await self.master.run(task(*steps, shares_workspace=True, reports=reports), **fields)
+        assert end.result.state is State.SUCCEEDED, (end.result.reason, self.master.stderr(end.attempt_id))
+        printed = b"".join(self.master.stdout(end.attempt_id, step.id) for step in steps)
+        return [*printed.decode().splitlines(), *end.notes, end.reports]
+
+    async def copied(self, *steps: Step, **fields: Any) -> list[str]:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(mounted_trees, "may_mount", lambda: False)
+            return await self.run(*steps, **fields)
+
+    def counts(self) -> tuple[int, ...]:
+        """Return how many trees were unpacked, and how many were mounted."""
+        return tuple(self._caplog.text.count(f" was {verb}\n") for verb in ("unpacked", "mounted"))
+
+
+@pytest.fixture
+def tmp_path() -> Iterator[Path]:
+    with directory_beside_volumes() as directory:
+        yield directory
+
+
+@pytest.fixture(params=["docker", "oci"])
+async def jobs(*, request, master, start_agent: StartAgent, engine: str, tmp_path: Path, caplog) -> AsyncIterator[Jobs]:
+    caplog.set_level(logging.INFO, "pistage.agent")
+    async with an_agent_on(request.param, start_agent, engine, tmp_path):
+        yield Jobs(master, caplog)
+    await until(lambda: not any(tmp_path.glob("agent/trees/attempts/*")))
+    assert f"{tmp_path}/agent/trees" not in Path("/proc/self/mountinfo").read_text()
+
+
+async def test_concurrent_jobs_share_a_tree_but_no_changes(jobs: Jobs) -> None:
+    files = (await jobs.artifact(TREE, "m"),)
+    for user in (None, "1000:7"):
+        expected = await jobs.copied(step := script(CHANGE, user=user), files=files)
+        assert f"./m/c directory 750 {user or '0:0'} 981173106" in expected
+        assert await asyncio.gather(*(jobs.run(step, files=files) for _ in range(2))) == [expected] * 2
+    assert await jobs.run(step, files=files) == expected
+    assert jobs.counts() == (2, 5)
+    assert await jobs.run(step, files=files, is_trusted=True) == expected
+    assert jobs.counts() == (3, 6), "trusted and untrusted runs share no tree"
+
+
+async def test_large_files_are_mounted_with_the_current_time_from_their_second_use(jobs: Jobs) -> None:
+    files = (await jobs.artifact(TREE, "m", keeps_times=False),)
+    first, *later = [await jobs.run(script(CHANGE), files=files) for _ in range(3)]
+    assert "./m/c/g regular file 644 0:0 now" in first
+    assert (later, jobs.counts()) == ([first] * 2, (1, 2))
+
+
+@pytest.mark.parametrize("seed", range(nightly.seeds(2, 12)))
+async def test_overlapping_artifacts_combine_as_copies_do(jobs: Jobs, seed: int) -> None:
+    rng, files = Random(seed), []
+    for number in range(4):
+        lines = ["mkdir -p m/d/e", f"chmod {rng.choice([700, 755, 775])} m/d", f"echo {number} >m/d/e/{number % 2}"]
+        lines += [f"{LARGE}m/large"] * (number != 1)
+        for path in rng.sample(["m/x", "m/y", "m/d/x", "m/d/y"], 2):
+            lines.append(rng.choice([f"echo {number} >", "mkdir ", "ln -s /etc ", "ln -s e "]) + path)
+        paths = rng.choice([["m"], ["m", "none"], ["m/large", "m/d/*"]])
+        files.append(await jobs.artifact("; ".join(lines), *paths, directory=rng.choice(["", "", "", "in/it"])))
+    step, given = script(LIST, user=rng.choice([None, "1000"])), (*files, files[0])[: 4 + seed % 2]
+    assert await jobs.run(step, files=given) == await jobs.copied(step, files=given)
+    assert jobs.counts()[1]
+
+
+@pytest.mark.parametrize("odd", ["chmod 4755 m/c/g", f"mkdir m/{'x' * 250}"], ids=["setuid", "long path"])
+async def test_tree_that_overlayfs_would_change_is_copied(jobs: Jobs, odd: str) -> None:
+    await jobs.run(script("test -s m/large"), files=(await jobs.artifact(f"{TREE}; {odd}", "m"),))
+    assert jobs.counts() == (0, 0)
+
+
+async def test_files_are_copied_if_the_container_does_not_see_the_mount(jobs: Jobs, tmp_path: Path, monkeypatch):
+    async def elsewhere(_: object) -> Path:
+        return tmp_path / "other"
+
+    (tmp_path / "other").mkdir()
+    for executor in (DockerExecutor, OciExecutor):
+        monkeypatch.setattr(executor, "workspace_directory", elsewhere)
+    files = (await jobs.artifact(TREE, "m"),)
+    try:
+        assert await jobs.run(script(LIST), files=files) == await jobs.copied(script(LIST), files=files)
+        assert ((tmp_path / "other").is_mount(), jobs.counts()) == (True, (0, 0))
+    finally:
+        mounts.release(tmp_path / "other")
+
+
+async def test_mounted_cache_is_read_again_only_after_a_change(jobs: Jobs, monkeypatch: pytest.MonkeyPatch) -> None:
+    cache, reports = Cache(paths=("m",), key="k"), ReportPaths(junit=("m/r.xml",))
+    report = """echo '<testsuite><testcase name="t"/></testsuite>' >m/r.xml"""
+    await jobs.run(script(f"{TREE}; {report}; {AGE}", cache=cache))
+    with monkeypatch.context() as patch:
+        patch.delattr(FileTransfers, "send")
+        for before in ("true", "mkdir -p m/c; echo old >m/c/g"):
+            steps = script(before), script(LIST, id="2", cache=cache)
+            assert await jobs.run(*steps, reports=reports) == await jobs.copied(*steps, reports=reports)
+    await jobs.run(script("echo 9 >m/c/g; touch -r m/large m/c/g", cache=cache))
+    assert (await jobs.run(script("cat m/c/g", cache=cache)))[0] == "9"
+    assert jobs.counts() == (1, 3)
+
+
+async def test_link_of_a_step_leads_no_tree_onto_the_machine(jobs: Jobs, tmp_path: Path) -> None:
+    (outside := tmp_path / "outside").mkdir()
+    await jobs.run(script(TREE, cache=(cache := Cache(paths=("m",), key="k"))))
+    steps = script(f"mkdir -p {outside}; ln -s {outside} m"), script(f"cat {outside}/c/g", id="2", cache=cache)
+    assert (await jobs.run(*steps))[0] == "2"
+    assert (list(outside.iterdir()), jobs.counts()) == ([], (1, 0))
+
+
+@pytest.fixture(params=["docker", "oci"])
+async def lasting(request, master: FakeMaster, tmp_path: Path, engine: str) -> AsyncIterator[AgentProcess]:
+    if request.param == "oci":
+        async with an_oci_process(master, tmp_path) as process:
+            yield process
+        return
+    settings = {"runtime": "docker", "engine": engine, "pull": "never", "data_dir": tmp_path, "masters": [master.url]}
+    with agent_process(settings) as process:
+        process.start()
+        await master.until(lambda: bool(master.sockets))
+        yield process
+        await nothing_left(engine, (tmp_path / "id").read_text())
+        await until(lambda: not any(tmp_path.glob("trees/*/*")))
+
+
+@pytest.mark.parametrize("is_unmounted", [False, True])
+async def test_mounted_workspace_survives_a_restart_or_the_attempt_is_lost(
+    master: FakeMaster, lasting: AgentProcess, is_unmounted: bool
+) -> None:
+    kept = (Artifact(name="a", paths=("large",), keeps_times=True),)
+    first = await master.run(task(script("head -c 5000000 /dev/zero >large"), artifacts=kept, shares_workspace=True))
+    files = (StoredFiles(directory="in", bundle=master.artifacts_of(first.attempt_id)["a"].bundle),)
+    steps = script("echo waits; until [ -e go ]; do sleep 0.1; done"), script("cat in/* | wc -c", id="2", context="c2")
+    assign = await master.assign(task(*steps, shares_workspace=True), files=files)
+    await master.until(lambda: b"waits" in master.stdout(assign.attempt_id))
+    [workspace] = {one for one in mounts.below(Path("/")) if assign.attempt_id in one.parent.name}
+    lasting.kill()
+    (workspace / "go").touch()
+    if is_unmounted:
+        mounts.release(workspace)
+    lasting.start()
+    end = await master.finished(assign)
+    expected = (State.LOST, b"") if is_unmounted else (State.SUCCEEDED, b"5000000\n")
+    assert (end.result.state, master.stdout(end.attempt_id, "2")) == expected

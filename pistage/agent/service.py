@@ -112,7 +112,9 @@ class AgentService:
         self._session = MasterSession(settings.masters, self, self._access, codec=codec, is_idle=self._idleness.is_idle)
         self._fetch_secrets = secret_fetcher(self._session.calls, self._incarnation)
         self._transfers = FileTransfers.of_agent(settings, self._session)
-        self._trees = UnpackedTrees(settings.data_dir.absolute() / "trees", bytes_max=settings.cache_max)
+        self._trees = UnpackedTrees(
+            settings.data_dir.absolute() / "trees", bytes_max=settings.cache_max, is_enabled=settings.copy_on_write
+        )
         self._checkouts = Checkouts.of_agent(settings, self._session.calls, self._incarnation)
         self._defaults = AgentDefaults.load(settings, os.environ)
         self._runners: dict[str, Runner] = {}
@@ -186,6 +188,7 @@ class AgentService:
                 if not work.done():
                     await self._builders.close()
                     await self._wait_for_removals()
+                    await log_errors(self._trees.close(), "removing unpacked trees")
                 work.cancel()
                 stop.cancel()
 

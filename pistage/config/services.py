@@ -586,6 +586,7 @@ class AgentConfig(_Section):
     cache_max: Annotated[Bytes, "disk space for local copies of caches and artifacts, and again for unpacked trees"] = (
         10 * 1024**3
     )
+    copy_on_write: Annotated[bool, "mount large artifacts and caches where possible, instead of copying them"] = True
     mirror_max: Annotated[
         Bytes, Meta(gt=0), "disk space for repository mirrors, and the maximum size of one checkout"
     ] = 20 * 1024**3

@@ -124,10 +124,16 @@ class StepCaches:
             await self._transfers.put(bundle, new, placed=places.checked_location, is_kept=True)
             new.cache_fingerprint = await new.fingerprint(_ALL)
 
+        async def before_move(tree: UnpackedTree) -> None:
+            places.is_writing = True
+            if (reports := self._report_paths()) is not None:
+                await self._note_reports(step, (await tree.find(reports)).entries)
+
         if not (places.is_in_workspace and self._mounted.wants_cache(bundle)):
             return None
         files, place = await self._executor.files_of(step), (places.digest, places.located(f"{_HOME}/"))
-        if (provided := await self._mounted.provide(bundle, place, unpack, files, top=_TOP)) is None:
+        provided = await self._mounted.provide(bundle, place, unpack, files, top=_TOP, before_move=before_move)
+        if provided is None:
             return None
         (tree, moves), root = provided, await self._transfers.read_root(bundle, is_kept=True)
         places.written = tree.cache_fingerprint
@@ -137,8 +143,7 @@ class StepCaches:
         if changed:
             entries = (await tree.find(_ALL)).entries
             places.written = await run_in_thread(fingerprint_of, (changed.get(one.path, one) for one in entries))
-        if (reports := self._report_paths()) is not None:
-            places.restored = (await tree.find(reports)).entries
+        places.is_writing = False
         return StoredBundle(bundle, root.files, root.size)
 
     def note_of(self, step: Step) -> str:
@@ -241,7 +246,7 @@ class _Places(LinkedTree):
         #: The fingerprint of the files that `write` has restored.
         self.written = ""
         self.restored: Sequence[BundleEntry] = ()
-        self.is_writing = False  # stays true if `write` fails
+        self.is_writing = False  # stays true if `write` or a mount fails
         self._workdir = step.workdir
         self._home = home.strip("/")
         paths = step.cache.paths

@@ -8,8 +8,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-from collections.abc import Hashable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Hashable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -51,7 +51,7 @@ class MountedTrees:
         """Mount the workspace if a tree is likely to use it. Call this before any container has the workspace."""
         check_workspace_mount(self._entry)
         task, trees = self._entry.assign.task, self._trees
-        if trees is None or self._entry.is_inherited or not task.shares_workspace:
+        if trees is None or not trees.is_enabled or self._entry.is_inherited or not task.shares_workspace:
             return
         has_cache = any(step.cache and trees.was_used(step.cache.key) for step in task.steps())
         if not (has_cache or self._entry.assign.files) or task.needs_engine or mounted_directories(task):
@@ -97,10 +97,12 @@ class MountedTrees:
         *,
         top: str = "",
         mtime_ns: int | None = None,
+        before_move: Callable[[UnpackedTree], Awaitable[None]] | None = None,
     ) -> tuple[UnpackedTree, TreeMoves] | None:
         """Put a bundle into the workspace as if it were written to `files`. Return None if it must be copied instead.
 
         `place` covers all else on which `unpack` depends. `top` is the path of the workspace in `files`.
+        After `before_move`, a failure may leave a part of the bundle in the workspace.
         """
         async with self._turn:
             if (overlay := self._overlay) is None or self._trees is None:
@@ -109,12 +111,15 @@ class MountedTrees:
                 root, owner = await self._transfers.read_root(bundle, is_kept=True), await self._probe(files, top)
                 key, size = (bundle, place, self._entry.assign.is_trusted), root.size + root.files * _BYTES_PER_FILE
                 tree = await self._trees.hold(self._entry.attempt_id, key, unpack, top=top, owner=owner, size=size)
-                if tree is None or tree in self._moved:
-                    return None
-                moves = await run_in_thread(overlay.plan, tree)
-                expected = {tree.prefix + path: inode for path, inode in moves.existing.items()}
-                if {one.path: one.inode for one in await files.look_at([*expected])} != expected:
-                    return None  # the container has a mount there, such as a volume of its image
+                if tree in self._moved:
+                    raise UnmountableError("the task has received them before")
+                try:
+                    moves = await _plan(overlay, tree, files)
+                except Exception:
+                    await self._trees.release_unused(self._entry.attempt_id, tree)
+                    raise
+                if before_move is not None:
+                    await before_move(tree)
                 self._moved.add(tree)
                 await run_in_thread(overlay.move_in, tree, moves, None if root.keeps_times else mtime_ns)
                 log.info("attempt=%s tree=%s was mounted", self._entry.attempt_id, tree.directory.name)
@@ -128,7 +133,12 @@ class MountedTrees:
         if [one.inode and one.inode.number for one in found] != [self._overlay.inode_number()]:
             raise OSError("the container has another workspace")
         name = f".pistage-{secrets.token_hex(8)}"
-        await files.write([BundleEntry(path=f"{top}/{name}".lstrip("/"), kind=FileKind.DIRECTORY)], no_contents())
+        try:
+            await files.write([BundleEntry(path=f"{top}/{name}".lstrip("/"), kind=FileKind.DIRECTORY)], no_contents())
+        except BaseException:
+            with suppress(OSError):
+                self._overlay.remove_marker(name)
+            raise
         return await run_in_thread(self._overlay.remove_marker, name)
 
     async def close(self) -> None:
@@ -146,6 +156,14 @@ class MountedTrees:
             yield
         except (OSError, ExecutionError, UnmountableError) as error:
             log.info("attempt=%s copies files instead of mounting them: %s", self._entry.attempt_id, error)
+
+
+async def _plan(overlay: WorkspaceOverlay, tree: UnpackedTree, files: FileTree) -> TreeMoves:
+    moves = await run_in_thread(overlay.plan, tree)
+    expected = {tree.prefix + path: inode for path, inode in moves.existing.items()}
+    if {one.path: one.inode for one in await files.look_at([*expected])} != expected:
+        raise UnmountableError("the container has a mount there, such as a volume of its image")
+    return moves
 
 
 def _is_large(bundle: BundleRoot | StoredBundle) -> bool:

@@ -119,8 +119,7 @@ class Runner:
         self._runtime, self._outbox = runtime, outbox
         self._brake = StopController(check_lease)
         self._publish = publish
-        # Whether the runtime reported to this agent process that the attempt is waiting for capacity.
-        self._is_unplaced = False
+        self._is_unplaced = False  # the runtime told this agent process that the attempt is waiting for capacity
         self._missing_volume = ""
         self._returns: set[FailureClass] = set()  # failures that return the task to the queue if no step has started
         self._masks = Masks(())  # set when the attempt starts
@@ -131,9 +130,8 @@ class Runner:
         self._remarks = AttemptWarnings(entry)
         self._added = AddedMasks(entry, mask_files, self._remarks, on_change=self._use_masks, fail=self._fail_at_once)
         self.images = ImageReports(entry.assign, self._report)
-        self._executor.pulls.record, self._executor.pulls.remark = self.images.record, self._remarks.add
         self._phases = PhaseTimer()
-        self._executor.pulls.time_pull_or_start = self._phases.timed
+        self._observe_pulls()
         self._share = AttemptShare(entry, self._executor, self._remarks, is_on_host=runtime.name == "host")
         self._reports = ReportFiles(entry, self._executor, self._remarks, self._share)
         stored = StoredCheckout(entry.assign, transfers, self._report)
@@ -153,6 +151,10 @@ class Runner:
             entry, self._executor, outbox, self._secrets, self._report, defaults=given, added=self._added
         )
         self._deadline: asyncio.TimerHandle | None = None
+
+    def _observe_pulls(self) -> None:
+        self._executor.pulls.record, self._executor.pulls.remark = self.images.record, self._remarks.add
+        self._executor.pulls.time_pull_or_start = self._phases.timed
 
     def _step_runner(self, transfers: FileTransfers, agent_name: str, grace_s: float) -> StepRunner:
         return StepRunner(

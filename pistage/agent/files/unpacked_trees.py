@@ -62,13 +62,12 @@ class UnpackedTree(DirectoryTree):
 
     def _with_parents(self, entries: Sequence[BundleEntry]) -> list[BundleEntry]:
         paths = {one.path.removeprefix(self.prefix) for one in entries if one.path.startswith(self.prefix)}
-        if (
-            len(paths) < len(entries)
-            or not is_clean("/".join(paths))
-            or any(len(os.fsencode(path)) > _PATH_BYTES_MAX for path in paths)
-            or any(one.mode & ~0o777 for one in entries)
-        ):
-            raise UnmountableError
+        if len(paths) < len(entries) or not is_clean("/".join(paths)):
+            raise UnmountableError("not all of them are below the workspace's directory")
+        if any(len(os.fsencode(path)) > _PATH_BYTES_MAX for path in paths):
+            raise UnmountableError(f"a path is longer than {_PATH_BYTES_MAX} bytes")
+        if any(one.mode & ~0o777 for one in entries):
+            raise UnmountableError("one has a setuid, setgid or sticky bit")
         parents = {path.rpartition("/")[0] for path in paths} - {""}
         self.implied = {part for parent in parents for part in way_to(parent)} - paths
         return [
@@ -93,15 +92,15 @@ UnpackTree = Callable[[UnpackedTree], Awaitable[object]]
 class UnpackedTrees:
     """Keeps up to `bytes_max` of trees in `lower`, and each attempt's changes to them in `attempts`."""
 
-    def __init__(self, directory: Path, *, bytes_max: int) -> None:
+    def __init__(self, directory: Path, *, bytes_max: int, is_enabled: bool = True) -> None:
         self.directory, self.lower, self.attempts = directory, directory / "lower", directory / "attempts"
-        self._bytes_max = bytes_max
+        self._bytes_max, self.is_enabled = bytes_max, is_enabled
         self._trees: dict[Hashable, UnpackedTree] = {}
         self._leftovers: list[Path] = []
         self._inherited: set[str] = set()
         self._turns: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
         self._seen: BoundedCache[bool] = BoundedCache(limits.MIB)
-        self._unmountable: BoundedCache[bool] = BoundedCache(limits.MIB)
+        self._unmountable: BoundedCache[str] = BoundedCache(limits.MIB)  # the reasons
 
     def note_use(self, name: str) -> None:
         self._seen.keep(name, True, len(name))
@@ -111,15 +110,21 @@ class UnpackedTrees:
 
     async def hold(
         self, attempt_id: str, key: Hashable, unpack: UnpackTree, *, top: str, owner: tuple[int, int], size: int
-    ) -> UnpackedTree | None:
-        """Return a tree that stays until `release`, or None if the files must be copied. Unpack it if it is new."""
+    ) -> UnpackedTree:
+        """Return a tree that stays until `release`, and unpack it if it is new. May raise UnmountableError."""
         key = (key, top, owner)
-        async with self._turns.setdefault(key, asyncio.Lock()):
+        turn = self._turns.setdefault(key, asyncio.Lock())
+        is_waiting = turn.locked()
+        async with turn:
             if (tree := self._trees.get(key)) is not None:
                 tree.holders.add(attempt_id)
                 return tree
-            if self._unmountable.get(key) or not await self._make_room(size):
-                return None
+            if reason := self._unmountable.get(key):
+                raise UnmountableError(reason)
+            if is_waiting:  # or else the timeouts of all waiting attempts would add up
+                raise UnmountableError("another attempt could not unpack them")
+            if not await self._make_room(size):
+                raise UnmountableError("cache_max or the free disk space is too small")
             # A name is never used twice, because mounted overlays remember what they have looked up.
             tree = self._trees[key] = UnpackedTree(self.lower / secrets.token_hex(6), top, owner, size)
             tree.holders.add(attempt_id)
@@ -129,12 +134,17 @@ class UnpackedTrees:
             except BaseException as error:
                 tree.holders.clear()
                 await self._evict(key)
-                if not isinstance(error, UnmountableError):
-                    raise
-                self._unmountable.keep(key, True, 0)
-                return None
+                if isinstance(error, UnmountableError):
+                    self._unmountable.keep(key, str(error), 0)
+                raise
             log.info("attempt=%s tree=%s was unpacked", attempt_id, tree.directory.name)
             return tree
+
+    async def release_unused(self, attempt_id: str, tree: UnpackedTree) -> None:
+        """Release a tree that the attempt copies after all. Evict it if the copy needs the space."""
+        tree.holders.discard(attempt_id)
+        if not self._has_space(tree.size):
+            await self._evict(next((key for key, one in self._trees.items() if one is tree), None))
 
     async def release(self, attempt_id: str) -> None:
         """Remove an attempt's changes, and allow the eviction of its trees. Its containers must be gone."""
@@ -147,13 +157,16 @@ class UnpackedTrees:
             await self._remove_leftovers()
 
     def find_leftovers(self) -> None:
-        """Record the trees of earlier agent processes. Any of their attempts may still use any of them."""
+        """Record the trees of earlier agent processes, and the attempts that use them."""
         self._leftovers, self._inherited = list(self.lower.glob("*")), {one.name for one in self.attempts.glob("*")}
         for merged in self.attempts.glob("*/merged"):  # the agent may have been killed while it mounted
             mounts.release(merged)
         for directory in self._leftovers:
             self._trees[directory] = UnpackedTree(directory)
-            self._trees[directory].holders |= self._inherited
+            # A rename out of a tree creates the tree's directory in the upper layer.
+            self._trees[directory].holders = {
+                one for one in self._inherited if (self.attempts / one / "upper" / directory.name).exists()
+            }
 
     async def sweep(self, attempts: Collection[str]) -> None:
         """Remove what earlier agent processes left, unless one of their unfinished `attempts` may use it."""
@@ -164,6 +177,11 @@ class UnpackedTrees:
     async def _remove_leftovers(self) -> None:
         for directory in self._leftovers:
             await self._evict(directory)
+
+    async def close(self) -> None:
+        """Remove the trees that no attempt holds, because the next agent process will not use them."""
+        for key in list(self._trees):
+            await self._evict(key)
 
     def disk_cache(self) -> DiskCache:
         return DiskCache(directory=self.directory, list_unused=self._list_unused)
@@ -179,13 +197,16 @@ class UnpackedTrees:
         def fits() -> bool:
             return sum(tree.size for tree in self._trees.values()) + size <= self._bytes_max
 
-        disk = DiskSpace.measure(self.directory)
-        if size > self._bytes_max or disk is None or disk.free < size + _FREE_BYTES_MIN:
+        if size > self._bytes_max or not self._has_space(size):
             return False
         for item in sorted(await self._list_unused(), key=lambda one: one.used_ns):
             if not fits():
                 await item.evict()
         return fits()
+
+    def _has_space(self, size: int) -> bool:
+        disk = DiskSpace.measure(self.directory)
+        return disk is not None and disk.free >= size + _FREE_BYTES_MIN
 
     async def _evict(self, key: Hashable) -> bool:
         if key not in self._trees or self._trees[key].holders:

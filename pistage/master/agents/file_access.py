@@ -38,6 +38,7 @@ from pistage.master.state.queries import (
 )
 from pistage.master.state.queries.repositories import checkout_queries
 from pistage.value import Mutable, field, replace
+from pistage.wire import StoredFiles
 from pistage.wire.bundles import block_of, unpack_root
 
 log = logging.getLogger(__name__)
@@ -142,6 +143,17 @@ class AgentFileAccess:
                 named = replace(task, name=attempt["name"])
                 bundles += [one.bundle for one in await file_queries.files_at_start(snapshot, attempt["run_id"], named)]
         return bundles
+
+    async def files_of(self, agent_id: str, attempt_id: str) -> tuple[StoredFiles, ...]:
+        """Return the artifacts and checkpoints that an unfinished attempt starts with. May raise PistageError."""
+        task = await self._task_of(attempt_id)
+        if task is None or not (task.files or task.artifacts):
+            return ()
+        async with self._replica.reader.single() as snapshot:
+            for row in await attempt_queries.held_by(snapshot, agent_id):
+                if row["id"] == attempt_id:
+                    return await file_queries.files_at_start(snapshot, row["run_id"], replace(task, name=row["name"]))
+        return ()
 
     # --- storing ------------------------------------------------------------------------------------------------
 

@@ -1,6 +1,6 @@
 """Checks a task's files on the leader, for agents up to 0.5.0.
 
-Those would let the last of several matrix jobs win, and would omit the links that point outside an artifact.
+Those would let the last of several matrix jobs win, and would silently omit an artifact's outer links and file times.
 """
 
 from __future__ import annotations
@@ -41,18 +41,21 @@ class JobFileCheck:
         try:
             async with self._turn:
                 reason = await find_conflict(files, read_index, lambda name: self._blocks.get(bytes.fromhex(name)))
-                reason = reason or await self._find_outer_links(files)
         except (PistageError, ValueError) as error:  # an agent has reported the names of the bundles
-            reason = f"the task's files cannot be checked for an older agent: {error}"
+            reason = f"the files of the matrix jobs cannot be compared: {error}"
             if isinstance(error, PistageError) and error.code in TRANSIENT_CODES:
                 return Result(state=State.LOST, failure=FailureClass.LOST, reason=reason)
         if reason is None:
             return None
         return Result(state=State.FAILED, failure=FailureClass.REFUSED, reason=reason[: limits.REASON_CHARS_MAX])
 
-    async def _find_outer_links(self, files: Sequence[StoredFiles]) -> str | None:
+    async def omissions_of(self, files: Sequence[StoredFiles]) -> list[str]:
+        """Describe what an older agent does not restore. Raises PistageError or ValueError for an unreadable bundle."""
+        found = []
         for one in files:
-            if (await self._reader.root(one.bundle)).outer_links:
-                name = one.source or one.directory or "its checkpoint"
-                return f"{name} has links that point outside the artifact, which need Pistage 0.6.0: upgrade the agent"
-        return None
+            root, name = await self._reader.root(one.bundle), one.source or one.directory or "a checkpoint"
+            if root.outer_links:
+                found.append(f"omits the links that point outside {name}")
+            if root.keeps_times and (one.source or one.directory):
+                found.append(f"ignores `touch: false` of {name}")
+        return list(dict.fromkeys(found))

@@ -12,7 +12,8 @@ from functools import partial
 from aiohttp import WSMsgType, web
 
 from pistage import wire
-from pistage.core.commands import AttemptEvent, Finished, RecordEvents, StepStarted, versions
+from pistage.core import limits
+from pistage.core.commands import Accepted, AttemptEvent, Finished, RecordEvents, StepStarted, versions
 from pistage.core.plans.plan import FailureClass
 from pistage.errors import Code, PistageError
 from pistage.master.agents.credentials import InvitedAgent
@@ -170,8 +171,8 @@ class SessionTraffic:
         while True:
             message = await self._session.outgoing.get()
             is_answer = isinstance(message, wire.HeartbeatAck | wire.Reported | wire.OutputAck | wire.OutputRefused)
-            has_files = isinstance(message, wire.Assign) and message.files
-            if (has_files and self._session.file_check) or (self._unsent and not is_answer):
+            has_jobs = isinstance(message, wire.Assign) and any(one.job for one in message.files)
+            if (has_jobs and self._session.file_check) or (self._unsent and not is_answer):
                 self._unsent += 1
                 await self._deferred.put(message)
             else:
@@ -184,7 +185,7 @@ class SessionTraffic:
             self._unsent -= 1
 
     async def _with_files_checked(self, message: wire.ToAgent) -> wire.ToAgent | None:
-        """Return the message for an older agent. End the attempt instead if the agent would get its files wrong."""
+        """Return the message for an older agent. If an assignment's files conflict, end its attempt instead."""
         if not isinstance(message, wire.Assign) or self._session.file_check is None:
             return message
         if (result := await self._session.file_check.refusal_of(message.files)) is None:
@@ -200,6 +201,7 @@ class SessionTraffic:
             attempt_ids = dict.fromkeys(event.attempt_id for event in report.events)
             foreign = [one for one in attempt_ids if not await self._is_own(one)]
             own = tuple([await self._checked_return(one) for one in report.events if one.attempt_id not in foreign])
+            own = tuple([await self._with_omissions(one) for one in own])
             if self._replica.command_version < versions.PHASES_SINCE:
                 own = tuple(replace(one, phases=()) if isinstance(one, StepStarted | Finished) else one for one in own)
                 own = tuple(replace(one, summary=None) if isinstance(one, Finished) else one for one in own)
@@ -218,6 +220,24 @@ class SessionTraffic:
             for event in own:
                 if isinstance(event, Finished):
                     self._session.run_of.pop(event.attempt_id, None)
+
+    async def _with_omissions(self, event: AttemptEvent) -> AttemptEvent:
+        """Add a note if an older agent restores only a part of the task's files, and prevent reuse of its result."""
+        check, access = self._session.file_check, self._own_files
+        if check is None or access is None or not isinstance(event, Accepted | Finished):
+            return event
+        if isinstance(event, Finished) and event.observed is None:
+            return event
+        try:
+            omissions = await check.omissions_of(await access.files_of(self._session.agent_id, event.attempt_id))
+        except (PistageError, ValueError):
+            omissions = ["would omit any links that point outside an artifact"]
+        if not omissions:
+            return event
+        if isinstance(event, Finished):
+            return replace(event, observed=None)
+        note = f"the agent {self._session.name} is older than 0.6.0, so it {' and '.join(omissions)}"
+        return replace(event, notes=(*event.notes, note[: limits.REASON_CHARS_MAX]))
 
     async def _checked_return(self, event: AttemptEvent) -> AttemptEvent:
         """Decide whether to requeue a task that an agent has handed back instead of running it.

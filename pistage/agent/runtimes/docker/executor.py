@@ -400,6 +400,7 @@ class DockerExecutor:
             # An inherited container may have the supervisor of an older agent, or none yet.
             await self._engine.unpack(name, supervisor.archive(self._engine.architecture))
             await retry_during_shortage(lambda: self._engine.start(name))
+        check_workspace_mount(self._notebook)
         return name
 
     async def _start_own(self, context: Context, command: StepCommand) -> RunningCommand:
@@ -453,8 +454,8 @@ class DockerExecutor:
             archives.append(supervisor.archive(self._engine.architecture))
         if archives:  # in one request, because the engine starts a process for each
             await self._engine.unpack(container, without_padding(*archives))
-        log = self._log_of(container, command)
-        return await retry_during_shortage(lambda: MainProcess.start(self._engine, log, command.launch))
+        log, check = self._log_of(container, command), partial(check_workspace_mount, self._notebook)
+        return await retry_during_shortage(lambda: MainProcess.start(self._engine, log, command.launch, check))
 
     def _log_of(self, container: str, command: StepCommand) -> ContainerLog:
         return ContainerLog(

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import logging
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -75,13 +76,16 @@ class MainProcess:
         self._before = self._seen = absences
 
     @classmethod
-    async def start(cls, engine: Engine, log: ContainerLog, launch: LaunchGate) -> MainProcess:
-        """Attach to the container, then start it."""
+    async def start(
+        cls, engine: Engine, log: ContainerLog, launch: LaunchGate, check: Callable[[], None] = lambda: None
+    ) -> MainProcess:
+        """Attach to the container, start it, and then call `check`."""
         container, absences = log.container, engine.absence_count
         stream = await engine.attach(container)
         launch.begin()
         try:
             await engine.start(container)
+            check()
         except EngineError as error:
             await close(stream)
             raise EngineError(error.status, f"its container could not be started: {error.message}") from None

@@ -19,6 +19,7 @@ from pistage.agent.runtimes.common.contract import (
     StepCommand,
     refused,
 )
+from pistage.agent.runtimes.common.volumes import check_workspace_mount
 from pistage.agent.runtimes.docker import policy
 from pistage.agent.runtimes.docker.command import DockerContainer
 from pistage.agent.runtimes.docker.engine.client import Engine
@@ -180,6 +181,7 @@ class SharedContainer:
     async def _begin(self, container: str) -> None:
         await self._install(container, *self._archives)
         await retry_during_shortage(lambda: self._engine.start(container))
+        check_workspace_mount(self._notebook)
 
     async def _install(self, container: str, *others: bytes, is_ready: bool = False) -> None:
         archive = supervisor.archive(self._engine.architecture, is_ready=is_ready)

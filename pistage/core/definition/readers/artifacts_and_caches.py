@@ -300,7 +300,6 @@ class FilesReader(Frozen, kw_only=False):
             self.report.error(at, "empty", f"the artifact '{shortened(name)}' has no paths", f"write {name}: dist/")
         node = self._rendered(node)
         missing = choice_field(self.report, node.get("missing"), f"{label}.missing", MissingFilesPolicy)
-        touch = node.get("touch")
         artifact = Artifact(
             name=name,
             paths=_plain(self._patterns(node.get("paths"), label), late),
@@ -310,7 +309,7 @@ class FilesReader(Frozen, kw_only=False):
             every_s=self._every(node.get("every"), f"{label}.every"),
             is_resumed=boolean_field(self.report, node.get("resume"), f"{label}.resume"),
             may_be_missing=missing is MissingFilesPolicy.IGNORE,
-            keeps_times=touch is not None and not boolean_field(self.report, touch, f"{label}.touch"),
+            keeps_times=not boolean_field(self.report, node.get("touch"), f"{label}.touch", default=True),
         )
         if artifact.is_resumed and artifact.every_s is None and artifact.when is KeepWhen.SUCCESS:
             message = f"{label} is stored only after a success, so an attempt that fails leaves nothing to resume"

@@ -10,9 +10,12 @@ from pistage import wire
 from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.model import Feature
+from pistage.core.plans.reuse import ObservedInputs
+from pistage.master.consensus.replica import Replica
 from pistage.master.files.bundle_reader import BundleReader
+from pistage.value import replace
 from tests.support.master.fakes import Api, FakeAgent, a_master, an_agent
-from tests.support.master.files.bundles import store_bundle
+from tests.support.master.files.bundles import block_of, put, store_bundle
 from tests.support.master.reuse import a_real_agent
 
 PIPELINE = """
@@ -76,20 +79,37 @@ async def test_too_many_files_need_an_upgraded_agent(cluster: Cluster, monkeypat
     assert "upgrade the agent" in (await cluster[0].ended(run_id))["reason"]
 
 
-async def test_outer_links_need_an_upgraded_agent(cluster: Cluster) -> None:
-    run_id, _ = await extract(cluster, {"other": b"us"}, links={"python": "/usr/bin/python"})
-    assert "extract.rows has links that point outside the artifact" in (await cluster[0].ended(run_id))["reason"]
-
-
-async def test_outer_links_of_a_plain_task_need_an_upgraded_agent(cluster: Cluster) -> None:
+async def test_older_agent_omits_outer_links_with_a_note(cluster: Cluster) -> None:
     api, agent = cluster
+    run_id, _ = await extract(cluster, {"other": b"us"}, links={"python": "/usr/bin/python"})
+    await agent.accept(assign := await agent.receive(wire.Assign))
+    await agent.finish(assign)
+    run = await api.ended(run_id)
+    note = "the agent fake is older than 0.6.0, so it omits the links that point outside extract.rows"
+    assert (run["state"], run["notes"]) == ("succeeded", [note])
+
+
+@pytest.mark.parametrize("omitted", ["", "links", "touch"])
+async def test_result_from_incomplete_files_is_not_reusable(cluster: Cluster, omitted: str, monkeypatch) -> None:
+    (api, agent), events, propose = cluster, [], Replica.propose
+
+    async def record(self: Replica, command, **options):
+        events.extend(command.events if isinstance(command, c.RecordEvents) else ())
+        return await propose(self, command, **options)
+
     run = await api.submit(PIPELINE.replace("matrix: {region: [eu, us]}, ", "") % "")
     await agent.accept(assign := await agent.receive(wire.Assign))
-    bundle, root = await store_bundle(api, {"rows": b""}, outer_links={"ui": "../ui"})
+    _, root = await store_bundle(api, {"rows": b""}, outer_links={"ui": "../ui"} if omitted == "links" else None)
+    await put(api, packed := replace(root, keeps_times=omitted == "touch").pack())
     about = {"at": 1, "attempt_id": assign.attempt_id, "fence": assign.fence}
-    await agent.report(c.ArtifactStored(**about, name="rows", bundle=bundle, files=root.files, size=root.size))
+    await agent.report(c.ArtifactStored(**about, name="rows", bundle=block_of(packed).name, files=1, size=0))
     await agent.finish(assign)
-    assert "upgrade the agent" in (await api.ended(run["id"]))["reason"]
+    await agent.accept(assign := await agent.receive(wire.Assign))
+    monkeypatch.setattr(Replica, "propose", record)
+    await agent.finish(assign, observed=ObservedInputs())
+    run = await api.ended(run["id"])
+    assert (run["state"], events[-1].observed is None) == ("succeeded", bool(omitted))
+    assert [omitted in note for note in run["notes"]] == [True] * bool(omitted)
 
 
 async def test_only_answers_overtake_a_comparison(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

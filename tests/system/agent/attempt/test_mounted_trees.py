@@ -10,20 +10,28 @@ from typing import Any
 import pytest
 
 from pistage.agent.attempt import mounted_trees
+from pistage.agent.files import unpacked_trees
+from pistage.agent.files.overlay import WorkspaceOverlay
 from pistage.agent.files.transfers import FileTransfers
+from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.docker import mounts
+from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.executor import DockerExecutor
 from pistage.agent.runtimes.oci.executor import OciExecutor
+from pistage.agent.runtimes.supervisor.file_requests import SupervisorFileTree
+from pistage.core.commands import CacheStored
 from pistage.core.model import State
 from pistage.core.plans.artifacts_and_caches import Artifact, Cache, ReportPaths
-from pistage.core.plans.plan import Step
+from pistage.core.plans.plan import FailureClass, Step
 from pistage.wire import StoredFiles
 from tests.support import nightly
 from tests.support.agent.agent_process import AgentProcess, agent_process
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent, nothing_left
-from tests.support.agent.runtimes.oci import an_agent_on, an_oci_process
+from tests.support.agent.runtimes.oci import an_agent_on, an_oci_agent, an_oci_process
+from tests.support.e2e.own_engine import OwnEngine
 from tests.support.engine import directory_beside_volumes
+from tests.support.small_disks import a_small_disk, leave_free
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.engine, pytest.mark.root]
@@ -41,6 +49,7 @@ test $n = $(stat -c %i moved); chmod 600 moved/b/f; mv m n; {LIST}; rm -r n; mkd
 
 class Jobs:
     def __init__(self, master: FakeMaster, caplog: pytest.LogCaptureFixture) -> None:
+        caplog.set_level(logging.INFO, "pistage.agent")
         self.master, self._caplog = master, caplog
 
     async def artifact(self, text: str, *paths: str, keeps_times: bool = True, directory: str = "") -> StoredFiles:
@@ -66,6 +75,11 @@ class Jobs:
         return tuple(self._caplog.text.count(f" was {verb}\n") for verb in ("unpacked", "mounted"))
 
 
+def workspace_of(attempt_id: str) -> Path:
+    [workspace] = {one for one in mounts.below(Path("/")) if attempt_id in one.parent.name}
+    return workspace
+
+
 @pytest.fixture
 def tmp_path() -> Iterator[Path]:
     with directory_beside_volumes() as directory:
@@ -74,7 +88,6 @@ def tmp_path() -> Iterator[Path]:
 
 @pytest.fixture(params=["docker", "oci"])
 async def jobs(*, request, master, start_agent: StartAgent, engine: str, tmp_path: Path, caplog) -> AsyncIterator[Jobs]:
-    caplog.set_level(logging.INFO, "pistage.agent")
     async with an_agent_on(request.param, start_agent, engine, tmp_path):
         yield Jobs(master, caplog)
     await until(lambda: not any(tmp_path.glob("agent/trees/attempts/*")))
@@ -115,10 +128,15 @@ async def test_overlapping_artifacts_combine_as_copies_do(jobs: Jobs, seed: int)
     assert jobs.counts()[1]
 
 
-@pytest.mark.parametrize("odd", ["chmod 4755 m/c/g", f"mkdir m/{'x' * 250}"], ids=["setuid", "long path"])
-async def test_tree_that_overlayfs_would_change_is_copied(jobs: Jobs, odd: str) -> None:
+@pytest.mark.parametrize(
+    ("odd", "reason"),
+    [("chmod 4755 m/c/g", "sticky bit"), (f"mkdir m/{'x' * 250}", "240 bytes")],
+    ids=["setuid", "long path"],
+)
+async def test_tree_that_overlayfs_would_change_is_copied(jobs: Jobs, odd: str, reason: str, caplog) -> None:
     await jobs.run(script("test -s m/large"), files=(await jobs.artifact(f"{TREE}; {odd}", "m"),))
     assert jobs.counts() == (0, 0)
+    assert reason in caplog.text
 
 
 async def test_files_are_copied_if_the_container_does_not_see_the_mount(jobs: Jobs, tmp_path: Path, monkeypatch):
@@ -183,7 +201,7 @@ async def test_mounted_workspace_survives_a_restart_or_the_attempt_is_lost(
     steps = script("echo waits; until [ -e go ]; do sleep 0.1; done"), script("cat in/* | wc -c", id="2", context="c2")
     assign = await master.assign(task(*steps, shares_workspace=True), files=files)
     await master.until(lambda: b"waits" in master.stdout(assign.attempt_id))
-    [workspace] = {one for one in mounts.below(Path("/")) if assign.attempt_id in one.parent.name}
+    workspace = workspace_of(assign.attempt_id)
     lasting.kill()
     (workspace / "go").touch()
     if is_unmounted:
@@ -192,3 +210,118 @@ async def test_mounted_workspace_survives_a_restart_or_the_attempt_is_lost(
     end = await master.finished(assign)
     expected = (State.LOST, b"") if is_unmounted else (State.SUCCEEDED, b"5000000\n")
     assert (end.result.state, master.stdout(end.attempt_id, "2")) == expected
+
+
+async def test_setting_turns_mounting_off(master: FakeMaster, start_agent: StartAgent, tmp_path: Path, caplog) -> None:
+    async with an_oci_agent(start_agent, tmp_path, copy_on_write=False):
+        jobs = Jobs(master, caplog)
+        await jobs.run(script("test -s m/large"), files=(await jobs.artifact(TREE, "m"),))
+    assert not (tmp_path / "agent/trees").exists()
+
+
+async def test_interrupted_mount_stores_no_cache_and_reports_no_cached_tests(jobs: Jobs, monkeypatch) -> None:
+    def fail(*_: object, **__: object) -> None:
+        raise ExecutionError(FailureClass.LOST, "broken")
+
+    def move_and_fail(*arguments: Any) -> None:
+        move_in(*arguments)
+        monkeypatch.setattr(FileTransfers, "put", fail)
+        raise OSError
+
+    cache, reports, move_in = Cache(paths=("m",), key="k"), ReportPaths(junit=("m/r.xml",)), WorkspaceOverlay.move_in
+    await jobs.run(script(f"""{TREE}; echo '<testsuite><testcase name="t"/></testsuite>' >m/r.xml""", cache=cache))
+    expected = await jobs.copied(step := script("test -s m/r.xml", cache=cache), reports=reports)
+    monkeypatch.setattr(WorkspaceOverlay, "move_in", move_and_fail)
+    *notes, summary = await jobs.run(step, reports=reports)
+    assert "was not restored: broken" in "".join(notes)
+    assert (summary, sum(isinstance(one, CacheStored) for one in jobs.master.events)) == (expected[-1], 1)
+
+
+async def test_failed_probe_leaves_no_marker(master, start_agent: StartAgent, tmp_path: Path, caplog, monkeypatch):
+    async def write_and_fail(*arguments: Any) -> None:
+        monkeypatch.setattr(SupervisorFileTree, "write", write)
+        await write(*arguments)
+        raise ExecutionError(FailureClass.LOST, "broken")
+
+    jobs, write = Jobs(master, caplog), SupervisorFileTree.write
+    async with an_oci_agent(start_agent, tmp_path):
+        files = (await jobs.artifact(TREE, "m"),)
+        monkeypatch.setattr(SupervisorFileTree, "write", write_and_fail)
+        assert await jobs.run(script("ls -A"), files=files) == ["m", ""]
+
+
+@pytest.fixture
+def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    monkeypatch.setattr(unpacked_trees, "_FREE_BYTES_MIN", 0)
+    with a_small_disk(tmp_path / "disk", "128m") as path:
+        yield path
+
+
+async def test_full_disk_fails_a_write_but_damages_no_tree(disk: Path, master, start_agent: StartAgent, caplog) -> None:
+    jobs = Jobs(master, caplog)
+    async with an_oci_agent(start_agent, disk, data_dir=disk / "agent", disk_free_min=1) as agent:
+        files = (await jobs.artifact(f"{TREE}; head -c 40000000 /dev/zero >m/large", "m"),)
+        expected = await jobs.copied(script(LIST), files=files)
+        await until(lambda: not agent.attempt_count)
+        wait = "echo waits; until [ -e go ]; do sleep 0.1; done; rm go"
+        steps = script(wait), script(f"if (echo >>m/large); then exit 1; fi; {LIST}", id="2")
+        assign = await master.assign(task(*steps, shares_workspace=True), files=files)
+        await master.until(lambda: b"waits" in master.stdout(assign.attempt_id))
+        filler = leave_free(disk, 4)
+        (workspace_of(assign.attempt_id) / "go").touch()
+        assert (await master.finished(assign)).result.state is State.SUCCEEDED
+        assert b"No space left" in master.stderr(assign.attempt_id, "2")
+        assert master.stdout(assign.attempt_id, "2").decode().splitlines() == expected[:-1]
+        filler.unlink()
+        assert await jobs.run(script(LIST), files=files) == expected
+    assert jobs.counts()[1] == 2
+
+
+async def test_tree_that_is_copied_after_all_frees_its_space(disk: Path, master, start_agent: StartAgent, caplog):
+    jobs = Jobs(master, caplog)
+    async with an_oci_agent(start_agent, disk, data_dir=disk / "agent", disk_free_min=1) as agent:
+        link = await jobs.artifact("mkdir m; touch m/f; ln -s f m/large", "m")
+        tree = await jobs.artifact("mkdir m; head -c 50000000 /dev/zero >m/large", "m")
+        await until(lambda: not agent.attempt_count)
+        leave_free(disk, 90)
+        assert (await jobs.run(script("wc -c <m/large"), files=(link, tree)))[0] == "50000000"
+    assert jobs.counts() == (1, 0)
+
+
+@pytest.mark.parametrize("count", [1, 2], ids=["own process", "exec"])
+async def test_unmount_between_creation_and_start_loses_the_attempt(
+    *, master: FakeMaster, start_agent: StartAgent, engine: str, caplog, monkeypatch, count: int
+) -> None:
+    async def unmount_and_start(self: Engine, container: str) -> None:
+        if jobs.counts()[1] and (await self.json("GET", f"containers/{container}/json"))["Name"].endswith("-c2"):
+            mounts.release(workspace_of(assign.attempt_id))
+        await start(self, container)
+
+    agent, jobs, start = await start_agent("docker", engine=engine), Jobs(master, caplog), Engine.start
+    files = (await jobs.artifact(TREE, "m"),)
+    monkeypatch.setattr(Engine, "start", unmount_and_start)
+    steps = script("true"), *(script("true", id=one, context="c2") for one in "23"[:count])
+    assign = await master.assign(task(*steps, shares_workspace=True), files=files)
+    result = (await master.finished(assign)).result
+    assert (result.state, "unmounted" in result.reason) == (State.LOST, True)
+    await nothing_left(engine, agent.agent_id)
+
+
+async def test_mounted_workspace_survives_a_live_restore(master, start_agent: StartAgent, tmp_path: Path, caplog):
+    engine, jobs = OwnEngine(tmp_path / "e", "--live-restore"), Jobs(master, caplog)
+    try:
+        await engine.start()
+        agent = await start_agent("docker", engine=f"unix://{engine.socket}", pull="never")
+        files = (await jobs.artifact(TREE, "m"),)
+        first = script("echo 3 >>m/c/g; echo waits; until [ -e go ]; do sleep 0.1; done")
+        work = task(first, script("cat m/a/b/f m/c/g", id="2", context="c2"), shares_workspace=True)
+        assign = await master.assign(work, files=files)
+        await master.until(lambda: b"waits" in master.stdout(assign.attempt_id))
+        engine.kill()
+        await engine.again()
+        (workspace_of(assign.attempt_id) / "go").touch()
+        end = await master.finished(assign)
+        assert (end.result.state, master.stdout(end.attempt_id, "2")) == (State.SUCCEEDED, b"1\n2\n3\n"), end.result
+        await nothing_left(f"unix://{engine.socket}", agent.agent_id)
+    finally:
+        await engine.remove()

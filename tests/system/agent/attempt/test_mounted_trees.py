@@ -18,7 +18,7 @@ from pistage.agent.runtimes.docker import mounts
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.executor import DockerExecutor
 from pistage.agent.runtimes.oci.executor import OciExecutor
-from pistage.agent.runtimes.supervisor.file_requests import SupervisorFileTree
+from pistage.agent.runtimes.supervisor.file_requests import EndpointTree
 from pistage.core.commands import CacheStored
 from pistage.core.model import State
 from pistage.core.plans.artifacts_and_caches import Artifact, Cache, ReportPaths
@@ -239,14 +239,14 @@ async def test_interrupted_mount_stores_no_cache_and_reports_no_cached_tests(job
 
 async def test_failed_probe_leaves_no_marker(master, start_agent: StartAgent, tmp_path: Path, caplog, monkeypatch):
     async def write_and_fail(*arguments: Any) -> None:
-        monkeypatch.setattr(SupervisorFileTree, "write", write)
+        monkeypatch.setattr(EndpointTree, "write", write)
         await write(*arguments)
         raise ExecutionError(FailureClass.LOST, "broken")
 
-    jobs, write = Jobs(master, caplog), SupervisorFileTree.write
+    jobs, write = Jobs(master, caplog), EndpointTree.write
     async with an_oci_agent(start_agent, tmp_path):
         files = (await jobs.artifact(TREE, "m"),)
-        monkeypatch.setattr(SupervisorFileTree, "write", write_and_fail)
+        monkeypatch.setattr(EndpointTree, "write", write_and_fail)
         assert await jobs.run(script("ls -A"), files=files) == ["m", ""]
 
 

@@ -56,10 +56,14 @@ class MountedTrees:
         has_cache = any(step.cache and trees.was_used(step.cache.key) for step in task.steps())
         if not (has_cache or self._entry.assign.files) or task.needs_engine or mounted_directories(task):
             return
-        if isinstance(self._executor, WorkspaceHost) and may_mount():
+        if isinstance(self._executor, WorkspaceHost):
             with self._or_copied():
                 await self._choose_artifacts(trees)
-                if (has_cache or self._artifacts) and (target := await self._executor.workspace_directory()):
+                if has_cache or self._artifacts:
+                    if not may_mount():
+                        raise UnmountableError("the agent is not root, or has SELinux or its own mount namespace")
+                    if (target := await self._executor.workspace_directory()) is None:
+                        raise UnmountableError("the engine's volumes are not on this machine")
                     await run_in_thread(self._mount, trees, target)
         if self._overlay is not None:
             self._entry.write(WORKSPACE_MOUNT, str(self._target))

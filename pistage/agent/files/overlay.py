@@ -39,7 +39,7 @@ def may_mount() -> bool:
     if not platforms.IS_LINUX or os.geteuid() or Path("/sys/fs/selinux/enforce").exists():
         return False
     try:
-        return Path("/proc/self/ns/mnt").samefile(f"/proc/{os.getppid()}/ns/mnt")
+        return not _mount_ids("self").isdisjoint(_mount_ids(str(os.getppid())))
     except OSError:
         return False
 
@@ -122,6 +122,11 @@ class WorkspaceOverlay:
                 directory, _ = directories.above(f"{path}/.")
                 os.fchmod(directory, stat.S_IMODE(known.st_mode))
                 os.utime(directory, ns=(known.st_mtime_ns, known.st_mtime_ns))
+
+
+def _mount_ids(process: str) -> set[bytes]:
+    """Return ids that no other mount namespace has. Unlike the link `ns/mnt`, they need no right to trace a process."""
+    return {line.partition(b" ")[0] for line in Path(f"/proc/{process}/mountinfo").read_bytes().splitlines()}
 
 
 def _is_plain_directory(known: os.stat_result, owner: tuple[int, int]) -> bool:

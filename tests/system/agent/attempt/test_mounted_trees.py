@@ -2,6 +2,8 @@
 
 import asyncio
 import logging
+import subprocess
+import sys
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from random import Random
@@ -325,3 +327,11 @@ async def test_mounted_workspace_survives_a_live_restore(master, start_agent: St
         await nothing_left(f"unix://{engine.socket}", agent.agent_id)
     finally:
         await engine.remove()
+
+
+@pytest.mark.parametrize(
+    ("prefix", "expected"), [(["setpriv", "--bounding-set=-sys_ptrace"], "True"), (["unshare", "--mount"], "False")]
+)
+def test_an_agent_mounts_only_in_the_namespace_of_its_parent(prefix: list[str], expected: str) -> None:
+    code = "from pistage.agent.files.overlay import may_mount; print(may_mount())"
+    assert subprocess.check_output([*prefix, sys.executable, "-c", code], text=True).strip() == expected

@@ -686,7 +686,7 @@ _SETTINGS: Final = (
         read=partial(choice_field, choices=Workspace),
         more="See [workspaces](../guides/pipelines.md#share-a-workspace-between-containers).",
         is_minor=True,
-        default_text="`shared` in a task with a checkout, artifacts, a cache, reports or plugins, otherwise `own`",
+        default_text="`shared` in a task with a checkout, artifacts, reports or plugins, otherwise `own`",
         example="shared",
     ),
     KeySpec(

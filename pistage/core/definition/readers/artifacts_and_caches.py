@@ -31,7 +31,16 @@ from pistage.core.plans.artifacts_and_caches import Artifact, Cache, FilesFrom, 
 from pistage.core.plans.plan import Workspace
 from pistage.core.plans.runtime_expressions import LateKind, LateValue
 from pistage.core.values.durations import seconds_of
-from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, is_null, shortened
+from pistage.core.values.nodes import (
+    ListNode,
+    MapNode,
+    Node,
+    ScalarKind,
+    ScalarNode,
+    SourcePosition,
+    is_null,
+    shortened,
+)
 from pistage.value import Frozen
 
 FOREVER: Final = "forever"
@@ -284,6 +293,9 @@ class FilesReader(Frozen, kw_only=False):
             if same in found:
                 message = f"the artifacts '{found[same].name}' and '{shortened(name)}' collide on some file systems"
                 self.report.error(at, "repeated-name", message, "rename one of them")
+            elif name == "touch" and isinstance(item, ScalarNode) and item.kind is ScalarKind.BOOLEAN:
+                hint = "write artifacts: {modules: {paths: node_modules, touch: false}}"
+                self.report.error(at, "unnamed-artifact", "'touch' is an option of one artifact", hint)
             elif _is_artifact_name(self.report, at, name):
                 found[same] = self._artifact(with_plain_spaces(name), at, item, late)
         if len(found) > limits.ARTIFACTS_MAX and mapping is not None:

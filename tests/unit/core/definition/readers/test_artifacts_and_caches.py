@@ -237,3 +237,11 @@ def test_lint_accepts_paths_from_run_parameters() -> None:
     text = "name: a\nimage: i\nrun: x\nartifacts: {a: '{{ .where }}'}\ncache: {paths: '{{ .p }}', key: '{{ .k }}'}\n"
     result = lint_pipeline(text, actions=None)
     assert result.findings == () and result.parameters_needed == ("k", "p", "where")
+
+
+@pytest.mark.parametrize("first", ["paths: [a]", "modules: a"])
+def test_touch_beside_the_artifacts_gets_a_hint_that_works(first: str) -> None:
+    start = "name: a\nimage: i\nrun: x\n"
+    (finding,) = lint_pipeline(f"{start}artifacts: {{{first}, touch: false}}", actions=None).findings
+    assert only_task(start + finding.hint.removeprefix("write ")).artifacts[0].keeps_times
+    assert only_task(f"{start}artifacts: {{{first}, touch: b}}").artifacts[1].name == "touch"

@@ -7,6 +7,7 @@ the printed bytes, and the masters' indexes must be identical.
 from __future__ import annotations
 
 import asyncio
+import secrets
 import shutil
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -246,10 +247,12 @@ def told(one: Trial) -> str:
 
 
 async def submit(group: Group, definition: dict[str, Any]) -> str:
-    """Submit a run and return its id."""
-    run = await group.call(await group.leader(), "POST", "/api/v1/runs", json=definition, timeout_s=20.0)
-    assert run is not None, f"{definition['name']} is not taken"
-    return str(run["id"])
+    """Submit a run and return its id. An election can interrupt the request, so it is repeated as a client does."""
+    request = {"json": definition, "headers": {"Idempotency-Key": secrets.token_hex()}, "timeout_s": 20.0}
+    for _ in range(3):
+        if run := await group.call(await group.leader(), "POST", "/api/v1/runs", **request):
+            return str(run["id"])
+    raise AssertionError(f"{definition['name']} is not taken")
 
 
 async def _has_printed(group: Group, run_id: str) -> bool:

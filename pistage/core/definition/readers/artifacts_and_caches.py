@@ -31,16 +31,8 @@ from pistage.core.plans.artifacts_and_caches import Artifact, Cache, FilesFrom, 
 from pistage.core.plans.plan import Workspace
 from pistage.core.plans.runtime_expressions import LateKind, LateValue
 from pistage.core.values.durations import seconds_of
-from pistage.core.values.nodes import (
-    ListNode,
-    MapNode,
-    Node,
-    ScalarKind,
-    ScalarNode,
-    SourcePosition,
-    is_null,
-    shortened,
-)
+from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, is_null, shortened
+from pistage.core.values.scalars import ScalarKind
 from pistage.value import Frozen
 
 FOREVER: Final = "forever"

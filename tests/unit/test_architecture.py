@@ -141,7 +141,7 @@ LINUX_ONLY_MODULES = (
     "pistage/agent/files/overlay.py",
     "pistage/agent/runtimes/common/cgroups.py",
     "pistage/agent/runtimes/docker/engine/process_end.py",
-    "pistage/agent/runtimes/docker/mounts.py",
+    "pistage/agent/runtimes/common/mounts.py",
     "pistage/agent/runtimes/oci/",
     "pistage/agent/runtimes/process/",
 )

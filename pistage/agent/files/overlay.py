@@ -15,7 +15,7 @@ from typing import Final
 
 from pistage import platforms
 from pistage.agent.files.unpacked_trees import UnmountableError, UnpackedTree
-from pistage.agent.runtimes.docker import mounts
+from pistage.agent.runtimes.common import mounts
 from pistage.agent.runtimes.process.open_directories import DIRECTORY, MappedDirectory, OpenDirectories
 from pistage.value import Frozen, field
 from pistage.wire.bundles import Inode

@@ -17,10 +17,10 @@ from typing import Final
 from weakref import WeakValueDictionary
 
 from pistage.agent.disk_space import DiskSpace
+from pistage.agent.runtimes.common import mounts
 from pistage.agent.runtimes.common.disk_caches import CachedItem, DiskCache
 from pistage.agent.runtimes.common.file_trees import ContentChunk
 from pistage.agent.runtimes.common.linked_paths import way_to
-from pistage.agent.runtimes.docker import mounts
 from pistage.agent.runtimes.process.directory_files import DirectoryTree
 from pistage.agent.runtimes.process.open_directories import MappedDirectory, OpenDirectories
 from pistage.agent.runtimes.process.tree_removal import remove_tree

@@ -16,9 +16,9 @@ from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 
 from pistage import platforms
+from pistage.agent.runtimes.common import mounts
 from pistage.agent.runtimes.common.binds import allowed_bind, open_bind, refuse_engine_socket
 from pistage.agent.runtimes.common.contract import refused
-from pistage.agent.runtimes.docker import mounts
 from pistage.core import ids
 from pistage.value import Frozen
 

@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping,
 from pathlib import Path
 from typing import Any
 
+from pistage.agent.runtimes.common import mounts
 from pistage.agent.runtimes.common.private_engine import ENGINE
-from pistage.agent.runtimes.docker import mounts
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.engine.resource_exhaustion import retry_during_shortage

@@ -16,11 +16,11 @@ from weakref import WeakValueDictionary
 from pistage.agent import gpus
 from pistage.agent.capacity import MachineSize
 from pistage.agent.gpus import Gpu, GpuPool
+from pistage.agent.runtimes.common import mounts
 from pistage.agent.runtimes.common.contract import AttemptNotes, Executor, FetchLogin, RuntimeOffer, no_login
 from pistage.agent.runtimes.common.disk_caches import DiskCache, NeededImages
 from pistage.agent.runtimes.common.pulls import AttemptPulls
 from pistage.agent.runtimes.common.registry.tags import TagResolver
-from pistage.agent.runtimes.docker import mounts
 from pistage.agent.runtimes.docker.engine.address import permission_error
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.facts import EngineFacts

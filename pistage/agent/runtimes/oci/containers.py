@@ -13,8 +13,8 @@ import os
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from pistage.agent.runtimes.common import mounts
 from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError
-from pistage.agent.runtimes.docker import mounts
 from pistage.agent.runtimes.oci.container import OciContainer
 from pistage.agent.runtimes.oci.machine import OciMachine
 from pistage.agent.runtimes.oci.mounts import WORKSPACE_DIRECTORY

@@ -15,8 +15,8 @@ from pistage.agent.attempt import mounted_trees
 from pistage.agent.files import unpacked_trees
 from pistage.agent.files.overlay import WorkspaceOverlay
 from pistage.agent.files.transfers import FileTransfers
+from pistage.agent.runtimes.common import mounts
 from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.agent.runtimes.docker import mounts
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.executor import DockerExecutor
 from pistage.agent.runtimes.oci.executor import OciExecutor

@@ -33,8 +33,8 @@ _ADDRESS: Final = f"http://127.0.0.1:{MIRROR_PORT}"
 #: Docker 29 asks the registry itself unless a host has the capability `referrers`, and Docker 28 rejects that word. A
 #: host without `capabilities` would get every push too, and Docker 28 does not tell it for which registry.
 _SET_MIRROR: Final = f"""
-[ -s /run/engine-version ] || dockerd --version >/run/engine-version
-case $(cat /run/engine-version) in "Docker version 28."*) more= ;; *) more=', "referrers"' ;; esac
+[ -s .version ] || dockerd --version >.version
+case $(cat .version) in "Docker version 28."*) more= ;; *) more=', "referrers"' ;; esac
 mirror=$(printf '[host."{_ADDRESS}"]\\ncapabilities = ["pull", "resolve"%s]' "$more")
 """
 _ANSWER_S, _RECONNECT_S, _PING_S = 60.0, 1.0, 20.0
@@ -145,7 +145,7 @@ class AttemptGateway:
         servers = {host: url for host, url in mirrors if URL(url).raw_authority == host}
         self._hosts |= {*servers, *self._pushes.registries}
         direct = shlex.join([BUILD_REGISTRY, *self._insecure])
-        script = f"{_SET_MIRROR}mkdir -p {_CONFIGURATION} && cd {_CONFIGURATION} && mkdir -p {direct}"
+        script = f"mkdir -p {_CONFIGURATION} && cd {_CONFIGURATION} || exit{_SET_MIRROR}mkdir -p {direct}"
         for host in sorted(self._hosts):
             text, file = f'server = "{servers.get(host, "")}"', shlex.quote(f"{host}/hosts.toml")
             if self._mirror.policy is PullPolicy.NEVER:

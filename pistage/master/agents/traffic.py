@@ -56,6 +56,7 @@ class AgentSession(Mutable, kw_only=False):
     invited: InvitedAgent | None = None  # None if the agent uses the cluster token
     answers: dict[str, asyncio.Future[wire.ImageIds]] = field(default_factory=dict)  # pending responses, by request id
     file_check: JobFileCheck | None = None  # set if the agent does not compare the files of matrix jobs itself
+    without_files: set[str] = field(default_factory=set)  # attempts known to need no `file_check`, until accepted
     pongs: int = 0
     pong_or_end: asyncio.Event = field(default_factory=asyncio.Event)  # set when a pong arrives or the session closes
 
@@ -171,6 +172,8 @@ class SessionTraffic:
         while True:
             message = await self._session.outgoing.get()
             is_answer = isinstance(message, wire.HeartbeatAck | wire.Reported | wire.OutputAck | wire.OutputRefused)
+            if self._session.file_check and isinstance(message, wire.Assign) and not message.files:
+                self._session.without_files.add(message.attempt_id)
             has_jobs = isinstance(message, wire.Assign) and any(one.job for one in message.files)
             if (has_jobs and self._session.file_check) or (self._unsent and not is_answer):
                 self._unsent += 1
@@ -225,6 +228,9 @@ class SessionTraffic:
         """Add a note if an older agent restores only a part of the task's files, and prevent reuse of its result."""
         check, access = self._session.file_check, self._own_files
         if check is None or access is None or not isinstance(event, Accepted | Finished):
+            return event
+        if event.attempt_id in self._session.without_files:
+            self._session.without_files.remove(event.attempt_id)
             return event
         if isinstance(event, Finished) and event.observed is None:
             return event

@@ -136,6 +136,7 @@ nav:
       - reference/approvals.md
       - reference/backfills.md
       - reference/backups.md
+      - reference/caching.md
       - reference/checkout.md
       - reference/console.md
       - reference/debugging.md

@@ -140,6 +140,7 @@ nav:
       - reference/checkout.md
       - reference/console.md
       - reference/debugging.md
+      - reference/images.md
       - reference/import.md
       - reference/notifications.md
       - reference/oci.md

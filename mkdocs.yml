@@ -146,6 +146,7 @@ nav:
       - reference/oci.md
       - reference/path-filters.md
       - reference/pipelines.md
+      - reference/repositories.md
       - reference/result-reuse.md
       - reference/secrets.md
       - reference/services.md

@@ -142,6 +142,7 @@ nav:
       - reference/debugging.md
       - reference/images.md
       - reference/import.md
+      - reference/local-runs.md
       - reference/notifications.md
       - reference/oci.md
       - reference/path-filters.md

@@ -42,6 +42,7 @@ nav:
       - start/tutorial.md
       - start/team-cluster.md
       - guides/migration.md
+      - guides/migration-by-hand.md
   - Guides:
       - Write pipelines:
           - guides/pipelines.md

@@ -169,6 +169,16 @@ async def test_a_builder_keeps_no_tag_login_workspace_or_gateway(agent: Building
 
 
 @nightly
+async def test_a_builder_sees_new_contents_with_the_same_size_and_time(agent: BuildingAgent) -> None:
+    # BuildKit skips such a file if it knows the client: https://github.com/moby/buildkit/issues/2592
+    dockerfile, seen = "FROM busybox\nCOPY f /\nRUN echo sees $(cat /f)", set()
+    for word in ("one", "two"):
+        seen |= await agent.build(agent.task(dockerfile, then=f"echo {word} >f; touch -t 200101010000 f"))
+        assert f"sees {word}" in agent.log
+    assert len(seen) == 1
+
+
+@nightly
 async def test_a_builder_that_may_have_cached_a_login_is_removed(agent: BuildingAgent) -> None:
     # The gateway does not find the cache at first, so the engine asks the registry itself.
     work = agent.task(cache=BuildValue(text=f"{agent.registry}/shop:cache"))

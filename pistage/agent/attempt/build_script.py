@@ -108,8 +108,8 @@ def _flags(options: BuildOptions, agent_env: Mapping[str, str]) -> Iterator[str]
     if options.target:
         yield f"--target={options.target}"
     if options.pushes:
-        # The layers of a base image from the agent's own store arrive uncompressed. `docker run` unpacks on demand.
-        yield "--output=type=image,push=true,force-compression=true,unpack=false"
+        # The layers of a base image from the agent's own store arrive uncompressed.
+        yield "--output=type=image,push=true,force-compression=true"
     if options.pull is PullPolicy.ALWAYS:  # otherwise an image that an earlier step has built takes precedence
         yield "--pull"
     if not options.uses_cache:

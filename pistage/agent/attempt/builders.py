@@ -101,7 +101,9 @@ class WarmBuilders:
                     self._retire(builder)
         await self.free_cache(entry.assign)
         pin = PIN + builder_context(entry.assign).image
-        return self._add(new_id(), entry, key, _BuilderNotes({pin: entry.read(pin)}))
+        builder = self._add(new_id(), entry, key, _BuilderNotes({pin: entry.read(pin)}))
+        log.info("attempt=%s starts builder=%s", entry.assign.attempt_id, builder.id)
+        return builder
 
     async def free_cache(self, assign: Assign) -> None:
         """Remove the idle builders that a task has used last, so that its new engine gets their layer cache."""
@@ -185,6 +187,7 @@ class WarmBuilders:
         async with running(follow()):
             await builder.is_retired.wait()
         await retry_until_done(builder.executor.close, f"builder={builder.id} removal")
+        log.info("builder=%s was removed", builder.id)
         del self.by_id[builder.id]
         builder.is_released.set()
 

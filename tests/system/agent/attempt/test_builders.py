@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import shlex
 import signal
 import subprocess
@@ -136,7 +137,8 @@ async def agent(
     await remove_packages(made.engine, made.service.agent_id)
 
 
-async def test_a_builder_serves_only_its_owner_and_secret_versions(agent: BuildingAgent) -> None:
+async def test_a_builder_serves_only_its_owner_and_secret_versions(agent: BuildingAgent, caplog) -> None:
+    caplog.set_level("INFO", "pistage.agent.attempt.builders")
     [of_a] = await agent.build()
     [of_b] = await agent.build(owner="b") - {of_a}
     assert "CACHED" not in agent.log
@@ -145,6 +147,8 @@ async def test_a_builder_serves_only_its_owner_and_secret_versions(agent: Buildi
     [second] = await agent.build() - {of_b}
     assert second != of_a and "CACHED" in agent.log, "a new builder takes over the layer cache"
     assert await agent.build() == {second, of_b}
+    first, _, _ = re.findall(r"starts (builder=\w+)", caplog.text)
+    assert re.findall(r"(builder=\w+) was removed", caplog.text) == [first]
 
 
 async def test_a_builder_keeps_no_tag_login_workspace_or_gateway(agent: BuildingAgent) -> None:

@@ -83,11 +83,12 @@ async def test_files_larger_than_the_windows_pass_in_both_directions(master: Fak
     assert master.files.contents(master.artifacts_of(end.attempt_id)["out"].bundle) == {"a": LINES * 3}
 
 
-@pytest.mark.parametrize("fault", ["close", "silence"])
+@pytest.mark.parametrize("fault", ["close", pytest.param("silence", marks=pytest.mark.nightly(__file__))])
 async def test_log_is_exact_after_connections_fail(
     master: FakeMaster, relay: EngineRelay, monkeypatch: pytest.MonkeyPatch, fault: Fault
 ) -> None:
-    monkeypatch.setattr("pistage.agent.runtimes.supervisor.channel._PING_S", 1.0)
+    if fault == "silence":
+        monkeypatch.setattr("pistage.agent.runtimes.supervisor.channel._PING_S", 1.0)
     relay.faults += fault, fault  # the first hits the wrapper's own output, the second the spool files
     steps = script("echo once >>ran; seq 200000; seq 200000 >&2"), script("cat ran", id="2")
     end = await master.run(task(*steps))

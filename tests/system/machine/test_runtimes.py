@@ -94,9 +94,10 @@ def test_contract_holds_on_an_engine_with_cgroup_v2(engine: str, tmp_path: Path)
 def test_contract_holds_on_crun_with_cgroup_v2() -> None:
     subprocess.run([ROOT / "scripts/services/machine", "source", require_machine()], check=True)
     tests = shlex.join(["python3", "-m", "pytest", "--tb=short", "-k", f"oci and not {NEEDS_A_FAST_KERNEL}", *CONTRACT])
-    # The agent prefers runc. It finds no program at a path that is covered by /dev/null.
+    # The tests require runc and tini. The agent prefers runc, and uses crun if runc cannot start a container.
     script = f"""
-        mount --bind /dev/null $(command -v runc)
+        mount --bind /bin/false $(command -v runc)
+        ln -sf tini-static /usr/bin/tini
         cd /src
         DOCKER_HOST=unix:///run/docker.sock CI=true {tests}
     """

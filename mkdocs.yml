@@ -134,6 +134,7 @@ nav:
       - reference/support.md
       - reference/upgrade-compatibility.md
       - reference/benchmarks.md
+      - reference/agents.md
       - reference/approvals.md
       - reference/backfills.md
       - reference/backups.md

@@ -144,6 +144,7 @@ nav:
       - reference/debugging.md
       - reference/images.md
       - reference/import.md
+      - reference/kubernetes.md
       - reference/local-runs.md
       - reference/notifications.md
       - reference/oci.md

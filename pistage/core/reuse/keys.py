@@ -113,6 +113,7 @@ class TaskInputs(Frozen):
     artifacts: Mapping[str, str] = field(default_factory=dict)  # keyed by destination directory
     secrets: Mapping[str, str] = field(default_factory=dict)  # versions, never values
     dates: Mapping[str, str] = field(default_factory=dict)  # the logical date variables
+    has_outer_links: bool = False  # the task's artifacts keep them, unlike those that 0.5.0 has stored
 
 
 class ResultKey(Frozen):
@@ -134,6 +135,7 @@ def key_of(inputs: TaskInputs) -> ResultKey:
     for name, value in (
         ("the cache scope", (_FORMAT, *inputs.scope)),
         (FILES, inputs.files),
+        *[("the format of artifacts", 2)] * inputs.has_outer_links,
         *((f"the matrix value {name}", value) for name, value in inputs.matrix.items()),
         *((f"the artifact in {place}", digest) for place, digest in inputs.artifacts.items()),
         *((f"the secret {name}", version) for name, version in inputs.secrets.items()),

@@ -155,6 +155,10 @@ class AgentFileAccess:
                     return await file_queries.files_at_start(snapshot, row["run_id"], replace(task, name=row["name"]))
         return ()
 
+    async def has_reusable_artifacts(self, attempt_id: str) -> bool:
+        task = await self._task_of(attempt_id)
+        return task is not None and task.reuse is not None and bool(task.artifacts)
+
     # --- storing ------------------------------------------------------------------------------------------------
 
     async def refuse_unless_storing(self, agent: InvitedAgent) -> None:

@@ -172,7 +172,7 @@ class SessionTraffic:
         while True:
             message = await self._session.outgoing.get()
             is_answer = isinstance(message, wire.HeartbeatAck | wire.Reported | wire.OutputAck | wire.OutputRefused)
-            if self._session.file_check and isinstance(message, wire.Assign) and not message.files:
+            if self._session.file_check and isinstance(message, wire.Assign) and not _has_files(message):
                 self._session.without_files.add(message.attempt_id)
             has_jobs = isinstance(message, wire.Assign) and any(one.job for one in message.files)
             if (has_jobs and self._session.file_check) or (self._unsent and not is_answer):
@@ -225,7 +225,7 @@ class SessionTraffic:
                     self._session.run_of.pop(event.attempt_id, None)
 
     async def _with_omissions(self, event: AttemptEvent) -> AttemptEvent:
-        """Add a note if an older agent restores only a part of the task's files, and prevent reuse of its result."""
+        """Add a note if an older agent may omit a part of the task's files, and prevent reuse of its result."""
         check, access = self._session.file_check, self._own_files
         if check is None or access is None or not isinstance(event, Accepted | Finished):
             return event
@@ -238,6 +238,8 @@ class SessionTraffic:
             omissions = await check.omissions_of(await access.files_of(self._session.agent_id, event.attempt_id))
         except (PistageError, ValueError):
             omissions = ["would omit any links that point outside an artifact"]
+        if await access.has_reusable_artifacts(event.attempt_id):
+            omissions.append("may omit links from the task's artifacts, which are therefore not reused")
         if not omissions:
             return event
         if isinstance(event, Finished):
@@ -336,3 +338,7 @@ class SessionTraffic:
     async def _looked_up(self, attempt_id: str, *, is_live: bool = False) -> str | None:
         async with self._replica.reader.single() as snapshot:
             return await attempt_queries.run_of_attempt(snapshot, attempt_id, self._session.agent_id, is_live=is_live)
+
+
+def _has_files(assign: wire.Assign) -> bool:
+    return bool(assign.files or (assign.task.reuse and assign.task.artifacts))

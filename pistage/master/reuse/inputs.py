@@ -132,6 +132,7 @@ class KeyMaker:
             artifacts=artifacts,
             secrets=secrets,
             dates=self._dates_of(task),
+            has_outer_links=bool(task.artifacts),
         )
         key = await asyncio.to_thread(key_of, inputs)
         is_of_tree = self._run.git is not None and self._run.git.event is GitEvent.LOCAL

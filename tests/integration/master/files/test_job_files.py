@@ -16,7 +16,7 @@ from pistage.master.files.bundle_reader import BundleReader
 from pistage.value import replace
 from tests.support.master.fakes import Api, FakeAgent, a_master, an_agent
 from tests.support.master.files.bundles import block_of, put, store_bundle
-from tests.support.master.reuse import a_real_agent
+from tests.support.master.reuse import a_real_agent, results
 
 PIPELINE = """
 name: Rows
@@ -110,6 +110,19 @@ async def test_result_from_incomplete_files_is_not_reusable(cluster: Cluster, om
     run = await api.ended(run["id"])
     assert (run["state"], events[-1].observed is None) == ("succeeded", bool(omitted))
     assert [omitted in note for note in run["notes"]] == [True] * bool(omitted)
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+@pytest.mark.parametrize("artifacts", ["", "artifacts: {modules: node_modules}"])
+async def test_artifacts_of_an_older_agent_are_not_reusable(tmp_path: Path, artifacts: str, is_older: bool) -> None:
+    features = tuple(one for one in Feature if not (is_older and one is Feature.JOB_FILES))
+    async with a_master(tmp_path, lease=600) as api, an_agent(api, features=features) as (agent, _):
+        run = await api.submit(f"name: Install\nimage: busybox\nreuse: true\nrun: npm ci\n{artifacts}")
+        await agent.accept(assign := await agent.receive(wire.Assign))
+        await agent.finish(assign, observed=ObservedInputs())
+        run, may_omit = await api.ended(run["id"]), is_older and bool(artifacts)
+        assert (run["state"], await results(api)) == ("succeeded", [] if may_omit else [("main", None)])
+        assert ["may omit links" in note for note in run["notes"]] == [True] * may_omit
 
 
 async def test_only_answers_overtake_a_comparison(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -268,3 +268,8 @@ def test_only_touch_false_changes_the_released_key_of_artifacts() -> None:
 
     of_0_5_0 = "d1db292491e9ed967025597b5bd56d6f5372a0b722f824c66df14c9d87ee2be8"
     assert key(keeps_times=False) == of_0_5_0 != key(keeps_times=True)
+
+
+def test_a_miss_names_the_format_of_artifacts() -> None:
+    old, new = (key_of(replace(INPUTS, has_outer_links=has)).inputs for has in (False, True))
+    assert changed_inputs(old, new) == ["the format of artifacts"]

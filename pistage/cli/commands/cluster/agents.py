@@ -226,7 +226,8 @@ async def remove_agent(client: Client, *, name: str, is_forced: bool, fmt: str =
     The token contains the masters' addresses, their CA certificate and a secret that can only be used to join. The
     agent then gets its own credential and never needs the cluster token.
 
-    The agent gets the labels given by --label. The only labels that it can set itself are os, arch, gpu and gpu_vendor.
+    The agent gets the labels given by --label. The only labels that it can set itself are os, arch, gpu,
+    gpu_vendor and runtime.
     """,
 )
 @click.option(

@@ -85,7 +85,7 @@ async def get_artifacts(client: Client, *, run: str, artifact: str, into: Path |
         changes = {"left_out": list(saved.left_out), "renamed": list(saved.renamed)}
         downloaded.append(one | {"directory": str(place), **changes})
         for link in saved.left_out:
-            kind = "a symbolic link" if IS_WINDOWS else "a link that points outside the artifact"
+            kind = "a symbolic link" if IS_WINDOWS else "a link that points outside the target directory"
             stdio.print_message(f"skipped {kind}: {link}", fg="yellow")
         for file in saved.renamed:
             stdio.print_message(f"renamed a file for this file system: {file}", fg="yellow")

@@ -62,7 +62,7 @@ class PreviewHandlers(Mutable, kw_only=False):
         answers={200: _SHOWN, 206: _SHOWN, 302: None},
     )
     @summary("""Show a file of an artifact in a browser. `view=1` on the artifact routes redirects to this signed URL.
-    It expires after 12 hours, when the artifact is removed, or when the credential that requested it loses access.""")
+    It expires after 12 to 13 hours, when the artifact is removed, or when its requester's credential loses access.""")
     async def show(self, request: web.Request) -> web.StreamResponse:
         bundle, holder = self.tickets.read(request.match_info["ticket"])
         if not (self._may_read(holder) and await self._is_kept(bundle, holder)):

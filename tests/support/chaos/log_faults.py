@@ -310,8 +310,8 @@ async def _within_one_term(group: Group, look: Callable[[], Awaitable[list[str]]
 
 
 async def _wrong_with(group: Group, run: dict[str, Any], program: Program, costs: str, gaps: list[Gap]) -> list[str]:
-    attempts = [attempt["state"] for task in run["tasks"] for attempt in task["attempts"]]
-    if attempts != ["succeeded"]:
+    attempts = [(attempt["state"], attempt["reason"]) for task in run["tasks"] for attempt in task["attempts"]]
+    if [state for state, _ in attempts] != ["succeeded"]:
         return [f"its attempts are {attempts}"]
     assert group.http is not None
     directories = {name: logs_dir(group, name, run["id"]) for name in group.masters}

@@ -197,7 +197,7 @@ class StepDefaults(_Section):
 
 
 class SingleSignOn(_Section):
-    """A master's settings for single sign-on with an OpenID Connect (OIDC) provider, and the roles of its groups."""
+    """A master's settings for single sign-on with an OpenID Connect provider or GitHub, and the roles of groups."""
 
     issuer: Annotated[str, AfterValidator(_checked_provider_url), Meta(max_length=500)]
     client_id: Annotated[str, Meta(min_length=1, max_length=500)]
@@ -213,6 +213,7 @@ class SingleSignOn(_Section):
     groups_claim: Annotated[str, Meta(min_length=1)] = "groups"
     userinfo: bool = True  # request claims that the ID token lacks from the UserInfo endpoint
     ca: FilePath | None = None
+    kind: Literal["oidc", "github"] = "oidc"
 
 
 class MasterConfig(_Section):
@@ -307,8 +308,8 @@ class MasterConfig(_Section):
     sso: Annotated[
         SingleSignOn | None,
         BeforeValidator(_as_document),
-        "single sign-on with OpenID Connect (OIDC); keys: issuer, client_id, client_secret_file, groups,"
-        " operators, label, scopes, name_claim, groups_claim, userinfo and ca; same on every master",
+        "single sign-on with OpenID Connect (OIDC) or GitHub; keys: kind, issuer, client_id, client_secret_file,"
+        " groups, operators, label, scopes, name_claim, groups_claim, userinfo and ca; same on every master",
     ] = None
     heartbeat: Annotated[Seconds, "interval between an agent's heartbeats"] = 2.0
     lease: Annotated[

@@ -207,10 +207,7 @@ class Master:
         AddressRules.of(self._settings.notice_allow)  # raises PistageError before anything is opened
         if self._settings.traces_url:
             self._collector = OtlpEndpoint(self._settings.traces_url, self._settings.traces_headers_file)
-        if self._settings.sso is not None:
-            from pistage.master.sso.provider import provider_of  # noqa: PLC0415 - most masters have none
-
-            self._identity_provider = provider_of(self._settings, has_token=bool(self._token))
+        self._identity_provider = _identity_provider_of(self._settings, has_token=bool(self._token))
         if (key_file := self._settings.cluster_key_file) is not None:
             self._cluster_keys = read_cluster_keys(key_file)
         self.url = bootstrap.advertised_url(self._settings)
@@ -588,6 +585,20 @@ async def _is_trial(replica: Replica) -> bool:
     if restore is not None:
         log.warning("this master was restored: %s", "it is a read-only test restore" if restore.is_trial else CONFIRM)
     return restore is not None and restore.is_trial
+
+
+def _identity_provider_of(settings: MasterConfig, *, has_token: bool) -> IdentityProvider | None:
+    if settings.sso is None:
+        return None
+    from pistage.master.sso.provider import provider_of  # noqa: PLC0415 - most masters have none
+
+    if settings.sso.kind == "oidc":
+        return provider_of(settings, has_token=has_token)
+    from pistage.master.repositories.forges.github import api_url_of  # noqa: PLC0415 - as above
+    from pistage.master.sso.github import GitHubLogin  # noqa: PLC0415 - as above
+
+    api_url = api_url_of(settings.sso.issuer.removesuffix("/"))
+    return provider_of(settings, has_token=has_token, make=partial(GitHubLogin, api_url=api_url))
 
 
 def _with_provider(stack: AsyncExitStack, context: ApiContext, provider: IdentityProvider | None) -> ApiContext:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from base64 import b64encode
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar
 from urllib.parse import quote
 
@@ -65,19 +65,21 @@ class IdentityProvider:
         With `is_forced`, the provider must ask for credentials even if the browser has a session there.
         """
         metadata = await self._metadata.get(time.monotonic() - _ALIVE_S)
-        asked = {
-            "response_type": "code",
-            "client_id": self.settings.client_id,
-            "redirect_uri": self._redirect_uri,
-            "scope": " ".join(dict.fromkeys(("openid", *self.settings.scopes))),
-            "state": flow.state,
-            "nonce": flow.nonce,
-            "code_challenge": flow.challenge,
-            "code_challenge_method": "S256",
-        }
+        scope = " ".join(dict.fromkeys(("openid", *self.settings.scopes)))
+        asked = self._authorization_query(flow) | {"scope": scope, "nonce": flow.nonce}
         if is_forced:
             asked["prompt"] = "login"
         return str(URL(metadata.authorization_endpoint).update_query(asked))
+
+    def _authorization_query(self, flow: SsoFlow) -> dict[str, str]:
+        return {
+            "response_type": "code",
+            "client_id": self.settings.client_id,
+            "redirect_uri": self._redirect_uri,
+            "state": flow.state,
+            "code_challenge": flow.challenge,
+            "code_challenge_method": "S256",
+        }
 
     async def logout_url(self, id_token: str) -> str | None:
         """Return the URL that ends the browser's session at the provider, or None if there is none or it is unknown.
@@ -99,7 +101,7 @@ class IdentityProvider:
 
         Claims that the ID token lacks are taken from the userinfo endpoint.
         """
-        code = self._code_in(answer)
+        code = self._code_in(answer, issuer=self.settings.issuer)
         metadata = await self._metadata.get(time.monotonic() - _KEPT_S)
         tokens = await self._redeem(metadata, flow, code)
         return replace(await self._user_of(metadata, tokens, flow.nonce), id_token=tokens.id_token)
@@ -117,8 +119,8 @@ class IdentityProvider:
             raise PistageError(Code.UNAUTHENTICATED, "the provider's userinfo is not about the user of its ID token")
         return user_in(settings, claims, more)
 
-    def _code_in(self, answer: Mapping[str, str]) -> str:
-        if answer.get("iss", self.settings.issuer) != self.settings.issuer:  # RFC 9207
+    def _code_in(self, answer: Mapping[str, str], *, issuer: str) -> str:
+        if answer.get("iss", issuer) != issuer:  # RFC 9207
             raise PistageError(Code.UNAUTHENTICATED, "this response is from another issuer", hint="log in again")
         if "error" in answer or not answer.get("code"):
             hint = "see sso.scopes of the masters" if answer.get("error") == "invalid_scope" else None
@@ -216,7 +218,7 @@ class IdentityProvider:
         except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as error:
             raise self._silence(error) from None
         if form is not None and status in {400, 401}:  # RFC 6749, section 5.2
-            raise _refused_code(body)
+            raise refused_code(_error_in(body))
         problem = f"it answered {status}"
         if status == 200:
             try:
@@ -261,7 +263,12 @@ class IdentityProvider:
         return self._session
 
 
-def provider_of(settings: MasterConfig, *, has_token: bool) -> IdentityProvider | None:
+def provider_of(
+    settings: MasterConfig,
+    *,
+    has_token: bool,
+    make: Callable[[SingleSignOn, str], IdentityProvider] = IdentityProvider,
+) -> IdentityProvider | None:
     """Create the master's identity provider, or return None without SSO.
 
     Raises PistageError `usage` if the settings are unusable.
@@ -274,7 +281,7 @@ def provider_of(settings: MasterConfig, *, has_token: bool) -> IdentityProvider 
     if not has_token:
         hint = "set token_file or PISTAGE_TOKEN"
         raise PistageError(Code.USAGE, "sso needs a token: without one, all requests have full access", hint=hint)
-    return IdentityProvider(settings.sso, settings.public_url)
+    return make(settings.sso, settings.public_url)
 
 
 async def _bounded_body(response: aiohttp.ClientResponse) -> bytes:
@@ -296,11 +303,15 @@ def _is_protected(endpoint: str, issuer: str) -> bool:
     return bool(host) and (url.scheme == "https" or (url.scheme == URL(issuer).scheme and is_loopback(host)))
 
 
-def _refused_code(body: bytes) -> PistageError:
+def _error_in(body: bytes) -> dict[str, Any]:
     try:
-        said = validated_json(dict[str, Any], body)
+        return validated_json(dict[str, Any], body)
     except InvalidValueError:
-        said = {}
+        return {}
+
+
+def refused_code(said: Mapping[str, Any]) -> PistageError:
+    """Build the error for the token endpoint's error response (RFC 6749, section 5.2)."""
     return PistageError(
         Code.UNAUTHENTICATED,
         f"the provider rejected the authorization code: {_reason_in(said) or 'it gave no reason'}",

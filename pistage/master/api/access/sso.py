@@ -167,7 +167,9 @@ class SsoHandlers(Mutable, kw_only=False):
         """
         account = self.directory.accounts.get(name)
         if account is not None and account.groups:
-            hint = "try again later, or have the provider add groups to the ID token and set sso.userinfo to false"
+            hint = "try again later"
+            if self._provider().settings.kind == "oidc":
+                hint += ", or have the provider add groups to the ID token and set sso.userinfo to false"
             raise PistageError(Code.UNAVAILABLE, f"your groups are unknown: {user.why_no_groups}", hint=hint)
         if account is not None:
             log.warning("the groups of %s are unknown: %s", name, user.why_no_groups)

@@ -78,6 +78,11 @@ async def join_cluster(settings: AgentConfig, token: str | None) -> tuple[AgentC
     return settings.model_copy(update=given), str(known["secret"])
 
 
+def has_joined(data_dir: Path) -> bool:
+    """Return whether the masters have accepted the credential in an agent's data directory."""
+    return (known := _read(data_dir / _FILE)) is not None and bool(known["is_admitted"])
+
+
 def _overridden(invitation: Invitation, settings: AgentConfig) -> Invitation:
     """Replace the join token's URLs and CA by the agent's own settings, such as those of a load balancer."""
     masters = tuple(settings.masters) if "masters" in settings.model_fields_set else invitation.masters

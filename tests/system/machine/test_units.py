@@ -1,4 +1,4 @@
-"""Runs the printed systemd units and the single executable under a real systemd, as the team cluster guide does."""
+"""Runs the printed systemd units and the single executable under a real systemd, as the deployment guide does."""
 
 from collections.abc import Iterator
 

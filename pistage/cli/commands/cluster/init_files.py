@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import os
 import secrets
+import ssl
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -16,7 +18,7 @@ from pistage.cli.screen import stdio
 from pistage.config.addresses import DEFAULT_PORT, is_loopback
 from pistage.errors import Code, PistageError
 
-_TOKEN_BYTES: Final = 32
+TOKEN_BYTES: Final = 32
 
 
 def write_configuration(directory: Path, masters: Sequence[str]) -> None:
@@ -27,7 +29,7 @@ def write_configuration(directory: Path, masters: Sequence[str]) -> None:
     from pistage.master.secrets.cluster_key import make_key_file
     from pistage.master.tls.certificates import read_authorities
 
-    urls = [_url_of(one) for text in masters for one in text.split(",") if one.strip()]
+    urls = [master_url(one) for text in masters for one in text.split(",") if one.strip()]
     if not urls or len(set(urls)) < len(urls):
         raise click.UsageError("name each master once, with the address at which others reach it: --master 10.0.0.1")
     directory = directory.absolute()
@@ -39,7 +41,7 @@ def write_configuration(directory: Path, masters: Sequence[str]) -> None:
             Code.CONFLICT, f"{directory} already has {', '.join(known)}", hint="use another directory for a new cluster"
         )
     make_key_file(directory / "cluster-key")
-    _write(directory / "token", secrets.token_hex(_TOKEN_BYTES) + "\n")
+    _write(directory / "token", secrets.token_hex(TOKEN_BYTES) + "\n")
     authority = read_authorities(directory / "cluster-key")
     files["client.yaml"] = _client(directory, urls, authority)
     for name, text in files.items():
@@ -53,12 +55,12 @@ def write_configuration(directory: Path, masters: Sequence[str]) -> None:
     stdio.print_message(f"add an agent:        pistage agent token --config {directory}/client.yaml")
 
 
-def _url_of(text: str) -> str:
+def master_url(text: str, default_port: int = DEFAULT_PORT) -> str:
     """Build a master's HTTPS URL from a URL, an address or a host name."""
     text = text.strip()
     parts = urlsplit(text if "://" in text else f"//{text}")
     try:
-        host, port = parts.hostname, parts.port or DEFAULT_PORT
+        host, port = parts.hostname, parts.port or default_port
     except ValueError:
         host = None
     if not host or parts.scheme not in {"", "http", "https"} or parts.path not in {"", "/"}:
@@ -68,15 +70,26 @@ def _url_of(text: str) -> str:
     return f"https://{f'[{host}]' if ':' in host else host}:{port}"
 
 
+def listen_address(url: str) -> str:
+    address = urlsplit(url)
+    if is_loopback(host := address.hostname or ""):
+        return address.netloc
+    return f"{'[::]' if ':' in host else '0.0.0.0'}:{address.port}"
+
+
+def as_pem(authorities: str) -> str:
+    """Convert a `tls_ca` value to PEM."""
+    return "".join(ssl.DER_cert_to_PEM_cert(base64.b64decode(one)) for one in authorities.split())
+
+
 def _master(directory: Path, url: str, urls: Sequence[str]) -> str:
     address = urlsplit(url)
     neighbours = [one for one in urls if urlsplit(one).hostname == address.hostname]
     # Masters on the same machine need separate data directories.
     place = f"-{urls.index(url) + 1}" if len(neighbours) > 1 else ""
-    listen = json.dumps(address.netloc) if is_loopback(address.hostname or "") else f"0.0.0.0:{address.port}"
     return (
         f"data_dir: /var/lib/pistage/master{place}\n"
-        f"listen: {listen}\n"
+        f"listen: {json.dumps(listen_address(url))}\n"
         f"advertise: {url}\n"
         f"peers: {json.dumps(urls)}\n"
         "tls: on\n"

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
     from pistage.master.recovery import MasterFiles
 
 _BACKUPS_SINCE: Final = 4  # First Raft command version that supports backups; older masters offer only snapshots.
+_HTTPS_PORT: Final = 443
+_FILE: Final = click.Path(dir_okay=False, exists=True, path_type=Path)
 
 
 cluster_verb = CommandGroup(
@@ -212,13 +214,16 @@ def _print_keys(keys: list[str]) -> None:
 
 @cluster_verb.command(
     "init",
-    help="""Write the configuration of a new cluster, with TLS, to DIRECTORY.
+    help="""Set up this machine, or write the configuration of a new cluster to DIRECTORY.
 
-    Creates a token, a cluster key, a configuration file for each master, and one for clients. Copy the token, the key
-    and the master's own file to the same directory on each master.
+    With --install, creates the user pistage, /etc/pistage and systemd services for a master and an agent. It starts
+    them, and prints a link for the first administrator. A repeated command adds only what is missing.
+
+    Otherwise, writes a token, a cluster key, a configuration file with TLS for each master, and one for clients. Copy
+    the token, the key and the master's own file to the same directory on each master.
     """,
 )
-@click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
+@click.argument("directory", type=click.Path(file_okay=False, path_type=Path), required=False)
 @click.option(
     "--master",
     "masters",
@@ -226,11 +231,56 @@ def _print_keys(keys: list[str]) -> None:
     metavar="ADDRESS",
     help="Address of a master, such as 10.0.0.1; repeatable.",
 )
-def init(*, directory: Path, masters: tuple[str, ...]) -> None:
+@click.option("--install", "is_install", is_flag=True, help="Set up and start a master and an agent. Needs root.")
+@click.option("--admin", metavar="NAME", help="With --install: name of the first administrator. Default: admin.")
+@click.option(
+    "--runtime", type=click.Choice(["docker", "oci"]), help="With --install: the agent's runtime. Default: docker."
+)
+@click.option("--tls-cert", type=_FILE, help="With --install: certificate for browsers and webhooks, in PEM.")
+@click.option("--tls-key", type=_FILE, help="With --install: private key for --tls-cert.")
+@click.option(
+    "--behind-proxy",
+    "is_behind_proxy",
+    is_flag=True,
+    help="With --install: a reverse proxy on this machine serves ADDRESS and terminates TLS.",
+)
+@click.option(
+    "--from-dev",
+    "dev_dir",
+    type=click.Path(file_okay=False, exists=True, path_type=Path),
+    help="With --install: take over this data directory of `pistage dev`.",
+)
+@click.option("--dry-run", "is_dry", is_flag=True, help="With --install: print the plan, and change nothing.")
+def init(
+    *, directory: Path | None, masters: tuple[str, ...], is_install: bool = False, is_dry: bool = False, **given: Any
+) -> None:
     refuse_unless_local_runs("the configuration of masters needs")
     from pistage.cli.commands.cluster.init_files import write_configuration
 
-    write_configuration(directory, masters)
+    if is_install:
+        _install(directory, masters, {key: value for key, value in given.items() if value is not None}, is_dry=is_dry)
+    elif is_dry or any(given.values()):
+        raise click.UsageError("all options except --master need --install")
+    elif directory is None:
+        raise click.UsageError("give a DIRECTORY for the files, or --install to set up this machine")
+    else:
+        write_configuration(directory, masters)
+
+
+def _install(directory: Path | None, masters: tuple[str, ...], given: Mapping[str, Any], *, is_dry: bool) -> None:
+    from pistage.cli.commands.cluster.init_files import master_url
+    from pistage.cli.commands.cluster.install.machine import LocalMachine
+    from pistage.cli.commands.cluster.install.options import InstallOptions
+    from pistage.cli.commands.cluster.install.steps import install
+
+    machine = LocalMachine()
+    if directory is not None and directory.absolute() != machine.config_dir:
+        raise click.UsageError(f"--install always writes to {machine.config_dir}; omit DIRECTORY")
+    if len(masters) != 1 or "," in masters[0]:
+        raise click.UsageError("--install needs the one address of this machine, such as --master ci.example.org")
+    url = master_url(masters[0], _HTTPS_PORT) if given["is_behind_proxy"] else master_url(masters[0])
+    values: dict[str, Any] = {key: one.absolute() if isinstance(one, Path) else one for key, one in given.items()}
+    install(machine, InstallOptions(url=url, **values), is_dry=is_dry)
 
 
 @cluster_verb.command(
@@ -299,11 +349,9 @@ def print_authority(*, file: Path, is_pem: bool, fmt: str = "table") -> None:
 
     authorities = read_authorities(file)
     if is_pem:
-        import base64
-        import ssl
+        from pistage.cli.commands.cluster.init_files import as_pem
 
-        pem = "".join(ssl.DER_cert_to_PEM_cert(base64.b64decode(one)) for one in authorities.split())
-        authorities = pem.rstrip("\n")
+        authorities = as_pem(authorities).rstrip("\n")
     stdio.print_result({"authority": authorities}, fmt=fmt, text=authorities)
 
 

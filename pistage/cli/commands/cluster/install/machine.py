@@ -1,0 +1,94 @@
+"""The paths and programs of the machine that `cluster init --install` sets up."""
+
+from __future__ import annotations
+
+import shlex
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from pistage import __version__
+from pistage.agent.directory import fsync_directory, replace_file
+from pistage.errors import Code, PistageError
+from pistage.value import Frozen
+
+USER: Final = "pistage"
+#: The master's unit hides these directories, with ProtectHome and PrivateTmp.
+_HIDDEN: Final = ("home", "root", "run/user", "tmp", "var/tmp")
+
+
+class InstallStep(Frozen):
+    """One change to the machine, with a title for the plan."""
+
+    title: str
+    apply: Callable[[], object]
+
+
+class LocalMachine:
+    """A machine with systemd. Its paths are those that the units in `conf/deploy` name."""
+
+    def __init__(self, root: Path = Path("/")) -> None:
+        self.root = root
+        self.program = root / "usr/local/bin/pistage"
+        self.config_dir = root / "etc/pistage"
+        self.key_file = self.config_dir / "cluster-key"
+        self.unit_dir = root / "etc/systemd/system"
+        self.master_dir = root / "var/lib/pistage/master"
+        self.agent_dir = root / "var/lib/pistage/agent"
+
+    def check(self) -> None:
+        """Raise PistageError unless root runs this command under systemd, and the units would start this version."""
+        if not (self.root / "run/systemd/system").is_dir():
+            hint = "omit --install, and start the master with `pistage serve`; see docs/operations/deployment.md"
+            raise PistageError(Code.USAGE, "--install needs systemd, which does not run here", hint=hint)
+        if self.run("id", "-u") != "0":
+            raise PistageError(Code.USAGE, "--install needs root", hint="repeat the command with sudo")
+        if (version := self.call(self.program, "version")[1]) != __version__:
+            message = f"the services run {self.program}, which must be Pistage {__version__}; found: {version[:200]}"
+            raise PistageError(Code.USAGE, message, hint="copy the executable there, or link a pip installation")
+        self.refuse_if_hidden(self.program, hint="install Pistage elsewhere, such as in /opt/pistage")
+
+    def refuse_if_hidden(self, file: Path, *, hint: str) -> None:
+        """Raise PistageError `usage` if the master's service cannot see `file`."""
+        for hidden in (self.root / one for one in _HIDDEN):
+            if file.resolve().is_relative_to(hidden):
+                message = f"the master cannot read {file}, because its service has no access to {hidden}"
+                raise PistageError(Code.USAGE, message, hint=hint)
+
+    def add_user(self) -> None:
+        self.run("groupadd", "--system", "--force", USER)  # it may have been made for the certificate
+        self.run("useradd", "--system", "--gid", USER, USER)
+
+    def call(self, *words: str | Path) -> tuple[bool, str]:
+        """Run a program, and return whether it succeeded, with its output. There is no deadline: copies take long."""
+        try:
+            done = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, check=False)
+        except OSError as error:
+            return False, error.strerror or ""
+        return not done.returncode, (done.stderr if done.returncode else done.stdout).decode(errors="replace").strip()
+
+    def run(self, *words: str | Path, hint: str = "remove the cause, and repeat the command") -> str:
+        """Run a program, and return its output. Raises PistageError `unavailable` if it fails."""
+        has_succeeded, output = self.call(*words)
+        if not has_succeeded:
+            raise PistageError(Code.UNAVAILABLE, f"`{shlex.join(map(str, words))}` failed: {output[-500:]}", hint=hint)
+        return output
+
+    def make_directory(self, directory: Path, mode: int, owner: str) -> None:
+        directory.mkdir(parents=True, exist_ok=True)
+        directory.chmod(mode)
+        self.run("chown", owner, directory)
+
+    def write(self, file: Path, text: str, mode: int, owner: str) -> None:
+        """Create a file, which appears only once it has its contents, mode and owner."""
+        file.parent.mkdir(parents=True, exist_ok=True)
+        replace_file(draft := file.with_name(f"{file.name}.draft"), text, mode=0o600)
+        draft.chmod(mode)
+        self.run("chown", owner, draft)
+        draft.replace(file)
+        fsync_directory(file.parent)
+
+
+def has_files(directory: Path) -> bool:
+    return directory.is_dir() and any(one.name != "lost+found" for one in directory.iterdir())

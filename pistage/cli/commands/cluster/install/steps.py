@@ -1,0 +1,75 @@
+"""Plans and applies the steps of `cluster init --install`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+
+from pistage.cli.commands.cluster.install import first_use
+from pistage.cli.commands.cluster.install.configuration import missing_files
+from pistage.cli.commands.cluster.install.dev_data import has_taken_over, pending_takeover
+from pistage.cli.commands.cluster.install.machine import USER, InstallStep, LocalMachine
+from pistage.cli.commands.cluster.install.options import InstallOptions
+from pistage.cli.screen import stdio, terminal
+from pistage.errors import Code, PistageError
+from pistage.value import replace
+
+
+def install(machine: LocalMachine, options: InstallOptions, *, is_dry: bool) -> None:
+    """Set up whatever is missing, or with `is_dry` only print the plan. Raises PistageError."""
+    machine.check()
+    for file in filter(None, (options.tls_cert, options.tls_key)):
+        machine.refuse_if_hidden(file, hint=f"move the file to {machine.config_dir}")
+    options.check()
+    try:
+        for step in list(_plan(machine, options)):
+            if is_dry:
+                terminal.echo(terminal.one_line(step.title))
+            else:
+                stdio.print_message(step.title)
+                step.apply()
+    except OSError as error:
+        message, hint = f"{error.filename}: {error.strerror}", "remove the cause, and repeat the command"
+        raise PistageError(Code.STORAGE, message, hint=hint) from None
+    if not is_dry:
+        _print_next(machine, options)
+
+
+def _plan(machine: LocalMachine, options: InstallOptions) -> Iterator[InstallStep]:
+    dev_dir = options.dev_dir if options.dev_dir and not has_taken_over(machine, options.dev_dir) else None
+    takeover = list(pending_takeover(machine, dev_dir)) if dev_dir else []
+    if not machine.call("id", USER)[0]:
+        yield InstallStep(title=f"create the user {USER}", apply=machine.add_user)
+    yield from missing_files(machine, replace(options, dev_dir=dev_dir))
+    for file in filter(None, (options.tls_cert, options.tls_key)):
+        hint = f"let the group {USER} read the file and enter its directories, and repeat the command"
+        check = partial(machine.run, "runuser", "-u", USER, "--", "test", "-r", file, hint=hint)
+        yield InstallStep(title=f"check that {USER} can read {file}", apply=check)
+    yield from takeover
+    yield from _start(machine, "pistage-master")
+    if first_use.needs_join(machine):
+        yield InstallStep(title="join the local agent", apply=partial(first_use.join_agent, machine, options))
+    yield from _start(machine, "pistage-agent")
+    title = f"make the project strict and invite {options.admin}, unless the cluster has an administrator"
+    yield InstallStep(title=title, apply=partial(first_use.invite_administrator, machine, options.admin))
+
+
+def _start(machine: LocalMachine, unit: str) -> Iterator[InstallStep]:
+    def start() -> None:
+        machine.run("systemctl", "daemon-reload")
+        machine.run("systemctl", "enable", "--now", unit, hint=f"see `journalctl -u {unit}`, and repeat the command")
+
+    if not all(machine.call("systemctl", question, unit)[0] for question in ("is-enabled", "is-active")):
+        yield InstallStep(title=f"enable and start {unit}", apply=start)
+
+
+def _print_next(machine: LocalMachine, options: InstallOptions) -> None:
+    if options.is_behind_proxy:
+        stdio.print_message(f"let the proxy forward {options.url.removesuffix(':443')} to {options.local_url}")
+    elif options.tls_cert is None:
+        stdio.print_message(f"browsers and Git providers must trust the CA in {machine.config_dir / 'ca.pem'}")
+    stdio.print_message(f"back up {machine.key_file}: without it the secrets of the cluster are lost")
+    if options.dev_dir and options.dev_dir.joinpath("cluster-key").exists():
+        stdio.print_message(f"once you have seen your runs, delete {options.dev_dir}: it has that key too", fg="yellow")
+    if not machine.call("git", "version")[0]:
+        stdio.print_message("install Git and restart both services before you add a repository", fg="yellow")

@@ -16,7 +16,7 @@ from msgspec import Meta
 from pistage.config.addresses import DEFAULT_PORT, DEFAULT_SERVER, is_loopback
 from pistage.config.converters import absolute_path, as_list, expand_home, labels_in
 from pistage.core.access import Role
-from pistage.core.limits import LEASE_MAX_S
+from pistage.core.limits import LEASE_MAX_S, PROVIDER_WAIT_MAX_S
 from pistage.core.plans.builds import ENGINE_IMAGE
 from pistage.core.plans.registries import NAME_AND_TAG, registry_host
 from pistage.core.runtimes import RuntimeName
@@ -540,6 +540,12 @@ class AgentConfig(_Section):
         " and use the local copy if the registry is unavailable)",
     ] = None
     pull_timeout: Annotated[Seconds, "timeout for pulling an image or fetching a checkout"] = 1800.0
+    provider_wait: Annotated[
+        Wait,
+        Meta(le=PROVIDER_WAIT_MAX_S),
+        "how long a task waits in the queue while its Git provider has a temporary error, at most a day; with 0, the"
+        " task uses its retries instead",
+    ] = 1800.0
     registry_mirrors: Annotated[
         Labels,
         AfterValidator(_checked_mirrors),

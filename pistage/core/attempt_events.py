@@ -12,7 +12,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from pistage.core.field_versions import Since
-from pistage.core.limits import HOLDS_MAX, PHASES_PER_EVENT_MAX
+from pistage.core.limits import HOLDS_MAX, PHASES_PER_EVENT_MAX, PROVIDER_WAIT_MAX_S
 from pistage.core.model import Count, HoldOutcome, Instant, Result, State, StreamEnd
 from pistage.core.plans.reuse import ObservedInputs
 from pistage.core.plans.splits import ShareReport
@@ -186,6 +186,8 @@ class Finished(Tagged, tag="finished"):
     # The agent gives the task back before any step has started, so it can move to another agent.
     is_returned: Annotated[bool, Since(5)] = False
     missing_volume: Annotated[str, Since(7)] = ""  # one of `Assign.used_volumes`, if it does not exist
+    # Set if a temporary error of the Git provider failed the attempt: how long the task may wait for the provider.
+    provider_wait_ms: Annotated[int, Meta(ge=0, le=1000 * PROVIDER_WAIT_MAX_S), Since(7)] = 0
     phases: Annotated[ReportedPhases, Since(6)] = ()
     share: Annotated[ShareReport | None, Since(6)] = None  # set for a job with `split` whose reports were read
     summary: Annotated[WrittenSummary | None, Since(6)] = None

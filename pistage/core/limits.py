@@ -71,6 +71,7 @@ RUN_TASKS_MAX: Final = 5_000  # tasks per run, including matrix jobs; any change
 
 # --- execution -------------------------------------------------------------------------------------------
 TASK_TIMEOUT_DEFAULT_S: Final = 3_600.0
+PROVIDER_WAIT_MAX_S: Final = 86_400
 TASK_TIMEOUT_MAX_S: Final = 7 * 24 * 3_600
 HOLD_MAX_S: Final = 24 * 3_600  # how long a paused step keeps its container and its reserved resources
 HOLDS_MAX: Final = 100  # debugging pauses per attempt

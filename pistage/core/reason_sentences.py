@@ -33,6 +33,9 @@ SENTENCES: Final[Wordings] = {
     ReasonCode.VOLUMES_LOST: lambda r: f"its shared volumes were lost with their agent: {r.cause}",
     ReasonCode.VOLUME_REMOVED: lambda r: f"the volume {r.volume!r} was removed, with the files of earlier tasks",
     ReasonCode.DRAIN_DEADLINE: lambda r: f"agent {r.agent} was drained, and the deadline has passed",
+    ReasonCode.PROVIDER_TIMEOUT: lambda r: (
+        f"the Git provider was unavailable for longer than the provider_wait of {r.timeout_s:g} s: {r.cause}"
+    ),
     ReasonCode.UNMET_NEED: lambda r: f"needs {r.task!r}, which ended {r.state}",
     ReasonCode.NO_FAILURE: lambda _: "runs only after a failure, and nothing it needs has failed",
     ReasonCode.REUSED: lambda r: f"reused from {r.run}",
@@ -42,6 +45,7 @@ SENTENCES: Final[Wordings] = {
     ReasonCode.REF_CHANGED: lambda r: f"{r.title} was {r.change}",
     ReasonCode.FAIL_FAST: lambda r: f"{r.job!r} failed",
     ReasonCode.RETRYING: lambda r: f"attempt {r.attempt} ended: {r.cause}",
+    ReasonCode.WAITS_FOR_PROVIDER: lambda r: f"waits for the Git provider until {r.until}: {r.cause}",
     ReasonCode.WAITS_FOR_RUNS: lambda r: f"waits for {', '.join(r.causes)}; times out at {r.until}",
     ReasonCode.WAITS_FOR_TIME: lambda r: f"waits until {r.until}",
     ReasonCode.WAITS_FOR_PROBE: lambda r: (

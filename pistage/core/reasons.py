@@ -33,6 +33,7 @@ class ReasonCode(StrEnum):
     VOLUMES_LOST = auto()
     VOLUME_REMOVED = auto()
     DRAIN_DEADLINE = auto()
+    PROVIDER_TIMEOUT = auto()
     # Tasks that did not run
     SKIPPED = auto()
     UNCHANGED = auto()
@@ -49,6 +50,7 @@ class ReasonCode(StrEnum):
     # Waiting
     RETRYING = auto()
     AGENT_WAITS = auto()
+    WAITS_FOR_PROVIDER = auto()
     # The key `wait`
     WAITS_FOR_RUNS = auto()
     WAITS_FOR_TIME = auto()

@@ -7,6 +7,8 @@ from base64 import b64encode
 from pistage.value import Frozen, Hidden
 
 CHECKOUT_PATH = "/agent/v1/checkouts"
+#: The detail of a master's error `unavailable` that is true if the cause is a temporary error of the Git provider.
+PROVIDER_OUTAGE = "is_provider_outage"
 
 
 class GitRemote(Frozen):
@@ -24,6 +26,10 @@ class GitRemote(Frozen):
     def authorization(self) -> str:
         """Return the value of the `Authorization` header, or "" if there are no credentials."""
         return f"Basic {b64encode(f'{self.username}:{self.password}'.encode()).decode()}" if self.password else ""
+
+    @property
+    def lfs_url(self) -> str:
+        return f"{self.url.rstrip('/').removesuffix('.git')}.git/info/lfs"
 
 
 class CheckoutRequest(Frozen):

@@ -36,7 +36,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "files": {"core", "errors"},
     "config": {"validation", "files", "core", "errors"},
     "background": set(),
-    "git": {"wire", "core", "errors"},
+    "git": {"client", "files", "wire", "core", "errors"},
     "api_types": {"validation", "core", "errors"},
     "client": {"api_types", "wire", "core", "errors", "background"},
     "agent": {"validation", "client", "config", "files", "git", "wire", "core", "errors", "background"},

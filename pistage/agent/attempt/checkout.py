@@ -18,7 +18,7 @@ from pistage.agent.checkout.checkouts import Checkouts, mounted_directories, tak
 from pistage.agent.checkout.files import DIRECTORY_DIGEST
 from pistage.agent.checkout.stored_checkout import StoredCheckout
 from pistage.agent.journal.entries import JournalEntry
-from pistage.agent.runtimes.common.contract import ExecutionError, Executor
+from pistage.agent.runtimes.common.contract import ExecutionError, Executor, ProviderOutageError
 from pistage.agent.runtimes.common.file_trees import display_path
 from pistage.agent.runtimes.common.step_users import StepUsers, users_of
 from pistage.core.plans.plan import FailureClass
@@ -107,6 +107,8 @@ class AttemptCheckout:
         try:
             users = await users_of(assign.task, self._executor.known_user)
             made = await self._checkouts.put(assign, assign.git, assign.task.checkout, tree, users, stored=self._stored)
+        except ProviderOutageError as outage:
+            raise ProviderOutageError(f"the {what} failed: {outage.reason}") from None
         except ExecutionError as error:
             raise ExecutionError(error.failure, f"the {what} failed: {error.reason}") from None
         for remark in made.remarks:

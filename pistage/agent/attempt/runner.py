@@ -46,7 +46,15 @@ from pistage.agent.journal.entries import JournalEntry, JournalError
 from pistage.agent.logs import masked_log
 from pistage.agent.logs.masking import Masks
 from pistage.agent.logs.outbox import Outbox
-from pistage.agent.runtimes.common.contract import ExecutionError, Executor, FetchLogin, Runtime, no_login, refused
+from pistage.agent.runtimes.common.contract import (
+    ExecutionError,
+    Executor,
+    FetchLogin,
+    ProviderOutageError,
+    Runtime,
+    no_login,
+    refused,
+)
 from pistage.agent.runtimes.common.layer_caches import DEBUGGED
 from pistage.agent.runtimes.common.registry.image_files import ImageFiles
 from pistage.agent.runtimes.common.volumes import MissingVolumeError
@@ -90,6 +98,7 @@ class Runner:
     is_fenced = False  # the lease has expired
     is_done = False  # `run` has returned and all resources are removed
     is_acknowledged = False  # the masters have committed the result
+    _has_met_outage = False  # a temporary error of the Git provider has failed the attempt
 
     def __init__(
         self,
@@ -115,6 +124,7 @@ class Runner:
         trees: UnpackedTrees | None = None,
     ) -> None:
         self._free_more, self._began_ns = free_more, time.time_ns()
+        self._provider_wait_ms = round(1000 * settings.provider_wait) if settings else 0
         self._entry, self._assign = entry, entry.assign
         self._runtime, self._outbox = runtime, outbox
         self._brake = StopController(check_lease)
@@ -340,6 +350,7 @@ class Runner:
                     notes=self._remarks.of_run(),
                     observed=await self._inputs.end() if is_reusable else None,
                     missing_volume=self._missing_volume,
+                    provider_wait_ms=self._provider_wait_ms if self._has_met_outage else 0,
                     is_returned=result.failure in self._returns and not self._steps.has_begun(self._assign.task.body),
                 )
             )
@@ -373,12 +384,13 @@ class Runner:
         if not self._secrets.is_needed:
             return
         if self._steps.has_begun(self._assign.task.body):  # by an earlier agent process
-            await self._secrets.open()
+            await self._secrets.open(outlasts_outage=True)
             self._secrets.check_tokens(self._entry, has_begun=True)
             return
         try:
             async with self._brake.scope():
-                await self._secrets.open()
+                # An earlier agent process may have started a step without recording it.
+                await self._secrets.open(outlasts_outage=self._entry.is_inherited)
             self._secrets.check_tokens(self._entry, has_begun=False)
         except StoppedError:
             pass
@@ -398,6 +410,7 @@ class Runner:
     def _fail_at_once(self, failure: ExecutionError) -> None:
         if isinstance(failure, MissingVolumeError):
             self._missing_volume = failure.volume
+        self._has_met_outage |= isinstance(failure, ProviderOutageError) and self._brake.stop is None
         # Masked because it is written to the journal.
         result = results.failed(failure.failure, self._masks.in_text(failure.reason))
         self._brake.request(Stop(state=result.state, failure=result.failure, reason=result.reason))

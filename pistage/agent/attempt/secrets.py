@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from pistage.agent.journal.entries import JournalEntry
-from pistage.agent.runtimes.common.contract import ExecutionError, FetchLogin, no_login
+from pistage.agent.runtimes.common.contract import ExecutionError, FetchLogin, ProviderOutageError, no_login
 from pistage.agent.session.master_calls import MasterCalls
 from pistage.background import wait_at_most
 from pistage.core.plans.plan import PROVIDER_TOKEN, FailureClass, Service, Step
@@ -18,6 +18,7 @@ from pistage.core.plans.secrets import ID_TOKEN, SECRET_NAME, stored_password_na
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, field
 from pistage.wire import Assign
+from pistage.wire.git import PROVIDER_OUTAGE
 from pistage.wire.secrets import (
     REGISTRY_LOGIN_PATH,
     SECRETS_OF_MANY_PATH,
@@ -35,6 +36,7 @@ from pistage.wire.stored_files import pack_fields, unpack_fields
 _TOGETHER_S: Final = 0.05
 _TOKENS = "provider tokens"  # journal key
 _TOGETHER_MAX: Final = 100
+_OUTAGE_PAUSE_S: Final = 5.0
 
 #: Fetches the values of all secrets that an attempt uses. Raises PistageError if the masters deny them.
 FetchSecrets = Callable[[Assign], Awaitable[Mapping[str, str]]]
@@ -105,7 +107,8 @@ class _SecretCalls:
     async def _ask(self, assign: Assign) -> Mapping[str, str]:
         asked = SecretsRequest(attempt_id=assign.attempt_id, fence=assign.fence, incarnation=self._incarnation)
         with self._under_way():
-            return unpack_fields(GivenSecrets, await self._calls.ask("POST", SECRETS_PATH, pack_fields(asked))).values
+            answer = await self._calls.ask("POST", SECRETS_PATH, pack_fields(asked), outlasts_outage=False)
+        return unpack_fields(GivenSecrets, answer).values
 
     @contextmanager
     def _under_way(self) -> Iterator[None]:
@@ -186,13 +189,22 @@ class AttemptSecrets:
         is_of_registry = value in self._assign.masks or value in self._values.values()
         return "the password of a registry" if is_of_registry else "a value of ::add-mask::"
 
-    async def open(self) -> None:
-        """Fetch the secret values. Raises ExecutionError if the masters deny them."""
-        try:
-            self._values = await self._fetch(self._assign)
-        except PistageError as refusal:
-            is_over = refusal.code is Code.STALE_FENCE
-            raise ExecutionError(FailureClass.LOST if is_over else FailureClass.REFUSED, str(refusal)) from None
+    async def open(self, *, outlasts_outage: bool = False) -> None:
+        """Fetch the secret values. Raises ExecutionError if the masters deny them.
+
+        During an outage of the Git provider, raises ProviderOutageError, or keeps asking with `outlasts_outage`.
+        """
+        while True:
+            try:
+                self._values = await self._fetch(self._assign)
+                return
+            except PistageError as refusal:
+                if not refusal.details.get(PROVIDER_OUTAGE):
+                    is_over = refusal.code is Code.STALE_FENCE
+                    raise ExecutionError(FailureClass.LOST if is_over else FailureClass.REFUSED, str(refusal)) from None
+                if not outlasts_outage:
+                    raise ProviderOutageError(refusal.message) from None
+            await asyncio.sleep(_OUTAGE_PAUSE_S)
 
     def check_tokens(self, entry: JournalEntry, *, has_begun: bool) -> None:
         """Record which provider tokens the steps get. Raise ExecutionError if steps that have begun have others.

@@ -18,7 +18,7 @@ from pistage.agent.checkout.mirrors import Mirrors
 from pistage.agent.checkout.server_source import FetchAccess, ServerSource
 from pistage.agent.checkout.stored_checkout import StoredCheckout
 from pistage.agent.checkout.working_tree import WorkingTreeSource
-from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.contract import ExecutionError, ProviderOutageError
 from pistage.agent.runtimes.common.file_trees import FileTree
 from pistage.agent.runtimes.common.step_users import StepUsers
 from pistage.agent.runtimes.process.tree_removal import remove_tree
@@ -33,7 +33,7 @@ from pistage.errors import Code, PistageError
 from pistage.value import Frozen, field
 from pistage.wire import Assign, new_id
 from pistage.wire.bundles import FileKind
-from pistage.wire.git import CHECKOUT_PATH, CheckoutAccess, CheckoutRequest
+from pistage.wire.git import CHECKOUT_PATH, PROVIDER_OUTAGE, CheckoutAccess, CheckoutRequest
 from pistage.wire.stored_files import pack_fields, unpack_fields
 
 _WORKSPACE: Final = "/workspace"
@@ -177,9 +177,13 @@ async def _fetch_access(calls: MasterCalls, incarnation: str, assign: Assign, su
         attempt_id=assign.attempt_id, fence=assign.fence, incarnation=incarnation, submodule=submodule
     )
     try:
-        answer = await calls.ask("POST", CHECKOUT_PATH, pack_fields(asked), wait_s=_ACCESS_WAIT_S)
+        answer = await calls.ask(
+            "POST", CHECKOUT_PATH, pack_fields(asked), wait_s=_ACCESS_WAIT_S, outlasts_outage=False
+        )
         return unpack_fields(CheckoutAccess, answer)
     except PistageError as error:
+        if error.details.get(PROVIDER_OUTAGE):
+            raise ProviderOutageError(error.message) from None
         raise ExecutionError(_REFUSALS.get(error.code, FailureClass.PULL), error.message) from None
 
 

@@ -62,6 +62,14 @@ class RedirectError(UnreachableError):
         self.location = location
 
 
+class TransferError(GitError):
+    """A Git command that downloads from the server failed. The cause may also be a damaged mirror."""
+
+
+class LfsError(UnreachableError):
+    """LFS objects could not be downloaded."""
+
+
 class MirrorLimits(Frozen):
     """Limits for the agent's cached Git repositories: their total size, and the timeout of a Git command."""
 
@@ -256,7 +264,7 @@ class Mirror:
 
     async def fetch_lfs(self, remote: GitRemote, commit: str) -> None:
         """Fetch the LFS objects of a commit. They always come from `remote`; `.lfsconfig` is ignored."""
-        url = f"{remote.url.rstrip('/').removesuffix('.git')}.git/info/lfs"
+        url = remote.lfs_url
         settings = {"remote.origin.url": remote.url, "lfs.url": url, "lfs.transfer.maxretries": "2"}
         # A download may have its own Authorization header, and proxies reject duplicates. A credential helper therefore
         # supplies the credentials only on request.
@@ -268,7 +276,7 @@ class Mirror:
             batch = replace(remote, url=f"{url}/objects/batch")
             await self._download(*words, remote=batch, settings=settings, variables=login)
         except GitError as error:
-            raise UnreachableError(Code.UNAVAILABLE, error.message) from None
+            raise LfsError(Code.UNAVAILABLE, error.message) from None
 
     def lfs_object(self, name: str) -> Path:
         """Return the path of the LFS object with this SHA-256."""
@@ -282,6 +290,8 @@ class Mirror:
             if error.code is Code.TOO_LARGE:
                 await self.empty()  # objects from earlier checkouts may be the cause
             await run_in_thread(self._remove_leftovers)  # a partial pack may have filled the disk
+            if isinstance(error, GitError):
+                raise TransferError(error.code, error.message) from None
             raise
 
     async def _watch_size(self) -> None:

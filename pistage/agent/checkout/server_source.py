@@ -15,11 +15,11 @@ from pistage.agent.checkout.files import CheckoutFiles, refusal
 from pistage.agent.checkout.history import REMOTE_BRANCHES, CheckoutRepository, History, add_history, is_commit_name
 from pistage.agent.checkout.last_checkout import LastCheckout
 from pistage.agent.checkout.listing import Submodule, TreeEntry
-from pistage.agent.checkout.mirror import Mirror, RedirectError, UnreachableError
+from pistage.agent.checkout.mirror import LfsError, Mirror, RedirectError, TransferError, UnreachableError
 from pistage.agent.checkout.mirrors import Mirrors
 from pistage.agent.checkout.named_refs import NamedRefs
 from pistage.agent.logs.masking import Masks
-from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.contract import ExecutionError, ProviderOutageError
 from pistage.agent.runtimes.common.file_trees import display_path
 from pistage.background import run_in_thread
 from pistage.core.paths.filters import reached_submodules
@@ -27,6 +27,7 @@ from pistage.core.plans.git import BRANCHES, TAGS, Checkout, GitFacts
 from pistage.core.plans.plan import FailureClass
 from pistage.core.repositories.submodule_urls import is_same_server, redirected_url, submodule_url
 from pistage.errors import PistageError
+from pistage.git.probe import GitAnswer, probe_git
 from pistage.git.program import GitError
 from pistage.value import Frozen, Mutable, field, replace
 from pistage.wire import Assign
@@ -70,6 +71,7 @@ class _Collection(Mutable, kw_only=False):
     checkout: Checkout
     files: CheckoutFiles
     parts: list[_Part]
+    url: str = ""  # of the run's own repository
     allowed: list[str] = field(default_factory=list)
     patterns: tuple[str, ...] = ("**",)  # `reuse.paths`: submodules without a match are not fetched
     with_history: bool = True  # a task with `reuse` gets no `.git`
@@ -106,6 +108,7 @@ class ServerSource:
 
     async def _collect_part(self, assign: Assign, work: _Collection, part: _Part) -> None:
         access = await self._fetch_access(assign, (part.url, *part.redirects)[-1])
+        work.url = work.url or access.remote.url
         try:
             try:
                 async with self._mirrors.held(access, is_submodule=bool(part.url)) as mirror:
@@ -113,7 +116,9 @@ class ServerSource:
             except RedirectError as redirect:
                 part = _redirected(work, part, access, redirect)
         except (ExecutionError, PistageError) as error:
-            raise _failure_of(error, part, access) from None
+            failure = _failure_of(error, part, access)
+            is_outage = await _is_outage(error, access.remote, work.url)
+            raise (ProviderOutageError(failure.reason) if is_outage else failure) from None
         return await self._collect_part(assign, work, part)
 
 
@@ -241,6 +246,17 @@ def _url_of(submodule: Submodule, parent: str, forge: str, allowed: Sequence[str
     if allowed is not None and not any(is_same_server(url, one) for one in allowed):
         raise refusal(f"{what} is at a server that the default branch does not name, and this run is untrusted")
     return url
+
+
+async def _is_outage(error: ExecutionError | PistageError, remote: GitRemote, own_url: str) -> bool:
+    """Return whether a failed request to a Git server may succeed later, judging by the server's answer to a probe."""
+    if isinstance(error, RedirectError) or not isinstance(error, UnreachableError | TransferError):
+        return False
+    answer = await probe_git(remote, is_lfs=isinstance(error, LfsError))
+    if answer is GitAnswer.UNKNOWN_HOST:  # any other host may be a mistake in .gitmodules
+        return is_same_server(remote.url, own_url)
+    # If the server offers the repository, the transfer broke or the outage has just ended.
+    return answer in {GitAnswer.OUTAGE, GitAnswer.SERVES}
 
 
 def _failure_of(error: ExecutionError | PistageError, part: _Part, access: CheckoutAccess) -> ExecutionError:

@@ -16,6 +16,7 @@ from pistage.agent.session.authentication import MasterAccess, url_at
 from pistage.core import limits
 from pistage.core.backoff import BackoffDelay
 from pistage.errors import TRANSIENT_CODES, Code, PistageError
+from pistage.wire.git import PROVIDER_OUTAGE
 
 log = logging.getLogger(__name__)
 
@@ -64,12 +65,14 @@ class MasterCalls:
         *,
         wait_s: float = math.inf,
         answer_s: float = _ANSWER_S,
+        outlasts_outage: bool = True,
     ) -> bytes:
         """Send a request and return the response body, retrying until a master responds.
 
         Raises PistageError if the request is rejected, or with the code `unavailable` if no master can serve it within
-        `wait_s`.
+        `wait_s`. Without `outlasts_outage`, an outage of the Git provider is raised once every master has been asked.
         """
+        outage: PistageError | None = None
         loop = asyncio.get_running_loop()
         deadline, turn, backoff = loop.time() + wait_s, 0, BackoffDelay(_PAUSE_MIN_S, _PAUSE_MAX_S)
         while True:
@@ -82,10 +85,12 @@ class MasterCalls:
             except PistageError as refusal:
                 if refusal.code not in TRANSIENT_CODES:
                     raise
-                reason = refusal.message
+                reason, outage = refusal.message, refusal if refusal.details.get(PROVIDER_OUTAGE) else outage
             log.info("master=%s request failed: %s", master, reason)
             turn += 1
             if turn % len(masters) == 0:
+                if outage is not None and not outlasts_outage:
+                    raise outage
                 if loop.time() + backoff.delay_s > deadline:
                     raise PistageError(Code.UNAVAILABLE, reason)
                 await asyncio.sleep(backoff.take())

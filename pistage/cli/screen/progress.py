@@ -314,7 +314,9 @@ def format_state(state: str, elapsed: str, reason: str) -> str:
 
 def state_of_attempt(attempt: Mapping[str, Any]) -> str:
     """Return the state to display. Neither a returned attempt nor a probe's "not yet" is a failure."""
-    return "moved" if attempt.get("is_returned") else "not yet" if attempt.get("is_not_yet") else str(attempt["state"])
+    if attempt.get("is_returned"):
+        return "postponed" if attempt.get("failure") == "pull" else "moved"
+    return "not yet" if attempt.get("is_not_yet") else str(attempt["state"])
 
 
 def is_retried_by_default(retry_limits: Mapping[str, int] | None, failure: Any) -> bool:

@@ -53,10 +53,11 @@ function waitingLines(waiting) {
   ]
 }
 
-function retryLines({ number, reason, state, retried_at: retried, is_returned: isReturned, memory_bytes_then: memory }, task) {
+function retryLines({ number, reason, state, failure, retried_at: retried, is_returned: isReturned, memory_bytes_then: memory }, task) {
   if (!retried) return []
   const more = memory ? `, with ${bytes(memory)} of memory` : ''
-  return [`${isReturned ? 'Moved' : 'Retried'} after attempt ${number}${more}${reason === task.reason ? '' : inText`: ${plain(reason || state)}`}.`]
+  const returned = failure === 'pull' ? 'Postponed' : 'Moved'
+  return [`${isReturned ? returned : 'Retried'} after attempt ${number}${more}${reason === task.reason ? '' : inText`: ${plain(reason || state)}`}.`]
 }
 
 function cancelledLine({ cancelled, reason }) {

@@ -115,6 +115,8 @@ VOLUME_CHECKS_SINCE: Final = 7
 JOB_PLANS_SINCE: Final = 7
 #: From this version on, a schedule that keeps skipping notifies those who follow failures.
 STALLED_SCHEDULES_SINCE: Final = 7
+#: From this version on, a task waits in the queue during an outage of its Git provider.
+PROVIDER_WAITS_SINCE: Final = 7
 #: The version that introduced each command type, for types added after the first version.
 SINCE: Final[dict[type, int]] = {one: one.first_version for one in get_args(Command) if one.first_version > FIRST}
 

@@ -256,6 +256,8 @@ class SessionTraffic:
         A task that the agent rejected is requeued only if another agent can run it. No task is requeued while some
         master is too old to support requeuing.
         """
+        if isinstance(event, Finished) and self._replica.command_version < versions.PROVIDER_WAITS_SINCE:
+            event = replace(event, provider_wait_ms=0)
         if not (isinstance(event, Finished) and event.is_returned):
             return event
         is_returned = self._replica.command_version >= versions.RETURNS_SINCE

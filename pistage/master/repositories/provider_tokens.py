@@ -14,7 +14,7 @@ from pistage.master.consensus.due_work import DueWork
 from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.forges.http import ForgeRefusalError
 from pistage.master.repositories.forges.interface import ForgeRepository
-from pistage.master.repositories.remotes import Remotes
+from pistage.master.repositories.remotes import Remotes, asking_for_agent
 from pistage.master.state.queries import attempt_queries
 from pistage.master.state.queries.repositories import repository_queries
 from pistage.value import Frozen, Hidden
@@ -57,7 +57,8 @@ class ProviderTokenIssuer:
         tokens = {}
         for name in names:
             if (key := (attempt["attempt_id"], name)) not in self._issued:
-                token = await at_forge.create_token(repository.forge_id, permissions_in(name))
+                async with asking_for_agent():
+                    token = await at_forge.create_token(repository.forge_id, permissions_in(name))
                 self._issued.setdefault(key, _IssuedToken(run_id=attempt["run_id"], at_forge=at_forge, token=token))
             tokens[name] = self._issued[key].token
         return tokens

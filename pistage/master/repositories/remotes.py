@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pkgutil import resolve_name
 from typing import Final
 
@@ -18,8 +21,9 @@ from pistage.master.repositories.forges.interface import ForgeApi, ForgeCredenti
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.queries.repositories import forge_queries
 from pistage.value import Frozen, Hidden
-from pistage.wire.git import GitRemote
+from pistage.wire.git import PROVIDER_OUTAGE, GitRemote
 
+_FOR_AGENT_S: Final = 17.0  # an agent waits 20 s for a master's answer
 #: API client classes by provider kind. Each is imported on first use.
 _APIS: Final = {
     ForgeKind.GITEA: "pistage.master.repositories.forges.gitea:GiteaApi",
@@ -45,6 +49,21 @@ class RegisteredForge(Frozen, kw_only=False):
     settings: Forge
     credentials: ForgeCredentials
     api: ForgeApi
+
+
+@asynccontextmanager
+async def asking_for_agent() -> AsyncIterator[None]:
+    """Limit the time of the requests to a Git provider that an agent waits for, and mark their temporary errors."""
+    try:
+        async with asyncio.timeout(_FOR_AGENT_S):
+            yield
+    except TimeoutError:
+        reason = f"the Git provider did not answer within {_FOR_AGENT_S:g} s"
+        raise PistageError(Code.UNAVAILABLE, reason, details={PROVIDER_OUTAGE: True}) from None
+    except PistageError as error:
+        if error.code is Code.UNAVAILABLE:
+            raise PistageError(error.code, error.message, hint=error.hint, details={PROVIDER_OUTAGE: True}) from None
+        raise
 
 
 class Remotes:

@@ -44,6 +44,7 @@ from pistage.master.secrets.suspended_branches import branch_suffix, refuse_if_s
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import approval_queries, attempt_queries, secret_queries
 from pistage.value import Frozen, Hidden, replace
+from pistage.wire.git import PROVIDER_OUTAGE
 from pistage.wire.secrets import SecretsRequest
 
 log = logging.getLogger(__name__)
@@ -385,7 +386,8 @@ def _refuse_unless_same_repository(row: Row) -> None:
     # A rollback repeats a task that has had these secrets, and must work while the provider is down.
     if row["standing"] == RepositoryStanding.UNCONFIRMED and not row["is_rollback"]:
         reason = f"the Git provider has not confirmed that {row['repository']} is still the same repository"
-        raise PistageError(Code.UNAVAILABLE, reason, hint="retry once its API answers; see pistage repo show")
+        hint = "retry once its API answers; see pistage repo show"
+        raise PistageError(Code.UNAVAILABLE, reason, hint=hint, details={PROVIDER_OUTAGE: True})
 
 
 def _binding(name: str, repositories: Sequence[str], *refs: str) -> str:

@@ -64,6 +64,13 @@ class ExecutionError(Exception):
         self.is_cut_off = is_cut_off
 
 
+class ProviderOutageError(ExecutionError):
+    """A temporary error of the Git provider keeps the attempt from starting. Its task may wait for the provider."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(FailureClass.PULL, reason)
+
+
 class FileChangedError(ExecutionError):
     """A file changed after it was listed, so the content that was read is unusable."""
 

@@ -38,11 +38,15 @@ def mark_returned(tx: Transaction, key: TaskKey, attempt_id: str, result: Result
     gang, ready_at, count, has_begun = tx.db.execute(_RETURNED, (*key.id, result.failure)).fetchone()
     if has_begun or count >= RETURNS_MAX.get(result.failure, 0):
         return None
+    return ready_at, tx.at + _GANG_WAIT_MS if release(tx, key, attempt_id, gang) else 0
+
+
+def release(tx: Transaction, key: TaskKey, attempt_id: str, gang: str | None) -> bool:
+    """Mark an attempt as returned, and return whether co-located tasks still bind its task to an agent."""
     tx.db.execute("UPDATE attempt SET is_returned = 1 WHERE id = ?", (attempt_id,))
     tx.changes.append(AttemptReturned(key.run_id, attempt_id))
-    if gang is not None:
-        agent_id = colocation.agent_of(tx.db, key.run_id, gang)
-        tx.changes.append(GangBound(key.run_id, gang, agent_id))
-        if agent_id is not None:
-            return ready_at, tx.at + _GANG_WAIT_MS
-    return ready_at, 0
+    if gang is None:
+        return False
+    agent_id = colocation.agent_of(tx.db, key.run_id, gang)
+    tx.changes.append(GangBound(key.run_id, gang, agent_id))
+    return agent_id is not None

@@ -18,7 +18,7 @@ from pistage.core.machine import deployments, task_results, timings
 from pistage.core.machine.deployments import pauses
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import SeekOtherAgent, TaskKey, Transaction
-from pistage.core.machine.placement import images, returned_attempts
+from pistage.core.machine.placement import images, provider_waits, returned_attempts
 from pistage.core.machine.placement.colocation import FATAL_VOLUME_LOSS
 from pistage.core.machine.runs import (
     artifacts_and_caches,
@@ -229,6 +229,7 @@ def _finish(tx: Transaction, event: c.Finished, run_id: str, task: str) -> None:
         outputs=event.outputs,
         observed=event.observed,
         is_returned=event.is_returned or bool(event.missing_volume),
+        provider_wait_ms=event.provider_wait_ms if event.result.failure is FailureClass.PULL else 0,
     )
 
 
@@ -241,6 +242,7 @@ def end(
     outputs: str = "",
     observed: ObservedInputs | None = None,
     is_returned: bool = False,
+    provider_wait_ms: int = 0,
 ) -> None:
     """Finish a running attempt, and either retry or finish its task."""
     row = tx.db.execute(_ENDING, (attempt_id,)).fetchone()
@@ -249,7 +251,7 @@ def end(
     if unplaced_at is not None:
         tx.db.execute(_NOTE_PLACE, (False, tx.at, attempt_id))
     key = TaskKey(*key)
-    if reuse_state is not None and not is_returned:
+    if reuse_state is not None and not (is_returned or provider_wait_ms):
         task_results.note_attempt(tx, key, result.state, observed)
     _close(tx, attempt_id, result, at or tx.at)
     counted: dict[str, int] = json.loads(failures)
@@ -266,7 +268,15 @@ def end(
         result = Result(state=State.CANCELLED, reason=cancel_reason)
     if cancel_reason is None and probes.wait_again(tx, key, result):
         return
-    if result.failure is not None:
+    reason = None
+    if provider_wait_ms and cancel_reason is None and not probes.is_overdue(tx, key):
+        wait = provider_waits.deadline_and_tries(tx, key, attempt_id, provider_wait_ms)
+        if wait is not None and tx.at < wait[0]:
+            _wait_for_provider(tx, key, counted, *wait, attempt_id=attempt_id, result=result)
+            return
+        cause = _reason_of(tx, key, attempt_id, result)
+        reason = wait and ReasonCode.PROVIDER_TIMEOUT.of(timeout_s=provider_wait_ms / 1000, cause=cause)
+    if result.failure is not None and reason is None:
         counted[result.failure] = counted.get(result.failure, 0) + 1
         has_paused = result.state is State.LOST and pauses.note_loss(tx, attempt_id)
         task = _load_task(tx.db, key) if cancel_reason is None and not has_paused else None
@@ -280,7 +290,8 @@ def end(
         task_results.note_end(tx, key, result.state, observed)
     if git_event is not None and result.state is State.SUCCEEDED:
         task_results.note_pass(tx, key)
-    states.end_task(tx, key, State(state), result.state, _reason_of(tx, key, attempt_id, result, cancel_reason))
+    reason = reason or _reason_of(tx, key, attempt_id, result, cancel_reason)
+    states.end_task(tx, key, State(state), result.state, reason)
     _propagate(tx, key, result)
 
 
@@ -382,6 +393,18 @@ def _retry(
     queued_tasks.announce(tx, key.run_id, key.position)
 
 
+def _wait_for_provider(
+    tx: Transaction, key: TaskKey, counted: dict[str, int], until: int, tries: int, *, attempt_id: str, result: Result
+) -> None:
+    (gang,) = tx.db.execute(f"SELECT task.gang {_OF_ATTEMPT}", (attempt_id,)).fetchone()
+    returned_attempts.release(tx, key, attempt_id, gang)
+    ready_at = min(until, tx.at + _delay_ms(provider_waits.BACKOFF, tries, attempt_id))
+    _queue_again(
+        tx, key, counted, attempt_id=attempt_id, result=result, ready_at=ready_at, until=until, is_returned=True
+    )
+    queued_tasks.announce(tx, *key.id)
+
+
 def _queue_again(
     tx: Transaction,
     key: TaskKey,
@@ -390,16 +413,20 @@ def _queue_again(
     attempt_id: str,
     result: Result,
     ready_at: int,
+    until: int | None = None,
     **more: object,
 ) -> None:
+    """Queue a running task for its next attempt. `until` is the deadline of a wait for the Git provider."""
     check_transition(str(key), State.RUNNING, State.QUEUED)
     (number,) = tx.db.execute("SELECT attempts FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()
     cause = _reason_of(tx, key, attempt_id, result) or Reason.load("")
-    reason = stored_reason(tx, ReasonCode.RETRYING.of(attempt=number, cause=cause))
+    reason = ReasonCode.RETRYING.of(attempt=number, cause=cause)
+    if until is not None:
+        reason = ReasonCode.WAITS_FOR_PROVIDER.of(until=waits.time_text(until), cause=cause)
     tx.db.execute(
         "UPDATE task SET state = 'queued', reason = ?, ready_at = ?, failures = ?"
         " WHERE run_id = ? AND position = ? AND state = 'running'",
-        (reason, ready_at, json.dumps(counted, sort_keys=True), *key.id),
+        (stored_reason(tx, reason), ready_at, json.dumps(counted, sort_keys=True), *key.id),
     )
     tx.record(
         key.run_id,

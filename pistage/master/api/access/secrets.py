@@ -57,6 +57,7 @@ from pistage.master.web.authentication import AGENT
 from pistage.master.web.permissions import Permission
 from pistage.predefined import predefined_actions
 from pistage.value import Mutable, replace
+from pistage.wire.git import PROVIDER_OUTAGE
 from pistage.wire.secrets import (
     SECRETS_OF_MANY_PATH,
     SECRETS_PATH,
@@ -99,12 +100,17 @@ class AgentSecretHandlers(Mutable, kw_only=False, dict=True):
         # Read without a transaction. It would cost two more thread switches, and a concurrent change to a secret is
         # harmless.
         agent_id = request.get(AGENT)
-        async with self._room, self.replica.reader.single() as snapshot:
-            decide = partial(secrets_for, self.secrets, self.id_tokens, snapshot, asked, agent_id)
-            async with refusal_noted(request, snapshot, asked, partial(_refusals, decide)):
-                granted = await decide()
-        read = await self._sources.read_all(granted.places)
-        created = await self.provider_tokens.create(granted.attempt, granted.tokens)
+        try:
+            async with self._room, self.replica.reader.single() as snapshot:
+                decide = partial(secrets_for, self.secrets, self.id_tokens, snapshot, asked, agent_id)
+                async with refusal_noted(request, snapshot, asked, partial(_refusals, decide)):
+                    granted = await decide()
+            read = await self._sources.read_all(granted.places)
+            created = await self.provider_tokens.create(granted.attempt, granted.tokens)
+        except PistageError as refusal:
+            if self.replica.command_version < versions.PROVIDER_WAITS_SINCE:  # the task must wait on its agent
+                refusal.details.pop(PROVIDER_OUTAGE, None)
+            raise
         given = GivenSecrets(values=granted.values | read | created)
         await self.audit.write(handout_entries(request, granted.attempt, given.values))
         return web.Response(body=pack_fields(given), content_type="application/msgpack")

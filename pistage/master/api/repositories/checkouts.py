@@ -9,6 +9,7 @@ from typing import Any
 from aiohttp import web
 
 from pistage.core import limits
+from pistage.core.commands import versions
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.plans.secrets import SECRET_OF_REPOSITORY
 from pistage.core.repositories.submodule_urls import is_same_repository, is_same_server
@@ -18,7 +19,7 @@ from pistage.master.audit.recorder import AuditRecorder
 from pistage.master.audit.secret_access import handout_entries, note_refused
 from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.agent_remotes import AgentRemotes
-from pistage.master.repositories.remotes import Remotes
+from pistage.master.repositories.remotes import Remotes, asking_for_agent
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import attempt_queries
 from pistage.master.state.queries.repositories import checkout_queries, repository_queries
@@ -26,7 +27,7 @@ from pistage.master.web import http
 from pistage.master.web.authentication import AGENT
 from pistage.master.web.permissions import Permission
 from pistage.value import Mutable
-from pistage.wire.git import CHECKOUT_PATH, CheckoutAccess, CheckoutRequest, GitRemote
+from pistage.wire.git import CHECKOUT_PATH, PROVIDER_OUTAGE, CheckoutAccess, CheckoutRequest, GitRemote
 from pistage.wire.stored_files import pack_fields, unpack_fields
 
 
@@ -56,8 +57,11 @@ class CheckoutHandlers(Mutable, kw_only=False, dict=True):
             remote = await self._anonymous(own, asked.submodule)
         else:
             try:
-                remote = await self._for_agents.remote_of(wanted, is_strict=attempt["is_strict"])
+                async with asking_for_agent():
+                    remote = await self._for_agents.remote_of(wanted, is_strict=attempt["is_strict"])
             except PistageError as refusal:
+                if self.replica.command_version < versions.PROVIDER_WAITS_SINCE:  # the task must wait on its agent
+                    refusal.details.pop(PROVIDER_OUTAGE, None)
                 note_refused(request, attempt, {SECRET_OF_REPOSITORY + wanted.name: refusal.message})
                 raise
         if wanted is not None and remote.password:

@@ -35,7 +35,7 @@ from pistage.master.state.queries.problem_queries import contradictions
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
-from pistage.value import Frozen
+from pistage.value import Frozen, replace
 
 _TASKS_MAX: Final = 100  # each task lists every agent; ?task= shows an omitted task
 
@@ -183,6 +183,8 @@ def _relevance(task: Row) -> tuple[bool, ...]:
 
 def _waiting(row: Row, explanation: Explanation) -> Waiting:
     timeout_ms, turn = row["queue_timeout_ms"], explanation.turn
+    if Reason.load(row["reason"]).code is ReasonCode.WAITS_FOR_PROVIDER:
+        explanation = replace(explanation, holds=(sentence_of(row["reason"]), *explanation.holds))
     return {
         "since": rfc3339(row["ready_at"]),
         "until": None if timeout_ms is None else rfc3339(row["ready_at"] + timeout_ms),

@@ -39,6 +39,7 @@ from pistage.core.plans.resolved_tasks import with_runtime_values
 from pistage.core.plans.service_steps import service_step
 from pistage.core.plans.shared_parameters import plan_for_display, with_shared_parameters
 from pistage.core.reason_sentences import cause_of, sentence_of
+from pistage.core.reasons import Reason, ReasonCode
 from pistage.core.usage import StepLoad, StepUsage, usage_hint
 from pistage.core.wording import displayed
 from pistage.master.api import anonymous_fields
@@ -268,6 +269,8 @@ def _task(
     state = State.RUNNING if row["is_split"] and row["state"] == State.PENDING else row["state"]
     if row["unplaced_at"] is not None:
         state, waiting = State.QUEUED, sentence_of(row["reason"])
+    elif waiting and Reason.load(row["reason"]).code is ReasonCode.WAITS_FOR_PROVIDER:
+        waiting = f"{sentence_of(row['reason'])}; {waiting}"
     return {
         "name": row["name"],
         "state": state,

@@ -1,0 +1,68 @@
+"""Asks a Git server over HTTP whether it serves a repository. Git itself reports HTTP statuses only in its messages."""
+
+from __future__ import annotations
+
+from enum import StrEnum, auto
+from typing import Final
+
+import aiohttp
+
+from pistage import __version__
+from pistage.client.aio import through_proxy
+from pistage.files import tls_trusting
+from pistage.wire.git import GitRemote
+
+_TIMEOUT: Final = aiohttp.ClientTimeout(total=5)
+# Some servers use the Git protocol only for such user agents. With version 2, the answer lists no refs.
+_HEADERS: Final = {"User-Agent": f"git/2 (Pistage/{__version__})", "Git-Protocol": "version=2"}
+_LFS_TYPES: Final = dict.fromkeys(("Accept", "Content-Type"), "application/vnd.git-lfs+json")
+_NO_LFS_OBJECTS: Final = b'{"operation": "download", "objects": []}'
+
+
+class GitAnswer(StrEnum):
+    """How a Git server responded to a probe."""
+
+    SERVES = auto()
+    OTHER_PAGE = auto()  # success, but not in Git's smart protocol: a login page, or a server of static files
+    NEEDS_LOGIN = auto()  # 401, or the 404 with which servers hide private repositories
+    REFUSES = auto()  # any other lasting error, including redirects and untrusted certificates
+    UNKNOWN_HOST = auto()
+    OUTAGE = auto()  # a server error, a rate limit, or a connection that failed or stayed silent
+
+
+async def probe_git(remote: GitRemote, *, is_lfs: bool = False) -> GitAnswer:
+    """Send the first request of a fetch, or of a download of LFS objects. Redirects are not followed."""
+    headers = _HEADERS | ({"Authorization": remote.authorization} if remote.password else {})
+    method, url, body = "GET", f"{remote.url.rstrip('/')}/info/refs?service=git-upload-pack", None
+    if is_lfs:
+        method, url, body, headers = "POST", f"{remote.lfs_url}/objects/batch", _NO_LFS_OBJECTS, headers | _LFS_TYPES
+    tls = tls_trusting(remote.authority) if remote.authority else True
+    try:
+        async with (
+            aiohttp.ClientSession(timeout=_TIMEOUT, middlewares=[through_proxy]) as session,
+            session.request(method, url, data=body, headers=headers, ssl=tls, allow_redirects=False) as response,
+        ):
+            return _answer_of(response)
+    except aiohttp.ClientHttpProxyError as refusal:
+        return GitAnswer.OUTAGE if _is_temporary(refusal.status) else GitAnswer.REFUSES
+    except aiohttp.ClientConnectorDNSError:
+        return GitAnswer.UNKNOWN_HOST
+    except (aiohttp.ClientSSLError, ValueError):
+        return GitAnswer.REFUSES
+    except (aiohttp.ClientError, OSError):
+        return GitAnswer.OUTAGE
+
+
+def _answer_of(response: aiohttp.ClientResponse) -> GitAnswer:
+    status, headers = response.status, response.headers
+    if status == 200:
+        is_git = response.content_type == "application/x-git-upload-pack-advertisement"
+        return GitAnswer.SERVES if is_git else GitAnswer.OTHER_PAGE
+    is_limited = status == 403 and ("Retry-After" in headers or headers.get("X-RateLimit-Remaining") == "0")
+    if is_limited or _is_temporary(status):
+        return GitAnswer.OUTAGE
+    return GitAnswer.NEEDS_LOGIN if status in {401, 404} else GitAnswer.REFUSES
+
+
+def _is_temporary(status: int) -> bool:
+    return status in {408, 429} or (status >= 500 and status != 501)  # 501: the server has no LFS

@@ -46,6 +46,12 @@ class ForgeUser(Model):
         return ForgeAccount(login=login, id=str(self.id or ""), email=email)
 
 
+class _Visibility(Model):
+    private: bool = False
+    internal: bool = False  # Gitea: in a private organization
+    visibility: str = "public"  # GitLab has only this field
+
+
 class _Base(Model):
     ref: str
 
@@ -177,6 +183,10 @@ class RestRepository:
 
     async def fetch_id(self) -> str:
         return str((await self._http.fetch(ForgeItem, self._path, await self._token())).id)
+
+    async def fetch_is_private(self) -> bool:
+        found = await self._http.fetch(_Visibility, self._path, await self._token())
+        return found.private or found.internal or found.visibility != "public"
 
     async def fetch_protection(self, branch: str) -> bool:
         path = f"{self._path}{self._BRANCHES}/{quote(branch, safe='')}"

@@ -101,6 +101,9 @@ class ForgeRepository(Protocol):
     async def fetch_id(self) -> str:
         """Return the provider's id of the repository. The id survives renames and is never reused."""
 
+    async def fetch_is_private(self) -> bool:
+        """Return whether the provider reports the repository as private or internal."""
+
     async def fetch_protection(self, branch: str) -> bool:
         """Return whether a branch is protected."""
 
@@ -123,7 +126,7 @@ class ForgeRepository(Protocol):
         """Set a commit status. Posting the same status again is not an error."""
 
     async def fetch_git_login(self) -> tuple[str, str]:
-        """Return the least privileged user name and password available for Git, valid for at least half an hour."""
+        """Return the least privileged user name and password available for Git. In an outage, they may expire soon."""
 
     async def create_token(self, forge_id: str, permissions: Mapping[str, str]) -> str:
         """Create a short-lived token for a step, limited to `permissions` in the repository with the id `forge_id`."""

@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections import defaultdict
 from collections.abc import Mapping
+from datetime import datetime
 from typing import Annotated, Final
 
 import jwt
@@ -17,9 +18,12 @@ from msgspec import Meta
 from pistage.errors import Code, PistageError
 from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeRefusalError
 from pistage.validation import Model
-from pistage.value import Hidden, field
+from pistage.value import Frozen, Hidden, field, replace
 
-_KEPT_S = 25 * 60.0  # cache time, so that a token handed out is valid for over half an hour
+_KEPT_S: Final = 25 * 60.0  # a token is renewed this early, so that it outlasts an outage of half an hour
+_LIFE_S: Final = 3600.0  # GitHub's documented lifetime, for an answer without `expires_at`
+_RENEWAL_S: Final = 5.0  # how long a caller waits for a new token while the old one is valid
+_RENEWAL_PAUSE_S: Final = 60.0  # after a renewal failed
 # Allowance for clock drift. GitHub rejects a JWT that is issued in the future or expires in over ten minutes.
 _DRIFT_S: Final = 60
 _JWT_S: Final = 5 * 60
@@ -29,6 +33,16 @@ _KEY_BITS_MIN: Final = 2048
 class _Token(Model):
     token: Hidden[Annotated[str, Meta(pattern=r"^[!-~]+$")]]
     permissions: dict[str, str] = field(default_factory=dict)
+    expires_at: datetime | None = None
+
+
+class _CachedToken(Frozen):
+    """A token with its times. They are wall times, because a monotonic clock stops during suspend."""
+
+    token: _Token
+    asked_at: float
+    renew_at: float
+    usable_until: float
 
 
 class _App(Model):
@@ -43,8 +57,8 @@ class GitHubApp:
 
     def __init__(self, http: ForgeHttp, app_id: str, key: str) -> None:
         self._http, self._app_id, self._key = http, app_id, _key_in(key)
-        self._tokens: dict[tuple[str, bool], tuple[float, _Token]] = {}
-        self._fetching: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._tokens: dict[tuple[str, bool], _CachedToken] = {}
+        self._fetching: defaultdict[tuple[str, bool], asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def check(self) -> None:
         """Raise PistageError unless GitHub accepts the App's id and key."""
@@ -78,14 +92,30 @@ class GitHubApp:
             self._tokens.pop((path, is_for_git), None)
 
     async def _token(self, path: str, *, is_for_git: bool) -> _Token:
-        async with self._fetching[path]:
-            # Wall time, because a monotonic clock stops during suspend.
+        async with self._fetching[path, is_for_git]:
             known, now = self._tokens.get((path, is_for_git)), time.time()
-            if known is None or not 0 <= now - known[0] < _KEPT_S:
-                asked = {"repositories": [path.partition("/")[2]]}
-                body = asked | {"permissions": {"contents": "read"}} if is_for_git else asked
-                known = self._tokens[path, is_for_git] = now, await self._create(path, body)
-            return known[1]
+            if known is None or not known.asked_at <= now < known.usable_until:
+                known = await self._fetch_new(path, is_for_git=is_for_git)
+            elif now >= known.renew_at:
+                known = await self._renewed(known, path, is_for_git=is_for_git)
+            self._tokens[path, is_for_git] = known
+            return known.token
+
+    async def _renewed(self, known: _CachedToken, path: str, *, is_for_git: bool) -> _CachedToken:
+        """Return a new token, or the valid token `known` if GitHub has a temporary error."""
+        try:
+            async with asyncio.timeout(_RENEWAL_S):
+                return await self._fetch_new(path, is_for_git=is_for_git)
+        except (TimeoutError, PistageError) as error:
+            if isinstance(error, PistageError) and error.code is not Code.UNAVAILABLE:
+                raise
+            return replace(known, renew_at=time.time() + _RENEWAL_PAUSE_S)
+
+    async def _fetch_new(self, path: str, *, is_for_git: bool) -> _CachedToken:
+        asked, now = {"repositories": [path.partition("/")[2]]}, time.time()
+        token = await self._create(path, asked | {"permissions": {"contents": "read"}} if is_for_git else asked)
+        expires_at = token.expires_at.timestamp() if token.expires_at else now + _LIFE_S
+        return _CachedToken(token=token, asked_at=now, renew_at=now + _KEPT_S, usable_until=expires_at - _DRIFT_S)
 
     async def _create(self, path: str, body: object) -> _Token:
         where = f"/app/installations/{await self._fetch_installation(path)}/access_tokens"

@@ -16,7 +16,6 @@ ADAPTERS = (
     "cli/root.py",
     "client/network.py",
     "core/definition/templates/pattern.py",
-    "master/repositories/agent_remotes.py",
     "master/repositories/history.py",
     "master/secrets/vault.py",
     "master/sso/provider.py",

@@ -104,6 +104,12 @@ class Remotes:
             url=settings.url, username=login.username, password=login.password, authority=settings.authority
         )
 
+    async def anonymous_remote_of(self, repository: StoredRepository) -> GitRemote:
+        """Return a repository's URL and CA certificate, without a request to its Git provider."""
+        settings = repository.settings
+        server = (await self.load_forge(repository.project, settings.forge)).settings if settings.forge else settings
+        return GitRemote(url=settings.url, authority=server.authority)
+
     async def at_forge(self, repository: StoredRepository) -> ForgeRepository | None:
         """Return the provider's API client for a repository, or None if it has no Git provider."""
         settings = repository.settings

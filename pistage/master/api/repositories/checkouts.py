@@ -58,7 +58,9 @@ class CheckoutHandlers(Mutable, kw_only=False, dict=True):
         else:
             try:
                 async with asking_for_agent():
-                    remote = await self._for_agents.remote_of(wanted, is_strict=attempt["is_strict"])
+                    remote = await self._for_agents.remote_of(
+                        wanted, is_strict=attempt["is_strict"], is_untrusted=attempt["is_untrusted"]
+                    )
             except PistageError as refusal:
                 if self.replica.command_version < versions.PROVIDER_WAITS_SINCE:  # the task must wait on its agent
                     refusal.details.pop(PROVIDER_OUTAGE, None)
@@ -74,7 +76,8 @@ class CheckoutHandlers(Mutable, kw_only=False, dict=True):
 
     async def _anonymous(self, own: StoredRepository, url: str) -> GitRemote:
         is_beside = is_same_server(url, own.settings.url)
-        return GitRemote(url=url, authority=(await self.remotes.remote_of(own)).authority if is_beside else "")
+        authority = (await self.remotes.anonymous_remote_of(own)).authority if is_beside else ""
+        return GitRemote(url=url, authority=authority)
 
 
 def _refuse_unless_planned(checkout: dict[str, Any] | None, asked: CheckoutRequest) -> None:

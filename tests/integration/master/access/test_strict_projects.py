@@ -125,10 +125,15 @@ async def test_host_shell_requires_the_agent_to_opt_in(api: Api, tmp_path: Path,
 
 
 @pytest.mark.parametrize("is_strict", [False, True])
-async def test_no_token_is_sent_for_a_public_repository(api: Api, git: GitServer, is_strict: bool) -> None:
-    repository = await at_a_forge(api, git, "reads")
-    remote = await AgentRemotes(api.master.context.remotes).remote_of(repository, is_strict=is_strict)
-    assert (remote.url, remote.username, remote.password) == (repository.settings.url, "", "")
+async def test_public_repository_gets_only_a_read_only_token_in_a_trusted_run(
+    api: Api, git: GitServer, is_strict: bool
+) -> None:
+    remotes = AgentRemotes(api.master.context.remotes)
+    for clone_token, is_untrusted in (("", False), ("writes", False), ("", True), ("reads", True)):
+        repository = await at_a_forge(api, git, clone_token)
+        remote = await remotes.remote_of(repository, is_strict=is_strict, is_untrusted=is_untrusted)
+        assert (remote.url, remote.username, remote.password) == (repository.settings.url, "", "")
+    assert (await remotes.remote_of(repository, is_strict=is_strict)).password == "reads"
 
 
 async def test_agents_never_get_the_git_provider_api_token(api: Api, git: GitServer) -> None:
@@ -148,10 +153,11 @@ async def test_credentials_are_sent_in_an_outage_only_for_known_private_reposito
 ) -> None:
     monkeypatch.setattr(agent_remotes, "_ANSWER_KEPT_S", 0)
     knowing, new = (AgentRemotes(api.master.context.remotes) for _ in range(2))
+    untrusted = {"is_strict": True, "is_untrusted": True}
     async with a_git_server(tmp_path / "git", login=("any", "login")) as git:
         repository = await at_a_forge(api, git, "reads")
-        assert (await knowing.remote_of(repository, is_strict=True)).password == "reads"
-    remotes = await asyncio.gather(*(one.remote_of(repository, is_strict=True) for one in (knowing, new)))
+        assert (await knowing.remote_of(repository, **untrusted)).password == "reads"
+    remotes = await asyncio.gather(*(one.remote_of(repository, **untrusted) for one in (knowing, new)))
     assert [remote.password for remote in remotes] == ["reads", ""]
 
 

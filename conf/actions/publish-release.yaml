@@ -27,10 +27,12 @@ inputs:
   files: {type: list, default: [], description: 'patterns of the files to attach, which replace files of the same name'}
   draft: {type: boolean, default: false, description: 'whether an unpublished release stays a draft; not on GitLab'}
   prerelease: {type: boolean, default: false, description: 'whether to mark it as a prerelease; GitLab has no such mark'}
+  latest: {type: enum, options: [auto, 'true', 'false'], default: auto, description: 'whether GitHub marks it as the latest release; with `auto`, GitHub compares versions and dates'}
   repository: {default: '', pattern: '^(https?://[^/@]+/.+/.+)?$', description: "the URL of the repository's web page; defaults to the run's"}
+  wait: {type: integer, min: 0, max: 86400, default: 1800, description: 'seconds to keep trying while the provider has a temporary error; 0 does not wait'}
 language: python
 script: |
-  import glob, http.client, itertools, json, os, re, sys, urllib.error, urllib.request, uuid
+  import glob, http.client, itertools, json, os, re, socket, ssl, sys, time, urllib.error, urllib.request, uuid
   from pathlib import Path
   from urllib.parse import quote, urlsplit
 
@@ -58,6 +60,19 @@ script: |
           if not files.setdefault(file.name, file).samefile(file):
               sys.exit(f"{files[file.name]} and {file} have the same name: rename one")
 
+  class Outage(Exception):
+      """A temporary error of the provider, which asks for a pause of `pause_s`."""
+
+      def __init__(self, reason, pause_s=0):
+          super().__init__(reason)
+          self.pause_s = pause_s
+
+  def raise_if_temporary(request, error):
+      after = error.headers.get("Retry-After", "")
+      is_limited = error.code == 403 and (after or error.headers.get("X-RateLimit-Remaining") == "0")
+      if is_limited or error.code in (408, 429) or (error.code >= 500 and error.code != 501):
+          raise Outage(f"{request} was answered with {error.code}", int(after) if after.isdecimal() else 0)
+
   class SameServer(urllib.request.HTTPRedirectHandler):
       def redirect_request(self, *_):  # the token is for this server alone
           return None
@@ -72,11 +87,18 @@ script: |
           with urllib.request.build_opener(SameServer).open(request, timeout=300) as answer:
               said = answer.read()
       except urllib.error.HTTPError as error:
+          raise_if_temporary(f"{method} {url}", error)
           if is_optional and (error.code in (404, 406, 410) or error.code < 400):
               return None
           sys.exit(f"{method} {url} was refused with {error.code}: {error.read(1000).decode(errors='replace')}")
       except OSError as error:
-          sys.exit(f"{url} cannot be reached: {getattr(error, 'reason', error)}")
+          cause = error.reason if isinstance(error, urllib.error.URLError) else error
+          # An unknown host may be a mistake in `repository`.
+          if isinstance(cause, ssl.SSLCertVerificationError) or (isinstance(cause, socket.gaierror) and page != own_page):
+              sys.exit(f"{url} cannot be reached: {cause}")
+          raise Outage(f"{url} cannot be reached: {cause}") from None
+      except http.client.IncompleteRead:
+          raise Outage(f"the answer to {method} {url} broke off") from None
       except (ValueError, http.client.HTTPException):  # their texts may have the token
           sys.exit("PROVIDER_TOKEN or the URL of the repository is malformed")
       try:
@@ -147,15 +169,29 @@ script: |
               call("DELETE", f"{api}/releases/assets/{old['id']}" if is_github else f"{url}/assets/{old['id']}")
           target = release["upload_url"].partition("{")[0] if is_github else f"{url}/assets"
           upload("POST", f"{target}?name={quote(name, safe='')}", file, as_form=not is_github)
-      call("PATCH", url, {"tag_name": tag, "draft": is_draft and release["draft"], **texts, **present(prerelease=is_prerelease)})
+      stays_draft = is_draft and release["draft"]
+      if is_github and not (stays_draft or is_prerelease or release.get("prerelease")):  # these are never the latest
+          # By default, GitHub makes every release that it publishes the latest, even a backport.
+          texts |= present(make_latest=release["draft"] and "legacy" if given("latest") == "auto" else given("latest"))
+      call("PATCH", url, {"tag_name": tag, "draft": stays_draft, **texts, **present(prerelease=is_prerelease)})
 
-  for provider, api in candidates():
-      if "id" in (about := call("GET", api, is_optional=True) or {}):
-          break
-  else:
+  def find_and_publish():
+      for provider, api in candidates():
+          if "id" in (about := call("GET", api, is_optional=True) or {}):
+              return publish_at_gitlab(api, about) if provider == "gitlab" else publish(api, provider == "github")
       sys.exit(f"{page} is not a repository at GitHub, Gitea or GitLab that PROVIDER_TOKEN may read")
-  if provider == "gitlab":
-      publish_at_gitlab(api, about)
-  else:
-      publish(api, provider == "github")
+
+  # A request that failed may have taken effect, so each try starts by reading what the provider has.
+  deadline = None
+  for tries in itertools.count():
+      try:
+          find_and_publish()
+          break
+      except Outage as outage:
+          deadline = deadline or time.monotonic() + int(given("wait"))
+          if (left_s := deadline - time.monotonic()) <= 0:
+              sys.exit(f"the Git provider was unavailable for longer than the wait of {given('wait')} s: {outage}")
+          pause_s = min(max(outage.pause_s, min(2**tries, 60)), left_s)
+          print(f"waits for the Git provider, and tries again in {pause_s:.0f} s: {outage}", flush=True)
+          time.sleep(pause_s)
   print(f"the release {tag} is at {page}")

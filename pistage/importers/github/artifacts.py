@@ -191,6 +191,7 @@ _OF_RELEASE: Final = {
     "draft": "draft",
     "prerelease": "prerelease",
     "generate_notes": "generate_release_notes generatereleasenotes",
+    "latest": "make_latest makelatest",
 }
 _OF_IDENTITY: Final = ("tag", "tag_name", "draft")  # a later upload to the same release repeats these inputs
 
@@ -202,7 +203,7 @@ def _release(step: ActionStep) -> None:
         "it became Publish Release, which updates an existing release, publishes an existing draft unless 'draft' is"
         " set, and fails if a pattern matches no file"
     )
-    step.ignore("make_latest=true makelatest=true", "GitHub marks a new release as the latest by default")
+    step.ignore("make_latest=legacy makelatest=legacy", "Publish Release does that by default")
     for key in ("commit", "commitish", "target_commitish"):
         if re.fullmatch(r"\$\{\{\s*github\.sha\s*\}\}", step.given.get(key, "")):
             step.source(key)
@@ -221,7 +222,7 @@ def _release(step: ActionStep) -> None:
             given[name] = [step.scope.template(one) for one in source.splitlines()]
         else:
             value = step.scope.template(source)
-            given[name] = {"true": True, "false": False}.get(value, value)
+            given[name] = value if name == "latest" else {"true": True, "false": False}.get(value, value)
     step.scope.step.update({"dep": "Publish Release", "with": {key: value for key, value in given.items() if value}})
 
 

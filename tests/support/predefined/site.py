@@ -13,6 +13,7 @@ class Site(HTTPServer):
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.answer = self.page = (200, "ok")
         self.answers: dict[str, tuple[int, str]] = {}  # exceptions, by method and path
+        self.faults: dict[str, list[tuple[int, dict[str, str]]]] = {}  # statuses with headers, each used once before
         self.cuts = 0  # number of responses to truncate
         self.requests: list[tuple[str, str, str]] = []
 
@@ -25,8 +26,11 @@ class _Handler(BaseHTTPRequestHandler):
         self.server.requests.append((self.command, self.path, body))
         status, text = self.server.page if self.path == "/page" else self.server.answer
         status, text = self.server.answers.get(f"{self.command} {self.path}", (status, text))
+        faults = self.server.faults.get(f"{self.command} {self.path}")
+        status, headers = faults.pop(0) if faults else (status, {})
         self.send_response(status)
-        self.send_header("Location", "/page")
+        for name, value in {"Location": "/page", **headers}.items():
+            self.send_header(name, value)
         if self.server.cuts:
             self.server.cuts -= 1
             self.send_header("Content-Length", str(len(text) + 1))

@@ -15,6 +15,8 @@ from tests.support.predefined.machine import Machine
 from tests.support.predefined.site import Site
 
 ACTION = "Publish Release"
+API = "/api/v3/repos/shop/app"
+PUBLISHED = {"tag_name": "v1", "draft": False, "make_latest": "legacy"}
 
 
 def at(machine: Machine, site: Site, page: str, answers: dict[str, object]) -> None:
@@ -72,13 +74,62 @@ def test_release_at_github_is_published_after_its_files(
     wanted = [
         (f"POST {api}/releases", created | target) if is_new else (f"DELETE {api}/releases/assets/3", ""),
         ("POST /up?name=a%20b_c.txt", "contents"),
-        (f"PATCH {api}/releases/2", {"tag_name": "v1", "draft": False} | ({} if is_new else target)),
+        (f"PATCH {api}/releases/2", PUBLISHED | ({} if is_new else target)),
     ]
     listed = {f"GET {api}": {"id": 1}, f"GET {api}/releases?per_page=100&limit=50": [] if is_new else [draft]}
     listed |= {f"GET {api}/git/ref/tags/v1": {"ref": "refs/tags/v1"}} if has_tag else {}
     at(machine, site, "/shop/app", listed | {request: draft for request, _ in wanted})
     machine.output(ACTION, files=["dist/*"], generate_notes=True)
     assert changes(site) == wanted
+
+
+def with_release(machine: Machine, site: Site, *, is_draft: bool = True) -> None:
+    release = {"id": 2, "tag_name": "v1", "draft": is_draft, "assets": []}
+    requests = (f"GET {API}", f"GET {API}/releases/tags/v1", f"GET {API}/git/ref/tags/v1", f"PATCH {API}/releases/2")
+    at(machine, site, "/shop/app", dict.fromkeys(requests, release))
+
+
+@pytest.mark.parametrize(
+    ("is_draft", "given", "sent"),
+    [
+        (True, {"latest": False}, "false"),
+        (False, {"latest": True}, "true"),
+        (False, {}, None),
+        (True, {"latest": True, "draft": True}, None),
+        (True, {"prerelease": True}, None),
+    ],
+)
+def test_latest_is_sent_only_for_a_full_release(
+    machine: Machine, site: Site, is_draft: bool, given: dict[str, bool], sent: str | None
+) -> None:
+    with_release(machine, site, is_draft=is_draft)
+    machine.output(ACTION, **given)
+    [(_, body)] = changes(site)
+    assert body.get("make_latest") == sent
+
+
+def test_release_outlasts_an_outage_and_starts_again_by_reading(machine: Machine, site: Site) -> None:
+    with_release(machine, site)
+    site.faults = {f"PATCH {API}/releases/2": [(502, {})]}
+    assert "tries again in 1 s" in machine.output(ACTION)
+    assert changes(site) == [(f"PATCH {API}/releases/2", PUBLISHED)] * 2
+    assert [path for _, path, _ in site.requests].count(f"{API}/releases/tags/v1") == 2
+
+
+@pytest.mark.parametrize(
+    ("status", "headers", "said"),
+    [
+        (429, {}, "longer than the wait of 0 s"),
+        (403, {"X-RateLimit-Remaining": "0"}, "longer than the wait of 0 s"),
+        (403, {}, "was refused with 403"),
+    ],
+)
+def test_release_waits_only_for_temporary_errors(
+    machine: Machine, site: Site, status: int, headers: dict[str, str], said: str
+) -> None:
+    with_release(machine, site)
+    site.faults = {f"GET {API}": [(status, headers)]}
+    assert machine.run(ACTION, wait=0).has_failed_with(said)
 
 
 def test_variables_of_earlier_steps_supply_missing_inputs(machine: Machine, site: Site) -> None:

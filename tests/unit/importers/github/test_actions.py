@@ -268,11 +268,17 @@ def test_release_action_becomes_publish_release_and_later_scripts_return_to_thei
     assert all(one in result.text for one in ("RELEASE_TAG", "dep: Publish Release", "{files: [a/*, b], draft: true}"))
 
 
+@pytest.mark.parametrize("value", ["true", "false"])
+def test_make_latest_becomes_the_input_latest(value: str) -> None:
+    text = converted(workflow(f"{{uses: softprops/action-gh-release@v2, with: {{make_latest: {value}}}}}")).text
+    assert lint_pipeline(text, actions=None).errors == () and f"{{latest: '{value}'}}" in text
+
+
 @pytest.mark.parametrize(
     ("action", "inputs"),
     [
         ("actions/create-release", "tag_name: v1, commitish: '${{ github.sha }}'"),
-        ("softprops/action-gh-release", "tag_name: v1, make_latest: true"),
+        ("softprops/action-gh-release", "tag_name: v1, make_latest: legacy"),
     ],
 )
 @pytest.mark.parametrize("owner", ["actions/", "shogo82148/actions-"])
@@ -313,7 +319,7 @@ def test_command_action_passes_lint_and_refuses_an_unknown_input(action: str) ->
         (build("secrets: 'a=${{ github.token }}'"), "not a stored secret"),
         ("{uses: erlef/setup-beam@v1, with: {elixir-version: 1.18, otp-version: latest}}", "version of OTP"),
         ("{uses: thedoctor0/zip-release@v1, with: {type: tar}}", "'type' is not converted"),
-        ("{uses: softprops/action-gh-release@v2, with: {make_latest: false}}", "'make_latest' is not converted"),
+        ("{uses: softprops/action-gh-release@v2, with: {append_body: true}}", "'append_body' is not converted"),
         ("{uses: ncipollo/release-action@v1, with: {commit: main}}", "'commit' is not converted"),
         ("{uses: actions/upload-release-asset@v1, with: {upload_url: '${{ secrets.U }}'}}", "not from this job"),
         ("{uses: pypa/gh-action-pypi-publish@v1, with: {repository-url: a}}", "only with 'password'"),

@@ -6,8 +6,10 @@ import pytest
 
 from pistage.agent.attempt.secrets import AttemptSecrets
 from pistage.agent.journal.entries import Journal
-from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.contract import ExecutionError, ProviderOutageError
+from pistage.errors import Code, PistageError
 from pistage.wire import Assign
+from pistage.wire.git import PROVIDER_OUTAGE
 from tests.support.agent.fake_master import an_assign, script, task
 
 
@@ -27,3 +29,18 @@ async def test_restarted_agent_ends_an_attempt_whose_token_differs(tmp_path: Pat
     with pytest.raises(ExecutionError, match="cannot be masked"):
         (await opened(assign, "second")).check_tokens(entry, has_begun=True)
     journal.close()
+
+
+async def test_attempt_whose_steps_may_have_begun_keeps_asking_during_an_outage() -> None:
+    outages = [PistageError(Code.UNAVAILABLE, "down", details={PROVIDER_OUTAGE: True})] * 3
+
+    async def fetch(_: Assign) -> dict[str, str]:
+        if outages:
+            raise outages.pop()
+        return {"provider_token:contents=read": "token"}
+
+    secrets = AttemptSecrets(an_assign(task(script("true"))), fetch)
+    with pytest.raises(ProviderOutageError, match="down"):
+        await secrets.open()
+    await secrets.open(outlasts_outage=True)
+    assert secrets.values == ("token",)

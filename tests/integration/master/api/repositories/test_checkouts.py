@@ -20,6 +20,9 @@ from pistage.master.repositories.remotes import RepositoryCredentials
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.wire.git import CHECKOUT_PATH, CheckoutAccess, CheckoutRequest
 from pistage.wire.stored_files import pack_fields, unpack_fields
+from tests.support.forges.github import FakeGitHub
+from tests.support.forges.servers import a_forge, a_master_of, add_repository
+from tests.support.forges.site import READER
 from tests.support.git.server import a_git_server
 from tests.support.master.fakes import Api, a_master, an_agent
 from tests.support.master.repositories import NAME, a_pull_request, a_push, a_repository, a_run_of
@@ -94,6 +97,19 @@ async def test_untrusted_attempt_gets_only_its_repositorys_credentials(api: Api,
             assert await passwords(api, assign, server) == [f"of {NAME}", f"of {NAME}", "", ""]
             strangers.add((await asked(api, assign)).stranger)  # type: ignore[union-attr]
         assert len(strangers - {""}) == 2
+
+
+async def test_only_a_trusted_attempt_gets_the_clone_token_for_a_public_repository(tmp_path: Path) -> None:
+    async with a_forge(FakeGitHub, tmp_path / "forge") as github, a_master_of(github, tmp_path / "own") as api:
+        github.may_clone = lambda *_: True
+        assert (await api.call("PUT", "/api/v1/forges/git", json=github.body | {"clone_token": READER}))[0] == 200
+        await github.add_repository(NAME)
+        await github.push(NAME, {"README": "1"})
+        await add_repository(api, NAME, poll_s=86_400, forks="run")
+        async with an_agent(api, features=EVERY) as (agent, _):
+            for git, password in ((a_push("topic"), READER), (a_pull_request(1, is_fork=True), "")):
+                await a_run(api, git=git)
+                assert (await asked(api, await agent.receive(wire.Assign))).remote.password == password
 
 
 async def test_attempt_gets_no_credentials_that_its_task_does_not_need(api: Api, server: str) -> None:

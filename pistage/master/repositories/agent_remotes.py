@@ -65,7 +65,7 @@ class AgentRemotes:
 
         The Git server comes first, because it can require a login even for a repository that the API reports as public.
         If it neither serves the repository nor asks for a login, the provider's flag decides. If that is unknown too,
-        an outage hands out no credentials that were not needed before.
+        the last result stands, so that an error hands out no credentials that were not needed before.
         """
         asked_at = time.monotonic()
         async with self._probing[anonymous.url]:
@@ -76,8 +76,7 @@ class AgentRemotes:
             if answer in {GitAnswer.SERVES, GitAnswer.NEEDS_LOGIN}:
                 is_private = answer is GitAnswer.NEEDS_LOGIN
             else:
-                is_down = answer in {GitAnswer.OUTAGE, GitAnswer.UNKNOWN_HOST}
-                is_private = await self._fetch_flag(repository, default=was_private or not is_down)
+                is_private = await self._fetch_flag(repository, default=was_private)
                 kept_s = 0.0  # only the requests that waited for this result share it
             self._needs_login[anonymous.url] = time.monotonic() + kept_s, is_private
             return is_private

@@ -19,6 +19,7 @@ from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.plans.secrets import SECRET_OF_FORGE
 from pistage.core.repositories.settings import Forge, ForgeKind
 from pistage.errors import Code, PistageError
+from pistage.git.probe import GitAnswer
 from pistage.master.repositories import agent_remotes
 from pistage.master.repositories.agent_remotes import AgentRemotes
 from pistage.master.repositories.forges.interface import ForgeCredentials
@@ -159,6 +160,19 @@ async def test_credentials_are_sent_in_an_outage_only_for_known_private_reposito
         assert (await knowing.remote_of(repository, **untrusted)).password == "reads"
     remotes = await asyncio.gather(*(one.remote_of(repository, **untrusted) for one in (knowing, new)))
     assert [remote.password for remote in remotes] == ["reads", ""]
+
+
+@pytest.mark.parametrize("answer", [GitAnswer.REFUSES, GitAnswer.OTHER_PAGE])
+@pytest.mark.parametrize("is_strict", [False, True])
+async def test_failed_probe_without_the_providers_flag_hands_out_no_token(
+    api: Api, git: GitServer, monkeypatch: pytest.MonkeyPatch, answer: GitAnswer, is_strict: bool
+) -> None:
+    async def probe(_: object) -> GitAnswer:
+        return answer
+
+    monkeypatch.setattr(agent_remotes, "probe_git", probe)
+    repository, remotes = await at_a_forge(api, git), AgentRemotes(api.master.context.remotes)  # `git` has no API
+    assert (await remotes.remote_of(repository, is_strict=is_strict, is_untrusted=True)).password == ""
 
 
 @pytest.mark.parametrize("ends_joins", [False, True])

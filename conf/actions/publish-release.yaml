@@ -27,7 +27,7 @@ inputs:
   files: {type: list, default: [], description: 'patterns of the files to attach, which replace files of the same name'}
   draft: {type: boolean, default: false, description: 'whether an unpublished release stays a draft; not on GitLab'}
   prerelease: {type: boolean, default: false, description: 'whether to mark it as a prerelease; GitLab has no such mark'}
-  latest: {type: enum, options: [auto, 'true', 'false'], default: auto, description: 'whether GitHub marks it as the latest release; with `auto`, GitHub compares versions and dates'}
+  latest: {type: enum, options: [auto, 'true', 'false', legacy], default: auto, description: 'whether GitHub marks it as the latest release; `auto` marks a newly published one, and with `legacy` GitHub decides by date and version'}
   repository: {default: '', pattern: '^(https?://[^/@]+/.+/.+)?$', description: "the URL of the repository's web page; defaults to the run's"}
   wait: {type: integer, min: 0, max: 86400, default: 1800, description: 'seconds to keep trying while the provider has a temporary error; 0 does not wait'}
 language: python
@@ -171,8 +171,7 @@ script: |
           upload("POST", f"{target}?name={quote(name, safe='')}", file, as_form=not is_github)
       stays_draft = is_draft and release["draft"]
       if is_github and not (stays_draft or is_prerelease or release.get("prerelease")):  # these are never the latest
-          # By default, GitHub makes every release that it publishes the latest, even a backport.
-          texts |= present(make_latest=release["draft"] and "legacy" if given("latest") == "auto" else given("latest"))
+          texts |= present(make_latest=given("latest") != "auto" and given("latest"))
       call("PATCH", url, {"tag_name": tag, "draft": stays_draft, **texts, **present(prerelease=is_prerelease)})
 
   def find_and_publish():

@@ -203,7 +203,6 @@ def _release(step: ActionStep) -> None:
         "it became Publish Release, which updates an existing release, publishes an existing draft unless 'draft' is"
         " set, and fails if a pattern matches no file"
     )
-    step.ignore("make_latest=legacy makelatest=legacy", "Publish Release does that by default")
     for key in ("commit", "commitish", "target_commitish"):
         if re.fullmatch(r"\$\{\{\s*github\.sha\s*\}\}", step.given.get(key, "")):
             step.source(key)

@@ -16,7 +16,7 @@ from tests.support.predefined.site import Site
 
 ACTION = "Publish Release"
 API = "/api/v3/repos/shop/app"
-PUBLISHED = {"tag_name": "v1", "draft": False, "make_latest": "legacy"}
+PUBLISHED = {"tag_name": "v1", "draft": False}
 
 
 def at(machine: Machine, site: Site, page: str, answers: dict[str, object]) -> None:
@@ -94,13 +94,15 @@ def with_release(machine: Machine, site: Site, *, is_draft: bool = True) -> None
     [
         (True, {"latest": False}, "false"),
         (False, {"latest": True}, "true"),
+        (True, {"latest": "legacy"}, "legacy"),
+        (True, {}, None),
         (False, {}, None),
         (True, {"latest": True, "draft": True}, None),
         (True, {"prerelease": True}, None),
     ],
 )
 def test_latest_is_sent_only_for_a_full_release(
-    machine: Machine, site: Site, is_draft: bool, given: dict[str, bool], sent: str | None
+    machine: Machine, site: Site, is_draft: bool, given: dict[str, bool | str], sent: str | None
 ) -> None:
     with_release(machine, site, is_draft=is_draft)
     machine.output(ACTION, **given)

@@ -268,17 +268,18 @@ def test_release_action_becomes_publish_release_and_later_scripts_return_to_thei
     assert all(one in result.text for one in ("RELEASE_TAG", "dep: Publish Release", "{files: [a/*, b], draft: true}"))
 
 
-@pytest.mark.parametrize("value", ["true", "false"])
+@pytest.mark.parametrize("value", ["true", "false", "legacy"])
 def test_make_latest_becomes_the_input_latest(value: str) -> None:
     text = converted(workflow(f"{{uses: softprops/action-gh-release@v2, with: {{make_latest: {value}}}}}")).text
-    assert lint_pipeline(text, actions=None).errors == () and f"{{latest: '{value}'}}" in text
+    assert lint_pipeline(text, actions=None).errors == ()
+    assert ("{latest: legacy}" if value == "legacy" else f"{{latest: '{value}'}}") in text
 
 
 @pytest.mark.parametrize(
     ("action", "inputs"),
     [
         ("actions/create-release", "tag_name: v1, commitish: '${{ github.sha }}'"),
-        ("softprops/action-gh-release", "tag_name: v1, make_latest: legacy"),
+        ("softprops/action-gh-release", "tag_name: v1"),
     ],
 )
 @pytest.mark.parametrize("owner", ["actions/", "shogo82148/actions-"])

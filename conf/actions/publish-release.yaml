@@ -150,6 +150,8 @@ script: |
           method, below = ("PUT", f"/{known[name]}") if name in known else ("POST", "")
           call(method, f"{url}/assets/links{below}", {"name": name, "url": link})
 
+  uploaded = set()  # release IDs with file names; a later try must not delete these from a published release
+
   def publish(api, is_github):
       """Create the release as a draft, so that nobody sees it without its files."""
       release = call("GET", f"{api}/releases/tags/{quote(tag, safe='')}", is_optional=True)
@@ -164,11 +166,14 @@ script: |
           release, texts = call("POST", f"{api}/releases", {"tag_name": tag, "name": tag, "draft": True, **texts, **more}), {}
       url = f"{api}/releases/{release['id']}"
       for name, file in files.items():
+          if (release["id"], name) in uploaded:
+              continue
           names = {name, re.sub(r"[^\w.+@-]+", ".", name) if is_github else name}  # GitHub renames such files
           for old in (one for one in release["assets"] or () if one["name"] in names):
               call("DELETE", f"{api}/releases/assets/{old['id']}" if is_github else f"{url}/assets/{old['id']}")
           target = release["upload_url"].partition("{")[0] if is_github else f"{url}/assets"
           upload("POST", f"{target}?name={quote(name, safe='')}", file, as_form=not is_github)
+          uploaded.add((release["id"], name))
       stays_draft = is_draft and release["draft"]
       if is_github and not (stays_draft or is_prerelease or release.get("prerelease")):  # these are never the latest
           texts |= present(make_latest=given("latest") != "auto" and given("latest"))

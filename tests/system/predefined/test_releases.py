@@ -118,6 +118,17 @@ def test_release_outlasts_an_outage_and_starts_again_by_reading(machine: Machine
     assert [path for _, path, _ in site.requests].count(f"{API}/releases/tags/v1") == 2
 
 
+def test_later_try_keeps_the_files_that_were_uploaded(machine: Machine, site: Site) -> None:
+    assets = [{"id": 3, "name": "a.b_c.txt"}]
+    release = {"id": 2, "tag_name": "v1", "draft": False, "assets": assets, "upload_url": f"{site.url}/up"}
+    delete, upload, patch = f"DELETE {API}/releases/assets/3", "POST /up?name=a%20b_c.txt", f"PATCH {API}/releases/2"
+    requests = (f"GET {API}", f"GET {API}/releases/tags/v1", delete, upload, patch)
+    at(machine, site, "/shop/app", dict.fromkeys(requests, release))
+    site.faults = {patch: [(502, {})]}
+    machine.output(ACTION, files=["dist/*"])
+    assert [request for request, _ in changes(site)] == [delete, upload, patch, patch]
+
+
 @pytest.mark.parametrize(
     ("status", "headers", "said"),
     [

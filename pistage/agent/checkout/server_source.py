@@ -255,8 +255,8 @@ async def _is_outage(error: ExecutionError | PistageError, remote: GitRemote, ow
     answer = await probe_git(remote, is_lfs=isinstance(error, LfsError))
     if answer is GitAnswer.UNKNOWN_HOST:  # any other host may be a mistake in .gitmodules
         return is_same_server(remote.url, own_url)
-    # If the server offers the repository, the transfer broke or the outage has just ended.
-    return answer in {GitAnswer.OUTAGE, GitAnswer.SERVES}
+    # A server that offers the repository may still fail every transfer, for example because of a corrupt pack.
+    return answer is GitAnswer.OUTAGE
 
 
 def _failure_of(error: ExecutionError | PistageError, part: _Part, access: CheckoutAccess) -> ExecutionError:

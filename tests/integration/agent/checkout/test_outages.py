@@ -50,12 +50,13 @@ async def test_status_decides_whatever_the_server_writes(
     assert await is_outage(check_out, "a" * 40) is expected
 
 
-async def test_failed_transfer_is_an_outage_but_a_missing_commit_is_not(
-    server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut
+@pytest.mark.parametrize("status", [403, 502])
+async def test_failed_transfer_or_missing_commit_is_no_outage_while_the_server_offers_the_repository(
+    server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut, status: int
 ) -> None:
     commit = prices.commit({"a": "1"})
-    fail(server, lambda: web.Response(status=502), b"command=fetch")
-    assert await is_outage(check_out, commit)
+    fail(server, lambda: web.Response(status=status), b"command=fetch")
+    assert not await is_outage(check_out, commit)
     server.instead = None
     assert not await is_outage(check_out, "a" * 40)
     (await check_out(commit)).check(commit)

@@ -16,6 +16,8 @@ from pistage.wire.git import GitRemote
 
 _ANSWER_KEPT_S: Final = 30.0  # probe results are cached, so that the tasks of a run share one
 _FLAG_S: Final = 5.0
+# Longer than the renewal of a valid App token, and short enough to probe and read the flag while an agent waits.
+_LOGIN_S: Final = 6.0
 
 
 class AgentRemotes:
@@ -38,7 +40,12 @@ class AgentRemotes:
         """
         anonymous = await self._remotes.anonymous_remote_of(repository)
         try:
-            remote = await self._remotes.remote_of(repository)
+            async with asyncio.timeout(_LOGIN_S):
+                remote = await self._remotes.remote_of(repository)
+        except TimeoutError:
+            if not await self._is_private(repository, anonymous):
+                return anonymous
+            remote = await self._remotes.remote_of(repository)  # the API may only be slow
         except PistageError as error:
             if error.code is not Code.UNAVAILABLE or await self._is_private(repository, anonymous):
                 raise

@@ -22,6 +22,7 @@ from pistage.core.attempt_events import Finished
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.agent_remotes import AgentRemotes
+from pistage.master.repositories.remotes import asking_for_agent
 from pistage.master.state.queries.repositories import repository_queries
 from pistage.wire.git import CHECKOUT_PATH, PROVIDER_OUTAGE, CheckoutRequest
 from pistage.wire.secrets import SECRETS_PATH, SecretsRequest
@@ -187,3 +188,18 @@ async def test_only_a_public_repository_is_fetched_anonymously_while_the_app_get
         await scene.password(is_untrusted=False)
     scene.github.is_private = False
     assert (raised.value.code, await scene.password(is_untrusted=False)) == (Code.UNAVAILABLE, "")
+
+
+async def test_public_repository_is_fetched_anonymously_while_the_api_hangs(scene: Scene) -> None:
+    scene.github.fails, scene.github.status, scene.github.is_private = "api", 0, False
+    CLOCK.jump(3600)
+    async with asking_for_agent():
+        assert await scene.password(is_untrusted=False) == ""
+
+
+async def test_valid_token_is_used_while_its_renewal_hangs(scene: Scene) -> None:
+    scene.github.is_private = False
+    token = await scene.password(is_untrusted=False)
+    scene.github.fails, scene.github.status = "api", 0
+    CLOCK.jump(30 * 60)
+    assert token and await scene.password(is_untrusted=False) == token

@@ -203,7 +203,7 @@ class AttemptSecrets:
                     is_over = refusal.code is Code.STALE_FENCE
                     raise ExecutionError(FailureClass.LOST if is_over else FailureClass.REFUSED, str(refusal)) from None
                 if not outlasts_outage:
-                    raise ProviderOutageError(refusal.message) from None
+                    raise ProviderOutageError(str(refusal)) from None
             await asyncio.sleep(_OUTAGE_PAUSE_S)
 
     def check_tokens(self, entry: JournalEntry, *, has_begun: bool) -> None:

@@ -183,7 +183,7 @@ async def _fetch_access(calls: MasterCalls, incarnation: str, assign: Assign, su
         return unpack_fields(CheckoutAccess, answer)
     except PistageError as error:
         if error.details.get(PROVIDER_OUTAGE):
-            raise ProviderOutageError(error.message) from None
+            raise ProviderOutageError(str(error)) from None
         raise ExecutionError(_REFUSALS.get(error.code, FailureClass.PULL), error.message) from None
 
 

@@ -32,7 +32,7 @@ async def test_restarted_agent_ends_an_attempt_whose_token_differs(tmp_path: Pat
 
 
 async def test_attempt_whose_steps_may_have_begun_keeps_asking_during_an_outage() -> None:
-    outages = [PistageError(Code.UNAVAILABLE, "down", details={PROVIDER_OUTAGE: True})] * 3
+    outages = [PistageError(Code.UNAVAILABLE, "down", hint="use --ca-file", details={PROVIDER_OUTAGE: True})] * 3
 
     async def fetch(_: Assign) -> dict[str, str]:
         if outages:
@@ -40,7 +40,7 @@ async def test_attempt_whose_steps_may_have_begun_keeps_asking_during_an_outage(
         return {"provider_token:contents=read": "token"}
 
     secrets = AttemptSecrets(an_assign(task(script("true"))), fetch)
-    with pytest.raises(ProviderOutageError, match="down"):
+    with pytest.raises(ProviderOutageError, match=r"down \(use --ca-file\)"):
         await secrets.open()
     await secrets.open(outlasts_outage=True)
     assert secrets.values == ("token",)

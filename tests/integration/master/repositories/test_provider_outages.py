@@ -135,6 +135,14 @@ async def test_task_fails_after_the_agents_provider_wait(scene: Scene, tmp_path:
     assert "provider_wait of 3 s: the checkout of" in run["reason"] and "answered 503" in run["reason"]
 
 
+async def test_final_reason_has_the_hint_of_a_lasting_api_error(scene: Scene, tmp_path: Path) -> None:
+    scene.github.fails, scene.github.status = "api", 200  # not the answer of a Git provider
+    CLOCK.jump(3600)
+    async with a_real_agent(scene.api, tmp_path, provider_wait="3s"):
+        run = await scene.api.ended(await scene.start(CI))
+    assert "no login page is in front of it" in run["tasks"][0]["reason"]
+
+
 @pytest.mark.parametrize(
     ("status", "version", "is_outage"),
     [(0, versions.NEWEST, True), (401, versions.NEWEST, False), (503, versions.PROVIDER_WAITS_SINCE - 1, False)],

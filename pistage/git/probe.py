@@ -25,7 +25,8 @@ class GitAnswer(StrEnum):
     SERVES = auto()
     OTHER_PAGE = auto()  # success, but not in Git's smart protocol: a login page, or a server of static files
     NEEDS_LOGIN = auto()  # 401, or the 404 with which servers hide private repositories
-    REFUSES = auto()  # any other lasting error, including redirects and untrusted certificates
+    REFUSES = auto()  # any other lasting HTTP status, including redirects
+    UNREACHABLE = auto()  # a lasting error before the server could answer, such as an untrusted certificate
     UNKNOWN_HOST = auto()
     OUTAGE = auto()  # a server error, a rate limit, or a connection that failed or stayed silent
 
@@ -44,11 +45,11 @@ async def probe_git(remote: GitRemote, *, is_lfs: bool = False) -> GitAnswer:
         ):
             return _answer_of(response)
     except aiohttp.ClientHttpProxyError as refusal:
-        return GitAnswer.OUTAGE if _is_temporary(refusal.status) else GitAnswer.REFUSES
+        return GitAnswer.OUTAGE if _is_temporary(refusal.status) else GitAnswer.UNREACHABLE
     except aiohttp.ClientConnectorDNSError:
         return GitAnswer.UNKNOWN_HOST
     except (aiohttp.ClientSSLError, ValueError):
-        return GitAnswer.REFUSES
+        return GitAnswer.UNREACHABLE
     except (aiohttp.ClientError, OSError):
         return GitAnswer.OUTAGE
 

@@ -80,8 +80,10 @@ class AgentRemotes:
             if asked_at < expires_at:
                 return was_private
             answer, kept_s = await probe_git(anonymous), _ANSWER_KEPT_S
-            if answer in {GitAnswer.SERVES, GitAnswer.NEEDS_LOGIN}:
-                is_private = answer is GitAnswer.NEEDS_LOGIN
+            # A plain Git server has no flag, and may ask for a login with 403, a redirect or a page.
+            is_denied = answer in {GitAnswer.REFUSES, GitAnswer.OTHER_PAGE} and not repository.settings.forge
+            if is_denied or answer in {GitAnswer.SERVES, GitAnswer.NEEDS_LOGIN}:
+                is_private = answer is not GitAnswer.SERVES
             else:
                 is_private = await self._fetch_flag(repository, default=was_private)
                 kept_s = 0.0  # only the requests that waited for this result share it

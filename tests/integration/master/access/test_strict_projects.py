@@ -16,7 +16,7 @@ from pistage.client import Client
 from pistage.core import codec
 from pistage.core import commands as c
 from pistage.core.machine.repositories.rows import StoredRepository
-from pistage.core.plans.secrets import SECRET_OF_FORGE
+from pistage.core.plans.secrets import SECRET_OF_FORGE, SECRET_OF_REPOSITORY
 from pistage.core.repositories.settings import Forge, ForgeKind
 from pistage.errors import Code, PistageError
 from pistage.git.probe import GitAnswer
@@ -162,7 +162,7 @@ async def test_credentials_are_sent_in_an_outage_only_for_known_private_reposito
     assert [remote.password for remote in remotes] == ["reads", ""]
 
 
-@pytest.mark.parametrize("answer", [GitAnswer.REFUSES, GitAnswer.OTHER_PAGE])
+@pytest.mark.parametrize("answer", [GitAnswer.REFUSES, GitAnswer.OTHER_PAGE, GitAnswer.UNREACHABLE])
 @pytest.mark.parametrize("is_strict", [False, True])
 async def test_failed_probe_without_the_providers_flag_hands_out_no_token(
     api: Api, git: GitServer, monkeypatch: pytest.MonkeyPatch, answer: GitAnswer, is_strict: bool
@@ -173,6 +173,17 @@ async def test_failed_probe_without_the_providers_flag_hands_out_no_token(
     monkeypatch.setattr(agent_remotes, "probe_git", probe)
     repository, remotes = await at_a_forge(api, git), AgentRemotes(api.master.context.remotes)  # `git` has no API
     assert (await remotes.remote_of(repository, is_strict=is_strict, is_untrusted=True)).password == ""
+
+
+@pytest.mark.parametrize(("denial", "password"), [(403, "login"), (302, "login"), (200, "login"), (503, "")])
+async def test_plain_git_server_may_ask_for_its_login_in_any_way(api: Api, git: GitServer, denial, password) -> None:
+    git.login, git.denial, context = ("any", "login"), denial, api.master.context
+    await a_repository(api, url=f"{git.url}/{NAME}.git")
+    login = b'{"username": "any", "password": "login"}'
+    await context.secrets.put("default", SECRET_OF_REPOSITORY + NAME, login, lambda rule: rule, "cluster")
+    async with context.replica.reader.snapshot() as snapshot:
+        repository = await repository_queries.named(snapshot, "default", NAME)
+    assert (await AgentRemotes(context.remotes).remote_of(repository, is_strict=False)).password == password
 
 
 @pytest.mark.parametrize("ends_joins", [False, True])

@@ -284,8 +284,7 @@ def end(
         if task is not None and counted[result.failure] <= task.retry.limits.get(result.failure, 0):
             _retry(tx, key, task, counted, attempt_id=attempt_id, result=result)
             return
-    if outputs:
-        tx.db.execute(_KEEP_OUTPUTS, (*key.id, outputs))
+    _keep_outputs(tx, key, outputs)
     if reuse_state is not None:
         task_results.note_end(tx, key, result.state, observed)
     if git_event is not None and result.state is State.SUCCEEDED:
@@ -293,6 +292,11 @@ def end(
     reason = reason or _reason_of(tx, key, attempt_id, result, cancel_reason)
     states.end_task(tx, key, State(state), result.state, reason)
     _propagate(tx, key, result)
+
+
+def _keep_outputs(tx: Transaction, key: TaskKey, outputs: str) -> None:
+    if outputs:
+        tx.db.execute(_KEEP_OUTPUTS, (*key.id, outputs))
 
 
 def _propagate(tx: Transaction, key: TaskKey, result: Result) -> None:

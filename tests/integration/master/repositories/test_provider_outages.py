@@ -15,10 +15,10 @@ from pistage import wire
 from pistage.agent.service import AgentService
 from pistage.background import running
 from pistage.config.services import AgentConfig
+from pistage.core.attempt_events import Finished
 from pistage.core.commands import versions
 from pistage.core.model import Feature, Result, State
 from pistage.core.plans.plan import FailureClass
-from pistage.core.attempt_events import Finished
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.agent_remotes import AgentRemotes
@@ -28,7 +28,8 @@ from pistage.wire.git import CHECKOUT_PATH, PROVIDER_OUTAGE, CheckoutRequest
 from pistage.wire.secrets import SECRETS_PATH, SecretsRequest
 from pistage.wire.stored_files import pack_fields
 from tests.support import program
-from tests.support.forges.github import FakeGitHubForApp, body_of_app, refusal
+from tests.support.chaos.cluster import until
+from tests.support.forges.github import FakeGitHubForApp, refusal
 from tests.support.forges.servers import a_forge, a_master_of, add_repository
 from tests.support.master.fakes import TOKEN, Api, an_agent
 from tests.support.master.repositories import NAME, a_push, a_run_of
@@ -94,10 +95,13 @@ async def a_real_agent(api: Api, directory: Path, **more: Any) -> AsyncIterator[
 
 async def until_postponed(api: Api, run_id: str, seconds: float) -> None:
     """Wait for this long, and then until the task is between two tries."""
+
+    async def is_postponed() -> bool:
+        task = (await api.run(run_id))["tasks"][0]
+        return bool(task["attempts"]) and task["state"] == "queued"
+
     await asyncio.sleep(seconds)
-    async with asyncio.timeout(120):
-        while not ((task := (await api.run(run_id))["tasks"][0])["attempts"] and task["state"] == "queued"):
-            await asyncio.sleep(0.5)
+    await until(is_postponed, 120)
 
 
 @pytest.mark.parametrize(

@@ -31,12 +31,18 @@ class GitAnswer(StrEnum):
     OUTAGE = auto()  # a server error, a rate limit, or a connection that failed or stayed silent
 
 
-async def probe_git(remote: GitRemote, *, is_lfs: bool = False) -> GitAnswer:
-    """Send the first request of a fetch, or of a download of LFS objects. Redirects are not followed."""
+async def probe_git(remote: GitRemote, *, is_lfs: bool = False, commit: str = "") -> GitAnswer:
+    """Send the first request of a fetch or of an LFS download, or with `commit` the request for its files.
+
+    Only the headers of the answer are read, and redirects are not followed.
+    """
     headers = _HEADERS | ({"Authorization": remote.authorization} if remote.password else {})
     method, url, body = "GET", f"{remote.url.rstrip('/')}/info/refs?service=git-upload-pack", None
     if is_lfs:
         method, url, body, headers = "POST", f"{remote.lfs_url}/objects/batch", _NO_LFS_OBJECTS, headers | _LFS_TYPES
+    elif commit:
+        method, url, body = "POST", f"{remote.url.rstrip('/')}/git-upload-pack", _fetch_request(commit)
+        headers |= {"Content-Type": "application/x-git-upload-pack-request"}
     tls = tls_trusting(remote.authority) if remote.authority else True
     try:
         async with (
@@ -54,10 +60,20 @@ async def probe_git(remote: GitRemote, *, is_lfs: bool = False) -> GitAnswer:
         return GitAnswer.OUTAGE
 
 
+def _fetch_request(commit: str) -> bytes:
+    """Return the request for a shallow fetch, as in gitprotocol-v2(5)."""
+
+    def packets(*lines: str) -> str:
+        return "".join(f"{len(line) + 5:04x}{line}\n" for line in lines)
+
+    command = packets("command=fetch", f"object-format={'sha256' if len(commit) == 64 else 'sha1'}")
+    return f"{command}0001{packets('deepen 1', f'want {commit}', 'done')}0000".encode()
+
+
 def _answer_of(response: aiohttp.ClientResponse) -> GitAnswer:
     status, headers = response.status, response.headers
     if status == 200:
-        is_git = response.content_type == "application/x-git-upload-pack-advertisement"
+        is_git = response.content_type.startswith("application/x-git-upload-pack-")
         return GitAnswer.SERVES if is_git else GitAnswer.OTHER_PAGE
     is_limited = status == 403 and ("Retry-After" in headers or headers.get("X-RateLimit-Remaining") == "0")
     if is_limited or _is_temporary(status):

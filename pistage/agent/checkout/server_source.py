@@ -117,7 +117,7 @@ class ServerSource:
                 part = _redirected(work, part, access, redirect)
         except (ExecutionError, PistageError) as error:
             failure = _failure_of(error, part, access)
-            is_outage = await _is_outage(error, access.remote, work.url)
+            is_outage = await _is_outage(error, access.remote, part.commit, work.url)
             raise (ProviderOutageError(failure.reason) if is_outage else failure) from None
         return await self._collect_part(assign, work, part)
 
@@ -248,11 +248,13 @@ def _url_of(submodule: Submodule, parent: str, forge: str, allowed: Sequence[str
     return url
 
 
-async def _is_outage(error: ExecutionError | PistageError, remote: GitRemote, own_url: str) -> bool:
+async def _is_outage(error: ExecutionError | PistageError, remote: GitRemote, commit: str, own_url: str) -> bool:
     """Return whether a failed request to a Git server may succeed later, judging by the server's answer to a probe."""
     if isinstance(error, RedirectError) or not isinstance(error, UnreachableError | TransferError):
         return False
     answer = await probe_git(remote, is_lfs=isinstance(error, LfsError))
+    if answer is GitAnswer.SERVES:  # an overloaded server may list refs, but send no files
+        answer = await probe_git(remote, commit=commit)
     if answer is GitAnswer.UNKNOWN_HOST:  # any other host may be a mistake in .gitmodules
         return is_same_server(remote.url, own_url)
     # A server that offers the repository may still fail every transfer, for example because of a corrupt pack.

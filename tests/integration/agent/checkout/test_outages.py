@@ -50,14 +50,16 @@ async def test_status_decides_whatever_the_server_writes(
     assert await is_outage(check_out, "a" * 40) is expected
 
 
-@pytest.mark.parametrize("status", [403, 502])
-async def test_failed_transfer_or_missing_commit_is_no_outage_while_the_server_offers_the_repository(
+@pytest.mark.parametrize("status", [200, 403, 502])
+async def test_failed_transfer_is_an_outage_only_if_the_request_for_files_has_a_temporary_error(
     server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut, status: int
 ) -> None:
     commit = prices.commit({"a": "1"})
     fail(server, lambda: web.Response(status=status), b"command=fetch")
-    assert not await is_outage(check_out, commit)
+    assert await is_outage(check_out, commit) is (status == 502)
     server.instead = None
+    sent = server.sent
+    assert await probe_git(server.remote(), commit=commit) is GitAnswer.SERVES and server.sent > sent + 200  # a pack
     assert not await is_outage(check_out, "a" * 40)
     (await check_out(commit)).check(commit)
 

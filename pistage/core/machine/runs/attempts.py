@@ -268,7 +268,7 @@ def end(
         result = Result(state=State.CANCELLED, reason=cancel_reason)
     if cancel_reason is None and probes.wait_again(tx, key, result):
         return
-    reason = None
+    reason: Reason | str | None = None
     if provider_wait_ms and cancel_reason is None and not probes.is_overdue(tx, key):
         wait = provider_waits.deadline_and_tries(tx, key, attempt_id, provider_wait_ms)
         if wait is not None and tx.at < wait[0]:

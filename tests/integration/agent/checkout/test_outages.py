@@ -10,6 +10,7 @@ from pistage.agent.runtimes.common.contract import ExecutionError, ProviderOutag
 from pistage.git.probe import GitAnswer, probe_git
 from tests.support.agent.checkouts import CheckingOut, CheckoutServer, a_checkout_server
 from tests.support.git.server import GitServer, WorkingTree
+from tests.support.nightly import only
 
 
 def fail(server: CheckoutServer, answer: Callable[[], web.Response], word: bytes = b"") -> None:
@@ -33,13 +34,9 @@ async def is_outage(check_out: CheckingOut, commit: str, **asked: bool) -> bool:
     ("status", "headers", "expected"),
     [
         (503, {}, True),
-        (429, {}, True),
         (403, {"Retry-After": "60"}, True),
         (403, {}, False),
-        (401, {}, False),
-        (404, {}, False),
-        (301, {"Location": "/elsewhere"}, False),
-        (200, {}, False),
+        *only((429, {}, True), (401, {}, False), (404, {}, False), (301, {"Location": "/a"}, False), (200, {}, False)),
     ],
 )
 async def test_status_decides_whatever_the_server_writes(
@@ -50,7 +47,7 @@ async def test_status_decides_whatever_the_server_writes(
     assert await is_outage(check_out, "a" * 40) is expected
 
 
-@pytest.mark.parametrize("status", [200, 403, 502])
+@pytest.mark.parametrize("status", [502, *only(200, 403)])
 async def test_failed_transfer_is_an_outage_only_if_the_request_for_files_has_a_temporary_error(
     server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut, status: int
 ) -> None:

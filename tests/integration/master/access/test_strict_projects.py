@@ -32,6 +32,7 @@ from tests.support.master.repositories import NAME, a_push, a_repository, a_run_
 from tests.support.master.secrets.secret_requests import FEATURES, asked
 from tests.support.master.shells import at_work
 from tests.support.master.users import a_project, a_user, propose
+from tests.support.nightly import only
 
 DEPLOY = "name: CI\nimage: busybox\nrun: x\nretry: 0\nsecrets: {KEY: key}\n"
 GIVEN = {"key": "the deploy key"}
@@ -162,7 +163,7 @@ async def test_credentials_are_sent_in_an_outage_only_for_known_private_reposito
     assert [remote.password for remote in remotes] == ["reads", ""]
 
 
-@pytest.mark.parametrize("answer", [GitAnswer.REFUSES, GitAnswer.OTHER_PAGE, GitAnswer.UNREACHABLE])
+@pytest.mark.parametrize("answer", [GitAnswer.REFUSES, *only(GitAnswer.OTHER_PAGE, GitAnswer.UNREACHABLE)])
 @pytest.mark.parametrize("is_strict", [False, True])
 async def test_failed_probe_without_the_providers_flag_hands_out_no_token(
     api: Api, git: GitServer, monkeypatch: pytest.MonkeyPatch, answer: GitAnswer, is_strict: bool
@@ -175,7 +176,7 @@ async def test_failed_probe_without_the_providers_flag_hands_out_no_token(
     assert (await remotes.remote_of(repository, is_strict=is_strict, is_untrusted=True)).password == ""
 
 
-@pytest.mark.parametrize(("denial", "password"), [(403, "login"), (302, "login"), (200, "login"), (503, "")])
+@pytest.mark.parametrize(("denial", "password"), [(403, "login"), (503, ""), *only((302, "login"), (200, "login"))])
 async def test_plain_git_server_may_ask_for_its_login_in_any_way(api: Api, git: GitServer, denial, password) -> None:
     git.login, git.denial, context = ("any", "login"), denial, api.master.context
     await a_repository(api, url=f"{git.url}/{NAME}.git")

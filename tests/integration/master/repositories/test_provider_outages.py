@@ -33,6 +33,7 @@ from tests.support.forges.github import FakeGitHubForApp, refusal
 from tests.support.forges.servers import a_forge, a_master_of, add_repository
 from tests.support.master.fakes import TOKEN, Api, an_agent
 from tests.support.master.repositories import NAME, a_push, a_run_of
+from tests.support.nightly import only
 from tests.support.virtual_time import CLOCK
 
 CI = "name: CI\non: push\nimage: alpine\nrun: test -e README\nretry: 0\n"
@@ -139,6 +140,7 @@ async def test_task_fails_after_the_agents_provider_wait(scene: Scene, tmp_path:
     assert "provider_wait of 3 s: the checkout of" in run["reason"] and "answered 503" in run["reason"]
 
 
+@pytest.mark.nightly("tests/integration/agent/attempt/test_provider_tokens.py")
 async def test_final_reason_has_the_hint_of_a_lasting_api_error(scene: Scene, tmp_path: Path) -> None:
     scene.github.fails, scene.github.status = "api", 200  # not the answer of a Git provider
     CLOCK.jump(3600)
@@ -149,8 +151,7 @@ async def test_final_reason_has_the_hint_of_a_lasting_api_error(scene: Scene, tm
 
 @pytest.mark.parametrize(
     ("status", "version", "is_outage"),
-    [(0, versions.NEWEST, True), (401, versions.NEWEST, False), (503, versions.PROVIDER_WAITS_SINCE - 1, False)],
-    ids=["silent", "refusing", "older masters"],
+    [(503, versions.PROVIDER_WAITS_SINCE - 1, False), *only((0, versions.NEWEST, True), (401, versions.NEWEST, False))],
 )
 async def test_agent_hears_of_an_outage_only_if_its_task_can_wait(
     scene: Scene, monkeypatch: pytest.MonkeyPatch, status: int, version: int, is_outage: bool
@@ -181,7 +182,7 @@ async def test_task_uses_its_retries_until_every_master_supports_the_wait(
         assert not (await scene.api.run(run_id))["tasks"][0]["attempts"][0]["is_returned"]
 
 
-@pytest.mark.parametrize("status", [403, 429])
+@pytest.mark.parametrize("status", [403, *only(429)])
 async def test_providers_flag_decides_if_anonymous_requests_are_throttled(scene: Scene, status: int) -> None:
     github = scene.github
     github.fails, github.status = "anonymous", status
@@ -202,6 +203,7 @@ async def test_only_a_public_repository_is_fetched_anonymously_while_the_app_get
     assert (raised.value.code, await scene.password(is_untrusted=False)) == (Code.UNAVAILABLE, "")
 
 
+@pytest.mark.nightly("tests/integration/master/repositories/test_provider_outages.py")
 async def test_public_repository_is_fetched_anonymously_while_the_api_hangs(scene: Scene) -> None:
     scene.github.fails, scene.github.status, scene.github.is_private = "api", 0, False
     CLOCK.jump(3600)
@@ -209,6 +211,7 @@ async def test_public_repository_is_fetched_anonymously_while_the_api_hangs(scen
         assert await scene.password(is_untrusted=False) == ""
 
 
+@pytest.mark.nightly("tests/integration/master/repositories/forges/test_github_app.py")
 async def test_valid_token_is_used_while_its_renewal_hangs(scene: Scene) -> None:
     scene.github.is_private = False
     token = await scene.password(is_untrusted=False)

@@ -13,6 +13,7 @@ from pistage.master.repositories.forges.github_app import GitHubApp
 from pistage.master.repositories.forges.http import ForgeRefusalError
 from pistage.validation import validated_json
 from tests.support.forges.github import APP_ID, body_of_app
+from tests.support.nightly import only
 from tests.support.virtual_time import CLOCK
 
 PATH = "shop/prices"
@@ -41,7 +42,7 @@ class ScriptedApi:
         return await self.app.fetch_token(PATH, is_for_git=True)
 
 
-@pytest.mark.parametrize(("life_s", "minutes"), [(3600, 58), (None, 58), (1800, 28), (600, 8), (7200, 118)])
+@pytest.mark.parametrize(("life_s", "minutes"), [(3600, 58), (1800, 28), *only((None, 58), (600, 8), (7200, 118))])
 async def test_token_is_used_in_an_outage_until_it_expires(life_s: int | None, minutes: int) -> None:
     api = ScriptedApi(life_s)
     assert await api.token_after(0) == "t1"

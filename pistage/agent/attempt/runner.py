@@ -98,7 +98,7 @@ class Runner:
     is_fenced = False  # the lease has expired
     is_done = False  # `run` has returned and all resources are removed
     is_acknowledged = False  # the masters have committed the result
-    _has_met_outage = False  # a temporary error of the Git provider has failed the attempt
+    _provider_wait_ms = 0  # set if a temporary error of the Git provider has failed the attempt
 
     def __init__(
         self,
@@ -123,8 +123,7 @@ class Runner:
         builders: WarmBuilders | None = None,
         trees: UnpackedTrees | None = None,
     ) -> None:
-        self._free_more, self._began_ns = free_more, time.time_ns()
-        self._provider_wait_ms = round(1000 * settings.provider_wait) if settings else 0
+        self._free_more, self._settings, self._began_ns = free_more, settings, time.time_ns()
         self._entry, self._assign = entry, entry.assign
         self._runtime, self._outbox = runtime, outbox
         self._brake = StopController(check_lease)
@@ -350,7 +349,7 @@ class Runner:
                     notes=self._remarks.of_run(),
                     observed=await self._inputs.end() if is_reusable else None,
                     missing_volume=self._missing_volume,
-                    provider_wait_ms=self._provider_wait_ms if self._has_met_outage else 0,
+                    provider_wait_ms=self._provider_wait_ms,
                     is_returned=result.failure in self._returns and not self._steps.has_begun(self._assign.task.body),
                 )
             )
@@ -410,7 +409,8 @@ class Runner:
     def _fail_at_once(self, failure: ExecutionError) -> None:
         if isinstance(failure, MissingVolumeError):
             self._missing_volume = failure.volume
-        self._has_met_outage |= isinstance(failure, ProviderOutageError) and self._brake.stop is None
+        if isinstance(failure, ProviderOutageError) and self._brake.stop is None and self._settings:
+            self._provider_wait_ms = round(1000 * self._settings.provider_wait)
         # Masked because it is written to the journal.
         result = results.failed(failure.failure, self._masks.in_text(failure.reason))
         self._brake.request(Stop(state=result.state, failure=result.failure, reason=result.reason))

@@ -20,7 +20,7 @@ from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeR
 from pistage.validation import Model
 from pistage.value import Frozen, Hidden, field, replace
 
-_KEPT_S: Final = 25 * 60.0  # a token is renewed this early, so that it outlasts an outage of half an hour
+_KEPT_S = 25 * 60.0  # a token is renewed this early, so that it outlasts an outage of half an hour
 _LIFE_S: Final = 3600.0  # GitHub's documented lifetime, for an answer without `expires_at`
 _RENEWAL_S: Final = 5.0  # how long a caller waits for a new token while the old one is valid
 _RENEWAL_PAUSE_S: Final = 60.0  # after a renewal failed
@@ -41,8 +41,8 @@ class _CachedToken(Frozen):
 
     token: _Token
     asked_at: float
-    renew_at: float
     usable_until: float
+    retry_at: float = 0.0  # set after a renewal failed
 
 
 class _App(Model):
@@ -96,7 +96,7 @@ class GitHubApp:
             known, now = self._tokens.get((path, is_for_git)), time.time()
             if known is None or not known.asked_at <= now < known.usable_until:
                 known = await self._fetch_new(path, is_for_git=is_for_git)
-            elif now >= known.renew_at:
+            elif now >= max(known.asked_at + _KEPT_S, known.retry_at):
                 known = await self._renewed(known, path, is_for_git=is_for_git)
             self._tokens[path, is_for_git] = known
             return known.token
@@ -109,13 +109,13 @@ class GitHubApp:
         except (TimeoutError, PistageError) as error:
             if isinstance(error, PistageError) and error.code is not Code.UNAVAILABLE:
                 raise
-            return replace(known, renew_at=time.time() + _RENEWAL_PAUSE_S)
+            return replace(known, retry_at=time.time() + _RENEWAL_PAUSE_S)
 
     async def _fetch_new(self, path: str, *, is_for_git: bool) -> _CachedToken:
         asked, now = {"repositories": [path.partition("/")[2]]}, time.time()
         token = await self._create(path, asked | {"permissions": {"contents": "read"}} if is_for_git else asked)
         expires_at = token.expires_at.timestamp() if token.expires_at else now + _LIFE_S
-        return _CachedToken(token=token, asked_at=now, renew_at=now + _KEPT_S, usable_until=expires_at - _DRIFT_S)
+        return _CachedToken(token=token, asked_at=now, usable_until=expires_at - _DRIFT_S)
 
     async def _create(self, path: str, body: object) -> _Token:
         where = f"/app/installations/{await self._fetch_installation(path)}/access_tokens"

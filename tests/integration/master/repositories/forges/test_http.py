@@ -18,7 +18,7 @@ from pistage.core import limits
 from pistage.core.repositories.settings import Forge, ForgeKind
 from pistage.core.repositories.statuses import CommitStatus, StatusState
 from pistage.errors import Code, PistageError
-from pistage.master.repositories.forges import http
+from pistage.master.repositories.forges import github_app, http
 from pistage.master.repositories.forges.github import GitHubApi, api_url_of
 from pistage.master.repositories.forges.gitlab import GitLabApi
 from pistage.master.repositories.forges.http import REQUESTS_AT_ONCE, ForgeHttp, ForgeItem, forge_session
@@ -29,7 +29,6 @@ from tests.support.forges.gitlab import FakeGitLab
 from tests.support.forges.servers import a_forge
 from tests.support.forges.site import TOKEN, FakeForge, Pull
 from tests.support.master.secrets.vaults import certified
-from tests.support.virtual_time import CLOCK
 from tests.support.waiting import until
 
 PATH = "shop/prices"
@@ -233,7 +232,9 @@ def test_api_url_is_derived_for_each_github_edition() -> None:
     assert [api_url_of(one) for one in pages] == expected
 
 
-async def test_github_app_git_token_is_read_only_for_one_repository(github: FakeGitHub, session: Any) -> None:
+async def test_github_app_git_token_is_read_only_for_one_repository(
+    github: FakeGitHub, session: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     forge = Forge(kind=ForgeKind.GITHUB, url=github.url, app_id=APP_ID)
     repository = GitHubApi(session, forge, ForgeCredentials(app_key=github.body["app_key"])).repository(PATH)
     ((user, token),) = set(await asyncio.gather(*(repository.fetch_git_login() for _ in range(3))))
@@ -241,7 +242,7 @@ async def test_github_app_git_token_is_read_only_for_one_repository(github: Fake
         "x-access-token",
         {token: {"repositories": ["prices"], "permissions": {"contents": "read"}}},
     )
-    CLOCK.jump(26 * 60)
+    monkeypatch.setattr(github_app, "_KEPT_S", 0.0)
     assert (await repository.fetch_git_login())[1] != token
 
 

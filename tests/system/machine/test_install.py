@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 import pytest
+import trustme
 
 from tests.support.executable import require_executable
 from tests.support.machine import in_machine
@@ -32,17 +33,19 @@ def clean_machine() -> Iterator[None]:
 
 def test_data_of_dev_is_served_with_a_given_certificate_on_port_443() -> None:
     in_machine("cat >/home/dev/p.yaml", PIPELINE)
+    certificate = (authority := trustme.CA()).issue_cert("localhost")
+    pems = {"c": certificate.cert_chain_pems[0], "k": certificate.private_key_pem, "company": authority.cert_pem}
+    for name, pem in pems.items():
+        in_machine(f"umask 077; mkdir -p /etc/pistage; cat >/etc/pistage/{name}", pem.bytes())
     options = "--master 127.0.0.1:443 --from-dev /home/dev/data --tls-cert /etc/pistage/c --tls-key /etc/pistage/k"
     output = in_machine(f"""
         echo kept | runuser -u dev -- pistage secret set key --data-dir /home/dev/data
-        mkdir /etc/pistage; umask 077
-        openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost \\
-            -addext subjectAltName=DNS:localhost -out /etc/pistage/c -keyout /etc/pistage/k
+        umask 077
         export DOCKER_HOST=unix:///run/docker.sock
         if {INSTALL} {options}; then exit 1; fi
         chgrp pistage /etc/pistage/c /etc/pistage/k; chmod g+r /etc/pistage/c /etc/pistage/k
         link=$({INSTALL} {options})
-        curl -fsS --cacert /etc/pistage/c https://localhost/readyz
+        curl -fsS --cacert /etc/pistage/company https://localhost/readyz
         echo 'a long enough password' | pistage login "$link" --tls-ca /etc/pistage/ca.pem
         pistage run /home/dev/p.yaml
         {INSTALL} {options}

@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+import trustme
 
 from pistage.cli.commands.access import login
 from pistage.cli.commands.cluster.install import configuration
@@ -185,6 +186,14 @@ def test_refusal_comes_before_any_change(machine, options, message: str, monkeyp
     with pytest.raises(PistageError, match=message):
         install(machine, options, is_dry=False)
     assert (machine.changes, files_of(machine.root)) == ([], before)
+
+
+def test_unreadable_certificate_stops_the_set_up_before_the_start(machine, options) -> None:
+    trustme.CA().issue_cert("ci.test").private_key_and_cert_chain_pem.write_to_path(file := machine.root / "both.pem")
+    machine.answers[f"runuser -u pistage -- test -r {file}"] = False, ""
+    with pytest.raises(PistageError, match="the user pistage cannot read"):
+        install(machine, replace(options, tls_cert=file, tls_key=file), is_dry=False)
+    assert machine.units == set()
 
 
 def test_data_of_a_running_dev_is_not_taken(machine, options, tmp_path) -> None:

@@ -56,6 +56,11 @@ class LocalMachine:
                 message = f"the master cannot read {file}, because its service has no access to {hidden}"
                 raise PistageError(Code.USAGE, message, hint=hint)
 
+    def check_readable(self, file: Path) -> None:
+        if not self.call("runuser", "-u", USER, "--", "test", "-r", file)[0]:
+            hint = f"let the group {USER} read the file and enter its directories, and repeat the command"
+            raise PistageError(Code.USAGE, f"the user {USER} cannot read {file}", hint=hint)
+
     def add_user(self) -> None:
         self.run("groupadd", "--system", "--force", USER)  # it may have been made for the certificate
         self.run("useradd", "--system", "--gid", USER, USER)

@@ -42,9 +42,7 @@ def _plan(machine: LocalMachine, options: InstallOptions) -> Iterator[InstallSte
         yield InstallStep(title=f"create the user {USER}", apply=machine.add_user)
     yield from missing_files(machine, replace(options, dev_dir=dev_dir))
     for file in filter(None, (options.tls_cert, options.tls_key)):
-        hint = f"let the group {USER} read the file and enter its directories, and repeat the command"
-        check = partial(machine.run, "runuser", "-u", USER, "--", "test", "-r", file, hint=hint)
-        yield InstallStep(title=f"check that {USER} can read {file}", apply=check)
+        yield InstallStep(title=f"check that {USER} can read {file}", apply=partial(machine.check_readable, file))
     yield from takeover
     yield from _start(machine, "pistage-master")
     if first_use.needs_join(machine):

@@ -52,10 +52,17 @@ class PullRequest(Frozen):
     author: str = ""  # login name at the Git provider
     url: str = ""
     is_merged: Annotated[bool, Since(6)] = False
+    is_draft: Annotated[bool, Since(7)] = False
+    labels: Annotated[tuple[str, ...], Since(7)] = ()  # sorted
+    base_commit: Annotated[str, Since(7)] = ""  # the merge base of a run's commit and `base`; "" if unknown
 
     @property
     def ref(self) -> str:
         return f"{PULL_REQUESTS}{self.number}"
+
+    def with_edits_of(self, other: PullRequest) -> PullRequest:
+        """Return a copy with the title, draft state and labels of `other`. Trust depends on none of them."""
+        return replace(self, title=other.title, is_draft=other.is_draft, labels=other.labels)
 
 
 class SimulatedEvent(Frozen):
@@ -80,7 +87,7 @@ class SimulatedEvent(Frozen):
             return replace(known, tag=name) if event is GitEvent.TAG else replace(known, branch=name or tree.branch)
         branch, title = tree.branch or "HEAD", tree.message.partition("\n")[0]
         about = PullRequest(number=1, branch=branch, base=name or tree.default_branch, is_fork=False, title=title)
-        return replace(known, pull_request=about)
+        return replace(known, pull_request=replace(about, base_commit=tree.commit))
 
     def __str__(self) -> str:
         name = self.branch or self.tag or (self.pull_request.base if self.pull_request else "")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 
 from pistage.core import limits
 from pistage.core.commands import HeadMove
@@ -11,6 +12,7 @@ from pistage.core.repositories import merge_queue
 from pistage.core.repositories.commits import Commit
 from pistage.core.repositories.comparison import ObservedHead, RepositoryEvent, kind_of, move_to
 from pistage.core.repositories.untrusted import UntrustedRules
+from pistage.errors import Code, PistageError
 from pistage.git.program import GitError
 from pistage.master.repositories.forges.interface import ForgeRepository
 from pistage.master.repositories.mirror import MasterMirror
@@ -34,6 +36,7 @@ class CommitReader(Frozen):
     were_open: tuple[ObservedHead, ...] = ()
     distrust: UntrustedRules = field(default_factory=UntrustedRules)
     is_rereading: bool = False  # no ref has moved, so only a missing commit is fetched
+    finds_base_commits: bool = False  # all masters can store them
 
     async def with_commits(self, move: HeadMove) -> HeadMove:
         """Add to the update of a branch the commits that it brings, so that everyone who merged them is a starter.
@@ -95,6 +98,14 @@ class CommitReader(Frozen):
             if not queued.is_fork and await self._has_marked_code(event, queued):
                 push = replace(push, is_marked_untrusted=True)
             facts[:1] = [push, replace(push, event=GitEvent.PULL_REQUEST, branch="", queue_branch=push.branch)]
+        bases = {about.base for git in facts if self.finds_base_commits and (about := git.pull_request)}
+        found = {base: await self._merge_base(event.commit, BRANCHES + base) for base in bases}
+        facts = [
+            replace(git, pull_request=replace(about, base_commit=found[about.base]))
+            if (about := git.pull_request) and found
+            else git
+            for git in facts
+        ]
         return [Commit(git=replace(git, message=text.message, author=text.author), files=files) for git in facts]
 
     async def read_default_branch(self) -> Commit | None:
@@ -104,6 +115,20 @@ class CommitReader(Frozen):
             return None
         event = RepositoryEvent(moves=(move_to(ref, self.seen[ref]),), git_ref=ref)
         return next(iter(await self.read(event)), None)
+
+    async def _merge_base(self, commit: str, ref: str) -> str:
+        """Return the merge base of a commit in the mirror and the branch `ref`, or "" if they have none."""
+        if (base := self.seen.get(ref)) is None:
+            return ""
+        with suppress(GitError):
+            return await self.mirror.merge_base(base.commit, commit)
+        if not await self.mirror.has(base.commit):
+            await self.mirror.fetch(ref)
+            if not (await self.mirror.has(base.commit) and await self.mirror.has(commit)):
+                raise PistageError(Code.UNAVAILABLE, f"its server has not sent the commit {base.commit[:10]}")
+            with suppress(GitError):
+                return await self.mirror.merge_base(base.commit, commit)
+        return ""
 
     def _pull_request_of(self, event: RepositoryEvent, ref: str) -> PullRequest | None:
         """Return the open pull request of a branch, if any.

@@ -234,6 +234,8 @@ class RepositoryPoller:
             async with self._parts.replica.reader.single() as snapshot:  # pushes are processed even if the API is down
                 known = await repository_queries.pull_requests(snapshot, repository.id)
             return replace(sight, pull_requests=known, problem=problem)
+        if not self._knows_edits:
+            listed = [replace(one, about=replace(one.about, is_draft=False, labels=())) for one in listed]
         heads = (ObservedHead(commit=one.commit, git_ref=one.git_ref, pull_request=one.about) for one in listed)
         authors = (
             Push(ref=one.about.ref, after="", account=one.author, is_author=True) for one in listed if one.author
@@ -259,7 +261,12 @@ class RepositoryPoller:
             seen=heads_of(listed.commits, sight.pull_requests),
             default_branch=listed.default_branch,
             sender=sender,
+            finds_base_commits=self._knows_edits,
         )
+
+    @property
+    def _knows_edits(self) -> bool:
+        return self._parts.replica.command_version >= versions.PULL_REQUEST_EDITS_SINCE
 
     async def _compare(self, repository: StoredRepository, reader: CommitReader, cause: str) -> bool:
         if not repository.has_heads:

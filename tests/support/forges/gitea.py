@@ -54,6 +54,14 @@ class GiteaSite:
     async def set_open(self, path: str, number: int, *, is_open: bool) -> None:
         await self.gitea.call("PATCH", f"/repos/{path}/pulls/{number}", {"state": "open" if is_open else "closed"})
 
+    async def set_draft(self, path: str, number: int, *, is_draft: bool) -> None:
+        title = (await self.gitea.call("GET", f"/repos/{path}/pulls/{number}"))["title"].removeprefix("WIP: ")
+        await self.gitea.call("PATCH", f"/repos/{path}/pulls/{number}", {"title": "WIP: " * is_draft + title})
+
+    async def add_label(self, path: str, number: int, name: str) -> None:
+        label = await self.gitea.call("POST", f"/repos/{path}/labels", {"name": name, "color": "#ee0701"})
+        await self.gitea.call("POST", f"/repos/{path}/issues/{number}/labels", {"labels": [label["id"]]})
+
     async def merge(self, path: str, number: int) -> None:
         url = f"{self.gitea.url}/api/v1/repos/{path}/pulls/{number}/merge"
         login = {"Authorization": aiohttp.encode_basic_auth("bot", PASSWORD)}

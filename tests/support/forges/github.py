@@ -199,6 +199,8 @@ def _shown(kept: Kept, pull: Pull) -> dict[str, Any]:
         "id": 9000 + pull.number,
         "number": pull.number,
         "title": f"Merge {pull.branch}",
+        "draft": pull.is_draft,
+        "labels": [{"id": at, "name": name} for at, name in enumerate(pull.labels, 1)],
         "user": {"login": "bob"},
         "state": "closed" if pull.merge or pull.is_closed else "open",
         "merged_at": pull.merge and pull.merge.time,

@@ -101,7 +101,9 @@ def _shown(kept: Kept, pull: Pull) -> dict[str, Any]:
     return {
         "id": 9000 + pull.number,
         "iid": pull.number,
-        "title": f"Merge {pull.branch}",
+        "title": f"{'Draft: ' * pull.is_draft}Merge {pull.branch}",
+        "draft": pull.is_draft,
+        "labels": list(pull.labels),
         "author": {"username": "bob"},
         "sha": pull.commit,
         "state": "merged" if pull.merge else "closed" if pull.is_closed else "opened",

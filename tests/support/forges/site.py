@@ -44,6 +44,12 @@ class Site(Protocol):
     async def set_open(self, path: str, number: int, *, is_open: bool) -> None:
         """Close a pull request without merging it, or reopen it."""
 
+    async def set_draft(self, path: str, number: int, *, is_draft: bool) -> None:
+        """Convert a pull request to a draft, or mark it as ready."""
+
+    async def add_label(self, path: str, number: int, name: str) -> None:
+        """Create a label, and add it to a pull request."""
+
     async def merge(self, path: str, number: int) -> None:
         """Merge a pull request into `main`, and keep its branch."""
 
@@ -62,6 +68,8 @@ class Pull:
     merge: "Moved | None" = None
     is_closed: bool = False
     base: str = "main"
+    is_draft: bool = False
+    labels: tuple[str, ...] = ()
 
 
 @dataclass
@@ -161,6 +169,16 @@ class FakeForge:
     async def set_open(self, path: str, number: int, *, is_open: bool) -> None:
         kept = self.repositories[path]
         kept.pulls[number - 1].is_closed = not is_open
+        await self.tell(kept, "pull_request")
+
+    async def set_draft(self, path: str, number: int, *, is_draft: bool) -> None:
+        kept = self.repositories[path]
+        kept.pulls[number - 1].is_draft = is_draft
+        await self.tell(kept, "pull_request")
+
+    async def add_label(self, path: str, number: int, name: str) -> None:
+        kept = self.repositories[path]
+        kept.pulls[number - 1].labels += (name,)
         await self.tell(kept, "pull_request")
 
     async def merge(self, path: str, number: int) -> None:

@@ -90,7 +90,8 @@ def _item(tree: nodes.Expr, owner: Value, key: Value) -> Value:
         case str() | None:
             pass
         case bool() | Boolean() if _spelled(tree) == "git.pull_request" and not is_truthy(owner):
-            return False if name == "is_fork" else ""  # lets one condition work for both pushes and pull requests
+            # Lets one condition work for both pushes and pull requests.
+            return False if name in {"is_fork", "is_draft"} else [] if name == "labels" else ""
         case Sequence():
             index = key.value if isinstance(key, Number) else key
             if isinstance(index, bool) or not isinstance(index, int):

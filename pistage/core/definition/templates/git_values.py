@@ -25,9 +25,12 @@ _PULL_REQUEST: Final = "pull_request"
 _SHORT_COMMIT_CHARS: Final = 7
 #: The fields of `.git` that contain only hashes, numbers or fixed words, and so are safe in scripts.
 _FIXED: Final = frozenset(
-    {("event",), ("commit",), ("short_commit",), *((_PULL_REQUEST, one) for one in ("number", "is_fork", "is_merged"))}
+    {("event",), ("commit",), ("short_commit",)}
+    | {(_PULL_REQUEST, one) for one in ("number", "is_fork", "is_merged", "is_draft", "base_commit")}
 )
-_WITHOUT_VARIABLES: Final = frozenset({("commit_url",), (_PULL_REQUEST, "author"), (_PULL_REQUEST, "url")})
+_WITHOUT_VARIABLES: Final = frozenset({("commit_url",), *((_PULL_REQUEST, one) for one in ("author", "url", "labels"))})
+#: The fields of a pull request that can change while its commit and its base branch stay the same.
+_CHANGING: Final = frozenset({"title", "is_draft", "labels", "base_commit"})
 _TO_NUMBERS: Final = frozenset({"length", "count", "int", "float"})
 _QUOTING: Final = frozenset({"q", "quote"})
 
@@ -56,6 +59,8 @@ def unknown_git_fields(segments: Sequence[Segment]) -> Iterator[tuple[str, str]]
     for path in (path for one in expressions_in(segments) for path in paths_of({GIT}, one.tree)):
         known: Value = _ALL
         for count, name in enumerate(path[1:], 1):
+            if isinstance(known, list) and name.isdigit():
+                break
             names = list(known) if isinstance(known, dict) else []
             if not isinstance(known, dict) or name not in known:
                 above, near = "." + ".".join(path[:count]), closest_match(name, names)
@@ -69,14 +74,23 @@ def unknown_git_fields(segments: Sequence[Segment]) -> Iterator[tuple[str, str]]
 def git_fields_read_by(segments: Sequence[Segment], facts: Value) -> Value:
     """Return only the fields of `.git` that a template reads.
 
-    A runtime expression stores just those fields, so that it stays identical across commits where possible.
+    A runtime expression stores just those fields, so that it stays identical across commits and across edits of a pull
+    request where possible.
     """
     from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - see `unknown_git_fields`
 
-    read = {path[1:2] for one in expressions_in(segments) for path in paths_of({GIT}, one.tree)}
-    if () in read or not isinstance(facts, dict):
+    trees = [one.tree for one in expressions_in(segments)]
+    paths = [path[1:3] for tree in trees for path in paths_of({GIT}, tree)]
+    if () in paths or not isinstance(facts, dict):
         return facts
-    return {name: value for name, value in facts.items() if (name,) in read}
+    read = {name: value for name, value in facts.items() if any(path[0] == name for path in paths)}
+    printed = {id(one.tree) for one in printed_in(segments)}
+    tested = [path[1:] for tree in trees for path in _tested_by(tree, is_tested=id(tree) not in printed)]
+    is_whole = paths.count((_PULL_REQUEST,)) > tested.count((_PULL_REQUEST,))
+    if isinstance(about := read.get(_PULL_REQUEST), dict) and not is_whole:
+        unread = {name for name in _CHANGING if (_PULL_REQUEST, name) not in paths}
+        read[_PULL_REQUEST] = {name: value for name, value in about.items() if name not in unread}
+    return read
 
 
 def free_texts_in(
@@ -112,8 +126,9 @@ def how_scripts_read_text(path: tuple[str, ...]) -> str:
 
     `path` is the value's name in templates, split at its dots.
     """
-    if path[0] == GIT and path[1:] and path[1:] not in _WITHOUT_VARIABLES:
+    if path[0] == GIT and path[1:] and path[1:3] not in _WITHOUT_VARIABLES:
         return f'write "$PISTAGE_{"_".join(path).upper()}"'
+    path = path[:3] if path[0] == GIT else path  # all labels instead of one
     variable = shortened(path[-1], 40).upper()
     return f"write env: {{{variable}: '{{{{ .{shortened('.'.join(path))} }}}}'}}, and read \"${variable}\""
 
@@ -134,12 +149,17 @@ def _values_of(git: GitFacts) -> dict[str, Value]:
         "url": git.url,
         "commit_url": git.commit_url,
     }
-    return _for_commands(texts) | {_PULL_REQUEST: git.pull_request is not None and _values_of_pull(git.pull_request)}
+    about = git.pull_request
+    return _for_commands(texts) | {_PULL_REQUEST: about is not None and _values_of_pull(about, git.event)}
 
 
-def _values_of_pull(about: PullRequest) -> dict[str, Value]:
+def _values_of_pull(about: PullRequest, event: GitEvent) -> dict[str, Value]:
     texts = {"title": about.title, "author": about.author, "branch": about.branch, "base": about.base, "url": about.url}
-    return {"number": about.number, **_for_commands(texts), "is_fork": about.is_fork, "is_merged": about.is_merged}
+    values = {"number": about.number, **_for_commands(texts), "is_fork": about.is_fork, "is_merged": about.is_merged}
+    values |= {"is_draft": about.is_draft, "labels": [one.replace("\0", "") for one in about.labels]}
+    # An unknown base commit has no value: with "", `git diff` would find no change, and the check would pass.
+    is_known = about.base_commit or event is GitEvent.PULL_REQUEST_CLOSED
+    return values | {"base_commit": about.base_commit} if is_known else values
 
 
 def _for_commands(texts: dict[str, str]) -> dict[str, Value]:
@@ -177,6 +197,21 @@ def _unquoted_parts(tree: nodes.Node) -> list[nodes.Node]:
     return [] if _is_quoted(tree) else [tree]
 
 
+def _tested_by(tree: nodes.Node, *, is_tested: bool) -> Iterator[tuple[str, ...]]:
+    """Yield each reference to `.git` of which only the truth counts, as in `.git.pull_request and …`."""
+    from jinja2 import nodes  # noqa: PLC0415 - see `unknown_git_fields`
+
+    from pistage.core.definition.templates.expressions import is_path, paths_of  # noqa: PLC0415 - as above
+
+    if is_path(tree):
+        yield from paths_of({GIT}, tree) if is_tested else ()
+        return
+    test = tree.left if isinstance(tree, nodes.And) else tree.test if isinstance(tree, nodes.CondExpr) else None
+    are_all_tested = isinstance(tree, nodes.Not) or (is_tested and isinstance(tree, nodes.And | nodes.Or))
+    for part in tree.iter_child_nodes():
+        yield from _tested_by(part, is_tested=are_all_tested or part is test)
+
+
 def _printed_by(tree: nodes.Node) -> Iterator[tuple[str, ...]]:
     """Yield each value that can end up in an expression's result, as a tuple of names such as ("git", "branch").
 
@@ -208,5 +243,10 @@ def _printed_by(tree: nodes.Node) -> Iterator[tuple[str, ...]]:
 
 #: A sample with every field that `.git` can have.
 _ALL: Final = _values_of(
-    GitFacts(repository="", event=GitEvent.PUSH, commit="", pull_request=PullRequest(number=0, branch="", base=""))
+    GitFacts(
+        repository="",
+        event=GitEvent.PUSH,
+        commit="",
+        pull_request=PullRequest(number=0, branch="", base="", base_commit="0"),
+    )
 )

@@ -27,6 +27,7 @@ from pistage.value import replace
 _COMMIT: Final = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
 _COMMENTS_MAX: Final = 5_000  # of one pull request
 _HOOKS_MAX: Final = 500
+_LABELS_MAX: Final = 100  # of one pull request, as at GitHub
 _MERGES: Final = 30  # recently closed pull requests read per request
 _TEXT_CHARS_MAX: Final = 300
 
@@ -50,6 +51,12 @@ class _Visibility(Model):
     private: bool = False
     internal: bool = False  # Gitea: in a private organization
     visibility: str = "public"  # GitLab has only this field
+
+
+class ForgeLabel(Model):
+    """A label of a pull request at Gitea or GitHub."""
+
+    name: str
 
 
 class _Base(Model):
@@ -323,13 +330,14 @@ def commit_in(text: str | None) -> str:
 def open_pull_requests_of(
     about: PullRequest, commit: str | None, git_ref: str, author: ForgeUser | None = None
 ) -> list[OpenPullRequest]:
-    """Build an `OpenPullRequest`, with its title and author truncated, and return it as a one-element list.
+    """Build an `OpenPullRequest`, with its title, author and labels truncated, and return it as a one-element list.
 
     Returns an empty list if the Git provider has not determined the pull request's commit yet.
     """
     if not _COMMIT.fullmatch(commit or ""):
         return []
     texts: dict[str, Any] = {name: truncate_end(getattr(about, name), _TEXT_CHARS_MAX) for name in ("title", "author")}
+    texts["labels"] = tuple(sorted({truncate_end(one, _TEXT_CHARS_MAX) for one in about.labels})[:_LABELS_MAX])
     account = None if author is None else author.account
     return [OpenPullRequest(about=replace(about, **texts), commit=str(commit), git_ref=git_ref, author=account)]
 

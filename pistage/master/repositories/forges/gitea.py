@@ -14,6 +14,7 @@ from pistage.core.repositories.pushes import UNTOLD, ForgeAccount, Push
 from pistage.core.repositories.settings import Forge
 from pistage.core.repositories.statuses import CommitStatus, StatusState
 from pistage.master.repositories.forges.common import (
+    ForgeLabel,
     ForgeUser,
     ListedComment,
     ListedPull,
@@ -41,8 +42,8 @@ _STATES: Final = {
     StatusState.FAILURE: "failure",
     StatusState.CANCELLED: "error",
 }
-#: The broader `pull_request` event would include comments, labels and reviews.
-_EVENTS: Final = ("push", "delete", "pull_request_only", "pull_request_sync")
+#: The broader `pull_request` event would include comments and reviews.
+_EVENTS: Final = ("push", "delete", "pull_request_only", "pull_request_sync", "pull_request_label")
 _NEW_BRANCH_COMMITS: Final = 10  # Gitea compares a new branch with the commit that precedes this many
 _ITEMS_APART: Final = timedelta(seconds=30)  # the most time between the two items of a new branch
 
@@ -72,6 +73,8 @@ class _Side(Model):
 class _Pull(ForgeItem):
     number: int
     title: str = ""
+    draft: bool = False
+    labels: list[ForgeLabel] | None = None
     user: ForgeUser | None = None
     head: _Side
     base: _Side
@@ -201,6 +204,8 @@ class _Repository(RestRepository):
             base=base.ref,
             is_fork=not (pull.has_branch and head.repo is not None and head.repo == base.repo),
             title=pull.title,
+            is_draft=pull.draft,
+            labels=tuple(one.name for one in pull.labels or ()),
             author=pull.user.login if pull.user else "",
             url=f"{self.url}/pulls/{pull.number}",
         )

@@ -15,6 +15,7 @@ from pistage.core.repositories.pushes import Push
 from pistage.core.repositories.settings import Forge
 from pistage.core.repositories.statuses import CommitStatus, StatusState
 from pistage.master.repositories.forges.common import (
+    ForgeLabel,
     ForgeUser,
     RestRepository,
     commit_in,
@@ -57,6 +58,8 @@ class _Side(Model):
 class _Pull(ForgeItem):
     number: int
     title: str = ""
+    draft: bool = False
+    labels: list[ForgeLabel] | None = None
     user: ForgeUser | None = None
     head: _Side
     base: _Side
@@ -179,6 +182,8 @@ class _Repository(RestRepository):
             base=pull.base.ref,
             is_fork=pull.head.repo is None or pull.head.repo != pull.base.repo,
             title=pull.title,
+            is_draft=pull.draft,
+            labels=tuple(one.name for one in pull.labels or ()),
             author=pull.user.login if pull.user else "",
             url=f"{self.url}/pull/{pull.number}",
         )

@@ -78,6 +78,8 @@ class _Event(Model):
 class _Merge(ForgeItem):
     iid: int
     title: str = ""
+    draft: bool = False
+    labels: list[str] | None = None
     author: ForgeUser | None = None
     sha: str | None = None
     source_branch: str
@@ -191,6 +193,8 @@ class _Repository(RestRepository):
             base=merge.target_branch,
             is_fork=merge.is_fork,
             title=merge.title,
+            is_draft=merge.draft,
+            labels=tuple(merge.labels or ()),
             author=merge.author.login if merge.author else "",
             url=f"{self.url}/-/merge_requests/{merge.iid}",
         )

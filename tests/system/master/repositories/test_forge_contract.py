@@ -97,6 +97,11 @@ async def lists_pull_requests_and_trusts_only_branches(site: Site, forge: ForgeA
     first, second = await repository.fetch_pull_requests()
     assert (first.about.base, first.about.title, first.about.author) == ("main", "Merge topic", "bob")
     assert first.about.url.startswith(f"{site.url}/shop/parts/")
+    await site.set_draft("shop/parts", own[0], is_draft=True)
+    for label in ("ci: full", "1.10"):
+        await site.add_label("shop/parts", own[0], label)
+    found = [(one.about.is_draft, one.about.labels) for one in await repository.fetch_pull_requests()]
+    assert found == [(True, ("1.10", "ci: full")), (False, ())]
 
     tree = await asyncio.to_thread(WorkingTree, directory / "clone")
     login = ":".join(await repository.fetch_git_login())

@@ -9,8 +9,8 @@ from __future__ import annotations
 import json
 from typing import Final
 
+from pistage.core import codec, limits
 from pistage.core import commands as c
-from pistage.core import limits
 from pistage.core.commands import versions
 from pistage.core.machine import pull_comments
 from pistage.core.machine.changed_subjects import Subject
@@ -20,7 +20,7 @@ from pistage.core.machine.history import details
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.model import State
-from pistage.core.plans.git import BRANCHES, GitEvent, GitFacts
+from pistage.core.plans.git import BRANCHES, GitEvent, GitFacts, PullRequest
 from pistage.core.reasons import ReasonCode
 from pistage.core.repositories import approval_gates
 from pistage.core.repositories.settings import ForgeKind
@@ -73,6 +73,13 @@ SET base = :base, source_ref = :source_ref, run_id = :run_id, rank = :rank, is_f
 WHERE NOT :is_retry OR base = :base
 """
 _OF_STATUS: Final = "repository_id = :repository_id AND commit_id = :commit AND context = :context"
+# If the run that provides a failed status was deleted, the pull request's current values stand in for its own.
+_CLAIMED_FOR: Final = """
+SELECT IIF(run.id IS NULL, (SELECT head.pull_request FROM head WHERE head.repository_id = ?1 AND head.ref = ?6),
+  json_extract(run.plan, '$.git.pull_request'))
+FROM commit_status LEFT JOIN run ON run.id = run_id
+WHERE commit_status.repository_id = ?1 AND commit_id = ?2 AND context = ?3 AND ref = ?4 AND event = ?5
+"""
 _WITH_OTHER_PROBLEM: Final = """
 SELECT project, name FROM commit_status JOIN repository ON repository.id = repository_id
 WHERE run_id = ? AND commit_status.problem != ?
@@ -143,6 +150,19 @@ def claim(
     elif git.event is not GitEvent.SCHEDULE:  # not for schedules: GitHub allows 1,000 statuses per commit and name
         tx.db.execute(_FOLLOWS_REMOVED, row)
         tx.db.execute(_CLAIM, row)
+
+
+def precedes_edit(tx: Transaction, repository_id: str, git: GitFacts) -> bool:
+    """Return whether a run has been replaced by one for another title, draft state or labels of its pull request.
+
+    Its retry would replace that result again, for example with the pass of a draft.
+    """
+    if (own := git.pull_request) is None or command_version(tx.db) < versions.PULL_REQUEST_EDITS_SINCE:
+        return False
+    key = (repository_id, git.commit, context_of(git), git.ref, git.event, own.ref)
+    (text,) = tx.db.execute(_CLAIMED_FOR, key).fetchone() or (None,)
+    newest: PullRequest = codec.from_json(PullRequest, text) if text else own
+    return newest.number == own.number and own.with_edits_of(newest) != own
 
 
 def note_rollback(tx: Transaction, run_id: str) -> None:

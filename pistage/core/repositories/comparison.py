@@ -5,7 +5,7 @@ The current branches, tags and open pull requests are compared with those that h
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from pistage.core.plans.git import BRANCHES, TAGS, GitEvent, PullRequest
 from pistage.core.repositories.ref_updates import HeadMove
@@ -39,6 +39,10 @@ class RepositoryEvent(Frozen):
     @property
     def is_of_fork(self) -> bool:
         return any(one.is_fork for one in self.pull_requests)
+
+    @property
+    def is_edit(self) -> bool:
+        return self.moves[0].edited_from is not None
 
 
 def heads_of(commits: Mapping[str, str], pull_requests: Iterable[ObservedHead]) -> dict[str, ObservedHead]:
@@ -87,6 +91,19 @@ def events_between(
                 RepositoryEvent(moves=moves, git_ref=git_ref, pull_requests=opened, has_new_base=has_new_base)
             )
     return sorted(events, key=lambda event: event.is_of_fork)
+
+
+def edits_between(pull_requests: Iterable[ObservedHead], seen: Mapping[str, ObservedHead]) -> Iterator[RepositoryEvent]:
+    """Yield an event for each pull request that has a new title, draft state or labels, but no new commit or base.
+
+    The arguments are those of `events_between`.
+    """
+    for one in pull_requests:
+        if (old := one.pull_request) and (head := seen.get(old.ref)) and (now := head.pull_request):
+            about = old.with_edits_of(now)
+            if about != old and (head.commit, now.base) == (one.commit, old.base):
+                move = HeadMove(ref=old.ref, before=one.commit, after=one.commit, pull_request=about, edited_from=old)
+                yield RepositoryEvent(moves=(move,), git_ref=head.git_ref, pull_requests=(about,))
 
 
 def move_to(ref: str, head: ObservedHead, before: str = "") -> HeadMove:

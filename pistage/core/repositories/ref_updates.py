@@ -44,6 +44,9 @@ class HeadMove(Frozen):
 
     `commits` lists the other commits that the update added to a branch, besides `after`. `has_more_commits` is true if
     that list may be incomplete.
+
+    `edited_from` is set if the ref stays at its commit, and only the title, draft state or labels of a pull request
+    have changed. It is that pull request as it was last processed. Pipeline files without a run keep their results.
     """
 
     ref: str
@@ -56,3 +59,4 @@ class HeadMove(Frozen):
     skips: Annotated[tuple[FileSkip, ...] | None, Since(5)] = None
     commits: Annotated[tuple[str, ...], Since(6)] = ()
     has_more_commits: Annotated[bool, Since(6)] = False
+    edited_from: Annotated[PullRequest | None, Since(7)] = None

@@ -20,6 +20,7 @@ from pistage.core.definition.source.event_matching import has_schedule, may_have
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.plan import Plan
+from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.repositories.commits import Commit, StoredCommit
 from pistage.core.repositories.statuses import context_of
 from pistage.core.values.parameters import to_stored
@@ -40,16 +41,19 @@ _NAMELESS: Final = "file"  # fallback for a file whose own name cannot be displa
 _NAME_CHARS_MAX: Final = limits.NAME_CHARS_MAX - 10
 
 
-async def plan_file(planner: Planner, commit: Commit, project: str) -> FileRun | str:
+async def plan_file(
+    planner: Planner, commit: Commit, project: str, scheduled: ScheduledTime | None = None
+) -> FileRun | str:
     """Plan the run that a Git event, such as a push, starts from the pipeline file `commit.git.file`.
 
     If the event starts no run, the reason is returned as a string. Only the event in `commit.git` is considered: a push
-    does not match `on.pull_request`, even if the pushed branch has a pull request.
+    does not match `on.pull_request`, even if the pushed branch has a pull request. `scheduled` is the logical date, if
+    that is not the current time.
 
     An invalid file yields a run that fails. The only PistageError raised is `unavailable`.
     """
     reason = await asyncio.to_thread(reason_for_no_run, commit)
-    submission = submission_of(commit)
+    submission = replace(submission_of(commit), scheduled=scheduled)
     if reason is None and (twin := _twin_of(commit)):
         refusal = f"{commit.git.file}: {twin} has the same status name, which could hide a failure; rename one"
         plan = await _refused(commit.git, submission.text, refusal)

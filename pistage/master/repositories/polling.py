@@ -17,8 +17,16 @@ from pistage.core.machine.repositories.rows import RepositoryStanding, StoredRep
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS
 from pistage.core.repositories.advertisement import read_advertisement
 from pistage.core.repositories.commits import Commit
-from pistage.core.repositories.comparison import ObservedHead, RepositoryEvent, events_between, heads_of, move_to
+from pistage.core.repositories.comparison import (
+    ObservedHead,
+    RepositoryEvent,
+    edits_between,
+    events_between,
+    heads_of,
+    move_to,
+)
 from pistage.core.repositories.pushes import Push, RefSpan
+from pistage.core.repositories.ref_rules import ref_text
 from pistage.core.repositories.settings import ForkRule
 from pistage.core.repositories.untrusted import UntrustedRules
 from pistage.errors import TRANSIENT_CODES, Code, PistageError
@@ -29,6 +37,7 @@ from pistage.master.repositories import event_runs
 from pistage.master.repositories.branch_protection import check_protection
 from pistage.master.repositories.closed_pull_requests import with_closing_runs, with_retirements
 from pistage.master.repositories.commit_reader import CommitReader
+from pistage.master.repositories.edited_pull_requests import EditPlanner
 from pistage.master.repositories.forges.interface import ForgeRepository
 from pistage.master.repositories.listing import HeadLister
 from pistage.master.repositories.mirror import MasterMirror
@@ -104,7 +113,8 @@ class RepositoryPoller:
         sight = await self._sight_of(repository)
         self._sight = sight if is_read else None
         asked = sight.at_forge if self._parts.replica.command_version >= versions.PUSHES_SINCE else None
-        saw = (repository.fence, hashlib.sha256(sight.listing).digest(), hash(sight.pull_requests), asked is None)
+        pulls = (hash(sight.pull_requests), self._knows_edits)
+        saw = (repository.fence, hashlib.sha256(sight.listing).digest(), pulls, asked is None)
         has_moved, doubt = False, None
         if saw != self._compared or repository.standing is not RepositoryStanding.SAME:
             self._compared = None
@@ -279,6 +289,7 @@ class RepositoryPoller:
             reader = replace(reader, were_open=await repository_queries.pull_requests(snapshot, repository.id))
         reader = await self._with_distrust(repository, reader)
         events, unread = events_between(known, reader.seen, reader.were_open), []
+        events += edits_between(reader.were_open, reader.seen) if self._knows_edits else ()
         if reader.at_forge is not None and self._parts.replica.command_version >= versions.POSITIVE_ANSWERS_SINCE:
             reader = await self._with_stored_pushers(repository, reader, events)
         for event in events:
@@ -332,7 +343,7 @@ class RepositoryPoller:
         self._looks_since_restore += 1
         if unread and self._looks_since_restore < _RESTORE_LOOKS_MAX:
             return
-        for event, problem in unread:
+        for event, problem in (one for one in unread if not one[0].is_edit):  # a later poll repeats an edit
             moves = tuple(
                 replace(one, reason=f"it could not be read after the restore: {problem}") for one in event.moves
             )
@@ -374,7 +385,7 @@ class RepositoryPoller:
         command = MoveHeads(repository_id=repository.id, fence=repository.fence, cause=cause, moves=event.moves)
         try:
             moves = await self._planned(repository, reader, event)
-            is_of_pull_request = any(move.ref.startswith(PULL_REQUESTS) for move in moves)
+            is_of_pull_request = not event.is_edit and any(move.ref.startswith(PULL_REQUESTS) for move in moves)
             if is_of_pull_request and self._parts.replica.command_version >= versions.PAUSES_SINCE:
                 async with self._parts.replica.reader.single() as snapshot:
                     previews = await live_previews(snapshot, repository.project, repository.id, PULL_REQUESTS)
@@ -401,7 +412,7 @@ class RepositoryPoller:
             )
         if event.is_of_fork and ignores_forks:
             return [replace(first, reason=_IGNORED)]
-        commits = await reader.read(event)
+        commits = await replace(reader, is_rereading=event.is_edit).read(event)
         if not commits:
             return [replace(first, reason="it names no commit")]
         if commits[0].git.is_of_fork and ignores_forks:  # code from a fork in the merge queue
@@ -414,6 +425,8 @@ class RepositoryPoller:
         is_admitted = not is_counted or self._rate.admits(
             is_of_fork=commits[0].git.is_untrusted, is_tag=first.ref.startswith(TAGS)
         )
+        if not is_admitted and event.is_edit and not event.is_of_fork:
+            raise PistageError(Code.UNAVAILABLE, f"too many events in a minute; edited {ref_text(first.ref)} waits")
         return moves if is_admitted else event_runs.with_failed_runs(moves, _TOO_MANY)
 
     async def _closed(self, repository: StoredRepository, reader: CommitReader, move: HeadMove) -> Sequence[HeadMove]:
@@ -448,7 +461,12 @@ class RepositoryPoller:
         # Tasks may read the base of a pull request, so no task is skipped when the base changes.
         skipper = PathFilter(replica, repository.id, reader.mirror, may_skip=not event.has_new_base)
         finder = ChangeFinder(replica, repository.id, reader, event)
-        return await event_runs.with_runs(planner, repository.project, event.moves, commits, skipper, finder=finder)
+        moves = list(event.moves)
+        if not event.is_edit:
+            moves = await event_runs.with_runs(planner, repository.project, moves, commits, skipper, finder=finder)
+        if self._knows_edits and moves[0].pull_request is not None:
+            moves = await EditPlanner(replica, planner, repository, reader, event, skipper).with_runs(moves, commits[0])
+        return moves
 
 
 class _Sight(Frozen, kw_only=False):

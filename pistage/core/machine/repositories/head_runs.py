@@ -37,6 +37,10 @@ _CLOSING_RUNS: Final = f"""
 SELECT id FROM run WHERE project = ? AND state IN ('pending', 'queued', 'running') AND cancel_reason IS NULL
 AND +repository_id = ? AND +git_ref = ? AND +git_event = '{GitEvent.PULL_REQUEST_CLOSED}' ORDER BY +id
 """
+_REPEATED_RUNS: Final = """
+SELECT id FROM run INDEXED BY run_by_commit WHERE project = ? AND git_commit = ? AND git_file = ? AND repository_id = ?
+AND git_ref = ? AND git_event = ? AND state IN ('pending', 'queued', 'running') AND cancel_reason IS NULL ORDER BY id
+"""
 _RESTORED: Final = "it is newer than the backup that was restored, and may have run already; a retry runs it"
 
 
@@ -56,6 +60,10 @@ def make_runs_of(
     if not move.after:
         artifacts_and_caches.remove_caches_of(tx, repository.project, repository.id, move.ref)
     for run in move.runs:
+        if move.edited_from is not None and (git := run.plan.git) is not None:
+            same = (repository.project, git.commit, git.file, repository.id, git.ref, git.event)
+            for (run_id,) in tx.db.execute(_REPEATED_RUNS, same).fetchall():
+                cancellation.cancel_outdated(tx, run_id, _changed(move.edited_from.ref, "edited"))
         _make(tx, repository, run, causes)
     return [run.run_id for run in move.runs]
 

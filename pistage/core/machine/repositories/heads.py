@@ -5,6 +5,7 @@ Each ref update is applied exactly once, in the transaction that creates its run
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from typing import Final, assert_never
 
@@ -32,6 +33,8 @@ INSERT OR REPLACE INTO head (
 VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, (SELECT layers_removed_at FROM head WHERE repository_id = ?1 AND ref = ?2))
 """
 _SET_CAUSES: Final = "UPDATE head SET causes = ? WHERE repository_id = ? AND ref = ?"
+_BEFORE_EDIT: Final = "SELECT commit_id, pull_request, skips, causes FROM head WHERE repository_id = ? AND ref = ?"
+_EDIT: Final = "UPDATE head SET pull_request = ?, skips = ? WHERE repository_id = ? AND ref = ?"
 _NOTE: Final = """
 UPDATE repository SET default_branch = COALESCE(?, default_branch), problem = COALESCE(?, problem),
   is_lost = COALESCE(?, is_lost), is_restored = is_restored AND NOT ?
@@ -85,6 +88,9 @@ def _move(tx: Transaction, repository: StoredRepository, command: c.MoveHeads) -
     if not repository.has_heads or repository.fence != command.fence:
         raise _changed()
     for move in command.moves:
+        if move.edited_from is not None:
+            _edit(tx, repository, move, command.cause)
+            continue
         commit, base = tx.db.execute(_PLACE, (repository.id, move.ref)).fetchone() or ("", None)
         is_repeat = (
             move.skips is not None and move.pull_request and (commit, base) == (move.after, move.pull_request.base)
@@ -101,6 +107,20 @@ def _move(tx: Transaction, repository: StoredRepository, command: c.MoveHeads) -
         made = make_runs_of(tx, repository, move, found)
         if made or move.reason:
             _record(tx, repository, command.cause, move, made)
+
+
+def _edit(tx: Transaction, repository: StoredRepository, move: c.HeadMove, cause: str) -> None:
+    """Apply the edit of a pull request to its own ref or to its branch. The runs have the causes of the first ones."""
+    key = (repository.id, move.ref)
+    commit, stored, skips, causes = tx.db.execute(_BEFORE_EDIT, key).fetchone() or ("", None, None, None)
+    if commit != move.after or (stored and codec.from_json(PullRequest, stored) != move.edited_from):
+        raise _changed()
+    files = {run.plan.git.file for run in move.runs if run.plan.git is not None}
+    skips = skips and codec.canonical_json({file: one for file, one in json.loads(skips).items() if file not in files})
+    tx.db.execute(_EDIT, (move.pull_request and codec.to_json(PullRequest, move.pull_request), skips, *key))
+    if move.runs:
+        found = push_attribution.of_past_commit(tx.db, *key, commit) if causes else _causes_of(tx, repository, move)
+        _record(tx, repository, cause, move, make_runs_of(tx, repository, move, found))
 
 
 def _causes_of(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> Causes | None:

@@ -131,6 +131,9 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
             f"{name}#{old_number} has nothing to try again: {plan.refusal}",
             hint=f"once that is fixed: {again}",
         )
+    if plan.git is not None and not is_apart and commit_statuses.precedes_edit(tx, repository_id, plan.git):
+        message = f"{name}#{old_number} was planned before its pull request was edited"
+        raise PistageError(Code.CONFLICT, message, hint="retry the newest run of its commit, or push a new commit")
     plan = replace(plan, concurrency=None) if is_apart else plan
     origin, draft = admit_retry(tx, command, plan)
     number = take_numbers(tx, origin.project, name, 1)

@@ -49,8 +49,11 @@ HOOK_PATH: Final = "/hooks/repositories/"
 _WAKE_PATH: Final = "/raft/v1/wake"
 _LEADER_WAIT_S: Final = 2.0  # Gitea waits five seconds for a response
 _DUMMY_SECRET: Final = "\0" * 32  # used for unknown repositories, so that timing does not reveal which exist
-#: The `pull_request` actions that can change a ref. GitHub also sends the event for labels and reviewers.
-_MOVING_ACTIONS: Final = frozenset({"", "opened", "reopened", "closed", "edited", "synchronize", "synchronized"})
+#: The `pull_request` actions that can start a run. GitHub also sends the event for assignees and reviewers.
+_MOVING_ACTIONS: Final = frozenset(
+    {"", "opened", "reopened", "closed", "edited", "synchronize", "synchronized"}
+    | {"ready_for_review", "converted_to_draft", "labeled", "unlabeled", "label_updated", "label_cleared"}
+)
 _WORD_CHARS_MAX: Final = 100
 
 
@@ -160,7 +163,7 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
 
 
 def _wake_of(repository: StoredRepository, delivery: Delivery) -> _Wake | None:
-    """Convert a webhook delivery to a request to poll its repository, or return None if its event cannot change a ref.
+    """Convert a webhook delivery to a request to poll its repository, or return None if its event cannot start a run.
 
     Large payloads are not parsed.
     """

@@ -7,7 +7,7 @@ from typing import Final, Literal
 from pistage.core import codec
 from pistage.core.machine.push_attribution import PUSHER
 from pistage.core.machine.repositories.rows import COLUMNS, StoredRepository
-from pistage.core.plans.git import PullRequest
+from pistage.core.plans.git import GitFacts, PullRequest
 from pistage.core.repositories.comparison import ObservedHead
 from pistage.core.repositories.pushes import RefSpan
 from pistage.master.state.database import Snapshot
@@ -38,6 +38,15 @@ SELECT COUNT(*) > 0 OR EXISTS (SELECT 1 FROM repository_event WHERE repository_i
        COUNT(is_untrusted) > 0
 FROM run INDEXED BY run_by_commit WHERE project = (SELECT project FROM repository WHERE id = ?1) AND git_commit = ?3
 AND repository_id = ?1 AND git_ref = ?2 AND (git_event != 'manual' OR is_untrusted IS NULL)
+"""
+
+_CONTEXTS: Final = """
+SELECT json_extract(plan, '$.git') FROM run INDEXED BY {index}
+WHERE project = ?1 AND repository_id = ?2 AND repository = ?3 AND git_ref = ?4 AND git_file = ?5 AND git_event = ?6
+"""
+_LAST_CONTEXT: Final = f"""
+SELECT COALESCE(({_CONTEXTS.format(index="run_by_commit")} AND git_commit = ?7 ORDER BY id DESC LIMIT 1),
+                ({_CONTEXTS.format(index="run_by_file")} ORDER BY id DESC LIMIT 1))
 """
 
 
@@ -106,6 +115,14 @@ async def past_of_commit(snapshot: Snapshot, repository_id: str, ref: str, commi
     """
     ((was_head, was_untrusted),) = await snapshot.rows(_PAST, (repository_id, ref, commit))
     return bool(was_head), bool(was_untrusted)
+
+
+async def last_context(snapshot: Snapshot, repository: StoredRepository, git: GitFacts) -> GitFacts | None:
+    """Return the Git context of the newest run with the ref, file and event of `git`, at its commit if there is one."""
+    key = (repository.project, repository.id, repository.name, git.ref, git.file, git.event, git.commit)
+    text = await snapshot.value(_LAST_CONTEXT, key)
+    found: GitFacts | None = text and codec.from_json(GitFacts, text)
+    return found
 
 
 async def pull_requests(snapshot: Snapshot, repository_id: str) -> tuple[ObservedHead, ...]:

@@ -255,7 +255,7 @@ async def test_only_a_signed_delivery_about_refs_triggers_a_poll(
     assert await forge.deliver(url, ada, push, "another secret") == 403
     assert await forge.deliver(f"{url}-none", ada, push, secret) == 403
     assert await forge.deliver(f"{url}?project=none", ada, push, secret) == 403
-    assert await forge.deliver(url, ada | {"action": "labeled"}, pull, secret) == 202
+    assert await forge.deliver(url, ada | {"action": "assigned"}, pull, secret) == 202
     assert woken == []
     for payload, headers in ((ada, push), (ada | {"action": "opened"}, pull), ([1], push), ({"sender": 1}, {})):
         assert await forge.deliver(url, payload, headers, secret) == 202
@@ -265,6 +265,10 @@ async def test_only_a_signed_delivery_about_refs_triggers_a_poll(
         ("delivery: push", ""),
         ("delivery", ""),
     ]
+    for action in ("ready_for_review", "converted_to_draft", "labeled", "unlabeled", "label_updated", "label_cleared"):
+        woken.clear()
+        assert await forge.deliver(url, ada | {"action": action}, pull, secret) == 202
+        assert woken == [("delivery: pull_request", "")]
 
     # Without a webhook there is no secret, and an empty token must not match.
     await add_repository(api, PATH, poll_s=60)

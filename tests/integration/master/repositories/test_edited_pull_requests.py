@@ -1,0 +1,218 @@
+"""Tests of the runs that an edit of a pull request's title, draft state or labels repeats."""
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from pistage import wire
+from pistage.core import commands as c
+from pistage.core import limits
+from pistage.core.commands import versions
+from pistage.core.plans.git import GitEvent, PullRequest
+from pistage.core.plans.plan import Plan
+from pistage.core.repositories.settings import Repository
+from pistage.errors import PistageError
+from tests.support import nightly
+from tests.support.forges.drafts import PIPELINE, check_drafts_and_labels
+from tests.support.forges.github import FakeGitHub
+from tests.support.forges.gitlab import FakeGitLab
+from tests.support.forges.previews import some_previews
+from tests.support.forges.servers import a_forge, be_patient
+from tests.support.forges.site import FakeForge
+from tests.support.git.watched import FILE, Watched, a_watched
+from tests.support.master.users import propose
+
+READY = "not .git.pull_request.is_draft"
+
+
+def a_file(on: str = "pull_request", when: str = READY, more: str = "") -> str:
+    return f'on: {on}\nimage: alpine\ntasks:\n  unit: {{run: x}}\n  slow: {{when: "{when}", run: x, {more}}}\n'
+
+
+async def open_draft(watched: Watched, files: dict[str, str] | None = None, *, is_fork: bool = False) -> list[Plan]:
+    """Push the branch `topic` and open the draft 7, so that one poll finds both."""
+    watched.tree.git("switch", "-c", "topic")
+    commit = watched.tree.commit(files)
+    if is_fork:
+        watched.tree.git("switch", "--detach")
+        watched.tree.git("update-ref", "refs/pull/7/head", commit)
+        watched.tree.git("branch", "-D", "topic")
+    watched.forge.open(7, "topic", commit, is_fork=is_fork)
+    return await edit(watched, is_draft=True)
+
+
+async def edit(watched: Watched, **values: Any) -> list[Plan]:
+    listed = watched.forge.pull_requests[7]
+    watched.forge.pull_requests[7] = replace(listed, about=replace(listed.about, **values))
+    return await watched.look()
+
+
+async def newest_tasks(watched: Watched) -> list[str]:
+    """Return the tasks that the newest run does not skip."""
+    newest = "SELECT id FROM run ORDER BY rowid DESC LIMIT 1"
+    rows = await watched.rows(f"SELECT name FROM task WHERE run_id = ({newest}) AND state != 'skipped' ORDER BY position")
+    return [name for (name,) in rows]
+
+
+async def set_rules(watched: Watched, **settings: Any) -> None:
+    repository = Repository(url=watched.forge.remote.url, forge="git", path="shop/prices", **settings)
+    about = {"project": "default", "owner": "cluster", "name": "shop/prices"}
+    await propose(watched.api, c.PutRepository(**about, id=wire.new_id(), repository=repository))
+
+
+@pytest.mark.parametrize("kind", [FakeGitHub, *nightly.only(FakeGitLab)])
+@pytest.mark.real_clock("the agent runs steps as real processes")
+async def test_a_check_that_skipped_work_for_a_draft_does_not_stay_green(
+    kind: type[FakeForge], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    be_patient(monkeypatch)
+    async with a_forge(kind, tmp_path / "forge") as forge, some_previews(forge, tmp_path, PIPELINE) as previews:
+        await check_drafts_and_labels(previews)
+
+
+async def test_only_the_files_whose_plan_an_edit_alters_run_again(tmp_path: Path) -> None:
+    head = "on: pull_request\nimage: alpine\n"
+    files = {
+        ".pistage/label.yaml": a_file(when="'full' in .git.pull_request.labels"),
+        ".pistage/title.yaml": head + "env: {TITLE: '{{ .git.pull_request.title }}'}\nrun: x",
+        ".pistage/caption.yaml": head + "title: '{{ .git.pull_request.title }}'\nrun: x",
+        ".pistage/base.yaml": head + "run: x {{ .git.pull_request.base_commit }} {{ .schedule.at }}",
+        ".pistage/invalid.yaml": head + "tasks: 1",
+    }
+    async with a_watched(tmp_path, a_file()) as watched:
+
+        async def repeated(**values: Any) -> list[str]:
+            return [Path(plan.git.file).stem for plan in await edit(watched, **values)]
+
+        assert [plan.git.file for plan in await open_draft(watched, files) if plan.refusal] == [".pistage/invalid.yaml"]
+        assert await repeated(labels=("docs",)) == []
+        assert await repeated(labels=("docs", "full")) == ["label"]
+        assert await repeated(title="New") == ["title"]
+        watched.tree.git("branch", "-f", "main", "topic")  # even the merge base moves
+        assert await repeated(author="renamed") == []
+        assert await repeated(is_draft=False) == ["ci"]
+        assert await newest_tasks(watched) == ["unit", "slow"]
+        assert await repeated() == []
+        cancelled = await watched.rows("SELECT git_file FROM run WHERE state = 'cancelled' ORDER BY git_file")
+        assert cancelled == [(FILE,), (".pistage/label.yaml",), (".pistage/title.yaml",)]
+
+
+async def test_the_base_commit_is_the_merge_base(tmp_path: Path) -> None:
+    async with a_watched(tmp_path, a_file()) as watched:
+        tree = watched.tree
+        tree.git("switch", "-c", "next")
+        base = tree.commit(message="Base")
+        tree.git("switch", "-c", "topic")
+        watched.forge.open(7, "topic", tree.commit(), base="next")
+        tree.git("branch", "-f", "next", tree.git("commit-tree", "-m", "Later", "-p", base, "HEAD^{tree}"))
+        tree.git("branch", "zoo", tree.git("commit-tree", "-m", "Unknown to the mirror", "-p", base, "HEAD^{tree}"))
+        watched.forge.open(8, "topic", tree.git("rev-parse", "HEAD"), base="zoo")
+        tree.git("branch", "alone", tree.git("commit-tree", "-m", "Unrelated", "HEAD^{tree}"))
+        watched.forge.open(9, "topic", tree.git("rev-parse", "HEAD"), base="alone")
+        assert [plan.git.pull_request.base_commit for plan in await watched.look()] == [base, base, ""]
+
+
+async def test_the_replaced_run_cannot_be_retried(tmp_path: Path) -> None:
+    async with a_watched(tmp_path, a_file()) as watched:
+
+        async def retry(run_id: str) -> tuple[int, Any]:
+            return await watched.api.call("POST", f"/api/v1/runs/{run_id}/retry", json={})
+
+        await open_draft(watched)
+        await edit(watched, is_draft=False)
+        await edit(watched, title="New")
+        [(draft,), (ready,)] = await watched.rows("SELECT id FROM run ORDER BY rowid")
+        assert (await watched.api.ended(draft))["reason"] == "pull request 7 was edited"
+        status, refusal = await retry(draft)
+        assert (status, "was planned before its pull request was edited" in refusal["detail"]) == (409, True)
+        await propose(watched.api, c.CancelRun(run_id=ready, owner="cluster", reason="by hand"))
+        status, again = await retry(ready)
+        assert status == 201
+        await propose(watched.api, c.CancelRun(run_id=again["id"], owner="cluster", reason="by hand"))
+        assert (await watched.api.call("DELETE", f"/api/v1/runs/{again['id']}"))[0] < 300
+        assert (await retry(draft))[0] == 409
+
+
+@pytest.mark.parametrize("on", ["[push, pull_request]", *nightly.only("push")])
+async def test_the_run_of_a_push_is_repeated_as_a_push_with_the_changes_of_the_whole_branch(
+    tmp_path: Path, on: str
+) -> None:
+    async with a_watched(tmp_path, a_file(on, more="changed: [src]")) as watched:
+        await open_draft(watched, {"src/a": ""})
+        watched.tree.commit({"README": ""})
+        await watched.look()
+        [plan] = await edit(watched, is_draft=False)
+        assert (plan.git.event, plan.git.branch, await newest_tasks(watched)) == ("push", "topic", ["unit", "slow"])
+        assert await edit(watched, title="New") == []
+        listed = watched.forge.pull_requests.pop(7)
+        await watched.look()
+        watched.forge.pull_requests[7] = listed
+        assert GitEvent.PUSH in [plan.git.event for plan in await edit(watched, is_draft=True)]
+
+
+async def test_a_pull_request_that_is_opened_after_a_push_never_repeats_that_push(tmp_path: Path) -> None:
+    async with a_watched(tmp_path, a_file("[push, pull_request]")) as watched:
+        watched.tree.git("switch", "-c", "release")
+        commit = watched.tree.commit()
+        assert len(await watched.look()) == 1
+        watched.forge.open(7, "release", commit)
+        for is_draft in (True, False):
+            assert [plan.git.event for plan in await edit(watched, is_draft=is_draft)] == ["pull_request"]
+
+
+async def test_a_fork_needs_a_new_approval_and_stays_a_fork(tmp_path: Path) -> None:
+    async with a_watched(tmp_path, a_file()) as watched:
+        await open_draft(watched, is_fork=True)
+        [(first,)] = await watched.rows("SELECT id FROM run")
+        assert (await watched.api.call("POST", f"/api/v1/runs/{first}/approve", json={"task": "approval"}))[0] == 200
+        await edit(watched, is_draft=False)
+        found = await watched.rows("SELECT is_untrusted, approval.state FROM run JOIN approval ON id = run_id ORDER BY id")
+        assert found == [(1, "approved"), (1, "waiting")]
+
+
+async def test_an_untrusted_commit_stays_untrusted_and_keeps_its_starters(tmp_path: Path) -> None:
+    async with a_watched(tmp_path, a_file()) as watched:
+        await set_rules(watched, untrusted_branches=("topic",))
+        await open_draft(watched)
+        await set_rules(watched)
+        await edit(watched, is_draft=False)
+        first, second = await watched.rows("SELECT is_untrusted, causes FROM run ORDER BY rowid")
+        assert first[0] and first[1] and first == second
+
+
+async def test_an_edit_waits_for_the_rate_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with a_watched(tmp_path, a_file()) as watched:
+        await open_draft(watched)
+        with monkeypatch.context() as patch, pytest.raises(PistageError, match="edited pull request 7 waits"):
+            patch.setattr(limits, "EVENTS_A_MINUTE_MAX", 0)
+            await edit(watched, is_draft=False)
+        assert [plan.refusal for plan in await watched.look()] == [""]
+
+
+async def test_an_edit_that_was_planned_from_outdated_values_is_rejected(tmp_path: Path) -> None:
+    async with a_watched(tmp_path, a_file()) as watched:
+        [plan] = await open_draft(watched)
+        old, commit = PullRequest(number=7, branch="topic", base="main", is_fork=False), plan.git.commit
+        new = replace(old, title="New")
+        move = c.HeadMove(ref=old.ref, before=commit, after=commit, pull_request=new, edited_from=old)
+        [(fence,)] = await watched.rows("SELECT fence FROM repository")
+        command = c.MoveHeads(repository_id=watched.id, fence=fence, cause="a poll", moves=(move,))
+        with pytest.raises(PistageError, match="changed just now"):
+            await propose(watched.api, command)
+        await propose(watched.api, replace(command, moves=(replace(move, edited_from=replace(old, is_draft=True)),)))
+
+
+async def test_an_upgrade_repeats_only_what_an_earlier_edit_has_altered(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    newest, by_title = versions.NEWEST, a_file(when="not (.git.pull_request.title | starts_with('WIP'))")
+    monkeypatch.setattr(versions, "NEWEST", 6)
+    async with a_watched(tmp_path, a_file(when=".git.pull_request")) as watched:
+        plans = await open_draft(watched, {".pistage/title.yaml": by_title})
+        assert [plan.git.pull_request.is_draft for plan in plans] == [False, False]
+        assert await edit(watched, title="WIP", labels=("docs",)) == []
+        monkeypatch.setattr(versions, "NEWEST", newest)
+        await propose(watched.api, c.RaiseVersion(command_version=newest))
+        assert [plan.git.file for plan in await watched.look()] == [".pistage/title.yaml"]

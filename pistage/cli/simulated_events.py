@@ -22,10 +22,13 @@ if TYPE_CHECKING:
 
 
 def event_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add `--event` and `--like` to a command."""
+    """Add `--event`, `--draft`, `--pr-label` and `--like` to a command."""
+    draft = click.option("--draft", "is_draft", is_flag=True, help="Make the simulated pull request a draft.")
+    text = "Add a label to the simulated pull request; repeatable."
+    label = click.option("--pr-label", "labels", multiple=True, metavar="NAME", help=text)
     like = click.option("--like", metavar="RUN", help="Use the event, branch, tag and pull request of an earlier run.")
     text = "Simulate an event for the files in .pistage/, such as push:main, tag:v1.0 or pull_request."
-    return click.option("--event", metavar="EVENT[:NAME]", help=text)(like(function))
+    return click.option("--event", metavar="EVENT[:NAME]", help=text)(draft(label(like(function))))
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,9 +39,12 @@ class EventChoice:
     run: Run | None = None
     context: SimulatedEvent | None = None
     file: str | None = None
+    is_draft: bool = False
+    labels: tuple[str, ...] = ()
 
     def applied_to(self, commit: Commit) -> Commit:
         """Return the working tree `commit` with the chosen event. Raises PistageError `usage`."""
+        from pistage.cli.local.working_tree import merge_base
         from pistage.core.plans.git import GitEvent, SimulatedEvent
         from pistage.value import replace
 
@@ -51,6 +57,10 @@ class EventChoice:
             simulated = SimulatedEvent.of(GitEvent(kind), name, commit.git)
             if not (simulated.branch or simulated.tag or simulated.pull_request):
                 raise PistageError(Code.USAGE, f"--event {kind} needs a name", hint=f"write --event {kind}:NAME")
+            if (about := simulated.pull_request) is not None:
+                base = merge_base(commit.git, about.base) if kind == GitEvent.PULL_REQUEST else ""
+                about = replace(about, is_draft=self.is_draft, labels=self.labels, base_commit=base)
+                simulated = replace(simulated, pull_request=about)
         return replace(commit, git=replace(commit.git, simulated=simulated))
 
     def skipped_failures(self, run: Run, only: Sequence[str]) -> Iterator[str]:
@@ -83,15 +93,25 @@ def confirm_effects(plan: Mapping[str, Any]) -> None:
             raise PistageError(Code.USAGE, message, hint="choose other tasks with --only, or confirm with --yes")
 
 
-def choose_event(event: str | None, like: str | None, config: Config[ClientConfig], *, is_in_tree: bool) -> EventChoice:
-    """Check the two options, and fetch the run that `like` names. Raises PistageError."""
+def choose_event(
+    event: str | None,
+    like: str | None,
+    config: Config[ClientConfig],
+    *,
+    is_in_tree: bool,
+    is_draft: bool = False,
+    labels: Sequence[str] = (),
+) -> EventChoice:
+    """Check the options, and fetch the run that `like` names. Raises PistageError."""
+    if (is_draft or labels) and not (event or "").startswith("pull_request"):
+        raise PistageError(Code.USAGE, "--draft and --pr-label need a pull request", hint="write --event pull_request")
     if event is not None and like is not None:
         raise PistageError(Code.USAGE, "--event and --like both choose the event", hint="omit one of them")
     if (event is not None or like is not None) and not is_in_tree:
         message = "--event and --like apply only to files in .pistage/ of a Git working tree"
         raise PistageError(Code.USAGE, message, hint="name such a file, and omit --branch, --tag and --commit")
     if like is None:
-        return EventChoice(event)
+        return EventChoice(event, is_draft=is_draft, labels=tuple(sorted(set(labels))))
     from pistage.cli.connection import call_cluster
 
     return call_cluster(config, lambda client: _fetch_choice(client, like))

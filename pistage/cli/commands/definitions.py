@@ -64,9 +64,12 @@ def lint_verb(
     config: Config[ClientConfig],
     event: str | None = None,
     like: str | None = None,
+    is_draft: bool = False,
+    labels: tuple[str, ...] = (),
 ) -> int:
     files = files or _files_of_tree()
-    choice = choose_event(event, like, config, is_in_tree=not (event or like) or all(map(tree_of, files)))
+    is_in_tree = not (event or like) or all(map(tree_of, files))
+    choice = choose_event(event, like, config, is_in_tree=is_in_tree, is_draft=is_draft, labels=labels)
     look_up = pipeline_files.local_actions(actions)
     if actions is None:
         from pistage.cli.cluster_actions import approver_warnings, with_cluster_actions
@@ -215,10 +218,12 @@ def plan_verb(
     config: Config[ClientConfig],
     event: str | None = None,
     like: str | None = None,
+    is_draft: bool = False,
+    labels: tuple[str, ...] = (),
 ) -> int:
     given = pipeline_files.parameters(pairs, with_files)
     tree = tree_of(target)
-    choice = choose_event(event, like, config, is_in_tree=tree is not None)
+    choice = choose_event(event, like, config, is_in_tree=tree is not None, is_draft=is_draft, labels=labels)
     if tree is None:
         assert target is not None, "without a target, tree_of returns a tree or raises"
         body = pipeline_files.submission(target, parameters=given, start_node=start_node)

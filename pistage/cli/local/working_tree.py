@@ -8,17 +8,19 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from pistage.config.local_mounts import tree_name
 from pistage.core import codec, limits
 from pistage.core.definition.source.event_matching import has_schedule, reason_for_no_run
-from pistage.core.plans.git import GitEvent, GitFacts, PullRequest, SimulatedEvent
+from pistage.core.plans.git import BRANCHES, GitEvent, GitFacts, PullRequest, SimulatedEvent
 from pistage.core.repositories.commits import DIRECTORY, ENDINGS, IS_A_LINK, Commit, check_file_limits, unreadable
 from pistage.core.values.text import NoTextError, decode_text
 from pistage.errors import Code, PistageError
 from pistage.files import decoded, read_bytes
+from pistage.git.program import GitError
 from pistage.git.user_git import run_git_in_tree
 from pistage.value import replace
 
@@ -57,6 +59,15 @@ def list_ignored(top: Path, *paths: str) -> list[str]:
     """Return the untracked files at or below `paths` that Git ignores, relative to the working tree at `top`."""
     words = ("ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--", *paths)
     return asyncio.run(run_git_in_tree(top, *words, timeout_s=_GIT_S)).decode(errors="replace").split("\0")[:-1]
+
+
+def merge_base(git: GitFacts, branch: str) -> str:
+    """Return the merge base of a working tree's commit and `branch`, at `origin` if possible, or "" if it has none."""
+    for ref in (f"refs/remotes/origin/{branch}", BRANCHES + branch):
+        with suppress(GitError):
+            found = asyncio.run(run_git_in_tree(Path(git.directory), "merge-base", ref, "HEAD", timeout_s=_GIT_S))
+            return found.decode().strip()
+    return ""
 
 
 def with_name(commit: Commit, agent_dir: Path) -> Commit:

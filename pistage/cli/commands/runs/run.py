@@ -94,6 +94,8 @@ def run_verb(
     only: tuple[str, ...] = (),
     event: str | None = None,
     like: str | None = None,
+    is_draft: bool = False,
+    labels: tuple[str, ...] = (),
     is_confirmed: bool = False,
     is_now: bool,
     mounts: tuple[dict[str, object], ...],
@@ -117,7 +119,7 @@ def run_verb(
     more |= {"only": list(only)} if only else {}
     chosen = {key: value for key, value in ref.items() if value is not None}
     tree = None if chosen else tree_of(target)
-    choice = choose_event(event, like, config, is_in_tree=tree is not None)
+    choice = choose_event(event, like, config, is_in_tree=tree is not None, is_draft=is_draft, labels=labels)
     more |= {"untrusted": True} if is_untrusted or (choice.run and choice.run.get("is_untrusted")) else {}
     if chosen:
         from pistage.cli.commands.repositories.manual_runs import run_and_follow

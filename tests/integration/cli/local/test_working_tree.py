@@ -230,10 +230,32 @@ def test_an_event_selects_the_files_that_it_would_start(capsys: Captured, event:
     assert [one["file"] for one in json.loads(capsys.readouterr().out)] == [f".pistage/{name}.yaml"]
 
 
+def test_a_simulated_pull_request_has_a_draft_state_labels_and_a_base_commit(
+    tree: WorkingTree, capsys: Captured
+) -> None:
+    values = " ".join(f"{{{{ .git.pull_request.{one} }}}}" for one in ("is_draft", "labels | join", "base_commit"))
+    base = tree.commit({".pistage/ci.yaml": f"on: pull_request\nimage: alpine\nenv: {{A: '<{values}>'}}\nrun: x"})
+    tree.git("update-ref", "refs/remotes/origin/main", base)
+    ahead = tree.commit()
+    tree.git("switch", "-c", "topic")
+    tree.git("branch", "next")
+    tree.commit()
+    for words, expected in {
+        "pull_request --draft --pr-label b --pr-label a": f"<true ab {base}>",
+        "pull_request:next": f"<false  {ahead}>",
+    }.items():
+        assert execute(["plan", "-o", "json", "--event", *words.split()]) == 0
+        assert expected in capsys.readouterr().out
+    assert (execute(["lint"]), "warning" in "".join(capsys.readouterr())) == (0, False)
+    assert (execute(["plan", "--event", "pull_request:none"]), "has no value" in capsys.readouterr().err) == (2, True)
+
+
 @pytest.mark.usefixtures("tree")
 @pytest.mark.parametrize(
     ("words", "message"),
     [
+        ("lint --draft", "write --event pull_request"),
+        ("run --event push --pr-label a", "write --event pull_request"),
         ("lint --event pr", "the events are push, tag"),
         ("plan --event tag", "write --event tag:NAME"),
         ("plan --event push --like CI", "omit one of them"),

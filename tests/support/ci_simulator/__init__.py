@@ -12,6 +12,8 @@ commit's files (`contents`), so the `oracle` knows the correct result without as
     files    no task runs without its input artifact
     trust    a fork's code runs untrusted, even in the merge queue
 
+`--drafts` (`drafting_world`) also edits pull requests, with tasks that drafts skip.
+
 `--deploys` (`deploying_world`) adds the real deployer and two agents. `environments` then checks:
 
     overlap    no two deployments overlap; one lasts from its assignment until its agent has stopped it

@@ -13,6 +13,7 @@ from tests.support.scheduler_simulator.mutants import print_table
 
 _MODES = {
     "deploys": "deployments",
+    "drafts": "edited pull requests",
     "reuse": "reused results",
     "pipelines": "generated pipelines",
     "releases": "generated pipelines that deploy and test",

@@ -14,6 +14,7 @@ _CONDITIONS = {
     "push": ".git.event == 'push'",
     "on main": ".git.branch == 'main'",
     "into main": ".git.pull_request.base == 'main'",
+    "ready": ".git.event == 'pull_request' and not .git.pull_request.is_draft",
 }
 
 
@@ -23,6 +24,7 @@ class Occasion:
 
     event: str
     name: str
+    is_draft: bool = False
 
 
 @dataclass(frozen=True)
@@ -47,7 +49,9 @@ class TaskModel:
 
     def applies(self, occasion: Occasion) -> bool:
         wanted = {"on main": Occasion("push", "main"), "into main": Occasion("pull_request", "main")}
-        return self.when in {"", occasion.event} or wanted.get(self.when) == occasion
+        if self.when == "ready":
+            return occasion.event == "pull_request" and not occasion.is_draft
+        return self.when in {"", occasion.event} or wanted.get(self.when) == replace(occasion, is_draft=False)
 
     def written(self) -> dict[str, object]:
         task: dict[str, object] = {"run": f"{self.command} {{{{ .git.short_commit }}}}"}

@@ -159,5 +159,6 @@ class Oracle:
                 heads.add(HeadModel(ref, commit, Occasion("pull_request", ref.removeprefix(QUEUE).split("/")[0])))
             if ref.startswith(TAGS):
                 heads.add(HeadModel(ref, commit, Occasion("tag", ref.removeprefix(TAGS))))
-        pulls = forge.pulls.values()
-        return heads | {HeadModel(one.ref, forge.head_of(one), Occasion("pull_request", one.base)) for one in pulls}
+        for one in forge.pulls.values():
+            heads.add(HeadModel(one.ref, forge.head_of(one), Occasion("pull_request", one.base, one.is_draft)))
+        return heads

@@ -12,6 +12,7 @@ from unittest import mock
 
 from pistage.git import program
 from tests.support.ci_simulator.deploying_world import DeployingWorld
+from tests.support.ci_simulator.drafting_world import DraftingWorld
 from tests.support.ci_simulator.generated.calling_world import calling_world
 from tests.support.ci_simulator.generated.previewing_world import PreviewingWorld
 from tests.support.ci_simulator.generated.releasing_world import ReleasingWorld
@@ -25,6 +26,7 @@ EVENTS = 250  # per seed
 _WORLDS = {
     "": World,
     "deploys": DeployingWorld,
+    "drafts": DraftingWorld,
     "reuse": ReusingWorld,
     "pipelines": GeneratingWorld,
     "releases": ReleasingWorld,

@@ -209,6 +209,14 @@ def test_a_retired_preview_stays_removed_and_a_used_one_is_never_retired() -> No
     assert nightly.idle(report.reached, PREVIEWED_BY_4, 1) == {}
 
 
+@pytest.mark.nightly("tests/integration/master/repositories/test_edited_pull_requests.py")
+@pytest.mark.timeout(3_600)
+def test_a_ready_pull_request_is_green_only_if_the_tasks_that_drafts_skip_have_passed() -> None:
+    report = runs.run(range(12), mode="drafts")
+    assert report.failures == []
+    assert nightly.idle(report.reached, {"marked ready": 30, "relabeled": 30, "green": 300}, 1) == {}
+
+
 def test_the_reference_interpreter_imports_nothing_of_pistage() -> None:
     code = (
         "import sys, tests.support.ci_simulator.generated.reference; print([m for m in sys.modules if 'pistage' in m])"

@@ -51,6 +51,7 @@ def _pull_facts(is_pull: str) -> Iterator[tuple[str, Term]]:
     """Yield the properties that describe a pull request, for the runs in which the condition `is_pull` holds."""
     yield from ((names, planned_text(f"{text} if {is_pull} else ''", variable)) for names, text, variable in _OF_PULL)
     yield "event.pull_request.head.repo.fork", planned_condition(f"{is_pull} and .git.pull_request.is_fork")
+    yield "event.pull_request.draft", planned_condition(f"{is_pull} and .git.pull_request.is_draft")
     yield "event.pull_request", PlannedTerm(is_pull, is_pull)
 
 
@@ -76,6 +77,7 @@ _NAMED: Final[Sequence[tuple[str, Term]]] = (
     ("event.repository.html_url", planned_text(".git.url")),
     ("server_url", planned_text(".git.url | replace('/' ~ .git.repository, '') if .git.url else ''")),
     ("event.pull_request.head.sha", planned_text(f".git.commit if {_IS_PULL} else ''")),
+    ("event.pull_request.base.sha", planned_text(f".git.pull_request.base_commit if {_IS_PULL} else ''")),
     *_pull_facts(_IS_PULL),
     *(
         (name, running_variable(f"GITHUB_{name.upper()}"))
@@ -96,9 +98,7 @@ _CONSTANTS: Final[Mapping[str, tuple[Any, str]]] = {
     "runner.tool_cache": ("/opt/hostedtoolcache", ""),
     "runner.debug": ("", ""),
     "github.workspace": ("/workspace", "GITHUB_WORKSPACE"),
-    **{
-        f"github.event.{name}": (False, "") for name in ("pull_request.draft", "pull_request.merged", "repository.fork")
-    },
+    **{f"github.event.{name}": (False, "") for name in ("pull_request.merged", "repository.fork")},
 }
 #: How values differ from those on GitHub.
 _DIFFERENCES: Final = {
@@ -110,7 +110,8 @@ _DIFFERENCES: Final = {
             " in a local run it is empty, and equals any name",
         ),
         ("run_number run_id", "is the run's number, which starts again at 1: for a version, add an offset in a script"),
-        ("event.pull_request.draft event.pull_request.merged event.repository.fork", "is always false"),
+        ("event.pull_request.merged event.repository.fork", "is always false"),
+        ("event.pull_request.base.sha", "is the merge base, not the newest commit of the base branch"),
     )
     for name in names.split()
 }

@@ -35,6 +35,8 @@ _TESTS: Final = {
     "startswith()": ("{} | starts_with({})", '[[ "{}" == "{}"* ]]'),
     "endswith()": ("{} | ends_with({})", '[[ "{}" == *"{}" ]]'),
 }
+#: The labels of a pull request in lowercase, because GitHub ignores their case. A label has no line break.
+_LABELS: Final = '(.git.pull_request.labels | join("\\n") | lower | split("\\n"))'
 _STATE_TEST: Final = re.compile(r"(\.needs\S+\.state) (==|in|!=) ('\w+'|\[[\w', ]+\])")
 _FINAL_STATES: Final = ("succeeded", "failed", "lost", "cancelled", "skipped")
 
@@ -217,6 +219,8 @@ class ExpressionScope(Frozen):
         match tree:  # a label in the JSON output of docker/metadata-action
             case ("[", ("[", ("fromjson()", ("name", "steps", *path)), ("value", "labels")), ("value", str(label))):
                 tree = ("name", "steps", *path, "labels", label)
+            case ("contains()", ("name", "github", "event", "pull_request", "labels", "*", "name"), item):
+                return self._has_label(self.evaluate(item))
         name, *operands = tree
         self.conversion.spend(len(self.jobs))
         if name == "value":
@@ -236,6 +240,11 @@ class ExpressionScope(Frozen):
         if not isinstance(term, KnownTerm) and len(repr(term)) > 5 * _CHARS_MAX:
             raise NotConvertedError("the expression is too long")
         return term
+
+    def _has_label(self, name: Term) -> PlannedTerm:
+        self._check_strings("contains()", [name])
+        is_pull = self.planned(self.look_up(self, ("name", "github", "event", "pull_request"))).truth
+        return planned_condition(both([is_pull, ".git.pull_request.labels", f"{self._lower(name)} in {_LABELS}"]))
 
     def _formatted(self, form: str, terms: Sequence[Term]) -> Term:
         known = {"{{": self.constant("{"), "}}": self.constant("}")} | {f"{{{n}}}": t for n, t in enumerate(terms)}

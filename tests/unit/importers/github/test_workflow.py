@@ -51,6 +51,28 @@ def test_expressions_follow_the_rules_of_github(condition: str, expected: bool) 
     assert holds(condition) is expected
 
 
+@pytest.mark.parametrize(
+    ("condition", "values", "expected"),
+    [
+        ("<>.draft == false", {"is_draft": True}, False),
+        ("<>.draft == false", {"is_draft": False}, True),
+        ("<>.draft == false", {}, True),
+        ("!<>.draft", {"is_draft": True}, False),
+        ("contains(<>.labels.*.name, 'CI: full')", {"labels": ("a", "ci: Full")}, True),
+        ("contains(<>.labels.*.name, 'full')", {"labels": ("ci: full",)}, False),
+        ("contains(<>.labels.*.name, '')", {"labels": ()}, False),
+        ("!contains(<>.labels.*.name, 'skip')", {}, True),
+        ("<>.base.sha == 'abc'", {"base_commit": "abc"}, True),
+        ("<>.base.sha", {}, False),
+    ],
+)
+def test_drafts_labels_and_the_base_commit_are_converted(
+    condition: str, values: dict[str, object], expected: bool
+) -> None:
+    facts = of_pull_request(**values) if values else {}
+    assert holds(condition.replace("<>", "github.event.pull_request"), **facts) is expected
+
+
 def _condition(random: Random, depth: int) -> str:
     if depth:
         one, other = _condition(random, depth - 1), _condition(random, random.randrange(depth))

@@ -50,6 +50,9 @@ _FACTS: Final = {
     "CI_MERGE_REQUEST_ID": _OF_MERGE.format(".git.pull_request.number"),
     "CI_MERGE_REQUEST_IID": _OF_MERGE.format(".git.pull_request.number"),
     "CI_MERGE_REQUEST_TITLE": _OF_MERGE.format(".git.pull_request.title"),
+    "CI_MERGE_REQUEST_DRAFT": _OF_MERGE.format("(.git.pull_request.is_draft | string)"),
+    "CI_MERGE_REQUEST_LABELS": _OF_MERGE.format("(.git.pull_request.labels | join(','))"),
+    "CI_MERGE_REQUEST_DIFF_BASE_SHA": _OF_MERGE.format(".git.pull_request.base_commit"),
     "CI_MERGE_REQUEST_SOURCE_BRANCH_NAME": _OF_MERGE.format(".git.pull_request.branch"),
     "CI_MERGE_REQUEST_TARGET_BRANCH_NAME": _OF_MERGE.format(".git.pull_request.base"),
 }

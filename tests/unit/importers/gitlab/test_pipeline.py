@@ -51,6 +51,21 @@ def test_job_runs_for_the_same_events_as_in_gitlab(keys: str, expected: str) -> 
     assert ran == expected.split()
 
 
+@pytest.mark.parametrize(
+    ("condition", "values"),
+    [
+        ("$CI_MERGE_REQUEST_DRAFT == 'true'", {"is_draft": True}),
+        ("$CI_MERGE_REQUEST_LABELS == 'a,b'", {"labels": ("a", "b")}),
+        ("$CI_MERGE_REQUEST_LABELS =~ /full/", {"labels": ("a", "ci::full")}),
+        ("$CI_MERGE_REQUEST_DIFF_BASE_SHA == 'abc'", {"base_commit": "abc"}),
+    ],
+)
+def test_rules_read_drafts_labels_and_the_base_commit(condition: str, values: dict[str, object]) -> None:
+    text, usual = f'image: i\na: {{script: x, rules: [{{if: "{condition}"}}]}}{MERGES}', {"base_commit": "def"}
+    events = [of_pull_request(**usual | values), of_pull_request(**usual), {}]
+    assert ["a" in what_runs(text, **facts) for facts in events] == [True, False, False]
+
+
 def _condition(random: Random, depth: int) -> tuple[str, bool]:
     """Return a random `rules:if` expression, and whether it is true for a push to `topic` with `A: b`."""
     if depth:

@@ -461,12 +461,9 @@ class RepositoryPoller:
         # Tasks may read the base of a pull request, so no task is skipped when the base changes.
         skipper = PathFilter(replica, repository.id, reader.mirror, may_skip=not event.has_new_base)
         finder = ChangeFinder(replica, repository.id, reader, event)
-        moves = list(event.moves)
-        if not event.is_edit:
-            moves = await event_runs.with_runs(planner, repository.project, moves, commits, skipper, finder=finder)
-        if self._knows_edits and moves[0].pull_request is not None:
-            moves = await EditPlanner(replica, planner, repository, reader, event, skipper).with_runs(moves, commits[0])
-        return moves
+        if event.is_edit:
+            return [await EditPlanner(replica, planner, repository, event, skipper, finder).with_runs(commits[0])]
+        return await event_runs.with_runs(planner, repository.project, event.moves, commits, skipper, finder=finder)
 
 
 class _Sight(Frozen, kw_only=False):

@@ -31,14 +31,12 @@ class ChangeFinder:
         before = self._before.get(git.ref, "")
         if git.event is GitEvent.PULL_REQUEST or not before:
             return replace(commit, pushed=PushedChanges(paths=await self._since_base(git, git.commit)))
-        is_repeat = before == git.commit  # after an edit, tasks may run that several pushes have skipped
-        paths = await (self._since_base(git, before) if is_repeat else self._between(before, git.commit))
-        if paths is None:
+        if (paths := await self._between(before, git.commit)) is None:
             return commit
         async with self._replica.reader.snapshot() as snapshot:
             last_id, last = await change_queries.last_push(snapshot, self._repository_id, git) or ("", None)
             unpassed = await change_queries.unpassed_tasks(snapshot, self._repository_id, git, last_id)
-        missed = () if is_repeat else await self._missed(git, last, before)
+        missed = await self._missed(git, last, before)
         return replace(commit, pushed=PushedChanges(paths=paths, missed=missed, unpassed=unpassed))
 
     async def _missed(self, git: GitFacts, last: str | None, before: str) -> tuple[str, ...] | None:

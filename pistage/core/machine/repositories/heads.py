@@ -110,7 +110,7 @@ def _move(tx: Transaction, repository: StoredRepository, command: c.MoveHeads) -
 
 
 def _edit(tx: Transaction, repository: StoredRepository, move: c.HeadMove, cause: str) -> None:
-    """Apply the edit of a pull request to its own ref or to its branch. The runs have the causes of the first ones."""
+    """Apply the edit of a pull request to its ref. The runs have the causes of the first ones."""
     key = (repository.id, move.ref)
     commit, stored, skips, causes = tx.db.execute(_BEFORE_EDIT, key).fetchone() or ("", None, None, None)
     if commit != move.after or (stored and codec.from_json(PullRequest, stored) != move.edited_from):

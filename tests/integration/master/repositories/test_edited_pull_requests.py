@@ -135,21 +135,35 @@ async def test_the_replaced_run_cannot_be_retried(tmp_path: Path) -> None:
         assert (await retry(draft))[0] == 409
 
 
-@pytest.mark.parametrize("on", ["[push, pull_request]", *nightly.only("push")])
-async def test_the_run_of_a_push_is_repeated_as_a_push_with_the_changes_of_the_whole_branch(
-    tmp_path: Path, on: str
-) -> None:
-    async with a_watched(tmp_path, a_file(on, more="changed: [src]")) as watched:
+async def test_a_pull_request_that_a_push_covered_gets_its_own_run_with_all_its_changes(tmp_path: Path) -> None:
+    async with a_watched(tmp_path, a_file("[push, pull_request]", more="changed: [src]")) as watched:
         await open_draft(watched, {"src/a": ""})
         watched.tree.commit({"README": ""})
         await watched.look()
         [plan] = await edit(watched, is_draft=False)
-        assert (plan.git.event, plan.git.branch, await newest_tasks(watched)) == ("push", "topic", ["unit", "slow"])
+        assert (plan.git.event, await newest_tasks(watched)) == ("pull_request", ["unit", "slow"])
         assert await edit(watched, title="New") == []
-        listed = watched.forge.pull_requests.pop(7)
-        await watched.look()
-        watched.forge.pull_requests[7] = listed
-        assert GitEvent.PUSH in [plan.git.event for plan in await edit(watched, is_draft=True)]
+
+
+async def test_an_edit_keeps_the_run_of_a_push_that_covers_pull_requests(tmp_path: Path) -> None:
+    text = a_file("[push, pull_request]", f".git.event == 'pull_request' or {READY}")
+    async with a_watched(tmp_path, text) as watched:
+        watched.tree.git("switch", "-c", "topic")
+        commit = watched.tree.commit()
+        for number in (7, 8):
+            watched.forge.open(number, "topic", commit)
+        assert [plan.git.event for plan in await watched.look()] == [GitEvent.PUSH]
+        assert await edit(watched, is_draft=True) == []
+        assert await watched.rows("SELECT cancel_reason FROM run") == [(None,)]
+        assert await newest_tasks(watched) == ["unit", "slow"]
+
+
+async def test_an_edit_neither_cancels_nor_repeats_a_push_that_deploys(tmp_path: Path) -> None:
+    text = "on: push\nimage: alpine\nenv: {TITLE: '{{ .git.pull_request.title }}'}\n"
+    async with a_watched(tmp_path, text + "tasks:\n  ship: {run: x, deploys: staging}\n") as watched:
+        assert [plan.refusal for plan in await open_draft(watched)] == [""]
+        assert await edit(watched, title="New") == []
+        assert await watched.rows("SELECT cancel_reason FROM run") == [(None,)]
 
 
 async def test_a_pull_request_that_is_opened_after_a_push_never_repeats_that_push(tmp_path: Path) -> None:

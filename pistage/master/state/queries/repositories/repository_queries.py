@@ -11,6 +11,7 @@ from pistage.core.plans.git import GitFacts, PullRequest
 from pistage.core.repositories.comparison import ObservedHead
 from pistage.core.repositories.pushes import RefSpan
 from pistage.master.state.database import Snapshot
+from pistage.value import Frozen
 
 _ALL: Final = f"SELECT {COLUMNS} FROM repository"
 _PULL_REQUESTS: Final = """
@@ -39,15 +40,17 @@ SELECT COUNT(*) > 0 OR EXISTS (SELECT 1 FROM repository_event WHERE repository_i
 FROM run INDEXED BY run_by_commit WHERE project = (SELECT project FROM repository WHERE id = ?1) AND git_commit = ?3
 AND repository_id = ?1 AND git_ref = ?2 AND (git_event != 'manual' OR is_untrusted IS NULL)
 """
+_LAST_RUN: Final = """
+SELECT json_extract(plan, '$.git.sender') FROM run INDEXED BY run_by_commit
+WHERE project = ? AND git_commit = ? AND git_file = ? AND repository_id = ? AND git_ref = ? AND git_event = ?
+ORDER BY id DESC LIMIT 1
+"""
 
-_CONTEXTS: Final = """
-SELECT json_extract(plan, '$.git') FROM run INDEXED BY {index}
-WHERE project = ?1 AND repository_id = ?2 AND repository = ?3 AND git_ref = ?4 AND git_file = ?5 AND git_event = ?6
-"""
-_LAST_CONTEXT: Final = f"""
-SELECT COALESCE(({_CONTEXTS.format(index="run_by_commit")} AND git_commit = ?7 ORDER BY id DESC LIMIT 1),
-                ({_CONTEXTS.format(index="run_by_file")} ORDER BY id DESC LIMIT 1))
-"""
+
+class LastFileRun(Frozen):
+    """What an edit of a pull request needs to know about the run that it may replace."""
+
+    sender: str
 
 
 async def every(snapshot: Snapshot) -> list[StoredRepository]:
@@ -117,12 +120,10 @@ async def past_of_commit(snapshot: Snapshot, repository_id: str, ref: str, commi
     return bool(was_head), bool(was_untrusted)
 
 
-async def last_context(snapshot: Snapshot, repository: StoredRepository, git: GitFacts) -> GitFacts | None:
-    """Return the Git context of the newest run with the ref, file and event of `git`, at its commit if there is one."""
-    key = (repository.project, repository.id, repository.name, git.ref, git.file, git.event, git.commit)
-    text = await snapshot.value(_LAST_CONTEXT, key)
-    found: GitFacts | None = text and codec.from_json(GitFacts, text)
-    return found
+async def last_run(snapshot: Snapshot, repository: StoredRepository, git: GitFacts) -> LastFileRun | None:
+    """Return the newest run with the commit, ref, file and event of `git`, or None."""
+    rows = await snapshot.rows(_LAST_RUN, (repository.project, git.commit, git.file, repository.id, git.ref, git.event))
+    return next((LastFileRun(sender=sender or "") for (sender,) in rows), None)
 
 
 async def pull_requests(snapshot: Snapshot, repository_id: str) -> tuple[ObservedHead, ...]:

@@ -60,7 +60,9 @@ class EditPlanner(Frozen, kw_only=False):
         commit = await self.finder.with_changes(commit)
         if isinstance(run := await plan_file(self.planner, commit, self.repository.project), str):
             return None
-        if not await self._is_altered(run.plan, commit, former):
+        # Two equal refusals, as for a deleted action, do not show that an earlier pass still holds.
+        is_newly_refused = bool(run.plan.refusal) and not (last is not None and last.is_refused)
+        if not (is_newly_refused or await self._is_altered(run.plan, commit, former)):
             return None
         outcome, _ = await self.skipper.apply(run, commit, [])
         # Only a run can replace the result of an earlier one, even if `paths` would skip the whole file.

@@ -14,6 +14,8 @@ from pistage.core.plans.git import GitEvent, PullRequest
 from pistage.core.plans.plan import Plan
 from pistage.core.repositories.settings import Repository
 from pistage.errors import PistageError
+from pistage.master.planning.commits import plan_file
+from pistage.master.repositories import edited_pull_requests
 from tests.support import nightly
 from tests.support.forges.drafts import PIPELINE, check_drafts_and_labels
 from tests.support.forges.github import FakeGitHub
@@ -174,6 +176,20 @@ async def test_a_pull_request_that_is_opened_after_a_push_never_repeats_that_pus
         watched.forge.open(7, "release", commit)
         for is_draft in (True, False):
             assert [plan.git.event for plan in await edit(watched, is_draft=is_draft)] == ["pull_request"]
+
+
+async def test_a_file_that_cannot_be_planned_any_more_replaces_the_result_of_a_draft(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def refuse(*arguments: Any) -> c.FileRun:
+        run = await plan_file(*arguments)
+        return c.FileRun(run_id=run.run_id, plan=run.plan.refused("no such action"), source=run.source)
+
+    async with a_watched(tmp_path, a_file()) as watched:
+        await open_draft(watched)
+        monkeypatch.setattr(edited_pull_requests, "plan_file", refuse)
+        assert [plan.refusal for plan in await edit(watched, is_draft=False)] == ["no such action"]
+        assert await edit(watched, title="New") == []
 
 
 async def test_a_fork_needs_a_new_approval_and_stays_a_fork(tmp_path: Path) -> None:

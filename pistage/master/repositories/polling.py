@@ -425,7 +425,7 @@ class RepositoryPoller:
         is_admitted = not is_counted or self._rate.admits(
             is_of_fork=commits[0].git.is_untrusted, is_tag=first.ref.startswith(TAGS)
         )
-        if not is_admitted and event.is_edit and not event.is_of_fork:
+        if not is_admitted and event.is_edit:
             raise PistageError(Code.UNAVAILABLE, f"too many events in a minute; edited {ref_text(first.ref)} waits")
         return moves if is_admitted else event_runs.with_failed_runs(moves, _TOO_MANY)
 

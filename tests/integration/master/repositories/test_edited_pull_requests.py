@@ -212,9 +212,10 @@ async def test_an_untrusted_commit_stays_untrusted_and_keeps_its_starters(tmp_pa
         assert first[0] and first[1] and first == second
 
 
-async def test_an_edit_waits_for_the_rate_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("is_fork", [False, True])
+async def test_an_edit_waits_for_the_rate_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_fork: bool) -> None:
     async with a_watched(tmp_path, a_file()) as watched:
-        await open_draft(watched)
+        await open_draft(watched, is_fork=is_fork)
         with monkeypatch.context() as patch, pytest.raises(PistageError, match="edited pull request 7 waits"):
             patch.setattr(limits, "EVENTS_A_MINUTE_MAX", 0)
             await edit(watched, is_draft=False)

@@ -12,6 +12,7 @@ from pistage.core.plans.compat import EVENTS, output_variable_of
 from pistage.core.values.nodes import SourcePosition, shortened
 from pistage.importers.conversion import NotConvertedError, among
 from pistage.importers.github.expressions import (
+    IS_QUEUED,
     ExpressionScope,
     KnownTerm,
     PlannedTerm,
@@ -51,7 +52,8 @@ def _pull_facts(is_pull: str) -> Iterator[tuple[str, Term]]:
     """Yield the properties that describe a pull request, for the runs in which the condition `is_pull` holds."""
     yield from ((names, planned_text(f"{text} if {is_pull} else ''", variable)) for names, text, variable in _OF_PULL)
     yield "event.pull_request.head.repo.fork", planned_condition(f"{is_pull} and .git.pull_request.is_fork")
-    yield "event.pull_request.draft", planned_condition(f"{is_pull} and .git.pull_request.is_draft")
+    is_draft = f"{is_pull} and not ({IS_QUEUED}) and .git.pull_request.is_draft"
+    yield "event.pull_request.draft", planned_condition(is_draft)
     yield "event.pull_request", PlannedTerm(is_pull, is_pull)
 
 
@@ -77,7 +79,10 @@ _NAMED: Final[Sequence[tuple[str, Term]]] = (
     ("event.repository.html_url", planned_text(".git.url")),
     ("server_url", planned_text(".git.url | replace('/' ~ .git.repository, '') if .git.url else ''")),
     ("event.pull_request.head.sha", planned_text(f".git.commit if {_IS_PULL} else ''")),
-    ("event.pull_request.base.sha", planned_text(f".git.pull_request.base_commit if {_IS_PULL} else ''")),
+    (
+        "event.pull_request.base.sha",
+        planned_text(f".git.pull_request.base_commit if {_IS_PULL} and not ({IS_QUEUED}) else ''"),
+    ),
     *_pull_facts(_IS_PULL),
     *(
         (name, running_variable(f"GITHUB_{name.upper()}"))

@@ -18,13 +18,19 @@ from pistage.importers.conversion import (
     both,
 )
 from pistage.importers.github.contexts import EVENT_NAMES, OF_CLOSED_PULL, WorkflowContexts
-from pistage.importers.github.expressions import ExpressionScope, Term, planned_choice, planned_condition, planned_text
+from pistage.importers.github.expressions import (
+    IS_QUEUED,
+    ExpressionScope,
+    Term,
+    planned_choice,
+    planned_condition,
+    planned_text,
+)
 from pistage.importers.github.inlining import node_of
 from pistage.importers.github.patterns import patterns_in
 from pistage.value import replace
 
 IS_TAG: Final = ".git.event == 'tag'"
-IS_QUEUED: Final = ".git.event == 'pull_request' and .git.ref | starts_with('refs/heads/')"
 _HINTS: Final = {
     "pull_request_target": "write pull_request: true; the run then uses the pull request's own commit",
     "create": "write tag: true",

@@ -27,6 +27,8 @@ from pistage.importers.github.syntax import OPERATIONS, Tree, is_true, parts_of,
 from pistage.importers.matrix_rows import ByJob, MatrixRows
 from pistage.value import Frozen, field, replace
 
+#: True in a merge queue. Pistage runs it as a pull request, but GitHub's `merge_group` has no `pull_request`.
+IS_QUEUED: Final = ".git.event == 'pull_request' and .git.ref | starts_with('refs/heads/')"
 _CHARS_MAX: Final = 4_000  # size of a converted expression, which may repeat its operands
 #: String comparisons, each as a template expression (on lowercased operands) and as a bash test.
 _TESTS: Final = {
@@ -244,7 +246,8 @@ class ExpressionScope(Frozen):
     def _has_label(self, name: Term) -> PlannedTerm:
         self._check_strings("contains()", [name])
         is_pull = self.planned(self.look_up(self, ("name", "github", "event", "pull_request"))).truth
-        return planned_condition(both([is_pull, ".git.pull_request.labels", f"{self._lower(name)} in {_LABELS}"]))
+        has_label = f"{self._lower(name)} in {_LABELS}"
+        return planned_condition(both([is_pull, negated(IS_QUEUED), ".git.pull_request.labels", has_label]))
 
     def _formatted(self, form: str, terms: Sequence[Term]) -> Term:
         known = {"{{": self.constant("{"), "}}": self.constant("}")} | {f"{{{n}}}": t for n, t in enumerate(terms)}

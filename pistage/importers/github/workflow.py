@@ -9,8 +9,8 @@ from pistage.core.values.nodes import MapNode, Node, ScalarNode, shortened, text
 from pistage.core.values.scalars import ScalarKind
 from pistage.importers.conversion import Conversion, Draft, KeyRule, as_mapping, as_text, both, report_conversion
 from pistage.importers.github.contexts import REF, WorkflowContexts
-from pistage.importers.github.events import IS_QUEUED, IS_TAG, events_in, set_events, without_spare_events
-from pistage.importers.github.expressions import ExpressionScope, KnownTerm
+from pistage.importers.github.events import IS_TAG, events_in, set_events, without_spare_events
+from pistage.importers.github.expressions import IS_QUEUED, ExpressionScope, KnownTerm
 from pistage.importers.github.housekeeping import without_housekeeping
 from pistage.importers.github.jobs import WorkflowJobs, defaults_in, note_shared_secrets, set_variables
 from pistage.importers.github.results import JobCondition, task_reference

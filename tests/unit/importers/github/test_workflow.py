@@ -73,6 +73,14 @@ def test_drafts_labels_and_the_base_commit_are_converted(
     assert holds(condition.replace("<>", "github.event.pull_request"), **facts) is expected
 
 
+@pytest.mark.parametrize("condition", ["<>.draft", "contains(<>.labels.*.name, 'skip-tests')", "<>.base.sha"])
+def test_a_merge_queue_has_no_draft_state_labels_or_base_commit(condition: str) -> None:
+    condition = condition.replace("<>", "github.event.pull_request")
+    facts = of_pull_request(is_draft=True, labels=("skip-tests",), base_commit="abc")
+    assert holds(condition, **facts)
+    assert holds(f"!{condition}", **facts, queue_branch="gh-readonly-queue/main/pr-7-abc")
+
+
 def _condition(random: Random, depth: int) -> str:
     if depth:
         one, other = _condition(random, depth - 1), _condition(random, random.randrange(depth))

@@ -164,6 +164,8 @@ class WorkflowContexts(Mutable):
             return KnownTerm(values)
         if name in self.values:
             return self.values[name]
+        if name == "github.event.pull_request.base.sha" and OF_CLOSED_PULL.keys() <= self.values.keys():
+            raise NotConvertedError(_why_not(name))  # a closed pull request has no base commit
         if name in _DIFFERENCES:
             scope.conversion.change(self.at, f"'{name}' {_DIFFERENCES[name]}")
         known = {**_CONSTANTS, "github.workflow": (self.workflow, "")}

@@ -28,6 +28,12 @@ def test_a_workflow_for_closed_pull_requests_knows_their_number_and_whether_they
     assert ("pull_request_closed: main" in converted(text).text.replace("[", ""), said(text)) == (True, "")
 
 
+def test_the_base_commit_of_a_closed_pull_request_becomes_a_todo() -> None:
+    steps = "{run: x, env: {A: '${{ github.event.pull_request.base.sha }}'}}"
+    assert "has no value here" in said(workflow(steps, top=CLOSED))
+    assert said(workflow(steps)) == ""
+
+
 def holds(condition: str, **facts: object) -> bool:
     steps = what_runs(workflow(f"{{run: x}}, {{run: y, if: {json.dumps(condition)}}}"), **facts)["a"]
     return len(steps) == 2

@@ -118,7 +118,7 @@ def _filters_of(event: str, node: Node, conversion: Conversion) -> tuple[Draft, 
         refs = {"push": branches, "tag": tags}
         return {key: some or True for key, some in refs.items() if some or not (branches or tags)}, paths
     if types := set(as_texts(filters.get("types"))):
-        when = "a pull request runs when it is opened or reopened, and at each commit"
+        when = "a pull request runs when it is opened or reopened, at each commit, and if an edit alters its plan"
         if "closed" in types:
             raise NotConvertedError("'types': write pull_request_closed: true, and test .git.event in each task")
         if not {"opened", "synchronize"} <= types:

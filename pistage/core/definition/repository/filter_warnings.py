@@ -78,7 +78,8 @@ _RULES: Final[dict[str, Sequence[_Rule]]] = {
             r"|(?:un)?(?:labeled|assigned|locked)|review_request(?:ed|_removed)|(?:de)?milestoned|(?:en|de)queued"
             r"|auto_merge_(?:en|dis)abled",
             _ACTIVITY,
-            "write pull_request: true, which runs it when a pull request is opened and for each new commit",
+            "write pull_request: true, which runs it when a pull request is opened, for each new commit,"
+            " and if an edit alters its plan",
         ),
         *_OF_NAMES,
     ),

@@ -34,6 +34,10 @@ def test_the_base_commit_of_a_closed_pull_request_becomes_a_todo() -> None:
     assert said(workflow(steps)) == ""
 
 
+def test_the_remark_about_activity_types_names_edits() -> None:
+    assert "if an edit alters its plan" in said(workflow(top="on: {pull_request: {types: [labeled]}}"))
+
+
 def holds(condition: str, **facts: object) -> bool:
     steps = what_runs(workflow(f"{{run: x}}, {{run: y, if: {json.dumps(condition)}}}"), **facts)["a"]
     return len(steps) == 2

@@ -54,7 +54,9 @@ async def edit(watched: Watched, **values: Any) -> list[Plan]:
 async def newest_tasks(watched: Watched) -> list[str]:
     """Return the tasks that the newest run does not skip."""
     newest = "SELECT id FROM run ORDER BY rowid DESC LIMIT 1"
-    rows = await watched.rows(f"SELECT name FROM task WHERE run_id = ({newest}) AND state != 'skipped' ORDER BY position")
+    rows = await watched.rows(
+        f"SELECT name FROM task WHERE run_id = ({newest}) AND state != 'skipped' ORDER BY position"
+    )
     return [name for (name,) in rows]
 
 
@@ -198,7 +200,9 @@ async def test_a_fork_needs_a_new_approval_and_stays_a_fork(tmp_path: Path) -> N
         [(first,)] = await watched.rows("SELECT id FROM run")
         assert (await watched.api.call("POST", f"/api/v1/runs/{first}/approve", json={"task": "approval"}))[0] == 200
         await edit(watched, is_draft=False)
-        found = await watched.rows("SELECT is_untrusted, approval.state FROM run JOIN approval ON id = run_id ORDER BY id")
+        found = await watched.rows(
+            "SELECT is_untrusted, approval.state FROM run JOIN approval ON id = run_id ORDER BY id"
+        )
         assert found == [(1, "approved"), (1, "waiting")]
 
 

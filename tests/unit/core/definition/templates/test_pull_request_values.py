@@ -57,7 +57,9 @@ def test_a_command_can_contain_the_base_commit_only_if_it_is_known() -> None:
     assert step.script == f"git diff {BASE}"
     [error] = errors_at(a_commit(HEAD + text, **of_pull_request()))
     assert "'git.pull_request.base_commit' has no value" in error.message
-    [step] = plan_at(a_commit(HEAD + text, **of_pull_request() | {"event": GitEvent.PULL_REQUEST_CLOSED})).tasks[0].steps()
+    [step] = (
+        plan_at(a_commit(HEAD + text, **of_pull_request() | {"event": GitEvent.PULL_REQUEST_CLOSED})).tasks[0].steps()
+    )
     assert step.script == "git diff "
 
 

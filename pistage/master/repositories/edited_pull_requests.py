@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from pistage.core.commands import FileRun, HeadMove
 from pistage.core.machine.repositories.rows import StoredRepository
-from pistage.core.plans.git import GitFacts, PullRequest
+from pistage.core.plans.git import BRANCHES, GitEvent, GitFacts, PullRequest
 from pistage.core.plans.plan import Plan
 from pistage.core.repositories.commits import Commit
 from pistage.core.repositories.comparison import RepositoryEvent
@@ -53,15 +53,17 @@ class EditPlanner(Frozen, kw_only=False):
 
     async def _repeated(self, commit: Commit, former: PullRequest) -> FileRun | None:
         """Plan one file, if the edit alters its plan. `former` is the pull request before the edit."""
-        async with self.replica.reader.single() as snapshot:
+        async with self.replica.reader.snapshot() as snapshot:
             last = await repository_queries.last_run(snapshot, self.repository, commit.git)
+            push = replace(commit.git, event=GitEvent.PUSH, branch=self.event.git_ref.removeprefix(BRANCHES))
+            result = last or await repository_queries.last_run(snapshot, self.repository, push)
         if last is not None:
             commit = replace(commit, git=replace(commit.git, sender=last.sender))
         commit = await self.finder.with_changes(commit)
         if isinstance(run := await plan_file(self.planner, commit, self.repository.project), str):
             return None
         # Two equal refusals, as for a deleted action, do not show that an earlier pass still holds.
-        is_newly_refused = bool(run.plan.refusal) and not (last is not None and last.is_refused)
+        is_newly_refused = bool(run.plan.refusal) and not (result is not None and result.is_refused)
         if not (is_newly_refused or await self._is_altered(run.plan, commit, former)):
             return None
         outcome, _ = await self.skipper.apply(run, commit, [])

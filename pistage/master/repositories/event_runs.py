@@ -112,7 +112,7 @@ async def _plan(
             said.append(planned)
             if not await asyncio.to_thread(matches_ignoring_skip_ci, commit):
                 of_ref.append(FileSkip(file=commit.git.file))
-        elif push is not None and covers(push.plan, planned.plan):
+        elif push is not None and _covers(push.plan, planned.plan):
             of_ref += [one for one in outcomes[:1] if isinstance(one, FileSkip)]
         else:
             push = planned if commit.git.event is GitEvent.PUSH else push
@@ -124,8 +124,7 @@ async def _plan(
     return "" if any(isinstance(one, FileRun) for one in outcomes) else ", and ".join(dict.fromkeys(said))
 
 
-def covers(plan: Plan, other: Plan) -> bool:
-    """Return whether the run of a push, `plan`, makes the run `other` of the branch's pull request unnecessary."""
+def _covers(plan: Plan, other: Plan) -> bool:
     return bool(plan.refusal) if other.refusal else other.selected_steps <= plan.selected_steps
 
 

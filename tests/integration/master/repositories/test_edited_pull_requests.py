@@ -84,17 +84,19 @@ async def test_only_the_files_whose_plan_an_edit_alters_run_again(tmp_path: Path
         ".pistage/caption.yaml": head + "title: '{{ .git.pull_request.title }}'\nrun: x",
         ".pistage/base.yaml": head + "run: x {{ .git.pull_request.base_commit }} {{ .schedule.at }}",
         ".pistage/invalid.yaml": head + "tasks: 1",
+        ".pistage/pushed.yaml": "on: [push, pull_request]\ntasks: 1",
     }
     async with a_watched(tmp_path, a_file()) as watched:
 
         async def repeated(**values: Any) -> list[str]:
             return [Path(plan.git.file).stem for plan in await edit(watched, **values)]
 
-        assert [plan.git.file for plan in await open_draft(watched, files) if plan.refusal] == [".pistage/invalid.yaml"]
+        refused = [Path(plan.git.file).stem for plan in await open_draft(watched, files) if plan.refusal]
+        assert refused == ["pushed", "invalid"]
         assert await repeated(labels=("docs",)) == []
         assert await repeated(labels=("docs", "full")) == ["label"]
         assert await repeated(title="New") == ["title"]
-        watched.tree.git("branch", "-f", "main", "topic")  # even the merge base moves
+        watched.tree.git("update-ref", "refs/heads/main", "topic")  # even the merge base moves
         assert await repeated(author="renamed") == []
         assert await repeated(is_draft=False) == ["ci"]
         assert await newest_tasks(watched) == ["unit", "slow"]
@@ -194,16 +196,22 @@ async def test_a_file_that_cannot_be_planned_any_more_replaces_the_result_of_a_d
         assert await edit(watched, title="New") == []
 
 
-async def test_a_fork_needs_a_new_approval_and_stays_a_fork(tmp_path: Path) -> None:
+async def test_a_fork_stays_untrusted_and_waits_until_its_commit_is_approved(tmp_path: Path) -> None:
     async with a_watched(tmp_path, a_file()) as watched:
+
+        async def newest() -> tuple[Any, ...]:
+            sql = "SELECT is_untrusted, approval.state, id FROM run JOIN approval ON id = run_id ORDER BY run.rowid"
+            return (await watched.rows(sql))[-1]
+
         await open_draft(watched, is_fork=True)
-        [(first,)] = await watched.rows("SELECT id FROM run")
-        assert (await watched.api.call("POST", f"/api/v1/runs/{first}/approve", json={"task": "approval"}))[0] == 200
-        await edit(watched, is_draft=False)
-        found = await watched.rows(
-            "SELECT is_untrusted, approval.state FROM run JOIN approval ON id = run_id ORDER BY id"
-        )
-        assert found == [(1, "approved"), (1, "waiting")]
+        for is_draft, decision in ((False, "reject"), (True, "approve")):
+            assert len(await edit(watched, is_draft=is_draft)) == 1
+            is_untrusted, state, run_id = await newest()
+            assert (is_untrusted, state) == (1, "waiting")
+            status, _ = await watched.api.call("POST", f"/api/v1/runs/{run_id}/{decision}", json={"task": "approval"})
+            assert status == 200
+        assert len(await edit(watched, is_draft=False)) == 1
+        assert (await newest())[:2] == (1, "approved")
 
 
 async def test_an_untrusted_commit_stays_untrusted_and_keeps_its_starters(tmp_path: Path) -> None:

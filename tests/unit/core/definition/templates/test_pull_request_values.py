@@ -1,5 +1,6 @@
 """Tests of a pull request's draft state, labels and base commit in templates."""
 
+import json
 from typing import Any
 
 import pytest
@@ -48,7 +49,7 @@ def test_a_label_cannot_become_part_of_a_script(value: str) -> None:
 def test_a_label_in_a_variable_stays_text() -> None:
     [task] = tasks_of("env: {LABELS: '{{ .git.pull_request.labels }}'}\nrun: x", labels=("{{ 1 + 1 }}", "1.10"))
     [step] = task.steps()
-    assert task.contexts[step.context].env["LABELS"] == '["{{ 1 + 1 }}","1.10"]'
+    assert json.loads(step.env["LABELS"]) == ["{{ 1 + 1 }}", "1.10"]
 
 
 def test_a_command_can_contain_the_base_commit_only_if_it_is_known() -> None:

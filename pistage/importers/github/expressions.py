@@ -216,7 +216,7 @@ class ExpressionScope(Frozen):
         """Return the indexes of the matrix jobs in which `term`, an evaluated GitHub Actions expression, is true."""
         return [job for job in self.jobs if is_true(term.values[job])]
 
-    def evaluate(self, tree: Tree) -> Term:
+    def evaluate(self, tree: Tree) -> Term:  # noqa: PLR0911 - one per construct
         """Evaluate a parsed GitHub expression as far as possible."""
         match tree:  # a label in the JSON output of docker/metadata-action
             case ("[", ("[", ("fromjson()", ("name", "steps", *path)), ("value", "labels")), ("value", str(label))):

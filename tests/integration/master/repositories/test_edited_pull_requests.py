@@ -26,6 +26,7 @@ from tests.support.forges.site import FakeForge
 from tests.support.git.watched import FILE, Watched, a_watched
 from tests.support.master.users import propose
 
+BY_DAY = "tests/integration/master/repositories/test_edited_pull_requests.py"
 READY = "not .git.pull_request.is_draft"
 
 
@@ -84,7 +85,7 @@ async def test_only_the_files_whose_plan_an_edit_alters_run_again(tmp_path: Path
         ".pistage/caption.yaml": head + "title: '{{ .git.pull_request.title }}'\nrun: x",
         ".pistage/base.yaml": head + "run: x {{ .git.pull_request.base_commit }} {{ .schedule.at }}",
         ".pistage/invalid.yaml": head + "tasks: 1",
-        ".pistage/pushed.yaml": "on: [push, pull_request]\ntasks: 1",
+        ".pistage/pushed.yaml": "on: {push: topic, pull_request: true}\ntasks: 1",
     }
     async with a_watched(tmp_path, a_file()) as watched:
 
@@ -151,6 +152,7 @@ async def test_a_pull_request_that_a_push_covered_gets_its_own_run_with_all_its_
         assert await edit(watched, title="New") == []
 
 
+@pytest.mark.nightly(BY_DAY)
 async def test_an_edit_keeps_the_run_of_a_push_that_covers_pull_requests(tmp_path: Path) -> None:
     text = a_file("[push, pull_request]", f".git.event == 'pull_request' or {READY}")
     async with a_watched(tmp_path, text) as watched:
@@ -164,6 +166,7 @@ async def test_an_edit_keeps_the_run_of_a_push_that_covers_pull_requests(tmp_pat
         assert await newest_tasks(watched) == ["unit", "slow"]
 
 
+@pytest.mark.nightly(BY_DAY)
 async def test_an_edit_neither_cancels_nor_repeats_a_push_that_deploys(tmp_path: Path) -> None:
     text = "on: push\nimage: alpine\nenv: {TITLE: '{{ .git.pull_request.title }}'}\n"
     async with a_watched(tmp_path, text + "tasks:\n  ship: {run: x, deploys: staging}\n") as watched:
@@ -172,6 +175,7 @@ async def test_an_edit_neither_cancels_nor_repeats_a_push_that_deploys(tmp_path:
         assert await watched.rows("SELECT cancel_reason FROM run") == [(None,)]
 
 
+@pytest.mark.nightly(BY_DAY)
 async def test_a_pull_request_that_is_opened_after_a_push_never_repeats_that_push(tmp_path: Path) -> None:
     async with a_watched(tmp_path, a_file("[push, pull_request]")) as watched:
         watched.tree.git("switch", "-c", "release")
@@ -204,12 +208,12 @@ async def test_a_fork_stays_untrusted_and_waits_until_its_commit_is_approved(tmp
             return (await watched.rows(sql))[-1]
 
         await open_draft(watched, is_fork=True)
-        for is_draft, decision in ((False, "reject"), (True, "approve")):
+        for is_draft, rejects in ((False, True), (True, False)):
             assert len(await edit(watched, is_draft=is_draft)) == 1
             is_untrusted, state, run_id = await newest()
             assert (is_untrusted, state) == (1, "waiting")
-            status, _ = await watched.api.call("POST", f"/api/v1/runs/{run_id}/{decision}", json={"task": "approval"})
-            assert status == 200
+            decision = {"task": "approval", "reject": rejects}
+            assert (await watched.api.call("POST", f"/api/v1/runs/{run_id}/approve", json=decision))[0] == 200
         assert len(await edit(watched, is_draft=False)) == 1
         assert (await newest())[:2] == (1, "approved")
 
@@ -224,7 +228,7 @@ async def test_an_untrusted_commit_stays_untrusted_and_keeps_its_starters(tmp_pa
         assert first[0] and first[1] and first == second
 
 
-@pytest.mark.parametrize("is_fork", [False, True])
+@pytest.mark.parametrize("is_fork", [False, *nightly.only(True)])
 async def test_an_edit_waits_for_the_rate_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_fork: bool) -> None:
     async with a_watched(tmp_path, a_file()) as watched:
         await open_draft(watched, is_fork=is_fork)

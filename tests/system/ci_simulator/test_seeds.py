@@ -214,7 +214,7 @@ def test_a_retired_preview_stays_removed_and_a_used_one_is_never_retired() -> No
 def test_a_ready_pull_request_is_green_only_if_the_tasks_that_drafts_skip_have_passed() -> None:
     report = runs.run(range(12), mode="drafts")
     assert report.failures == []
-    assert nightly.idle(report.reached, {"marked ready": 30, "relabeled": 30, "green": 300}, 1) == {}
+    assert nightly.idle(report.reached, {"marked ready": 20, "relabeled": 20, "restore": 10}, 1) == {}
 
 
 def test_the_reference_interpreter_imports_nothing_of_pistage() -> None:

@@ -186,6 +186,7 @@ async def test_a_pull_request_that_is_opened_after_a_push_never_repeats_that_pus
             assert [plan.git.event for plan in await edit(watched, is_draft=is_draft)] == ["pull_request"]
 
 
+@pytest.mark.nightly(BY_DAY)
 async def test_a_file_that_cannot_be_planned_any_more_replaces_the_result_of_a_draft(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -7,6 +7,7 @@ import hashlib
 import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from contextlib import AsyncExitStack
 from functools import cached_property
 from pathlib import Path
 from typing import Final
@@ -138,6 +139,11 @@ class RepositoryPoller:
         if (problem := sight.problem or doubt) is not None:
             raise problem
         return has_moved
+
+    async def await_share(self, repository: StoredRepository, turn: AsyncExitStack) -> None:
+        """Wait until the provider's rate limit allows a periodic poll. Close `turn` after the poll."""
+        if (at_forge := await self._parts.remotes.at_forge(repository)) is not None:
+            await turn.enter_async_context(at_forge.queue.polling())
 
     async def read_default_branch(self, repository: StoredRepository) -> Commit | None:
         """Return the latest commit of the default branch without creating runs, or None if the repository is empty."""

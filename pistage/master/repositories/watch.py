@@ -6,8 +6,10 @@ import asyncio
 import logging
 import random
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import AsyncExitStack, suppress
+from enum import IntEnum, auto
 from typing import Any, Final, TypeVar
 
 from pistage.background import fail_future, running, wait_at_most
@@ -18,6 +20,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.commit_reader import CommitReader
 from pistage.master.repositories.forges.interface import RateLimitedError
+from pistage.master.repositories.forges.request_queue import Requester, RequestPriority
 from pistage.master.repositories.polling import RepositoryPoller
 from pistage.master.repositories.retries import problem_of, retry_delay_s
 from pistage.master.repositories.status_poster import StatusPoster
@@ -32,6 +35,8 @@ _LOOKS_AT_ONCE: Final = 8
 _WITHOUT_POLL_S: Final = 300.0  # fallback poll interval, because a webhook delivery may be lost
 # A provider may deliver a webhook before its API or its replicas have the change, so poll again after this delay.
 _AFTER_DELIVERY_S: Final = 5.0
+_URGENT_RETRIES: Final = 3  # further retries of a failed poll count as periodic polls
+_PATIENCE_S = 1.0  # how long a push waits for a response of the API, unless the API is usually slower
 _COMMENT_PAUSE_S = 1.0  # between two rounds of comments, which coalesces changes
 _UNTIL_NOTED_S: Final = 0.2
 _RECENT_S: Final = 10.0  # how long read-only requests reuse a poll's result or error
@@ -40,14 +45,23 @@ REFRESH_S: Final = 3.0
 _UNMOVED: Final = "no branch, tag or pull request has changed since the last poll"
 
 
+class _Urgency(IntEnum):
+    """Why a repository is polled, most urgent first."""
+
+    DELIVERY = auto()
+    REQUEST = auto()  # of a user or a schedule, or the poll that follows up on a delivery
+    PERIODIC = auto()
+
+
 class ServerSlots(Frozen, kw_only=False):
     """Limits on concurrent polls of one Git server, so that a slow server does not block others.
 
-    Polls triggered by webhook deliveries have separate slots, so they do not wait behind periodic polls.
+    Each urgency has its own slots, so that no poll waits behind less urgent ones.
     """
 
-    deliveries: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_LOOKS_AT_ONCE))
-    polls: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_LOOKS_AT_ONCE))
+    by_urgency: defaultdict[_Urgency, asyncio.Semaphore] = field(
+        default_factory=lambda: defaultdict(lambda: asyncio.Semaphore(_LOOKS_AT_ONCE))
+    )
 
 
 class Watch:
@@ -81,11 +95,15 @@ class Watch:
         self._by_run = by_run
         self._open_runs = dict.fromkeys((self._must_post, self._must_comment), frozenset[str]())  # by the loop to wake
         self._next_look_is_over, self._is_slow = asyncio.Event(), False
+        self._urgency = _Urgency.PERIODIC  # of the next poll
+        self._queued: asyncio.Timeout | None = None  # ends the next poll's wait for its turn
+        self._requester, self._patience_s = Requester(), _PATIENCE_S  # of the latest poll
 
     def wake(self, cause: str, sender: str) -> None:
         """Trigger a poll because of a webhook delivery."""
         self._deliveries.append((cause, sender))
-        self._must_look.set()
+        self._requester.hurry(self._patience_s)
+        self._request_look(_Urgency.DELIVERY)
 
     def ask(self, read: Read[Any] = CommitReader.read_default_branch) -> asyncio.Future[Any]:
         """Request an immediate poll of the repository, and return a future for data from its current commits.
@@ -97,7 +115,7 @@ class Watch:
             raise watch_is_gone()
         answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self._askers[answer] = read
-        self._must_look.set()
+        self._request_look(_Urgency.REQUEST)
         return answer
 
     async def read(self, read: Read[T], *, is_viewer: bool) -> T:
@@ -122,7 +140,7 @@ class Watch:
 
         The wait is skipped if the previous poll was slow.
         """
-        self._must_look.set()
+        self._request_look(_Urgency.REQUEST)
         if not self._is_slow:
             await self._next_look_is_over.wait()
 
@@ -132,7 +150,7 @@ class Watch:
         This triggers an update of its commit statuses. If the settings have changed, it also triggers a poll.
         """
         if repository.fence != self._repository.fence:
-            self._must_look.set()
+            self._request_look(_Urgency.REQUEST)
         self._repository = repository
         self.note_progress()
 
@@ -162,25 +180,62 @@ class Watch:
             answer: T = await self.ask(read)
             return answer
 
+    def _request_look(self, urgency: _Urgency) -> None:
+        if urgency < self._urgency:
+            self._urgency = urgency
+            if self._queued is not None and not self._queued.expired():
+                self._queued.reschedule(0)
+        self._must_look.set()
+
     async def _look_when_due(self) -> None:
         cause, failures = "catching up", 0
         while True:
-            self._must_look.clear()
-            is_delivered = bool(self._deliveries)
-            is_over, self._next_look_is_over, began_s = self._next_look_is_over, asyncio.Event(), time.monotonic()
-            slot = self._slots.deliveries if is_delivered or self._askers else self._slots.polls
-            async with self._looker.mirror_lock(self._repository), slot:
-                problem = await problem_of(self._look(cause))
-            await problem_of(self._note_problem(problem))
+            async with await self._await_turn():
+                self._must_look.clear()
+                urgency, self._urgency = self._urgency, _Urgency.PERIODIC
+                cause = self._deliveries[-1][0] if self._deliveries else cause
+                is_over, self._next_look_is_over, began_s = self._next_look_is_over, asyncio.Event(), time.monotonic()
+                with self._new_requester(urgency).acting():
+                    problem = await problem_of(self._look(cause))
+            if not self._requester.is_cut_short:
+                await problem_of(self._note_problem(problem))
             self._is_slow = time.monotonic() - began_s > REFRESH_S
             is_over.set()
+            if self._requester.is_cut_short:  # pushes have their runs, and the next poll waits for the API
+                self._request_look(_Urgency.REQUEST)
+                continue
+            self._patience_s = max(_PATIENCE_S, 2 * self._requester.slowest_s)
             failures = 0 if problem is None else failures + 1
             period_s = self._repository.settings.poll_s
             cause = "catching up" if period_s is None else "a poll"
             wait_s = (period_s or _WITHOUT_POLL_S) * random.uniform(0.9, 1)  # jitter spreads the polls out
-            if failures or is_delivered or self._looker.is_behind:
+            is_unfinished = failures <= _URGENT_RETRIES if failures else self._looker.is_behind
+            if urgency is _Urgency.DELIVERY or (urgency is _Urgency.REQUEST and is_unfinished):
+                self._urgency = min(self._urgency, _Urgency.REQUEST)
+            if failures or urgency is _Urgency.DELIVERY or self._looker.is_behind:
                 wait_s = min(wait_s, retry_delay_s(failures, problem) if failures else _AFTER_DELIVERY_S)
             await wait_at_most(self._must_look, wait_s)
+
+    async def _await_turn(self) -> AsyncExitStack:
+        """Wait until the next poll may start, and return what it holds. A poll that becomes more urgent queues anew."""
+        while True:
+            with suppress(TimeoutError):
+                async with AsyncExitStack() as turn:
+                    try:
+                        async with asyncio.timeout(None) as self._queued:
+                            if self._urgency is _Urgency.PERIODIC:  # the poll itself reports any problem
+                                await problem_of(self._looker.await_share(self._repository, turn))
+                            await turn.enter_async_context(self._looker.mirror_lock(self._repository))
+                            await turn.enter_async_context(self._slots.by_urgency[self._urgency])
+                    finally:
+                        self._queued = None
+                    return turn.pop_all()
+
+    def _new_requester(self, urgency: _Urgency) -> Requester:
+        self._requester = Requester(RequestPriority.POLL if urgency is _Urgency.PERIODIC else RequestPriority.WEBHOOK)
+        if urgency is _Urgency.DELIVERY:
+            self._requester.hurry(self._patience_s)
+        return self._requester
 
     async def _post_statuses(self) -> None:
         """Post status changes immediately, and retry failed posts with backoff, until cancelled."""
@@ -188,7 +243,8 @@ class Watch:
         while True:
             self._must_post.clear()
             is_retry = time.monotonic() >= retry_at
-            problem = await problem_of(self._post(is_retry=is_retry))
+            with Requester(RequestPriority.STATUS).acting():
+                problem = await problem_of(self._post(is_retry=is_retry))
             if is_retry:
                 failures = 0 if problem is None else failures + 1
                 retry_at = time.monotonic() + retry_delay_s(failures, problem) if failures else 0.0
@@ -203,7 +259,8 @@ class Watch:
         failures = 0
         while True:
             self._must_comment.clear()
-            problem = await problem_of(post())
+            with Requester(RequestPriority.COMMENT).acting():
+                problem = await problem_of(post())
             failures = 0 if problem is None else failures + 1
             if self._repository.settings.has_comments:
                 await asyncio.sleep(_COMMENT_PAUSE_S)
@@ -215,13 +272,15 @@ class Watch:
         self._deliveries.clear()
         self._recent = None
         senders = {sender for _, sender in deliveries}
-        cause = deliveries[-1][0] if deliveries else cause
         sender = senders.pop() if len(senders) == 1 else ""
         try:
             has_moved = await self._look_until_fresh(cause, sender, is_read=bool(askers))
             reader = await self._looker.last_reader(self._repository) if askers else None
             self._recent = None if reader is None else (time.monotonic() + _RECENT_S, reader)
         except PistageError as problem:
+            if self._requester.is_cut_short:
+                self._askers, askers = askers | self._askers, {}
+                raise
             wait_s = problem.wait_s if isinstance(problem, RateLimitedError) else _RECENT_S
             self._recent = (time.monotonic() + wait_s, problem)
             _fail(askers, problem)

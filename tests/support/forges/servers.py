@@ -12,6 +12,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from pistage.master.api.repositories import hooks, setup
+from pistage.master.repositories import watch
 from pistage.master.repositories.forges import http
 from pistage.master.secrets.cluster_key import make_key_file
 from tests.support.forges.site import FakeForge, Site
@@ -54,6 +55,7 @@ def be_patient(monkeypatch: pytest.MonkeyPatch) -> None:
     for module, names in ((http, "_ANSWER_S"), (hooks, "_DELIVERY_WAIT_S"), (setup, "_FORGE_S _ANSWER_S _REMOVAL_S")):
         for name in names.split():
             monkeypatch.setattr(module, name, 120.0)
+    monkeypatch.setattr(watch, "_PATIENCE_S", 120.0)
 
 
 def route_of(name: str) -> str:

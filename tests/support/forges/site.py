@@ -106,8 +106,28 @@ class Kept:
         return [one for one in self.pulls if commit in {one.commit, one.merge and one.merge.after}]
 
 
+@dataclass
+class Quota:
+    """A rate limit. `used` has the number of counted requests in each period, the current one last."""
+
+    limit: int
+    period_s: int = 3600
+    used: list[int] = field(default_factory=lambda: [0])
+    reset_at: int = 0
+
+    @property
+    def remaining(self) -> int:
+        if time.time() >= self.reset_at:
+            self.used += [0] if self.reset_at else []
+            self.reset_at = int(time.time()) + self.period_s
+        return self.limit - self.used[-1]
+
+
 class FakeForge:
-    """The base class of the fake GitHub and GitLab. A response from `interfere` replaces the normal one."""
+    """The base class of the fake GitHub and GitLab.
+
+    A response from `interfere` replaces the normal one of the API, and one from `interfere_with_git` that of Git.
+    """
 
     kind: ForgeKind
     PULL_REF: str
@@ -118,6 +138,8 @@ class FakeForge:
         self.requests: list[tuple[str, str, int]] = []  # API requests: method, path and status
         self.git_logins: list[tuple[str, str]] = []
         self.interfere: Callable[[web.Request], Awaitable[web.Response | None]] | None = None
+        self.interfere_with_git: Callable[[web.Request], Awaitable[web.Response | None]] | None = None
+        self.quota: Quota | None = None
         self.may_write = self.delivers = True
 
     @property
@@ -260,9 +282,24 @@ class FakeForge:
             return 0
 
     async def answer(self, request: web.Request) -> web.Response:
+        """Apply the rate limit. GitHub counts neither Git requests nor 304 responses; GitLab may count both."""
+        quota, is_github = self.quota, self.kind is ForgeKind.GITHUB
+        if quota is None or (is_github and not request.path.startswith("/api/")):
+            return await self._answer_admitted(request)
+        if quota.remaining > 0:
+            answer = await self._answer_admitted(request)
+            quota.used[-1] += not (is_github and answer.status == 304)
+        else:
+            answer = web.json_response({"message": "API rate limit exceeded"}, status=403 if is_github else 429)
+        for name, number in (("Limit", quota.limit), ("Remaining", max(0, quota.remaining)), ("Reset", quota.reset_at)):
+            answer.headers[f"{'X-' * is_github}RateLimit-{name}"] = str(number)
+        return answer
+
+    async def _answer_admitted(self, request: web.Request) -> web.Response:
         scheme, _, given = request.headers.get("Authorization", "").partition(" ")
         if not request.path.startswith("/api/"):
-            return await self._answer_git(request, given if scheme == "Basic" else "")
+            answer = None if self.interfere_with_git is None else await self.interfere_with_git(request)
+            return await self._answer_git(request, given if scheme == "Basic" else "") if answer is None else answer
         answer = None if self.interfere is None else await self.interfere(request)
         if answer is None:
             answer = await self.answer_api(request, given if scheme == "Bearer" else "")

@@ -17,6 +17,7 @@ from pistage.core.repositories.settings import Forge, ForgeKind, Repository
 from pistage.core.repositories.statuses import CommitStatus
 from pistage.errors import PistageError
 from pistage.master.repositories.forges.interface import MergedPullRequest, OpenPullRequest, PullRequestState
+from pistage.master.repositories.forges.request_queue import RequestQueue
 from pistage.wire.git import GitRemote
 from tests.support.git.server import GitServer, WorkingTree, a_git_server
 from tests.support.master.fakes import Api, a_master
@@ -43,6 +44,7 @@ class FakeForge:
     pushes: list[Push] = field(default_factory=list)
     merges: list[Push] = field(default_factory=list)
     merged: list[MergedPullRequest] = field(default_factory=list)
+    queue: RequestQueue = field(default_factory=RequestQueue)
 
     def open(self, number: int, branch: str, commit: str, *, is_fork: bool = False, base: str = "main") -> None:
         about = PullRequest(number=number, branch=branch, base=base, is_fork=is_fork)

@@ -175,6 +175,7 @@ class RestRepository:
 
     def __init__(self, http: ForgeHttp, path: str, url: str, credentials: ForgeCredentials) -> None:
         self._http, self._path, self.url, self._credentials = http, path, url, credentials
+        self.queue = http.queue
 
     def commit_url(self, commit: str) -> str:
         return f"{self.url}/commit/{commit}"
@@ -264,18 +265,18 @@ class RestRepository:
         await self._http.send("POST", self._path + below, await self._token(), body)
 
     async def _fetch_login(self) -> str:
-        return (await self._http.for_comments.fetch(ForgeUser, "/user", await self._token())).login
+        return (await self._http.fetch(ForgeUser, "/user", await self._token())).login
 
     async def _fetch_comments(self, path: str) -> list[ListedComment]:
         name, size = self._PAGE_SIZE
-        return await self._http.for_comments.fetch_all(
+        return await self._http.fetch_all(
             ListedComment, f"{path}?{name}={size}", await self._token(), per_page=size, most=_COMMENTS_MAX
         )
 
     async def _write_comment(self, method: str, below: str, body: object = None) -> None:
-        self._http.for_comments.count_write(self._COMMENT_WRITES_MAX)
+        self._http.count_write(self._COMMENT_WRITES_MAX)
         with self._naming_comment_scopes():
-            await self._http.for_comments.send(method, self._path + below, await self._token(), body)
+            await self._http.send(method, self._path + below, await self._token(), body)
 
     @contextmanager
     def _naming_comment_scopes(self) -> Iterator[None]:

@@ -117,7 +117,7 @@ class GiteaApi:
 
     def __init__(self, session: aiohttp.ClientSession, forge: Forge, credentials: ForgeCredentials) -> None:
         self._http = ForgeHttp(session, f"{forge.url}/api/v1", forge.authority)
-        self._url, self._credentials = forge.url, credentials
+        self._url, self._credentials, self.queues = forge.url, credentials, {"": self._http.queue}
 
     async def check(self) -> None:
         # /user would need another token scope.
@@ -191,7 +191,7 @@ class _Repository(RestRepository):
 
     async def _fetch_comments(self, path: str) -> list[ListedComment]:
         """Fetch all comments at once: this list ignores `page` and `limit`."""
-        return await self._http.for_comments.fetch(list[ListedComment], path, await self._token())
+        return await self._http.fetch(list[ListedComment], path, await self._token())
 
     async def _fetch_about(self) -> _About:
         return await self._http.fetch(_About, self._path, await self._token())

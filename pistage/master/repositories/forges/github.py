@@ -24,6 +24,7 @@ from pistage.master.repositories.forges.common import (
 )
 from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem
 from pistage.master.repositories.forges.interface import ForgeAccess, ForgeCredentials, ForgeRepository, OpenPullRequest
+from pistage.master.repositories.forges.request_queue import RequestQueue
 from pistage.validation import Model
 
 if TYPE_CHECKING:
@@ -89,7 +90,9 @@ class GitHubApi:
     """The `ForgeApi` implementation for GitHub."""
 
     def __init__(self, session: aiohttp.ClientSession, forge: Forge, credentials: ForgeCredentials) -> None:
-        self._http = ForgeHttp(session, api_url_of(forge.url), forge.authority, headers=_VERSION)
+        self._http = ForgeHttp(
+            session, api_url_of(forge.url), forge.authority, headers=_VERSION, is_unchanged_free=True
+        )
         self._url, self._credentials = forge.url, credentials
         self._app: GitHubApp | None = None
         self._by_owner: defaultdict[str, ForgeHttp] = defaultdict(self._http.with_own_limit)
@@ -97,6 +100,11 @@ class GitHubApi:
             from pistage.master.repositories.forges import github_app  # noqa: PLC0415 - slow to import
 
             self._app = github_app.GitHubApp(self._http, forge.app_id, credentials.app_key)
+
+    @property
+    def queues(self) -> Mapping[str, RequestQueue]:
+        clients = {"": self._http} if self._app is None else self._by_owner
+        return {account: http.queue for account, http in clients.items()}
 
     async def check(self) -> None:
         if self._app is None:
@@ -173,7 +181,7 @@ class _Repository(RestRepository):
         return self._credentials.token if self._app is None else await self._app.fetch_token(self._name)
 
     async def _fetch_login(self) -> str:
-        return await (super()._fetch_login() if self._app is None else self._app.fetch_login(self._http.for_comments))
+        return await (super()._fetch_login() if self._app is None else self._app.fetch_login(self._http))
 
     def _opened(self, pull: _Pull) -> list[OpenPullRequest]:
         about = PullRequest(

@@ -101,7 +101,7 @@ class GitLabApi:
 
     def __init__(self, session: aiohttp.ClientSession, forge: Forge, credentials: ForgeCredentials) -> None:
         self._http = ForgeHttp(session, f"{forge.url}/api/v4", forge.authority)
-        self._url, self._credentials = forge.url, credentials
+        self._url, self._credentials, self.queues = forge.url, credentials, {"": self._http.queue}
 
     async def check(self) -> None:
         await self._http.fetch(ForgeItem, "/user", self._credentials.token)

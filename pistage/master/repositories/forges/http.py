@@ -14,7 +14,6 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from email.utils import mktime_tz, parsedate_tz
-from functools import cached_property
 from typing import Any, Final, TypeVar
 
 import aiohttp
@@ -28,13 +27,13 @@ from pistage.core.values.text import truncate_end
 from pistage.errors import Code, PistageError
 from pistage.files import tls_trusting
 from pistage.master.repositories.forges.interface import RateLimitedError
+from pistage.master.repositories.forges.request_queue import Requester, RequestPriority, RequestQueue
 from pistage.master.web.outbound import reason_of_fault
 from pistage.validation import InvalidValueError, Model, validated_json
 from pistage.value import Frozen
 
 _ANSWER_S = 20.0  # request timeout, including the wait for a free slot
 _ANSWER_BYTES_MAX = 32 * limits.MIB  # enough for a hundred pull requests with maximum-length descriptions
-REQUESTS_AT_ONCE: Final = 8  # per provider; further requests wait, within their timeout
 _PAUSE_S: Final = 60.0  # pause after a rate limit response without a reset time
 _PAUSE_MAX_S: Final = 3600.0
 _PAGES_BYTES_MAX: Final = 32 * limits.MIB  # size of the cache of pages for conditional requests
@@ -99,7 +98,7 @@ class ForgeHttp:
     """An HTTP client for the Git provider API at `url`.
 
     Paths must already be URL-encoded, and may include a query. Methods raise the errors described in `ForgeRepository`.
-    `headers` are sent with every request.
+    `headers` are sent with every request. Each request has the priority of the current `Requester` in `queue`.
     """
 
     def __init__(
@@ -110,30 +109,20 @@ class ForgeHttp:
         monotonic_s: Callable[[], float] = time.monotonic,
         *,
         headers: Mapping[str, str] | None = None,
+        is_unchanged_free: bool = False,
     ) -> None:
         self._headers = dict(headers or {})
         self._session, self._url, self._tls, self._monotonic_s = session, url, forge_ssl_context(authority), monotonic_s
         self._origin = str(URL(url).origin())
-        self._turns = asyncio.Semaphore(REQUESTS_AT_ONCE)
-        self._paused_until = 0.0
+        self.queue = RequestQueue(monotonic_s, is_unchanged_free=is_unchanged_free)
         self._pages = BoundedCache[_Page](_PAGES_BYTES_MAX)
         self._writes: deque[float] = deque(maxlen=_WRITES_KEPT)  # the times that `count_write` recorded
 
     def with_own_limit(self) -> ForgeHttp:
-        """Return a copy of this HTTP client for other credentials, which the provider rate limits separately.
-
-        When one of the two clients is paused by a rate limit, the other continues. Both share one limit on concurrent
-        requests.
-        """
+        """Return a copy of this HTTP client with a queue of its own, for other credentials."""
         other = copy(self)
-        other._paused_until = 0.0
-        return other
-
-    @cached_property
-    def for_comments(self) -> ForgeHttp:
-        """Return a client with its own request slots and pauses, so that failing comments delay nothing else."""
-        other = self.with_own_limit()
-        other._turns, other._writes = asyncio.Semaphore(REQUESTS_AT_ONCE), deque(maxlen=_WRITES_KEPT)
+        other.queue = RequestQueue(self._monotonic_s, is_unchanged_free=self.queue.is_unchanged_free)
+        other._writes = deque(maxlen=_WRITES_KEPT)
         return other
 
     def count_write(self, writes_max: Mapping[int, int]) -> None:
@@ -202,10 +191,24 @@ class ForgeHttp:
         self, method: str, path: str, token: str, body: object, *, etag: str = "", pauses: bool = True
     ) -> _Answer:
         headers = self._headers | {"Authorization": f"Bearer {token}"} | ({"If-None-Match": etag} if etag else {})
-        url = URL(self._url + path, encoded=True)
+        answer = await self._exchange(method, path, headers, body)
+        is_refused = answer.status >= 300 and not (etag and answer.status == 304)
+        said = _said_in(answer.body, token) if is_refused else ""
+        pause_s = _pause_after(answer, said)
+        if pauses:
+            self._note_limit(answer, pause_s)
+        if pause_s and answer.status in {403, 429}:
+            raise self._limited(pause_s)
+        if is_refused:
+            raise ForgeRefusalError(self._origin, f"{method} {_named(path)}", answer.status, said)
+        return answer
+
+    async def _exchange(self, method: str, path: str, headers: Mapping[str, str], body: object) -> _Answer:
+        """Send one request when the queue admits it, and return the response, whatever its status."""
+        url, requester = URL(self._url + path, encoded=True), Requester.current()
         try:
-            async with asyncio.timeout(_ANSWER_S), self._turns:
-                if (left_s := self._paused_until - self._monotonic_s()) > 0:
+            async with requester.waiting(), asyncio.timeout(_ANSWER_S), self.queue.slots[requester.priority]:
+                if left_s := self.queue.wait_s(requester.priority):
                     raise self._limited(left_s)
                 async with self._session.request(
                     method, url, headers=headers, json=body, ssl=self._tls, allow_redirects=False
@@ -213,16 +216,16 @@ class ForgeHttp:
                     answer = _Answer(response.status, response.headers, await self._body_of(response))
         except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as error:
             raise self._silence(error) from None
-        is_refused = answer.status >= 300 and not (etag and answer.status == 304)
-        said = _said_in(answer.body, token) if is_refused else ""
-        pause_s = _pause_after(answer, said)
-        if pause_s and pauses:
-            self._paused_until = max(self._paused_until, self._monotonic_s() + pause_s)
-        if pause_s and answer.status in {403, 429}:
-            raise self._limited(pause_s)
-        if is_refused:
-            raise ForgeRefusalError(self._origin, f"{method} {_named(path)}", answer.status, said)
+        if requester.priority is RequestPriority.POLL and not (answer.status == 304 and self.queue.is_unchanged_free):
+            self.queue.count_poll_request()
         return answer
+
+    def _note_limit(self, answer: _Answer, pause_s: float) -> None:
+        limit, remaining = (_limit_in(answer.headers, name) for name in ("Limit", "Remaining"))
+        if limit and remaining is not None and (reset_in_s := _reset_in(answer.headers)) is not None:
+            self.queue.note_limit(limit, remaining, min(max(reset_in_s, 1.0), _PAUSE_MAX_S))
+        if pause_s:
+            self.queue.pause(Requester.current().priority, pause_s)
 
     async def _body_of(self, response: aiohttp.ClientResponse) -> bytes:
         body = bytearray()
@@ -305,19 +308,25 @@ def _said_in(body: bytes, token: str) -> str:
 
 
 def _pause_after(answer: _Answer, said: str) -> float:
-    """Return how many seconds to pause requests after this response, according to its rate limit headers.
-
-    GitHub prefixes these headers with `X-`; GitLab does not.
-    """
+    """Return how many seconds to pause requests after this response, according to its rate limit headers."""
     headers, is_refused = answer.headers, answer.status in {403, 429}
     pause_s = _number_in(headers, "Retry-After") if is_refused else None
-    if pause_s is None and _number_in(headers, "X-RateLimit-Remaining", "RateLimit-Remaining") == 0:
-        reset = _number_in(headers, "X-RateLimit-Reset", "RateLimit-Reset")
-        date = parsedate_tz(headers.get("Date", ""))  # the provider's clock may differ from ours
-        pause_s = _PAUSE_S if reset is None else reset - _seconds_of(date)
+    if pause_s is None and _limit_in(headers, "Remaining") == 0:
+        pause_s = _PAUSE_S if (reset_in_s := _reset_in(headers)) is None else reset_in_s
     if pause_s is None and (answer.status == 429 or (is_refused and "rate limit" in said.lower())):
         pause_s = _PAUSE_S
     return 0.0 if pause_s is None else min(max(pause_s, 1.0), _PAUSE_MAX_S)
+
+
+def _limit_in(headers: Mapping[str, str], name: str) -> float | None:
+    """Read a rate limit header. GitHub prefixes them with `X-`; GitLab does not."""
+    return _number_in(headers, f"X-RateLimit-{name}", f"RateLimit-{name}")
+
+
+def _reset_in(headers: Mapping[str, str]) -> float | None:
+    """Return the seconds until the rate limit resets, by the provider's clock, which may differ from ours."""
+    reset = _limit_in(headers, "Reset")
+    return None if reset is None else reset - _seconds_of(parsedate_tz(headers.get("Date", "")))
 
 
 def _seconds_of(date: tuple[Any, ...] | None) -> float:

@@ -12,6 +12,7 @@ from pistage.core.plans.git import PullRequest
 from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.core.repositories.statuses import CommitStatus
 from pistage.errors import Code, PistageError
+from pistage.master.repositories.forges.request_queue import RequestQueue
 from pistage.value import Frozen, Hidden
 
 
@@ -89,6 +90,10 @@ class ForgeRepository(Protocol):
     def url(self) -> str:
         """Return the URL of the repository's web page."""
 
+    @property
+    def queue(self) -> RequestQueue:
+        """Return the queue that admits the repository's requests."""
+
     def commit_url(self, commit: str) -> str:
         """Return the URL of a commit's web page."""
 
@@ -134,7 +139,7 @@ class ForgeRepository(Protocol):
     async def revoke_token(self, token: str) -> None:
         """Revoke a token that `create_token` returned."""
 
-    # --- comments: their requests never hold up other requests ---
+    # --- comments ---
 
     async def fetch_own_comments(self, number: int) -> Sequence[PostedComment]:
         """Return the comments that the account of the credentials wrote on a pull request, oldest first."""
@@ -172,6 +177,10 @@ class ForgeRepository(Protocol):
 
 class ForgeApi(Protocol):
     """An authenticated API client for a Git provider. Calls raise the errors described in `ForgeRepository`."""
+
+    @property
+    def queues(self) -> Mapping[str, RequestQueue]:
+        """Return the queue of a token under "", or those of a GitHub App by the account of each installation."""
 
     async def check(self) -> None:
         """Raise PistageError unless the server is the expected kind of Git provider and accepts the credentials."""

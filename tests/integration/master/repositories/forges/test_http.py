@@ -5,6 +5,7 @@ malformed responses.
 import asyncio
 import random
 import ssl
+import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,13 +22,14 @@ from pistage.errors import Code, PistageError
 from pistage.master.repositories.forges import github_app, http
 from pistage.master.repositories.forges.github import GitHubApi, api_url_of
 from pistage.master.repositories.forges.gitlab import GitLabApi
-from pistage.master.repositories.forges.http import REQUESTS_AT_ONCE, ForgeHttp, ForgeItem, forge_session
+from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, forge_session
 from pistage.master.repositories.forges.interface import ForgeCredentials, ForgeRepository, RateLimitedError
+from pistage.master.repositories.forges.request_queue import REQUESTS_AT_ONCE, Requester, RequestPriority
 from tests.support.fake_proxy import a_proxy
 from tests.support.forges.github import APP_ID, FakeGitHub, FakeGitHubForApp, refusal
 from tests.support.forges.gitlab import FakeGitLab
 from tests.support.forges.servers import a_forge
-from tests.support.forges.site import TOKEN, FakeForge, Pull
+from tests.support.forges.site import TOKEN, FakeForge, Pull, Quota
 from tests.support.master.secrets.vaults import certified
 from tests.support.waiting import until
 
@@ -306,3 +308,54 @@ async def test_writes_are_allowed_again_after_each_period(session: aiohttp.Clien
             waits.append(limited.wait_s)
             clock.now_s += limited.wait_s
     assert waits == [10, 90]
+
+
+async def test_hanging_requests_delay_none_of_another_priority(github: FakeGitHub, session: Any) -> None:
+    held, released, repository = [], asyncio.Event(), repository_at(github, session)
+
+    async def hang(request: web.Request) -> None:
+        if request.path.endswith("/pulls"):
+            held.append(request)
+            await released.wait()
+
+    github.interfere = hang
+    async with asyncio.TaskGroup() as group:
+        for count, priority in enumerate(reversed(RequestPriority), 1):
+            with Requester(priority).acting():
+                async with asyncio.timeout(1):
+                    await repository.fetch_access()
+                for _ in range(REQUESTS_AT_ONCE + 1):
+                    group.create_task(repository.fetch_pull_requests())
+            await until(lambda count=count: len(held) == count * REQUESTS_AT_ONCE)
+        released.set()
+
+
+@pytest.mark.parametrize("kind", [FakeGitHub, FakeGitLab])
+async def test_each_priority_leaves_requests_to_the_higher_ones(
+    session: Any, tmp_path: Path, kind: type[FakeForge]
+) -> None:
+    async with a_forge(kind, tmp_path) as forge:
+        await forge.add_repository(PATH)
+        repository, left = repository_at(forge, session), []
+        forge.quota = Quota(100, used=[80])
+        for priority in reversed(RequestPriority):
+            with Requester(priority).acting(), pytest.raises(RateLimitedError):
+                while True:
+                    await repository.fetch_access()
+            left.append(forge.quota.remaining)
+        assert left == [10, 5, 2, 0]
+
+
+@pytest.mark.parametrize(("kind", "is_paced"), [(FakeGitHub, False), (FakeGitLab, True)])
+async def test_unchanged_lists_take_from_the_share_of_polls_except_on_github(
+    session: Any, tmp_path: Path, kind: type[FakeForge], is_paced: bool
+) -> None:
+    async with a_forge(kind, tmp_path) as forge:
+        await forge.add_repository(PATH)
+        repository, forge.quota = repository_at(forge, session), Quota(100, period_s=10)
+        began_s = time.monotonic()
+        with Requester(RequestPriority.POLL).acting():
+            for _ in range(12):
+                async with repository.queue.polling():
+                    await repository.fetch_pull_requests()
+        assert (time.monotonic() - began_s > 1) is is_paced

@@ -1,0 +1,152 @@
+"""The request queue of one credential or GitHub App installation, which divides its rate limit by priority."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from contextvars import ContextVar
+from enum import Enum, auto
+from typing import Final
+
+from pistage.errors import Code, PistageError
+from pistage.value import Frozen
+
+REQUESTS_AT_ONCE: Final = 8  # of each priority; further requests wait, within their timeout
+_POLL_SHARE: Final = 0.25  # of the remaining requests, for each period of the rate limit
+_POLL_BURST: Final = 0.5  # how much of a period's share polls may use at once, as they do after an election
+
+
+class RequestPriority(Enum):
+    """The kinds of requests to a Git provider, most urgent first."""
+
+    WEBHOOK = auto()  # also whatever a user or a task waits for
+    STATUS = auto()
+    COMMENT = auto()
+    POLL = auto()
+
+
+#: The share of the rate limit that each priority leaves to the more urgent ones.
+_RESERVES: Final = dict(zip(RequestPriority, (0, 0.02, 0.05, 0.1), strict=True))
+_REQUESTER: Final[ContextVar[Requester | None]] = ContextVar("requester", default=None)
+
+
+class Requester:
+    """The work on whose behalf requests are sent, such as one poll. It applies to all requests inside `acting`."""
+
+    def __init__(self, priority: RequestPriority = RequestPriority.WEBHOOK) -> None:
+        self.priority = priority
+        self.slowest_s = 0.0  # the longest time that a response took
+        #: Whether a request was abandoned because of `hurry`. All further requests then fail without being sent.
+        self.is_cut_short = False
+        self._patience_s: float | None = None
+        self._waits: dict[asyncio.Timeout, float] = {}  # the start of each unanswered request
+
+    @staticmethod
+    def current() -> Requester:
+        """Return the requester of the running task. Without one, requests have the highest priority."""
+        return _REQUESTER.get() or Requester()
+
+    @contextmanager
+    def acting(self) -> Iterator[None]:
+        """Attribute the requests of the block, and of the tasks that it starts, to this requester."""
+        token = _REQUESTER.set(self)
+        try:
+            yield
+        finally:
+            _REQUESTER.reset(token)
+
+    def hurry(self, patience_s: float) -> None:
+        """Abandon each request, including one that is under way, once it has taken `patience_s`."""
+        self._patience_s = patience_s
+        for timeout, began_s in self._waits.items():
+            if not timeout.expired():
+                timeout.reschedule(began_s + patience_s)
+
+    @asynccontextmanager
+    async def waiting(self) -> AsyncIterator[None]:
+        """Run one request in the block. Raise PistageError `unavailable` if it is abandoned."""
+        now_s, timeout = asyncio.get_running_loop().time, asyncio.timeout(self._patience_s)
+        if not self.is_cut_short:
+            try:
+                async with timeout:
+                    self._waits[timeout] = now_s()
+                    yield
+            except TimeoutError:
+                if not timeout.expired():
+                    raise
+                self.is_cut_short = True
+            else:
+                self.slowest_s = max(self.slowest_s, now_s() - self._waits[timeout])
+                return
+            finally:
+                del self._waits[timeout]
+        raise PistageError(Code.UNAVAILABLE, "the Git provider's API is slower than usual")
+
+
+class RateLimit(Frozen):
+    """A rate limit as the Git provider last reported it. `reset_at_s` is monotonic."""
+
+    limit: float
+    remaining: float
+    reset_at_s: float
+
+
+class RequestQueue:
+    """Admits the requests of one credential. Each priority has its own slots, so that none waits for a lower one.
+
+    Set `is_unchanged_free` if neither Git requests nor 304 responses count against the rate limit, as on GitHub.
+    """
+
+    def __init__(self, monotonic_s: Callable[[], float] = time.monotonic, *, is_unchanged_free: bool = False) -> None:
+        self._monotonic_s, self.is_unchanged_free = monotonic_s, is_unchanged_free
+        self.slots = {priority: asyncio.Semaphore(REQUESTS_AT_ONCE) for priority in RequestPriority}
+        self._paused_until_s = dict.fromkeys(RequestPriority, 0.0)
+        self._reported: RateLimit | None = None
+        self._period_s = 0.0  # the longest time until a reset so far; providers do not report the period itself
+        self._polls, self._next_poll_at_s = asyncio.Semaphore(REQUESTS_AT_ONCE), -float("inf")
+
+    @property
+    def rate_limit(self) -> RateLimit | None:
+        """Return the current rate limit, or None if the provider has reported none."""
+        known = self._reported
+        if known is None or self._monotonic_s() < known.reset_at_s:
+            return known
+        return RateLimit(limit=known.limit, remaining=known.limit, reset_at_s=known.reset_at_s + self._period_s)
+
+    def wait_s(self, priority: RequestPriority) -> float:
+        """Return for how long requests of a priority must not be sent."""
+        until_s, known = self._paused_until_s[priority], self.rate_limit
+        if known is not None and known.remaining <= _RESERVES[priority] * known.limit:
+            until_s = max(until_s, known.reset_at_s)
+        return max(0.0, until_s - self._monotonic_s())
+
+    def pause(self, priority: RequestPriority, seconds: float) -> None:
+        """Pause all requests after one hit a rate limit. Comments have limits of their own, which pause only them."""
+        for one in [priority] if priority is RequestPriority.COMMENT else RequestPriority:
+            self._paused_until_s[one] = max(self._paused_until_s[one], self._monotonic_s() + seconds)
+
+    def note_limit(self, limit: float, remaining: float, reset_in_s: float) -> None:
+        """Record the rate limit that a response reported."""
+        self._reported = RateLimit(limit=limit, remaining=remaining, reset_at_s=self._monotonic_s() + reset_in_s)
+        self._period_s = max(self._period_s, reset_in_s)
+
+    def count_poll_request(self) -> None:
+        """Postpone the next poll by what one request takes from the share of polls."""
+        if (known := self.rate_limit) is not None and not self.wait_s(RequestPriority.POLL):
+            since_s = max(self._next_poll_at_s, self._monotonic_s() - _POLL_BURST * self._period_s)
+            self._next_poll_at_s = since_s + self._period_s / (_POLL_SHARE * max(1, known.remaining))
+
+    @asynccontextmanager
+    async def polling(self) -> AsyncIterator[None]:
+        """Wait until the share of polls allows another one, and run it in the block. Polls start in order.
+
+        While polls may send no API request at all, they cost nothing and do not wait: they still find pushes with Git.
+        """
+        async with self._polls:
+            if not self.wait_s(RequestPriority.POLL):
+                await asyncio.sleep(min(self._next_poll_at_s - self._monotonic_s(), self._period_s))
+            if not self.is_unchanged_free:
+                self.count_poll_request()  # the list of refs
+            yield

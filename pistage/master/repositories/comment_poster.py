@@ -18,7 +18,7 @@ from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.comment_details import CommentSources
 from pistage.master.repositories.comment_text import comment_text
 from pistage.master.repositories.remotes import Remotes
-from pistage.master.repositories.retries import problem_of, retry_delay_s
+from pistage.master.repositories.retries import RetryProbes, problem_of
 from pistage.master.state.queries import cluster_queries
 from pistage.master.state.queries.repositories import comment_queries
 from pistage.master.state.queries.repositories.comment_queries import OpenComment
@@ -33,8 +33,8 @@ _RECHECK_S = 30.0
 
 class _LastPost(Frozen, kw_only=False):
     comment: OpenComment
-    next_at: float  # monotonic time of the retry or the recheck
-    failures: int = 0
+    recheck_at: float  # monotonic
+    has_failed: bool
 
 
 class CommentPoster:
@@ -53,17 +53,18 @@ class CommentPoster:
     ) -> None:
         self._replica, self._remotes, self._url_of, self._sources = replica, remotes, url_of, sources
         self._last: dict[str, _LastPost] = {}  # by ref
+        self.probes = RetryProbes()
 
     @property
-    def wait_s(self) -> float | None:
-        """Return the time until `post` has to retry or recheck a comment, or None if it has not."""
-        next_at = min((one.next_at for one in self._last.values()), default=math.inf)
-        return None if next_at == math.inf else next_at - time.monotonic()
+    def recheck_at(self) -> float:
+        """Return the monotonic time at which `post` has to recheck a comment, which may be infinite."""
+        return min((one.recheck_at for one in self._last.values()), default=math.inf)
 
-    async def post(self, repository: StoredRepository) -> frozenset[str]:
+    async def post(self, repository: StoredRepository, *, is_retry: bool = True) -> frozenset[str]:
         """Update the comments that are due, and return the ids of the runs whose progress changes a comment.
 
-        Errors of the provider are recorded in the state instead of being raised.
+        A comment whose previous post failed is sent again only if `is_retry` is set, and `probes` admit it. Errors of
+        the provider are recorded there and in the state instead of being raised.
         """
         refs, unfinished = list[str](), set[str]()
         is_current = repository.standing is RepositoryStanding.SAME and not repository.is_restored
@@ -71,41 +72,43 @@ class CommentPoster:
             async with self._replica.reader.single() as snapshot:
                 refs = await comment_queries.open_refs(snapshot, repository.id)
         self._last = {ref: self._last[ref] for ref in refs if ref in self._last}
-        for ref in refs:
-            unfinished |= await self._post_if_due(repository, ref)
+        for ref in self.probes.begin_round(refs):
+            unfinished |= await self._post_if_due(repository, ref, is_retry=is_retry)
         return frozenset(unfinished)
 
-    async def _post_if_due(self, repository: StoredRepository, ref: str) -> set[str]:
+    async def _post_if_due(self, repository: StoredRepository, ref: str, *, is_retry: bool) -> set[str]:
         async with self._replica.reader.snapshot() as snapshot:
             found = await comment_queries.open_comment(snapshot, repository, ref)
         if found is None:
             self._last.pop(ref, None)
             return set()
         (comment, known_problem), last = found, self._last.get(ref)
-        last = last if last is not None and last.comment == comment else None
-        if last is None or time.monotonic() >= last.next_at:
-            self._last[ref] = await self._post_and_record(repository, comment, last, known_problem)
+        if last is not None and last.has_failed:
+            is_due, is_recheck = is_retry and self.probes.admits(ref), False
+        else:
+            is_recheck = last is not None and last.comment == comment
+            is_due = last is None or not is_recheck or time.monotonic() >= last.recheck_at
+        if is_due:
+            self._last[ref] = await self._post_and_record(repository, comment, known_problem, is_recheck=is_recheck)
         return comment.unfinished_runs
 
     async def _post_and_record(
-        self, repository: StoredRepository, comment: OpenComment, last: _LastPost | None, known_problem: str
+        self, repository: StoredRepository, comment: OpenComment, known_problem: str, *, is_recheck: bool
     ) -> _LastPost:
         ref, error = comment.pull_request.ref, await problem_of(self._send(repository, comment))
-        if error is None:
-            failures, is_over = 0, last is not None and not last.failures
-            wait_s = math.inf if is_over else _RECHECK_S
-        else:
-            failures = 1 + (last.failures if last else 0)
+        is_over = is_recheck
+        if error is not None:
             ended_at = max([comment.at, *(run.finished_at or 0 for run in comment.runs)])
             is_over = self._replica.now_ms() > ended_at + limits.NOTICE_AGE_MAX_MS and error.code not in TRANSIENT_CODES
-            wait_s = retry_delay_s(failures, error)
+        self.probes.note(ref, error)
         problem, is_final = str(error or "")[: limits.REASON_CHARS_MAX], is_over and not comment.unfinished_runs
         if problem not in {"", known_problem}:
             log.warning("repository=%s cannot post the comment of %s: %s", repository.name, ref, problem)
         if is_final or problem != known_problem:
             record = partial(RecordComment, repository_id=repository.id, ref=ref, fence=comment.fence)
             await self._replica.propose(record(problem=problem, is_final=is_final))
-        return _LastPost(comment, time.monotonic() + wait_s, failures)
+        wait_s = _RECHECK_S if error is None and not is_recheck else math.inf
+        return _LastPost(comment, time.monotonic() + wait_s, error is not None)
 
     async def _send(self, repository: StoredRepository, comment: OpenComment) -> None:
         """Make the oldest own comment match `comment`, or create it, and delete duplicates."""

@@ -5,16 +5,49 @@ from __future__ import annotations
 import logging
 import random
 import traceback
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Collection
 from typing import Final
 
 from pistage.core.notices import retry_delay_ms
-from pistage.errors import Code, PistageError
+from pistage.errors import TRANSIENT_CODES, Code, PistageError
 from pistage.master.repositories.forges.interface import RateLimitedError
 
 log = logging.getLogger(__name__)
 
-_RETRY_S_MAX: Final = 120.0
+_RETRY_S_MAX: Final = 120.0  # after a temporary error; after a refusal, the delay grows to about ten minutes
+
+
+class RetryProbes:
+    """Limits the retries of one repository's statuses or comments, so that they do not grow with the backlog.
+
+    A round retries failed posts until one is refused again. They take turns, so that none blocks the others for good.
+    Posts that failed temporarily have a probe of their own, and so do not wait behind a backlog of refused ones.
+    """
+
+    def __init__(self) -> None:
+        self._is_temporary: dict[str, bool] = {}  # by the key of each failed post, the least recently tried first
+        self._problems: dict[bool, PistageError] = {}  # of this round, by whether they are temporary
+
+    @property
+    def problem(self) -> PistageError | None:
+        """Return the error of this round that is retried soonest, or None if nothing has failed."""
+        return self._problems.get(True) or self._problems.get(False)
+
+    def begin_round(self, keys: Collection[str]) -> list[str]:
+        """Return the keys of all open posts in the order in which to try them."""
+        self._is_temporary, self._problems = {key: one for key, one in self._is_temporary.items() if key in keys}, {}
+        return [*(key for key in keys if key not in self._is_temporary), *self._is_temporary]
+
+    def admits(self, key: str) -> bool:
+        """Return False for a failed post if one that had the same kind of error has failed in this round."""
+        return self._is_temporary.get(key) not in self._problems
+
+    def note(self, key: str, problem: PistageError | None) -> None:
+        """Record how a post ended."""
+        self._is_temporary.pop(key, None)
+        if problem is not None:
+            self._is_temporary[key] = problem.code in TRANSIENT_CODES
+            self._problems[self._is_temporary[key]] = problem
 
 
 async def problem_of(work: Awaitable[None]) -> PistageError | None:
@@ -34,4 +67,5 @@ def retry_delay_s(failures: int, problem: PistageError | None) -> float:
     """Return how long to wait after `failures` failed requests in a row, of which the last raised `problem`."""
     if isinstance(problem, RateLimitedError):
         return max(1.0, problem.wait_s)
-    return min(_RETRY_S_MAX, retry_delay_ms(failures, random.random()) / 1000)
+    delay_s = retry_delay_ms(failures, random.random()) / 1000
+    return min(_RETRY_S_MAX, delay_s) if problem is None or problem.code in TRANSIENT_CODES else delay_s

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Final
 
 from pistage.core import codec, limits
@@ -25,6 +25,7 @@ from pistage.master.repositories.comment_details import CommentSources
 from pistage.master.repositories.comment_poster import CommentPoster
 from pistage.master.repositories.forges.http import ForgeRefusalError
 from pistage.master.repositories.remotes import Remotes
+from pistage.master.repositories.retries import RetryProbes
 from pistage.master.state.queries.repositories import forge_queries
 from pistage.master.state.queries.repositories.status_queries import OpenStatus, open_statuses
 from pistage.value import Frozen, replace
@@ -106,26 +107,39 @@ class StatusPoster:
         async with self._replica.reader.snapshot() as snapshot:
             return await open_statuses(snapshot, repository.id)
 
-    async def post(self, repository: StoredRepository, statuses: list[OpenStatus], *, is_retry: bool = True) -> None:
+    async def post(
+        self,
+        repository: StoredRepository,
+        statuses: list[OpenStatus],
+        *,
+        is_retry: bool = True,
+        probes: RetryProbes | None = None,
+    ) -> None:
         """Post the commit statuses that have changed to the Git provider.
 
-        A status whose previous post failed is sent again only if `is_retry` is set. If the provider rejects a status,
-        the statuses of other commits are still posted. Raises PistageError if any post fails.
+        A status whose previous post failed is sent again only if `is_retry` is set, and the repository's `probes` admit
+        it. If the provider rejects a status, the statuses of other commits are still posted. Raises PistageError if any
+        post fails.
         """
-        refusal = None
-        for together in await self._batches(repository, statuses):
-            if not is_retry and all(part.problem for one in together if not one.is_posted for part in one.parts):
-                together = [one for one in together if one.is_posted]  # noqa: PLW2901 - only to record their ends
+        batches, probes = await self._batches(repository, statuses), probes or RetryProbes()
+        for key in probes.begin_round(batches):
+            together = batches[key]
+            has_failed = all(part.problem for one in together if not one.is_posted for part in one.parts)
+            if has_failed and not (is_retry and probes.admits(key)):  # only record the ends of the posted ones
+                await self._post_together(repository, [one for one in together if one.is_posted])
+                continue
             try:
                 await self._post_together(repository, together)
             except PistageError as error:
+                probes.note(key, error)
                 if _is_outage(error):
                     raise
-                refusal = error
-        if refusal is not None:
-            raise refusal
+            else:
+                probes.note(key, None)
+        if probes.problem is not None:
+            raise probes.problem
 
-    async def _batches(self, repository: StoredRepository, statuses: list[OpenStatus]) -> Iterable[list[_Due]]:
+    async def _batches(self, repository: StoredRepository, statuses: list[OpenStatus]) -> dict[str, list[_Due]]:
         """Compute the commit statuses to post, grouped by commit.
 
         A Git provider may combine the statuses of a group into one overall result. On GitLab, the statuses are grouped
@@ -135,7 +149,7 @@ class StatusPoster:
         shared: defaultdict[tuple[str, str, str], list[OpenStatus]] = defaultdict(list)
         for one in statuses:
             shared[one.commit, one.source_ref if has_pipelines else "", one.context].append(one)
-        batches: defaultdict[tuple[str, str], list[_Due]] = defaultdict(list)
+        batches: defaultdict[str, list[_Due]] = defaultdict(list)
         for (commit, ref, context), parts in shared.items():
             state, description, run_id = verdict_of([one.standing for one in parts])
             status = CommitStatus(
@@ -147,10 +161,10 @@ class StatusPoster:
                 ref=ref or next(one.ref for one in parts if one.run_id == run_id),
             )
             untold = [one for one in parts if not one.is_final or (one.problem and one.is_at_head)]
-            batches[commit, ref].append(
+            batches[f"{commit} {ref}"].append(
                 _Due(status, untold, self._deployments(repository, status, parts, has_pipelines=has_pipelines))
             )
-        return [batch for batch in batches.values() if any(not part.is_final for one in batch for part in one.parts)]
+        return {key: due for key, due in batches.items() if any(not part.is_final for one in due for part in one.parts)}
 
     def _deployments(
         self, repository: StoredRepository, check: CommitStatus, parts: list[OpenStatus], *, has_pipelines: bool
@@ -197,7 +211,7 @@ class StatusPoster:
         refusal, is_given_up = None, True
         for one in due:
             try:
-                if refusal is not None and one.status.state is StatusState.SUCCESS:
+                if refusal is not None and (one.status.state is StatusState.SUCCESS or _is_denial(refusal)):
                     raise refusal
                 if _must_announce_last(checks) and one is checks[0]:
                     await self._send(repository, replace(checks[-1].status, state=StatusState.PENDING))
@@ -241,6 +255,11 @@ class StatusPoster:
 def _is_outage(error: PistageError) -> bool:
     """Return whether the error is an outage, which would affect other statuses too."""
     return error.code in TRANSIENT_CODES and not isinstance(error, ForgeRefusalError)
+
+
+def _is_denial(error: PistageError) -> bool:
+    """Return whether the provider denies access, and so would refuse the other statuses of the commit too."""
+    return isinstance(error, ForgeRefusalError) and error.status in {401, 403, 404}
 
 
 def _must_announce_last(due: list[_Due]) -> bool:

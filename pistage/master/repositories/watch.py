@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import time
 from collections import defaultdict, deque
@@ -22,9 +23,9 @@ from pistage.master.repositories.commit_reader import CommitReader
 from pistage.master.repositories.forges.interface import RateLimitedError
 from pistage.master.repositories.forges.request_queue import Requester, RequestPriority
 from pistage.master.repositories.polling import RepositoryPoller
-from pistage.master.repositories.retries import problem_of, retry_delay_s
+from pistage.master.repositories.retries import RetryProbes, problem_of, retry_delay_s
 from pistage.master.repositories.status_poster import StatusPoster
-from pistage.value import Frozen, field
+from pistage.value import Frozen, Mutable, field
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -64,6 +65,17 @@ class ServerSlots(Frozen, kw_only=False):
     )
 
 
+class _Posts(Mutable, kw_only=False):
+    """The state of the loop that posts a repository's statuses, or its comments. Times are monotonic."""
+
+    priority: RequestPriority
+    must_run: asyncio.Event = field(default_factory=asyncio.Event)
+    open_runs: frozenset[str] = frozenset()  # the runs whose progress wakes the loop
+    failures: int = 0  # rounds in a row
+    retry_at: float = 0.0
+    recheck_at: float = math.inf
+
+
 class Watch:
     """Polls one repository and posts its commit statuses and pull request comments.
 
@@ -90,10 +102,9 @@ class Watch:
         self._readers, self._one_viewer, self._is_over = 0, asyncio.Lock(), False
         # Expiry time and result of the last poll.
         self._recent: tuple[float, CommitReader | PistageError] | None = None
-        self._must_look, self._must_post = asyncio.Event(), asyncio.Event()
-        self._comments, self._must_comment = poster.for_comments(), asyncio.Event()
-        self._by_run = by_run
-        self._open_runs = dict.fromkeys((self._must_post, self._must_comment), frozenset[str]())  # by the loop to wake
+        self._must_look, self._by_run = asyncio.Event(), by_run
+        self._status_probes, self._commenter = RetryProbes(), poster.for_comments()
+        self._statuses, self._comments = _Posts(RequestPriority.STATUS), _Posts(RequestPriority.COMMENT)
         self._next_look_is_over, self._is_slow = asyncio.Event(), False
         self._urgency = _Urgency.PERIODIC  # of the next poll
         self._queued: asyncio.Timeout | None = None  # ends the next poll's wait for its turn
@@ -150,25 +161,36 @@ class Watch:
         This triggers an update of its commit statuses. If the settings have changed, it also triggers a poll.
         """
         if repository.fence != self._repository.fence:
+            self._end_backoff()
             self._request_look(_Urgency.REQUEST)
         self._repository = repository
         self.note_progress()
 
+    def note_forge(self, project: str, name: str) -> None:
+        """Retry whatever has failed if this is the repository's Git provider, which may have new credentials."""
+        if (project, name) == (self._repository.project, self._repository.settings.forge):
+            self._end_backoff()
+            self.note_progress()
+            if self._repository.problem:
+                self._request_look(_Urgency.REQUEST)
+
     def note_progress(self) -> None:
         """Trigger an update of commit statuses and comments, because one of the repository's runs has changed."""
-        self._must_post.set()
-        self._must_comment.set()
+        self._statuses.must_run.set()
+        self._comments.must_run.set()
 
     async def serve(self) -> None:
         """Poll the repository and post its commit statuses, until cancelled."""
         try:
-            async with running(self._post_statuses()), running(self._post_comments()):
+            async with running(
+                _keep_posting(self._statuses, self._post_statuses), _keep_posting(self._comments, self._post_comments)
+            ):
                 await self._look_when_due()
         finally:
             self._is_over, self._recent = True, None
             _fail(self._askers, watch_is_gone())
-            for must_run in self._open_runs:
-                self._follow(must_run, frozenset())
+            for posts in (self._statuses, self._comments):
+                self._follow(posts, frozenset())
 
     async def _view(self, read: Read[T]) -> T:
         async with self._one_viewer:  # so that a push waits for at most one read-only request
@@ -179,6 +201,10 @@ class Watch:
                     return await read(found)
             answer: T = await self.ask(read)
             return answer
+
+    def _end_backoff(self) -> None:
+        for posts in (self._statuses, self._comments):
+            posts.failures, posts.retry_at = 0, 0.0
 
     def _request_look(self, urgency: _Urgency) -> None:
         if urgency < self._urgency:
@@ -237,36 +263,6 @@ class Watch:
             self._requester.hurry(self._patience_s)
         return self._requester
 
-    async def _post_statuses(self) -> None:
-        """Post status changes immediately, and retry failed posts with backoff, until cancelled."""
-        failures, retry_at = 0, 0.0
-        while True:
-            self._must_post.clear()
-            is_retry = time.monotonic() >= retry_at
-            with Requester(RequestPriority.STATUS).acting():
-                problem = await problem_of(self._post(is_retry=is_retry))
-            if is_retry:
-                failures = 0 if problem is None else failures + 1
-                retry_at = time.monotonic() + retry_delay_s(failures, problem) if failures else 0.0
-            await wait_at_most(self._must_post, retry_at - time.monotonic() if failures else None)
-
-    async def _post_comments(self) -> None:
-        """Update comments until cancelled. They have their own loop, so that they never delay a commit status."""
-
-        async def post() -> None:
-            self._follow(self._must_comment, await self._comments.post(self._repository))
-
-        failures = 0
-        while True:
-            self._must_comment.clear()
-            with Requester(RequestPriority.COMMENT).acting():
-                problem = await problem_of(post())
-            failures = 0 if problem is None else failures + 1
-            if self._repository.settings.has_comments:
-                await asyncio.sleep(_COMMENT_PAUSE_S)
-            wait_s = retry_delay_s(failures, problem) if failures else self._comments.wait_s
-            await wait_at_most(self._must_comment, wait_s)
-
     async def _look(self, cause: str) -> None:
         deliveries, askers, self._askers = list(self._deliveries), self._askers, {}
         self._deliveries.clear()
@@ -319,19 +315,43 @@ class Watch:
     async def _note(self, *, cause: str, reason: str) -> None:
         await self._replica.propose(NoteRepository(repository_id=self._repository.id, cause=cause, reason=reason))
 
-    async def _post(self, *, is_retry: bool) -> None:
+    async def _post_statuses(self, is_retry: bool) -> None:
         statuses = await self._poster.load(self._repository) if self._repository.settings.forge else []
-        self._follow(self._must_post, frozenset(one.run_id for one in statuses if not one.is_final))
-        await self._poster.post(self._repository, statuses, is_retry=is_retry)
+        self._follow(self._statuses, frozenset(one.run_id for one in statuses if not one.is_final))
+        await self._poster.post(self._repository, statuses, is_retry=is_retry, probes=self._status_probes)
 
-    def _follow(self, must_run: asyncio.Event, run_ids: frozenset[str]) -> None:
-        """Replace the runs whose progress is followed for the loop that `must_run` wakes."""
-        former, self._open_runs[must_run] = self._open_runs[must_run], run_ids
+    async def _post_comments(self, is_retry: bool) -> None:
+        self._comments.recheck_at = math.inf  # also if posting raises
+        self._follow(self._comments, await self._commenter.post(self._repository, is_retry=is_retry))
+        self._comments.recheck_at = self._commenter.recheck_at
+        if self._repository.settings.has_comments:
+            await asyncio.sleep(_COMMENT_PAUSE_S)
+        if (problem := self._commenter.probes.problem) is not None:
+            raise problem
+
+    def _follow(self, posts: _Posts, run_ids: frozenset[str]) -> None:
+        """Replace the runs whose progress is followed for `posts`."""
+        former, posts.open_runs = posts.open_runs, run_ids
         if run_ids - former:  # a run may have changed while it was being loaded
-            must_run.set()
-        for run_id in former.difference(*self._open_runs.values()):
+            posts.must_run.set()
+        for run_id in former - self._statuses.open_runs - self._comments.open_runs:
             del self._by_run[run_id]
         self._by_run |= dict.fromkeys(run_ids, self)
+
+
+async def _keep_posting(posts: _Posts, post: Callable[[bool], Awaitable[None]]) -> None:
+    """Post changes immediately, and retry failed posts in rounds, until cancelled. `post` is told if a round is due."""
+    while True:
+        posts.must_run.clear()
+        is_retry = time.monotonic() >= posts.retry_at
+        with Requester(posts.priority).acting():
+            problem = await problem_of(post(is_retry))
+        if is_retry:
+            posts.failures, posts.retry_at = (0, 0.0) if problem is None else (posts.failures + 1, math.inf)
+        if problem is not None and posts.failures:
+            posts.retry_at = min(posts.retry_at, time.monotonic() + retry_delay_s(posts.failures, problem))
+        wake_at = min(posts.retry_at if posts.failures else math.inf, posts.recheck_at)
+        await wait_at_most(posts.must_run, None if wake_at == math.inf else wake_at - time.monotonic())
 
 
 async def _answer(asker: asyncio.Future[T], reading: Awaitable[T]) -> None:

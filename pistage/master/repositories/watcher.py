@@ -165,6 +165,9 @@ class Watcher:
             return
         for run_id in self._by_run.keys() & outcome.runs:
             self._by_run[run_id].note_progress()
+        for forge in (one for one in outcome.subjects if one.kind == "forge"):
+            for watch in self._watches.values():
+                watch.note_forge(forge.project, forge.name)
         if changed := {(one.project, one.name) for one in outcome.subjects if one.kind == "repository"}:
             self._changed |= changed
             self._is_settled.clear()

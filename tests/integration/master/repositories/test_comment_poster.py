@@ -27,7 +27,7 @@ FAILED = {"tests": {"passed": 0, "failed": 1, "skipped": 0}, "failures": [FAILUR
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch, "_COMMENT_PAUSE_S", 0)
     monkeypatch.setattr(comment_poster, "_RECHECK_S", 0.05)
-    monkeypatch.setattr(comment_poster, "retry_delay_s", lambda *_: 0.05)
+    monkeypatch.setattr(watch, "retry_delay_s", lambda *_: 0.05)
 
 
 def covering(percent: float) -> dict[str, Any]:
@@ -178,6 +178,21 @@ async def test_a_missing_permission_is_reported_until_it_is_granted(tmp_path: Pa
         await scene.finish({})
         await scene.says(commit, "passed")
         assert (len(scene.comments), await scene.unposted()) == (1, [])
+
+
+async def test_refused_comments_get_one_probe_a_round(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def posts() -> int:
+        return sum(method == "POST" and "comments" in path for method, path, _ in scene.forge.requests)
+
+    monkeypatch.setattr(watch, "retry_delay_s", lambda *_: 5)
+    async with a_scene(tmp_path, FakeGitHubForApp) as scene:
+        for number in range(3):
+            await scene.forge.open_pull_request(PATH, f"topic-{number}")
+        await until(scene.unposted, 4, is_there=lambda found: len(found) == 3)
+        await asyncio.sleep(6)
+        assert posts() == 3 + 1
+        scene.forge.granted["pull_requests"] = "write"
+        await until(lambda: len(scene.comments) == 3, 6)
 
 
 async def test_limited_or_hanging_comments_do_not_delay_statuses(tmp_path: Path) -> None:

@@ -1,11 +1,13 @@
 """Commit statuses: the master reports the state of the newest run of each pipeline file to a (fake) Git provider."""
 
+import asyncio
 import json
 from collections import Counter
 from pathlib import Path
 
 from pistage.core import commands as c
 from pistage.core.model import Feature, State
+from pistage.core.repositories.settings import Forge, ForgeKind
 from pistage.core.repositories.statuses import CommitStatus, RunStatusInputs, state_and_description
 from pistage.errors import Code, PistageError
 from pistage.master.repositories.forges.http import ForgeRefusalError
@@ -122,6 +124,30 @@ async def test_permanently_failing_status_does_not_block_others(tmp_path: Path) 
         await watched.look()
         await a_push(watched)
         await says(watched, "pending #2 is queued")
+
+
+async def test_a_refusing_repository_gets_one_probe_a_round_until_it_has_new_credentials(tmp_path: Path) -> None:
+    async with a_watched(tmp_path) as watched:
+        forge, tries = watched.forge, Counter[str]()
+        accept = forge.post_status
+
+        async def refuse(status: CommitStatus) -> None:
+            tries[status.commit] += 1
+            raise ForgeRefusalError(forge.url, "POST", 403, "")
+
+        forge.post_status = refuse
+        watched.tree.git("switch", "--detach")
+        for number in range(5):
+            commit = watched.tree.commit({".pistage/other.yaml": a_file(name="Other")})
+            watched.tree.git("branch", f"topic-{number}", commit)
+        await watched.look()
+        await asyncio.sleep(7)  # the rounds are after one and five seconds
+        assert sorted(tries.values()) == [1, 1, 1, 2, 2]
+
+        forge.post_status = accept
+        settings = Forge(kind=ForgeKind.GITEA, url=watched.server.url)
+        await propose(watched.api, c.PutForge(project="default", owner="cluster", name="git", forge=settings))
+        await until(lambda: len(forge.statuses) == 10, 1)
 
 
 async def test_run_cannot_be_removed_until_its_final_status_is_posted(tmp_path: Path) -> None:

@@ -27,6 +27,7 @@ from pistage.wire import STARTING, STOPPING
 from pistage.wire.metrics import LABEL_SETS_MAX, Histogram, Metric, Samples
 
 _OF_TASK: Final = ("queue", "project", "agent")
+_OF_RATE_LIMIT: Final = ("project", "provider", "installation")
 _BUCKETS_S: Final = (0.25, 1, 5, 15, 30, 60, 120, 300, 600, 1800, 3600, 14400, 86400)
 _TIMES: Final = {"wait": "pistage_task_wait_seconds", "duration": "pistage_task_duration_seconds"}
 #: For each metric name suffix: the database column, the divisor that converts it to the unit, and the help text.
@@ -83,6 +84,12 @@ FLEET_METRICS: Final = {
         "1 for each repository that is `unreadable`, or `stopped` because its owner lost their role.",
         "Any series",
         ("project", "repository", "reason"),
+    ),
+    "pistage_provider_requests_limit": Metric(
+        "Requests that a Git provider allows a token or App installation in one period.", labels=_OF_RATE_LIMIT
+    ),
+    "pistage_provider_requests_remaining": Metric(
+        "Requests that remain of a Git provider's rate limit.", "Below a tenth of the limit", _OF_RATE_LIMIT
     ),
     "pistage_outgoing_failing": Metric(
         "1 for each destination for which a worker's latest attempt failed. Followers report only `vault`.",

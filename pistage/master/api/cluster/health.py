@@ -19,6 +19,8 @@ from pistage.master.api.declaration import TEXT, By, Route, summary
 from pistage.master.consensus.clock import MasterClock
 from pistage.master.consensus.replica import Replica
 from pistage.master.logs.compactor import LogCompactor
+from pistage.master.repositories.forge_monitor import ForgeMonitor
+from pistage.master.repositories.remotes import Remotes
 from pistage.master.state.disk_usage import DiskMeter
 from pistage.master.state.queries import cluster_queries, history_queries
 from pistage.master.traces.status import ExportStatus
@@ -76,6 +78,7 @@ class HealthHandlers(Mutable, kw_only=False):
     trace_status: ExportStatus = field(default_factory=ExportStatus)
     dispatcher: Dispatcher | None = None
     outgoing: OutgoingWorkers | None = None
+    remotes: Remotes | None = None
     _fleet: FleetMetrics | None = None
 
     def __post_init__(self) -> None:
@@ -120,6 +123,8 @@ class HealthHandlers(Mutable, kw_only=False):
                 )
                 for one in failing  # the worker with the most failures comes last, and so crowds out no other
             ]
+        if self.remotes is not None and self.replica.is_leading:
+            values |= await ForgeMonitor(self.replica, self.remotes).load_samples()
         if usage := await self.disk_meter.usage():
             values["pistage_disk_used_bytes"] = [((kind,), size) for kind, size in usage["used_bytes"].items()]
         disk = shutil.disk_usage(self.settings.data_dir)

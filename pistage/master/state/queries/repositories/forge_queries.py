@@ -21,6 +21,15 @@ async def forges(snapshot: Snapshot, project: str, after: str, count: int) -> li
     return await snapshot.rows(_LISTED, (project, after, count))
 
 
+async def in_use(snapshot: Snapshot) -> list[Row]:
+    """Return the project, name and settings of each Git provider that has repositories."""
+    sql = """
+    SELECT project, name, spec FROM forge WHERE (project, name) IN (SELECT project, forge FROM repository)
+    ORDER BY project, name
+    """
+    return await snapshot.rows(sql)
+
+
 async def named(snapshot: Snapshot, project: str, name: str) -> Row | None:
     """Return the settings of the named Git provider, or None."""
     return await snapshot.row("SELECT spec FROM forge WHERE project = ? AND name = ?", (project, name))

@@ -184,6 +184,7 @@ class IdentifyRepository(Tagged, tag="identify_repository", since=5):
 
     The first recorded id is never replaced. In the result, `standing` indicates whether the URL still leads to the
     original repository. `forge_id` is the provider's id, or "" if refs are changing but the provider reports no id.
+    `path` is set if that id has moved. The repository follows it, unless the path has another owner.
 
     `fence` identifies the version of the repository's record that the leader read. The command is rejected if the
     record has changed since.
@@ -193,6 +194,7 @@ class IdentifyRepository(Tagged, tag="identify_repository", since=5):
     repository_id: str
     fence: int
     forge_id: str
+    path: Annotated[str, Since(7)] = ""
 
 
 class NotePushes(Tagged, tag="note_pushes", since=5):

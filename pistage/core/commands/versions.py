@@ -103,6 +103,8 @@ PLAN_PARAMETERS_SINCE: Final = 7
 SECRET_VALUES_SINCE: Final = 7
 #: From this version on, rights that depend on a Git provider need its positive answer.
 POSITIVE_ANSWERS_SINCE: Final = 7
+#: From this version on, a repository follows a rename at its Git provider, and a transfer is recorded.
+RENAMES_SINCE: Final = 7
 #: From this version on, reasons are stored as codes with fields, and the state digest covers no wording.
 REASON_CODES_SINCE: Final = 7
 #: From this version on, rollbacks and lost deployments pause environments, and a rollback is a run of its own.

@@ -46,6 +46,11 @@ def checked_path(text: str, kind: ForgeKind) -> str:
     return path
 
 
+def has_same_owner(path: str, other: str) -> bool:
+    """Return whether two paths at a Git provider are in the same account, or on GitLab in the same subgroup."""
+    return path.rpartition("/")[0].lower() == other.rpartition("/")[0].lower()
+
+
 def check_name(name: str, what: str, *, has_slashes: bool = False) -> None:
     """Raise an `invalid` error unless `name` is valid for a Git provider or repository.
 

@@ -56,3 +56,4 @@ class Repository(Frozen):
     reuses_merged: Annotated[bool, Since(6)] = False  # the default branch accepts results of merged pull requests
     has_comments: Annotated[bool, Since(6)] = False  # each pull request gets one comment with its results
     waives_second_approval: Annotated[bool, Since(7)] = False  # for an unknown starter, unless the project is strict
+    former_urls: Annotated[tuple[str, ...], Since(7)] = ()  # from before renames, for submodules that still name them

@@ -24,6 +24,10 @@ from pistage.value import replace
 from pistage.wire.git import GitRemote
 
 _WAIT_S: Final = 30.0  # while a client or other triggers wait
+_NOT_THE_SAME: Final = {
+    RepositoryStanding.REPLACED: "another repository has taken its address",
+    RepositoryStanding.TRANSFERRED: "it has another owner at its Git provider",
+}
 # The same for a private repository and a missing one, because anybody may read it.
 _NOT_PUBLIC: Final = (
     "the project has no public repository of this name; an untrusted run, a public project and a public repository "
@@ -73,8 +77,8 @@ class CallResolver:
             return _NOT_PUBLIC
         if called is None:
             return "the project has no such repository; connect it to a server with pistage repo add"
-        if called.standing is RepositoryStanding.REPLACED:
-            return "another repository has taken its address; see pistage repo show"
+        if called.standing in _NOT_THE_SAME:
+            return f"{_NOT_THE_SAME[called.standing]}; see pistage repo show"
         remote = await parts.remotes.remote_of(called)
         if name not in self._listed:
             self._listed[name] = await asyncio.to_thread(read_advertisement, await lister.fetch_listing(remote))

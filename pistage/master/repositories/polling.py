@@ -40,6 +40,7 @@ from pistage.master.repositories.closed_pull_requests import with_closing_runs, 
 from pistage.master.repositories.commit_reader import CommitReader
 from pistage.master.repositories.edited_pull_requests import EditPlanner
 from pistage.master.repositories.forges.interface import ForgeRepository
+from pistage.master.repositories.forges.request_queue import Requester
 from pistage.master.repositories.listing import HeadLister
 from pistage.master.repositories.mirror import MasterMirror
 from pistage.master.repositories.mirror_space import MirrorSpace
@@ -117,7 +118,8 @@ class RepositoryPoller:
         pulls = (hash(sight.pull_requests), self._knows_edits)
         saw = (repository.fence, hashlib.sha256(sight.listing).digest(), pulls, asked is None)
         has_moved, doubt = False, None
-        if saw != self._compared or repository.standing is not RepositoryStanding.SAME:
+        is_in_place = repository.standing is RepositoryStanding.SAME and not Requester.current().is_redirected
+        if saw != self._compared or not is_in_place:
             self._compared = None
             doubt = None if asked is None else await self._identify(repository, asked)
             reader = await self._reader_of(repository, sight, sender)
@@ -235,7 +237,10 @@ class RepositoryPoller:
             remote = await self._remote_of(repository)
             listing = await self._lister.fetch_listing(remote)
         except PistageError as problem:
-            self.is_lost = self.is_lost if problem.code in TRANSIENT_CODES else True
+            if problem.code not in TRANSIENT_CODES:
+                self.is_lost = True
+                if repository.forge_id and (at_forge := await self._parts.remotes.at_forge(repository)) is not None:
+                    await self._witness.follow(repository, at_forge)
             raise
         self.is_lost = False
         at_forge = await self._parts.remotes.at_forge(repository)

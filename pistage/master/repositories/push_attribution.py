@@ -10,10 +10,12 @@ from typing import Final
 
 from pistage.core.commands import IdentifyRepository, NoteMoves, NotePushes, versions
 from pistage.core.machine.repositories.rows import RepositoryStanding, StoredRepository
+from pistage.core.repositories.addresses import checked_path, has_same_owner
 from pistage.core.repositories.pushes import Push, RefSpan
+from pistage.core.repositories.settings import ForgeKind
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
-from pistage.master.repositories.forges.interface import ForgeRepository
+from pistage.master.repositories.forges.interface import ForgeLocation, ForgeRepository
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.secrets.suspended_branches import MOVE_WAIT_MS
 from pistage.master.state.queries import approval_queries
@@ -35,7 +37,7 @@ class PushTracker:
         self._replica = replica
         self._noted = frozenset[Push]()  # pushes in the provider's last response
         self._is_doubted = False
-        #: Whether the provider's latest response showed a different repository at this address.
+        #: Whether the provider's latest response showed a different repository at this address, or a different owner.
         self.is_replaced = False
         #: Whether a move is unconfirmed that the provider's history may still come to explain.
         self.expects_pushes = False
@@ -44,24 +46,60 @@ class PushTracker:
         """Check that the repository has not been replaced by a different one with the same address.
 
         The id that the Git provider reports is compared with the recorded id. Returns None if the ids match, and raises
-        PistageError if they differ. If the provider cannot report the id, the provider's error is returned.
+        PistageError if they differ, or as `follow` does if the repository has moved. If the provider cannot report the
+        id, the provider's error is returned.
         """
         try:
-            found = await at_forge.fetch_id()
+            found = await at_forge.fetch_location()
         except PistageError as problem:
+            if repository.standing is RepositoryStanding.TRANSFERRED:
+                self.is_replaced = True
+                raise _transferred_error(repository, "OWNER/NAME") from None
             if self.is_replaced or repository.standing is RepositoryStanding.REPLACED:
                 self.is_replaced = True
                 raise replaced_error(repository) from None
             return problem
-        is_same = (found, RepositoryStanding.SAME) == (repository.forge_id, repository.standing)
+        if repository.forge_id in {"", found.id}:
+            await self._note_move(repository, found)
+        is_same = (found.id, RepositoryStanding.SAME) == (repository.forge_id, repository.standing)
         # The `repository` record may be older than these two flags, so check them too.
         if not is_same or self.is_replaced or self._is_doubted:
-            command = IdentifyRepository(repository_id=repository.id, fence=repository.fence, forge_id=found)
-            self.is_replaced = (await self._replica.propose(command)).value["standing"] == RepositoryStanding.REPLACED
+            command = IdentifyRepository(repository_id=repository.id, fence=repository.fence, forge_id=found.id)
+            self.is_replaced = (await self._replica.propose(command)).value["standing"] != RepositoryStanding.SAME
             self._is_doubted = False
         if self.is_replaced:
+            await self.follow(repository, at_forge)
             raise replaced_error(repository)
         return None
+
+    async def follow(self, repository: StoredRepository, at_forge: ForgeRepository) -> None:
+        """Look for a repository by its id, because its address no longer leads to it. Return if it has not moved.
+
+        Raises PistageError `stale_fence` after recording a rename, and `conflict` after recording a transfer.
+        """
+        try:
+            found = await at_forge.fetch_location(repository.forge_id)
+        except PistageError as problem:
+            log.debug("repository=%s cannot be found by its id: %s", repository.name, problem)
+            return
+        if found.id == repository.forge_id:
+            await self._note_move(repository, found)
+
+    async def _note_move(self, repository: StoredRepository, found: ForgeLocation) -> None:
+        if found.path.lower() in {"", repository.settings.path.lower()}:
+            return
+        path = checked_path(found.path, ForgeKind.GITLAB)  # which allows the most
+        # Until all masters can record a rename, requests follow the provider's redirects.
+        if is_recorded := self._replica.command_version >= versions.RENAMES_SINCE:
+            await self._replica.propose(
+                IdentifyRepository(repository_id=repository.id, fence=repository.fence, forge_id=found.id, path=path)
+            )
+        if not has_same_owner(path, repository.settings.path):
+            self.is_replaced = True
+            raise _transferred_error(repository, path)
+        if is_recorded:
+            log.info("repository=%s was renamed to %s at its Git provider", repository.name, path)
+            raise PistageError(Code.STALE_FENCE, "the repository was renamed just now")
 
     async def doubt(self, repository: StoredRepository) -> None:
         """Record that the repository may have been replaced by a different one with the same address.
@@ -161,6 +199,12 @@ def replaced_error(repository: StoredRepository) -> PistageError:
     )
     hint = "use pistage repo add FORGE/PATH --move to give its new path, or to accept the other one as a new repository"
     return PistageError(Code.CONFLICT, message, hint=hint)
+
+
+def _transferred_error(repository: StoredRepository, path: str) -> PistageError:
+    command = f"pistage repo add {repository.settings.forge}/{path} --name {repository.name}"
+    hint = f"if the new owner may have its secrets, an admin accepts the transfer with `{command}`"
+    return PistageError(Code.CONFLICT, f"{repository.name} has another owner at its Git provider", hint=hint)
 
 
 async def _answer_of(request: Awaitable[Sequence[Push]]) -> Sequence[Push]:

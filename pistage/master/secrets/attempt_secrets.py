@@ -383,6 +383,9 @@ def _refuse_unless_same_repository(row: Row) -> None:
     if row["standing"] == RepositoryStanding.REPLACED:
         reason = f"another repository has the address of {row['repository']}, so its runs get no secrets or tokens"
         raise PistageError(Code.FORBIDDEN, reason, hint="see pistage repo show")
+    if row["standing"] == RepositoryStanding.TRANSFERRED:
+        reason = f"{row['repository']} has another owner at its Git provider, so its runs get no secrets or tokens"
+        raise PistageError(Code.FORBIDDEN, reason, hint="see pistage repo show")
     # A rollback repeats a task that has had these secrets, and must work while the provider is down.
     if row["standing"] == RepositoryStanding.UNCONFIRMED and not row["is_rollback"]:
         reason = f"the Git provider has not confirmed that {row['repository']} is still the same repository"

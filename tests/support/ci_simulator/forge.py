@@ -15,7 +15,12 @@ from pistage.core.repositories.settings import ForgeKind
 from pistage.core.repositories.statuses import CommitStatus, StatusState
 from pistage.errors import Code, PistageError
 from pistage.master.repositories.forges.http import ForgeRefusalError
-from pistage.master.repositories.forges.interface import MergedPullRequest, OpenPullRequest, PullRequestState
+from pistage.master.repositories.forges.interface import (
+    ForgeLocation,
+    MergedPullRequest,
+    OpenPullRequest,
+    PullRequestState,
+)
 from pistage.wire.git import GitRemote
 from tests.support.ci_simulator.contents import Contents
 from tests.support.git.server import ENVIRONMENT
@@ -137,10 +142,10 @@ class SimForge:
         is_merged = any(one.about.number == number for one in self.merged)
         return PullRequestState(is_open=number in self.pulls, is_merged=is_merged)
 
-    async def fetch_id(self) -> str:
+    async def fetch_location(self, forge_id: str = "") -> ForgeLocation:
         if self.is_api_down:
             raise PistageError(Code.UNAVAILABLE, "the API is down")
-        return "1"
+        return ForgeLocation(id="1")
 
     async def fetch_protection(self, branch: str) -> bool:
         return False

@@ -75,6 +75,11 @@ class GiteaSite:
     async def protect(self, path: str, branch: str) -> None:
         await self.gitea.call("POST", f"/repos/{path}/branch_protections", {"rule_name": branch})
 
+    async def rename(self, path: str, new_path: str) -> None:
+        owner, name = new_path.split("/")
+        assert path.startswith(f"{owner}/")
+        await self.gitea.call("PATCH", f"/repos/{path}", {"name": name})
+
     async def delete_fork(self, path: str) -> None:
         await self.gitea.delete_repository(f"bob/{path.split('/')[1]}")
 

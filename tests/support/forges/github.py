@@ -52,10 +52,18 @@ class FakeGitHub(FakeForge):
             return refusal(400, "Bad Request", "The version in X-GitHub-Api-Version is not a supported version")
         if (request.method, request.path) == ("DELETE", "/api/v3/installation/token") and self.issued.pop(token, None):
             return web.Response(status=204)
-        return await self._answer_version(request, token)
-
-    async def _answer_version(self, request: web.Request, token: str) -> web.Response:
         match parts := request.path.removeprefix("/api/v3/").split("/"):
+            case ["repos", owner, name, *_] if kept := self.redirects.get(f"{owner}/{name}"):
+                moved = self.url + request.raw_path.replace(f"repos/{owner}/{name}", f"repositories/{kept.id}", 1)
+                return refusal(301 if request.method == "GET" else 307, "Moved Permanently", Location=moved)
+            case ["repositories", number, *below] if kept := self.with_id(number):
+                if not below and kept.id in self.issued.get(token, {}).get("repository_ids", ()):
+                    return web.json_response({"id": kept.id, "full_name": kept.path})
+                parts = ["repos", *kept.path.split("/"), *below]
+        return await self._answer_version(request, token, parts)
+
+    async def _answer_version(self, request: web.Request, token: str, parts: list[str]) -> web.Response:
+        match parts:
             case ["app", *_] | ["repos", _, _, "installation"]:
                 return await self._answer_app(request, parts) if _is_app(token) else refusal(401, "Bad JWT")
             case _ if token != TOKEN and token not in self.issued:
@@ -85,7 +93,10 @@ class FakeGitHub(FakeForge):
                 return web.json_response({"id": 7, "app_id": int(APP_ID)})
             case ["app", "installations", "7", "access_tokens"] if request.method == "POST":
                 token, asked = f"ghs_{next(self.ids)}", {"permissions": self.granted} | await request.json()
-                if any(self.granted.get(name) not in {one, "write"} for name, one in asked["permissions"].items()):
+                if any(path.partition("/")[2] in asked.get("repositories", ()) for path in self._former_names()):
+                    return refusal(422, "There is at least one repository that does not exist or is not accessible.")
+                granted = {"metadata": "read"} | self.granted
+                if any(granted.get(name) not in {one, "write"} for name, one in asked["permissions"].items()):
                     return refusal(422, "The permissions requested are not granted to this installation.")
                 self.issued[token] = asked
                 return web.json_response({"token": token, "permissions": self.issued[token]["permissions"]}, status=201)
@@ -156,12 +167,19 @@ class FakeGitHub(FakeForge):
         return refusal(404, "Not Found")
 
     def _is_for(self, token: str, path: str, permission: str) -> bool:
-        issued = self.issued.get(token)
+        """Check an App's token, which stays valid if its repository is renamed."""
+        issued, paths = (
+            self.issued.get(token),
+            [path, *(old for old, one in self.redirects.items() if one.path == path)],
+        )
         return bool(
             issued
-            and path.rsplit("/", maxsplit=1)[-1] in issued.get("repositories", ())
+            and any(one.rsplit("/", maxsplit=1)[-1] in issued.get("repositories", ()) for one in paths)
             and permission in issued["permissions"]
         )
+
+    def _former_names(self) -> list[str]:
+        return [old for old, one in self.redirects.items() if old.partition("/")[2] != one.path.partition("/")[2]]
 
 
 class FakeGitHubForApp(FakeGitHub):

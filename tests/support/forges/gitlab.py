@@ -42,8 +42,13 @@ class FakeGitLab(FakeForge):
         match request.rel_url.raw_path.removeprefix("/api/v4/").split("/"):
             case ["user"]:
                 return web.json_response({"id": 1, "username": "bot"})
-            case ["projects", path, *below] if kept := self.repositories.get(unquote(path)):
+            case ["projects", path, *below] if kept := self.repositories.get(unquote(path)) or self.with_id(path):
                 return await self._answer_project(request, kept, below)
+            case ["projects", path, *_] if kept := self.redirects.get(unquote(path)):
+                if request.method != "GET":
+                    return refusal(405, "Non GET methods are not allowed for moved projects")
+                moved = request.raw_path.replace(path, str(kept.id), 1)
+                return web.Response(status=301, headers={"Location": self.url + moved})
         return refusal(404, "404 Project Not Found")
 
     async def _answer_project(self, request: web.Request, kept: Kept, below: list[str]) -> web.Response:  # noqa: PLR0911 - one arm a route
@@ -54,7 +59,8 @@ class FakeGitLab(FakeForge):
                     "group_access": {"access_level": self.level if self.may_write else 20},
                 }
                 merges = {"merge_requests_access_level": "enabled" if self.has_merge_requests else "disabled"}
-                return web.json_response({"id": kept.id, "empty_repo": kept.is_empty, "permissions": rights} | merges)
+                about = {"id": kept.id, "path_with_namespace": kept.path, "empty_repo": kept.is_empty}
+                return web.json_response(about | {"permissions": rights} | merges)
             case "GET", ["merge_requests"] if self.has_merge_requests:
                 merges = [one for pull in kept.pulls if (one := _shown(kept, pull))["state"] == request.query["state"]]
                 return page_of(request, merges if request.query.get("sort") == "asc" else merges[::-1], 20)

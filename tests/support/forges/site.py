@@ -53,6 +53,9 @@ class Site(Protocol):
     async def merge(self, path: str, number: int) -> None:
         """Merge a pull request into `main`, and keep its branch."""
 
+    async def rename(self, path: str, new_path: str) -> None:
+        """Give a repository another name or owner. Its old path redirects, until another repository takes it."""
+
     async def delete_fork(self, path: str) -> None: ...
 
     async def statuses(self, path: str, commit: str) -> dict[str, dict[str, str]]:
@@ -135,6 +138,7 @@ class FakeForge:
     def __init__(self, root: Path, session: aiohttp.ClientSession) -> None:
         self.url, self.git, self._session, self.ids = "", GitServer(root), session, count(1000)
         self.repositories: dict[str, Kept] = {}
+        self.redirects: dict[str, Kept] = {}  # by former path
         self.requests: list[tuple[str, str, int]] = []  # API requests: method, path and status
         self.git_logins: list[tuple[str, str]] = []
         self.interfere: Callable[[web.Request], Awaitable[web.Response | None]] | None = None
@@ -147,8 +151,20 @@ class FakeForge:
         return {"kind": self.kind, "url": self.url, "token": TOKEN}
 
     async def add_repository(self, path: str) -> None:
+        if self.redirects.pop(path, None):
+            (self.git.root / path).unlink()
         tree = await asyncio.to_thread(self.git.repository, path)
         self.repositories[path] = Kept(next(self.ids), path, tree)
+
+    async def rename(self, path: str, new_path: str) -> None:
+        """Git keeps working at the old path, as on GitHub."""
+        kept = self.redirects[path] = self.repositories[new_path] = self.repositories.pop(path)
+        (self.git.root / new_path).parent.mkdir(exist_ok=True)
+        kept.path, kept.tree.directory = new_path, kept.tree.directory.rename(self.git.root / new_path)
+        (self.git.root / path).symlink_to(kept.tree.directory)
+
+    def with_id(self, text: str) -> Kept | None:
+        return next((one for one in self.repositories.values() if str(one.id) == text), None)
 
     async def push(self, path: str, files: Mapping[str, str], branch: str = "main", by: str = "ada") -> str:
         kept = self.repositories[path]

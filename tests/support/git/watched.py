@@ -16,7 +16,12 @@ from pistage.core.repositories.pushes import Push
 from pistage.core.repositories.settings import Forge, ForgeKind, Repository
 from pistage.core.repositories.statuses import CommitStatus
 from pistage.errors import PistageError
-from pistage.master.repositories.forges.interface import MergedPullRequest, OpenPullRequest, PullRequestState
+from pistage.master.repositories.forges.interface import (
+    ForgeLocation,
+    MergedPullRequest,
+    OpenPullRequest,
+    PullRequestState,
+)
 from pistage.master.repositories.forges.request_queue import RequestQueue
 from pistage.wire.git import GitRemote
 from tests.support.git.server import GitServer, WorkingTree, a_git_server
@@ -61,9 +66,9 @@ class FakeForge:
         self._fail()
         return PullRequestState(is_open=number in self.pull_requests)
 
-    async def fetch_id(self) -> str:
+    async def fetch_location(self, forge_id: str = "") -> ForgeLocation:
         self._fail()
-        return self.id
+        return ForgeLocation(id=forge_id or self.id)
 
     async def fetch_protection(self, branch: str) -> bool:
         return False

@@ -8,20 +8,26 @@ from typing import Final, assert_never
 from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.commands import versions
-from pistage.core.machine import deployments, suspensions, task_results
+from pistage.core.machine import commit_statuses, deployments, status_scopes, suspensions, task_results
 from pistage.core.machine.changed_subjects import Subject
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repositories.rows import RepositoryStanding, StoredRepository, repository_with_id
 from pistage.core.machine.runs import approval_requests, artifacts_and_caches, initiators
 from pistage.core.plans.git import BRANCHES
+from pistage.core.repositories.addresses import has_same_owner
 from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.core.repositories.ref_rules import ref_text
+from pistage.core.repositories.settings import Repository
 from pistage.errors import Code, PistageError
+from pistage.value import replace
 
 _CLOCKS_DIFFER_MS: Final = 10_000  # maximum clock skew between a Git provider and the leader
 _REPORTS_DIFFER_MS: Final = 600_000  # maximum time between a push's webhook and its entry in the provider's history
 _IDENTIFY: Final = "UPDATE repository SET forge_id = ?, standing = ? WHERE id = ?"
+_FORGE_URL: Final = "SELECT json_extract(spec, '$.url') FROM forge WHERE project = ? AND name = ?"
+_RENAME: Final = "UPDATE repository SET spec = ?, fence = ? WHERE id = ?"
+_FORMER_URLS_KEPT: Final = 5
 _ADD: Final = """
 INSERT OR IGNORE INTO push (repository_id, ref, commit_id, former_id, account, is_author, at)
 VALUES (?, ?, ?, ?, ?, ?, ?)
@@ -148,12 +154,29 @@ def _identify(tx: Transaction, repository: StoredRepository, command: c.Identify
             if repository.standing is RepositoryStanding.REPLACED
             else RepositoryStanding.UNCONFIRMED
         )
+    if standing is not RepositoryStanding.SAME:
+        standing = repository.standing if repository.standing is RepositoryStanding.TRANSFERRED else standing
+    elif command.path and has_same_owner(command.path, repository.settings.path):
+        _rename(tx, repository, command.path)
+    elif command.path:
+        standing = RepositoryStanding.TRANSFERRED
     if (repository.standing, standing) == (RepositoryStanding.UNCONFIRMED, RepositoryStanding.REPLACED):
         suspensions.suspend(tx, repository.id, "", "commits of another repository were taken for its own")
     if (repository.standing, standing) == (RepositoryStanding.UNCONFIRMED, RepositoryStanding.SAME):
         suspensions.await_moves_again(tx, repository.id)
     tx.db.execute(_IDENTIFY, (repository.forge_id or command.forge_id, standing, repository.id))
     return standing
+
+
+def _rename(tx: Transaction, repository: StoredRepository, path: str) -> None:
+    """Give a repository its new path at the Git provider. It keeps its name, to which its rights are bound."""
+    old = repository.settings
+    (forge_url,) = tx.db.execute(_FORGE_URL, (repository.project, old.forge)).fetchone()
+    former_urls = (old.url, *old.former_urls)[:_FORMER_URLS_KEPT]
+    new = replace(old, path=path, url=f"{forge_url}/{path}.git", former_urls=former_urls)
+    tx.db.execute(_RENAME, (codec.to_json(Repository, new), tx.index, repository.id))
+    status_scopes.assign(tx.db, repository.id)
+    commit_statuses.try_again(tx, repository.id)
 
 
 def _note(tx: Transaction, repository: StoredRepository, push: Push) -> bool:

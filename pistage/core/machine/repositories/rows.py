@@ -24,6 +24,7 @@ class RepositoryStanding(StrEnum):
     SAME = "same"
     UNCONFIRMED = "unconfirmed"  # refs changed while the Git provider did not confirm the repository's id
     REPLACED = "replaced"
+    TRANSFERRED = "transferred"  # to another owner, whom no admin has accepted yet
 
 
 class StoredRepository(Frozen):

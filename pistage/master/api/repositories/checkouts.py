@@ -99,4 +99,9 @@ async def _permitted(snapshot: Snapshot, attempt: Row, own: StoredRepository, ur
         for one in (own, *others)
         if is_same_repository(one.settings.url, url, ignores_case=bool(one.settings.forge))
     )
-    return next(same, None)
+    renamed = (
+        one
+        for one in (own, *others)
+        if any(is_same_repository(former, url, ignores_case=True) for former in one.settings.former_urls)
+    )
+    return next(same, None) or next(renamed, None)

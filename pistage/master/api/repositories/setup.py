@@ -118,6 +118,7 @@ class _Addition(Frozen):
         return replace(
             settings,
             **marks,
+            former_urls=known.former_urls,
             token_write=known.token_write if written is None else tuple(sorted(set(written))),
             reuses_merged=known.reuses_merged if self.sent.reuse_merged is None else self.sent.reuse_merged,
             waives_second_approval=known.waives_second_approval if is_waived is None else is_waived,

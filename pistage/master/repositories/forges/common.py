@@ -16,6 +16,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeRefusalError, Item
 from pistage.master.repositories.forges.interface import (
     ForgeCredentials,
+    ForgeLocation,
     MergedPullRequest,
     OpenPullRequest,
     PostedComment,
@@ -135,6 +136,10 @@ class ListedPull(ClosedPull):
         )
 
 
+class _Located(ForgeItem):
+    path: Annotated[str, AlternativeKeys(("full_name", "path_with_namespace"))] = ""
+
+
 class _Branch(Model):
     protected: bool
 
@@ -163,6 +168,7 @@ class RestRepository:
 
     _GIT_USER = "pistage"
     _PAGE_SIZE = ("per_page", 100)
+    _BY_ID = "/repositories"
     _BRANCHES = "/branches"
     _PULLS = "/pulls"
     _CLOSED = "/pulls?state=closed&sort=updated&direction=desc"  # most recently updated first
@@ -190,7 +196,15 @@ class RestRepository:
         """Do nothing, because this provider creates no tokens."""
 
     async def fetch_id(self) -> str:
-        return str((await self._http.fetch(ForgeItem, self._path, await self._token())).id)
+        """Return the repository's id, for callers of 0.5.0."""
+        return (await self.fetch_location()).id
+
+    async def fetch_location(self, forge_id: str = "") -> ForgeLocation:
+        if forge_id:
+            found = await self._http.fetch(_Located, f"{self._BY_ID}/{forge_id}", await self._token_for_id(forge_id))
+        else:
+            found = await self._http.fetch(_Located, self._path, await self._token())
+        return ForgeLocation(id=str(found.id), path=found.path)
 
     async def fetch_is_private(self) -> bool:
         found = await self._http.fetch(_Visibility, self._path, await self._token())
@@ -259,6 +273,9 @@ class RestRepository:
                 raise
 
     async def _token(self) -> str:
+        return self._credentials.token
+
+    async def _token_for_id(self, forge_id: str) -> str:
         return self._credentials.token
 
     async def _post(self, below: str, body: object = None) -> None:

@@ -180,6 +180,10 @@ class _Repository(RestRepository):
     async def _token(self) -> str:
         return self._credentials.token if self._app is None else await self._app.fetch_token(self._name)
 
+    async def _token_for_id(self, forge_id: str) -> str:
+        """Return a token that does not depend on the repository's name, as an App's other tokens do."""
+        return await (self._token() if self._app is None else self.create_token(forge_id, {"metadata": "read"}))
+
     async def _fetch_login(self) -> str:
         return await (super()._fetch_login() if self._app is None else self._app.fetch_login(self._http))
 

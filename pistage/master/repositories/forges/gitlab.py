@@ -112,6 +112,7 @@ class GitLabApi:
 
 class _Repository(RestRepository):
     _GIT_USER = "oauth2"
+    _BY_ID = "/projects"
     _BRANCHES = "/repository/branches"
     _PULLS = "/merge_requests"
     _CLOSED = "/merge_requests?state=merged&order_by=updated_at&sort=desc"

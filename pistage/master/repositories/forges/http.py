@@ -1,13 +1,14 @@
 """HTTP client for the API of one Git provider: timeouts, response size limits, pagination and rate limits.
 
-Every request goes to the URL that a cluster administrator configured. Redirects and URLs in responses are never
-followed.
+Every request goes to the URL that a cluster administrator configured. A redirect can change only which repository
+there a request names, and other URLs in responses are never followed.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import re
 import ssl
 import time
 from collections import deque
@@ -15,6 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from email.utils import mktime_tz, parsedate_tz
 from typing import Any, Final, TypeVar
+from urllib.parse import unquote
 
 import aiohttp
 from yarl import URL
@@ -39,6 +41,8 @@ _PAUSE_MAX_S: Final = 3600.0
 _PAGES_BYTES_MAX: Final = 32 * limits.MIB  # size of the cache of pages for conditional requests
 _SAID_CHARS_MAX: Final = 200
 _WRITES_KEPT: Final = 1_000
+#: The beginning of an API path that names a repository, at any provider.
+_REPOSITORY: Final = re.compile(r"/(?:repos/[\w.+-]+/[\w.+-]+|repositories/[0-9]+|projects/[\w.+%-]+)", re.ASCII)
 
 
 class ForgeItem(Model):
@@ -192,6 +196,9 @@ class ForgeHttp:
     ) -> _Answer:
         headers = self._headers | {"Authorization": f"Bearer {token}"} | ({"If-None-Match": etag} if etag else {})
         answer = await self._exchange(method, path, headers, body)
+        if (old := _REPOSITORY.match(path)) and (new := await self._find_moved(old, answer, headers)):
+            Requester.current().is_redirected = True
+            answer = await self._exchange(method, new + path[old.end() :], headers, body)
         is_refused = answer.status >= 300 and not (etag and answer.status == 304)
         said = _said_in(answer.body, token) if is_refused else ""
         pause_s = _pause_after(answer, said)
@@ -219,6 +226,23 @@ class ForgeHttp:
         if requester.priority is RequestPriority.POLL and not (answer.status == 304 and self.queue.is_unchanged_free):
             self.queue.count_poll_request()
         return answer
+
+    async def _find_moved(self, old: re.Match[str], answer: _Answer, headers: Mapping[str, str]) -> str | None:
+        """Return what replaces `old` in a path, if `answer` says that its repository has moved on this server."""
+        below = _named(old.string[old.end() :])
+        if answer.status == 405:  # GitLab redirects only GET requests
+            below, answer = "", await self._exchange("GET", old[0], headers, None)
+        if answer.status not in {301, 307, 308}:
+            return None
+        base = URL(self._url)
+        try:
+            target = base.join(URL(answer.headers.get("Location", ""), encoded=True))
+            is_here = (target.scheme, target.host, target.port) == (base.scheme, base.host, base.port)
+        except ValueError:
+            return None
+        new = _REPOSITORY.match(target.raw_path.removeprefix(base.raw_path.rstrip("/")))
+        # GitHub also redirects from a renamed branch, whose successor must not answer for it.
+        return new[0] if is_here and new and unquote(new.string[new.end() :]) == unquote(below) else None
 
     def _note_limit(self, answer: _Answer, pause_s: float) -> None:
         limit, remaining = (_limit_in(answer.headers, name) for name in ("Limit", "Remaining"))
@@ -279,7 +303,7 @@ def _meaning_of(status: int, said: str = "") -> tuple[Code, str | None]:
     The code is never `unauthenticated` or `forbidden`, because a client would blame its own token.
     """
     if status < 400:
-        return Code.CONFLICT, "redirects are not followed: has the Git provider or the repository moved?"
+        return Code.CONFLICT, "redirects are not followed, except for a renamed repository: has the Git provider moved?"
     if status in {400, 410} and "version" in said.lower():
         return Code.CONFLICT, "the Git provider does not support the API version that Pistage uses: upgrade Pistage"
     if status == 401:

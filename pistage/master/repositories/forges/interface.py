@@ -41,7 +41,14 @@ class ForgeAccess(Frozen):
     may_post: bool  # False only if the provider reports that statuses may not be set
     can_test: bool  # a test delivery is possible; some providers need a commit for it
     warning: str = ""  # set if only some statuses may be posted
-    id: str = ""  # as returned by `fetch_id`
+    id: str = ""  # as in `ForgeLocation`
+
+
+class ForgeLocation(Frozen):
+    """A repository's id at its Git provider, which survives renames and is never reused, and its current path."""
+
+    id: str
+    path: str = ""  # "" if the provider does not report it
 
 
 class OpenPullRequest(Frozen):
@@ -103,8 +110,8 @@ class ForgeRepository(Protocol):
     async def fetch_pull_request_state(self, number: int) -> PullRequestState:
         """Return the current state of a pull request. One that was deleted counts as closed."""
 
-    async def fetch_id(self) -> str:
-        """Return the provider's id of the repository. The id survives renames and is never reused."""
+    async def fetch_location(self, forge_id: str = "") -> ForgeLocation:
+        """Return the repository to which this one's path leads, or the one with the id `forge_id`."""
 
     async def fetch_is_private(self) -> bool:
         """Return whether the provider reports the repository as private or internal."""

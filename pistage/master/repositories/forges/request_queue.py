@@ -40,6 +40,7 @@ class Requester:
         self.slowest_s = 0.0  # the longest time that a response took
         #: Whether a request was abandoned because of `hurry`. All further requests then fail without being sent.
         self.is_cut_short = False
+        self.is_redirected = False  # whether a request found its repository moved
         self._patience_s: float | None = None
         self._waits: dict[asyncio.Timeout, float] = {}  # the start of each unanswered request
 

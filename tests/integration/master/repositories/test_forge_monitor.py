@@ -28,6 +28,6 @@ async def test_the_rate_limit_is_a_metric(tmp_path: Path, kind: type[FakeForge],
         await add_repository(api, PATH, poll_s=3600)
         assert await samples(api, "pistage_provider_requests_remaining") == {}
         forge.quota = Quota(5000, used=[1000])
-        await (await api.master.context.remotes.load_forge("default", "git")).api.repository(PATH).fetch_id()
+        await (await api.master.context.remotes.load_forge("default", "git")).api.repository(PATH).fetch_location()
         assert await samples(api, "pistage_provider_requests_limit") == {installation: 5000}
         assert await samples(api, "pistage_provider_requests_remaining") == {installation: forge.quota.remaining}

@@ -61,6 +61,7 @@ async def test_git_provider_fulfills_the_contract(name: str, tmp_path: Path) -> 
         await takes_every_status_twice(site, forge)
         await tells_its_id_and_who_pushed(site, forge)
         await runs_a_push(site, forge, api)
+        await follows_a_rename(site, forge, api)
 
 
 async def refuses_what_is_wrong(site: Site, api: Api) -> None:
@@ -118,7 +119,9 @@ async def lists_pull_requests_and_trusts_only_branches(site: Site, forge: ForgeA
 
 async def tells_its_id_and_who_pushed(site: Site, forge: ForgeApi) -> None:
     repository = forge.repository("shop/parts")
-    assert await repository.fetch_id() == (await repository.fetch_access()).id != ""
+    found = await repository.fetch_location()
+    assert (found.id, found.path) == ((await repository.fetch_access()).id, "shop/parts")
+    assert await repository.fetch_id() == found.id != ""
     first, second = [await site.push("shop/parts", {name: name}, "told") for name in ("one", "two")]
 
     async def told() -> set[tuple[str, str]]:
@@ -188,6 +191,20 @@ async def runs_a_push(site: Site, forge: ForgeApi, api: Api) -> None:
     assert (await repository.fetch_hooks()).keys() == {other}
     for _ in range(2):
         await repository.remove_hook(other)
+
+
+async def follows_a_rename(site: Site, forge: ForgeApi, api: Api) -> None:
+    await add_repository(api, "shop/prices")
+    known = (await api.call("GET", route_of("shop/prices")))[1]["forge_id"]
+    await site.rename("shop/prices", "shop/store")
+    commit = await site.push("shop/store", {"store.txt": "1"})
+    await eventually(lambda: site.statuses("shop/store", commit))
+    assert (await api.call("GET", route_of("shop/prices")))[1]["url"] == f"{site.url}/shop/store.git"
+
+    former = forge.repository("shop/prices")
+    assert await former.fetch_location() == await former.fetch_location(known)
+    await former.post_status(CommitStatus(commit=commit, context="late", state=StatusState.SUCCESS, description="d"))
+    assert "late" in await site.statuses("shop/store", commit)
 
 
 async def eventually(ask: Callable[[], Awaitable[object]]) -> None:

@@ -26,6 +26,7 @@ SELECT secret, repository, branch, reason FROM (
   SELECT secret.name AS secret, named.value AS repository, '' AS branch, CASE
     WHEN repository.id IS NULL THEN 'it was removed'
     WHEN NOT instr(rule, repository.id) THEN 'it was removed and added again'
+    WHEN standing = 'transferred' THEN 'it has another owner at its Git provider'
     WHEN standing = 'replaced' THEN 'another repository has its address' END AS reason
   FROM secret, json_each(IIF(json_valid(rule), rule, '{{}}'), '$.repositories') AS named
   LEFT JOIN repository ON repository.project = secret.project AND repository.name = named.value

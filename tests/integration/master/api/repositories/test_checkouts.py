@@ -88,6 +88,15 @@ async def test_a_trusted_attempt_gets_the_credentials_of_its_project(api: Api, s
         assert "repository:lib" in str((await api.call("GET", "/api/v1/audit"))[1])
 
 
+async def test_a_submodule_finds_a_renamed_repository_unless_another_has_its_url(api: Api, server: str) -> None:
+    await a_repository(api, "a", url=f"{server}/new.git", former_urls=(f"{server}/old.git", f"{server}/lib.git"))
+    async with an_agent(api, features=EVERY) as (agent, _):
+        await a_run(api)
+        assign = await agent.receive(wire.Assign)
+        found: Any = [await asked(api, assign, submodule=f"{server}/{name}.git") for name in ("old", "lib")]
+        assert [one.remote.url for one in found] == [f"{server}/new.git", f"{server}/lib.git"]
+
+
 async def test_untrusted_attempt_gets_only_its_repositorys_credentials(api: Api, server: str) -> None:
     async with an_agent(api, features=EVERY) as (agent, _):
         strangers = set()

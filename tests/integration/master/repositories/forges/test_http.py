@@ -171,6 +171,32 @@ async def test_a_redirect_is_not_followed(github: FakeGitHub, session: Any, tmp_
         assert ("redirects are not followed" in str(error), other.requests) == (True, [])
 
 
+@pytest.mark.parametrize(
+    ("location", "is_followed"),
+    [
+        ("/api/v3/repos/shop/store/branches/main", True),
+        ("{here}/api/v3/repos/shop/store/branches/main", True),
+        ("{other}/api/v3/repos/shop/store/branches/main", False),
+        ("{here}/api/v3/repos/shop/store/branches/trunk", False),
+        ("{here}/login", False),
+        ("http://[", False),
+    ],
+)
+async def test_a_redirect_can_change_only_the_repository_on_the_same_server(
+    github: FakeGitHub, session: Any, tmp_path: Path, location: str, is_followed: bool
+) -> None:
+    async def redirect(request: web.Request) -> web.Response:
+        if PATH not in request.path:
+            return web.json_response({"protected": True})
+        return web.Response(status=301, headers={"Location": location.format(here=github.url, other=other.url)})
+
+    async with a_forge(FakeGitHub, tmp_path / "other") as other:
+        github.interfere = redirect
+        (found,) = await asyncio.gather(repository_at(github, session).fetch_protection("main"), return_exceptions=True)
+        assert found is True if is_followed else "answered 301" in str(found)
+        assert (len(github.requests), other.requests) == (1 + is_followed, [])
+
+
 async def test_oversized_response_is_rejected(
     github: FakeGitHub, session: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,6 +15,9 @@ class ListedForge(TypedDict, total=False):
     url: str
     app_id: str | None  # the GitHub App's id; None if the provider uses a token
     has_clone_token: bool
+    token_expires_at: str | None  # None if the provider reports no expiry
+    clone_token_expires_at: str | None
+    warnings: list[str]  # of tokens that expire soon
     repositories: int
     owner: str
     at: str

@@ -100,6 +100,7 @@ class RepositoryState(TypedDict, total=False):
     default_branch: str
     was_read: bool  # the repository was read successfully at least once
     problem: str  # why the last attempt to read it failed
+    warnings: list[str]  # of the Git provider's tokens that expire soon
     forge_id: str  # the repository's id at the Git provider; "" until the provider reports it
     suspended: list[SuspendedBinding]
     suspended_branches: list[SuspendedBranch]

@@ -75,6 +75,7 @@ from pistage.master.planning.runtime_expressions import RuntimeExpressionResolve
 from pistage.master.repositories.called_commits import CallResolver
 from pistage.master.repositories.comment_details import CommentSources, LoadExcerpt
 from pistage.master.repositories.deployer import Deployer
+from pistage.master.repositories.forge_monitor import ForgeMonitor
 from pistage.master.repositories.polling import PollContext
 from pistage.master.repositories.provider_tokens import ProviderTokenIssuer
 from pistage.master.repositories.remotes import Remotes
@@ -666,6 +667,7 @@ async def _lead(context: ApiContext, work: list[_Work]) -> None:
             context.backfill_trigger.serve(),
             context.after_runs_trigger.serve(),
             context.watcher.lead(),
+            ForgeMonitor(replica, context.remotes).serve(),
             context.resolver.serve(),
             *(serve() for serve in work),
             deployer.serve(),

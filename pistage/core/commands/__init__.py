@@ -122,6 +122,7 @@ from pistage.core.commands.repositories import (
     NoteProtection,
     NotePushes,
     NoteRepository,
+    NoteTokenExpiry,
     PutForge,
     PutRepository,
     RecordComment,

@@ -38,6 +38,17 @@ class DeleteForge(Tagged, tag="delete_forge", since=4):
     name: str
 
 
+class NoteTokenExpiry(Tagged, tag="note_token_expiry", since=7):
+    """Record when a Git provider's tokens expire. This has no effect unless `changed_at` is still its last change."""
+
+    at: int = 0
+    project: str
+    name: str
+    changed_at: int
+    token_expires_at: int
+    clone_token_expires_at: int
+
+
 class PutRepository(Tagged, tag="put_repository", since=4):
     """Create or update a repository. If `sealed` is None, its stored credentials are unchanged.
 
@@ -236,6 +247,6 @@ class RenewBranch(Tagged, tag="renew_branch", since=6):
 
 
 IdentityCommand = IdentifyRepository | NotePushes | NoteMoves | NoteProtection | RenewBranch
-SetupCommand = PutForge | DeleteForge | PutRepository | DeleteRepository
+SetupCommand = PutForge | DeleteForge | NoteTokenExpiry | PutRepository | DeleteRepository
 HeadCommand = MoveHeads | BeginHeads | NoteRepository
 RepositoryCommand = SetupCommand | HeadCommand | IdentityCommand | FollowSchedules | RecordStatus | RecordComment

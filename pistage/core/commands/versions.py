@@ -105,6 +105,8 @@ SECRET_VALUES_SINCE: Final = 7
 POSITIVE_ANSWERS_SINCE: Final = 7
 #: From this version on, a repository follows a rename at its Git provider, and a transfer is recorded.
 RENAMES_SINCE: Final = 7
+#: From this version on, the state records when the tokens of a Git provider expire.
+TOKEN_EXPIRY_SINCE: Final = 7
 #: From this version on, reasons are stored as codes with fields, and the state digest covers no wording.
 REASON_CODES_SINCE: Final = 7
 #: From this version on, rollbacks and lost deployments pause environments, and a rollback is a run of its own.

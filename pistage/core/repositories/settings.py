@@ -25,6 +25,8 @@ class Forge(Frozen):
     authority: str = ""  # its CA certificate as PEM, if the system does not trust it
     app_id: str = ""  # ID of a GitHub App, which authenticates with a key instead of a token
     has_clone_token: bool = False
+    token_expires_at: Annotated[int, Since(7)] = 0  # in milliseconds UTC; 0 if the provider reports no expiry
+    clone_token_expires_at: Annotated[int, Since(7)] = 0
 
 
 class ForkRule(StrEnum):

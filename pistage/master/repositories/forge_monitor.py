@@ -1,32 +1,116 @@
-"""Reports the state of the Git providers' credentials for the leader's metrics."""
+"""Reports the rate limits of the Git providers' credentials, and warns of tokens that expire soon."""
 
 from __future__ import annotations
 
+import asyncio
+import logging
+from collections import defaultdict
 from contextlib import suppress
+from sqlite3 import Row
+from typing import Final
 
+from pistage.core import codec
+from pistage.core.commands import NoteTokenExpiry, versions
+from pistage.core.repositories.settings import Forge
 from pistage.errors import PistageError
 from pistage.master.consensus.replica import Replica
+from pistage.master.repositories.forges.interface import ForgeApi, ForgeCredentials
 from pistage.master.repositories.remotes import Remotes
+from pistage.master.repositories.retries import problem_of
 from pistage.master.state.queries.repositories import forge_queries
-from pistage.value import Frozen
+from pistage.master.state.timestamps import rfc3339
+from pistage.value import Frozen, replace
 from pistage.wire.metrics import LabelValues
+
+log = logging.getLogger(__name__)
+
+_CHECK_EVERY_S: Final = 6 * 3_600.0
+_ASK_S: Final = 10.0
+_WARNING_MS: Final = 14 * 86_400_000
+# For some tokens, GitHub has reported the current time instead of the expiry.
+_PLAUSIBLE_MS: Final = range(300_000, 100 * 365 * 86_400_000)
 
 
 class ForgeMonitor(Frozen, kw_only=False):
-    """Watches the credentials of the Git providers that have repositories."""
+    """Watches the credentials of the Git providers that have repositories. Run `serve` on the leader."""
 
     replica: Replica
     remotes: Remotes
 
+    async def serve(self) -> None:
+        """Ask when each token expires, and log a warning if that is soon, until cancelled.
+
+        `forge add` asks too, but the provider may not have answered, or an earlier release may have added it.
+        """
+        while True:
+            for row in await self._load_forges():
+                await problem_of(self._check(*row))  # the next round repeats it
+            await asyncio.sleep(_CHECK_EVERY_S)
+
     async def load_samples(self) -> dict[str, list[tuple[LabelValues, float]]]:
         """Return the samples of the metrics about providers, by metric name. No request is sent."""
-        async with self.replica.reader.single() as snapshot:
-            rows = await forge_queries.in_use(snapshot)
-        limits, remaining = [], []
-        for project, name, _ in rows:
+        samples: defaultdict[str, list[tuple[LabelValues, float]]] = defaultdict(list)
+        for project, name, spec, _ in await self._load_forges():
+            for token, at in _expiries_of(codec.from_json(Forge, spec)).items():
+                left_s = (at - self.replica.now_ms()) / 1000
+                samples["pistage_provider_token_expiry_seconds"].append(((project, name, token), left_s))
             with suppress(PistageError):  # its repositories report credentials that cannot be read
                 for account, queue in (await self.remotes.load_forge(project, name)).api.queues.items():
                     if (known := queue.rate_limit) is not None:
-                        limits.append(((project, name, account), known.limit))
-                        remaining.append(((project, name, account), known.remaining))
-        return {"pistage_provider_requests_limit": [*limits], "pistage_provider_requests_remaining": [*remaining]}
+                        labels = (project, name, account)
+                        samples["pistage_provider_requests_limit"].append((labels, known.limit))
+                        samples["pistage_provider_requests_remaining"].append((labels, known.remaining))
+        return samples
+
+    async def _load_forges(self) -> list[Row]:
+        async with self.replica.reader.single() as snapshot:
+            return await forge_queries.in_use(snapshot)
+
+    async def _check(self, project: str, name: str, spec: str, changed_at: int) -> None:
+        known, registered = codec.from_json(Forge, spec), await self.remotes.load_forge(project, name)
+        found = await with_expiries(known, registered.api, registered.credentials, self.replica.now_ms())
+        for warning in expiry_warnings(name, found, self.replica.now_ms()):
+            log.warning("project=%s %s", project, warning)
+        if found != known and self.replica.command_version >= versions.TOKEN_EXPIRY_SINCE:
+            await self.replica.propose(
+                NoteTokenExpiry(
+                    project=project,
+                    name=name,
+                    changed_at=changed_at,
+                    token_expires_at=found.token_expires_at,
+                    clone_token_expires_at=found.clone_token_expires_at,
+                )
+            )
+
+
+async def with_expiries(forge: Forge, api: ForgeApi, credentials: ForgeCredentials, now_ms: int) -> Forge:
+    """Ask a Git provider when its tokens expire. An expiry stays as it is unless the provider reports one."""
+
+    async def fetch(token: str, known_at: int) -> int:
+        with suppress(PistageError, TimeoutError):
+            async with asyncio.timeout(_ASK_S):
+                expiry = await api.fetch_expiry(token) if token else None
+            if expiry is not None and (at := round(1000 * expiry.timestamp())) - now_ms in _PLAUSIBLE_MS:
+                return at
+        return known_at
+
+    return replace(
+        forge,
+        token_expires_at=await fetch(credentials.token, forge.token_expires_at),
+        clone_token_expires_at=await fetch(credentials.clone_token, forge.clone_token_expires_at),
+    )
+
+
+def expiry_warnings(name: str, forge: Forge, now_ms: int) -> list[str]:
+    """Return a warning for each token of the Git provider `name` that expires soon or has expired."""
+    return [
+        f"the {token} of the Git provider {name} {'expires' if at > now_ms else 'expired'} on {rfc3339(at)[:10]}"
+        f" (UTC): a cluster administrator replaces it with `pistage forge add {name}`"
+        for token, at in _expiries_of(forge).items()
+        if at < now_ms + _WARNING_MS
+    ]
+
+
+def _expiries_of(forge: Forge) -> dict[str, int]:
+    expiries = {"token": forge.token_expires_at, "clone token": forge.clone_token_expires_at}
+    return {token: at for token, at in expiries.items() if at}

@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from pistage.core.repositories.settings import ForgeKind
-from tests.support.forges.site import TOKEN, FakeForge, Kept, Moved, Pull, page_of
+from tests.support.forges.site import READER, TOKEN, FakeForge, Kept, Moved, Pull, page_of
 
 APP_ID = "4711"
 _GRANTED = {"contents": "read", "pull_requests": "read", "statuses": "write", "repository_hooks": "write"}
@@ -66,10 +66,12 @@ class FakeGitHub(FakeForge):
         match parts:
             case ["app", *_] | ["repos", _, _, "installation"]:
                 return await self._answer_app(request, parts) if _is_app(token) else refusal(401, "Bad JWT")
+            case ["user"] if token in {TOKEN, READER}:
+                expiry = self.expiries.get(token)
+                headers = expiry and {"GitHub-Authentication-Token-Expiration": f"{expiry:%Y-%m-%d %H:%M:%S %Z}"}
+                return web.json_response({"login": "bot", "id": 1}, headers=headers)
             case _ if token != TOKEN and token not in self.issued:
                 return refusal(401, "Bad credentials")
-            case ["user"] if token == TOKEN:
-                return web.json_response({"login": "bot", "id": 1})
             case ["repos", owner, name, *below] if kept := self.repositories.get(f"{owner}/{name}"):
                 needed = {
                     "pulls": "pull_requests",

@@ -7,7 +7,7 @@ from urllib.parse import unquote
 from aiohttp import web
 
 from pistage.core.repositories.settings import ForgeKind
-from tests.support.forges.site import TOKEN, ZEROS, FakeForge, Kept, Moved, Pull, page_of
+from tests.support.forges.site import READER, TOKEN, ZEROS, FakeForge, Kept, Moved, Pull, page_of
 
 _EVENTS = {"push": ("push_events", "Push Hook"), "pull_request": ("merge_requests_events", "Merge Request Hook")}
 
@@ -36,7 +36,10 @@ class FakeGitLab(FakeForge):
             for hook in hooks
         ]
 
-    async def answer_api(self, request: web.Request, token: str) -> web.Response:
+    async def answer_api(self, request: web.Request, token: str) -> web.Response:  # noqa: PLR0911 - one arm a route
+        if request.path == "/api/v4/personal_access_tokens/self" and token in {TOKEN, READER}:
+            expiry = self.expiries.get(token)
+            return web.json_response({"id": 4, "active": True, "expires_at": expiry and expiry.date().isoformat()})
         if token != TOKEN:
             return refusal(401, "401 Unauthorized")
         match request.rel_url.raw_path.removeprefix("/api/v4/").split("/"):

@@ -144,6 +144,7 @@ class FakeForge:
         self.interfere: Callable[[web.Request], Awaitable[web.Response | None]] | None = None
         self.interfere_with_git: Callable[[web.Request], Awaitable[web.Response | None]] | None = None
         self.quota: Quota | None = None
+        self.expiries: dict[str, datetime] = {}  # by token
         self.may_write = self.delivers = True
 
     @property

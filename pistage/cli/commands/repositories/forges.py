@@ -35,8 +35,15 @@ async def list_forges(client: Client, *, fmt: str) -> None:
         "REPOSITORIES": lambda one: str(one["repositories"]),
         "UPDATED": stdio.age_of("at"),
         "OWNER": lambda one: str(one["owner"]),
+        "EXPIRES": _first_expiry,
     }
-    stdio.print_items(await all_items(client.fetch_forges), columns, fmt=fmt, name="name")
+    stdio.print_items(forges := await all_items(client.fetch_forges), columns, fmt=fmt, name="name")
+    for warning in (one for forge in forges for one in forge.get("warnings", ())):
+        stdio.print_message(warning, fg="yellow")
+
+
+def _first_expiry(forge: Any) -> str:
+    return str(min(filter(None, map(forge.get, ("token_expires_at", "clone_token_expires_at"))), default="-"))[:10]
 
 
 def _credentials(forge: Any) -> str:

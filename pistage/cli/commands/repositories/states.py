@@ -70,6 +70,7 @@ def _described(repository: Mapping[str, Any], server: str) -> Iterator[str]:
     yield line(repository["name"])
     if problem := _problem_of(repository):
         yield terminal.styled(f"  problem  {line(problem)}", fg="red")
+    yield from (terminal.styled(f"  warning  {line(one)}", fg="yellow") for one in repository.get("warnings", ()))
     for label, text, is_given_up in _unposted(repository):
         yield terminal.styled(f"  {label:<9}{line(text)}", fg="red" if is_given_up else "yellow")
     for branch in repository.get("suspended_branches", ()):

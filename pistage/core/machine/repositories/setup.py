@@ -19,6 +19,7 @@ from pistage.core.machine.triggers import schedules
 from pistage.core.plans.secrets import SECRET_OF_FORGE, SECRET_OF_REPOSITORY, SecretRule
 from pistage.core.repositories.settings import Forge, Repository
 from pistage.errors import Code, PistageError
+from pistage.value import replace
 
 _PUT_FORGE: Final = """
 INSERT INTO forge (project, name, owner, at, spec) VALUES (?, ?, ?, ?, ?)
@@ -57,6 +58,8 @@ def carry_out(tx: Transaction, command: c.SetupCommand) -> dict[str, object]:
             return _put_forge(tx, command)
         case c.DeleteForge():
             return delete_forge(tx, command)
+        case c.NoteTokenExpiry():
+            return _note_expiry(tx, command)
         case c.PutRepository():
             return _put_repository(tx, command)
         case c.DeleteRepository():
@@ -88,6 +91,20 @@ def _put_forge(tx: Transaction, command: c.PutForge) -> dict[str, object]:
             tx.subjects.append(Subject("repository", command.project, name))
     tx.subjects.append(Subject("forge", command.project, command.name))
     return {"is_new": is_new}
+
+
+def _note_expiry(tx: Transaction, command: c.NoteTokenExpiry) -> dict[str, object]:
+    key = (command.project, command.name)
+    known = tx.db.execute("SELECT spec, at FROM forge WHERE project = ? AND name = ?", key).fetchone()
+    if known is not None and known[1] == command.changed_at:
+        forge = replace(
+            codec.from_json(Forge, known[0]),
+            token_expires_at=command.token_expires_at,
+            clone_token_expires_at=command.clone_token_expires_at,
+        )
+        tx.db.execute("UPDATE forge SET spec = ? WHERE project = ? AND name = ?", (codec.to_json(Forge, forge), *key))
+        tx.subjects.append(Subject("forge", *key))
+    return {}
 
 
 def delete_forge(tx: Transaction, command: c.DeleteForge) -> dict[str, object]:

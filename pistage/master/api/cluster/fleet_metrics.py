@@ -91,6 +91,11 @@ FLEET_METRICS: Final = {
     "pistage_provider_requests_remaining": Metric(
         "Requests that remain of a Git provider's rate limit.", "Below a tenth of the limit", _OF_RATE_LIMIT
     ),
+    "pistage_provider_token_expiry_seconds": Metric(
+        "Time until a Git provider's token or clone token expires, if the provider reports it.",
+        "Less than a week",
+        ("project", "provider", "token"),
+    ),
     "pistage_outgoing_failing": Metric(
         "1 for each destination for which a worker's latest attempt failed. Followers report only `vault`.",
         "Any series",

@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 
 from aiohttp import web
 
+from pistage import wire
 from pistage.api_types.forges import AddedForge, ListedForge
 from pistage.api_types.requests.forges import ForgeBody
 from pistage.config.addresses import is_loopback
@@ -22,6 +23,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import paginated_response
+from pistage.master.repositories.forge_monitor import expiry_warnings, with_expiries
 from pistage.master.repositories.forges.interface import ForgeCredentials
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.secrets.store import SecretStore
@@ -69,7 +71,9 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
             )
         self.secrets.refuse_unless_ready(since=versions.REPOSITORIES_SINCE)
         async with provider_errors_as_conflict():
-            await self.remotes.api_of(forge, credentials).check()
+            await (api := self.remotes.api_of(forge, credentials)).check()
+        dated = await with_expiries(forge, api, credentials, self.replica.now_ms())
+        forge = dated if self.replica.command_version >= versions.TOKEN_EXPIRY_SINCE else forge
         async with self.secrets.sealing(project, SECRET_OF_FORGE + name) as seal:
             if seal is None:
                 raise key_not_shared_error()
@@ -77,7 +81,8 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
             owner = self.callers.owner_of(request)
             command = PutForge(project=project, owner=owner, name=name, forge=forge, sealed=sealed, new_key=new_key)
             is_new = bool((await self.replica.propose(command)).value["is_new"])
-        added = AddedForge(name=name, is_new=is_new, warnings=plain_http_warnings(forge.url))
+        warnings = plain_http_warnings(forge.url) + expiry_warnings(name, dated, self.replica.now_ms())
+        added = AddedForge(name=name, is_new=is_new, warnings=warnings)
         return http.answer(added, status=201 if is_new else 200)
 
     @Route("DELETE", "/api/v1/forges/{name}", Permission.OPERATOR, By.LEADER, query="project", answers={204: None})
@@ -144,6 +149,9 @@ async def _listed(_: Snapshot, row: Row) -> ListedForge:
         "url": forge.url,
         "app_id": forge.app_id or None,
         "has_clone_token": forge.has_clone_token,
+        "token_expires_at": rfc3339(forge.token_expires_at or None),
+        "clone_token_expires_at": rfc3339(forge.clone_token_expires_at or None),
+        "warnings": expiry_warnings(row["name"], forge, wire.now_ms()),
         "repositories": row["repositories"],
         "owner": row["owner"],
         "at": rfc3339(row["at"]),

@@ -45,6 +45,7 @@ from pistage.master.planning.commits import lint_file
 from pistage.master.planning.planner import Planner, finding_view
 from pistage.master.repositories.agent_remotes import AgentRemotes
 from pistage.master.repositories.branch_protection import unprotected_branches
+from pistage.master.repositories.forge_monitor import expiry_warnings
 from pistage.master.repositories.forges.http import forge_ssl_context
 from pistage.master.repositories.forges.interface import ForgeRepository
 from pistage.master.repositories.push_attribution import replaced_error
@@ -264,6 +265,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             [] if access.may_post else ["the Git provider's token has no write access, so commits get no statuses"]
         )
         warnings += [access.warning] if access.warning else []
+        warnings += expiry_warnings(sent.forge, forge.settings, self.replica.now_ms())
         addition = replace(addition, forge_id=access.id)
         if known is not None and addition.is_other_at(settings.url):
             warnings += await self._give_up(known, is_asked_for=bool(sent.move), is_elsewhere=is_move)

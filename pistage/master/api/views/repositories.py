@@ -9,6 +9,7 @@ from sqlite3 import Row
 from typing import Final
 from urllib.parse import quote, urlencode
 
+from pistage import wire
 from pistage.api_types.repository_states import (
     BranchBadge,
     RepositoryDelivery,
@@ -24,11 +25,12 @@ from pistage.core.machine.access.owners import DependentKind
 from pistage.core.model import State
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS, PullRequest
 from pistage.core.repositories.head_states import HeadRun, head_state_of
-from pistage.core.repositories.settings import Repository
+from pistage.core.repositories.settings import Forge, Repository
 from pistage.core.repositories.statuses import in_scope
 from pistage.core.wording import displayed
 from pistage.master.api.views.git import pull_request_view, web_url
 from pistage.master.api.views.runs import runs_of
+from pistage.master.repositories.forge_monitor import expiry_warnings
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.access import dependent_queries
 from pistage.master.state.queries.repositories import comment_queries, head_queries, suspension_queries
@@ -57,6 +59,7 @@ class RepositoryView(Frozen, kw_only=False):
         """Return the repository with the state of `branch`, or of its default branch."""
         row = self.row
         settings: Repository = codec.from_json(Repository, row["spec"])
+        forge: Forge | None = row["forge_spec"] and codec.from_json(Forge, row["forge_spec"])
         head = await head_queries.head(self.snapshot, row["id"], BRANCHES + (branch or row["default_branch"]))
         unposted = await head_queries.unposted_statuses(self.snapshot, row["id"], _UNPOSTED_MAX)
         comments = await comment_queries.unposted_comments(self.snapshot, row["id"], _UNPOSTED_MAX)
@@ -83,6 +86,7 @@ class RepositoryView(Frozen, kw_only=False):
             "default_branch": row["default_branch"],
             "was_read": bool(row["has_heads"]),
             "problem": row["problem"],
+            "warnings": [] if forge is None else expiry_warnings(settings.forge, forge, wire.now_ms()),
             "forge_id": row["forge_id"],
             "suspended": await suspension_queries.suspended(self.snapshot, row["project"], repository=row["name"]),
             "suspended_branches": await suspension_queries.suspended_branches(self.snapshot, row["id"]),

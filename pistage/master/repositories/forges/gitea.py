@@ -123,6 +123,10 @@ class GiteaApi:
         # /user would need another token scope.
         await self._http.fetch(_Found, "/repos/search?limit=1", self._credentials.token)
 
+    async def fetch_expiry(self, token: str) -> datetime | None:
+        """Return None, because Gitea reports no expiry of a token."""
+        return None
+
     def repository(self, path: str) -> ForgeRepository:
         return _Repository(self._http, f"/repos/{path}", f"{self._url}/{path}", self._credentials)
 

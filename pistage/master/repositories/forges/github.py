@@ -112,6 +112,14 @@ class GitHubApi:
         else:
             await self._app.check()
 
+    async def fetch_expiry(self, token: str) -> datetime | None:
+        http = self._http if token == self._credentials.token else self._http.with_own_limit()
+        text = await http.fetch_header("GitHub-Authentication-Token-Expiration", "/user", token)
+        try:
+            return datetime.strptime(text.replace("UTC", "+0000"), "%Y-%m-%d %H:%M:%S %z")
+        except ValueError:
+            return None
+
     def repository(self, path: str) -> ForgeRepository:
         # A GitHub App has a separate rate limit per installation, and each account has one installation.
         http = self._http if self._app is None else self._by_owner[path.partition("/")[0].lower()]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from datetime import datetime
+from datetime import UTC, date, datetime, time
 from typing import ClassVar, Final
 from urllib.parse import quote
 
@@ -40,6 +40,10 @@ _OF_DEVELOPER: Final = (
     "branches that Developers may neither push nor merge to; give it the role Maintainer"
 )
 _CHARS_MAX: Final = 255  # limit of each string field of a status
+
+
+class _Token(Model):
+    expires_at: date | None = None  # it expires when this day begins in UTC
 
 
 class _Member(Model):
@@ -105,6 +109,11 @@ class GitLabApi:
 
     async def check(self) -> None:
         await self._http.fetch(ForgeItem, "/user", self._credentials.token)
+
+    async def fetch_expiry(self, token: str) -> datetime | None:
+        http = self._http if token == self._credentials.token else self._http.with_own_limit()
+        day = (await http.fetch(_Token, "/personal_access_tokens/self", token)).expires_at
+        return None if day is None else datetime.combine(day, time(), UTC)
 
     def repository(self, path: str) -> ForgeRepository:
         return _Repository(self._http, f"/projects/{quote(path, safe='')}", f"{self._url}/{path}", self._credentials)

@@ -142,6 +142,10 @@ class ForgeHttp:
         """Send a GET request, or a POST if there is a `body`, and parse the JSON response as `kind`."""
         return self._parsed(kind, path, await self._ask("GET" if body is None else "POST", path, token, body))
 
+    async def fetch_header(self, name: str, path: str, token: str) -> str:
+        """Send a GET request, and return a header of the response, or "" if it is missing."""
+        return (await self._ask("GET", path, token, None)).headers.get(name, "")
+
     async def send(self, method: str, path: str, token: str, body: object = None, *, pauses: bool = True) -> None:
         """Send a request to the Git provider's API, and ignore the response body.
 

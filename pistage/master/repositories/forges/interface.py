@@ -6,6 +6,7 @@ Commits and files are read with Git instead of through this interface.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from datetime import datetime
 from typing import Protocol
 
 from pistage.core.plans.git import PullRequest
@@ -191,6 +192,9 @@ class ForgeApi(Protocol):
 
     async def check(self) -> None:
         """Raise PistageError unless the server is the expected kind of Git provider and accepts the credentials."""
+
+    async def fetch_expiry(self, token: str) -> datetime | None:
+        """Return when a token of this provider expires, or None if the provider reports no expiry."""
 
     def repository(self, path: str) -> ForgeRepository:
         """Return a client for the repository at a path such as `shop/prices`, without sending a request."""

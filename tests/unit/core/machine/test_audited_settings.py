@@ -30,7 +30,7 @@ OTHER_COMMANDS = """
     FireSchedules DeliverWebhook FireAfters MoveHeads BeginHeads NoteRepository FollowSchedules RecordStatus RecordTry
     AdvanceDrains AdvanceWaits
     LoseAgent PauseLosses RefreshCredentials NameAgent AdoptAdmissions RemoveArtifacts UseCaches RemoveCaches
-    DecideDeployments RecordTraced ClearNoticeFailure RecordComment NoteProtection
+    DecideDeployments RecordTraced ClearNoticeFailure RecordComment NoteProtection NoteTokenExpiry
     IdentifyRepository NotePushes NoteMoves SealAnew KeepGiven ForgetGiven ReplaceTexts ForgetLog RecordRedacted
 """
 OTHER_TABLES = """
@@ -70,7 +70,7 @@ OTHER = {
     "webhook": "id",
     "after_rule": "id definition",
     "receiver": "spec.kept_as spec.format",
-    "forge": "owner",
+    "forge": "owner spec.token_expires_at spec.clone_token_expires_at",
     "environment": "is_known home_id scope created_index frozen_by rule.owns_subject",
     "repository": """forge default_branch has_heads problem is_lost is_restored status_scope spec.hook_id
         spec.former_urls""",

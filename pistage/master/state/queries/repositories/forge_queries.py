@@ -22,9 +22,9 @@ async def forges(snapshot: Snapshot, project: str, after: str, count: int) -> li
 
 
 async def in_use(snapshot: Snapshot) -> list[Row]:
-    """Return the project, name and settings of each Git provider that has repositories."""
+    """Return the project, name, settings and time of the last change of each Git provider that has repositories."""
     sql = """
-    SELECT project, name, spec FROM forge WHERE (project, name) IN (SELECT project, forge FROM repository)
+    SELECT project, name, spec, at FROM forge WHERE (project, name) IN (SELECT project, forge FROM repository)
     ORDER BY project, name
     """
     return await snapshot.rows(sql)

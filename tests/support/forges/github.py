@@ -43,7 +43,8 @@ class FakeGitHub(FakeForge):
 
     async def tell(self, kept: Kept, event: str, moved: Moved | None = None) -> list[int]:
         payload = {"sender": {"login": "ada"}} | ({"action": "opened"} if event == "pull_request" else {})
-        payload |= {} if moved is None else _pushed(moved, "sender") | {"repository": {"id": kept.id}}
+        about = {"id": kept.id, "full_name": kept.path}
+        payload |= {} if moved is None else _pushed(moved, "sender") | {"repository": about}
         configs = [hook["config"] for hook in kept.hooks.values() if event in {"ping", *hook["events"]}]
         return [await self.deliver(one["url"], payload, {"X-GitHub-Event": event}, one["secret"]) for one in configs]
 

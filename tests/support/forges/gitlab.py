@@ -29,7 +29,8 @@ class FakeGitLab(FakeForge):
         payload = {"user_username": "ada"} if event == "push" else {"user": {"username": "bob"}}
         if moved is not None:
             payload = {"ref": f"refs/heads/{moved.branch}", "before": moved.before, "after": moved.after}
-            payload |= {"user_username": moved.login, "user_id": moved.account_id, "project": {"id": kept.id}}
+            payload |= {"user_username": moved.login, "user_id": moved.account_id}
+            payload |= {"project": {"id": kept.id, "path_with_namespace": kept.path}}
         hooks = [hook for hook in kept.hooks.values() if hook.get(flag)]
         return [
             await self.deliver(hook["url"], payload, {"X-Gitlab-Event": name, "X-Gitlab-Token": hook["token"]})

@@ -174,11 +174,12 @@ def _wake_of(repository: StoredRepository, delivery: Delivery) -> _Wake | None:
     if delivery.event == "pull_request" and payload.action not in _MOVING_ACTIONS:
         return None
     event = _word(delivery.event or "")
+    is_own = payload.is_about(repository.forge_id) and payload.has_owner_of(repository.settings.path)
     return _Wake(
         repository_id=repository.id,
         cause=f"delivery: {event}" if event else "delivery",
         sender=_word(payload.account.login) if event in PUSH_EVENTS else "",
-        pushes=tuple(payload.pushes_of(event)) if payload.is_about(repository.forge_id) else (),
+        pushes=tuple(payload.pushes_of(event)) if is_own else (),
     )
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Annotated, Final
 
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS
+from pistage.core.repositories.addresses import has_same_owner
 from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.master.repositories.forges.common import ClosedPull, ForgeUser, commit_in
 from pistage.validation import AlternativeKeys, Model
@@ -18,6 +19,10 @@ PUSH_EVENTS: Final = frozenset({"push", "tag_push"})
 
 class _Named(Model):
     id: int | str | None = None
+
+
+class _Repository(_Named):
+    path: Annotated[str, AlternativeKeys(("full_name", "path_with_namespace"))] = ""
 
 
 class _Head(Model):
@@ -43,7 +48,7 @@ class ForgePayload(Model):
     head_commit: _Named | None = None
     checkout_sha: str | None = None
     pull_request: _Pull | None = None
-    repository: Annotated[_Named | None, AlternativeKeys(("project", "repository"))] = None
+    repository: Annotated[_Repository | None, AlternativeKeys(("project", "repository"))] = None
     sender: ForgeUser | None = None
     pusher: ForgeUser | None = None  # GitHub has the email address only here
     user_id: int | None = None
@@ -57,6 +62,10 @@ class ForgePayload(Model):
     def is_about(self, forge_id: str) -> bool:
         """Return False if the payload names a repository other than the one with the id `forge_id`."""
         return not (forge_id and self.repository and self.repository.id) or str(self.repository.id) == forge_id
+
+    def has_owner_of(self, path: str) -> bool:
+        """Return False if the payload names an owner other than the one in `path`. Webhooks survive a transfer."""
+        return not (self.repository and self.repository.path) or has_same_owner(self.repository.path, path)
 
     def pushes_of(self, event: str) -> list[Push]:
         """Return the pushes that a webhook event reports, or an empty list if no ref moved.

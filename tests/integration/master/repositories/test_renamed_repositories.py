@@ -98,3 +98,25 @@ async def test_requests_follow_a_rename_that_older_masters_cannot_record(
         await ci.forge.rename(PATH, RENAMED)
         await assert_deploys_from(ci, RENAMED)
         assert (await ci.shown())["url"] == f"{ci.forge.url}/{PATH}.git"
+
+
+async def standing_of(ci: Deploys) -> str:
+    async with ci.api.master.context.replica.reader.single() as snapshot:
+        return str(await snapshot.value("SELECT standing FROM repository"))
+
+
+@pytest.mark.parametrize("kind", [FakeGitHub, FakeGitLab])
+async def test_a_webhook_from_another_owner_does_not_confirm_the_repository(
+    tmp_path: Path, kind: type[FakeForge]
+) -> None:
+    async def down(_: web.Request) -> web.Response:
+        return web.Response(status=503)
+
+    async with some_deploys(tmp_path, kind) as ci:
+        await ci.look()
+        ci.forge.interfere = down
+        await ci.forge.rename(PATH, TRANSFERRED)
+        await ci.forge.push(TRANSFERRED, {"new": "1"})
+        with pytest.raises(PistageError, match="503"):
+            await ci.look()
+        assert await standing_of(ci) == "unconfirmed"

@@ -25,7 +25,7 @@ from pistage.core.commands import DeleteRepository, PutRepository, RenewBranch, 
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.machine.repositories.setup import refuse_other_address
 from pistage.core.plans.secrets import SECRET_OF_REPOSITORY, TOKEN_PERMISSIONS
-from pistage.core.repositories.addresses import check_name, checked_path, checked_url
+from pistage.core.repositories.addresses import check_name, checked_path, checked_url, has_same_owner
 from pistage.core.repositories.ref_rules import REF_PATTERNS, is_ref_pattern
 from pistage.core.repositories.settings import ForkRule, Repository
 from pistage.core.repositories.statuses import in_scope
@@ -261,6 +261,11 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         self.replica.refuse_unless_possible(addition.command_for(settings))
         async with _asking(at_forge):
             access = await at_forge.fetch_access()
+        if access.path and not has_same_owner(access.path, path):  # the provider redirects after a transfer
+            moved = checked_path(access.path, forge.settings.kind)
+            command = f"pistage repo add {sent.forge}/{moved} --name {addition.name}"
+            hint = f"if the new owner may have its secrets, accept the transfer with `{command}`"
+            raise PistageError(Code.CONFLICT, f"{path} has another owner at its Git provider", hint=hint)
         warnings = (
             [] if access.may_post else ["the Git provider's token has no write access, so commits get no statuses"]
         )

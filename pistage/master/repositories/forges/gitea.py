@@ -57,6 +57,7 @@ class _Permissions(Model):
 
 
 class _About(ForgeItem):
+    full_name: str = ""
     empty: bool = False
     mirror: bool = False
     has_pull_requests: bool = True
@@ -142,7 +143,7 @@ class _Repository(RestRepository):
     async def fetch_access(self) -> ForgeAccess:
         about = await self._fetch_about()
         may_post = about.permissions is None or about.permissions.push
-        return ForgeAccess(may_post=may_post, can_test=not about.empty, id=str(about.id))
+        return ForgeAccess(may_post=may_post, can_test=not about.empty, id=str(about.id), path=about.full_name)
 
     async def fetch_pushes(self, pages: int) -> Sequence[Push]:
         feed = await self._fetch_newest(_Activity, "/activities/feeds?", pages)

@@ -47,6 +47,7 @@ class _Permissions(Model):
 
 
 class _About(ForgeItem):
+    full_name: str = ""
     permissions: _Permissions | None = None
 
 
@@ -144,10 +145,10 @@ class _Repository(RestRepository):
             self._app.forget(self._name)  # the App may have been reinstalled or given more permissions
         about = await self._http.fetch(_About, self._path, await self._token())
         if self._app is not None:  # `permissions` applies only to user tokens
-            return ForgeAccess(may_post=await self._app.may_post(self._name), can_test=True, id=str(about.id))
-        return ForgeAccess(
-            may_post=about.permissions is None or about.permissions.push, can_test=True, id=str(about.id)
-        )
+            may_post = await self._app.may_post(self._name)
+        else:
+            may_post = about.permissions is None or about.permissions.push
+        return ForgeAccess(may_post=may_post, can_test=True, id=str(about.id), path=about.full_name)
 
     async def fetch_pushes(self, pages: int) -> Sequence[Push]:
         """Return recent pushes to branches, from the first page only.

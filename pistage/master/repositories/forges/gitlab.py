@@ -51,6 +51,7 @@ class _Member(Model):
 
 
 class _About(ForgeItem):
+    path_with_namespace: str = ""
     empty_repo: bool = False
     merge_requests_access_level: str = "enabled"
     # Membership in the project and its group; administrators have none.
@@ -142,7 +143,11 @@ class _Repository(RestRepository):
         level = max(levels, default=_MAINTAINER)
         warning = _OF_DEVELOPER if _DEVELOPER <= level < _MAINTAINER else ""
         return ForgeAccess(
-            may_post=level >= _DEVELOPER, can_test=not about.empty_repo, warning=warning, id=str(about.id)
+            may_post=level >= _DEVELOPER,
+            can_test=not about.empty_repo,
+            warning=warning,
+            id=str(about.id),
+            path=about.path_with_namespace,
         )
 
     async def fetch_pushes(self, pages: int) -> Sequence[Push]:

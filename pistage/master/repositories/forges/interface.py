@@ -43,6 +43,7 @@ class ForgeAccess(Frozen):
     can_test: bool  # a test delivery is possible; some providers need a commit for it
     warning: str = ""  # set if only some statuses may be posted
     id: str = ""  # as in `ForgeLocation`
+    path: str = ""  # as in `ForgeLocation`
 
 
 class ForgeLocation(Frozen):

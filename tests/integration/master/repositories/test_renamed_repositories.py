@@ -120,3 +120,17 @@ async def test_a_webhook_from_another_owner_does_not_confirm_the_repository(
         with pytest.raises(PistageError, match="503"):
             await ci.look()
         assert await standing_of(ci) == "unconfirmed"
+
+
+@pytest.mark.parametrize("kind", [FakeGitHub, FakeGitLab])
+async def test_adding_the_old_path_again_does_not_accept_a_transfer(tmp_path: Path, kind: type[FakeForge]) -> None:
+    async with some_deploys(tmp_path, kind) as ci:
+        await ci.forge.rename(PATH, TRANSFERRED)
+        with pytest.raises(PistageError, match="has another owner"):
+            await ci.look()
+        status, refusal = await ci.api.call("PUT", route_of(PATH), json={"forge": "git", "path": PATH})
+        assert (status, await standing_of(ci)) == (409, "transferred")
+
+        [(forge, path, name)] = re.findall(r"repo add (\w+)/(\S+) --name (\S+)`", str(refusal))
+        assert (await ci.api.call("PUT", route_of(name), json={"forge": forge, "path": path}))[0] == 200
+        assert await standing_of(ci) == "same"

@@ -88,6 +88,8 @@ class PushTracker:
     async def _note_move(self, repository: StoredRepository, found: ForgeLocation) -> None:
         if found.path.lower() in {"", repository.settings.path.lower()}:
             return
+        if found.is_marked_for_deletion and has_same_owner(found.path, repository.settings.path):
+            return  # GitLab renames such a project to NAME-deletion_scheduled-ID
         path = checked_path(found.path, ForgeKind.GITLAB)  # which allows the most
         # Until all masters can record a rename, requests follow the provider's redirects.
         if is_recorded := self._replica.command_version >= versions.RENAMES_SINCE:

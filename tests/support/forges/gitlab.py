@@ -64,7 +64,7 @@ class FakeGitLab(FakeForge):
                 }
                 merges = {"merge_requests_access_level": "enabled" if self.has_merge_requests else "disabled"}
                 about = {"id": kept.id, "path_with_namespace": kept.path, "empty_repo": kept.is_empty}
-                return web.json_response(about | {"permissions": rights} | merges)
+                return web.json_response(about | {"permissions": rights} | merges | kept.deletion)
             case "GET", ["merge_requests"] if self.has_merge_requests:
                 merges = [one for pull in kept.pulls if (one := _shown(kept, pull))["state"] == request.query["state"]]
                 return page_of(request, merges if request.query.get("sort") == "asc" else merges[::-1], 20)

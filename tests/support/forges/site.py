@@ -98,6 +98,7 @@ class Kept:
     path: str
     tree: WorkingTree
     is_empty: bool = True
+    deletion: dict[str, str] = field(default_factory=dict)  # the fields with which GitLab marks it for deletion
     pulls: list[Pull] = field(default_factory=list)
     protected: set[str] = field(default_factory=set)  # branches
     history: list[Moved] = field(default_factory=list)  # the newest last

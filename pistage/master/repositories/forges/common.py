@@ -138,6 +138,8 @@ class ListedPull(ClosedPull):
 
 class _Located(ForgeItem):
     path: Annotated[str, AlternativeKeys(("full_name", "path_with_namespace"))] = ""
+    marked_for_deletion_on: str | None = None  # GitLab's
+    marked_for_deletion_at: str | None = None  # its former name
 
 
 class _Branch(Model):
@@ -204,7 +206,8 @@ class RestRepository:
             found = await self._http.fetch(_Located, f"{self._BY_ID}/{forge_id}", await self._token_for_id(forge_id))
         else:
             found = await self._http.fetch(_Located, self._path, await self._token())
-        return ForgeLocation(id=str(found.id), path=found.path)
+        is_marked = bool(found.marked_for_deletion_on or found.marked_for_deletion_at)
+        return ForgeLocation(id=str(found.id), path=found.path, is_marked_for_deletion=is_marked)
 
     async def fetch_is_private(self) -> bool:
         found = await self._http.fetch(_Visibility, self._path, await self._token())

@@ -51,6 +51,7 @@ class ForgeLocation(Frozen):
 
     id: str
     path: str = ""  # "" if the provider does not report it
+    is_marked_for_deletion: bool = False
 
 
 class OpenPullRequest(Frozen):

@@ -134,3 +134,20 @@ async def test_adding_the_old_path_again_does_not_accept_a_transfer(tmp_path: Pa
         [(forge, path, name)] = re.findall(r"repo add (\w+)/(\S+) --name (\S+)`", str(refusal))
         assert (await ci.api.call("PUT", route_of(name), json={"forge": forge, "path": path}))[0] == 200
         assert await standing_of(ci) == "same"
+
+
+@pytest.mark.parametrize("key", ["marked_for_deletion_on", "marked_for_deletion_at"])
+async def test_a_deletion_at_gitlab_is_not_followed_as_a_rename(tmp_path: Path, key: str) -> None:
+    async with some_deploys(tmp_path, FakeGitLab) as ci:
+        ci.forge.repositories[PATH].deletion = {key: "2026-01-01"}
+        await ci.forge.rename(PATH, f"{PATH}-deletion_scheduled-1000")
+        await ci.look()
+        assert (await ci.shown())["url"] == f"{ci.forge.url}/{PATH}.git"
+
+
+async def test_a_deletion_at_gitlab_does_not_hide_a_transfer(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, FakeGitLab) as ci:
+        ci.forge.repositories[PATH].deletion = {"marked_for_deletion_on": "2026-01-01"}
+        await ci.forge.rename(PATH, f"{TRANSFERRED}-deletion_scheduled-1000")
+        with pytest.raises(PistageError, match="has another owner"):
+            await ci.look()

@@ -40,7 +40,7 @@ from pistage.master.repositories.closed_pull_requests import with_closing_runs, 
 from pistage.master.repositories.commit_reader import CommitReader
 from pistage.master.repositories.edited_pull_requests import EditPlanner
 from pistage.master.repositories.forges.interface import ForgeRepository
-from pistage.master.repositories.forges.request_queue import Requester
+from pistage.master.repositories.forges.request_queue import Requester, RequestPriority
 from pistage.master.repositories.listing import HeadLister
 from pistage.master.repositories.mirror import MasterMirror
 from pistage.master.repositories.mirror_space import MirrorSpace
@@ -121,6 +121,7 @@ class RepositoryPoller:
         is_in_place = repository.standing is RepositoryStanding.SAME and not Requester.current().is_redirected
         if saw != self._compared or not is_in_place:
             self._compared = None
+            await self._raise_priority_if_pushed(repository, sight)
             doubt = None if asked is None else await self._identify(repository, asked)
             reader = await self._reader_of(repository, sight, sender)
             if asked is not None:
@@ -171,6 +172,17 @@ class RepositoryPoller:
         clone.
         """
         return self._parts.mirror_locks[repository.id]
+
+    async def _raise_priority_if_pushed(self, repository: StoredRepository, sight: _Sight) -> None:
+        """Give a periodic poll that finds a push the priority of a webhook, because tasks wait for its answers."""
+        requester = Requester.current()
+        if requester.priority is not RequestPriority.POLL or sight.at_forge is None or not repository.has_heads:
+            return
+        listed = await asyncio.to_thread(read_advertisement, sight.listing)
+        async with self._parts.replica.reader.snapshot() as snapshot:
+            known = await repository_queries.commits_of_heads(snapshot, repository.id)
+        if any(known.get(ref) != head.commit for ref, head in heads_of(listed.commits, sight.pull_requests).items()):
+            requester.priority = RequestPriority.WEBHOOK
 
     async def _identify(self, repository: StoredRepository, at_forge: ForgeRepository) -> PistageError | None:
         """Check that the repository has not been replaced by another at the same address, by comparing its id at the

@@ -111,3 +111,15 @@ async def test_a_slow_api_still_gets_a_pull_request_its_run_and_is_no_problem(tm
         events = (await api.call("GET", route_of(PATH) + "/deliveries"))[1]["items"]
         assert [one["cause"] for one in events if one["runs"]] == ["delivery: pull_request"]
         assert "slower" not in str([events, await api.call("GET", route_of(PATH))])
+
+
+async def test_a_periodic_poll_confirms_a_push_from_the_reserve(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watch, "_WITHOUT_POLL_S", 1.0)
+    async with a_connection(tmp_path) as (forge, api):
+        forge.quota, forge.delivers = Quota(1000, used=[950]), False
+        await asyncio.sleep(10)  # polls learn the rate limit
+        await until_run(api, await forge.push(PATH, {"new": "1"}))
+        async with api.master.context.replica.reader.single() as snapshot:
+            assert await snapshot.value("SELECT standing FROM repository") == "same"

@@ -38,6 +38,7 @@ _WITHOUT_POLL_S: Final = 300.0  # fallback poll interval, because a webhook deli
 _AFTER_DELIVERY_S: Final = 5.0
 _URGENT_RETRIES: Final = 3  # further retries of a failed poll count as periodic polls
 _PATIENCE_S = 1.0  # how long a push waits for a response of the API, unless the API is usually slower
+_DOUBLED_PATIENCE_MAX_S: Final = 8.0
 _COMMENT_PAUSE_S = 1.0  # between two rounds of comments, which coalesces changes
 _UNTIL_NOTED_S: Final = 0.2
 _RECENT_S: Final = 10.0  # how long read-only requests reuse a poll's result or error
@@ -68,7 +69,7 @@ class ServerSlots(Frozen, kw_only=False):
 class _Posts(Mutable, kw_only=False):
     """The state of the loop that posts a repository's statuses, or its comments. Times are monotonic."""
 
-    priority: RequestPriority
+    requester: Requester
     must_run: asyncio.Event = field(default_factory=asyncio.Event)
     open_runs: frozenset[str] = frozenset()  # the runs whose progress wakes the loop
     failures: int = 0  # rounds in a row
@@ -104,7 +105,8 @@ class Watch:
         self._recent: tuple[float, CommitReader | PistageError] | None = None
         self._must_look, self._by_run = asyncio.Event(), by_run
         self._status_probes, self._commenter = RetryProbes(), poster.for_comments()
-        self._statuses, self._comments = _Posts(RequestPriority.STATUS), _Posts(RequestPriority.COMMENT)
+        self._statuses = _Posts(Requester(RequestPriority.STATUS))
+        self._comments = _Posts(Requester(RequestPriority.COMMENT))
         self._next_look_is_over, self._is_slow = asyncio.Event(), False
         self._urgency = _Urgency.PERIODIC  # of the next poll
         self._queued: asyncio.Timeout | None = None  # ends the next poll's wait for its turn
@@ -214,7 +216,7 @@ class Watch:
         self._must_look.set()
 
     async def _look_when_due(self) -> None:
-        cause, failures = "catching up", 0
+        cause, failures, cut_at_s, must_recheck = "catching up", 0, math.inf, False
         while True:
             async with await self._await_turn():
                 self._must_look.clear()
@@ -227,19 +229,25 @@ class Watch:
                 await problem_of(self._note_problem(problem))
             self._is_slow = time.monotonic() - began_s > REFRESH_S
             is_over.set()
+            must_recheck |= urgency is _Urgency.DELIVERY
             if self._requester.is_cut_short:  # pushes have their runs, and the next poll waits for the API
+                # An API that answers statuses is only slow. Frequent pushes must not hide pull requests for good.
+                if self._statuses.requester.answered_at_s > cut_at_s:
+                    self._patience_s = max(self._patience_s, min(2 * self._patience_s, _DOUBLED_PATIENCE_MAX_S))
+                cut_at_s = time.monotonic()
                 self._request_look(_Urgency.REQUEST)
                 continue
-            self._patience_s = max(_PATIENCE_S, 2 * self._requester.slowest_s)
+            self._patience_s, cut_at_s = max(_PATIENCE_S, 2 * self._requester.slowest_s), math.inf
             failures = 0 if problem is None else failures + 1
             period_s = self._repository.settings.poll_s
             cause = "catching up" if period_s is None else "a poll"
             wait_s = (period_s or _WITHOUT_POLL_S) * random.uniform(0.9, 1)  # jitter spreads the polls out
             is_unfinished = failures <= _URGENT_RETRIES if failures else self._looker.is_behind
-            if urgency is _Urgency.DELIVERY or (urgency is _Urgency.REQUEST and is_unfinished):
+            if must_recheck or (urgency is _Urgency.REQUEST and is_unfinished):
                 self._urgency = min(self._urgency, _Urgency.REQUEST)
-            if failures or urgency is _Urgency.DELIVERY or self._looker.is_behind:
+            if failures or must_recheck or self._looker.is_behind:
                 wait_s = min(wait_s, retry_delay_s(failures, problem) if failures else _AFTER_DELIVERY_S)
+            must_recheck = False
             await wait_at_most(self._must_look, wait_s)
 
     async def _await_turn(self) -> AsyncExitStack:
@@ -344,7 +352,7 @@ async def _keep_posting(posts: _Posts, post: Callable[[bool], Awaitable[None]]) 
     while True:
         posts.must_run.clear()
         is_retry = time.monotonic() >= posts.retry_at
-        with Requester(posts.priority).acting():
+        with posts.requester.acting():
             problem = await problem_of(post(is_retry))
         if is_retry:
             posts.failures, posts.retry_at = (0, 0.0) if problem is None else (posts.failures + 1, math.inf)

@@ -38,6 +38,7 @@ class Requester:
     def __init__(self, priority: RequestPriority = RequestPriority.WEBHOOK) -> None:
         self.priority = priority
         self.slowest_s = 0.0  # the longest time that a response took
+        self.answered_at_s = 0.0  # the monotonic time of the latest response
         #: Whether a request was abandoned because of `hurry`. All further requests then fail without being sent.
         self.is_cut_short = False
         self.is_redirected = False  # whether a request found its repository moved
@@ -79,6 +80,7 @@ class Requester:
                     raise
                 self.is_cut_short = True
             else:
+                self.answered_at_s = time.monotonic()
                 self.slowest_s = max(self.slowest_s, now_s() - self._waits[timeout])
                 return
             finally:

@@ -94,8 +94,9 @@ async def test_a_hanging_api_does_not_double_the_time_until_a_push_has_its_run(
         usual_s = await seconds_until_run(forge, api)
         forge.interfere = hang
         assert await seconds_until_run(forge, api) < 2 * usual_s
-        await asyncio.sleep(2)  # the next push finds a poll that waits for the API
-        assert await seconds_until_run(forge, api) < 2 * usual_s
+        for _ in range(3):
+            await asyncio.sleep(2)  # the next push finds a poll that waits for the API
+            assert await seconds_until_run(forge, api) < 2 * usual_s
         _, proposed = await forge.open_pull_request(PATH, "topic")
         await asyncio.sleep(2)
         released.set()
@@ -123,3 +124,25 @@ async def test_a_periodic_poll_confirms_a_push_from_the_reserve(
         await until_run(api, await forge.push(PATH, {"new": "1"}))
         async with api.master.context.replica.reader.single() as snapshot:
             assert await snapshot.value("SELECT standing FROM repository") == "same"
+
+
+async def test_frequent_pushes_do_not_starve_a_pull_request_at_a_slow_api(tmp_path: Path) -> None:
+    async with a_connection(tmp_path) as (forge, api):
+        delay(forge, 1.5)
+        _, proposed = await forge.open_pull_request(PATH, "topic", is_fork=True)
+        for count in range(40):
+            await forge.push(PATH, {"count": str(count)})
+            await asyncio.sleep(0.9)
+            if (await api.call("GET", f"/api/v1/runs?commit={proposed}"))[1]["items"]:
+                return
+        pytest.fail("the pull request got no run")
+
+
+async def test_a_delivery_is_rechecked_although_its_poll_was_cut_short(tmp_path: Path) -> None:
+    async with a_connection(tmp_path) as (forge, api):
+        await asyncio.sleep(30)  # the polls that follow the webhook's test are over
+        delay(forge, 1.5)
+        await forge.tell(forge.repositories[PATH], "pull_request")
+        await asyncio.sleep(4)  # the delivery's poll and its follow-up find nothing
+        forge.interfere, forge.delivers = None, False
+        assert await seconds_until_run(forge, api) < 10

@@ -11,7 +11,7 @@ import pytest
 from pistage.core import commands as c
 from pistage.core.commands import versions
 from pistage.master.repositories import forge_monitor
-from tests.support import program
+from tests.support import nightly, program
 from tests.support.chaos.cluster import until
 from tests.support.forges.github import FakeGitHub, FakeGitHubForApp
 from tests.support.forges.gitlab import FakeGitLab
@@ -39,7 +39,9 @@ async def samples(api: Api, name: str) -> dict[str, float]:
     return {label: float(value) for label, value in found}
 
 
-@pytest.mark.parametrize(("kind", "installation"), [(FakeGitHub, ""), (FakeGitHubForApp, "shop"), (FakeGitLab, "")])
+@pytest.mark.parametrize(
+    ("kind", "installation"), [(FakeGitHubForApp, "shop"), *nightly.only((FakeGitHub, ""), (FakeGitLab, ""))]
+)
 async def test_the_rate_limit_is_a_metric(tmp_path: Path, kind: type[FakeForge], installation: str) -> None:
     async with a_forge(kind, tmp_path / "forge") as forge, a_master_of(forge, tmp_path) as api:
         await forge.add_repository(PATH)
@@ -51,7 +53,7 @@ async def test_the_rate_limit_is_a_metric(tmp_path: Path, kind: type[FakeForge],
         assert await samples(api, "pistage_provider_requests_remaining") == {installation: forge.quota.remaining}
 
 
-@pytest.mark.parametrize("kind", [FakeGitHub, FakeGitLab])
+@pytest.mark.parametrize("kind", [FakeGitLab, *nightly.only(FakeGitHub)])
 async def test_commands_and_a_metric_announce_a_token_that_expires_soon(tmp_path: Path, kind: type[FakeForge]) -> None:
     async with a_forge(kind, tmp_path / "forge") as forge, a_master_of(forge, tmp_path) as api:
         forge.expiries = {TOKEN: midnight_in(16), READER: (soon := midnight_in(13))}

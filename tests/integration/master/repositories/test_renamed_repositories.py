@@ -42,6 +42,7 @@ async def test_an_idle_poll_follows_a_rename(tmp_path: Path, kind: type[FakeForg
             assert f"/{PATH}.git" in await snapshot.value("SELECT json_extract(spec, '$.former_urls') FROM repository")
 
 
+@pytest.mark.nightly("tests/integration/master/repositories/test_renamed_repositories.py")
 async def test_an_app_finds_a_renamed_repository_without_a_token_for_its_old_name(tmp_path: Path) -> None:
     async with some_deploys(tmp_path, FakeGitHubForApp) as ci:
         api = (await ci.api.master.context.remotes.load_forge("default", "git")).api
@@ -90,6 +91,7 @@ async def test_a_transfer_stops_runs_and_secrets_until_an_admin_accepts_it(
         assert await ci.given() == VALUE
 
 
+@pytest.mark.nightly("tests/integration/master/repositories/test_renamed_repositories.py")
 async def test_requests_follow_a_rename_that_older_masters_cannot_record(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -105,7 +107,7 @@ async def standing_of(ci: Deploys) -> str:
         return str(await snapshot.value("SELECT standing FROM repository"))
 
 
-@pytest.mark.parametrize("kind", [FakeGitHub, FakeGitLab])
+@pytest.mark.parametrize("kind", [FakeGitHub, *nightly.only(FakeGitLab)])
 async def test_a_webhook_from_another_owner_does_not_confirm_the_repository(
     tmp_path: Path, kind: type[FakeForge]
 ) -> None:
@@ -122,7 +124,7 @@ async def test_a_webhook_from_another_owner_does_not_confirm_the_repository(
         assert await standing_of(ci) == "unconfirmed"
 
 
-@pytest.mark.parametrize("kind", [FakeGitHub, FakeGitLab])
+@pytest.mark.parametrize("kind", [FakeGitHub, *nightly.only(FakeGitLab)])
 async def test_adding_the_old_path_again_does_not_accept_a_transfer(tmp_path: Path, kind: type[FakeForge]) -> None:
     async with some_deploys(tmp_path, kind) as ci:
         await ci.forge.rename(PATH, TRANSFERRED)
@@ -136,7 +138,7 @@ async def test_adding_the_old_path_again_does_not_accept_a_transfer(tmp_path: Pa
         assert await standing_of(ci) == "same"
 
 
-@pytest.mark.parametrize("key", ["marked_for_deletion_on", "marked_for_deletion_at"])
+@pytest.mark.parametrize("key", ["marked_for_deletion_on", *nightly.only("marked_for_deletion_at")])
 async def test_a_deletion_at_gitlab_is_not_followed_as_a_rename(tmp_path: Path, key: str) -> None:
     async with some_deploys(tmp_path, FakeGitLab) as ci:
         ci.forge.repositories[PATH].deletion = {key: "2026-01-01"}
@@ -145,6 +147,7 @@ async def test_a_deletion_at_gitlab_is_not_followed_as_a_rename(tmp_path: Path, 
         assert (await ci.shown())["url"] == f"{ci.forge.url}/{PATH}.git"
 
 
+@pytest.mark.nightly("tests/integration/master/repositories/test_renamed_repositories.py")
 async def test_a_deletion_at_gitlab_does_not_hide_a_transfer(tmp_path: Path) -> None:
     async with some_deploys(tmp_path, FakeGitLab) as ci:
         ci.forge.repositories[PATH].deletion = {"marked_for_deletion_on": "2026-01-01"}

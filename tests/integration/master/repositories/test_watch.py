@@ -71,6 +71,7 @@ async def test_a_push_does_not_wait_behind_stalled_polls(tmp_path: Path, monkeyp
         released.set()
 
 
+@pytest.mark.nightly("tests/integration/master/repositories/forges/test_request_queue.py")
 async def test_a_push_does_not_wait_for_the_share_of_polls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch, "_WITHOUT_POLL_S", 1.0)
     async with a_connection(tmp_path, FakeGitLab) as (forge, api):
@@ -114,6 +115,7 @@ async def test_a_slow_api_still_gets_a_pull_request_its_run_and_is_no_problem(tm
         assert "slower" not in str([events, await api.call("GET", route_of(PATH))])
 
 
+@pytest.mark.nightly("tests/integration/master/repositories/forges/test_request_queue.py")
 async def test_a_periodic_poll_confirms_a_push_from_the_reserve(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -126,6 +128,7 @@ async def test_a_periodic_poll_confirms_a_push_from_the_reserve(
             assert await snapshot.value("SELECT standing FROM repository") == "same"
 
 
+@pytest.mark.nightly("tests/integration/master/repositories/forges/test_request_queue.py")
 async def test_frequent_pushes_do_not_starve_a_pull_request_at_a_slow_api(tmp_path: Path) -> None:
     async with a_connection(tmp_path) as (forge, api):
         delay(forge, 1.5)
@@ -138,6 +141,7 @@ async def test_frequent_pushes_do_not_starve_a_pull_request_at_a_slow_api(tmp_pa
         pytest.fail("the pull request got no run")
 
 
+@pytest.mark.nightly("tests/integration/master/repositories/forges/test_request_queue.py")
 async def test_a_delivery_is_rechecked_although_its_poll_was_cut_short(tmp_path: Path) -> None:
     async with a_connection(tmp_path) as (forge, api):
         await asyncio.sleep(30)  # the polls that follow the webhook's test are over

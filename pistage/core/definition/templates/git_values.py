@@ -156,7 +156,10 @@ def _values_of(git: GitFacts) -> dict[str, Value]:
 def _values_of_pull(about: PullRequest, event: GitEvent) -> dict[str, Value]:
     texts = {"title": about.title, "author": about.author, "branch": about.branch, "base": about.base, "url": about.url}
     values = {"number": about.number, **_for_commands(texts), "is_fork": about.is_fork, "is_merged": about.is_merged}
-    values |= {"is_draft": about.is_draft, "labels": [one.replace("\0", "") for one in about.labels]}
+    # No edit repeats a push, so a result that depended on these two would stay after they change.
+    is_push = event is GitEvent.PUSH
+    labels: list[Value] = [] if is_push else [one.replace("\0", "") for one in about.labels]
+    values |= {"is_draft": about.is_draft and not is_push, "labels": labels}
     # An unknown base commit has no value: with "", `git diff` would find no change, and the check would pass.
     is_known = about.base_commit or event is GitEvent.PULL_REQUEST_CLOSED
     return values | {"base_commit": about.base_commit} if is_known else values

@@ -142,6 +142,16 @@ async def test_the_replaced_run_cannot_be_retried(tmp_path: Path) -> None:
         assert (await retry(draft))[0] == 409
 
 
+@pytest.mark.parametrize("when", [READY, "'skip' not in .git.pull_request.labels"])
+async def test_a_push_skips_nothing_for_a_draft_or_a_label(tmp_path: Path, when: str) -> None:
+    async with a_watched(tmp_path, a_file("push", when)) as watched:
+        await open_draft(watched)
+        await edit(watched, labels=("skip",))
+        watched.tree.commit()
+        [plan] = await watched.look()
+        assert (plan.git.pull_request.number, await newest_tasks(watched)) == (7, ["unit", "slow"])
+
+
 async def test_a_pull_request_that_a_push_covered_gets_its_own_run_with_all_its_changes(tmp_path: Path) -> None:
     async with a_watched(tmp_path, a_file("[push, pull_request]", more="changed: [src]")) as watched:
         await open_draft(watched, {"src/a": ""})

@@ -145,6 +145,8 @@ class RepositoryPoller:
 
     async def await_share(self, repository: StoredRepository, turn: AsyncExitStack) -> None:
         """Wait until the provider's rate limit allows a periodic poll. Close `turn` after the poll."""
+        if repository.standing is RepositoryStanding.UNCONFIRMED:  # tasks may wait for this poll
+            return
         if (at_forge := await self._parts.remotes.at_forge(repository)) is not None:
             await turn.enter_async_context(at_forge.queue.polling())
 
@@ -174,14 +176,17 @@ class RepositoryPoller:
         return self._parts.mirror_locks[repository.id]
 
     async def _raise_priority_if_pushed(self, repository: StoredRepository, sight: _Sight) -> None:
-        """Give a periodic poll that finds a push the priority of a webhook, because tasks wait for its answers."""
+        """Give a periodic poll that has to confirm a push the priority of a webhook, because tasks wait for it."""
         requester = Requester.current()
         if requester.priority is not RequestPriority.POLL or sight.at_forge is None or not repository.has_heads:
             return
         listed = await asyncio.to_thread(read_advertisement, sight.listing)
         async with self._parts.replica.reader.snapshot() as snapshot:
             known = await repository_queries.commits_of_heads(snapshot, repository.id)
-        if any(known.get(ref) != head.commit for ref, head in heads_of(listed.commits, sight.pull_requests).items()):
+        seen = heads_of(listed.commits, sight.pull_requests)
+        if repository.standing is RepositoryStanding.UNCONFIRMED or any(
+            known.get(ref) != head.commit for ref, head in seen.items()
+        ):
             requester.priority = RequestPriority.WEBHOOK
 
     async def _identify(self, repository: StoredRepository, at_forge: ForgeRepository) -> PistageError | None:
@@ -239,7 +244,9 @@ class RepositoryPoller:
                 ref: await repository_queries.pusher_of(snapshot, repository.id, ref, head.commit)
                 for ref, head in moved.items()
             }
-        is_delivered = all(senders[ref] or senders.get(head.git_ref) for ref, head in moved.items())
+            were_open = () if is_confirmed else await repository_queries.pull_requests(snapshot, repository.id)
+        is_edited = self._knows_edits and any(edits_between(were_open, reader.seen))  # perhaps by a new owner
+        is_delivered = not is_edited and all(senders[ref] or senders.get(head.git_ref) for ref, head in moved.items())
         if not (is_confirmed or is_delivered) and repository.forge_id:
             await self._witness.doubt(repository)
         return replace(reader, sender="", senders=senders)

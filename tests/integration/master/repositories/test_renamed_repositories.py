@@ -124,6 +124,22 @@ async def test_a_webhook_from_another_owner_does_not_confirm_the_repository(
         assert await standing_of(ci) == "unconfirmed"
 
 
+async def test_an_edit_needs_a_confirmed_repository_as_a_push_does(tmp_path: Path) -> None:
+    async def only_lists(request: web.Request) -> web.Response | None:
+        return None if request.path.endswith("/pulls") else web.Response(status=503)
+
+    async with some_deploys(tmp_path) as ci:
+        await ci.push("topic")
+        number, _ = await ci.forge.open_pull_request(PATH, "topic")
+        await ci.look()
+        assert await standing_of(ci) == "same"
+        ci.forge.interfere = only_lists
+        await ci.forge.set_draft(PATH, number, is_draft=True)
+        with pytest.raises(PistageError, match="503"):
+            await ci.look()
+        assert await standing_of(ci) == "unconfirmed"
+
+
 @pytest.mark.parametrize("kind", [FakeGitHub, *nightly.only(FakeGitLab)])
 async def test_adding_the_old_path_again_does_not_accept_a_transfer(tmp_path: Path, kind: type[FakeForge]) -> None:
     async with some_deploys(tmp_path, kind) as ci:

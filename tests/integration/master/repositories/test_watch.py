@@ -150,3 +150,24 @@ async def test_a_delivery_is_rechecked_although_its_poll_was_cut_short(tmp_path:
         await asyncio.sleep(4)  # the delivery's poll and its follow-up find nothing
         forge.interfere, forge.delivers = None, False
         assert await seconds_until_run(forge, api) < 10
+
+
+async def test_a_periodic_poll_repeats_a_failed_confirmation_from_the_reserve(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def down(_: web.Request) -> web.Response:
+        return web.Response(status=503)
+
+    async def is_confirmed() -> bool:
+        async with api.master.context.replica.reader.single() as snapshot:
+            return await snapshot.value("SELECT standing FROM repository") == "same"
+
+    monkeypatch.setattr(watch, "_WITHOUT_POLL_S", 1.0)
+    async with a_connection(tmp_path) as (forge, api):
+        forge.quota, forge.delivers = Quota(1000, used=[950]), False
+        await asyncio.sleep(10)  # polls learn the rate limit
+        forge.interfere = down
+        await until_run(api, await forge.push(PATH, {"new": "1"}))
+        assert not await is_confirmed()
+        forge.interfere = None
+        await until(is_confirmed, 60)

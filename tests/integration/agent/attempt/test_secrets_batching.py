@@ -25,7 +25,7 @@ class Calls:
         self.asked: list[list[str]] = []
         self.may_answer = asyncio.Event()
 
-    async def ask(self, _: str, path: str, body: bytes) -> bytes:
+    async def ask(self, _: str, path: str, body: bytes, *, outlasts_outage: bool = True) -> bytes:
         if path == SECRETS_PATH:
             attempt = unpack_fields(SecretsRequest, body).attempt_id
             self.asked.append([attempt])

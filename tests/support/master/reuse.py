@@ -13,6 +13,7 @@ from typing import Any
 from pistage.agent.service import AgentService
 from pistage.config.services import AgentConfig
 from pistage.core.repositories.settings import Forge, ForgeKind
+from pistage.master.repositories.forges.interface import ForgeCredentials
 from pistage.master.secrets.cluster_key import make_key_file
 from tests.support.chaos.cluster import until
 from tests.support.git.watched import Watched, a_watched
@@ -140,7 +141,8 @@ def forge_of(watched: Watched) -> Any:
 
     async def load(project: str, name: str) -> Any:
         api = SimpleNamespace(repository=lambda path: watched.forge)
-        return SimpleNamespace(settings=Forge(kind=ForgeKind.GITEA, url=watched.server.url), api=api)
+        settings = Forge(kind=ForgeKind.GITEA, url=watched.server.url)
+        return SimpleNamespace(settings=settings, api=api, credentials=ForgeCredentials(token="unused"))
 
     return load
 

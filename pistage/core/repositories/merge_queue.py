@@ -25,7 +25,8 @@ def queued_in(ref: str, pull_requests: Mapping[int, PullRequest]) -> PullRequest
     if (found := _ENTRY.fullmatch(ref)) is None:
         return None
     number = int(found["number"])
-    return replace(pull_requests.get(number) or PullRequest(number=number, branch="", base=""), base=found["base"])
+    about = pull_requests.get(number) or PullRequest(number=number, branch="", base="")
+    return replace(about, base=found["base"], is_draft=False)  # GitHub queues no draft, but its list may lag
 
 
 def has_code_of_fork(

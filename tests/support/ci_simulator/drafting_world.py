@@ -18,11 +18,8 @@ class DraftingWorld(World):
         super().__init__(seed, directory, _with_slow_tasks)
 
     def _actions(self) -> dict[Callable[[], object], float]:
-        # No provider lets a draft into its merge queue. A green branch need not skip a push of documentation here,
-        # because the push also stands for its pull requests, whose slow task may have failed.
-        omitted = {self.people.enqueue: 0, self.push_documentation: 0}
         more = {self.toggle_draft: 10, self.relabel: 5, self.back_up: 2, self.restore: 1.5}
-        return super()._actions() | more | omitted
+        return super()._actions() | more
 
     def toggle_draft(self) -> None:
         if pulls := list(self.forge.pulls.values()):

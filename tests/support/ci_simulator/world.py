@@ -402,12 +402,19 @@ class World:
                 self.people.push(MAIN)
                 await self.come_to_rest()
             self._started.clear()
+            failed = self._files_failed_by_pulls_of(ref)
             self.people.push_readme(ref)
             await self.come_to_rest()
             for task in (one for one in self._started if one["git_ref"] == ref):
                 file = self.forge.commits[task["git_commit"]].contents.file_at(task["git_file"])
-                if file.has_paths or self._model_of(task).has_paths:
+                if (file.has_paths and file.path not in failed) or self._model_of(task).has_paths:
                     raise Violation("skip", f"a push of documentation to {ref} runs {file.path} {task['name']}")
             self.reached["documentation skips"] += 1
         if ref.startswith(f"{BRANCHES}docs/"):
             self.forge.set_ref(ref, None)
+
+    def _files_failed_by_pulls_of(self, ref: str) -> set[str]:
+        """Return the files that a push may not skip as a whole, because it also stands for a failed pull request."""
+        pulls = {one.ref for one in self.forge.pulls.values() if not one.is_fork and BRANCHES + one.branch == ref}
+        failed = self.leader.rows("SELECT git_ref, git_commit, git_file FROM run WHERE state = 'failed'")
+        return {file for own, commit, file in failed if own in pulls and commit == self.forge.refs[ref]}

@@ -4,15 +4,20 @@ Each pipeline file is planned with the old and the new values, and runs again on
 has to record what a file has read, and the rule also holds for runs of earlier releases.
 
 An edit never cancels or repeats the run of a push. Any reader can open and edit a pull request from a branch, and that
-run may deploy, or provide the result of the branch's pull requests.
+run may deploy, or provide the result of the branch's pull requests. If it lacks work for the new title, the pull
+request gets a failed run instead.
 """
 
 from __future__ import annotations
+
+from collections.abc import Container
+from typing import Final
 
 from pistage.core.commands import FileRun, HeadMove
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.plans.git import BRANCHES, GitEvent, GitFacts, PullRequest
 from pistage.core.plans.plan import Plan
+from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.repositories.commits import Commit
 from pistage.core.repositories.comparison import RepositoryEvent
 from pistage.master.consensus.replica import Replica
@@ -23,9 +28,11 @@ from pistage.master.repositories.pushed_changes import ChangeFinder
 from pistage.master.state.queries.repositories import repository_queries
 from pistage.value import Frozen, replace
 
+_OUTDATED: Final = "push a new commit: the push ran for another pull request title, and an edit never repeats a push"
+
 
 class EditPlanner(Frozen, kw_only=False):
-    """Plans the runs for an `event` that is the edit of a pull request."""
+    """Plans the runs for an `event` that changes a pull request, but not its commit."""
 
     replica: Replica
     planner: Planner
@@ -43,6 +50,48 @@ class EditPlanner(Frozen, kw_only=False):
         runs = [await self._repeated(one, move.edited_from) for one in of_files]
         return replace(move, runs=tuple(run for run in runs if run is not None))
 
+    async def with_outdated_pushes(self, move: HeadMove, commit: Commit, open_refs: Container[str]) -> HeadMove:
+        """Add a failed run to a pull request's update for each file whose push lacks work for the current title."""
+        runs = {run.plan.git.file: run for run in move.runs if run.plan.git is not None}
+        for file in commit.pipelines:
+            git = replace(commit.git, file=file)
+            if push := await self._outdated_push(replace(commit, git=git), move.edited_from, open_refs):
+                async with self.replica.reader.snapshot() as snapshot:
+                    last = await repository_queries.last_run(snapshot, self.repository, git)
+                if file in runs or not (move.edited_from and last and last.is_refused):
+                    plan = replace(push.plan, git=await self._with_former_trust(git))
+                    runs[file] = replace(push, plan=plan.refused(_OUTDATED))
+        skips = move.skips and tuple(one for one in move.skips if one.file not in runs)
+        return replace(move, runs=tuple(runs.values()), skips=skips)
+
+    async def _outdated_push(
+        self, own: Commit, former: PullRequest | None, open_refs: Container[str]
+    ) -> FileRun | None:
+        """Plan a file's push again, if the current title alters tasks that the pull request's own plan lacks."""
+        about = own.git.pull_request
+        assert about is not None, "the event is of a pull request"
+        push = replace(own.git, event=GitEvent.PUSH, branch=about.branch)
+        async with self.replica.reader.snapshot() as snapshot:
+            last = await repository_queries.last_run(snapshot, self.repository, push)
+        seen = former if last is None else last.pull_request  # a check stays green if its run is deleted
+        if seen is None or seen.title == about.title or push.branch == push.default_branch:
+            return None
+        if seen.ref != about.ref and seen.ref in open_refs:
+            return None
+        push = replace(push, sender=last.sender) if last else push
+        seen = replace(seen, base_commit=about.base_commit)
+        if not (new := await self._plan(replace(own, git=replace(push, pull_request=seen.with_edits_of(about))))):
+            return None
+        old = await self._plan(replace(own, git=replace(push, pull_request=seen)), new.plan.scheduled)
+        run = await self._plan(own, new.plan.scheduled)
+        altered = replace(new.plan, tasks=tuple(one for one in new.plan.tasks if not (old and one in old.plan.tasks)))
+        is_newly_refused = new.plan.refusal and not (last and last.is_refused) and not (run and run.plan.refusal)
+        return new if is_newly_refused or altered.selected_steps - (run.plan.selected_steps if run else set()) else None
+
+    async def _plan(self, commit: Commit, scheduled: ScheduledTime | None = None) -> FileRun | None:
+        run = await plan_file(self.planner, await self.finder.with_changes(commit), self.repository.project, scheduled)
+        return None if isinstance(run, str) else run
+
     async def _with_former_trust(self, git: GitFacts) -> GitFacts:
         """Mark a run as untrusted if the commit has run untrusted, because the rules may have been relaxed since."""
         async with self.replica.reader.snapshot() as snapshot:
@@ -59,8 +108,7 @@ class EditPlanner(Frozen, kw_only=False):
             result = last or await repository_queries.last_run(snapshot, self.repository, push)
         if last is not None:
             commit = replace(commit, git=replace(commit.git, sender=last.sender))
-        commit = await self.finder.with_changes(commit)
-        if isinstance(run := await plan_file(self.planner, commit, self.repository.project), str):
+        if (run := await self._plan(commit)) is None:
             return None
         # Two equal refusals, as for a deleted action, do not show that an earlier pass still holds.
         is_newly_refused = bool(run.plan.refusal) and not (result is not None and result.is_refused)
@@ -73,8 +121,8 @@ class EditPlanner(Frozen, kw_only=False):
     async def _is_altered(self, plan: Plan, commit: Commit, former: PullRequest) -> bool:
         assert commit.git.pull_request is not None, "the event is of a pull request"
         git = replace(commit.git, pull_request=commit.git.pull_request.with_edits_of(former))
-        old = await plan_file(self.planner, replace(commit, git=git), self.repository.project, plan.scheduled)
-        return not isinstance(old, FileRun) or _work_of(old.plan) != _work_of(plan)
+        old = await self._plan(replace(commit, git=git), plan.scheduled)
+        return old is None or _work_of(old.plan) != _work_of(plan)
 
 
 def _work_of(plan: Plan) -> Plan:

@@ -491,9 +491,15 @@ class RepositoryPoller:
         # Tasks may read the base of a pull request, so no task is skipped when the base changes.
         skipper = PathFilter(replica, repository.id, reader.mirror, may_skip=not event.has_new_base)
         finder = ChangeFinder(replica, repository.id, reader, event)
+        edits = EditPlanner(replica, planner, repository, event, skipper, finder)
         if event.is_edit:
-            return [await EditPlanner(replica, planner, repository, event, skipper, finder).with_runs(commits[0])]
-        return await event_runs.with_runs(planner, repository.project, event.moves, commits, skipper, finder=finder)
+            moves = [await edits.with_runs(commits[0])]
+        else:
+            project = repository.project
+            moves = await event_runs.with_runs(planner, project, event.moves, commits, skipper, finder=finder)
+        if not self._knows_edits or event.is_of_fork or moves[0].pull_request is None:
+            return moves
+        return [await edits.with_outdated_pushes(*one, reader.seen) for one in zip(moves, commits, strict=True)]
 
 
 class _Sight(Frozen, kw_only=False):

@@ -200,13 +200,13 @@ def body_of_app(url: str) -> dict[str, str]:
 
 
 def _is_app(token: str) -> bool:
+    """Check a JWT. PyJWT would compare its times with the real clock instead of the virtual one."""
+    options = {"require": ["iat", "exp"], "verify_iat": False, "verify_exp": False}
     try:
-        claims = jwt.decode(
-            token, app_key().public_key(), ["RS256"], issuer=APP_ID, options={"require": ["iat", "exp"]}
-        )
+        claims = jwt.decode(token, app_key().public_key(), ["RS256"], issuer=APP_ID, options=options)
     except jwt.InvalidTokenError:
         return False
-    return bool(claims["exp"] <= time.time() + 600)
+    return bool(claims["iat"] <= time.time() < claims["exp"] <= time.time() + 600)
 
 
 def _pushed(moved: Moved, who: str) -> dict[str, Any]:
@@ -219,7 +219,7 @@ def _shown(kept: Kept, pull: Pull) -> dict[str, Any]:
     return {
         "id": 9000 + pull.number,
         "number": pull.number,
-        "title": f"Merge {pull.branch}",
+        "title": pull.title or f"Merge {pull.branch}",
         "draft": pull.is_draft,
         "labels": [{"id": at, "name": name} for at, name in enumerate(pull.labels, 1)],
         "user": {"login": "bob"},

@@ -111,7 +111,7 @@ def _shown(kept: Kept, pull: Pull) -> dict[str, Any]:
     return {
         "id": 9000 + pull.number,
         "iid": pull.number,
-        "title": f"{'Draft: ' * pull.is_draft}Merge {pull.branch}",
+        "title": pull.title or f"{'Draft: ' * pull.is_draft}Merge {pull.branch}",
         "draft": pull.is_draft,
         "labels": list(pull.labels),
         "author": {"username": "bob"},

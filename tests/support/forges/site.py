@@ -71,6 +71,7 @@ class Pull:
     merge: "Moved | None" = None
     is_closed: bool = False
     base: str = "main"
+    title: str = ""
     is_draft: bool = False
     labels: tuple[str, ...] = ()
 
@@ -214,6 +215,11 @@ class FakeForge:
     async def set_draft(self, path: str, number: int, *, is_draft: bool) -> None:
         kept = self.repositories[path]
         kept.pulls[number - 1].is_draft = is_draft
+        await self.tell(kept, "pull_request")
+
+    async def set_title(self, path: str, number: int, title: str) -> None:
+        kept = self.repositories[path]
+        kept.pulls[number - 1].title = title
         await self.tell(kept, "pull_request")
 
     async def add_label(self, path: str, number: int, name: str) -> None:

@@ -28,7 +28,6 @@ from pistage.value import replace
 _COMMIT: Final = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
 _COMMENTS_MAX: Final = 5_000  # of one pull request
 _HOOKS_MAX: Final = 500
-_LABELS_MAX: Final = 100  # of one pull request, as at GitHub
 _MERGES: Final = 30  # recently closed pull requests read per request
 _TEXT_CHARS_MAX: Final = 300
 
@@ -358,7 +357,7 @@ def open_pull_requests_of(
     if not _COMMIT.fullmatch(commit or ""):
         return []
     texts: dict[str, Any] = {name: truncate_end(getattr(about, name), _TEXT_CHARS_MAX) for name in ("title", "author")}
-    texts["labels"] = tuple(sorted({truncate_end(one, _TEXT_CHARS_MAX) for one in about.labels})[:_LABELS_MAX])
+    texts["labels"] = tuple(sorted({truncate_end(one, _TEXT_CHARS_MAX) for one in about.labels}))
     account = None if author is None else author.account
     return [OpenPullRequest(about=replace(about, **texts), commit=str(commit), git_ref=git_ref, author=account)]
 

@@ -10,24 +10,29 @@ from pistage import wire
 from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.commands import versions
+from pistage.core.model import Feature
 from pistage.core.plans.git import GitEvent, PullRequest
 from pistage.core.plans.plan import Plan
 from pistage.core.repositories.settings import Repository
 from pistage.errors import PistageError
 from pistage.master.planning.commits import plan_file
 from pistage.master.repositories import edited_pull_requests
+from pistage.master.repositories.forges.common import open_pull_requests_of
 from tests.support import nightly
+from tests.support.chaos.cluster import until
 from tests.support.forges.drafts import PIPELINE, check_drafts_and_labels
 from tests.support.forges.github import FakeGitHub
 from tests.support.forges.gitlab import FakeGitLab
 from tests.support.forges.previews import some_previews
-from tests.support.forges.servers import a_forge, be_patient
+from tests.support.forges.servers import a_forge, a_master_of, add_repository, be_patient
 from tests.support.forges.site import FakeForge
 from tests.support.git.watched import FILE, Watched, a_watched
+from tests.support.master.fakes import an_agent
 from tests.support.master.users import propose
 
 BY_DAY = "tests/integration/master/repositories/test_edited_pull_requests.py"
 READY = "not .git.pull_request.is_draft"
+FINISHED = "not (.git.pull_request.title | starts_with('WIP'))"
 
 
 def a_file(on: str = "pull_request", when: str = READY, more: str = "") -> str:
@@ -152,6 +157,94 @@ async def test_a_push_skips_nothing_for_a_draft_or_a_label(tmp_path: Path, when:
         assert (plan.git.pull_request.number, await newest_tasks(watched)) == (7, ["unit", "slow"])
 
 
+async def push_unfinished(watched: Watched, files: dict[str, str] | None = None) -> str:
+    """Push to the pull request 7 while its title is `WIP`, and return the commit."""
+    watched.tree.git("switch", "-c", "topic")
+    watched.forge.open(7, "topic", commit := watched.tree.commit(files))
+    assert not any(plan.refusal for plan in await edit(watched, title="WIP"))
+    return commit
+
+
+def outcomes(plans: list[Plan]) -> dict[str, str]:
+    assert all(plan.git.event == "pull_request" for plan in plans)
+    return {Path(plan.git.file).stem: plan.refusal.partition(":")[0] or "runs" for plan in plans}
+
+
+async def test_a_push_that_lacks_work_for_the_new_title_fails_the_pull_request(tmp_path: Path) -> None:
+    texts = {
+        "both": a_file("[push, pull_request]", FINISHED),
+        "mixed": a_file("[push, pull_request]", f".git.event == 'push' and {FINISHED}")
+        + "  more: {when: \"'more' in .git.pull_request.labels\", run: x}\n",
+        "less": a_file("push", f"not ({FINISHED})"),
+        "plain": "on: push\nimage: alpine\ntitle: '{{ .git.pull_request.title }}'\nrun: x {{ .schedule.at }}",
+    }
+    async with a_watched(tmp_path, a_file("push", FINISHED)) as watched:
+        await push_unfinished(watched, {f".pistage/{name}.yaml": text for name, text in texts.items()})
+        assert await edit(watched, title="WIP again") == []
+        fails = "push a new commit"
+        assert outcomes(await edit(watched, title="Done")) == {"ci": fails, "mixed": fails, "both": "runs"}
+        assert outcomes(await edit(watched, labels=("more",))) == {"mixed": fails}
+        watched.tree.commit()
+        assert {plan.refusal for plan in await watched.look()} == {""}
+
+
+@pytest.mark.nightly(BY_DAY)
+@pytest.mark.parametrize("way", ["reopened", "replaced", "retargeted", "run deleted"])
+async def test_a_new_title_fails_the_pull_request_however_it_arrives(tmp_path: Path, way: str) -> None:
+    async with a_watched(tmp_path, a_file("{push: topic}", FINISHED)) as watched:
+        watched.tree.git("branch", "next")
+        commit = await push_unfinished(watched)
+        watched.forge.open(9, "topic", commit)  # anybody can open a second one
+        assert await watched.look() == []
+        if way in {"reopened", "replaced"}:
+            del watched.forge.pull_requests[7]
+            await watched.look()
+        elif way == "run deleted":
+            [(run_id,)] = await watched.rows("SELECT id FROM run")
+            await propose(watched.api, c.CancelRun(run_id=run_id, owner="cluster", reason="by hand"))
+            assert (await watched.api.call("DELETE", f"/api/v1/runs/{run_id}"))[0] < 300
+        watched.forge.open(
+            8 if way == "replaced" else 7, "topic", commit, base="next" if way == "retargeted" else "main"
+        )
+        assert outcomes(await watched.look()) == {"ci": "push a new commit"}
+
+
+async def test_the_check_of_a_push_says_what_to_do_after_a_new_title(tmp_path: Path) -> None:
+    async def says(state: str, text: str = "") -> bool:
+        posted = (await forge.statuses("shop/app", commit)).get("Pistage/ci", {})
+        return posted.get("state") == state and text in posted["description"]
+
+    async with (
+        a_forge(FakeGitHub, tmp_path / "forge") as forge,
+        a_master_of(forge, tmp_path) as api,
+        an_agent(api, features=tuple(Feature)) as (agent, _),
+    ):
+        await forge.add_repository("shop/app")
+        await forge.push("shop/app", {FILE: a_file("push", FINISHED)})
+        number, _ = await forge.open_pull_request("shop/app", "topic")
+        await forge.set_title("shop/app", number, "WIP")
+        await add_repository(api, "shop/app")
+        commit = await forge.update_pull_request("shop/app", number, {"a": ""})
+        await agent.accept(assign := await agent.receive(wire.Assign))
+        await agent.finish(assign)
+        await until(lambda: says("success"), 10)
+        await forge.set_title("shop/app", number, "Done")
+        await until(lambda: says("failure", "push a new commit"), 10)
+
+
+async def test_a_merge_queue_skips_nothing_for_a_pull_request_that_is_still_listed_as_a_draft(tmp_path: Path) -> None:
+    async with a_watched(tmp_path, a_file()) as watched:
+        await open_draft(watched)
+        watched.tree.git("branch", f"gh-readonly-queue/main/pr-7-{watched.tree.git('rev-parse', 'main')}")
+        [plan] = await watched.look()
+        assert plan.git.queue_branch and await newest_tasks(watched) == ["unit", "slow"]
+
+
+def test_no_label_is_dropped() -> None:
+    about = PullRequest(number=7, branch="topic", base="main", labels=tuple(f"{at:03}" for at in range(250)))
+    assert [one.about for one in open_pull_requests_of(about, "a" * 40, "refs/pull/7/head")] == [about]
+
+
 async def test_a_pull_request_that_a_push_covered_gets_its_own_run_with_all_its_changes(tmp_path: Path) -> None:
     async with a_watched(tmp_path, a_file("[push, pull_request]", more="changed: [src]")) as watched:
         await open_draft(watched, {"src/a": ""})
@@ -181,8 +274,8 @@ async def test_an_edit_neither_cancels_nor_repeats_a_push_that_deploys(tmp_path:
     text = "on: push\nimage: alpine\nenv: {TITLE: '{{ .git.pull_request.title }}'}\n"
     async with a_watched(tmp_path, text + "tasks:\n  ship: {run: x, deploys: staging}\n") as watched:
         assert [plan.refusal for plan in await open_draft(watched)] == [""]
-        assert await edit(watched, title="New") == []
-        assert await watched.rows("SELECT cancel_reason FROM run") == [(None,)]
+        assert [(plan.git.event, plan.tasks) for plan in await edit(watched, title="New")] == [("pull_request", ())]
+        assert await watched.rows("SELECT cancel_reason FROM run") == [(None,), (None,)]
 
 
 @pytest.mark.nightly(BY_DAY)
@@ -200,8 +293,9 @@ async def test_a_pull_request_that_is_opened_after_a_push_never_repeats_that_pus
 async def test_a_file_that_cannot_be_planned_any_more_replaces_the_result_of_a_draft(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def refuse(*arguments: Any) -> c.FileRun:
-        run = await plan_file(*arguments)
+    async def refuse(*arguments: Any) -> c.FileRun | str:
+        if isinstance(run := await plan_file(*arguments), str):
+            return run
         return c.FileRun(run_id=run.run_id, plan=run.plan.refused("no such action"), source=run.source)
 
     async with a_watched(tmp_path, a_file()) as watched:

@@ -41,7 +41,8 @@ FROM run INDEXED BY run_by_commit WHERE project = (SELECT project FROM repositor
 AND repository_id = ?1 AND git_ref = ?2 AND (git_event != 'manual' OR is_untrusted IS NULL)
 """
 _LAST_RUN: Final = """
-SELECT json_extract(plan, '$.git.sender'), json_extract(plan, '$.refusal') FROM run INDEXED BY run_by_commit
+SELECT json_extract(plan, '$.git.sender'), json_extract(plan, '$.refusal'), json_extract(plan, '$.git.pull_request')
+FROM run INDEXED BY run_by_commit
 WHERE project = ? AND git_commit = ? AND git_file = ? AND repository_id = ? AND git_ref = ? AND git_event = ?
 ORDER BY id DESC LIMIT 1
 """
@@ -52,6 +53,7 @@ class LastFileRun(Frozen):
 
     sender: str
     is_refused: bool
+    pull_request: PullRequest | None
 
 
 async def every(snapshot: Snapshot) -> list[StoredRepository]:
@@ -124,7 +126,10 @@ async def past_of_commit(snapshot: Snapshot, repository_id: str, ref: str, commi
 async def last_run(snapshot: Snapshot, repository: StoredRepository, git: GitFacts) -> LastFileRun | None:
     """Return the newest run with the commit, ref, file and event of `git`, or None."""
     rows = await snapshot.rows(_LAST_RUN, (repository.project, git.commit, git.file, repository.id, git.ref, git.event))
-    return next((LastFileRun(sender=sender or "", is_refused=bool(refusal)) for sender, refusal in rows), None)
+    for sender, refusal, text in rows:
+        about = text and codec.from_json(PullRequest, text)
+        return LastFileRun(sender=sender or "", is_refused=bool(refusal), pull_request=about)
+    return None
 
 
 async def pull_requests(snapshot: Snapshot, repository_id: str) -> tuple[ObservedHead, ...]:

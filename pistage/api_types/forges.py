@@ -17,7 +17,12 @@ class ListedForge(TypedDict, total=False):
     has_clone_token: bool
     token_expires_at: str | None  # None if the provider reports no expiry
     clone_token_expires_at: str | None
-    warnings: list[str]  # of tokens that expire soon
+    warnings: list[str]  # of tokens that expire soon, and of patterns that are not followed
+    install_url: str | None  # where an App that Pistage created gets access to repositories
+    authority: str  # the provider's CA certificate; "" for the system's
+    client_id: str | None  # of the OAuth application for logins
+    groups: dict[str, str]  # the roles of those who log in with the provider
+    followed: list[str]  # patterns whose new repositories are added
     repositories: int
     owner: str
     at: str
@@ -29,6 +34,26 @@ class AddedForge(TypedDict, total=False):
     name: str
     is_new: bool
     warnings: list[str]
+
+
+class CreatedApp(TypedDict, total=False):
+    """A GitHub App that was created from a manifest, and has yet to be installed."""
+
+    install_url: str
+
+
+class AvailableRepository(TypedDict, total=False):
+    """A repository that a Git provider's credentials can access."""
+
+    path: str
+    name: str | None  # its name in the project; None unless it has been added
+    problem: str  # why an admin must add it separately; "" if nothing is in the way
+
+
+class AvailableRepositories(TypedDict, total=False):
+    """The repositories at a Git provider, by path."""
+
+    items: list[AvailableRepository]
 
 
 class AddedHook(TypedDict, total=False):

@@ -6,9 +6,9 @@ const BASE = `${base}/api/v1`
 
 // What the API answers instead of a value: says what happened and what to do.
 export class Problem extends Error {
-  constructor({ code = 'internal', status = 0, detail = '', hint = '', findings = [], changes = [] }) {
+  constructor({ code = 'internal', status = 0, detail = '', hint = '', findings = [], changes = [], wait_s: waitS = 0 }) {
     super(detail || code)
-    Object.assign(this, { code, status, detail: detail || code, hint, findings, changes })
+    Object.assign(this, { code, status, detail: detail || code, hint, findings, changes, waitS })
   }
 }
 

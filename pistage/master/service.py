@@ -39,6 +39,7 @@ from pistage.master.agents.retirement import Retirement
 from pistage.master.agents.sessions import Sessions
 from pistage.master.agents.shells import ShellRelay
 from pistage.master.api.access.audit import audited_routes
+from pistage.master.api.access.stored_sso import StoredSso
 from pistage.master.api.context import ApiContext
 from pistage.master.api.declaration import Route
 from pistage.master.api.feed.cluster_feed import ClusterFeed
@@ -46,7 +47,10 @@ from pistage.master.api.files.signed_urls import FileTickets
 from pistage.master.api.logs.excerpts import load_excerpt
 from pistage.master.api.logs.live_run import OutputContext
 from pistage.master.api.logs.response import ReaderResources
+from pistage.master.api.repositories.patterns import PatternFollower
+from pistage.master.api.repositories.setup import RepositorySetupHandlers
 from pistage.master.api.routes import routes_of, served
+from pistage.master.api.routes import wire as wire_routes
 from pistage.master.api.runs.scripts import languages_of
 from pistage.master.api.trial_restore import refuse_in_trial
 from pistage.master.audit.recorder import AuditRecorder
@@ -605,6 +609,9 @@ def _identity_provider_of(settings: MasterConfig, *, has_token: bool) -> Identit
 def _with_provider(stack: AsyncExitStack, context: ApiContext, provider: IdentityProvider | None) -> ApiContext:
     if provider is not None:
         stack.push_async_callback(provider.close)
+    elif context.has_token and (public_url := context.settings.public_url):
+        stack.push_async_callback((stored := StoredSso(context.replica, context.remotes, public_url)).close)
+        return replace(context, stored_sso=stored)
     return replace(context, identity_provider=provider)
 
 
@@ -668,6 +675,7 @@ async def _lead(context: ApiContext, work: list[_Work]) -> None:
             context.after_runs_trigger.serve(),
             context.watcher.lead(),
             ForgeMonitor(replica, context.remotes).serve(),
+            PatternFollower(wire_routes(RepositorySetupHandlers, context), context.audit).serve(),
             context.resolver.serve(),
             *(serve() for serve in work),
             deployer.serve(),

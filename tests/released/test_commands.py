@@ -30,6 +30,7 @@ ADDED[7] |= {"pull_request.is_draft", "pull_request.labels", "pull_request.base_
 ADDED[7] |= {"moves.edited_from", "heads.edited_from"}
 ADDED[7] |= {"verdicts.superseded_by"}
 ADDED[7] |= {"identify_repository.path", "repository.former_urls"}
+ADDED[7] |= {"forge.install_url", "forge.hook_url", "forge.login", "forge.followed", "forge.removed_ids"}
 ADDED[7] |= {"forge.token_expires_at", "forge.clone_token_expires_at"}
 ADDED[7] |= {"repository.token_branches", "repository.token_tags", "repository.waives_second_approval"}
 ADDED[7] |= {"children[step].publish", "logins.is_from_env", "tasks.renews_layers"}

@@ -108,7 +108,7 @@ def test_nginx_balancer_allows_the_largest_body_of_any_route() -> None:
 
 
 def configurations() -> Iterator[str]:
-    for page in ("operations/deployment", "operations/high-availability", "operations/tls", "start/team-cluster"):
+    for page in ("operations/deployment", "operations/high-availability", "operations/tls"):
         text = (ROOT / f"docs/{page}.md").read_text(encoding="utf-8")
         yield from re.findall(r"^```yaml\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
 

@@ -8,18 +8,51 @@ from msgspec import Meta
 
 from pistage.api_types.requests.common import Body, OneLine
 from pistage.core import limits
+from pistage.core.access import Role
 from pistage.value import Hidden
 
 _URL_CHARS_MAX: Final = 1_000
 _Token = Annotated[str, Meta(max_length=4 * limits.KIB, pattern=r"^[!-~]*$")]
 _Login = Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX, pattern=r"^[^\s\x00-\x1f*@,]+$")]
 _Authority = Annotated[str, Meta(max_length=64 * limits.KIB)]
+_Group = Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX, pattern=r"^[A-Za-z0-9_.:/+-]+$")]
+_Groups = Annotated[dict[_Group, Role], Meta(max_length=limits.FILTER_PATTERNS_MAX)]
+
+
+class ForgeLoginBody(Body):
+    """Who may log in with a Git provider: the role of each organization or team in the provider's project.
+
+    The OAuth application stays as it is unless `client_id` and `client_secret` are given.
+    """
+
+    groups: _Groups
+    client_id: _Token = ""
+    client_secret: Hidden[Annotated[OneLine, Meta(max_length=4 * limits.KIB)]] = ""
+
+
+class AppManifestBody(Body):
+    """A GitHub App to create for an `organization`, or without one for the user's account, as the provider `name`."""
+
+    name: str
+    url: Annotated[str, Meta(max_length=_URL_CHARS_MAX)]
+    organization: Annotated[str, Meta(max_length=100, pattern=r"^[A-Za-z0-9_-]*$")] = ""
+    authority: _Authority = ""
+    groups: _Groups | None = None
+    comments: bool = False  # let the App comment on pull requests
+
+
+class AppCallbackBody(Body):
+    """The query with which GitHub returns a browser after it has created an App."""
+
+    code: Hidden[Annotated[str, Meta(max_length=200, pattern=r"^[A-Za-z0-9_-]+$")]]
+    state: Hidden[_Token]
 
 
 class ForgeBody(Body):
     """A Git provider and its credentials: a `token`, or `app_id` and `app_key` for a GitHub App.
 
-    `authority` is a CA certificate in PEM format.
+    On Gitea, `username` and `password` create the tokens and the OAuth application instead, and are not stored.
+    `authority` is a CA certificate in PEM format. The `login` stays as it is if omitted.
     """
 
     kind: Literal["gitea", "github", "gitlab"]
@@ -29,6 +62,9 @@ class ForgeBody(Body):
     app_key: Hidden[Annotated[str, Meta(max_length=16 * limits.KIB)]] = ""
     clone_token: Hidden[_Token] = ""
     authority: _Authority = ""
+    username: Annotated[OneLine, Meta(max_length=limits.NAME_CHARS_MAX)] = ""
+    password: Hidden[Annotated[OneLine, Meta(max_length=4 * limits.KIB)]] = ""
+    login: ForgeLoginBody | None = None
 
 
 class RenewalBody(Body):

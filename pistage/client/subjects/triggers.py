@@ -11,7 +11,7 @@ from pistage.core.values.json_writer import dumps
 
 if TYPE_CHECKING:
     from pistage.api_types.common import Page
-    from pistage.api_types.forges import AddedForge, AddedRepository, RemovedRepository
+    from pistage.api_types.forges import AddedForge, AddedRepository, AvailableRepository, RemovedRepository
     from pistage.api_types.repository_states import RepositoryState
     from pistage.api_types.triggers import Backfill, Receiver, Schedule, Webhook
 
@@ -149,6 +149,19 @@ class TriggerCalls(Calls):
         """Delete a Git provider, which must have no repositories."""
         await self._delete(f"/forges/{quoted(name)}")
 
+    async def fetch_available_repositories(self, forge: str, pattern: str = "") -> list[AvailableRepository]:
+        """Fetch the repositories that a Git provider's credentials can access: all, or those such as `shop/*`."""
+        found = await self._ask_through_forge("GET", f"/forges/{quoted(forge)}/repositories", pattern=pattern)
+        return cast("list[AvailableRepository]", found["items"])
+
+    async def follow_pattern(self, forge: str, body: Mapping[str, Any]) -> None:
+        """Add repositories as they appear. `body` is that of `put_repository`, with a pattern as its `path`."""
+        await self._ask_through_forge("PUT", f"/forges/{quoted(forge)}/followed", body)
+
+    async def unfollow_pattern(self, forge: str, pattern: str) -> None:
+        """Stop adding the new repositories of a pattern."""
+        await self._ask_through_forge("DELETE", f"/forges/{quoted(forge)}/followed", pattern=pattern)
+
     async def put_repository(self, name: str, body: Mapping[str, Any]) -> AddedRepository:
         """Add a Git repository, or update an existing one and repair its webhook.
 
@@ -165,9 +178,11 @@ class TriggerCalls(Calls):
         with needs_masters("0.5.0", "renewing branches"):
             await self._post(f"/repositories/{quoted(repository)}/renew", {"branch": branch})
 
-    async def _ask_through_forge(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Any:
+    async def _ask_through_forge(
+        self, method: str, path: str, body: Mapping[str, Any] | None = None, **query: str
+    ) -> Any:
         sent, headers = None if body is None else dumps(body).encode(), {"Content-Type": "application/json"}
-        request = Request(method=method, path=API + path, headers=headers, body=sent, is_slow=True)
+        request = Request(method=method, path=API + path, parameters=query, headers=headers, body=sent, is_slow=True)
         return await self._transport.fetch_json(request)
 
     # --- notification channels -----------------------------------------------------------------------------

@@ -1,33 +1,47 @@
 // @ts-check
-// The list of repositories, each with the state of its default branch.
+// The list of repositories, each with the state of its default branch, and their Git providers.
 
 import { may } from '../access.js'
 import { h } from '../dom.js'
 import { finder } from '../finder.js'
 import { upTo } from '../listed.js'
 import { empty } from '../pieces.js'
-import { askForge, askRepository } from '../repositories/adding.js'
+import { askRepositories } from '../repositories/adding.js'
 import { CHANGES, commitOfHead, problemOf, runsOf, stateOf, unposted, unpostedComment } from '../repositories/heads.js'
-import { address, link } from '../router.js'
+import { askForge, finishApp, providers } from '../repositories/providers.js'
+import { address, go, here, link } from '../router.js'
 import { stopped } from '../run/starter.js'
 import { table } from '../table.js'
 import { since } from '../time.js'
 import { watched } from '../watched.js'
 import { focusNext } from './runs.js'
 
+/** @typedef {import('../repositories/providers.js').Forge} Forge */
+
 const PAGE = 100
 
-/** @param {unknown} place @param {import('../listed.js').Frame} frame */
+/** @param {{query: URLSearchParams}} place @param {import('../listed.js').Frame} frame */
 export function open(place, frame) {
   let count = PAGE
   /** @type {{value: {items: any[], next: string?}?, refresh: () => void, close: () => void}} */
   const known = watched(frame, (/** @type {AbortSignal} */ signal) => upTo(count, '/repositories', signal), CHANGES)
-  /** @type {{value: {items: {name: string}[]}?, refresh: () => void, close: () => void}} */
-  const forges = watched(frame, (/** @type {AbortSignal} */ signal) => upTo(PAGE, '/forges', signal), ['forge'])
-  /** @param {{name: string}[]} some */
+  /** @param {AbortSignal} signal */
+  const loadForges = async (signal) => {
+    const found = await upTo(PAGE, '/forges', signal)
+    const installed = found.items.find(({ name }) => name === here().query.get('add')) // GitHub returns here after an installation
+    if (installed && may('admin')) {
+      go(address('repositories'), { replace: true })
+      askRepositories(frame, found.items, installed)
+    }
+    return found
+  }
+  /** @type {{value: {items: Forge[]}?, close: () => void}} */
+  const forges = watched(frame, loadForges, ['forge', 'repository'])
+  /** @param {Forge[]} some */
   const nextStep = (some) => (some.length
-    ? may('admin') && h('button', { class: 'main', on: { click: () => askRepository(frame, some, known.refresh) } }, 'Add a repository')
-    : may('operator') && h('button', { class: 'main', on: { click: () => askForge(frame, forges.refresh) } }, 'Add a Git provider'))
+    ? may('admin') && h('button', { class: 'main', on: { click: () => askRepositories(frame, some) } }, 'Add repositories')
+    : may('operator') && h('button', { class: 'main', on: { click: () => askForge(frame, some) } }, 'Add a Git provider'))
+  if (place.query.has('code') && place.query.has('state')) finishApp(frame, place.query)
   const find = finder('Find a repository')
   const showMore = () => {
     count += 10 * PAGE
@@ -54,6 +68,7 @@ export function open(place, frame) {
           : found.length === 0 ? empty(`No match among ${all.length} repositories`)
             : table(['State', 'Repository', 'Commit', 'Runs', 'Updated'], found.map(row))),
         known.value?.next && h('p', {}, h('button', { on: { click: showMore } }, 'Show more')),
+        known.value && may('admin') && forges.value && forges.value.items.length > 0 && providers(frame, forges.value.items),
       ]
     },
   }

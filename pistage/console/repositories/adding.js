@@ -1,57 +1,136 @@
 // @ts-check
-// Dialogs in which a cluster administrator adds a Git provider ("forge") and a project admin adds a repository.
+// The dialogs in which a project admin picks repositories from a Git provider's list, and watches them being added.
 
+import { may } from '../access.js'
+import { get, pause, send } from '../api.js'
 import { dialog } from '../dialog.js'
 import { h } from '../dom.js'
 import { ask } from '../listed.js'
-import { inText } from '../marks.js'
+import { errorView } from '../notices.js'
 import { address, link } from '../router.js'
 import { said } from '../said.js'
+import { field, warning, WORDS } from './fields.js'
 
-/** @typedef {import('../listed.js').Frame} Frame */
+/**
+ * @typedef {import('../listed.js').Frame} Frame
+ * @typedef {import('./providers.js').Forge} Forge
+ * @typedef {{path: string, name: string?, problem: string}} Available
+ * @typedef {{path: string, notes: string[], error?: unknown}} Outcome
+ */
 
-const KINDS = [['gitea', 'Gitea or Forgejo'], ['github', 'GitHub'], ['gitlab', 'GitLab']]
-const WORDS = /[^\s,]+/g
-const TYPED = { required: true, spellcheck: 'false', autocapitalize: 'off' }
+const AT_ONCE = 3 // browsers open six connections to a host
+const WAITS_MAX = 3 // for the Git provider's rate limit, for each repository
+const PATH = /^[\w.+-]+(\/[\w.+-]+)+$/
 
-/** @param {Frame} frame @param {() => void} done */
-export const askForge = (frame, done) => ask('Add a Git provider', () => [
-  h('label', {}, 'Name', h('input', { ...TYPED, name: 'forge', value: 'git' })),
-  h('label', {}, 'Type', h('select', { name: 'kind' }, KINDS.map(([value, word]) => h('option', { value }, word)))),
-  h('label', {}, 'URL', h('input', { ...TYPED, name: 'url', type: 'url', placeholder: 'with https:// and without a path' })),
-  h('label', {}, 'Access token', h('input', { ...TYPED, name: 'token', type: 'password', autocomplete: 'new-password' })),
-  h('p', { class: 'hint' }, 'Use the token of an account with admin access to the repositories. The token is never shown again.'),
-], 'Add', async ({ forge, ...body }) => {
-  const added = await frame.act(inText`Added ${forge}`, 'PUT', `/forges/${encodeURIComponent(forge)}`, body)
-  if (added) finish(forge, added.warnings, null, done)
-})
+/** @param {Frame} frame @param {Forge[]} forges @param {Forge} forge */
+export function askRepositories(frame, forges, forge = forges[0]) {
+  const picker = pickerOf(frame, forge)
+  const patterns = () => [...new Set([...picker.chosen].map((path) => path.replace(/[^/]+$/, '*')))]
+  /** @param {{target: HTMLSelectElement}} event */
+  const change = ({ target }) => askRepositories(frame, forges, forges[target.selectedIndex])
+  ask('Add repositories', () => [
+    forges.length > 1 && h('label', { key: 'forge' }, 'Git provider', h('select', { value: forge.name, on: { change } }, forges.map(({ name }) => h('option', { value: name }, name)))),
+    picker.view(),
+    may('operator') && picker.chosen.size > 0 && h('label', { key: 'follows', class: 'check' }, h('input', { type: 'checkbox', name: 'follows' }),
+      `Follow ${patterns().join(', ')}: also add all others, and new ones`),
+    h('label', { key: 'comments', class: 'check' }, h('input', { type: 'checkbox', name: 'comments' }), 'Comment on pull requests with their results'),
+    h('details', { key: 'untrusted' }, h('summary', {}, 'Untrusted runs'),
+      field('Untrusted branches', 'branches', { placeholder: 'such as try/* bot/**' }),
+      field('Untrusted authors', 'authors', { placeholder: 'user names at the Git provider' })),
+  ], 'Add', async ({ branches, authors, comments, follows }) => {
+    if (picker.chosen.size === 0) return frame.say('Select at least one repository')
+    const body = { forge: forge.name, untrusted_branches: branches.match(WORDS), untrusted_authors: authors.match(WORDS), ...(comments && { comments: true }) }
+    for (const path of follows ? patterns() : []) {
+      if (!await frame.act(`Following ${path}`, 'PUT', `/forges/${encodeURIComponent(forge.name)}/followed`, { ...body, path })) return
+    }
+    await addAll(frame, [...picker.chosen], body)
+  })
+}
 
-/** @param {Frame} frame @param {{name: string}[]} forges @param {() => void} done */
-export const askRepository = (frame, forges, done) => ask('Add a repository', () => [
-  h('label', {}, 'Git provider', h('select', { name: 'forge' }, forges.map(({ name }) => h('option', { value: name }, name)))),
-  h('label', {}, 'Repository path', h('input', { ...TYPED, name: 'path', placeholder: 'such as shop/prices' })),
-  h('label', {}, 'Untrusted branches', h('input', { ...TYPED, required: false, name: 'branches', placeholder: 'optional, such as try/* bot/**' })),
-  h('label', {}, 'Untrusted authors', h('input', { ...TYPED, required: false, name: 'authors', placeholder: 'optional: usernames at the Git provider' })),
-  h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'comments' }), 'Comment on pull requests with their results'),
-  h('p', { class: 'hint' }, 'Pistage creates a webhook and tests it, which can take 30 seconds.'),
-], 'Add', async ({ branches, authors, comments, ...place }) => {
-  const body = { forge: place.forge, path: place.path, untrusted_branches: branches.match(WORDS), untrusted_authors: authors.match(WORDS), ...(comments && { comments: true }) }
-  const added = await frame.act(inText`Added ${body.path}`, 'PUT', `/repositories/${encodeURIComponent(body.path)}`, body)
-  if (!added) return
-  /** @type {{hook: {has_arrived: boolean, problem: string}?, files?: {path: string, findings: {message: string}[]}[]}} */
-  const { hook, files = [] } = added
-  const warnings = [
-    hook && !hook.has_arrived && `The webhook test failed, so Pistage polls the repository: ${hook.problem}`,
-    added.problem && `Cannot read the repository: ${added.problem}`,
-    ...files.flatMap(({ path, findings }) => findings.map(({ message }) => `${path}: ${message}`)),
-    ...added.warnings,
+/** @param {Frame} frame @param {Forge} forge */
+function pickerOf(frame, forge) {
+  /** @type {Set<string>} */
+  const chosen = new Set()
+  /** @type {{items: Available[], error?: unknown}?} */
+  let listed = null
+  let typed = ''
+  get(`/forges/${encodeURIComponent(forge.name)}/repositories`).catch((error) => ({ items: [], error })).then((answer) => {
+    listed = answer
+    frame.draw()
+  })
+  /** @param {{target: HTMLInputElement}} event */
+  const input = ({ target }) => {
+    typed = target.value
+    frame.draw()
+  }
+  /** @param {Available[]} some @param {unknown} label @param {string} key */
+  const checkbox = (some, label, key) => {
+    const paths = some.filter(({ name, problem }) => !name && !problem).map(({ path }) => path)
+    /** @param {{target: HTMLInputElement}} event */
+    const change = ({ target }) => {
+      for (const path of paths) chosen[target.checked ? 'add' : 'delete'](path)
+      frame.draw()
+    }
+    const checked = paths.length > 0 && paths.every((path) => chosen.has(path))
+    return h('label', { key, class: 'check' }, h('input', { type: 'checkbox', checked, disabled: paths.length === 0, on: { change } }), h('span', {}, label))
+  }
+  /** @param {Available[]} items */
+  const options = (items) => {
+    const part = typed.trim().toLowerCase()
+    const shown = items.filter(({ path }) => path.toLowerCase().includes(part))
+    const isUnlisted = PATH.test(part) && !shown.some(({ path }) => path.toLowerCase() === part)
+    return [
+      shown.length > 1 && checkbox(shown, h('b', {}, `All ${shown.length}`), '*'),
+      shown.map((one) => checkbox([one], [h('bdi', {}, one.path), ' ', h('span', { class: 'quiet' }, one.problem ? said(one.problem) : one.name && 'added')], one.path)),
+      isUnlisted ? checkbox([{ path: typed.trim(), name: null, problem: '' }], [typed, h('span', { class: 'quiet' }, ' not listed')], '?')
+        : shown.length === 0 && h('p', { class: 'quiet' }, part ? 'No match' : "The provider's credentials have access to no repository."),
+    ]
+  }
+  const view = () => [
+    field('Find or type a path', 'find', { type: 'search', value: typed, placeholder: 'such as shop/prices', on: { input } }),
+    listed?.error && errorView(listed.error),
+    h('fieldset', { key: forge.name + '/' }, h('legend', {}, `${chosen.size} selected`), h('div', { class: 'picked' }, listed ? options(listed.items) : 'Loading …')),
+    forge.install_url && h('a', { href: forge.install_url }, 'Give the App access to more repositories'),
   ]
-  finish(added.name, warnings.filter(Boolean), link(address(['repositories', added.name]), 'Open repository', { class: 'button' }), done)
-})
+  return { chosen, view }
+}
 
-/** @param {string} name @param {string[]} warnings @param {unknown} next @param {() => void} done */
-function finish(name, warnings, next, done) {
-  done()
-  if (!warnings.length) dialog.close()
-  else dialog.open(inText`Added ${name}`, () => [warnings.map((text) => h('p', { class: 'is-waiting' }, '! ', h('bdi', {}, said(text)))), next])
+/** @param {Frame} frame @param {string[]} paths @param {object} body */
+async function addAll(frame, paths, body) {
+  /** @type {Outcome[]} */
+  const outcomes = []
+  dialog.open('Add repositories', () => [
+    h('p', { role: 'status' }, `Added ${outcomes.filter(({ error }) => !error).length} of ${paths.length}. `,
+      outcomes.length < paths.length ? 'Keep this page open while Pistage tests their webhooks.' : 'From here on, pushes start runs.'),
+    h('progress', { max: paths.length, value: outcomes.length, 'aria-label': 'Progress' }),
+    h('ul', { class: 'picked' }, outcomes.map(({ path, notes, error }) => h('li', { key: path },
+      error ? [h('bdi', {}, path), errorView(error)] : [link(address(['repositories', path]), h('bdi', {}, path)), notes.map(warning)]))),
+  ])
+  const waiting = paths.values()
+  await Promise.all(Array.from({ length: AT_ONCE }, async () => {
+    for (const path of waiting) {
+      outcomes.push(await add(frame, path, body))
+      frame.draw()
+    }
+  }))
+}
+
+/** @param {Frame} frame @param {string} path @param {object} body @returns {Promise<Outcome>} */
+async function add(frame, path, body, waits = 0) {
+  try {
+    /** @type {{hook: {has_arrived: boolean, problem: string, hint: string}?, problem: string, warnings: string[], files: {path: string, findings: {message: string}[]}[]}} */
+    const { hook, problem, warnings, files } = await send('PUT', `/repositories/${encodeURIComponent(path)}`, { ...body, path })
+    const notes = [
+      hook && !hook.has_arrived ? `Pistage polls it every 30 seconds: ${[hook.problem, hook.hint].filter(Boolean).join('; ')}` : '',
+      problem && `Cannot read the repository: ${problem}`,
+      ...files.flatMap((file) => file.findings.map(({ message }) => `${file.path}: ${message}`)),
+      ...warnings,
+    ]
+    return { path, notes: notes.filter(Boolean) }
+  } catch (/** @type {any} */ error) {
+    if (!error.waitS || waits === WAITS_MAX) return { path, notes: [], error }
+    frame.say(`Waiting ${Math.ceil(error.waitS)} s for the Git provider's rate limit`)
+    await pause(1000 * error.waitS)
+    return add(frame, path, body, waits + 1)
+  }
 }

@@ -123,6 +123,8 @@ STALLED_SCHEDULES_SINCE: Final = 7
 PROVIDER_WAITS_SINCE: Final = 7
 #: From this version on, pull requests have drafts, labels and base commits, and an edit can repeat their runs.
 PULL_REQUEST_EDITS_SINCE: Final = 7
+#: From this version on, a Git provider can have a login, one webhook for all repositories, and followed patterns.
+PROVIDER_SETUP_SINCE: Final = 7
 #: The version that introduced each command type, for types added after the first version.
 SINCE: Final[dict[type, int]] = {one: one.first_version for one in get_args(Command) if one.first_version > FIRST}
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from fnmatch import fnmatchcase
 from ipaddress import IPv6Address
 from typing import Final
 
@@ -44,6 +45,21 @@ def checked_path(text: str, kind: ForgeKind) -> str:
         message = f"expected OWNER/REPOSITORY as the path at the Git provider, got {text[:100]!r}"
         raise PistageError(Code.INVALID, message, hint="for example: pistage repo add git/shop/prices")
     return path
+
+
+def check_pattern(pattern: str) -> None:
+    """Raise an `invalid` error unless a pattern of repositories names one owner, so that no stranger can match it."""
+    *owner, name = pattern.split("/")
+    if not (owner and all(map(_PART.fullmatch, (*owner, name.replace("*", "x"))))) or "**" in name:
+        message = f"expected a pattern with * only in the repository's name, got {pattern[:100]!r}"
+        raise PistageError(
+            Code.INVALID, message, hint="use one for each owner or subgroup, such as shop/* or shop/api-*"
+        )
+
+
+def matches_pattern(path: str, pattern: str) -> bool:
+    """Return whether a path matches a pattern that `check_pattern` accepts. Git providers ignore case."""
+    return has_same_owner(path, pattern) and fnmatchcase(path.lower(), pattern.lower())
 
 
 def has_same_owner(path: str, other: str) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Annotated
 
+from pistage.core.access import Role
 from pistage.core.field_versions import Since
 from pistage.value import Frozen
 
@@ -17,6 +18,21 @@ class ForgeKind(StrEnum):
     GITLAB = "gitlab"
 
 
+class ForgeLogin(Frozen):
+    """The OAuth application with which users log in at a Git provider. The login is off without `groups`."""
+
+    client_id: str
+    groups: dict[str, Role]  # roles in the provider's project, by lowercase name
+
+
+class FollowedPattern(Frozen):
+    """A pattern such as `shop/*`, whose repositories the leader adds as they appear."""
+
+    pattern: str
+    owner_id: str  # the provider's ID of `shop`, because another account can take that name
+    request: str  # the JSON body with which each repository is added
+
+
 class Forge(Frozen):
     """A Git provider ("forge"): a Gitea, GitHub or GitLab server. `url` is its home page, without a trailing slash."""
 
@@ -27,6 +43,11 @@ class Forge(Frozen):
     has_clone_token: bool = False
     token_expires_at: Annotated[int, Since(7)] = 0  # in milliseconds UTC; 0 if the provider reports no expiry
     clone_token_expires_at: Annotated[int, Since(7)] = 0
+    install_url: Annotated[str, Since(7)] = ""  # where an App that Pistage created gets access to repositories
+    hook_url: Annotated[str, Since(7)] = ""  # that App's webhook, which serves all its repositories
+    login: Annotated[ForgeLogin | None, Since(7)] = None
+    followed: Annotated[tuple[FollowedPattern, ...], Since(7)] = ()
+    removed_ids: Annotated[tuple[str, ...], Since(7)] = ()  # repositories that `followed` must not add again
 
 
 class ForkRule(StrEnum):

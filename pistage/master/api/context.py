@@ -17,6 +17,7 @@ from pistage.master.agents.failure_detector import FailureDetector
 from pistage.master.agents.file_access import AgentFileAccess
 from pistage.master.agents.sessions import Sessions
 from pistage.master.agents.shells import ShellRelay
+from pistage.master.api.access.stored_sso import StoredSso
 from pistage.master.api.callers import Callers
 from pistage.master.api.cluster.outgoing import OutgoingWorkers
 from pistage.master.api.feed.cluster_feed import ClusterFeed
@@ -24,6 +25,10 @@ from pistage.master.api.files.signed_urls import FileTickets
 from pistage.master.api.logs.live_run import OutputContext
 from pistage.master.api.logs.response import ReaderResources
 from pistage.master.api.masters import Masters
+from pistage.master.api.repositories.forge_store import (
+    ForgeStore,
+)
+from pistage.master.api.repositories.setup_locks import SetupLocks
 from pistage.master.api.triggers.webhook_runs import DeliveryRuns
 from pistage.master.audit.recorder import AuditRecorder
 from pistage.master.consensus.clock import MasterClock
@@ -120,6 +125,8 @@ class ApiContext(Masters, kw_only=False):
     passwords: Passwords = field(default_factory=Passwords)
     delivery_signals: Signals = field(default_factory=Signals)  # by repository id; used on the leader
     trace_status: ExportStatus = field(default_factory=ExportStatus)
+    stored_sso: StoredSso | None = None
+    setup_locks: SetupLocks = field(default_factory=SetupLocks)
 
     @property
     def masters(self) -> Masters:
@@ -128,6 +135,10 @@ class ApiContext(Masters, kw_only=False):
     @property
     def callers(self) -> Callers:
         return Callers(has_token=self.has_token, projects=self.directory.projects)
+
+    @property
+    def forge_store(self) -> ForgeStore:
+        return ForgeStore(self.replica, self.callers, self.secrets, self.setup_locks, self.settings)
 
     @property
     def outgoing(self) -> OutgoingWorkers:

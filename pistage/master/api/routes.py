@@ -49,11 +49,13 @@ from pistage.master.api.logs.search import SearchHandlers
 from pistage.master.api.masters import Masters
 from pistage.master.api.query_checks import with_query_check
 from pistage.master.api.read_consistency import linearizable_read
+from pistage.master.api.repositories.app_manifests import AppManifestHandlers
 from pistage.master.api.repositories.badges import BadgeHandlers
 from pistage.master.api.repositories.checkouts import CheckoutHandlers
 from pistage.master.api.repositories.deliveries import ForgeDeliveryHandlers
 from pistage.master.api.repositories.environments import EnvironmentHandlers
 from pistage.master.api.repositories.forges import ForgeHandlers
+from pistage.master.api.repositories.patterns import PatternHandlers
 from pistage.master.api.repositories.pipelines import RepositoryPipelineHandlers
 from pistage.master.api.repositories.retirements import RetirementHandlers
 from pistage.master.api.repositories.setup import RepositorySetupHandlers
@@ -108,6 +110,8 @@ ROUTE_CLASSES: Final[dict[str, tuple[type, ...]]] = {
     "Triggers": (ScheduleHandlers, BackfillHandlers, WebhookHandlers, WebhookDeliveryHandlers, AfterHandlers),
     "Repositories": (
         ForgeHandlers,
+        AppManifestHandlers,
+        PatternHandlers,
         RepositorySetupHandlers,
         RepositoryStateHandlers,
         RepositoryPipelineHandlers,

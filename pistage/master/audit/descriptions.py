@@ -37,6 +37,7 @@ NAMED_ACTIONS: Final = {
     "GET /api/v1/cluster/snapshot": BACKUP_ACTION,
     "POST /hooks/{name}": DELIVERY_ACTION,
     "POST /hooks/repositories/{name}": "repositories.deliver",
+    "POST /hooks/forges/{name}": "forges.deliver",
     "POST /api/v1/repositories/{name}/runs": "repositories.run",
     "POST /agent/v1/join": AGENT_JOIN_ACTION,
     "POST /raft/v1/join": "masters.join",

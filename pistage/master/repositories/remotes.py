@@ -77,6 +77,13 @@ class Remotes:
         self._session: aiohttp.ClientSession | None = None
         self._forges: dict[tuple[str, str], RegisteredForge] = {}
 
+    @property
+    def session(self) -> aiohttp.ClientSession:
+        """Return the HTTP session for all Git providers."""
+        if self._session is None:
+            self._session = forge_session()
+        return self._session
+
     async def close(self) -> None:
         """Close the connections to Git providers."""
         if self._session is not None:
@@ -141,7 +148,5 @@ class Remotes:
 
         Raises PistageError `invalid` for a bad private key or CA certificate.
         """
-        if self._session is None:
-            self._session = forge_session()
-        api: ForgeApi = resolve_name(_APIS[forge.kind])(self._session, forge, credentials)
+        api: ForgeApi = resolve_name(_APIS[forge.kind])(self.session, forge, credentials)
         return api

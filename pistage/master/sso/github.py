@@ -13,7 +13,7 @@ from pistage.config.services import SingleSignOn
 from pistage.errors import Code, PistageError
 from pistage.master.sso.claims import ProviderUser
 from pistage.master.sso.flows import SsoFlow
-from pistage.master.sso.provider import IdentityProvider, refused_code
+from pistage.master.sso.provider import IdentityProvider, StoredClient, refused_code
 from pistage.validation import Model
 from pistage.value import Hidden, replace
 
@@ -49,8 +49,10 @@ class _Team(Model):
 class GitHubLogin(IdentityProvider):
     """An OAuth client of GitHub. A user's subject is the account's ID, and the access token is not kept."""
 
-    def __init__(self, settings: SingleSignOn, public_url: str, *, api_url: str) -> None:
-        super().__init__(settings, public_url)
+    def __init__(
+        self, settings: SingleSignOn, public_url: str, stored: StoredClient | None = None, *, api_url: str
+    ) -> None:
+        super().__init__(settings, public_url, stored)
         self._oauth_url, self._api_url = settings.issuer.removesuffix("/") + "/login/oauth", api_url
 
     async def login_url(self, flow: SsoFlow, *, is_forced: bool = False) -> str:

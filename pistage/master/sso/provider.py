@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import ssl
 import time
 from base64 import b64encode
 from collections.abc import Callable, Mapping
@@ -23,7 +24,7 @@ from pistage.master.sso.claims import ProviderUser, lacks_claims, user_in
 from pistage.master.sso.documents import CachedDocument, ProviderKeys, ProviderMetadata, ProviderTokens
 from pistage.master.sso.flows import CALLBACK_PATH, SsoFlow
 from pistage.validation import InvalidValueError, validated_json
-from pistage.value import replace
+from pistage.value import Frozen, Hidden, replace
 
 log = logging.getLogger(__name__)
 
@@ -38,6 +39,13 @@ _MEANWHILE: Final = "try again later; existing logins and tokens continue to wor
 Answer = TypeVar("Answer")
 
 
+class StoredClient(Frozen):
+    """The client secret and trusted CAs of a Git provider's login, which replace the files of `sso`."""
+
+    secret: Hidden[str]
+    tls: ssl.SSLContext | bool
+
+
 class IdentityProvider:
     """A client for the configured OIDC identity provider. It sends no request before the first login.
 
@@ -45,10 +53,13 @@ class IdentityProvider:
     `unavailable` if the provider gives no valid response, and `unauthenticated` if a login fails.
     """
 
-    def __init__(self, settings: SingleSignOn, public_url: str) -> None:
+    def __init__(self, settings: SingleSignOn, public_url: str, stored: StoredClient | None = None) -> None:
         self.settings, self._redirect_uri = settings, public_url + CALLBACK_PATH
-        self._secret = read_token_file(settings.client_secret_file, what="sso.client_secret_file")
-        self._tls = tls_trusting_file(settings.ca, what="sso.ca")
+        self.is_git_provider = stored is not None
+        self._secret = (
+            stored.secret if stored else read_token_file(settings.client_secret_file, what="sso.client_secret_file")
+        )
+        self._tls = stored.tls if stored else tls_trusting_file(settings.ca, what="sso.ca")
         self._session: aiohttp.ClientSession | None = None
         self._metadata = CachedDocument(self._fetch_metadata)
         self._keys = CachedDocument(self._fetch_keys)
@@ -101,13 +112,13 @@ class IdentityProvider:
 
         Claims that the ID token lacks are taken from the userinfo endpoint.
         """
-        code = self._code_in(answer, issuer=self.settings.issuer)
         metadata = await self._metadata.get(time.monotonic() - _KEPT_S)
+        code = self._code_in(answer, issuer=metadata.issuer)
         tokens = await self._redeem(metadata, flow, code)
         return replace(await self._user_of(metadata, tokens, flow.nonce), id_token=tokens.id_token)
 
     async def _user_of(self, metadata: ProviderMetadata, tokens: ProviderTokens, nonce: str) -> ProviderUser:
-        settings, claims = self.settings, await self._verified(tokens.id_token, nonce)
+        settings, claims = self.settings, await self._verified(tokens.id_token, metadata.issuer, nonce)
         if not (settings.userinfo and metadata.userinfo_endpoint and lacks_claims(settings, claims)):
             return user_in(settings, claims, {})
         headers = {"Authorization": f"Bearer {tokens.access_token}"}
@@ -157,7 +168,7 @@ class IdentityProvider:
         self._methods.sort(key=lambda one: one != method)  # some providers lock a client out after repeated failures
         return tokens
 
-    async def _verified(self, token: str, nonce: str) -> dict[str, Any]:
+    async def _verified(self, token: str, issuer: str, nonce: str) -> dict[str, Any]:
         """Verify an ID token and return its claims.
 
         If no cached key signed it, the keys are fetched again, since the provider may have rotated them (section
@@ -168,9 +179,7 @@ class IdentityProvider:
         settings, began_s = self.settings, time.monotonic()
         for oldest_s in (began_s - _KEPT_S, began_s):
             keys = (await self._keys.get(oldest_s)).keys
-            claims = id_token.verified_claims(
-                token, keys, issuer=settings.issuer, client_id=settings.client_id, nonce=nonce
-            )
+            claims = id_token.verified_claims(token, keys, issuer=issuer, client_id=settings.client_id, nonce=nonce)
             if claims is not None:
                 return claims
         raise id_token.refusal("none of the provider's keys has signed it")
@@ -183,11 +192,13 @@ class IdentityProvider:
         issuer = self.settings.issuer
         url = issuer.removesuffix("/") + "/.well-known/openid-configuration"
         found = await self._ask(ProviderMetadata, "its configuration", url)
-        if found.issuer != issuer:
+        # Versions of Gitea differ in the trailing slash, and an upgrade must not change its users' subjects.
+        if (found.issuer.removesuffix("/") if self.is_git_provider else found.issuer) != issuer:
+            setting = "the Git provider's URL" if self.is_git_provider else "sso.issuer of the masters"
             raise PistageError(
                 Code.UNAVAILABLE,
                 f"the provider at {issuer} calls itself {found.issuer[:200]!r}",
-                hint="sso.issuer of the masters must be exactly that, including any trailing slash",
+                hint=f"{setting} must be exactly that, including any trailing slash",
             )
         for endpoint in (found.authorization_endpoint, found.token_endpoint, found.jwks_uri, found.userinfo_endpoint):
             if endpoint is not None and not _is_protected(endpoint, issuer):
@@ -315,7 +326,8 @@ def refused_code(said: Mapping[str, Any]) -> PistageError:
     return PistageError(
         Code.UNAUTHENTICATED,
         f"the provider rejected the authorization code: {_reason_in(said) or 'it gave no reason'}",
-        hint="log in again; if that does not help, see sso.client_id and sso.client_secret_file of the masters",
+        hint="log in again; if that does not help, see sso.client_id and sso.client_secret_file of the masters, or the"
+        " Git provider's login settings in the console",
     )
 
 

@@ -18,7 +18,9 @@ from pistage.master.sso.claims import ProviderUser
 _LETTERS: Final = str.maketrans(dict(zip("æðđıłøœþ", ("ae", "d", "d", "i", "l", "o", "oe", "th"), strict=True)))
 
 
-def sync_command(settings: SingleSignOn, user: ProviderUser, projects: Container[str]) -> SyncSsoUser:
+def sync_command(
+    settings: SingleSignOn, user: ProviderUser, projects: Container[str], *, ignores_case: bool = False
+) -> SyncSsoUser:
     """Build the Raft command that updates a user's groups and roles from the identity provider at login.
 
     If the user's groups grant several roles in one project, the highest role applies. Roles in unknown projects are
@@ -26,7 +28,7 @@ def sync_command(settings: SingleSignOn, user: ProviderUser, projects: Container
     """
     roles: dict[str, Role] = {}
     for group in user.groups:
-        for project, role in settings.groups.get(group, {}).items():
+        for project, role in settings.groups.get(group.lower() if ignores_case else group, {}).items():
             if project in projects and role.includes(roles.get(project, role)):
                 roles[project] = role
     # Groups with invalid names need not be stored: their roles were applied above, and an approval rule cannot refer to

@@ -9,6 +9,7 @@ import importlib.resources
 import re
 from collections.abc import Callable
 from functools import cache
+from html import escape
 from importlib.resources.abc import Traversable
 from pathlib import PurePosixPath
 from typing import Final
@@ -73,6 +74,27 @@ _PAGE_MODULES: Final = "pages/"
 _LISTS: Final = {"/": "statistics?limit=50&by_activity=1", "/runs": "runs?limit=50"}
 _PRELOAD: Final = "<{top}/api/v1/{path}>; rel=preload; as=fetch; crossorigin"
 _TYPES: Final = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
+_PLAIN_PAGE: Final = """\
+<!doctype html>
+<html lang="en">
+  <head>
+    <meta charset="utf-8">
+    <meta name="viewport" content="width=device-width, initial-scale=1">
+    <meta name="color-scheme" content="light dark">
+    <title>{title} · Pistage</title>
+    <link rel="icon" href="{top}/console/icon.svg" type="image/svg+xml">
+    <link rel="stylesheet" href="{top}/console/style.css">
+  </head>
+  <body>
+    <main>
+      <div class="login sheet">
+        <h1>{title}</h1>
+        {content}
+      </div>
+    </main>
+  </body>
+</html>
+"""
 
 
 class _File(Frozen, kw_only=False):
@@ -107,6 +129,20 @@ def console_routes(is_outsider: Callable[[web.Request], bool] = lambda _: False)
         return response
 
     return [("GET", FILES, _send_file), *(("GET", path, send_page) for path in PAGES)]
+
+
+def plain_page(
+    request: web.Request, title: str, content: str, *, status: int = 200, has_form: bool = False
+) -> web.Response:
+    """Build a page in the console's style, without scripts. The caller escapes `title` and `content`.
+
+    With `has_form`, a form may go to any site, because browsers also check where that site redirects for a login.
+    """
+    page = _PLAIN_PAGE.format(top=escape(path_prefix_of(request)), title=title, content=content)
+    policy = POLICY.replace("form-action 'none'; ", "") if has_form else POLICY
+    # The URL may contain an authorization code, which must not leak through referrers or caches.
+    headers = {"Content-Security-Policy": policy, "Referrer-Policy": "no-referrer", "Cache-Control": "no-store"}
+    return web.Response(text=page, status=status, content_type="text/html", headers=headers)
 
 
 async def _send_page(request: web.Request) -> web.Response:

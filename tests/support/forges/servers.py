@@ -17,6 +17,7 @@ from pistage.master.repositories.forges import http
 from pistage.master.secrets.cluster_key import make_key_file
 from tests.support.forges.site import FakeForge, Site
 from tests.support.master.fakes import Api, a_master
+from tests.support.ports import free_port
 
 Fake = TypeVar("Fake", bound=FakeForge)
 CI = "name: CI\non: {push: [main], pull_request: true}\nimage: busybox\nrun: echo hello\n"
@@ -48,6 +49,16 @@ async def a_master_of(site: Site, directory: Path, **settings: Any) -> AsyncIter
         status, said = await api.call("PUT", "/api/v1/forges/git", json=site.body)
         assert status == 201, said
         yield api
+
+
+def a_public_master(directory: Path, **settings: Any):
+    """Start a master that has a cluster key and a `public_url`, or restart it at another port."""
+    if not (key := directory / "key").exists():
+        make_key_file(key)
+    address = f"127.0.0.1:{free_port()}"
+    return a_master(
+        directory / "master", cluster_key_file=key, listen=address, public_url=f"http://{address}", **settings
+    )
 
 
 def be_patient(monkeypatch: pytest.MonkeyPatch) -> None:

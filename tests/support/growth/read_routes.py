@@ -24,6 +24,9 @@ NOT_REQUESTED = {
     "/api/v1/sso/callback": "needs a login in progress",
     "/api/v1/runs/{id}/shells/{shell}": "needs a running task",
     "/hooks/repositories/{name}": "receives the webhooks of Git providers",
+    "/hooks/forges/{name}": "receives the webhooks of GitHub Apps",
+    "/api/v1/github-app": "needs a manifest flow in progress",
+    "/api/v1/forges/{name}/repositories": "asks the Git provider, and reads no runs",
     "/files/{ticket}/{path}": "is reached through the redirect of ?view=1",
 }
 #: The queries that exercise each parameter. Values that match nothing matter, because they never fill a page.

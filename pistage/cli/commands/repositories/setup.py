@@ -10,6 +10,7 @@ import click
 from pistage.cli import completion
 from pistage.cli.arguments import options
 from pistage.cli.commands.repositories.forges import FILE
+from pistage.cli.commands.repositories.patterns import add_matching
 from pistage.cli.connection import call_cluster, connected
 from pistage.cli.permissive_defaults import HOW_TO_CLOSE, fetch_risks
 from pistage.cli.screen import findings, stdio, terminal
@@ -32,7 +33,7 @@ _TOKEN_REFS = "Limit --token-write to matching {}; repeatable. Replaces the list
 
     FORGE/PATH names a repository at a Git provider, such as git/shop/prices. Pistage creates the webhook, sends a test
     delivery and lints the files. If no delivery arrives, Pistage polls the repository. For any other Git server, pass a
-    NAME and --url.
+    NAME and --url. A pattern such as 'git/shop/*' adds or updates all matching repositories of one owner.
 
     To move a repository, add its new URL under its old name. The repository keeps its runs, secrets, caches and
     schedules.
@@ -82,6 +83,7 @@ _TOKEN_REFS = "Limit --token-write to matching {}; repeatable. Replaces the list
     default=None,
     help="Accept one approver even if it is unknown who started a run. No effect in a strict project.",
 )
+@click.option("--follow", "follows", is_flag=True, help="With a pattern: also add new repositories as they appear.")
 @click.option("--move", "is_move", is_flag=True, help="Change the URL even though the old URL still works.")
 @options.duration_option(
     "--poll", "poll_s", "Poll at this interval instead of creating a webhook. Default with --url: 30s."
@@ -104,6 +106,7 @@ def add_repository(
     ca_file: Path | None,
     config: Config[ClientConfig],
     is_move: bool = False,
+    follows: bool = False,
     branches: tuple[str, ...] = (),
     authors: tuple[str, ...] = (),
     token_write: tuple[str, ...] = (),
@@ -126,12 +129,18 @@ def add_repository(
         body["forge"], body["path"] = _forge_and_path(target)
     else:
         body["url"] = url
+    lasting = "a repository can start runs at any time"
+    if "*" in target or follows:
+        if "*" not in target or url or name or is_move:
+            raise PistageError(Code.USAGE, "expected a pattern such as 'git/shop/*', without --url, --name and --move")
+        call_cluster(config, lambda client: add_matching(client, body, follows=follows, fmt=fmt), lasting=lasting)
+        return
     called = name or body.get("path", target)
 
     async def put(client: Client) -> tuple[AddedRepository, list[str]]:
         return await client.put_repository(called, body), await fetch_risks(client)
 
-    added, risks = call_cluster(config, put, lasting="a repository can start runs at any time")
+    added, risks = call_cluster(config, put, lasting=lasting)
     stdio.print_message(f"repository {called}: {'added' if added['is_new'] else 'updated'}, at {added['url']}")
     stdio.print_result(added, fmt=fmt)
     _say_added(added, risks)

@@ -25,6 +25,11 @@ _PUT_FORGE: Final = """
 INSERT INTO forge (project, name, owner, at, spec) VALUES (?, ?, ?, ?, ?)
 ON CONFLICT (project, name) DO UPDATE SET owner = excluded.owner, at = excluded.at, spec = excluded.spec
 """
+_UPDATE_FORGE: Final = "UPDATE forge SET spec = ? WHERE project = ? AND name = ?"
+_FORGE_OF: Final = """
+SELECT forge_id, forge.spec, forge.project, forge.name FROM repository
+JOIN forge ON (forge.project, forge.name) = (repository.project, repository.forge) WHERE repository.id = ?
+"""
 _OF_FORGE: Final = "SELECT id, name FROM repository WHERE project = ? AND forge = ? ORDER BY name"
 _PUT_REPOSITORY: Final = """
 INSERT INTO repository (id, project, name, forge, owner, fence, created_at, at, default_branch, has_heads, problem,
@@ -102,7 +107,7 @@ def _note_expiry(tx: Transaction, command: c.NoteTokenExpiry) -> dict[str, objec
             token_expires_at=command.token_expires_at,
             clone_token_expires_at=command.clone_token_expires_at,
         )
-        tx.db.execute("UPDATE forge SET spec = ? WHERE project = ? AND name = ?", (codec.to_json(Forge, forge), *key))
+        tx.db.execute(_UPDATE_FORGE, (codec.to_json(Forge, forge), *key))
         tx.subjects.append(Subject("forge", *key))
     return {}
 
@@ -163,6 +168,7 @@ def delete_repository(tx: Transaction, command: c.DeleteRepository) -> dict[str,
     known = tx.db.execute("SELECT id FROM repository WHERE project = ? AND name = ?", key).fetchone()
     if known is None:
         raise PistageError(Code.NOT_FOUND, f"no repository {command.name!r}", hint="see pistage repo ls")
+    _exclude_from_patterns(tx, known[0])
     file_schedules.delete_all(tx, known[0])
     for sql in _ROWS_OF_REPOSITORY:
         tx.db.execute(sql, tuple(known))
@@ -170,6 +176,13 @@ def delete_repository(tx: Transaction, command: c.DeleteRepository) -> dict[str,
     secrets.delete(tx, command.project, SECRET_OF_REPOSITORY + command.name)
     tx.subjects.append(Subject("repository", *key, is_gone=True))
     return {}
+
+
+def _exclude_from_patterns(tx: Transaction, repository_id: str) -> None:
+    for forge_id, spec, *key in tx.db.execute(_FORGE_OF, (repository_id,)).fetchall():
+        if (forge := codec.from_json(Forge, spec)).followed and forge_id not in forge.removed_ids:
+            forge = replace(forge, removed_ids=(*forge.removed_ids, forge_id)[-limits.REPOSITORIES_MAX :])
+            tx.db.execute(_UPDATE_FORGE, (codec.to_json(Forge, forge), *key))
 
 
 def _refuse_with_repositories(tx: Transaction, project: str, forge: str, refused: str = "") -> None:

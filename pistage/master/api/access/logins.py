@@ -20,6 +20,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.access.authorization import ClientGate
 from pistage.master.access.directory import Directory
 from pistage.master.access.passwords import Passwords, refuse_bad_password
+from pistage.master.api.access.stored_sso import StoredSso, provider_in_use
 from pistage.master.api.declaration import By, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.audit.requests import CLAIMED_USER
@@ -50,6 +51,7 @@ class LoginHandlers(ClientHandlers, kw_only=False):
     gate: ClientGate
     passwords: Passwords
     identity_provider: IdentityProvider | None
+    stored_sso: StoredSso | None = None
 
     async def refuse_until_upgraded(self) -> None:
         """Raise PistageError `unavailable` if any master runs a version that is too old for browser logins.
@@ -91,13 +93,13 @@ class LoginHandlers(ClientHandlers, kw_only=False):
     @Route("GET", "/api/v1/session/options", Permission.PUBLIC, By.THIS_MASTER, answers={200: LoginOptions})
     @summary("Show the login methods and the public projects.")
     async def show_options(self, request: web.Request) -> web.Response:
-        has_token = self.callers.has_token
+        has_token, provider = self.callers.has_token, await provider_in_use(self.identity_provider, self.stored_sso)
         shown: LoginOptions = {
             "needs_login": has_token,
             "takes_passwords": has_token
             and any(one.kind is UserKind.LOCAL for one in self.directory.accounts.values()),
             "takes_cluster_token": has_token and not self.gate.is_cluster_token_revoked,
-            "sso": None if self.identity_provider is None else self.identity_provider.settings.label,
+            "sso": None if provider is None else provider.settings.label,
             "public_projects": sorted(name for name, one in self.directory.projects.items() if one.is_public),
         }
         return http.answer(shown, headers=_NOT_STORED)
@@ -222,10 +224,10 @@ class LoginHandlers(ClientHandlers, kw_only=False):
     async def _log_out_at_provider(self, request: web.Request) -> web.Response:
         """Build the response to a logout, so that the browser's next SSO login needs credentials."""
         response = web.Response(status=204)
-        if self.identity_provider is not None:
+        if (provider := await provider_in_use(self.identity_provider, self.stored_sso)) is not None:
             cookies = LogoutCookies(self.settings.public_url, self.logins.cookie)
             id_token = cookies.id_token_in(request)
-            if id_token is not None and (url := await self.identity_provider.logout_url(id_token)):
+            if id_token is not None and (url := await provider.logout_url(id_token)):
                 response = http.answer(ProviderLogout(logout_url=url), headers=_NOT_STORED)
             cookies.note_logout(response)
         return response

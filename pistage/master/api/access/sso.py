@@ -9,12 +9,13 @@ from typing import TYPE_CHECKING, Final
 from aiohttp import hdrs, web
 from yarl import URL
 
-from pistage.config.services import MasterConfig, SingleSignOn
+from pistage.config.services import MasterConfig
 from pistage.core import limits
 from pistage.core.commands import SyncSsoUser, versions
 from pistage.core.values.text import truncate_end
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
+from pistage.master.api.access.stored_sso import StoredSso, provider_in_use
 from pistage.master.api.declaration import By, Route, summary
 from pistage.master.audit.requests import CLAIMED_USER
 from pistage.master.consensus.clock import MasterClock
@@ -49,6 +50,7 @@ class SsoHandlers(Mutable, kw_only=False):
     logins: Logins
     identity_provider: IdentityProvider | None
     clock: MasterClock
+    stored_sso: StoredSso | None = None
 
     @property
     def _flows(self) -> flows.SsoFlows:
@@ -60,7 +62,7 @@ class SsoHandlers(Mutable, kw_only=False):
 
     async def refuse_unless_ready(self) -> None:
         """Raise PistageError `not_found` if SSO is not configured, or `unavailable` until all masters support it."""
-        self._provider()
+        await self._provider()
         if self.replica.command_version < versions.SINCE[SyncSsoUser]:
             # A new cluster accepts requests shortly before it knows its Raft command version.
             await self.members.until_known()
@@ -88,8 +90,8 @@ class SsoHandlers(Mutable, kw_only=False):
             # The cookie must be set on the callback's host. Redirect only once, because a proxy may hide the host.
             return _redirect(str(URL(self.settings.public_url + _LOGIN_PATH).with_query(next=page, moved=1)))
         secret = flows.secret_for(request.cookies.get(_COOKIE, ""))
-        flow = self._flows.begin(secret, page)
-        response = _redirect(await self._provider().login_url(flow, is_forced=self._logout.has_logged_out(request)))
+        flow, provider = self._flows.begin(secret, page), await self._provider()
+        response = _redirect(await provider.login_url(flow, is_forced=self._logout.has_logged_out(request)))
         public = URL(self.settings.public_url + "/api/v1/sso/")
         response.set_cookie(
             _COOKIE,
@@ -116,31 +118,33 @@ class SsoHandlers(Mutable, kw_only=False):
         "Complete an SSO login. The provider redirects here with ?code= and ?state=; the response sets the cookie."
     )
     async def finish(self, request: web.Request) -> web.Response:
-        provider = self._provider()
+        provider = await self._provider()
         flow = self._flows.resume(request.cookies.get(_COOKIE, ""), request.query.get("state", ""))
         user = await provider.fetch_user(flow, request.query)
-        name = await self._admit(request, provider.settings, user)
+        name = await self._admit(request, provider, user)
         response = _redirect(self.settings.public_url + flow.page)
         self._logout.note_login(response, user.id_token)  # first, because older masters forward only the last cookie
         await self.logins.log_in(request, response, name)
         return response
 
-    async def _admit(self, request: web.Request, settings: SingleSignOn, user: ProviderUser) -> str:
+    async def _admit(self, request: web.Request, provider: IdentityProvider, user: ProviderUser) -> str:
         """Admit a user whom the single sign-on provider has authenticated: update their roles from their groups, and
         return their user name.
 
         Raises PistageError `forbidden` if the user then has no role in the cluster.
         """
+        settings = provider.settings
         async with self.replica.reader.snapshot() as snapshot:
             name = await sso_queries.name_of(snapshot, roles.subject_of(settings, user.subject)) or ""
             free = [one for one in roles.names_for(user) if not await sso_queries.is_taken(snapshot, one)]
         await self.directory.until_current()
         request[CLAIMED_USER] = name
-        command = replace(roles.sync_command(settings, user, self.directory.projects), name=next(iter(free), name))
+        command = roles.sync_command(settings, user, self.directory.projects, ignores_case=provider.is_git_provider)
+        command = replace(command, name=next(iter(free), name))
         if self.replica.command_version < versions.LINKED_ACCOUNTS_SINCE:
             command = replace(command, logins=())
         if user.why_no_groups:
-            self._refuse_if_groups_matter(name, user)
+            self._refuse_if_groups_matter(provider, name, user)
         # Anyone may have an account at the provider, so write to the Raft log only for users who have or gain a role.
         if command.roles or command.is_operator or self._has_role(name):
             if not command.name:
@@ -159,7 +163,7 @@ class SsoHandlers(Mutable, kw_only=False):
             )
         return name
 
-    def _refuse_if_groups_matter(self, name: str, user: ProviderUser) -> None:
+    def _refuse_if_groups_matter(self, provider: IdentityProvider, name: str, user: ProviderUser) -> None:
         """Reject a single sign-on login with unknown groups if the user had groups at the previous login.
 
         Call this when the identity provider did not supply the user's groups. The login is rejected because the stored
@@ -168,7 +172,7 @@ class SsoHandlers(Mutable, kw_only=False):
         account = self.directory.accounts.get(name)
         if account is not None and account.groups:
             hint = "try again later"
-            if self._provider().settings.kind == "oidc":
+            if provider.settings.kind == "oidc" and not provider.is_git_provider:
                 hint += ", or have the provider add groups to the ID token and set sso.userinfo to false"
             raise PistageError(Code.UNAVAILABLE, f"your groups are unknown: {user.why_no_groups}", hint=hint)
         if account is not None:
@@ -178,14 +182,14 @@ class SsoHandlers(Mutable, kw_only=False):
         account = self.directory.accounts.get(name)
         return account is not None and (account.is_operator or bool(account.roles))
 
-    def _provider(self) -> IdentityProvider:
-        if self.identity_provider is None:
+    async def _provider(self) -> IdentityProvider:
+        if (provider := await provider_in_use(self.identity_provider, self.stored_sso)) is None:
             raise PistageError(
                 Code.NOT_FOUND,
                 "single sign-on is not configured on this master",
-                hint="every master needs the settings sso and public_url; a test restore ignores them",
+                hint="masters need public_url, and sso or a Git provider with a login; a test restore ignores them",
             )
-        return self.identity_provider
+        return provider
 
 
 def _no_name(user: ProviderUser) -> PistageError:

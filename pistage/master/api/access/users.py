@@ -37,6 +37,7 @@ from pistage.master.access.authorization import ClientGate
 from pistage.master.access.directory import Directory
 from pistage.master.access.passwords import Passwords
 from pistage.master.api.access.offboarding import DependentTransfer, dependents_response
+from pistage.master.api.access.stored_sso import StoredSso, provider_in_use
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.idempotency import digest_of_request
@@ -67,6 +68,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
     # The following fields have defaults, because programs written against earlier releases do not pass them.
     credentials: Credentials | None = None
     directory: Directory | None = None
+    stored_sso: StoredSso | None = None
 
     @Route("GET", "/api/v1/users", Permission.OPERATOR, By.READ, query="limit cursor", answers={200: PageOf(User)})
     @summary("List users with their roles; ?limit= &cursor=.")
@@ -98,7 +100,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
         command = AddUser(
             name=name,
             user_kind=UserKind(sent.kind),
-            subject=self._subject_in(sent),
+            subject=await self._subject_in(sent),
             is_operator=sent.is_operator,
             owner=owner,
             password=await self._hash_of(request, sent.password),
@@ -175,7 +177,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
     {"account_id"}, the {"login"} or both. For single sign-on, give the user's {"subject"}.""")
     async def link(self, request: web.Request) -> web.Response:
         name, sent = request.match_info["name"], await bodies.read(request, LinkBody, expected=_LINK)
-        provider, account_id = self._account_in(sent)
+        provider, account_id = await self._account_in(sent)
         if not (account_id or sent.login):
             raise PistageError(
                 Code.INVALID, "an account at a Git provider needs an id or a login", hint="give both if you can"
@@ -190,7 +192,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
     {"login"}. Unlinking the {"subject"} removes the user's single sign-on, sessions and roles from SSO groups.""")
     async def unlink(self, request: web.Request) -> web.Response:
         name, sent = request.match_info["name"], await bodies.read(request, LinkBody, expected=_LINK)
-        provider, account_id = self._account_in(sent)
+        provider, account_id = await self._account_in(sent)
         self._refuse_lockout(request)
         await self.replica.propose(UnlinkAccount(user=name, provider=provider, account_id=account_id, login=sent.login))
         return http.answer(_shown(await self._load(name)))
@@ -227,7 +229,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
     async def _hash_of(self, request: web.Request, password: str | None) -> str | None:
         return None if password is None else await self.passwords.hash(password, self.callers.address_of(request))
 
-    def _subject_in(self, sent: UserBody) -> str | None:
+    async def _subject_in(self, sent: UserBody) -> str | None:
         """Validate and return the identity provider's id (the "subject") in a request to create a user.
 
         Return None if the new user does not use single sign-on.
@@ -240,9 +242,9 @@ class UserHandlers(ClientHandlers, kw_only=False):
         if sent.kind != "sso" or sent.subject is None or sent.password is not None:
             hint = "the error page of the user's failed login shows the subject"
             raise PistageError(Code.INVALID, "a user of the kind sso needs a subject, and has no password", hint=hint)
-        return subject_of(self._sso(), sent.subject)
+        return subject_of(await self._sso(), sent.subject)
 
-    def _account_in(self, sent: LinkBody) -> tuple[str, str]:
+    async def _account_in(self, sent: LinkBody) -> tuple[str, str]:
         """Return the external account that a request wants to link to a user, as the URL of a Git or single sign-on
         provider and the account's id there.
         """
@@ -250,12 +252,12 @@ class UserHandlers(ClientHandlers, kw_only=False):
             raise PistageError(
                 Code.INVALID, f"expected {_LINK}", hint="`pistage forge ls` shows the URLs of Git providers"
             )
-        return (checked_url(sent.forge), sent.account_id) if sent.forge else (self._sso().issuer, sent.subject)
+        return (checked_url(sent.forge), sent.account_id) if sent.forge else ((await self._sso()).issuer, sent.subject)
 
-    def _sso(self) -> SingleSignOn:
-        if self.identity_provider is None:
+    async def _sso(self) -> SingleSignOn:
+        if (provider := await provider_in_use(self.identity_provider, self.stored_sso)) is None:
             raise PistageError(Code.CONFLICT, "single sign-on is not configured", hint="set `sso` on every master")
-        return self.identity_provider.settings
+        return provider.settings
 
     async def _load(self, name: str) -> Row:
         async with self.replica.reader.single() as snapshot:

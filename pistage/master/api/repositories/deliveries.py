@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final
 
@@ -32,6 +33,7 @@ from pistage.master.api.triggers.webhook_delivery import (
 )
 from pistage.master.consensus.freshness import until_fresh
 from pistage.master.consensus.replica import Replica
+from pistage.master.repositories.forges.http import ForgeItem
 from pistage.master.repositories.forges.payloads import PUSH_EVENTS, ForgePayload
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.repositories.watcher import Watcher
@@ -39,13 +41,14 @@ from pistage.master.state.queries.repositories import repository_queries
 from pistage.master.state.signals import Signals
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
-from pistage.validation import InvalidValueError
-from pistage.value import Frozen, Mutable
+from pistage.validation import InvalidValueError, Model
+from pistage.value import Frozen, Hidden, Mutable
 
 log = logging.getLogger(__name__)
 
 #: The repository name follows with unescaped slashes, because some proxies reject or decode `%2F`.
 HOOK_PATH: Final = "/hooks/repositories/"
+FORGE_HOOK_PATH: Final = "/hooks/forges/"
 _WAKE_PATH: Final = "/raft/v1/wake"
 _LEADER_WAIT_S: Final = 2.0  # Gitea waits five seconds for a response
 _DUMMY_SECRET: Final = "\0" * 32  # used for unknown repositories, so that timing does not reveal which exist
@@ -55,6 +58,15 @@ _MOVING_ACTIONS: Final = frozenset(
     | {"ready_for_review", "converted_to_draft", "labeled", "unlabeled", "label_updated", "label_cleared"}
 )
 _WORD_CHARS_MAX: Final = 100
+
+
+class _Hook(Frozen):
+    secret: Hidden[str]  # "" if there is no such webhook
+    repository: StoredRepository | None = None  # None for the webhook of an App
+
+
+class _AppEvent(Model):
+    repository: ForgeItem
 
 
 class _Wake(Frozen):
@@ -87,19 +99,20 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
     )
     @summary("Receive a signed webhook from a repository's Git provider, and poll the repository.")
     async def receive(self, request: web.Request) -> web.Response:
-        try:
-            proof = proof_in(request.headers)
-        except PistageError as error:
-            return rejection_response(error)
-        async with self._slots.of(request):
-            body = await http.read_body(
-                request, bytes_max=limits.WEBHOOK_BODY_BYTES_MAX, rate=limits.WEBHOOK_BODY_RATE_MIN_BYTES_S
-            )
-            delivery = delivery_of(request, proof, body)
-            repository = await self._signer(request, delivery) or await self._fresh_signer(request, delivery)
-        if (wake := _wake_of(repository, delivery)) is not None:
-            await self._tell_leader(wake)
-        return web.Response(status=202)
+        return await self._receive(request, self._load_repository_hook)
+
+    @Route(
+        "POST",
+        FORGE_HOOK_PATH + "{name}",
+        Permission.WEBHOOK,
+        By.THIS_MASTER,
+        body={JSON: Any},
+        answers={202: None},
+        changes_nothing=True,
+    )
+    @summary("Receive a signed webhook from a GitHub App, and poll the repository that it names, if it has been added.")
+    async def receive_from_app(self, request: web.Request) -> web.Response:
+        return await self._receive(request, self._load_app_hook)
 
     @Route("POST", _WAKE_PATH, Permission.PEER, By.THIS_MASTER)
     @summary("Poll a repository for which another master has received a webhook.")
@@ -110,36 +123,56 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
         await self._wake(wake)
         return http.answer({})
 
-    async def _signer(self, request: web.Request, delivery: Delivery) -> StoredRepository | None:
-        """Return the repository in the request path if the delivery is signed with its secret, otherwise None."""
-        project = request.query.get("project", DEFAULT_PROJECT)
-        async with self.replica.reader.single() as snapshot:
-            repository = await repository_queries.named(snapshot, project, request.match_info["name"])
+    async def _receive(self, request: web.Request, load: Callable[[str, str], Awaitable[_Hook]]) -> web.Response:
+        project, name = request.query.get("project", DEFAULT_PROJECT), request.match_info["name"]
         try:
-            secret = "" if repository is None else (await self.remotes.credentials_of(repository)).hook_secret
+            proof = proof_in(request.headers)
         except PistageError as error:
-            log.error("cannot verify the signature of a webhook delivery: %s", error)
-            message = "this master cannot check signatures now; its log has the reason"
-            raise PistageError(Code.UNAVAILABLE, message) from None
-        is_signed = await asyncio.to_thread(delivery.is_proven_by, secret or _DUMMY_SECRET)
-        return repository if secret and is_signed else None
+            return rejection_response(error)
+        async with self._slots.of(request):
+            body = await http.read_body(
+                request, bytes_max=limits.WEBHOOK_BODY_BYTES_MAX, rate=limits.WEBHOOK_BODY_RATE_MIN_BYTES_S
+            )
+            delivery = delivery_of(request, proof, body)
+            if (hook := await _signer(delivery, load(project, name))) is None:
+                await self._catch_up()
+                if (hook := await _signer(delivery, load(project, name))) is None:
+                    raise wrong_signature()
+            repositories = [hook.repository] if hook.repository else await self._load_named(project, name, delivery)
+        for wake in filter(None, (_wake_of(one, delivery) for one in repositories)):
+            await self._tell_leader(wake)
+        return web.Response(status=202)
 
-    async def _fresh_signer(self, request: web.Request, delivery: Delivery) -> StoredRepository:
-        """Catch up with the leader, then check the signature of a Git provider's webhook request again.
+    async def _load_repository_hook(self, project: str, name: str) -> _Hook:
+        async with self.replica.reader.single() as snapshot:
+            repository = await repository_queries.named(snapshot, project, name)
+        secret = "" if repository is None else (await self.remotes.credentials_of(repository)).hook_secret
+        return _Hook(secret=secret, repository=repository)
 
-        Return the repository whose secret signed the request.
+    async def _load_app_hook(self, project: str, name: str) -> _Hook:
+        try:
+            return _Hook(secret=(await self.remotes.load_forge(project, name)).credentials.hook_secret)
+        except PistageError as error:
+            if error.code is not Code.NOT_FOUND:
+                raise
+            return _Hook(secret="")
 
-        The second check is needed because the provider's test request can arrive before this master has learned of a
-        newly added repository.
-        """
+    async def _load_named(self, project: str, forge: str, delivery: Delivery) -> list[StoredRepository]:
+        """Return the repositories that an App's delivery is about. Its installations have events without one."""
+        try:
+            about = await asyncio.to_thread(_AppEvent.model_validate_json, delivery.body)
+        except InvalidValueError:
+            return []
+        async with self.replica.reader.single() as snapshot:
+            return await repository_queries.with_forge_id(snapshot, project, forge, str(about.repository.id))
+
+    async def _catch_up(self) -> None:
+        """Catch up with the leader: a test delivery can arrive before this master has learned of a new secret."""
         try:
             async with asyncio.timeout(_LEADER_WAIT_S):
                 await until_fresh(self.replica)
         except (TimeoutError, PistageError):
             raise no_leader("the signature cannot be checked without a leader") from None
-        if (repository := await self._signer(request, delivery)) is None:
-            raise wrong_signature()
-        return repository
 
     async def _tell_leader(self, wake: _Wake) -> None:
         with suppress(TimeoutError, PistageError):
@@ -160,6 +193,18 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
         finally:
             self.delivery_signals.wake(wake.repository_id)
             self.watcher.wake(wake.repository_id, wake.cause, wake.sender)
+
+
+async def _signer(delivery: Delivery, loading: Awaitable[_Hook]) -> _Hook | None:
+    """Return the webhook that `loading` finds if the delivery is signed with its secret, otherwise None."""
+    try:
+        hook = await loading
+    except PistageError as error:
+        log.error("cannot verify the signature of a webhook delivery: %s", error)
+        message = "this master cannot check signatures now; its log has the reason"
+        raise PistageError(Code.UNAVAILABLE, message) from None
+    is_signed = await asyncio.to_thread(delivery.is_proven_by, hook.secret or _DUMMY_SECRET)
+    return hook if hook.secret and is_signed else None
 
 
 def _wake_of(repository: StoredRepository, delivery: Delivery) -> _Wake | None:

@@ -2,37 +2,48 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from sqlite3 import Row
 from typing import Final
-from urllib.parse import urlsplit
 
 from aiohttp import web
 
 from pistage import wire
 from pistage.api_types.forges import AddedForge, ListedForge
-from pistage.api_types.requests.forges import ForgeBody
-from pistage.config.addresses import is_loopback
+from pistage.api_types.requests.forges import ForgeBody, ForgeLoginBody
+from pistage.config.services import MasterConfig
 from pistage.core import codec
-from pistage.core.commands import DeleteForge, PutForge, versions
-from pistage.core.plans.secrets import SECRET_OF_FORGE
+from pistage.core.access import RESERVED_NAMES
+from pistage.core.commands import DeleteForge, versions
 from pistage.core.repositories.addresses import check_name, checked_url
 from pistage.core.repositories.settings import Forge, ForgeKind
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import paginated_response
+from pistage.master.api.repositories.forge_store import (
+    ForgeStore,
+    plain_http_warnings,
+    with_login,
+)
+from pistage.master.api.repositories.setup_locks import SetupLocks
 from pistage.master.repositories.forge_monitor import expiry_warnings, with_expiries
-from pistage.master.repositories.forges.interface import ForgeCredentials
+from pistage.master.repositories.forges.http import ForgeRefusalError
+from pistage.master.repositories.forges.interface import ForgeApi, ForgeCredentials, RateLimitedError
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.secrets.store import SecretStore
+from pistage.master.sso.flows import CALLBACK_PATH
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.access import account_queries
 from pistage.master.state.queries.repositories import forge_queries
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
+from pistage.value import field, replace
 
+_SCOPES_S = 5.0
 _EXPECTED: Final = '{"kind": "gitea", "url": "https://git.example.org", "token": text}'
 
 
@@ -41,6 +52,12 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
 
     secrets: SecretStore
     remotes: Remotes
+    setup_locks: SetupLocks = field(default_factory=SetupLocks)
+    settings: MasterConfig = field(default_factory=MasterConfig)
+
+    @property
+    def _store(self) -> ForgeStore:
+        return ForgeStore(self.replica, self.callers, self.secrets, self.setup_locks, self.settings)
 
     @Route(
         "GET", "/api/v1/forges", Permission.VIEWER, By.READ, query="limit cursor", answers={200: PageOf(ListedForge)}
@@ -59,38 +76,94 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
         answers={201: AddedForge, 200: AddedForge},
     )
     @summary("""Add a Git provider to ?project=, or replace it, if the provider accepts the credentials: {"kind",
-    "url", "token" or "app_id" and "app_key", "clone_token", "authority"}.""")
+    "url", "token" or "app_id" and "app_key", "clone_token", "authority", "login"}. On Gitea, {"username",
+    "password"} create the tokens and the OAuth application.""")
     async def put(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         check_name(name, "a Git provider")
-        forge, credentials = _forge_in(await bodies.read(request, ForgeBody, expected=_EXPECTED))
+        forge, credentials = _forge_in(sent := await bodies.read(request, ForgeBody, expected=_EXPECTED))
         own = request.headers.get("Authorization", "").partition(" ")[2]
         if own and own in {credentials.token, credentials.clone_token}:
             raise PistageError(
                 Code.INVALID, "that is your token for this cluster", hint="give the Git provider's token"
             )
-        self.secrets.refuse_unless_ready(since=versions.REPOSITORIES_SINCE)
-        async with provider_errors_as_conflict():
-            await (api := self.remotes.api_of(forge, credentials)).check()
-        dated = await with_expiries(forge, api, credentials, self.replica.now_ms())
-        forge = dated if self.replica.command_version >= versions.TOKEN_EXPIRY_SINCE else forge
-        async with self.secrets.sealing(project, SECRET_OF_FORGE + name) as seal:
-            if seal is None:
-                raise key_not_shared_error()
-            sealed, new_key = seal(codec.to_json(ForgeCredentials, credentials).encode())
-            owner = self.callers.owner_of(request)
-            command = PutForge(project=project, owner=owner, name=name, forge=forge, sealed=sealed, new_key=new_key)
-            is_new = bool((await self.replica.propose(command)).value["is_new"])
+        store, login = self._store, sent.login
+        store.refuse_unless_ready(
+            versions.PROVIDER_SETUP_SINCE if login and login.groups else versions.REPOSITORIES_SINCE
+        )
+        async with store.locks.forges:
+            await store.refuse_bad_login(project, name, forge.url, login.groups if login else None)
+            async with provider_errors_as_conflict():
+                if sent.password:
+                    credentials, login = await self._create_at_gitea(forge, sent)
+                await (api := self.remotes.api_of(forge, credentials)).check()
+            dated = await with_expiries(forge, api, credentials, self.replica.now_ms())
+            forge = dated if self.replica.command_version >= versions.TOKEN_EXPIRY_SINCE else forge
+            if (known := await store.load(project, name)) and (known.kind, known.url) == (forge.kind, forge.url):
+                forge, credentials = await self._with_kept(project, name, known, forge, credentials)
+            if login is not None:
+                forge, credentials = with_login(forge, credentials, login)
+            is_new = await store.put(request, project, name, forge, credentials)
         warnings = plain_http_warnings(forge.url) + expiry_warnings(name, dated, self.replica.now_ms())
-        added = AddedForge(name=name, is_new=is_new, warnings=warnings)
+        if known and known.hook_url and not forge.hook_url:
+            warnings.append("the App's webhook is out of use: repeat `pistage repo add` for each repository")
+        added = AddedForge(name=name, is_new=is_new, warnings=warnings + await _scope_warnings(api, credentials))
         return http.answer(added, status=201 if is_new else 200)
+
+    @Route(
+        "PUT",
+        "/api/v1/forges/{name}/login",
+        Permission.OPERATOR,
+        By.LEADER,
+        query="project",
+        body=ForgeLoginBody,
+        answers={204: None},
+    )
+    @summary("""Let users log in with a Git provider: {"groups"} maps organizations and teams to roles in ?project=, and
+    turns the login off if empty; {"client_id", "client_secret"} replace the OAuth application.""")
+    async def put_login(self, request: web.Request) -> web.Response:
+        project, name, store = self.callers.project_of(request), request.match_info["name"], self._store
+        sent = await bodies.read(request, ForgeLoginBody, expected='{"groups": {"shop": "editor"}}')
+        store.refuse_unless_ready()
+        async with store.locks.forges:
+            known = await self.remotes.load_forge(project, name)
+            await store.refuse_bad_login(project, name, known.settings.url, sent.groups)
+            await store.put(request, project, name, *with_login(known.settings, known.credentials, sent))
+        return web.Response(status=204)
 
     @Route("DELETE", "/api/v1/forges/{name}", Permission.OPERATOR, By.LEADER, query="project", answers={204: None})
     @summary("Remove a Git provider of ?project= and its credentials; refused while it has repositories.")
     async def delete(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
-        await self.replica.propose(DeleteForge(project=project, name=name))
+        async with self.setup_locks.forges:
+            await self.replica.propose(DeleteForge(project=project, name=name))
         return web.Response(status=204)
+
+    async def _create_at_gitea(self, forge: Forge, sent: ForgeBody) -> tuple[ForgeCredentials, ForgeLoginBody | None]:
+        from pistage.master.repositories.forges.gitea_account import GiteaAccount  # noqa: PLC0415 - rarely needed
+
+        account, login = GiteaAccount(self.remotes.session, forge, sent.username, sent.password), sent.login
+        credentials = await account.create_tokens()
+        if login and login.groups and not login.client_id:
+            client_id, secret = await account.create_application(self.settings.public_url + CALLBACK_PATH)
+            login = replace(login, client_id=client_id, client_secret=secret)
+        return credentials, login
+
+    async def _with_kept(
+        self, project: str, name: str, known: Forge, forge: Forge, credentials: ForgeCredentials
+    ) -> tuple[Forge, ForgeCredentials]:
+        """Add what new credentials do not replace: the patterns, the login, and the webhook of the same App."""
+        forge = replace(forge, followed=known.followed, removed_ids=known.removed_ids)
+        with suppress(PistageError):  # credentials whose cluster key is lost must be replaceable
+            stored = (await self.remotes.load_forge(project, name)).credentials
+            forge, credentials = (
+                replace(forge, login=known.login),
+                replace(credentials, client_secret=stored.client_secret),
+            )
+            if forge.app_id == known.app_id:
+                forge = replace(forge, install_url=known.install_url, hook_url=known.hook_url)
+                credentials = replace(credentials, hook_secret=stored.hook_secret)
+        return forge, credentials
 
 
 @asynccontextmanager
@@ -104,45 +177,55 @@ async def provider_errors_as_conflict() -> AsyncIterator[None]:
     except PistageError as error:
         if error.code is not Code.UNAVAILABLE:
             raise
-        raise PistageError(Code.CONFLICT, error.message, hint=error.hint) from None
+        details: dict[str, object] = {"wait_s": error.wait_s} if isinstance(error, RateLimitedError) else {}
+        raise PistageError(Code.CONFLICT, error.message, hint=error.hint, details=details) from None
 
 
-def key_not_shared_error() -> PistageError:
-    """Build the error for a request to store credentials while some master may lack the cluster key that would encrypt
-    them.
-    """
-    return PistageError(
-        Code.UNAVAILABLE,
-        "not every master is known to have the first key of cluster_key_file, which encrypts credentials",
-        hint="copy the file to all of them, restart them, and check `pistage cluster status`",
-    )
+async def why_not_followed(snapshot: Snapshot, owner: str) -> str:
+    """Return why the patterns of a provider that `owner` last changed add no repositories, or "" if they do."""
+    user = await account_queries.user(snapshot, owner)
+    if owner in RESERVED_NAMES or (user and (user["is_operator"] or user["is_operator_by_group"])):
+        return ""
+    return f"no new repositories are added, because {owner} is not a cluster administrator: repeat `repo add --follow`"
 
 
-def plain_http_warnings(url: str) -> list[str]:
-    """Return a warning if credentials sent to `url` would cross the network without TLS."""
-    parts = urlsplit(url)
-    is_open = parts.scheme == "http" and not is_loopback(parts.hostname or "")
-    return [f"{url} has no TLS: anyone on the network can read the credentials"] if is_open else []
+async def _scope_warnings(api: ForgeApi, credentials: ForgeCredentials) -> list[str]:
+    """Warn of a token that may do too little, and of a clone token that is wrong or may do too much."""
+    warnings = []
+    with suppress(PistageError, TimeoutError):  # older servers do not report scopes
+        async with asyncio.timeout(_SCOPES_S):
+            if credentials.token and await api.fetch_may_write(credentials.token) is False:
+                warnings.append("the token cannot write, so Pistage can neither post statuses nor create webhooks")
+            try:
+                if credentials.clone_token and await api.fetch_may_write(credentials.clone_token):
+                    warnings.append("the clone token can write, and agents get it: replace it with a read-only one")
+            except ForgeRefusalError as refusal:
+                warnings += [f"the clone token was rejected: {refusal.message}"] if refusal.status == 401 else []
+    return warnings
 
 
 def _forge_in(sent: ForgeBody) -> tuple[Forge, ForgeCredentials]:
     kind, is_app = ForgeKind(sent.kind), bool(sent.app_id or sent.app_key)
     if is_app and kind is not ForgeKind.GITHUB:
         raise PistageError(Code.INVALID, "only GitHub has Apps", hint="give a token")
-    if is_app == bool(sent.token) or bool(sent.app_id) != bool(sent.app_key):
+    if sent.username or sent.password:
+        if kind is not ForgeKind.GITEA or not (sent.username and sent.password) or sent.token or sent.clone_token:
+            raise PistageError(Code.INVALID, "expected either tokens, or on Gitea a user name and a password")
+    elif is_app == bool(sent.token) or bool(sent.app_id) != bool(sent.app_key):
         raise PistageError(Code.INVALID, "expected either a token, or the id and the key of a GitHub App")
     forge = Forge(
         kind=kind,
         url=checked_url(sent.url),
         authority=sent.authority,
         app_id=sent.app_id,
-        has_clone_token=bool(sent.clone_token),
+        has_clone_token=bool(sent.clone_token or sent.password),
     )
     return forge, ForgeCredentials(token=sent.token, app_key=sent.app_key, clone_token=sent.clone_token)
 
 
-async def _listed(_: Snapshot, row: Row) -> ListedForge:
+async def _listed(snapshot: Snapshot, row: Row) -> ListedForge:
     forge: Forge = codec.from_json(Forge, row["spec"])
+    paused = await why_not_followed(snapshot, row["owner"]) if forge.followed else ""
     return {
         "name": row["name"],
         "kind": forge.kind,
@@ -151,7 +234,12 @@ async def _listed(_: Snapshot, row: Row) -> ListedForge:
         "has_clone_token": forge.has_clone_token,
         "token_expires_at": rfc3339(forge.token_expires_at or None),
         "clone_token_expires_at": rfc3339(forge.clone_token_expires_at or None),
-        "warnings": expiry_warnings(row["name"], forge, wire.now_ms()),
+        "warnings": expiry_warnings(row["name"], forge, wire.now_ms()) + ([paused] if paused else []),
+        "install_url": forge.install_url or None,
+        "authority": forge.authority,
+        "client_id": forge.login.client_id if forge.login else None,
+        "groups": dict(forge.login.groups) if forge.login else {},
+        "followed": [one.pattern for one in forge.followed],
         "repositories": row["repositories"],
         "owner": row["owner"],
         "at": rfc3339(row["at"]),

@@ -10,6 +10,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.api.masters import Masters
 from pistage.master.api.repositories.deliveries import HOOK_PATH
 from pistage.master.repositories.forges.interface import ForgeRepository
+from pistage.master.repositories.remotes import RegisteredForge
 from pistage.master.web import http
 from pistage.value import Frozen
 
@@ -96,3 +97,20 @@ class ForgeHook(Frozen):
         if self.url.startswith("https:"):
             hints.append(_TRUST_HINT)
         return {"problem": problem, "hint": "; ".join(hints)}
+
+
+async def fetch_app_hook(forge: RegisteredForge) -> AddedHook:
+    """Return the status of the webhook that serves all repositories of a GitHub App."""
+    from pistage.master.repositories.forges.github import GitHubApi  # noqa: PLC0415 - imported on first use
+
+    assert isinstance(forge.api, GitHubApi)
+    problem = await forge.api.fetch_delivery_problem()
+    hint = problem and "GitHub must reach this URL and trust its certificate; see Advanced in the App's settings"
+    return AddedHook(
+        url=forge.settings.hook_url,
+        is_public_url=True,
+        is_made=True,
+        has_arrived=not problem,
+        problem=problem,
+        hint=hint,
+    )

@@ -12,7 +12,6 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from itertools import filterfalse
 from typing import Any, Final
-from weakref import WeakValueDictionary
 
 from aiohttp import web
 
@@ -34,12 +33,15 @@ from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, Route, summary
 from pistage.master.api.masters import Masters
-from pistage.master.api.repositories.forges import (
+from pistage.master.api.repositories.forge_store import (
     key_not_shared_error,
     plain_http_warnings,
+)
+from pistage.master.api.repositories.forges import (
     provider_errors_as_conflict,
 )
-from pistage.master.api.repositories.hooks import ForgeHook
+from pistage.master.api.repositories.hooks import ForgeHook, fetch_app_hook
+from pistage.master.api.repositories.setup_locks import SetupLocks
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning.commits import lint_file
 from pistage.master.planning.planner import Planner, finding_view
@@ -57,7 +59,7 @@ from pistage.master.state.queries.repositories import repository_queries
 from pistage.master.state.signals import Signals
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
-from pistage.value import Frozen, Mutable, replace
+from pistage.value import Frozen, Mutable, field, replace
 
 _REF_PATTERN_KEYS: Final = ("untrusted_branches", "token_branches", "token_tags")
 _EXPECTED: Final = '{"forge": name, "path": "shop/prices"} or {"url": "https://example.org/tools.git"}'
@@ -68,7 +70,9 @@ _ANSWER_S = 40.0  # timeout of the whole request; an unfinished read continues i
 _REMOVAL_S = 5.0  # timeout for removing a webhook
 
 
-class _Addition(Frozen):
+class RepositoryAddition(Frozen):
+    """A request to add or update a repository, with the one that is stored under its name."""
+
     project: str
     name: str
     owner: str
@@ -140,9 +144,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
     remotes: Remotes
     watcher: Watcher
     delivery_signals: Signals
-
-    def __post_init__(self) -> None:
-        self._changing: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
+    setup_locks: SetupLocks = field(default_factory=SetupLocks)
 
     @Route(
         "PUT",
@@ -160,16 +162,14 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
     async def put(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         check_name(name, "a repository", has_slashes=True)
-        sent = await bodies.read(request, RepositoryBody, expected=_EXPECTED)
-        _refuse_unless_one(sent)
-        _refuse_bad_marks(sent)
+        sent = await read_repository_body(request)
         if sent.url:
             self.callers.require(request, Permission.OPERATOR)
         until = asyncio.get_running_loop().time() + _ANSWER_S
         if (known := await self._load(project, name)) is not None and not sent.move:
             await self.watcher.refresh(known.id)  # checks whether it is gone from its old URL
-        async with self._alone_with(project, name) as known:
-            addition = _Addition(
+        async with self.alone_with(project, name) as known:
+            addition = RepositoryAddition(
                 project=project,
                 name=name,
                 owner=self.callers.owner_of(request),
@@ -177,7 +177,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
                 sent=sent,
                 known=known,
             )
-            added = await (self._add_by_url(addition) if sent.url else self._add_at_forge(addition))
+            added = await (self._add_by_url(addition) if sent.url else self.add_at_forge(addition))
             repository = await self._load(project, name)
         if repository is None:
             raise PistageError(Code.NOT_FOUND, "the repository was removed with its project just now")
@@ -195,7 +195,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
     @summary("Remove a repository and its webhook, even if its Git provider does not respond. Its runs remain.")
     async def delete(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
-        async with self._alone_with(project, name) as known:
+        async with self.alone_with(project, name) as known:
             warnings = [] if known is None else await self._remove_hook(known)
             await self.replica.propose(DeleteRepository(project=project, name=name))
         return http.answer(RemovedRepository(warnings=warnings))
@@ -213,27 +213,26 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
     async def renew(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         sent = await bodies.read(request, RenewalBody, expected='{"branch": "main"}')
-        async with self._alone_with(project, name) as known:
+        async with self.alone_with(project, name) as known:
             if known is None:
                 raise PistageError(Code.NOT_FOUND, f"no repository {name[:100]!r}", hint="pistage repo ls lists them")
             await self.replica.propose(RenewBranch(repository_id=known.id, branch=sent.branch))
         return http.answer(RenewedBranch(repository=name, branch=sent.branch))
 
     @asynccontextmanager
-    async def _alone_with(self, project: str, name: str) -> AsyncIterator[StoredRepository | None]:
+    async def alone_with(self, project: str, name: str) -> AsyncIterator[StoredRepository | None]:
         """Serialize changes to one repository: hold its lock during the block, and yield the stored repository or None.
 
         Without the lock, concurrent requests would create two webhooks at the Git provider.
         """
-        lock = self._changing.setdefault((project, name), asyncio.Lock())
-        async with lock:
+        async with self.setup_locks.of_repository(project, name):
             yield await self._load(project, name)
 
     async def _load(self, project: str, name: str) -> StoredRepository | None:
         async with self.replica.reader.single() as snapshot:
             return await repository_queries.named(snapshot, project, name)
 
-    async def _add_by_url(self, addition: _Addition) -> AddedRepository:
+    async def _add_by_url(self, addition: RepositoryAddition) -> AddedRepository:
         sent, known = addition.sent, addition.known
         forge_ssl_context(sent.authority)
         settings = Repository(
@@ -246,7 +245,8 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         warnings = plain_http_warnings(settings.url) if sent.password else []
         return {"hook": None, "warnings": warnings + ([] if known is None else await self._remove_hook(known))}
 
-    async def _add_at_forge(self, addition: _Addition) -> AddedRepository:
+    async def add_at_forge(self, addition: RepositoryAddition) -> AddedRepository:
+        """Store a repository of a Git provider, with a tested webhook. Call this inside `alone_with`."""
         sent, known = addition.sent, addition.known
         forge = await self.remotes.load_forge(addition.project, sent.forge)
         path = checked_path(sent.path, forge.settings.kind)
@@ -270,17 +270,24 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             [] if access.may_post else ["the Git provider's token has no write access, so commits get no statuses"]
         )
         warnings += [access.warning] if access.warning else []
+        if addition.with_marks(settings).has_comments and not access.may_comment:
+            warnings.append("pull requests get no comments until the App has write access to Pull requests")
         warnings += expiry_warnings(sent.forge, forge.settings, self.replica.now_ms())
         addition = replace(addition, forge_id=access.id)
         if known is not None and addition.is_other_at(settings.url):
             warnings += await self._give_up(known, is_asked_for=bool(sent.move), is_elsewhere=is_move)
             addition, known = replace(addition, known=None), None
-        if sent.poll_s is None:
+        hook = None
+        if sent.poll_s is None and forge.settings.hook_url:
+            async with _asking(at_forge):
+                hook = await fetch_app_hook(forge)
+            settings = settings if hook["has_arrived"] else replace(settings, poll_s=_POLL_S)
+        elif sent.poll_s is None:
             warnings += await self._remove_hook(known) if known is not None and is_move and not known.is_lost else []
             hook = await self._add_with_hook(addition, settings, at_forge, can_test=access.can_test)
             return {"hook": hook, "warnings": warnings}
         await self._store(addition, settings, RepositoryCredentials())
-        return {"hook": None, "warnings": warnings + ([] if known is None else await self._remove_hook(known))}
+        return {"hook": hook, "warnings": warnings + ([] if known is None else await self._remove_hook(known))}
 
     async def _give_up(self, known: StoredRepository, *, is_asked_for: bool, is_elsewhere: bool) -> list[str]:
         """Delete the stored repository `known`, so that a different repository can be added under its name.
@@ -299,7 +306,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         ]
 
     async def _add_with_hook(
-        self, addition: _Addition, settings: Repository, at_forge: ForgeRepository, *, can_test: bool
+        self, addition: RepositoryAddition, settings: Repository, at_forge: ForgeRepository, *, can_test: bool
     ) -> AddedHook:
         # If the repository moves to a new URL, ignore its stored webhook id, which would refer to an unrelated webhook
         # there.
@@ -318,7 +325,9 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             await self._store(addition, replace(hooked, poll_s=_POLL_S), credentials)
         return shown
 
-    async def _store(self, addition: _Addition, settings: Repository, credentials: RepositoryCredentials | None) -> str:
+    async def _store(
+        self, addition: RepositoryAddition, settings: Repository, credentials: RepositoryCredentials | None
+    ) -> str:
         """Add or update a repository in the cluster state, and return its id.
 
         If `credentials` is None, the repository's existing credentials stay unchanged.
@@ -386,6 +395,14 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             )
             files.append({"path": path, "findings": [finding_view(one) for one in found.findings]})
         return {"problem": "", "branch": commit.git.default_branch, "files": files}
+
+
+async def read_repository_body(request: web.Request) -> RepositoryBody:
+    """Read and validate the settings of a repository."""
+    sent = await bodies.read(request, RepositoryBody, expected=_EXPECTED)
+    _refuse_unless_one(sent)
+    _refuse_bad_marks(sent)
+    return sent
 
 
 @asynccontextmanager

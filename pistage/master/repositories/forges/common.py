@@ -22,6 +22,7 @@ from pistage.master.repositories.forges.interface import (
     PostedComment,
     PullRequestState,
 )
+from pistage.master.repositories.forges.locations import LocatedRepository
 from pistage.validation import AlternativeKeys, Model
 from pistage.value import replace
 
@@ -135,12 +136,6 @@ class ListedPull(ClosedPull):
         )
 
 
-class _Located(ForgeItem):
-    path: Annotated[str, AlternativeKeys(("full_name", "path_with_namespace"))] = ""
-    marked_for_deletion_on: str | None = None  # GitLab's
-    marked_for_deletion_at: str | None = None  # its former name
-
-
 class _Branch(Model):
     protected: bool
 
@@ -202,11 +197,12 @@ class RestRepository:
 
     async def fetch_location(self, forge_id: str = "") -> ForgeLocation:
         if forge_id:
-            found = await self._http.fetch(_Located, f"{self._BY_ID}/{forge_id}", await self._token_for_id(forge_id))
+            found = await self._http.fetch(
+                LocatedRepository, f"{self._BY_ID}/{forge_id}", await self._token_for_id(forge_id)
+            )
         else:
-            found = await self._http.fetch(_Located, self._path, await self._token())
-        is_marked = bool(found.marked_for_deletion_on or found.marked_for_deletion_at)
-        return ForgeLocation(id=str(found.id), path=found.path, is_marked_for_deletion=is_marked)
+            found = await self._http.fetch(LocatedRepository, self._path, await self._token())
+        return found.location
 
     async def fetch_is_private(self) -> bool:
         found = await self._http.fetch(_Visibility, self._path, await self._token())

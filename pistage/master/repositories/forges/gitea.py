@@ -28,10 +28,12 @@ from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeR
 from pistage.master.repositories.forges.interface import (
     ForgeAccess,
     ForgeCredentials,
+    ForgeLocation,
     ForgeRepository,
     MergedPullRequest,
     OpenPullRequest,
 )
+from pistage.master.repositories.forges.locations import fetch_wrapped_locations
 from pistage.validation import InvalidValueError, Model
 from pistage.value import field, replace
 
@@ -127,6 +129,22 @@ class GiteaApi:
     async def fetch_expiry(self, token: str) -> datetime | None:
         """Return None, because Gitea reports no expiry of a token."""
         return None
+
+    async def fetch_may_write(self, token: str) -> bool | None:
+        """Send an empty request, whose scope Gitea checks before it rejects the body. No route reports the scopes."""
+        try:
+            await self._http.send("POST", "/repos/migrate", token, {})
+        except ForgeRefusalError as refusal:
+            if refusal.status not in {403, 422}:
+                raise
+            return refusal.status == 422
+        return None
+
+    async def fetch_repositories(self) -> Sequence[ForgeLocation]:
+        path, token = "/repos/search?sort=id&limit=50", self._credentials.token
+        with suppress(ForgeRefusalError):  # without the scope read:user, the list has every public repository too
+            path += f"&uid={(await self._http.fetch(ForgeItem, '/user', token)).id}"
+        return await fetch_wrapped_locations(self._http, path, token)
 
     def repository(self, path: str) -> ForgeRepository:
         return _Repository(self._http, f"/repos/{path}", f"{self._url}/{path}", self._credentials)

@@ -23,7 +23,14 @@ from pistage.master.repositories.forges.common import (
     status_text,
 )
 from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem
-from pistage.master.repositories.forges.interface import ForgeAccess, ForgeCredentials, ForgeRepository, OpenPullRequest
+from pistage.master.repositories.forges.interface import (
+    ForgeAccess,
+    ForgeCredentials,
+    ForgeLocation,
+    ForgeRepository,
+    OpenPullRequest,
+)
+from pistage.master.repositories.forges.locations import fetch_locations
 from pistage.master.repositories.forges.request_queue import RequestQueue
 from pistage.validation import Model
 
@@ -38,7 +45,7 @@ _STATES: Final = {
     StatusState.CANCELLED: "error",
 }
 #: Version 2026-03-10 lacks `merge_commit_sha`, and most releases of GitHub Enterprise Server have only this version.
-_VERSION: Final = {"X-GitHub-Api-Version": "2022-11-28"}
+API_VERSION: Final = {"X-GitHub-Api-Version": "2022-11-28"}
 _EVENTS: Final = ("push", "pull_request")  # `push` also covers tags and deletions
 
 
@@ -92,7 +99,7 @@ class GitHubApi:
 
     def __init__(self, session: aiohttp.ClientSession, forge: Forge, credentials: ForgeCredentials) -> None:
         self._http = ForgeHttp(
-            session, api_url_of(forge.url), forge.authority, headers=_VERSION, is_unchanged_free=True
+            session, api_url_of(forge.url), forge.authority, headers=API_VERSION, is_unchanged_free=True
         )
         self._url, self._credentials = forge.url, credentials
         self._app: GitHubApp | None = None
@@ -121,6 +128,22 @@ class GitHubApi:
         except ValueError:
             return None
 
+    async def fetch_may_write(self, token: str) -> bool | None:
+        """Read the scopes of a classic token. GitHub reports none for a fine-grained one."""
+        http = self._http if token == self._credentials.token else self._http.with_own_limit()
+        scopes = (await http.fetch_header("X-OAuth-Scopes", "/user", token)).replace(",", " ").split()
+        return bool({"repo", "public_repo", "repo:status"}.intersection(scopes)) if scopes else None
+
+    async def fetch_repositories(self) -> Sequence[ForgeLocation]:
+        if self._app is None:
+            return await fetch_locations(self._http, "/user/repos?per_page=100", self._credentials.token)
+        return await self._app.fetch_repositories(self._by_owner)
+
+    async def fetch_delivery_problem(self) -> str:
+        """Return why the latest delivery of the App's own webhook failed, or "" if it arrived."""
+        assert self._app is not None
+        return await self._app.fetch_delivery_problem()
+
     def repository(self, path: str) -> ForgeRepository:
         # A GitHub App has a separate rate limit per installation, and each account has one installation.
         http = self._http if self._app is None else self._by_owner[path.partition("/")[0].lower()]
@@ -148,7 +171,10 @@ class _Repository(RestRepository):
             may_post = await self._app.may_post(self._name)
         else:
             may_post = about.permissions is None or about.permissions.push
-        return ForgeAccess(may_post=may_post, can_test=True, id=str(about.id), path=about.full_name)
+        may_comment = self._app is None or await self._app.may_post(self._name, "pull_requests")
+        return ForgeAccess(
+            may_post=may_post, may_comment=may_comment, can_test=True, id=str(about.id), path=about.full_name
+        )
 
     async def fetch_pushes(self, pages: int) -> Sequence[Push]:
         """Return recent pushes to branches, from the first page only.

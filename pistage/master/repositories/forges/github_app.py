@@ -16,7 +16,10 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from msgspec import Meta
 
 from pistage.errors import Code, PistageError
+from pistage.master.repositories.forges.common import ForgeUser
 from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeRefusalError
+from pistage.master.repositories.forges.interface import ForgeLocation
+from pistage.master.repositories.forges.locations import fetch_wrapped_locations
 from pistage.validation import Model
 from pistage.value import Frozen, Hidden, field, replace
 
@@ -27,6 +30,7 @@ _RENEWAL_PAUSE_S: Final = 60.0  # after a renewal failed
 # Allowance for clock drift. GitHub rejects a JWT that is issued in the future or expires in over ten minutes.
 _DRIFT_S: Final = 60
 _JWT_S: Final = 5 * 60
+_INSTALLATIONS_MAX: Final = 100
 _KEY_BITS_MIN: Final = 2048
 
 
@@ -49,6 +53,17 @@ class _App(Model):
     slug: str
 
 
+class _Installation(ForgeItem):
+    account: ForgeUser | None = None
+    suspended_at: str | None = None
+
+
+class _Delivery(ForgeItem):
+    delivered_at: datetime
+    status: str
+    status_code: int
+
+
 class GitHubApp:
     """Fetches and caches the installation tokens of a GitHub App.
 
@@ -68,6 +83,24 @@ class GitHubApp:
         """Return the login under which the App writes comments."""
         return f"{(await http.fetch(_App, '/app', self._jwt())).slug}[bot]"
 
+    async def fetch_repositories(self, clients: Mapping[str, ForgeHttp]) -> list[ForgeLocation]:
+        """Return the repositories of all installations. `clients` has the HTTP client of each lowercase account."""
+        found, path = list[ForgeLocation](), "/app/installations?per_page=100"
+        for one in await self._http.fetch_all(_Installation, path, self._jwt(), per_page=100, most=_INSTALLATIONS_MAX):
+            if one.account and one.account.login and not one.suspended_at:
+                where, scope = f"/app/installations/{one.id}/access_tokens", {"permissions": {"metadata": "read"}}
+                token = (await self._http.fetch(_Token, where, self._jwt(), scope)).token
+                http = clients[one.account.login.lower()]
+                found += await fetch_wrapped_locations(http, "/installation/repositories?per_page=100", token)
+        return found
+
+    async def fetch_delivery_problem(self) -> str:
+        """Return why the latest delivery of the App's webhook failed, or "". GitHub cannot send it a test."""
+        listed = await self._http.fetch(list[_Delivery], "/app/hook/deliveries", self._jwt())
+        if (last := max(listed, key=lambda one: (one.delivered_at, one.id), default=None)) is None:
+            return "GitHub lists no recent delivery"
+        return "" if 200 <= last.status_code < 300 else f"the latest delivery has failed: {last.status[:200]!r}"
+
     async def fetch_token(self, path: str, *, is_for_git: bool = False) -> str:
         """Return a token for a repository. With `is_for_git`, the token can only read the repository's contents."""
         return (await self._token(path, is_for_git=is_for_git)).token
@@ -82,9 +115,9 @@ class GitHubApp:
                 refusal.hint = "give the App these permissions on GitHub, and accept them in its installation"
             raise
 
-    async def may_post(self, path: str) -> bool:
-        """Return whether the App may set commit statuses in a repository."""
-        return (await self._token(path, is_for_git=False)).permissions.get("statuses") == "write"
+    async def may_post(self, path: str, permission: str = "statuses") -> bool:
+        """Return whether the App has write access to a `permission` in a repository."""
+        return (await self._token(path, is_for_git=False)).permissions.get(permission) == "write"
 
     def forget(self, path: str) -> None:
         """Discard the cached tokens for a repository."""

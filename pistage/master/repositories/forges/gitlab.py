@@ -21,7 +21,14 @@ from pistage.master.repositories.forges.common import (
     status_text,
 )
 from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeRefusalError
-from pistage.master.repositories.forges.interface import ForgeAccess, ForgeCredentials, ForgeRepository, OpenPullRequest
+from pistage.master.repositories.forges.interface import (
+    ForgeAccess,
+    ForgeCredentials,
+    ForgeLocation,
+    ForgeRepository,
+    OpenPullRequest,
+)
+from pistage.master.repositories.forges.locations import fetch_locations
 from pistage.validation import Model
 
 _STATES: Final = {
@@ -44,6 +51,7 @@ _CHARS_MAX: Final = 255  # limit of each string field of a status
 
 class _Token(Model):
     expires_at: date | None = None  # it expires when this day begins in UTC
+    scopes: tuple[str, ...] = ()
 
 
 class _Member(Model):
@@ -115,6 +123,16 @@ class GitLabApi:
         http = self._http if token == self._credentials.token else self._http.with_own_limit()
         day = (await http.fetch(_Token, "/personal_access_tokens/self", token)).expires_at
         return None if day is None else datetime.combine(day, time(), UTC)
+
+    async def fetch_may_write(self, token: str) -> bool | None:
+        is_main = token == self._credentials.token
+        http = self._http if is_main else self._http.with_own_limit()
+        scopes = (await http.fetch(_Token, "/personal_access_tokens/self", token)).scopes
+        return ("api" in scopes or (not is_main and "write_repository" in scopes)) if scopes else None
+
+    async def fetch_repositories(self) -> Sequence[ForgeLocation]:
+        path = "/projects?membership=true&archived=false&order_by=id&sort=asc&per_page=100"
+        return await fetch_locations(self._http, path, self._credentials.token)
 
     def repository(self, path: str) -> ForgeRepository:
         return _Repository(self._http, f"/projects/{quote(path, safe='')}", f"{self._url}/{path}", self._credentials)

@@ -198,7 +198,8 @@ class ForgeHttp:
     async def _ask(
         self, method: str, path: str, token: str, body: object, *, etag: str = "", pauses: bool = True
     ) -> _Answer:
-        headers = self._headers | {"Authorization": f"Bearer {token}"} | ({"If-None-Match": etag} if etag else {})
+        headers = self._headers | ({"Authorization": f"Bearer {token}"} if token else {})
+        headers |= {"If-None-Match": etag} if etag else {}
         answer = await self._exchange(method, path, headers, body)
         if (old := _REPOSITORY.match(path)) and (new := await self._find_moved(old, answer, headers)):
             Requester.current().is_redirected = True
@@ -331,7 +332,8 @@ def _said_in(body: bytes, token: str) -> str:
     if not isinstance(found, dict):
         return ""
     parts = [found[key] for key in ("message", "error", "errors") if found.get(key)]
-    text = " ".join(part if isinstance(part, str) else json.dumps(part) for part in parts).replace(token, "***")
+    text = " ".join(part if isinstance(part, str) else json.dumps(part) for part in parts)
+    text = text.replace(token, "***") if token else text
     return "".join(char if char.isprintable() else " " for char in truncate_end(text, _SAID_CHARS_MAX))
 
 

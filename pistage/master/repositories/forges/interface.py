@@ -34,6 +34,8 @@ class ForgeCredentials(Frozen):
     token: Hidden[str] = ""
     app_key: Hidden[str] = ""
     clone_token: Hidden[str] = ""
+    hook_secret: Hidden[str] = ""  # of an App's own webhook
+    client_secret: Hidden[str] = ""  # of the OAuth application for logins
 
 
 class ForgeAccess(Frozen):
@@ -44,6 +46,7 @@ class ForgeAccess(Frozen):
     warning: str = ""  # set if only some statuses may be posted
     id: str = ""  # as in `ForgeLocation`
     path: str = ""  # as in `ForgeLocation`
+    may_comment: bool = True  # False only if the provider reports that comments may not be written
 
 
 class ForgeLocation(Frozen):
@@ -52,6 +55,7 @@ class ForgeLocation(Frozen):
     id: str
     path: str = ""  # "" if the provider does not report it
     is_marked_for_deletion: bool = False
+    owner_id: str = ""
 
 
 class OpenPullRequest(Frozen):
@@ -197,6 +201,12 @@ class ForgeApi(Protocol):
 
     async def fetch_expiry(self, token: str) -> datetime | None:
         """Return when a token of this provider expires, or None if the provider reports no expiry."""
+
+    async def fetch_may_write(self, token: str) -> bool | None:
+        """Return whether a token's scopes allow changes to repositories, or None if the provider does not report it."""
+
+    async def fetch_repositories(self) -> Sequence[ForgeLocation]:
+        """Return the repositories that the credentials can access, except archived ones and mirrors."""
 
     def repository(self, path: str) -> ForgeRepository:
         """Return a client for the repository at a path such as `shop/prices`, without sending a request."""

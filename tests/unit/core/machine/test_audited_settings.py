@@ -70,7 +70,7 @@ OTHER = {
     "webhook": "id",
     "after_rule": "id definition",
     "receiver": "spec.kept_as spec.format",
-    "forge": "owner spec.token_expires_at spec.clone_token_expires_at",
+    "forge": "owner spec.token_expires_at spec.clone_token_expires_at spec.install_url spec.hook_url spec.removed_ids",
     "environment": "is_known home_id scope created_index frozen_by rule.owns_subject",
     "repository": """forge default_branch has_heads problem is_lost is_restored status_scope spec.hook_id
         spec.former_urls""",

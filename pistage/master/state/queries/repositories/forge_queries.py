@@ -30,9 +30,21 @@ async def in_use(snapshot: Snapshot) -> list[Row]:
     return await snapshot.rows(sql)
 
 
+async def with_login(snapshot: Snapshot) -> Row | None:
+    """Return the project and name of the Git provider with which users log in, or None."""
+    sql = "SELECT project, name FROM forge WHERE json_extract(spec, '$.login.groups') != '{}' ORDER BY project, name"
+    return await snapshot.row(sql)
+
+
+async def with_patterns(snapshot: Snapshot) -> list[Row]:
+    """Return the project and name of each Git provider that has followed patterns."""
+    sql = "SELECT project, name FROM forge WHERE json_array_length(spec, '$.followed') ORDER BY project, name"
+    return await snapshot.rows(sql)
+
+
 async def named(snapshot: Snapshot, project: str, name: str) -> Row | None:
-    """Return the settings of the named Git provider, or None."""
-    return await snapshot.row("SELECT spec FROM forge WHERE project = ? AND name = ?", (project, name))
+    """Return the settings and owner of the named Git provider, or None."""
+    return await snapshot.row("SELECT spec, owner FROM forge WHERE project = ? AND name = ?", (project, name))
 
 
 async def repository_with_app(snapshot: Snapshot, repository_id: str | None) -> Repository | None:

@@ -61,6 +61,18 @@ async def every(snapshot: Snapshot) -> list[StoredRepository]:
     return [StoredRepository.of(tuple(row)) for row in await snapshot.rows(f"{_ALL} ORDER BY id")]
 
 
+async def of_project(snapshot: Snapshot, project: str) -> list[StoredRepository]:
+    """Return the repositories of a project."""
+    rows = await snapshot.rows(f"{_ALL} WHERE project = ? ORDER BY name", (project,))
+    return [StoredRepository.of(tuple(row)) for row in rows]
+
+
+async def with_forge_id(snapshot: Snapshot, project: str, forge: str, forge_id: str) -> list[StoredRepository]:
+    """Return the repository with an id at the Git provider `forge`, once for each name that it has in the project."""
+    sql = f"{_ALL} WHERE project = ? AND forge = ? AND forge_id = ? ORDER BY name"
+    return [StoredRepository.of(tuple(row)) for row in await snapshot.rows(sql, (project, forge, forge_id))]
+
+
 async def ids(snapshot: Snapshot) -> set[str]:
     """Return the ids of the repositories of all projects."""
     return {row["id"] for row in await snapshot.rows("SELECT id FROM repository")}

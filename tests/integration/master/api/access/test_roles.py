@@ -50,6 +50,7 @@ REFUSED_BY_HANDLER: dict[str, tuple[str, set[str] | None]] = {
     "GET /files/{ticket}/{path}": ("403", None),  # the ticket is invalid
     "POST /hooks/{name}": ("401", None),  # there is no signature
     "POST /hooks/{name}/": ("401", None),
+    "POST /hooks/forges/{name}": ("401", None),
     "POST /hooks/repositories/{name}": ("401", None),
     "POST /agent/v1/blocks/missing": ("403", {"agent"}),  # the agent has no task
     "POST /api/v1/tokens": ("404", {"admin_of_lab"}),  # the token would be for `shop`

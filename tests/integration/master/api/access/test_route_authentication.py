@@ -44,6 +44,7 @@ OPEN = {
     "GET /badges/{name}.svg",
     "POST /hooks/{name}",
     "POST /hooks/{name}/",
+    "POST /hooks/forges/{name}",
     "POST /hooks/repositories/{name}",
     *(f"GET {page}" for page in PAGES),
 }

@@ -20,6 +20,7 @@ from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.secrets.id_tokens import DISCOVERY_PATH, KEYS_PATH
 from pistage.wire.invitations import JOIN_PATH, parse_join_token
 from tests.support.forges.github import FakeGitHub
+from tests.support.forges.organizations import HOOK_SECRET, GitHubOrganizations, create_app
 from tests.support.forges.previews import PREVIEW
 from tests.support.forges.servers import CI, a_forge, route_of
 from tests.support.master.api.browsers import a_browser
@@ -95,6 +96,7 @@ async def test_every_request_and_response_matches_the_openapi_document(tmp_path:
             assert events.content_type == "text/event-stream"
             api.exchanges.seen.add("GET /api/v1/events")
         await add_and_remove_a_repository(api, tmp_path / "forge")
+        await connect_an_app(api, tmp_path / "github")
         await look_after_the_cluster(api, agent.id)
         await look_at_a_repository(api, plain)
         await log_in_as_a_user(api, plain)
@@ -143,6 +145,21 @@ async def add_and_remove_a_repository(api: CheckedApi, directory: Path) -> None:
         await ask(api, "GET", route_of("parts") + "/pipelines?branch=main")
         await ask(api, "POST", route_of("parts") + "/runs", json={"pipeline": "hello"})
         await ask(api, "DELETE", route_of("parts"))
+        await ask(api, "DELETE", "/api/v1/forges/git")
+
+
+async def connect_an_app(api: CheckedApi, directory: Path) -> None:
+    async with a_forge(GitHubOrganizations, directory) as github:
+        await github.add_repository("shop/parts")
+        await create_app(api, github)
+        await ask(api, "POST", "/hooks/forges/git", json={}, headers={"X-Gitlab-Token": HOOK_SECRET})
+        await ask(
+            api, "PUT", "/api/v1/forges/git/login", json={"groups": {}, "client_id": "a", "client_secret": "hunter2"}
+        )
+        await ask(api, "GET", "/api/v1/forges/git/repositories?pattern=shop/*")
+        await ask(api, "PUT", "/api/v1/forges/git/followed", json={"forge": "git", "path": "shop/new-*"})
+        await ask(api, "GET", "/api/v1/forges")
+        await ask(api, "DELETE", "/api/v1/forges/git/followed?pattern=shop/new-*")
         await ask(api, "DELETE", "/api/v1/forges/git")
 
 

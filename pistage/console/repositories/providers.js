@@ -1,0 +1,159 @@
+// @ts-check
+// The table of a project's Git providers ("forges"), and the dialogs in which a cluster administrator connects one.
+
+import { may, ROLES } from '../access.js'
+import { addressOf } from '../api.js'
+import { confirm, dialog } from '../dialog.js'
+import { h } from '../dom.js'
+import { ask } from '../listed.js'
+import { inText } from '../marks.js'
+import { base } from '../router.js'
+import { table } from '../table.js'
+import { field, warning, WORDS } from './fields.js'
+
+/**
+ * @typedef {import('../listed.js').Frame} Frame
+ * @typedef {{name: string, kind: string, url: string, app_id: string?, repositories: number, warnings?: string[], authority?: string,
+ *   install_url?: string?, client_id?: string?, groups?: Record<string, string>, followed?: string[]}} Forge
+ */
+
+/** @type {Record<string, {label: string, kind: string, host?: string, token?: string, clone?: string}>} The ways to connect. */
+const WAYS = {
+  app: { label: 'GitHub: create an App', kind: 'github', host: 'github.com' },
+  password: { label: 'Gitea or Forgejo: create tokens', kind: 'gitea' },
+  gitlab: { label: 'GitLab', kind: 'gitlab', host: 'gitlab.com', token: 'scope api, of a Maintainer', clone: 'scope read_repository' },
+  github: { label: 'GitHub: use my tokens', kind: 'github', host: 'github.com', token: 'write access to statuses and webhooks', clone: 'read access to Contents' },
+  gitea: { label: 'Gitea or Forgejo: use my tokens', kind: 'gitea', token: 'write:repository, write:issue, read:user', clone: 'read:repository' },
+}
+const SECRET = { type: 'password', autocomplete: 'new-password' }
+
+/** @param {string} name */
+const routeOf = (name) => `/forges/${encodeURIComponent(name)}`
+
+/** @param {Frame} frame @param {Forge[]} forges */
+export const providers = (frame, forges) => h('section', { 'aria-label': 'Git providers', class: 'providers' },
+  h('div', { class: 'title' }, h('h2', {}, 'Git providers'),
+    may('operator') && h('button', { on: { click: () => askForge(frame, forges) } }, 'Add a Git provider')),
+  table(['Provider', 'Login', 'Followed', ''], forges.map((one) => h('tr', { key: one.name },
+    h('td', { class: 'name' }, h('bdi', {}, one.name), h('span', { class: 'reason' }, one.url), one.warnings?.map(warning)),
+    h('td', {}, Object.entries(one.groups ?? {}).map(([group, role]) => h('div', {}, h('code', {}, group), ` logs in as ${role}`))),
+    h('td', {}, one.followed?.map((pattern) => h('div', { key: pattern }, h('code', {}, pattern), may('operator') && h('button', {
+      class: 'plain', 'aria-label': inText`Unfollow ${pattern}`,
+      on: { click: () => frame.act(inText`Unfollowed ${pattern}`, 'DELETE', `${routeOf(one.name)}/followed`, undefined, { pattern }) },
+    }, '×')))),
+    h('td', {}, may('operator') && actionsOf(frame, one))))))
+
+/** @param {Frame} frame @param {Forge} forge */
+function actionsOf(frame, forge) {
+  const remove = () => confirm(inText`Remove ${forge.name}?`, 'Pistage deletes its credentials, and nobody can log in with it. Also revoke them at the provider.',
+    'Remove', () => frame.act(inText`Removed ${forge.name}`, 'DELETE', routeOf(forge.name)))
+  return h('p', { class: 'actions' },
+    h('button', { on: { click: () => askLogin(frame, forge) } }, 'Edit login'),
+    !forge.app_id && h('button', { on: { click: () => askForge(frame, [], forge) } }, 'Replace tokens'),
+    forge.repositories === 0 && h('button', { on: { click: remove } }, 'Remove'))
+}
+
+/**
+ * Ask for a new provider beside `others`, or for new tokens of the provider `known`.
+ * @param {Frame} frame @param {Forge[]} others @param {Forge} [known]
+ */
+export function askForge(frame, others, known) {
+  const ways = Object.keys(WAYS).filter((one) => !known || (one !== 'app' && WAYS[one].kind === known.kind))
+  let [way] = ways
+  /** @param {{target: HTMLSelectElement}} event */
+  const change = ({ target }) => {
+    way = target.value
+    frame.draw()
+  }
+  /** @param {{target: HTMLInputElement}} event */
+  const input = ({ target }) => target.setCustomValidity(others.some(({ name }) => name === target.value.trim()) ? 'Another Git provider has this name.' : '')
+  ask(known ? inText`Replace the tokens of ${known.name}` : 'Add a Git provider', () => [
+    h('label', {}, 'Type', h('select', { on: { change } }, ways.map((value) => h('option', { value }, WAYS[value].label)))),
+    field('URL', 'url', { required: true, inputmode: 'url', readonly: Boolean(known), value: known?.url, placeholder: `such as ${WAYS[way].host ?? 'git.example.org'}` }),
+    field('Name in Pistage', 'forge', { required: true, readonly: Boolean(known), value: known?.name ?? (others.length ? '' : 'git'), on: { input } }),
+    credentialFields(way),
+    loginFields(WAYS[way].kind, Boolean(WAYS[way].token), known),
+    h('details', { key: 'authority' }, h('summary', {}, 'Private certificate authority'),
+      h('label', {}, "The provider's CA certificate, in PEM", h('textarea', { name: 'authority', rows: 4, spellcheck: 'false', value: known?.authority }))),
+  ], 'Connect', (typed) => {
+    if (!typed.url.includes('://')) typed.url = 'https://' + typed.url
+    return way === 'app' ? createApp(frame, typed) : connect(frame, WAYS[way].kind, typed, known)
+  })
+}
+
+/** @param {string} way */
+function credentialFields(way) {
+  if (way === 'app') {
+    return [
+      field('Organization', 'organization', { placeholder: 'empty for your personal account' }),
+      h('label', { key: 'comments', class: 'check' }, h('input', { type: 'checkbox', name: 'comments' }), 'Allow comments on pull requests'),
+    ]
+  }
+  if (way === 'password') {
+    return [
+      field('User name', 'username', { required: true, placeholder: 'a bot that administers the repositories' }),
+      field('Password', 'password', { ...SECRET, required: true }),
+      h('p', { class: 'hint' }, 'Pistage creates a token, a read-only clone token and an OAuth application in this account. It does not store the password.'),
+    ]
+  }
+  return [
+    field('Access token', 'token', { ...SECRET, required: true, placeholder: WAYS[way].token }),
+    field('Clone token', 'clone_token', { ...SECRET, placeholder: WAYS[way].clone }),
+    h('p', { class: 'hint' }, 'Agents get the read-only clone token. A strict project needs it for private repositories.'),
+  ]
+}
+
+/** @param {string} kind @param {boolean} needsClient @param {Forge} [known] */
+const loginFields = (kind, needsClient, known) => h('fieldset', { key: 'login', class: 'fields' }, h('legend', {}, 'Who can log in (optional)'),
+  h('p', { class: 'hint' }, `Name existing ${kind === 'gitlab' ? 'groups, such as shop or shop/developers' : 'organizations or teams, such as shop or shop:developers'}. Their members get the role in this project.`),
+  h('div', { class: 'pairs' }, [...ROLES].reverse().map((role) => field(`${role[0].toUpperCase()}${role.slice(1)}s`, role, {
+    value: Object.entries(known?.groups ?? {}).filter(([, one]) => one === role).map(([group]) => group).join(' '),
+  }))),
+  needsClient && [
+    h('p', { class: 'hint' }, `The login needs an OAuth application with ${kind === 'gitlab' ? 'the scopes openid and profile, and ' : ''}the redirect URI `,
+      h('code', {}, `${location.origin}${base}/api/v1/sso/callback`), '.'),
+    field('Client ID', 'client_id', { value: known?.client_id }),
+    field('Client secret', 'client_secret', { ...SECRET, placeholder: known?.client_id && 'unchanged' }),
+  ])
+
+/** @param {Record<string, string>} typed */
+const loginOf = (typed) => ({
+  groups: Object.fromEntries(ROLES.flatMap((role) => (typed[role].match(WORDS) ?? []).map((group) => [group, role]))),
+  client_id: typed.client_id,
+  client_secret: typed.client_secret,
+})
+
+/** @param {Frame} frame @param {Forge} forge */
+const askLogin = (frame, forge) => ask(inText`Login with ${forge.name}`, () => [
+  loginFields(forge.kind, true, forge),
+  h('p', { class: 'hint' }, "Changes apply at each user's next login."),
+], 'Save', async (typed) => {
+  if (await frame.act('Saved the login', 'PUT', `${routeOf(forge.name)}/login`, loginOf(typed))) dialog.close()
+})
+
+/** @param {Frame} frame @param {string} kind @param {Record<string, string>} typed @param {Forge} [known] */
+async function connect(frame, kind, typed, known) {
+  const { forge, url, token, clone_token, username, password, authority } = typed
+  const login = { ...loginOf(typed), client_id: typed.client_id ?? known?.client_id ?? '' }
+  const hasLogin = Object.keys(login.groups).length > 0 || login.client_id // an older leader rejects the key
+  const body = { kind, url, token, clone_token, username, password, authority, ...(hasLogin && { login }) }
+  const added = await frame.act(inText`Connected ${forge}`, 'PUT', routeOf(forge), body)
+  if (added?.warnings.length) dialog.open(inText`Connected ${forge}`, () => added.warnings.map(warning))
+  else if (added) dialog.close()
+}
+
+/** @param {Frame} frame @param {Record<string, string>} typed */
+async function createApp(frame, typed) {
+  const { forge: name, url, organization, authority } = typed
+  const body = { name, url, organization, authority, groups: loginOf(typed).groups, comments: Boolean(typed.comments) }
+  if (await frame.act('', 'POST', '/github-app', body)) location.assign(addressOf('/github-app', { project: null }))
+}
+
+/**
+ * Add the App that GitHub has created, and go on to its installation.
+ * @param {Frame} frame @param {URLSearchParams} query
+ */
+export async function finishApp(frame, query) {
+  const app = await frame.act('Created the App', 'POST', '/github-app/callback', { code: query.get('code'), state: query.get('state') })
+  if (app) location.replace(app.install_url)
+}

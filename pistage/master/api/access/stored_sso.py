@@ -1,0 +1,78 @@
+"""Builds the single sign-on client from the Git provider that has a login, for masters without the setting `sso`."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from pistage.config.services import SingleSignOn
+from pistage.core.repositories.settings import ForgeKind
+from pistage.errors import PistageError
+from pistage.master.consensus.replica import Replica
+from pistage.master.repositories.forges.http import forge_ssl_context
+from pistage.master.repositories.remotes import RegisteredForge, Remotes
+from pistage.master.state.queries.repositories import forge_queries
+
+if TYPE_CHECKING:
+    from pistage.master.sso.provider import IdentityProvider
+
+log = logging.getLogger(__name__)
+
+_LABELS: Final = {ForgeKind.GITEA: "Gitea", ForgeKind.GITHUB: "GitHub", ForgeKind.GITLAB: "GitLab"}
+
+
+class StoredSso:
+    """Provides the identity provider that the cluster's state describes. Close it on shutdown."""
+
+    def __init__(self, replica: Replica, remotes: Remotes, public_url: str) -> None:
+        self._replica, self._remotes, self._public_url = replica, remotes, public_url
+        self._source: tuple[str, RegisteredForge] | None = None
+        self._provider: IdentityProvider | None = None
+
+    async def close(self) -> None:
+        """Close the connections."""
+        if self._provider is not None:
+            await self._provider.close()
+
+    async def load(self) -> IdentityProvider | None:
+        """Return the provider, or None. Unreadable credentials count as none, so that passwords keep working."""
+        async with self._replica.reader.single() as snapshot:
+            row = await forge_queries.with_login(snapshot)
+        try:
+            source = None if row is None else (row["project"], await self._remotes.load_forge(*row))
+        except PistageError as error:
+            log.error("cannot offer the login with the Git provider: %s", error)
+            return None
+        if source != self._source:
+            former, self._source, self._provider = self._provider, source, source and self._client_of(*source)
+            if former is not None:
+                await former.close()
+        return self._provider
+
+    def _client_of(self, project: str, registered: RegisteredForge) -> IdentityProvider | None:
+        from pistage.master.repositories.forges.github import api_url_of  # noqa: PLC0415 - most masters have none
+        from pistage.master.sso import github, provider  # noqa: PLC0415 - as above
+
+        if (forge := registered.settings).login is None:
+            return None
+        settings = SingleSignOn(
+            kind="github" if forge.kind is ForgeKind.GITHUB else "oidc",
+            issuer=forge.url,
+            client_id=forge.login.client_id,
+            client_secret_file=Path(),  # not read
+            groups={group: {project: role} for group, role in forge.login.groups.items()},
+            label=_LABELS[forge.kind],
+            scopes=("profile", "groups") if forge.kind is ForgeKind.GITEA else ("profile",),
+        )
+        stored = provider.StoredClient(
+            secret=registered.credentials.client_secret, tls=forge_ssl_context(forge.authority)
+        )
+        if forge.kind is ForgeKind.GITHUB:
+            return github.GitHubLogin(settings, self._public_url, stored, api_url=api_url_of(forge.url))
+        return provider.IdentityProvider(settings, self._public_url, stored)
+
+
+async def provider_in_use(configured: IdentityProvider | None, stored: StoredSso | None) -> IdentityProvider | None:
+    """Return the provider of the setting `sso`, or else the Git provider that has a login, if any."""
+    return configured or (await stored.load() if stored else None)

@@ -1,0 +1,189 @@
+"""API routes that create a GitHub App from a manifest, and add it as a Git provider.
+
+The console begins the flow and opens a page that posts the manifest to GitHub. GitHub returns the browser to the
+console, which sends the code that the leader exchanges for the App's credentials. Only the leader knows a flow.
+"""
+
+from __future__ import annotations
+
+import hmac
+import json
+import secrets
+import time
+from html import escape
+from typing import Annotated, Final
+from urllib.parse import quote
+
+from aiohttp import hdrs, web
+from msgspec import Meta
+from yarl import URL
+
+from pistage.api_types.forges import CreatedApp
+from pistage.api_types.requests.forges import AppCallbackBody, AppManifestBody, ForgeLoginBody
+from pistage.core.repositories.addresses import check_name, checked_url
+from pistage.core.repositories.settings import Forge, ForgeKind
+from pistage.errors import Code, PistageError
+from pistage.master.api.callers import Callers
+from pistage.master.api.declaration import By, Route, summary
+from pistage.master.api.repositories.deliveries import FORGE_HOOK_PATH
+from pistage.master.api.repositories.forge_store import ForgeStore, with_login
+from pistage.master.api.repositories.forges import provider_errors_as_conflict
+from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, forge_ssl_context
+from pistage.master.repositories.forges.interface import ForgeCredentials
+from pistage.master.repositories.remotes import Remotes
+from pistage.master.sso.flows import CALLBACK_PATH
+from pistage.master.web import bodies, csrf, http
+from pistage.master.web.console import plain_page
+from pistage.master.web.permissions import Permission
+from pistage.value import Frozen, Hidden, Mutable, replace
+
+_PATH: Final = "/api/v1/github-app"
+_FLOW_S: Final = 3600.0  # as at GitHub
+_NAME_CHARS_MAX: Final = 34  # of an App
+_FORM: Final = """\
+<p>GitHub asks you to confirm the App's name, and then to choose its repositories. The App gets these permissions:</p>
+<ul>{permissions}</ul>
+<form method="post" action="{action}">
+  <input type="hidden" name="manifest" value="{manifest}"><button class="main">Continue to GitHub</button>
+</form>"""
+
+
+class _App(ForgeItem):
+    html_url: Annotated[str, Meta(pattern="^https?://")]
+    pem: Hidden[str]
+    client_id: str
+    client_secret: Hidden[str]
+    webhook_secret: Hidden[str | None] = None
+
+
+class _Flow(Frozen):
+    project: str
+    sent: AppManifestBody
+    forge: Forge
+    state: Hidden[str]
+    ends_at_s: float
+
+
+class AppManifestHandlers(Mutable, kw_only=False, dict=True):
+    """The routes under /api/v1/github-app."""
+
+    callers: Callers
+    remotes: Remotes
+    forge_store: ForgeStore
+
+    def __post_init__(self) -> None:
+        self._flows: dict[str, _Flow] = {}  # the latest of each browser session
+
+    @Route("POST", _PATH, Permission.OPERATOR, By.LEADER, query="project", body=AppManifestBody, answers={204: None})
+    @summary("""Begin to create a GitHub App as the Git provider {"name"} of ?project=: {"url", "organization",
+    "authority", "groups", "comments"}. The same browser session must complete it within an hour.""")
+    async def begin(self, request: web.Request) -> web.Response:
+        project, base, now_s = self.callers.project_of(request), csrf.url_of(request), time.monotonic()
+        sent = await bodies.read(request, AppManifestBody, expected='{"name": "git", "url": "https://github.com"}')
+        check_name(sent.name, "a Git provider")
+        forge_ssl_context(sent.authority)
+        if request.headers.get(hdrs.ORIGIN) not in {None, str(URL(base).origin())}:
+            raise PistageError(Code.CONFLICT, f"GitHub would return you to {base}", hint="open the console there")
+        if sent.groups and not sent.organization:
+            message = "only its owner can log in with the App of a personal account"
+            raise PistageError(Code.INVALID, message, hint="name an organization, or no groups")
+        hook_url = base + http.in_project(FORGE_HOOK_PATH + sent.name, project)
+        forge = Forge(kind=ForgeKind.GITHUB, url=checked_url(sent.url), authority=sent.authority, hook_url=hook_url)
+        flow = _Flow(
+            project=project, sent=sent, forge=forge, state=secrets.token_urlsafe(32), ends_at_s=now_s + _FLOW_S
+        )
+        await self._refuse_unless_possible(flow)
+        self._flows = {key: one for key, one in self._flows.items() if one.ends_at_s > now_s}
+        self._flows[self.callers.caller_of(request).credential] = flow
+        return web.Response(status=204)
+
+    @Route("GET", _PATH, Permission.OPERATOR, By.LEADER, answers={200: {"text/html": str}})
+    @summary("Get the page that sends the App's manifest to GitHub.")
+    async def show_form(self, request: web.Request) -> web.Response:
+        flow = self._flow_of(request)
+        owner, permissions = (
+            flow.sent.organization and f"/organizations/{flow.sent.organization}",
+            _permissions_of(flow.sent),
+        )
+        form = _FORM.format(
+            permissions="".join(
+                f"<li>{name.replace('_', ' ').capitalize()}: {one}</li>" for name, one in permissions.items()
+            ),
+            action=escape(f"{flow.forge.url}{owner}/settings/apps/new?state={flow.state}"),
+            manifest=escape(json.dumps(_manifest_of(flow, csrf.url_of(request)))),
+        )
+        return plain_page(request, "Create a GitHub App", form, has_form=True)
+
+    @Route(
+        "POST",
+        _PATH + "/callback",
+        Permission.OPERATOR,
+        By.LEADER,
+        query="project",
+        body=AppCallbackBody,
+        answers={201: CreatedApp},
+    )
+    @summary("""Add the App that GitHub has created, given the {"code", "state"} with which it returned the browser.
+    The project is the one in which the flow began, whatever ?project= says.""")
+    async def finish(self, request: web.Request) -> web.Response:
+        sent = await bodies.read(request, AppCallbackBody, expected='{"code": text, "state": text}')
+        async with self.forge_store.locks.forges:
+            flow = self._flow_of(request, sent.state)
+            await self._refuse_unless_possible(flow)
+            app = await self._convert(flow.forge, sent.code)
+            self._flows.pop(self.callers.caller_of(request).credential, None)
+            forge = replace(flow.forge, app_id=str(app.id), install_url=f"{app.html_url}/installations/new")
+            credentials = ForgeCredentials(app_key=app.pem, hook_secret=app.webhook_secret or "")
+            if groups := flow.sent.groups:
+                login = ForgeLoginBody(groups=groups, client_id=app.client_id, client_secret=app.client_secret)
+                forge, credentials = with_login(forge, credentials, login)
+            await self.forge_store.put(request, flow.project, flow.sent.name, forge, credentials)
+        return http.answer(CreatedApp(install_url=forge.install_url), status=201)
+
+    def _flow_of(self, request: web.Request, state: str | None = None) -> _Flow:
+        flow = self._flows.get(self.callers.caller_of(request).credential)
+        if flow and time.monotonic() < flow.ends_at_s and (state is None or hmac.compare_digest(state, flow.state)):
+            return flow
+        message = "this App was not begun in this browser session, is already added, or has expired"
+        hint = "if the Git provider is missing, delete any App that GitHub has created, and add the provider again"
+        raise PistageError(Code.NOT_FOUND, message, hint=hint)
+
+    async def _refuse_unless_possible(self, flow: _Flow) -> None:
+        """Check what can be checked beforehand, because GitHub returns the App's key only once."""
+        store, name = self.forge_store, flow.sent.name
+        store.refuse_unless_ready()
+        if await store.load(flow.project, name) is not None:
+            raise PistageError(Code.CONFLICT, f"there is a Git provider {name!r} already", hint="choose another name")
+        await store.refuse_bad_login(flow.project, name, flow.forge.url, flow.sent.groups)
+
+    async def _convert(self, forge: Forge, code: str) -> _App:
+        from pistage.master.repositories.forges import github  # noqa: PLC0415 - imported on first use
+
+        api = ForgeHttp(self.remotes.session, github.api_url_of(forge.url), forge.authority, headers=github.API_VERSION)
+        try:
+            async with provider_errors_as_conflict():
+                return await api.fetch(_App, f"/app-manifests/{code}/conversions", "", {})
+        except PistageError as error:  # whoever has an unused code can get the key
+            hint = "reload this page to try again, or delete the App at GitHub and add the provider again"
+            raise PistageError(Code.CONFLICT, error.message.replace(code, "CODE"), hint=hint) from None
+
+
+def _permissions_of(sent: AppManifestBody) -> dict[str, str]:
+    needed = {"metadata": "read", "contents": "read", "statuses": "write"}
+    return (
+        needed | {"pull_requests": "write" if sent.comments else "read"} | ({"members": "read"} if sent.groups else {})
+    )
+
+
+def _manifest_of(flow: _Flow, base: str) -> dict[str, object]:
+    return {
+        "name": f"Pistage {flow.sent.organization or URL(base).host}"[:_NAME_CHARS_MAX],
+        "url": base,
+        "public": False,
+        "hook_attributes": {"url": flow.forge.hook_url},
+        "redirect_url": f"{base}/repositories",
+        "setup_url": f"{base}/repositories?project={quote(flow.project)}&add={quote(flow.sent.name)}",
+        "callback_urls": [base + CALLBACK_PATH],
+        "default_events": ["push", "pull_request"],
+        "default_permissions": _permissions_of(flow.sent),
+    }

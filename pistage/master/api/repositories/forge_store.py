@@ -1,0 +1,111 @@
+"""Validates the login settings of a Git provider, and stores a provider with its encrypted credentials."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from urllib.parse import urlsplit
+
+from aiohttp import web
+
+from pistage.api_types.requests.forges import ForgeLoginBody
+from pistage.config.addresses import is_loopback
+from pistage.config.services import MasterConfig
+from pistage.core import codec
+from pistage.core.access import Role
+from pistage.core.commands import PutForge, versions
+from pistage.core.plans.secrets import SECRET_OF_FORGE
+from pistage.core.repositories.settings import Forge, ForgeLogin
+from pistage.errors import Code, PistageError
+from pistage.master.api.callers import Callers
+from pistage.master.api.repositories.setup_locks import SetupLocks
+from pistage.master.consensus.replica import Replica
+from pistage.master.repositories.forges.interface import ForgeCredentials
+from pistage.master.secrets.store import SecretStore
+from pistage.master.state.queries.repositories import forge_queries
+from pistage.value import Frozen, replace
+
+
+class ForgeStore(Frozen, kw_only=False):
+    """Changes Git providers on the leader. Hold `locks.forges` from reading a provider until it is stored."""
+
+    replica: Replica
+    callers: Callers
+    secrets: SecretStore
+    locks: SetupLocks
+    settings: MasterConfig
+
+    async def load(self, project: str, name: str) -> Forge | None:
+        """Return a provider's settings, which need no cluster key, or None."""
+        async with self.replica.reader.single() as snapshot:
+            row = await forge_queries.named(snapshot, project, name)
+        return None if row is None else codec.from_json(Forge, row["spec"])
+
+    def refuse_unless_ready(self, since: int = versions.PROVIDER_SETUP_SINCE) -> None:
+        """Raise PistageError unless credentials can be stored. Call this before a provider creates any."""
+        self.secrets.refuse_unless_ready(since=since)
+        if not self.secrets.is_shared:
+            raise key_not_shared_error()
+
+    async def refuse_bad_login(self, project: str, name: str, url: str, groups: Mapping[str, Role] | None) -> None:
+        """Raise PistageError `conflict` if there are `groups`, but they could not log in with this provider."""
+        if not groups:
+            return
+        async with self.replica.reader.single() as snapshot:
+            other = await forge_queries.with_login(snapshot)
+        if self.settings.sso is not None:
+            reason = "the masters have the setting sso"
+        elif not (self.settings.public_url and self.callers.has_token):
+            reason = "the masters need the settings public_url and token_file"
+        elif plain_http_warnings(url):
+            reason = "the provider has no TLS"
+        elif other is not None and tuple(other) != (project, name):
+            reason = f"users already log in with the provider {other['name']} of project {other['project']}"
+        else:
+            return
+        message = f"users cannot log in with this Git provider: {reason}"
+        raise PistageError(Code.CONFLICT, message, hint="change that first, or name no groups")
+
+    async def put(
+        self, request: web.Request, project: str, name: str, forge: Forge, credentials: ForgeCredentials | None = None
+    ) -> bool:
+        """Store a provider, and return whether it is new. Without `credentials`, the stored ones stay."""
+        command = PutForge(project=project, owner=self.callers.owner_of(request), name=name, forge=forge)
+        async with self.secrets.sealing(project, SECRET_OF_FORGE + name) as seal:
+            if credentials is not None:
+                if seal is None:
+                    raise key_not_shared_error()
+                sealed, new_key = seal(codec.to_json(ForgeCredentials, credentials).encode())
+                command = replace(command, sealed=sealed, new_key=new_key)
+            return bool((await self.replica.propose(command)).value["is_new"])
+
+
+def with_login(forge: Forge, credentials: ForgeCredentials, sent: ForgeLoginBody) -> tuple[Forge, ForgeCredentials]:
+    """Return a provider and its credentials with the requested login. Raise `invalid` if it lacks an application."""
+    known_id = forge.login.client_id if forge.login else ""
+    client_id = sent.client_id or known_id
+    secret = sent.client_secret or (credentials.client_secret if client_id == known_id else "")
+    if not (sent.groups or client_id or secret):
+        return forge, credentials
+    if not (client_id and secret):
+        message = "the login needs the client ID and secret of an OAuth application"
+        raise PistageError(Code.INVALID, message, hint="create one at the Git provider, or name no groups")
+    login = ForgeLogin(client_id=client_id, groups={group.lower(): role for group, role in sent.groups.items()})
+    return replace(forge, login=login), replace(credentials, client_secret=secret)
+
+
+def key_not_shared_error() -> PistageError:
+    """Build the error for a request to store credentials while some master may lack the cluster key that would encrypt
+    them.
+    """
+    return PistageError(
+        Code.UNAVAILABLE,
+        "not every master is known to have the first key of cluster_key_file, which encrypts credentials",
+        hint="copy the file to all of them, restart them, and check `pistage cluster status`",
+    )
+
+
+def plain_http_warnings(url: str) -> list[str]:
+    """Return a warning if credentials sent to `url` would cross the network without TLS."""
+    parts = urlsplit(url)
+    is_open = parts.scheme == "http" and not is_loopback(parts.hostname or "")
+    return [f"{url} has no TLS: anyone on the network can read the credentials"] if is_open else []

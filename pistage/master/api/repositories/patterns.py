@@ -1,0 +1,184 @@
+"""API routes that list a Git provider's repositories and follow patterns, and the loop that adds new ones."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from typing import Final
+
+from aiohttp import web
+
+from pistage.api_types.forges import AvailableRepositories, AvailableRepository
+from pistage.api_types.requests.forges import RepositoryBody
+from pistage.core import codec, limits
+from pistage.core.commands import AuditEntry
+from pistage.core.repositories.addresses import check_name, check_pattern, has_same_owner, matches_pattern
+from pistage.core.repositories.settings import FollowedPattern, Forge
+from pistage.errors import Code, PistageError
+from pistage.master.api.declaration import By, Route, summary
+from pistage.master.api.handlers import ClientHandlers
+from pistage.master.api.repositories.forge_store import ForgeStore
+from pistage.master.api.repositories.forges import provider_errors_as_conflict, why_not_followed
+from pistage.master.api.repositories.setup import RepositoryAddition, RepositorySetupHandlers, read_repository_body
+from pistage.master.audit.recorder import AuditRecorder, RequestAuditEntry
+from pistage.master.consensus.replica import Replica
+from pistage.master.repositories.forges.interface import ForgeLocation
+from pistage.master.repositories.forges.request_queue import Requester, RequestPriority
+from pistage.master.repositories.remotes import Remotes
+from pistage.master.repositories.retries import problem_of
+from pistage.master.state.queries.repositories import forge_queries, repository_queries
+from pistage.master.web import http
+from pistage.master.web.permissions import Permission
+from pistage.value import Frozen, replace
+
+log = logging.getLogger(__name__)
+
+_FOLLOWED: Final = "/api/v1/forges/{name}/followed"
+_LIST_S: Final = 40.0  # clients wait 45 s for a response
+_FOLLOW_EVERY_S = 120.0
+
+
+class PatternHandlers(ClientHandlers, kw_only=False):
+    """The routes that list a Git provider's repositories, and follow patterns of them."""
+
+    remotes: Remotes
+    forge_store: ForgeStore
+
+    @Route(
+        "GET",
+        "/api/v1/forges/{name}/repositories",
+        Permission.ADMIN,
+        By.LEADER,
+        query="pattern",
+        answers={200: AvailableRepositories},
+    )
+    @summary("""List the repositories that a Git provider's credentials can access, except archived ones and mirrors;
+    ?pattern= selects some of one owner.""")
+    async def list(self, request: web.Request) -> web.Response:
+        project, name = self.callers.project_of(request), request.match_info["name"]
+        if pattern := request.query.get("pattern"):
+            check_pattern(pattern)
+        found = [one for one in await self._fetch(project, name) if not pattern or matches_pattern(one.path, pattern)]
+        items = await _compare(self.replica, project, name, found)
+        return http.answer(AvailableRepositories(items=sorted(items.values(), key=lambda one: one["path"].lower())))
+
+    @Route("PUT", _FOLLOWED, Permission.OPERATOR, By.LEADER, query="project", body=RepositoryBody, answers={204: None})
+    @summary("""Follow a pattern in ?project=: add each matching repository as it appears, unless it was removed. The
+    body is that of a repository, with the pattern as its {"path"}.""")
+    async def follow(self, request: web.Request) -> web.Response:
+        project, name = self.callers.project_of(request), request.match_info["name"]
+        sent = await read_repository_body(request)
+        check_pattern(pattern := sent.path.lower())
+        if sent.forge != name or sent.move:
+            raise PistageError(Code.INVALID, "expected this Git provider as forge, and no move")
+        self.forge_store.refuse_unless_ready()
+        owner_id = next(
+            (one.owner_id for one in await self._fetch(project, name) if has_same_owner(one.path, pattern)), ""
+        )
+        if not owner_id:
+            message = f"the Git provider {name} lists no repository of {pattern.rpartition('/')[0]}"
+            raise PistageError(Code.NOT_FOUND, message, hint="check the name, and give the credentials access to one")
+        await self._replace(
+            request, pattern, FollowedPattern(pattern=pattern, owner_id=owner_id, request=sent.model_dump_json())
+        )
+        return web.Response(status=204)
+
+    @Route("DELETE", _FOLLOWED, Permission.OPERATOR, By.LEADER, query="project pattern", answers={204: None})
+    @summary("Stop following ?pattern= in ?project=. Its repositories remain.")
+    async def unfollow(self, request: web.Request) -> web.Response:
+        await self._replace(request, request.query.get("pattern", "").lower())
+        return web.Response(status=204)
+
+    async def _replace(self, request: web.Request, pattern: str, *new: FollowedPattern) -> None:
+        project, name = self.callers.project_of(request), request.match_info["name"]
+        async with self.forge_store.locks.forges:
+            forge = (await self.remotes.load_forge(project, name)).settings
+            followed = (*new, *(one for one in forge.followed if one.pattern != pattern))  # the latest decides
+            if not new and followed == forge.followed:
+                raise PistageError(Code.NOT_FOUND, f"{pattern[:100]!r} is not followed", hint="see pistage forge ls")
+            if len(followed) > limits.FILTER_PATTERNS_MAX:
+                message = f"a Git provider has at most {limits.FILTER_PATTERNS_MAX} followed patterns"
+                raise PistageError(Code.CONFLICT, message, hint="remove some with pistage repo unfollow")
+            await self.forge_store.put(request, project, name, replace(forge, followed=followed))
+
+    async def _fetch(self, project: str, name: str) -> Sequence[ForgeLocation]:
+        api = (await self.remotes.load_forge(project, name)).api
+        try:
+            async with provider_errors_as_conflict(), asyncio.timeout(_LIST_S):
+                return await api.fetch_repositories()
+        except TimeoutError:
+            message = f"the Git provider did not list its repositories within {_LIST_S:g} s"
+            raise PistageError(Code.CONFLICT, message, hint="try again, or add each one by its path") from None
+
+
+class PatternFollower(Frozen, kw_only=False):
+    """Adds the new repositories of followed patterns for the administrator who last changed their provider."""
+
+    setup: RepositorySetupHandlers
+    audit: AuditRecorder
+
+    async def serve(self) -> None:
+        """Look for new repositories until cancelled. Run this on the leader."""
+        while True:
+            await asyncio.sleep(_FOLLOW_EVERY_S)
+            async with self.setup.replica.reader.single() as snapshot:
+                forges = await forge_queries.with_patterns(snapshot)
+            for project, name in forges:
+                with Requester(RequestPriority.POLL).acting():
+                    if problem := await problem_of(self._follow(project, name)):
+                        log.warning("project=%s provider=%s cannot list repositories: %s", project, name, problem)
+
+    async def _follow(self, project: str, name: str) -> None:
+        forge = await self.setup.remotes.load_forge(project, name)
+        found = [one for one in await forge.api.fetch_repositories() if _pattern_of(forge.settings, one)]
+        for location, item in (await _compare(self.setup.replica, project, name, found)).items():
+            if not item["name"] and (
+                problem := item["problem"] or await problem_of(self._add(project, name, location))
+            ):
+                log.warning("project=%s provider=%s cannot add %r: %s", project, name, location.path, problem)
+
+    async def _add(self, project: str, name: str, location: ForgeLocation) -> None:
+        """Add one repository. The settings are read again, because the earlier ones may have taken minutes."""
+        check_name(location.path, "a repository", has_slashes=True)
+        async with self.setup.alone_with(project, location.path) as known:
+            async with self.setup.replica.reader.snapshot() as snapshot:
+                row = await forge_queries.named(snapshot, project, name)
+                if known or row is None or not (followed := _pattern_of(codec.from_json(Forge, row["spec"]), location)):
+                    return
+                if reason := await why_not_followed(snapshot, row["owner"]):
+                    raise PistageError(Code.FORBIDDEN, reason)
+            sent = replace(RepositoryBody.model_validate_json(followed.request), path=location.path)
+            addition = RepositoryAddition(
+                project=project, name=sent.path, owner=row["owner"], known_by=(), sent=sent, known=None
+            )
+            entry = AuditEntry(user=addition.owner, project=project, action="repositories.follow", target=addition.name)
+            with self.audit.witnessed_by(RequestAuditEntry(lambda _: entry)):
+                await self.setup.add_at_forge(addition)
+
+
+def _pattern_of(forge: Forge, location: ForgeLocation) -> FollowedPattern | None:
+    of_owner = (one for one in forge.followed if one.owner_id == location.owner_id)
+    found = next((one for one in of_owner if matches_pattern(location.path, one.pattern)), None)
+    return None if location.id in forge.removed_ids else found
+
+
+async def _compare(
+    replica: Replica, project: str, forge: str, found: Sequence[ForgeLocation]
+) -> dict[ForgeLocation, AvailableRepository]:
+    """Match a provider's repositories with the project's. Adding many never moves or replaces one, nor its secrets."""
+    async with replica.reader.single() as snapshot:
+        stored = await repository_queries.of_project(snapshot, project)
+    names = {one.name for one in stored}
+    own = {one.forge_id or one.settings.path.lower(): one for one in stored if one.settings.forge == forge}
+    items = {}
+    for location in found:
+        path, problem = location.path, ""
+        if (known := own.get(location.id) or own.get(path.lower())) is None:
+            problem = "another repository has this name: add it with `pistage repo add --name`" if path in names else ""
+        elif known.settings.path.lower() == path.lower():
+            path = known.settings.path
+        else:
+            problem = f"it has moved: see `pistage repo show {known.name}`"
+        items[location] = AvailableRepository(path=path, name=known.name if known else None, problem=problem)
+    return items

@@ -1,0 +1,89 @@
+"""Logins with a Git provider whose OAuth application is in the cluster's state instead of the setting `sso`."""
+
+import pytest
+from aiohttp import web
+
+from tests.support.forges.servers import a_public_master
+from tests.support.master.api.browsers import a_browser
+from tests.support.master.fakes import a_master
+from tests.support.master.sso.fake_github import FakeGitHubLogin
+from tests.support.master.sso.fake_provider import CLIENT_ID, CLIENT_SECRET
+from tests.support.master.sso.logins import log_in, roles_in
+
+FORGE = "/api/v1/forges/git"
+LOGIN = {"groups": {"Shop:Developers": "editor"}, "client_id": CLIENT_ID, "client_secret": CLIENT_SECRET}
+
+
+@pytest.fixture
+def gitea(provider):
+    """Return the body that adds the identity provider as a Gitea."""
+
+    async def answer(request):
+        return web.json_response({"ok": True}, status=200 if request.method == "GET" else 422)
+
+    provider.answers |= dict.fromkeys(("/api/v1/repos/search", "/api/v1/repos/migrate"), answer)
+    provider.user["groups"] = ["SHOP", "SHOP:developers"]
+    return {"kind": "gitea", "url": provider.issuer, "token": "a-token"}
+
+
+async def roles(api):
+    async with a_browser(api.url) as browser:
+        status, session = await log_in(browser)
+    return (session["owner"], roles_in(session)) if status == 200 else status
+
+
+async def test_only_named_groups_log_in_and_changes_need_no_restart(provider, gitea, tmp_path) -> None:
+    async with a_public_master(tmp_path, projects=("default", "lab")) as api:
+        assert await roles(api) == 404
+        assert (await api.call("PUT", f"{FORGE}?project=lab", json=gitea | {"login": LOGIN}))[0] == 201
+        assert await roles(api) == ("ada", {"lab": "editor"})
+        assert "already log in" in (await api.call("PUT", FORGE, json=gitea | {"login": LOGIN}))[1]["detail"]
+        for groups, expected in (({"lab": "admin"}, 403), ({}, 404), ({"shop": "viewer"}, ("ada", {"lab": "viewer"}))):
+            assert (await api.call("PUT", f"{FORGE}/login?project=lab", json={"groups": groups}))[0] == 204
+            assert await roles(api) == expected
+        assert (await api.call("PUT", "/api/v1/users/bob", json={"kind": "sso", "subject": "2"}))[0] == 201
+        for path in ("/api/v1/forges?project=lab", "/api/v1/audit?project=lab"):
+            shown = str(await api.call("GET", path))
+            assert "viewer" in shown and CLIENT_SECRET not in shown
+        await api.call("DELETE", f"{FORGE}?project=lab")
+        assert (await api.call("GET", "/api/v1/session/options"))[1]["sso"] is None
+
+
+async def test_the_login_survives_new_tokens_a_restart_and_an_upgrade_of_gitea(provider, gitea, tmp_path) -> None:
+    provider.metadata["issuer"] = provider.claims["iss"] = f"{provider.issuer}/"
+    async with a_public_master(tmp_path) as api:
+        await api.call("PUT", FORGE, json=gitea | {"login": LOGIN})
+        assert await roles(api) == ("ada", {"default": "editor"})
+        await api.call("PUT", FORGE, json=gitea | {"token": "a-new-token"})
+    provider.metadata = provider.claims = {}
+    async with a_public_master(tmp_path) as api:
+        assert await roles(api) == ("ada", {"default": "editor"})
+        await api.call("PUT", FORGE, json=gitea | {"url": provider.issuer.replace("127.0.0.1", "localhost")})
+        assert await roles(api) == 404  # another server must not get the client secret
+
+
+async def test_teams_of_github_grant_roles(tmp_path) -> None:
+    await (github := FakeGitHubLogin(tmp_path)).start()
+    try:
+        async with a_public_master(tmp_path) as api:
+            await api.call(
+                "PUT", FORGE, json={"kind": "github", "url": github.issuer, "token": "for-userinfo", "login": LOGIN}
+            )
+            assert await roles(api) == 403
+            github.join("Shop", "developers")
+            assert await roles(api) == ("ada", {"default": "editor"})
+    finally:
+        await github.stop()
+
+
+async def test_a_login_that_could_not_work_is_refused(provider, gitea, tmp_path) -> None:
+    async def refusal(api, **body) -> str:
+        return (await api.call("PUT", FORGE, json=gitea | {"login": LOGIN} | body))[1]["detail"]
+
+    async with a_public_master(tmp_path) as api:
+        assert "client ID and secret" in await refusal(api, login={"groups": {"shop": "editor"}})
+        assert "no TLS" in await refusal(api, url="http://git.invalid")
+    async with a_public_master(tmp_path, sso=provider.settings()) as api:
+        assert "the setting sso" in await refusal(api)
+    async with a_master(tmp_path / "master", cluster_key_file=tmp_path / "key") as api:
+        assert "public_url" in await refusal(api)

@@ -39,6 +39,7 @@ class AppManifestBody(Body):
     authority: _Authority = ""
     groups: _Groups | None = None
     comments: bool = False  # let the App comment on pull requests
+    webhook: bool = True  # GitHub rejects a manifest whose webhook has a private address
 
 
 class AppCallbackBody(Body):

@@ -13,7 +13,7 @@ import { field, warning, WORDS } from './fields.js'
 
 /**
  * @typedef {import('../listed.js').Frame} Frame
- * @typedef {{name: string, kind: string, url: string, app_id: string?, repositories: number, warnings?: string[], authority?: string,
+ * @typedef {{name: string, kind: string, url: string, app_id: string?, repositories: number, warnings?: string[], authority?: string, has_clone_token: boolean,
  *   install_url?: string?, client_id?: string?, groups?: Record<string, string>, followed?: string[]}} Forge
  */
 
@@ -71,7 +71,7 @@ export function askForge(frame, others, known) {
     h('label', {}, 'Type', h('select', { on: { change } }, ways.map((value) => h('option', { value }, WAYS[value].label)))),
     field('URL', 'url', { required: true, inputmode: 'url', readonly: Boolean(known), value: known?.url, placeholder: `such as ${WAYS[way].host ?? 'git.example.org'}` }),
     field('Name in Pistage', 'forge', { required: true, readonly: Boolean(known), value: known?.name ?? (others.length ? '' : 'git'), on: { input } }),
-    credentialFields(way),
+    credentialFields(way, known),
     loginFields(WAYS[way].kind, Boolean(WAYS[way].token), known),
     h('details', { key: 'authority' }, h('summary', {}, 'Private certificate authority'),
       h('label', {}, "The provider's CA certificate, in PEM", h('textarea', { name: 'authority', rows: 4, spellcheck: 'false', value: known?.authority }))),
@@ -81,11 +81,12 @@ export function askForge(frame, others, known) {
   })
 }
 
-/** @param {string} way */
-function credentialFields(way) {
+/** @param {string} way @param {Forge} [known] */
+function credentialFields(way, known) {
   if (way === 'app') {
     return [
       field('Organization', 'organization', { placeholder: 'empty for your personal account' }),
+      h('label', { key: 'polls', class: 'check' }, h('input', { type: 'checkbox', name: 'polls' }), 'GitHub cannot reach this server: poll instead of a webhook'),
       h('label', { key: 'comments', class: 'check' }, h('input', { type: 'checkbox', name: 'comments' }), 'Allow comments on pull requests'),
     ]
   }
@@ -98,7 +99,7 @@ function credentialFields(way) {
   }
   return [
     field('Access token', 'token', { ...SECRET, required: true, placeholder: WAYS[way].token }),
-    field('Clone token', 'clone_token', { ...SECRET, placeholder: WAYS[way].clone }),
+    field('Clone token', 'clone_token', { ...SECRET, required: known?.has_clone_token, placeholder: WAYS[way].clone }),
     h('p', { class: 'hint' }, 'Agents get the read-only clone token. A strict project needs it for private repositories.'),
   ]
 }
@@ -112,7 +113,7 @@ const loginFields = (kind, needsClient, known) => h('fieldset', { key: 'login', 
   needsClient && [
     h('p', { class: 'hint' }, `The login needs an OAuth application with ${kind === 'gitlab' ? 'the scopes openid and profile, and ' : ''}the redirect URI `,
       h('code', {}, `${location.origin}${base}/api/v1/sso/callback`), '.'),
-    field('Client ID', 'client_id', { value: known?.client_id }),
+    field('Client ID', 'client_id', { value: known?.client_id, placeholder: kind === 'gitlab' && !known && 'empty: Pistage tries to create it' }),
     field('Client secret', 'client_secret', { ...SECRET, placeholder: known?.client_id && 'unchanged' }),
   ])
 
@@ -126,7 +127,7 @@ const loginOf = (typed) => ({
 /** @param {Frame} frame @param {Forge} forge */
 const askLogin = (frame, forge) => ask(inText`Login with ${forge.name}`, () => [
   loginFields(forge.kind, true, forge),
-  h('p', { class: 'hint' }, "Changes apply at each user's next login."),
+  h('p', { class: 'hint' }, forge.app_id && "An App needs read access to the organization's Members. ", "Changes apply at each user's next login."),
 ], 'Save', async (typed) => {
   if (await frame.act('Saved the login', 'PUT', `${routeOf(forge.name)}/login`, loginOf(typed))) dialog.close()
 })
@@ -145,7 +146,7 @@ async function connect(frame, kind, typed, known) {
 /** @param {Frame} frame @param {Record<string, string>} typed */
 async function createApp(frame, typed) {
   const { forge: name, url, organization, authority } = typed
-  const body = { name, url, organization, authority, groups: loginOf(typed).groups, comments: Boolean(typed.comments) }
+  const body = { name, url, organization, authority, groups: loginOf(typed).groups, comments: Boolean(typed.comments), webhook: !typed.polls }
   if (await frame.act('', 'POST', '/github-app', body)) location.assign(addressOf('/github-app', { project: null }))
 }
 

@@ -156,6 +156,8 @@ def _read(table: str, column: str, field: str, value: Any) -> Any:
         return bool(value) if column.startswith(_FLAGS) else value
     with suppress(ValueError, AttributeError):  # a corrupt row must not crash every master
         value = json.loads(value).get(field)
+        if (table, field) == ("forge", "followed"):  # older masters store no empty list
+            return value or None
         return redacted_url(value) if (table, field) == ("receiver", "url") else value
     return None
 

@@ -30,6 +30,7 @@ class FollowedPattern(Frozen):
 
     pattern: str
     owner_id: str  # the provider's ID of `shop`, because another account can take that name
+    owners: tuple[str, ...]  # the user who follows it, then the others who created that API token
     request: str  # the JSON body with which each repository is added
 
 
@@ -47,7 +48,7 @@ class Forge(Frozen):
     hook_url: Annotated[str, Since(7)] = ""  # that App's webhook, which serves all its repositories
     login: Annotated[ForgeLogin | None, Since(7)] = None
     followed: Annotated[tuple[FollowedPattern, ...], Since(7)] = ()
-    removed_ids: Annotated[tuple[str, ...], Since(7)] = ()  # repositories that `followed` must not add again
+    removed_ids: Annotated[tuple[str, ...], Since(7)] = ()  # IDs, or else paths, that `followed` must not add again
 
 
 class ForkRule(StrEnum):

@@ -141,7 +141,8 @@ def plain_page(
     page = _PLAIN_PAGE.format(top=escape(path_prefix_of(request)), title=title, content=content)
     policy = POLICY.replace("form-action 'none'; ", "") if has_form else POLICY
     # The URL may contain an authorization code, which must not leak through referrers or caches.
-    headers = {"Content-Security-Policy": policy, "Referrer-Policy": "no-referrer", "Cache-Control": "no-store"}
+    referrer = "strict-origin" if has_form else "no-referrer"
+    headers = {"Content-Security-Policy": policy, "Referrer-Policy": referrer, "Cache-Control": "no-store"}
     return web.Response(text=page, status=status, content_type="text/html", headers=headers)
 
 

@@ -27,7 +27,8 @@ ON CONFLICT (project, name) DO UPDATE SET owner = excluded.owner, at = excluded.
 """
 _UPDATE_FORGE: Final = "UPDATE forge SET spec = ? WHERE project = ? AND name = ?"
 _FORGE_OF: Final = """
-SELECT forge_id, forge.spec, forge.project, forge.name FROM repository
+SELECT IIF(forge_id = '', LOWER(json_extract(repository.spec, '$.path')), forge_id),
+  forge.spec, forge.project, forge.name FROM repository
 JOIN forge ON (forge.project, forge.name) = (repository.project, repository.forge) WHERE repository.id = ?
 """
 _OF_FORGE: Final = "SELECT id, name FROM repository WHERE project = ? AND forge = ? ORDER BY name"
@@ -82,6 +83,8 @@ def _put_forge(tx: Transaction, command: c.PutForge) -> dict[str, object]:
         if (before.kind, before.url) != (command.forge.kind, command.forge.url):
             # Git would send the new credentials to the old URL.
             _refuse_with_repositories(tx, *key, "its kind and its address cannot change: ")
+        else:  # a repository may have been removed since the leader read the settings
+            command = replace(command, forge=replace(command.forge, removed_ids=before.removed_ids))
     (count,) = tx.db.execute("SELECT COUNT(*) FROM forge WHERE project = ?", (command.project,)).fetchone()
     if is_new and count >= limits.FORGES_MAX:
         message = f"there are {count} forges; a project has at most {limits.FORGES_MAX}"

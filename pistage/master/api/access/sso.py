@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from aiohttp import hdrs, web
 from yarl import URL
 
-from pistage.config.services import MasterConfig
+from pistage.config.services import MasterConfig, SingleSignOn
 from pistage.core import limits
 from pistage.core.commands import SyncSsoUser, versions
 from pistage.core.values.text import truncate_end
@@ -26,6 +26,7 @@ from pistage.master.sso import flows, roles
 from pistage.master.sso.claims import ProviderUser
 from pistage.master.sso.flows import CALLBACK_PATH
 from pistage.master.sso.logout import LogoutCookies
+from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.access import sso_queries
 from pistage.master.web import csrf, http
 from pistage.master.web.permissions import Permission
@@ -135,12 +136,12 @@ class SsoHandlers(Mutable, kw_only=False):
         """
         settings = provider.settings
         async with self.replica.reader.snapshot() as snapshot:
-            name = await sso_queries.name_of(snapshot, roles.subject_of(settings, user.subject)) or ""
+            subject, name = await _load_account(snapshot, settings, user.subject)
             free = [one for one in roles.names_for(user) if not await sso_queries.is_taken(snapshot, one)]
         await self.directory.until_current()
         request[CLAIMED_USER] = name
         command = roles.sync_command(settings, user, self.directory.projects, ignores_case=provider.is_git_provider)
-        command = replace(command, name=next(iter(free), name))
+        command = replace(command, subject=subject, name=next(iter(free), name))
         if self.replica.command_version < versions.LINKED_ACCOUNTS_SINCE:
             command = replace(command, logins=())
         if user.why_no_groups:
@@ -190,6 +191,18 @@ class SsoHandlers(Mutable, kw_only=False):
                 hint="masters need public_url, and sso or a Git provider with a login; a test restore ignores them",
             )
         return provider
+
+
+async def _load_account(snapshot: Snapshot, settings: SingleSignOn, sub: str) -> tuple[str, str]:
+    """Return a user's stored subject and name, or the subject of a new user and "".
+
+    An issuer with and without a trailing slash has the same discovery document, and only `sso` keeps that slash.
+    """
+    issuer, subject = settings.issuer.removesuffix("/"), roles.subject_of(settings, sub)
+    for one in dict.fromkeys((subject, f"{issuer} {sub}", f"{issuer}/ {sub}")):
+        if name := await sso_queries.name_of(snapshot, one):
+            return one, name
+    return subject, ""
 
 
 def _no_name(user: ProviderUser) -> PistageError:

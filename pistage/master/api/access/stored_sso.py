@@ -63,7 +63,8 @@ class StoredSso:
             client_secret_file=Path(),  # not read
             groups={group: {project: role} for group, role in forge.login.groups.items()},
             label=_LABELS[forge.kind],
-            scopes=("profile", "groups") if forge.kind is ForgeKind.GITEA else ("profile",),
+            # Forgejo can omit private memberships without `read:organization`.
+            scopes=("profile", "groups", "read:organization") if forge.kind is ForgeKind.GITEA else ("profile",),
         )
         stored = provider.StoredClient(
             secret=registered.credentials.client_secret, tls=forge_ssl_context(forge.authority)

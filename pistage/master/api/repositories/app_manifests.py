@@ -35,7 +35,7 @@ from pistage.master.sso.flows import CALLBACK_PATH
 from pistage.master.web import bodies, csrf, http
 from pistage.master.web.console import plain_page
 from pistage.master.web.permissions import Permission
-from pistage.value import Frozen, Hidden, Mutable, replace
+from pistage.value import Hidden, Mutable, replace
 
 _PATH: Final = "/api/v1/github-app"
 _FLOW_S: Final = 3600.0  # as at GitHub
@@ -56,12 +56,13 @@ class _App(ForgeItem):
     webhook_secret: Hidden[str | None] = None
 
 
-class _Flow(Frozen):
+class _Flow(Mutable):
     project: str
     sent: AppManifestBody
     forge: Forge
     state: Hidden[str]
     ends_at_s: float
+    app: _App | None = None  # kept until it is stored
 
 
 class AppManifestHandlers(Mutable, kw_only=False, dict=True):
@@ -76,7 +77,7 @@ class AppManifestHandlers(Mutable, kw_only=False, dict=True):
 
     @Route("POST", _PATH, Permission.OPERATOR, By.LEADER, query="project", body=AppManifestBody, answers={204: None})
     @summary("""Begin to create a GitHub App as the Git provider {"name"} of ?project=: {"url", "organization",
-    "authority", "groups", "comments"}. The same browser session must complete it within an hour.""")
+    "authority", "groups", "comments", "webhook"}. The same browser session must complete it within an hour.""")
     async def begin(self, request: web.Request) -> web.Response:
         project, base, now_s = self.callers.project_of(request), csrf.url_of(request), time.monotonic()
         sent = await bodies.read(request, AppManifestBody, expected='{"name": "git", "url": "https://github.com"}')
@@ -87,7 +88,7 @@ class AppManifestHandlers(Mutable, kw_only=False, dict=True):
         if sent.groups and not sent.organization:
             message = "only its owner can log in with the App of a personal account"
             raise PistageError(Code.INVALID, message, hint="name an organization, or no groups")
-        hook_url = base + http.in_project(FORGE_HOOK_PATH + sent.name, project)
+        hook_url = base + http.in_project(FORGE_HOOK_PATH + sent.name, project) if sent.webhook else ""
         forge = Forge(kind=ForgeKind.GITHUB, url=checked_url(sent.url), authority=sent.authority, hook_url=hook_url)
         flow = _Flow(
             project=project, sent=sent, forge=forge, state=secrets.token_urlsafe(32), ends_at_s=now_s + _FLOW_S
@@ -130,14 +131,14 @@ class AppManifestHandlers(Mutable, kw_only=False, dict=True):
         async with self.forge_store.locks.forges:
             flow = self._flow_of(request, sent.state)
             await self._refuse_unless_possible(flow)
-            app = await self._convert(flow.forge, sent.code)
-            self._flows.pop(self.callers.caller_of(request).credential, None)
+            app = flow.app = flow.app or await self._convert(flow.forge, sent.code)
             forge = replace(flow.forge, app_id=str(app.id), install_url=f"{app.html_url}/installations/new")
             credentials = ForgeCredentials(app_key=app.pem, hook_secret=app.webhook_secret or "")
-            if groups := flow.sent.groups:
-                login = ForgeLoginBody(groups=groups, client_id=app.client_id, client_secret=app.client_secret)
-                forge, credentials = with_login(forge, credentials, login)
-            await self.forge_store.put(request, flow.project, flow.sent.name, forge, credentials)
+            login = ForgeLoginBody(
+                groups=flow.sent.groups or {}, client_id=app.client_id, client_secret=app.client_secret
+            )
+            await self.forge_store.put(request, flow.project, flow.sent.name, *with_login(forge, credentials, login))
+            self._flows.pop(self.callers.caller_of(request).credential, None)
         return http.answer(CreatedApp(install_url=forge.install_url), status=201)
 
     def _flow_of(self, request: web.Request, state: str | None = None) -> _Flow:
@@ -176,14 +177,15 @@ def _permissions_of(sent: AppManifestBody) -> dict[str, str]:
 
 
 def _manifest_of(flow: _Flow, base: str) -> dict[str, object]:
+    webhook = {"hook_attributes": {"url": flow.forge.hook_url}, "default_events": ["push", "pull_request"]}
     return {
         "name": f"Pistage {flow.sent.organization or URL(base).host}"[:_NAME_CHARS_MAX],
         "url": base,
         "public": False,
-        "hook_attributes": {"url": flow.forge.hook_url},
         "redirect_url": f"{base}/repositories",
         "setup_url": f"{base}/repositories?project={quote(flow.project)}&add={quote(flow.sent.name)}",
         "callback_urls": [base + CALLBACK_PATH],
-        "default_events": ["push", "pull_request"],
+        "setup_on_update": True,
+        **(webhook if flow.forge.hook_url else {}),
         "default_permissions": _permissions_of(flow.sent),
     }

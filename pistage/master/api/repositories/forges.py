@@ -18,7 +18,7 @@ from pistage.core import codec
 from pistage.core.access import RESERVED_NAMES
 from pistage.core.commands import DeleteForge, versions
 from pistage.core.repositories.addresses import check_name, checked_url
-from pistage.core.repositories.settings import Forge, ForgeKind
+from pistage.core.repositories.settings import FollowedPattern, Forge, ForgeKind
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
@@ -101,10 +101,14 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
             forge = dated if self.replica.command_version >= versions.TOKEN_EXPIRY_SINCE else forge
             if (known := await store.load(project, name)) and (known.kind, known.url) == (forge.kind, forge.url):
                 forge, credentials = await self._with_kept(project, name, known, forge, credentials)
+            if login and login.groups and not (login.client_id or forge.login) and forge.kind is ForgeKind.GITLAB:
+                login = await self._create_at_gitlab(api, login)
             if login is not None:
                 forge, credentials = with_login(forge, credentials, login)
             is_new = await store.put(request, project, name, forge, credentials)
         warnings = plain_http_warnings(forge.url) + expiry_warnings(name, dated, self.replica.now_ms())
+        if known and known.has_clone_token and not forge.has_clone_token:
+            warnings.append("the clone token was removed, because none was given")
         if known and known.hook_url and not forge.hook_url:
             warnings.append("the App's webhook is out of use: repeat `pistage repo add` for each repository")
         added = AddedForge(name=name, is_new=is_new, warnings=warnings + await _scope_warnings(api, credentials))
@@ -149,11 +153,22 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
             login = replace(login, client_id=client_id, client_secret=secret)
         return credentials, login
 
+    async def _create_at_gitlab(self, api: ForgeApi, login: ForgeLoginBody) -> ForgeLoginBody:
+        from pistage.master.repositories.forges.gitlab import GitLabApi  # noqa: PLC0415 - imported on first use
+
+        assert isinstance(api, GitLabApi)
+        try:
+            client_id, secret = await api.create_application(self.settings.public_url + CALLBACK_PATH)
+        except PistageError as error:
+            hint = "create the OAuth application yourself, and give its client ID and secret"
+            raise PistageError(Code.CONFLICT, error.message, hint=hint) from None
+        return replace(login, client_id=client_id, client_secret=secret)
+
     async def _with_kept(
         self, project: str, name: str, known: Forge, forge: Forge, credentials: ForgeCredentials
     ) -> tuple[Forge, ForgeCredentials]:
         """Add what new credentials do not replace: the patterns, the login, and the webhook of the same App."""
-        forge = replace(forge, followed=known.followed, removed_ids=known.removed_ids)
+        forge = replace(forge, followed=known.followed)
         with suppress(PistageError):  # credentials whose cluster key is lost must be replaceable
             stored = (await self.remotes.load_forge(project, name)).credentials
             forge, credentials = (
@@ -181,12 +196,13 @@ async def provider_errors_as_conflict() -> AsyncIterator[None]:
         raise PistageError(Code.CONFLICT, error.message, hint=error.hint, details=details) from None
 
 
-async def why_not_followed(snapshot: Snapshot, owner: str) -> str:
-    """Return why the patterns of a provider that `owner` last changed add no repositories, or "" if they do."""
-    user = await account_queries.user(snapshot, owner)
-    if owner in RESERVED_NAMES or (user and (user["is_operator"] or user["is_operator_by_group"])):
-        return ""
-    return f"no new repositories are added, because {owner} is not a cluster administrator: repeat `repo add --follow`"
+async def why_not_followed(snapshot: Snapshot, followed: FollowedPattern) -> str:
+    """Return why a pattern adds no repositories, or "" if it does."""
+    for name in (one for one in followed.owners if one not in RESERVED_NAMES):
+        user = await account_queries.user(snapshot, name)
+        if not (user and (user["is_operator"] or user["is_operator_by_group"])):
+            return f"{followed.pattern} is paused, because {name} is not a cluster administrator: follow it again"
+    return ""
 
 
 async def _scope_warnings(api: ForgeApi, credentials: ForgeCredentials) -> list[str]:
@@ -225,7 +241,7 @@ def _forge_in(sent: ForgeBody) -> tuple[Forge, ForgeCredentials]:
 
 async def _listed(snapshot: Snapshot, row: Row) -> ListedForge:
     forge: Forge = codec.from_json(Forge, row["spec"])
-    paused = await why_not_followed(snapshot, row["owner"]) if forge.followed else ""
+    paused = [reason for one in forge.followed if (reason := await why_not_followed(snapshot, one))]
     return {
         "name": row["name"],
         "kind": forge.kind,
@@ -234,7 +250,7 @@ async def _listed(snapshot: Snapshot, row: Row) -> ListedForge:
         "has_clone_token": forge.has_clone_token,
         "token_expires_at": rfc3339(forge.token_expires_at or None),
         "clone_token_expires_at": rfc3339(forge.clone_token_expires_at or None),
-        "warnings": expiry_warnings(row["name"], forge, wire.now_ms()) + ([paused] if paused else []),
+        "warnings": expiry_warnings(row["name"], forge, wire.now_ms()) + paused,
         "install_url": forge.install_url or None,
         "authority": forge.authority,
         "client_id": forge.login.client_id if forge.login else None,

@@ -79,8 +79,11 @@ class PatternHandlers(ClientHandlers, kw_only=False):
         if not owner_id:
             message = f"the Git provider {name} lists no repository of {pattern.rpartition('/')[0]}"
             raise PistageError(Code.NOT_FOUND, message, hint="check the name, and give the credentials access to one")
+        owners = (self.callers.owner_of(request), *self.callers.known_by_of(request, self.replica.command_version))
         await self._replace(
-            request, pattern, FollowedPattern(pattern=pattern, owner_id=owner_id, request=sent.model_dump_json())
+            request,
+            pattern,
+            FollowedPattern(pattern=pattern, owner_id=owner_id, owners=owners, request=sent.model_dump_json()),
         )
         return web.Response(status=204)
 
@@ -113,7 +116,7 @@ class PatternHandlers(ClientHandlers, kw_only=False):
 
 
 class PatternFollower(Frozen, kw_only=False):
-    """Adds the new repositories of followed patterns for the administrator who last changed their provider."""
+    """Adds the new repositories of followed patterns, on behalf of the administrators who follow them."""
 
     setup: RepositorySetupHandlers
     audit: AuditRecorder
@@ -146,11 +149,16 @@ class PatternFollower(Frozen, kw_only=False):
                 row = await forge_queries.named(snapshot, project, name)
                 if known or row is None or not (followed := _pattern_of(codec.from_json(Forge, row["spec"]), location)):
                     return
-                if reason := await why_not_followed(snapshot, row["owner"]):
+                if reason := await why_not_followed(snapshot, followed):
                     raise PistageError(Code.FORBIDDEN, reason)
             sent = replace(RepositoryBody.model_validate_json(followed.request), path=location.path)
             addition = RepositoryAddition(
-                project=project, name=sent.path, owner=row["owner"], known_by=(), sent=sent, known=None
+                project=project,
+                name=sent.path,
+                owner=followed.owners[0],
+                known_by=followed.owners[1:],
+                sent=sent,
+                known=None,
             )
             entry = AuditEntry(user=addition.owner, project=project, action="repositories.follow", target=addition.name)
             with self.audit.witnessed_by(RequestAuditEntry(lambda _: entry)):
@@ -160,7 +168,7 @@ class PatternFollower(Frozen, kw_only=False):
 def _pattern_of(forge: Forge, location: ForgeLocation) -> FollowedPattern | None:
     of_owner = (one for one in forge.followed if one.owner_id == location.owner_id)
     found = next((one for one in of_owner if matches_pattern(location.path, one.pattern)), None)
-    return None if location.id in forge.removed_ids else found
+    return None if {location.id, location.path.lower()}.intersection(forge.removed_ids) else found
 
 
 async def _compare(

@@ -254,6 +254,8 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         settings = Repository(
             url=f"{at_forge.url}.git", forge=sent.forge, path=path, poll_s=sent.poll_s, forks=addition.forks
         )
+        if forge.settings.install_url and not forge.settings.hook_url:  # the App may not create webhooks either
+            settings = replace(settings, poll_s=sent.poll_s or _POLL_S)
         is_move = addition.is_move_to(settings)
         if not self.secrets.is_shared:
             raise key_not_shared_error()
@@ -282,7 +284,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             async with _asking(at_forge):
                 hook = await fetch_app_hook(forge)
             settings = settings if hook["has_arrived"] else replace(settings, poll_s=_POLL_S)
-        elif sent.poll_s is None:
+        elif settings.poll_s is None:
             warnings += await self._remove_hook(known) if known is not None and is_move and not known.is_lost else []
             hook = await self._add_with_hook(addition, settings, at_forge, can_test=access.can_test)
             return {"hook": hook, "warnings": warnings}

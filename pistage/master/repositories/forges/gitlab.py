@@ -30,6 +30,7 @@ from pistage.master.repositories.forges.interface import (
 )
 from pistage.master.repositories.forges.locations import fetch_locations
 from pistage.validation import Model
+from pistage.value import Hidden
 
 _STATES: Final = {
     StatusState.PENDING: "pending",
@@ -52,6 +53,11 @@ _CHARS_MAX: Final = 255  # limit of each string field of a status
 class _Token(Model):
     expires_at: date | None = None  # it expires when this day begins in UTC
     scopes: tuple[str, ...] = ()
+
+
+class _Application(Model):
+    application_id: str
+    secret: Hidden[str]
 
 
 class _Member(Model):
@@ -133,6 +139,12 @@ class GitLabApi:
     async def fetch_repositories(self) -> Sequence[ForgeLocation]:
         path = "/projects?membership=true&archived=false&order_by=id&sort=asc&per_page=100"
         return await fetch_locations(self._http, path, self._credentials.token)
+
+    async def create_application(self, redirect_uri: str) -> tuple[str, str]:
+        """Register an OAuth application, and return its client ID and secret. Older versions lack this route."""
+        asked = {"name": "Pistage", "redirect_uri": redirect_uri, "scopes": "openid profile", "confidential": True}
+        made = await self._http.fetch(_Application, "/user/applications", self._credentials.token, asked)
+        return made.application_id, made.secret
 
     def repository(self, path: str) -> ForgeRepository:
         return _Repository(self._http, f"/projects/{quote(path, safe='')}", f"{self._url}/{path}", self._credentials)

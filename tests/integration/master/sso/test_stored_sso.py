@@ -55,6 +55,9 @@ async def test_the_login_survives_new_tokens_a_restart_and_an_upgrade_of_gitea(p
         await api.call("PUT", FORGE, json=gitea | {"login": LOGIN})
         assert await roles(api) == ("ada", {"default": "editor"})
         await api.call("PUT", FORGE, json=gitea | {"token": "a-new-token"})
+    sso = provider.settings(issuer=f"{provider.issuer}/", groups={"SHOP": {"default": "runner"}})
+    async with a_public_master(tmp_path, sso=sso) as api:
+        assert await roles(api) == ("ada", {"default": "runner"})
     provider.metadata = provider.claims = {}
     async with a_public_master(tmp_path) as api:
         assert await roles(api) == ("ada", {"default": "editor"})

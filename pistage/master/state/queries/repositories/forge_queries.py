@@ -43,8 +43,8 @@ async def with_patterns(snapshot: Snapshot) -> list[Row]:
 
 
 async def named(snapshot: Snapshot, project: str, name: str) -> Row | None:
-    """Return the settings and owner of the named Git provider, or None."""
-    return await snapshot.row("SELECT spec, owner FROM forge WHERE project = ? AND name = ?", (project, name))
+    """Return the settings of the named Git provider, or None."""
+    return await snapshot.row("SELECT spec FROM forge WHERE project = ? AND name = ?", (project, name))
 
 
 async def repository_with_app(snapshot: Snapshot, repository_id: str | None) -> Repository | None:

@@ -117,3 +117,22 @@ async def test_no_app_is_begun_until_every_master_is_upgraded(tmp_path, monkeypa
     monkeypatch.setattr(versions, "NEWEST", 6)
     async with a_public_master(tmp_path) as api:
         assert (await api.call("POST", APP_ROUTE, json={"name": "git", "url": "http://127.0.0.1"}))[0] == 503
+
+
+async def test_an_app_without_a_webhook_polls_and_can_get_a_login_later(api, github) -> None:
+    await api.call("POST", CALLBACK, json=await confirm_manifest(api, github, webhook=False))
+    assert github.manifest.keys().isdisjoint({"hook_attributes", "default_events"})
+    await github.add_repository(PATHS[0])
+    added = await add_repository(api, PATHS[0])
+    assert (added["poll_s"], added["hook"]) == (30, None)
+    assert (await api.call("GET", "/api/v1/session/options"))[1]["sso"] is None
+    await api.call("PUT", f"{FORGES}/git/login", json={"groups": {"shop": "viewer"}})
+    assert (await api.call("GET", "/api/v1/session/options"))[1]["sso"] == "GitHub"
+
+
+async def test_the_apps_key_is_kept_until_it_can_be_stored(api, github, monkeypatch) -> None:
+    query = await confirm_manifest(api, github)
+    with monkeypatch.context() as patch:
+        patch.setattr(limits, "FORGES_MAX", 0)
+        assert ((await api.call("POST", CALLBACK, json=query))[0], github.codes) == (409, set())
+    assert (await api.call("POST", CALLBACK, json=query))[0] == 201

@@ -117,7 +117,12 @@ async def test_new_repositories_get_the_patterns_settings_and_removed_ones_stay_
 
 async def test_following_needs_the_same_owner_and_a_current_administrator(api, forge) -> None:
     ada = await a_user(api, "ada", is_operator=True)
-    assert (await ada.call("PUT", f"{FORGE}/followed", json={"forge": "git", "path": "shop/new*"}))[0] == 204
+    await api.call("PUT", "/api/v1/users/bot", json={"kind": "service", "is_operator": True})
+    _, made = await ada.call("POST", "/api/v1/tokens", json={"user": "bot"})
+    of_bot = {"Authorization": f"Bearer {made['token']}"}
+    assert (await api.call("PUT", f"{FORGE}/followed", json={"forge": "git", "path": "shop/new*"}, headers=of_bot))[
+        0
+    ] == 204
     forge.owner_ids["shop"] = 1
     await forge.add_repository("shop/new")
     assert await after_a_round(api, forge) == []

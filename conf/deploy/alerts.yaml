@@ -86,6 +86,11 @@ groups:
         for: 15m
         annotations: {summary: "{{ $labels.repository }} of {{ $labels.project }} is {{ $labels.reason }}: see pistage repo ls"}
 
+      - alert: PistageProviderTokenExpires
+        expr: min by (project, provider, token) (min_over_time(pistage_provider_token_expiry_seconds[2m])) < 604800
+        for: 15m
+        annotations: {summary: "A token of the Git provider {{ $labels.provider }} of {{ $labels.project }} has less than a week left: replace it with pistage forge add"}
+
       # Repositories and traces have rules of their own.
       - alert: PistageOutgoingFails
         expr: max by (worker, project, destination) (max_over_time(pistage_outgoing_failing{worker!~"repositories|traces"}[2m])) > 0

@@ -13,6 +13,7 @@ tests:
       - {series: pistage_disk_free_bytes, values: 9e9x180}
       - {series: pistage_agent_data_free_bytes, values: 9e9x180}
       - {series: pistage_trace_export_failing, values: 0x180}
+      - {series: pistage_provider_token_expiry_seconds, values: 700000-60x180}
       - {series: 'pistage_tasks{state="queued"}', values: 50x180}
       - {series: 'pistage_tasks{state="running"}', values: 0x180}
       - {series: 'pistage_demand_wait_seconds{agent="pool=busy"}', values: 600x180}
@@ -37,6 +38,7 @@ tests:
       - {series: pistage_disk_free_bytes, values: 1e9x180}
       - {series: pistage_agent_data_free_bytes, values: 1e8x180}
       - {series: pistage_trace_export_failing, values: 1x180}
+      - {series: pistage_provider_token_expiry_seconds, values: 610000-60x180}
       - {series: 'pistage_outgoing_failing{worker="traces"}', values: 1x180}
       - {series: 'pistage_outgoing_failing{worker="notifications",instance="m1"}', values: 1x177 stale}
       - {series: 'pistage_outgoing_failing{worker="notifications",instance="m2"}', values: _x178 1x2}
@@ -50,6 +52,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="PistageAgentsTakeNoWork"}', value: 1}
           - {labels: '{alertname="PistageRepositoryFails"}', value: 1}
+          - {labels: '{alertname="PistageProviderTokenExpires"}', value: 1}
           - {labels: '{alertname="PistageBackupOld"}', value: 1}
           - {labels: '{alertname="PistageDiskFills"}', value: 1}
           - {labels: '{alertname="PistageAgentDiskFills"}', value: 1}

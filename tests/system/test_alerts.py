@@ -9,6 +9,7 @@ import shutil
 import time
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -46,6 +47,7 @@ ALERTS_OF = {
         'PistageRepositoryFails repository="shop/gone"',
         "PistageTracesFail",
     ],
+    "age_a_token": ['PistageProviderTokenExpires provider="git"'],
     "starve_a_pool": ['PistageTasksStuck agent="pool=burst"', 'PistageTasksWaitLong agent="pool=burst"'],
     "break_agents": ["PistageAgentsLost", "PistageAgentsTakeNoWork", "PistageClockOff"],
     "fill_disks": ["PistageDiskFills", "PistageDiskFullSoon", "PistageAgentDiskFills"],
@@ -130,6 +132,10 @@ class Installation:
             await self.forge.push(path, {"fault": "text"})
         (archive := self.directory / "archive").rename(self.directory / "away")
         archive.touch()
+
+    async def age_a_token(self) -> None:
+        self.forge.expiries[self.forge.body["token"]] = datetime.now(UTC) + timedelta(days=2)
+        await self.api.call("PUT", "/api/v1/forges/git", json=self.forge.body)
 
     async def starve_a_pool(self) -> None:
         await self.api.submit(HELLO_YAML + "agent: {pool: burst}\n")

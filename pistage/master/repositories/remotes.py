@@ -43,12 +43,17 @@ class RepositoryCredentials(Frozen):
 class RegisteredForge(Frozen, kw_only=False):
     """A registered Git provider ("forge" in identifiers) with its API client.
 
-    The client caches rate limits and tokens, and is reused as long as the settings and credentials are unchanged.
+    The client caches rate limits and tokens, and is shared by all providers with the same server and credentials.
     """
 
     settings: Forge
     credentials: ForgeCredentials
     api: ForgeApi
+
+
+def _client_key(forge: Forge, login: ForgeCredentials) -> tuple[str, ...]:
+    """Return everything that an API client depends on."""
+    return forge.kind, forge.url, forge.authority, forge.app_id, login.token, login.app_key, login.clone_token
 
 
 @asynccontextmanager
@@ -138,9 +143,9 @@ class Remotes:
         settings, credentials = codec.from_json(Forge, row["spec"]), codec.from_json(ForgeCredentials, sealed.value)
         known = self._forges.get((project, name))
         if known is None or (known.settings, known.credentials) != (settings, credentials):
-            known = self._forges[project, name] = RegisteredForge(
-                settings, credentials, self.api_of(settings, credentials)
-            )
+            apis = {_client_key(one.settings, one.credentials): one.api for one in self._forges.values()}
+            api = apis.get(_client_key(settings, credentials)) or self.api_of(settings, credentials)
+            known = self._forges[project, name] = RegisteredForge(settings, credentials, api)
         return known
 
     def api_of(self, forge: Forge, credentials: ForgeCredentials) -> ForgeApi:

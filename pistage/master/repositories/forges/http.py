@@ -126,6 +126,7 @@ class ForgeHttp:
         """Return a copy of this HTTP client with a queue of its own, for other credentials."""
         other = copy(self)
         other.queue = RequestQueue(self._monotonic_s, is_unchanged_free=self.queue.is_unchanged_free)
+        other.queue.poll_writes_s = self.queue.poll_writes_s
         other._writes = deque(maxlen=_WRITES_KEPT)
         return other
 
@@ -230,6 +231,8 @@ class ForgeHttp:
             raise self._silence(error) from None
         if requester.priority is RequestPriority.POLL and not (answer.status == 304 and self.queue.is_unchanged_free):
             self.queue.count_poll_request()
+            if method != "GET":
+                self.queue.poll_writes_s.append(self._monotonic_s())
         return answer
 
     async def _find_moved(self, old: re.Match[str], answer: _Answer, headers: Mapping[str, str]) -> str | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
@@ -16,6 +17,8 @@ from pistage.value import Frozen
 REQUESTS_AT_ONCE: Final = 8  # of each priority; further requests wait, within their timeout
 _POLL_SHARE: Final = 0.25  # of the remaining requests, for each period of the rate limit
 _POLL_BURST: Final = 0.5  # how much of a period's share polls may use at once, as they do after an election
+# Polls write only to renew an App's tokens. With the polls under way, this is below half of GitHub's 180 per endpoint.
+_POLL_WRITES_A_MINUTE: Final = 60
 
 
 class RequestPriority(Enum):
@@ -109,6 +112,8 @@ class RequestQueue:
         self._reported: RateLimit | None = None
         self._period_s = 0.0  # the longest time until a reset so far; providers do not report the period itself
         self._polls, self._next_poll_at_s = asyncio.Semaphore(REQUESTS_AT_ONCE), -float("inf")
+        #: The times of the latest writes of polls. The queues of one App share them.
+        self.poll_writes_s = deque([-float("inf")] * _POLL_WRITES_A_MINUTE, _POLL_WRITES_A_MINUTE)
 
     @property
     def rate_limit(self) -> RateLimit | None:
@@ -148,6 +153,8 @@ class RequestQueue:
         While polls may send no API request at all, they cost nothing and do not wait: they still find pushes with Git.
         """
         async with self._polls:
+            while (left_s := self.poll_writes_s[0] + 60 - self._monotonic_s()) > 0:  # noqa: ASYNC110 - a known time
+                await asyncio.sleep(left_s)
             if not self.wait_s(RequestPriority.POLL):
                 await asyncio.sleep(min(self._next_poll_at_s - self._monotonic_s(), self._period_s))
             if not self.is_unchanged_free:

@@ -19,7 +19,7 @@ from tests.support.forges.servers import a_forge, a_master_of, add_repository
 from tests.support.forges.site import READER, TOKEN, FakeForge, Quota
 from tests.support.master import fakes
 from tests.support.master.fakes import Api
-from tests.support.master.users import propose
+from tests.support.master.users import a_project, propose
 
 PATH, FORGES = "shop/prices", "/api/v1/forges"
 
@@ -37,6 +37,18 @@ async def samples(api: Api, name: str) -> dict[str, float]:
     pattern = rf'^{name}{{project="default",provider="git",\w+="(.*)"}} (.+)$'
     found = re.findall(pattern, (await api.call("GET", "/metrics"))[1], re.MULTILINE)
     return {label: float(value) for label, value in found}
+
+
+async def test_projects_share_a_queue_only_if_they_have_the_same_credentials(tmp_path: Path) -> None:
+    async with a_forge(FakeGitHub, tmp_path / "forge") as forge, a_master_of(forge, tmp_path) as api:
+        for project, token in (("same", TOKEN), ("other", READER)):
+            await a_project(api, project)
+            assert (await api.call("PUT", f"{FORGES}/git?project={project}", json=forge.body | {"token": token}))[
+                0
+            ] == 201
+        load = api.master.context.remotes.load_forge
+        own, same, other = [(await load(one, "git")).api.queues[""] for one in ("default", "same", "other")]
+        assert own is same and own is not other
 
 
 @pytest.mark.parametrize(

@@ -1,9 +1,11 @@
-"""A working day of a large organization, in virtual time, against the rate limit of a fake GitLab."""
+"""A working day of a large organization, in virtual time, against the rate limits of a fake GitHub and GitLab."""
 
 import asyncio
 import random
+import re
 import time
-from collections import Counter
+from bisect import bisect_left
+from collections import Counter, defaultdict
 from pathlib import Path
 
 import pytest
@@ -13,6 +15,7 @@ from pistage import wire
 from pistage.core.model import Feature
 from tests.support.chaos.cluster import until
 from tests.support.forges.comments import CI, FILE
+from tests.support.forges.github import FakeGitHub, FakeGitHubForApp
 from tests.support.forges.gitlab import FakeGitLab
 from tests.support.forges.servers import a_forge, a_master_of, add_repository
 from tests.support.forges.site import FakeForge, Quota
@@ -22,7 +25,13 @@ from tests.support.virtual_time import CLOCK
 REPOSITORIES, PUSHES, DAY_S = 200, 500, 8 * 3600
 #: GitHub's limit for a token. It is also the lowest that GitLab.com has proposed, where Git requests count too.
 AN_HOUR = 5000
-GITHUB_WRITES_AN_HOUR = 500
+#: GitHub's secondary limits. It does not say whether its limit for OAuth tokens covers those of installations.
+WRITES_AN_HOUR, TOKENS_AN_HOUR, POINTS_A_MINUTE = 500, 2000, 900
+
+
+def peak(times_s: list[float], period_s: float) -> int:
+    """Return the highest number of the sorted times within any period."""
+    return max((bisect_left(times_s, at_s + period_s) - index for index, at_s in enumerate(times_s)), default=0)
 
 
 async def idle_until(at_s: float) -> None:
@@ -45,11 +54,16 @@ async def push_and_pass(forge: FakeForge, agent: FakeAgent, path: str) -> None:
 
 
 @pytest.mark.nightly("tests/integration/master/repositories/test_watch.py")
-@pytest.mark.parametrize("kind", [FakeGitLab])
+@pytest.mark.timeout(3_600)  # five minutes on an idle machine
+@pytest.mark.parametrize("kind", [FakeGitLab, FakeGitHub, FakeGitHubForApp])
 async def test_200_repositories_and_500_pushes_use_less_than_half_of_the_rate_limit(
     tmp_path: Path, kind: type[FakeForge]
 ) -> None:
     listings, polls = dict[tuple[str, int], web.Response](), Counter[str]()
+    times_s = defaultdict[str, list[float]](list)  # by endpoint
+
+    async def note(request: web.Request) -> None:
+        times_s[f"{request.method} {re.sub('[0-9a-f]{40}|[0-9]+', '', request.path)}"].append(time.monotonic())
 
     async def list_refs(request: web.Request) -> web.Response | None:
         """Answer a poll without starting Git again while the repository is unchanged."""
@@ -72,12 +86,18 @@ async def test_200_repositories_and_500_pushes_use_less_than_half_of_the_rate_li
             await forge.push(path, {FILE: CI})
             await add_repository(api, path)
         forge.quota, began_s = Quota(AN_HOUR), time.monotonic()
-        forge.requests.clear()
+        forge.interfere = note
         polls.clear()
         for number in range(1, PUSHES + 1):
             await push_and_pass(forge, agent, rng.choice(paths))
             await idle_until(began_s + number * DAY_S / PUSHES)
 
-        assert len(forge.quota.used) >= 8 and max(forge.quota.used) < AN_HOUR / 2, forge.quota.used
-        assert sum(method != "GET" for method, *_ in forge.requests) / 8 < GITHUB_WRITES_AN_HOUR / 2
+        tokens = times_s["POST /api/v/app/installations//access_tokens"]
+        writes = sorted(at for key, own in times_s.items() if own is not tokens and "GET" not in key for at in own)
+        points = max(peak(own, 60) * (1 if "GET" in key else 5) for key, own in times_s.items())
+        peaks = {"requests": max(forge.quota.used), "writes": peak(writes, 3600), "tokens": peak(tokens, 3600)}
+        print(f"{kind.__name__}: an hour has at most {peaks}, and a minute {points} points of one endpoint")
+        assert len(forge.quota.used) >= 8 and peaks["requests"] < AN_HOUR / 2
+        assert peaks["writes"] < WRITES_AN_HOUR / 2 and peaks["tokens"] < TOKENS_AN_HOUR / 2
+        assert points < POINTS_A_MINUTE / 2
         assert min(polls[path] for path in paths) >= 8  # a lost webhook is still noticed

@@ -35,6 +35,15 @@ async def test_polls_do_not_wait_without_a_reported_limit() -> None:
     assert (await poll_times(RequestQueue(), 100))[-1] < 0.5
 
 
+async def test_polls_renew_at_most_60_tokens_a_minute() -> None:
+    queue, began_s, minutes = RequestQueue(), time.monotonic(), []
+    for _ in range(130):
+        async with queue.polling():
+            queue.poll_writes_s.append(time.monotonic())
+            minutes.append(round((time.monotonic() - began_s) / 60))
+    assert minutes == [0] * 60 + [1] * 60 + [2] * 10
+
+
 async def test_polls_still_list_refs_while_they_may_send_no_request() -> None:
     queue = RequestQueue()
     queue.note_limit(5000, 500, 3600)

@@ -155,7 +155,8 @@ script: |
   def publish(api, is_github):
       """Create the release as a draft, so that nobody sees it without its files."""
       release = call("GET", f"{api}/releases/tags/{quote(tag, safe='')}", is_optional=True)
-      release = release or next((one for one in call("GET", f"{api}/releases?per_page=100&limit=50") if one["tag_name"] == tag), None)
+      size = "per_page=100" if is_github else "limit=50"
+      release = release or next((one for one in call("GET", f"{api}/releases?{size}") if one["tag_name"] == tag), None)
       texts = present(name=given("name"), body=notes)
       # GitHub refuses a target whose workflow files differ from the default branch's, even if the tag exists.
       has_tag = is_github and call("GET", f"{api}/git/ref/tags/{quote(tag)}", is_optional=True)

@@ -37,6 +37,9 @@ class FakeGitLab(FakeForge):
             for hook in hooks
         ]
 
+    def shown_comment(self, comment_id: int, login: str, body: str) -> dict[str, Any]:
+        return {"id": comment_id, "body": body, "author": {"username": login}}
+
     async def answer_api(self, request: web.Request, token: str) -> web.Response:  # noqa: PLR0911 - one arm a route
         if request.path == "/api/v4/personal_access_tokens/self" and token in {TOKEN, READER}:
             expiry = self.expiries.get(token)

@@ -106,6 +106,7 @@ class Kept:
     hooks: dict[int, dict[str, Any]] = field(default_factory=dict)
     statuses: dict[str, list[dict[str, Any]]] = field(default_factory=dict)  # by commit, the newest last
     comments: dict[int, dict[str, Any]] = field(default_factory=dict)  # by id: `number`, `login` and `body`
+    releases: list[dict[str, Any]] = field(default_factory=list)
 
     def pulls_of(self, commit: str) -> list[Pull]:
         return [one for one in self.pulls if commit in {one.commit, one.merge and one.merge.after}]
@@ -148,6 +149,8 @@ class FakeForge:
         self.quota: Quota | None = None
         self.expiries: dict[str, datetime] = {}  # by token
         self.may_write = self.delivers = True
+        self.is_down = False  # Git and the API answer 503
+        self.late: list[Callable[[], Awaitable[int]]] | None = None  # if set, it collects the deliveries for later
 
     @property
     def body(self) -> dict[str, str]:
@@ -267,6 +270,9 @@ class FakeForge:
     async def answer_api(self, request: web.Request, token: str) -> web.Response:
         raise NotImplementedError
 
+    def shown_comment(self, comment_id: int, login: str, body: str) -> dict[str, Any]:
+        raise NotImplementedError
+
     def may_clone(self, path: str, password: str) -> bool:
         return password in {TOKEN, READER}
 
@@ -274,10 +280,9 @@ class FakeForge:
         self, request: web.Request, kept: Kept, login: str, *, number: str = "", comment_id: str = ""
     ) -> web.Response:
         """List or create the comments of the pull request `number`, or change or delete the comment `comment_id`."""
-        author, name = ("author", "username") if self.kind is ForgeKind.GITLAB else ("user", "login")
         if request.method == "GET":
             own = {id_: one for id_, one in kept.comments.items() if one["number"] == int(number)}
-            shown = [{"id": id_, "body": one["body"], author: {name: one["login"]}} for id_, one in own.items()]
+            shown = [self.shown_comment(id_, one["login"], one["body"]) for id_, one in own.items()]
             return page_of(request, shown[::-1] if self.kind is ForgeKind.GITLAB else shown, 20)
         if comment_id and int(comment_id) not in kept.comments:
             return web.json_response({"message": "Not Found"}, status=404)
@@ -289,9 +294,13 @@ class FakeForge:
         if not comment_id:
             kept.comments[(comment_id := next(self.ids))] = {"number": int(number), "login": login}
         kept.comments[int(comment_id)]["body"] = body.rstrip()
-        return web.json_response({"id": int(comment_id)}, status=201 if request.method == "POST" else 200)
+        written = self.shown_comment(int(comment_id), login, body.rstrip())
+        return web.json_response(written, status=201 if request.method == "POST" else 200)
 
     async def deliver(self, url: str, payload: object, headers: Mapping[str, str], secret: str = "") -> int:
+        if self.late is not None:
+            self.late.append(lambda: self.deliver(url, payload, headers, secret))
+            return 0
         body = json.dumps(payload).encode()
         signature = "sha256=" + hmac.new(secret.encode(), body, hashlib.sha256).hexdigest()
         headers = {"Content-Type": "application/json", **headers} | (
@@ -307,6 +316,8 @@ class FakeForge:
 
     async def answer(self, request: web.Request) -> web.Response:
         """Apply the rate limit. GitHub counts neither Git requests nor 304 responses; GitLab may count both."""
+        if self.is_down:
+            return web.Response(status=503, text="Service Unavailable")
         quota, is_github = self.quota, self.kind is ForgeKind.GITHUB
         if quota is None or (is_github and not request.path.startswith("/api/")):
             return await self._answer_admitted(request)

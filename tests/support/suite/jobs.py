@@ -127,7 +127,7 @@ _JOBS: Final = (
         provides=(
             *_HOST,
             *("engine", "gitea", "squid", "nginx", "haproxy", "keycloak", "firefox", "vault", "prometheus", "wine"),
-            *("expressions", "gitlab_ci_local", "yaml_language_server"),
+            *("expressions", "github_openapi", "gitlab_ci_local", "yaml_language_server"),
         ),
         is_nightly=True,
     ),

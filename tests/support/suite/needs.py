@@ -123,6 +123,7 @@ NEEDS: Final = {
     "ssh": _debian("ssh sshd", "openssh-client openssh-server"),
     "actionlint": _downloaded("actionlint", "actionlint"),
     "browser": _downloaded("browser", "chromium-headless-shell", "chromium", "chromium-browser", "google-chrome"),
+    "github_openapi": _downloaded("github_openapi"),
     "expressions": _downloaded("expressions"),
     "firefox": _downloaded("firefox", "firefox-esr"),
     "gitea": _downloaded("gitea", "gitea"),

@@ -76,7 +76,7 @@ def test_release_at_github_is_published_after_its_files(
         ("POST /up?name=a%20b_c.txt", "contents"),
         (f"PATCH {api}/releases/2", PUBLISHED | ({} if is_new else target)),
     ]
-    listed = {f"GET {api}": {"id": 1}, f"GET {api}/releases?per_page=100&limit=50": [] if is_new else [draft]}
+    listed = {f"GET {api}": {"id": 1}, f"GET {api}/releases?per_page=100": [] if is_new else [draft]}
     listed |= {f"GET {api}/git/ref/tags/v1": {"ref": "refs/tags/v1"}} if has_tag else {}
     at(machine, site, "/shop/app", listed | {request: draft for request, _ in wanted})
     machine.output(ACTION, files=["dist/*"], generate_notes=True)
@@ -153,7 +153,7 @@ def test_variables_of_earlier_steps_supply_missing_inputs(machine: Machine, site
         machine,
         site,
         "/shop/app",
-        {f"GET {api}": {"id": 1}, f"GET {api}/releases?per_page=100&limit=50": [], **answers},
+        {f"GET {api}": {"id": 1}, f"GET {api}/releases?per_page=100": [], **answers},
     )
     machine.env |= {"PUBLISH_RELEASE_TAG": "v2", "PUBLISH_RELEASE_NAME": "x", "PUBLISH_RELEASE_FILES": "\ndist/a b_*"}
     machine.output(ACTION, name="Two")

@@ -181,7 +181,8 @@ class _Repository(RestRepository):
 
         Further pages would need the cursor from the Link header, and URLs in responses are never followed.
         """
-        return [one.push for one in await self._fetch_newest(_Activity, "/activity?", 1)]
+        listed = await self._http.fetch(list[_Activity], f"{self._path}/activity?per_page=100", await self._token())
+        return [one.push for one in listed]
 
     async def fetch_git_login(self) -> tuple[str, str]:
         if self._app is None or self._credentials.clone_token:

@@ -29,8 +29,10 @@ from pistage.wire.secrets import SECRETS_PATH, SecretsRequest
 from pistage.wire.stored_files import pack_fields
 from tests.support import program
 from tests.support.chaos.cluster import until
-from tests.support.forges.github import FakeGitHubForApp, refusal
+from tests.support.forges.github import FakeGitHub, FakeGitHubForApp, refusal
+from tests.support.forges.gitlab import FakeGitLab
 from tests.support.forges.servers import a_forge, a_master_of, add_repository
+from tests.support.forges.site import FakeForge
 from tests.support.master.fakes import TOKEN, Api, an_agent
 from tests.support.master.repositories import NAME, a_push, a_run_of
 from tests.support.nightly import only
@@ -51,7 +53,8 @@ class TroubledGitHub(FakeGitHubForApp):
             return refusal(self.status, "Trouble") if self.status else await self._late()
         answer = await super().answer(request)
         if request.path == f"/api/v3/repos/{NAME}" and answer.status == 200:
-            return web.json_response(json.loads(answer.text) | {"private": self.is_private})
+            flags = {"private": self.is_private, "visibility": "private" if self.is_private else "public"}
+            return web.json_response(json.loads(answer.text) | flags)
         return answer
 
     async def _late(self) -> web.Response:
@@ -129,6 +132,35 @@ async def test_outage_only_delays_a_task(scene: Scene, tmp_path: Path, fails: st
         ["why", f"{run_id}/main"], os.environ | {"PISTAGE_SERVER": api.url, "PISTAGE_TOKEN": TOKEN}
     )
     assert ": postponed" in out.decode()
+
+
+@pytest.mark.nightly("tests/unit/core/machine/test_provider_waits.py")
+@pytest.mark.parametrize("kind", [FakeGitHub, FakeGitHubForApp, FakeGitLab])
+async def test_a_20_minute_outage_turns_no_check_red_and_loses_no_push(tmp_path: Path, kind: type[FakeForge]) -> None:
+    """In each repository, a run exists before the outage, and webhooks arrive during it, late or never."""
+    paths, pushed = ("shop/prompt", "shop/late", "shop/lost"), list[tuple[str, str]]()
+
+    def states() -> list[list[str]]:
+        return [[one["state"] for one in forge.repositories[path].statuses.get(commit, ())] for path, commit in pushed]
+
+    async with a_forge(kind, tmp_path / "forge") as forge, a_master_of(forge, tmp_path, lease=3600) as api:
+        for path in paths:
+            await forge.add_repository(path)
+            await add_repository(api, path)
+            pushed.append((path, await forge.push(path, {".pistage/ci.yaml": CI, "README": path})))
+        await until(lambda: all(states()), 10)
+        forge.is_down, late = True, []
+        async with a_real_agent(api, tmp_path):
+            for branch in ("main", "topic"):
+                for path in paths:
+                    forge.delivers, forge.late = path != "shop/lost", late if path == "shop/late" else None
+                    pushed.append((path, await forge.push(path, {branch: ""}, branch)))
+                await asyncio.sleep(600)
+            forge.is_down, forge.delivers, forge.late = False, True, None
+            assert [await deliver() for deliver in reversed(late)] == [202, 202]
+            await until(lambda: all(one[-1:] == ["success"] for one in states()), 300)
+        assert {state for one in states() for state in one} <= {"pending", "running", "success"}
+        assert len((await api.call("GET", "/api/v1/runs"))[1]["items"]) == len(pushed)
 
 
 async def test_task_fails_after_the_agents_provider_wait(scene: Scene, tmp_path: Path) -> None:

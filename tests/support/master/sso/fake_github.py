@@ -9,6 +9,7 @@ from typing import Any
 from aiohttp import web
 from yarl import URL
 
+from tests.support.forges import github_objects as objects
 from tests.support.master.sso.fake_provider import CLIENT_ID, CLIENT_SECRET, FakeProvider
 
 
@@ -17,7 +18,7 @@ class FakeGitHubLogin(FakeProvider):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory, None)
-        self.user = {"id": 7, "login": "Ada"}
+        self.user = objects.profile("Ada", id=7)
         self.lists: dict[str, list[dict[str, Any]]] = {"memberships/orgs": [], "teams": []}
         self.callback_issuer = f"{self.issuer}/login/oauth"
         self.answers = {
@@ -28,9 +29,9 @@ class FakeGitHubLogin(FakeProvider):
         }
 
     def join(self, organization: str, *teams: str, state: str = "active", role: str = "member") -> None:
-        owner = {"id": 100 + len(self.lists["memberships/orgs"]), "login": organization}
-        self.lists["memberships/orgs"].append({"state": state, "role": role, "organization": owner})
-        self.lists["teams"] += [{"slug": team, "name": "a display name", "organization": owner} for team in teams]
+        owner = objects.organization(id=100 + len(self.lists["memberships/orgs"]), login=organization)
+        self.lists["memberships/orgs"].append(objects.membership(state=state, role=role, organization=owner))
+        self.lists["teams"] += [objects.team(slug=team, name="a display name", organization=owner) for team in teams]
 
     async def _authorize(self, request: web.Request) -> web.Response:
         asked, code = request.query, secrets.token_urlsafe()

@@ -211,7 +211,8 @@ class FakeGitHub(FakeForge):
         scope, paths = self.issued[token], [kept.path, *(old for old, one in self.redirects.items() if one is kept)]
         is_named = any(one.rpartition("/")[2] in scope.get("repositories", ()) for one in paths)
         is_granted = ({"metadata": "read"} | scope["permissions"]).get(permission) in {access, "write"}
-        return is_granted and (is_named or kept.id in scope.get("repository_ids", ()))
+        is_for_all = not scope.keys() & {"repositories", "repository_ids"}
+        return is_granted and (is_for_all or is_named or kept.id in scope.get("repository_ids", ()))
 
     def _former_names(self) -> list[str]:
         return [old for old, one in self.redirects.items() if old.partition("/")[2] != one.path.partition("/")[2]]

@@ -107,6 +107,11 @@ def hook(**known: Any) -> Json:
     return _DATED | _fields(urls="ping test") | {"type": "Repository", "last_response": unused} | known
 
 
+def delivery(**known: Any) -> Json:
+    fields = _fields(nulls="action installation_id repository_id", counts="duration", flags="redelivery")
+    return fields | {"guid": "guid"} | known
+
+
 def app(**known: Any) -> Json:
     names = {"name": "Pistage", "slug": "pistage", "owner": user("shop"), "events": []}
     return _DATED | _fields(urls="external html", nulls="description") | names | known
@@ -114,6 +119,7 @@ def app(**known: Any) -> Json:
 
 def installation(account: Json, **known: Any) -> Json:
     fields = _fields(urls="access_tokens html repositories", nulls="single_file_name suspended_at suspended_by")
+    account = _DATED | dict.fromkeys(("name", "slug"), account["login"]) | account  # also described as an enterprise
     target = {"account": account, "target_id": account["id"], "target_type": "Organization"}
     return _DATED | fields | target | {"app_slug": "pistage", "repository_selection": "all", "events": []} | known
 

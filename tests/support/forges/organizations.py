@@ -10,6 +10,7 @@ from typing import Any
 from aiohttp import web
 from yarl import URL
 
+from tests.support.forges import github_objects as objects
 from tests.support.forges.github import APP_ID, FakeGitHub, body_of_app, refusal
 from tests.support.forges.gitlab import FakeGitLab
 from tests.support.forges.site import READER, TOKEN, FakeForge, Kept, Moved, page_of
@@ -68,18 +69,15 @@ class GitHubOrganizations(_Listing, FakeGitHub):
 
     async def tell(self, kept: Kept, event: str, moved: Moved | None = None) -> list[int]:
         if event in self.manifest.get("default_events", ()):
-            payload = {"repository": {"id": kept.id, "full_name": kept.path}, "action": "opened"}
-            if moved is not None:
-                payload |= {"ref": f"refs/heads/{moved.branch}", "before": moved.before, "after": moved.after}
-                payload |= {"sender": {"login": moved.login, "id": moved.account_id}, "action": ""}
-            await self.tell_app(event, payload)
+            about = {"repository": objects.repository(kept.path, id=kept.id)}
+            await self.tell_app(event, about | self.payload_of(kept, event, moved))
         return await super().tell(kept, event, moved)
 
     async def tell_app(self, event: str, payload: object, secret: str = HOOK_SECRET) -> int:
         status = await self.deliver(self.manifest["hook_attributes"]["url"], payload, {"X-GitHub-Event": event}, secret)
         outcome = {"status_code": status, "status": "OK" if status == 202 else "failed to connect to host"}
         at = datetime.fromtimestamp(int(time.time()), UTC).isoformat()
-        self.deliveries.insert(0, {"id": next(self.ids), "delivered_at": at, "event": event} | outcome)
+        self.deliveries.insert(0, objects.delivery(id=next(self.ids), delivered_at=at, event=event) | outcome)
         return status
 
     async def answer_api(self, request: web.Request, token: str) -> web.Response:
@@ -89,19 +87,24 @@ class GitHubOrganizations(_Listing, FakeGitHub):
                     self._convert(code) if "Authorization" not in request.headers else refusal(401, "Bad credentials")
                 )
             case ["user", "repos"] if token == TOKEN:
-                return page_of(request, self.listed("full_name", "owner"), 30)
-            case ["installation", "repositories"] if token in self.issued:
-                page = json.loads(page_of(request, self.listed("full_name", "owner"), 30).text)
-                return web.json_response({"total_count": len(self.repositories), "repositories": page})
+                return page_of(request, self._repositories(), 30)
+            case ["installation", "repositories"] if self.is_valid(token):
+                own = [one for one in self._repositories() if self._is_for(token, one["full_name"], "metadata")]
+                page = json.loads(page_of(request, own, 30).text)
+                return web.json_response({"total_count": len(own), "repositories": page})
         return await super().answer_api(request, token)
 
     async def _answer_app(self, request: web.Request, parts: list[str]) -> web.Response:
         if parts == ["app", "installations"]:
-            suspended = {"id": 8, "account": {"id": 2, "login": "lab"}, "suspended_at": "2026-01-01T00:00:00Z"}
-            return page_of(request, [{"id": 7, "account": {"id": 1, "login": "shop"}}, suspended], 30)
+            suspended = self.shown_installation("lab", id=8, suspended_at="2026-01-01T00:00:00Z")
+            return page_of(request, [self.shown_installation("shop"), suspended], 30)
         if parts == ["app", "hook", "deliveries"]:
             return web.json_response(self.deliveries[:30])
         return await super()._answer_app(request, parts)
+
+    def _repositories(self) -> list[dict[str, Any]]:
+        listed = self.listed("full_name", "owner")
+        return [objects.repository(**one | {"owner": objects.user(**one["owner"])}) for one in listed]
 
     def _convert(self, code: str) -> web.Response:
         if code not in self.codes:
@@ -109,7 +112,7 @@ class GitHubOrganizations(_Listing, FakeGitHub):
         self.codes.remove(code)
         app = {"id": int(APP_ID), "html_url": f"{self.url}/github-apps/pistage", "client_id": "Iv1.pistage"}
         keys = {"pem": body_of_app(self.url)["app_key"], "client_secret": "of-logins", "webhook_secret": HOOK_SECRET}
-        return web.json_response(app | keys, status=201)
+        return web.json_response(objects.app(permissions=self.granted) | app | keys, status=201)
 
 
 class _Form(HTMLParser):

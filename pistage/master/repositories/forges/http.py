@@ -140,8 +140,11 @@ class ForgeHttp:
         self._writes.append(now)
 
     async def fetch(self, kind: type[T], path: str, token: str, body: object = None) -> T:
-        """Send a GET request, or a POST if there is a `body`, and parse the JSON response as `kind`."""
-        return self._parsed(kind, path, await self._ask("GET" if body is None else "POST", path, token, body))
+        """Send a GET request, or a POST if there is a `body`, and parse the JSON response as `kind`.
+
+        An empty `body` is not sent.
+        """
+        return self._parsed(kind, path, await self._ask("GET" if body is None else "POST", path, token, body or None))
 
     async def fetch_header(self, name: str, path: str, token: str) -> str:
         """Send a GET request, and return a header of the response, or "" if it is missing."""

@@ -174,6 +174,7 @@ async def test_a_missing_permission_is_reported_until_it_is_granted(tmp_path: Pa
         assert b"  comment  the comment on PR 1 for " in shown
 
         scene.forge.granted["pull_requests"] = "write"
+        await add_repository(scene.api, PATH, comments=True)  # a token keeps the permissions that it was issued with
         await scene.says(commit, "is in progress")
         await scene.finish({})
         await scene.says(commit, "passed")
@@ -192,6 +193,8 @@ async def test_refused_comments_get_one_probe_a_round(tmp_path: Path, monkeypatc
         await asyncio.sleep(6)
         assert posts() == 3 + 1
         scene.forge.granted["pull_requests"] = "write"
+        for scope in scene.forge.issued.values():  # as after the token's renewal
+            scope["permissions"] |= scene.forge.granted
         await until(lambda: len(scene.comments) == 3, 6)
 
 

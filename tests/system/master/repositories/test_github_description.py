@@ -13,10 +13,12 @@ from yarl import URL
 
 from pistage.core.repositories.statuses import CommitStatus, StatusState
 from pistage.master.repositories.forges.interface import ForgeRepository
+from tests.support.chaos.cluster import until
 from tests.support.forges.github import FakeGitHub, FakeGitHubForApp
 from tests.support.forges.github_description import GitHubDescription
 from tests.support.forges.github_permissions import PERMISSIONS
-from tests.support.forges.servers import CI, a_forge, a_master_of, add_repository, be_patient, route_of
+from tests.support.forges.organizations import GitHubOrganizations, create_app
+from tests.support.forges.servers import CI, a_forge, a_master_of, a_public_master, add_repository, be_patient, route_of
 from tests.support.forges.site import TOKEN
 from tests.support.master.api.browsers import a_browser
 from tests.support.master.sso.fake_github import FakeGitHubLogin
@@ -123,6 +125,26 @@ async def test_every_endpoint_of_a_repository_fits(recorder: Recorder, tmp_path:
         await api.call("DELETE", route_of(PATH))
     assert not recorder.problems, "\n".join(sorted(recorder.problems))
     assert {(method, "/repos/{owner}/{repo}" + path) for method, path in PERMISSIONS} <= recorder.description.reached
+
+
+async def test_an_app_from_a_manifest_and_the_lists_of_repositories_fit(recorder: Recorder, tmp_path: Path) -> None:
+    kind = recorder.watching(GitHubOrganizations)
+    async with a_forge(kind, tmp_path / "forge") as github, a_public_master(tmp_path) as api:
+        await create_app(api, github)
+        await api.call("PUT", "/api/v1/forges/token", json=github.body)
+        await github.add_repository(PATH)
+        for name in ("git", "token"):
+            client = (await api.master.context.remotes.load_forge("default", name)).api
+            assert [one.path for one in await client.fetch_repositories()] == [PATH]
+        await add_repository(api, PATH)
+        commit = await github.push(PATH, {".pistage/ci.yaml": CI})
+        await until(lambda: github.statuses(PATH, commit), 120)
+    assert not recorder.problems, "\n".join(sorted(recorder.problems))
+    assert [path for _, path, status in github.requests if status == 403] == []  # the manifest's permissions suffice
+    assert {path for _, path in recorder.description.reached} >= {
+        *("/app-manifests/{code}/conversions", "/app/installations", "/app/hook/deliveries"),
+        *("/installation/repositories", "/user/repos"),
+    }
 
 
 async def test_a_login_fits(recorder: Recorder, tmp_path: Path) -> None:

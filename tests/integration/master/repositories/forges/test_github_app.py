@@ -4,15 +4,17 @@ import asyncio
 import json
 import time
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from pistage.errors import Code, PistageError
 from pistage.master.repositories.forges.github_app import GitHubApp
-from pistage.master.repositories.forges.http import ForgeRefusalError
+from pistage.master.repositories.forges.http import ForgeHttp, ForgeRefusalError, forge_session
 from pistage.validation import validated_json
-from tests.support.forges.github import APP_ID, body_of_app
+from tests.support.forges.github import APP_ID, FakeGitHub, body_of_app
+from tests.support.forges.servers import a_forge
 from tests.support.nightly import only
 from tests.support.virtual_time import CLOCK
 
@@ -73,3 +75,21 @@ async def test_removal_of_the_app_is_reported_although_its_token_has_not_expired
     assert await api.token_after(24) == "t1"
     with pytest.raises(PistageError, match="the App is installed"):
         await api.token_after(2)
+
+
+async def test_the_fake_github_limits_a_token_to_its_permissions_repository_and_hour(tmp_path: Path) -> None:
+    async def status(method: str, path: str) -> int:
+        headers = {"Authorization": f"Bearer {token}"}
+        async with session.request(method, f"{github.url}/api/v3/repos/{path}", headers=headers) as answer:
+            return answer.status
+
+    async with a_forge(FakeGitHub, tmp_path) as github, forge_session() as session:
+        for path in (PATH, "shop/other"):
+            await github.add_repository(path)
+        app = GitHubApp(ForgeHttp(session, f"{github.url}/api/v3"), APP_ID, body_of_app("")["app_key"])
+        token = await app.create_token(PATH, "", {"repository_hooks": "read"})
+        paths = (PATH, f"{PATH}/hooks", f"{PATH}/activity", "shop/other")
+        assert [await status("GET", path) for path in paths] == [200, 200, 403, 403]
+        assert await status("POST", f"{PATH}/hooks") == 403
+        CLOCK.jump(3600)
+        assert await status("GET", PATH) == 401

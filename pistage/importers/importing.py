@@ -53,6 +53,9 @@ def import_foreign_file(text: str, origin: str, *, read: FileReader, machine: Cr
     """Convert `text`, the content of the file `origin`. Raise PistageError `invalid` if its format is unsupported."""
     if len(text) > limits.DOCUMENT_BYTES_MAX or (is_crontab(text) and text.count("\n") > _CRON_LINES_MAX):
         raise PistageError(Code.INVALID, f"{origin} is too large to be converted", hint="split it up")
+    if ".github/workflows/" in origin and all(line.strip()[:1] in {"", "#"} for line in text.splitlines()):
+        remark = ConversionRemark(kind="dropped", at=NOT_IN_THE_DOCUMENT, message="the file has only comments")
+        return [ImportedFile(name="", text="", remarks=(remark,), secrets=())]
     if is_crontab(text):
         made, names = [], set[str]()
         for draft, conversion in converted_crontab(text, machine):

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-from pistage.core.values.nodes import shortened
+from pistage.core.values.nodes import MapNode, shortened, text_values
 from pistage.importers.conversion import Draft, NotConvertedError
 from pistage.importers.github.docker import LOGIN
 from pistage.importers.github.drafts import ActionConverter, ActionStep, JobDraft
@@ -68,11 +68,11 @@ def _rust_cache(step: ActionStep) -> None:
     step.say("old files in target/ are not pruned; pistage cache rm starts the cache again")
 
 
-def _cache(step: ActionStep) -> None:
+def _cache(step: ActionStep) -> str:
     """Convert a GitHub `actions/cache` step to a Pistage `cache`, or drop the step if that is unsafe.
 
-    Unlike GitHub, Pistage always restores an older cache when no key matches exactly. Older contents are safe only in a
-    cache of downloads, or if the step already accepts them through `restore-keys`.
+    Older contents are safe only in a cache of downloads, or if the step accepts them through `restore-keys`. If later
+    steps read `cache-hit`, the returned script sets it, or else they must find nothing that they do not expect.
     """
     step.ignore("save-always enablecrossosarchive upload-chunk-size")
     key, paths, may_be_older = step.source("key"), step.source("path"), step.source("restore-keys")
@@ -80,7 +80,8 @@ def _cache(step: ActionStep) -> None:
     is_of_run = re.search(r"github\.(?:sha|run_id|run_number)", key)
     if is_of_run and not may_be_older:
         raise NotConvertedError("this cache passes files between jobs: write 'artifacts' and 'files'")
-    files = [one for call in re.findall(r"hashFiles\(([^()]*)\)", key) for one in re.findall(r"'([^']+)'", call)]
+    hashed = re.findall(r"hashFiles\(([^()]*)\)", key)
+    files = [one for call in hashed for one in re.findall(r"'([^']+)'", call)]
     try:
         made = [step.scope.template(line.strip()) for line in paths.splitlines() if line.strip()]
         name = (
@@ -89,14 +90,30 @@ def _cache(step: ActionStep) -> None:
     except NotConvertedError:
         made = []
     # After another job, GitHub would find this run's own files, whereas the newest cache may be of any commit.
-    is_safe = ((may_be_older or not files) and not (is_of_run and step.job.earlier)) or all(map(_DOWNLOADS.match, made))
-    if made and is_safe and step.is_unconditional and not re.search(r"(?m)^\s*!|\.\.|buildx", paths):
-        moved = [one.replace(old, new) for one in made for old, new in _MOVED.items() if one.startswith(old)]
-        step.job.caches.append({"paths": [*made, *moved], "key": name} | ({"files": files} if files else {}))
-    else:
-        step.job.conversion.drop(
-            step.at, f"{step.name} of {shortened(paths)}: the steps run as on a cache miss; see 'cache'"
-        )
+    is_downloads, readers = all(map(_DOWNLOADS.match, made)), _readers_of_hit(step)
+    is_safe = ((may_be_older or not (files or readers)) and not (is_of_run and step.job.earlier)) or is_downloads
+    # A hit must mean what it does on GitHub: the same key, saved after the job, and filled by the job's own scripts.
+    is_whole = bool(readers) and all(one.get("run") for one in readers) and step.name == "actions/cache"
+    is_whole &= not is_of_run and all(re.fullmatch(r"(?:\s*'[^'!]+'\s*,?)+", one) for one in hashed)
+    if not (made and (is_safe or is_whole) and step.is_unconditional) or re.search(r"(?m)^\s*!|\.\.|buildx", paths):
+        message = f"{step.name} of {shortened(paths)}: the steps run as on a cache miss; see 'cache'"
+        step.job.conversion.drop(step.at, message)
+        return ""
+    moved = [one.replace(old, new) for one in made for old, new in _MOVED.items() if one.startswith(old)]
+    cache: Draft = {"paths": [*made, *moved], "key": name} | ({"files": files} if files else {})
+    step.job.caches.append(cache)
+    if not is_whole or is_downloads:  # the images may keep their downloads elsewhere
+        return ""
+    cache["fallback"] = bool(may_be_older)
+    step.scope.step["env"] = {"GITHUB_ACTION": step.id}
+    return '[ "$PISTAGE_CACHE_HIT" != true ] || echo cache-hit=true >>"$GITHUB_OUTPUT"'
+
+
+def _readers_of_hit(step: ActionStep) -> list[MapNode]:
+    later = [one for one in step.job.later if step.id and isinstance(one, MapNode)]
+    texts = [repr(text_values(one)).lower() for one in later]
+    step.job.conversion.spend(sum(map(len, texts)) // 100)
+    return [one for one, text in zip(later, texts, strict=True) if f"steps.{step.id.lower()}.outputs" in text]
 
 
 CACHE_ACTIONS: Final[Mapping[str, ActionConverter]] = {

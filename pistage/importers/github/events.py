@@ -168,8 +168,9 @@ def _set_inputs(inputs: MapNode, draft: Draft, contexts: WorkflowContexts, *, is
         elif kind == "choice" and options:
             made |= {"type": "enum", "options": options, "default": default or options[0]}
         elif kind in {"", "string", "environment", "number"}:
-            is_required = is_alone and not default and as_boolean(said.get("required"))
-            made |= {"required": True} if is_required else {"default": default}
+            is_required = not default and as_boolean(said.get("required"))
+            made |= {"required": is_alone or "manual"} if is_required else {}
+            made |= {} if is_required and is_alone else {"default": default}
         else:
             raise NotConvertedError(f"the input '{shortened(name)}' has a type that is not converted")
         draft.setdefault("inputs", {})[plain] = made

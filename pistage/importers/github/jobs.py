@@ -43,6 +43,7 @@ from pistage.importers.github.results import (
     dropped_job,
     task_reference,
 )
+from pistage.importers.github.secrets import make_secrets_optional, needs_its_secrets, note_shared_secrets
 from pistage.importers.github.steps import add_steps, minutes_in
 from pistage.importers.github.tokens import request_tokens
 from pistage.importers.github.toolchains import finish_task
@@ -232,6 +233,8 @@ class WorkflowJobs(Mutable):
         permissions = node.get("permissions") or self.workflow.get("permissions")
         request_tokens(task, permissions, node, self.conversion)
         drop_permissions(permissions or as_mapping(None), self.conversion)
+        if not needs_its_secrets(task):
+            make_secrets_optional(task)
         note_shared_secrets(task, node, self.conversion)
         task["checkout"] = task["checkout"] if job.has_checkout else False
         task["steps"] = task["steps"] or [{"run": "ls"}]
@@ -309,13 +312,6 @@ def set_variables(node: Node, scope: ExpressionScope, contexts: WorkflowContexts
                 scope.step[key].pop(name, None)
             if replace(scope, look_up=replace(contexts, env=outer).look_up).set_variable(name, text):
                 raise NotConvertedError("only a script can build this value: export it there")
-
-
-def note_shared_secrets(draft: Draft, at: Node, conversion: Conversion) -> None:
-    """Remark on the secrets that the `env` of a workflow or a job gives to every step."""
-    for name in draft.get("secrets", ()):
-        said = f"every step gets the secret {shortened(name)}, so a local run skips them all until you set it"
-        conversion.change(at, f"{said}, and forks cannot run them: move it to the steps that need it")
 
 
 def defaults_in(node: Node) -> dict[str, str]:

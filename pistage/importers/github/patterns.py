@@ -16,12 +16,14 @@ from pistage.importers.conversion import Conversion, NotConvertedError, as_texts
 
 _DIGITS: Final = "[0-9]+"
 _OPTIONAL: Final = re.compile(r"(\[[^]]*\]|[^*?+])\?")
+_WORKFLOWS: Final = re.compile(r"(?P<sign>!?)\.github/(?:\*\*|(?:workflows/|(?=\*\*/))(?P<name>.+))")
 _WILDCARDS_MAX: Final = 4  # each `?` or `**` within a name doubles the number of patterns
 
 
 def patterns_in(filters: MapNode, key: str, conversion: Conversion) -> list[str]:
     """Convert the filters `key` and `key-ignore` of an event to one list of patterns."""
     written = [*as_texts(filters.get(key)), *(f"!{one}" for one in as_texts(filters.get(f"{key}-ignore")))]
+    written = [moved for one in written for moved in _with_new_paths(one, conversion)] if key == "paths" else written
     patterns: list[str] = []
     for is_excluded, group in groupby(written, lambda one: one.startswith("!")):
         sign, opposite = ("!", "") if is_excluded else ("", "!")
@@ -37,6 +39,16 @@ def patterns_in(filters: MapNode, key: str, conversion: Conversion) -> list[str]
                 said = "also matches the files below a directory" if key == "paths" else f"became '{shortened(glob)}'"
                 conversion.change(filters, f"the pattern '{shortened(one)}' {said}, so it can match more names")
     return patterns
+
+
+def _with_new_paths(pattern: str, conversion: Conversion) -> list[str]:
+    """Return a path pattern, and those of the pipeline files that replace the workflows which it names."""
+    if not (found := _WORKFLOWS.fullmatch(pattern)):
+        return [pattern]
+    names = [found["name"] or "**"]
+    if not found["sign"] and "workflow_call" in (conversion.read(pattern) or ""):  # its jobs are in this file too
+        names.append(conversion.origin.rpartition("/")[2])
+    return [pattern, *dict.fromkeys(f"{found['sign']}.pistage/{re.sub('[.]yml$', '.yaml', one)}" for one in names)]
 
 
 def _variants(pattern: str) -> list[str]:

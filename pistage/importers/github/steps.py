@@ -69,9 +69,9 @@ def _add_step(job: JobDraft, node: Node) -> None:
             job.conversion.drop(node, "a problem matcher: it only marks lines of the log")
             return
         as_mapping(step, *_KEYS, *(("uses", "with") if action else ("run", "shell", "working-directory")))
-        job.task["steps"] += _steps_for(job, step)
+        job.task["steps"] += (made := _steps_for(job, step))
         if name := as_text(step.get("id")).lower():
-            job.contexts.steps[name] = not action
+            job.contexts.steps[name] = not action or any("GITHUB_ACTION" in one.get("env", ()) for one in made)
         if "GITHUB_ENV" in (script := as_text(step.get("run"))):
             job.contexts.env_scripts += f"{script}\n"
     if "todo" in todo:

@@ -12,8 +12,9 @@ from pistage.importers.github.contexts import REF, WorkflowContexts
 from pistage.importers.github.events import IS_TAG, events_in, set_events, without_spare_events
 from pistage.importers.github.expressions import IS_QUEUED, ExpressionScope, KnownTerm
 from pistage.importers.github.housekeeping import without_housekeeping
-from pistage.importers.github.jobs import WorkflowJobs, defaults_in, note_shared_secrets, set_variables
+from pistage.importers.github.jobs import WorkflowJobs, defaults_in, set_variables
 from pistage.importers.github.results import JobCondition, task_reference
+from pistage.importers.github.secrets import make_secrets_optional, needs_its_secrets, note_shared_secrets
 from pistage.importers.github.tokens import TOKEN
 from pistage.value import replace
 
@@ -60,6 +61,8 @@ def converted_workflow(root: MapNode, conversion: Conversion) -> Draft:
     }
     conversion.apply(root, rules, draft, {})
     _declare_variables(draft, contexts, conversion)
+    if not any(map(needs_its_secrets, draft.get("tasks", {}).values())):
+        make_secrets_optional(draft)
     note_shared_secrets(draft, root.get("env") or root, conversion)
     if f": '{TOKEN}'" not in repr(draft):
         conversion.secrets.pop(TOKEN, None)

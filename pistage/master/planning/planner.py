@@ -65,7 +65,7 @@ from pistage.master.planning.batches import Batch, parse_batch, plan_batch
 from pistage.master.planning.runner_role import hold_needs_editor, needs_editor, refuse_unless_for_runner
 from pistage.master.planning.stored_warnings import with_warnings
 from pistage.master.state.database import connect_reader
-from pistage.master.state.queries import action_queries
+from pistage.master.state.queries import action_queries, secret_queries
 from pistage.master.web.bodies import problem_of, unreadable
 from pistage.predefined import predefined_actions
 from pistage.validation import InvalidValueError
@@ -124,6 +124,7 @@ class Submission(Frozen, kw_only=False):
     only: tuple[str, ...] = ()  # see `with_only`
     is_fresh: bool = False  # disables result reuse for its tasks
     upstream: dict[str, Any] | None = None  # the value of `.after`
+    has_untrusted_trigger: bool = False  # the run will be untrusted, although a member wrote its pipeline
 
     def of_runner(self) -> Submission:
         """Return a copy of this request to start a run, with the restrictions of the `runner` role applied.
@@ -326,6 +327,8 @@ class Planner:
             return known.get((repository, ref), f"a run can call at most {limits.CALLED_REFS_MAX} different refs")
 
         def with_commits(actions: Catalogue) -> T:
+            if submission.is_untrusted or submission.has_untrusted_trigger:
+                actions = replace(actions, has_secret=None)
             return work(replace(actions, commits=commit_of) if fetch else actions)
 
         is_stranger = submission.has_text_of_stranger
@@ -624,7 +627,11 @@ def _catalogue(opened: Callable[[], sqlite3.Connection], project: str) -> Catalo
         yield from predefined_actions()
         yield from action_queries.names(opened(), project, _NAMES_MAX)
 
-    return Catalogue(lambda name: action_queries.newest(opened(), project, name) or predefined_action(name), names)
+    return Catalogue(
+        lambda name: action_queries.newest(opened(), project, name) or predefined_action(name),
+        names,
+        has_secret=lambda name: secret_queries.exists(opened(), project, name),
+    )
 
 
 def _open_catalogue(opened: Callable[[], sqlite3.Connection], project: str) -> Catalogue:

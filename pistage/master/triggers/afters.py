@@ -45,6 +45,7 @@ class _Due(Frozen, kw_only=False):
     rule: AfterRule | None  # None if its row cannot be read
     runs: tuple[str, ...]  # ids of the upstream runs, in the order in which they finished
     time: ScheduledTime | None = None  # their logical date, which the downstream runs inherit
+    is_untrusted: bool = False  # inherited too
 
 
 class AfterRunsTrigger:
@@ -90,7 +91,18 @@ class AfterRunsTrigger:
             time: ScheduledTime | None = codec.from_json_or_none(ScheduledTime, scheduled) if scheduled else None
             # Downstream runs do not count as results of the upstream schedule.
             time = time and replace(time, schedule_id="", nominal=None)
-            found.append(_Due(row["id"], row["fence"], row["project"], row["definition"], rule, runs, time))
+            found.append(
+                _Due(
+                    row["id"],
+                    row["fence"],
+                    row["project"],
+                    row["definition"],
+                    rule,
+                    runs,
+                    time,
+                    bool(row["is_untrusted"]),
+                )
+            )
         return found
 
     async def _fire(self, due: _Due, source: str) -> None:
@@ -118,7 +130,13 @@ class AfterRunsTrigger:
         """Return the plan of the downstream pipeline, or the error that prevented planning."""
         if due.rule is None:
             return PistageError(Code.INTERNAL, UNREADABLE)
-        submission = Submission(source, None, from_stored(due.rule.parameters, due.rule.written), names_secrets=True)
+        submission = Submission(
+            source,
+            None,
+            from_stored(due.rule.parameters, due.rule.written),
+            names_secrets=True,
+            has_untrusted_trigger=due.is_untrusted,
+        )
         unreadable = None
         if may_read_upstream(source):
             try:

@@ -9,7 +9,7 @@ from typing import Final
 from pistage.core.definition.templates.pattern import InputPattern
 from pistage.core.definition.templates.values import Number, Value
 from pistage.core.values.nodes import SourcePosition
-from pistage.value import Frozen, field
+from pistage.value import Frozen, field, replace
 
 #: The syntax of a `version` input. Only well-known suffixes are allowed, because an arbitrary one could name a host,
 #: path or image. This makes a version as safe in a script as a number.
@@ -70,6 +70,7 @@ class Input(Frozen, not_compared="declared"):
     name: str
     domain: InputDomain = InputDomain()
     is_required: bool = False
+    is_required_if_manual: bool = False  # `default` is then only for other runs
     is_secret: bool = False
     default: Value = None
     of_schedule: str = ""  # the field of `.schedule` that provides the default
@@ -91,3 +92,12 @@ class Inputs(Frozen):
     own_names: frozenset[str] = frozenset()
     is_sound: bool = True
     place: SourcePosition = field(default_factory=SourcePosition)
+
+    def for_manual_run(self) -> Inputs:
+        """Return the inputs as a person who starts a run has to give them."""
+        asked = {
+            name: replace(one, is_required=True, default=None, of_schedule="")
+            for name, one in self.entries.items()
+            if one.is_required_if_manual
+        }
+        return replace(self, entries={**self.entries, **asked})

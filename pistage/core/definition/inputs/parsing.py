@@ -134,7 +134,13 @@ INPUT: Final = level_of(
         default="string",
         example="integer",
     ),
-    KeySpec("required", "Whether a value must be given.", schemas.boolean(), default=False, example=True),
+    KeySpec(
+        "required",
+        "Whether a value must be given. `manual`: only if a person starts the run.",
+        {"enum": [True, False, "manual"]},
+        default=False,
+        example=True,
+    ),
     KeySpec("default", "The value if none is given.", {}, example="staging"),
     KeySpec(
         "secret", "Whether the value is encrypted, and masked in logs.", schemas.boolean(), default=False, example=True
@@ -158,7 +164,7 @@ def inputs_field(
     """Read the `inputs` key of a pipeline file, or return None if the key is absent or is not a mapping.
 
     An input must not have the same name as a parameter in `with_`, the file's `with` mapping. If `has_time` is set, an
-    input's default may read `.schedule`, the date and time that the run is for.
+    input's default may read `.schedule`, the date and time that the run is for, and `required` may be `manual`.
 
     A task's `outputs` have the same syntax, with their own naming rules. Pass `what="outputs"` to read those.
     """
@@ -206,7 +212,9 @@ def _input(report: DocumentReport, name: str, mapping: MapNode, what: str, has_t
     default = (
         None if domain is None or is_secret or of_schedule else _default(report, node.get("default"), domain, label)
     )
-    is_required = boolean_field(report, node.get("required"), f"{label}.required")
+    required = node.get("required")
+    is_manual = has_time and isinstance(required, ScalarNode) and required.text == "manual"
+    is_required = not is_manual and boolean_field(report, required, f"{label}.required")
     if is_required and node.get("default") is not None:
         report.warn(
             node.keys["required"],
@@ -224,6 +232,7 @@ def _input(report: DocumentReport, name: str, mapping: MapNode, what: str, has_t
         domain=domain or InputDomain(),
         is_secret=is_secret,
         is_required=is_required and default is None and not of_schedule,
+        is_required_if_manual=is_manual,
         of_schedule=of_schedule,
         days_added=days_added_in(node.get("default")),
         default=default,

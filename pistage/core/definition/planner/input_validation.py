@@ -37,6 +37,7 @@ def validate_run_inputs(inputs: Inputs | None, given: Scope, report: DocumentRep
     """
     if inputs is None:
         return given
+    inputs = inputs.for_manual_run() if renderer.is_manual else inputs
     declared = inputs.entries
 
     def tell(fault: InputFault) -> None:

@@ -63,6 +63,7 @@ from pistage.core.definition.planner.approvals import check_approvals, check_dep
 from pistage.core.definition.planner.graph import colocation_groups, upstream_of, with_needs_past_skipped
 from pistage.core.definition.planner.input_validation import check_scheduled
 from pistage.core.definition.planner.matrix_checks import check_legs
+from pistage.core.definition.planner.optional_secrets import settle_optional_secrets
 from pistage.core.definition.planner.path_filters import fingerprints_of, with_changed_tasks
 from pistage.core.definition.planner.pipeline_json import NAMELESS, plan_pipeline
 from pistage.core.definition.planner.plan_parts import PlanParts
@@ -193,7 +194,10 @@ def build_plan(
     planner.knows_approvals, planner.library.commit = knows_approvals, commit
     planner.foreign, planner.library.parse = frozenset(foreign), parse
     planner.renderer.time, planner.now_ms = scheduled, 0 if scheduled else now_ms
-    planner.check_import = check_import
+    is_manual = (
+        commit.git.as_seen.event is GitEvent.MANUAL if commit else not (is_unattended or keeps_parameters or scheduled)
+    )
+    planner.check_import, planner.renderer.is_manual = check_import, is_manual
     planner.renderer.is_latest = scheduled is None or is_latest(scheduled, now_ms)
     planner.renderer.upstream = None if upstream is None else upstream_parameter(upstream)
     if secret_suffix is not None:
@@ -201,7 +205,7 @@ def build_plan(
     plan = planner.plan(text, parameters or {}, start_node)
     if planner.lint_report.errors or plan is None:
         raise planner.lint_report.refusal()
-    plan = _guarded(planner, plan, actions, has_fingerprints=has_fingerprints)
+    plan = _guarded(planner, settle_optional_secrets(plan, actions), actions, has_fingerprints=has_fingerprints)
     plan = replace(plan, parameters=planner.parameters) if has_parameters else plan
     return _planned(planner, replace(plan, caption=planner.caption) if has_caption else plan)
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from pistage.core.definition.document import schemas
 from pistage.core.definition.document.declaration import KeySpec, Schema, level_of
-from pistage.core.definition.document.fields import check_keys, choice_field, map_field, text_field
+from pistage.core.definition.document.fields import boolean_field, check_keys, choice_field, map_field, text_field
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.readers.env_vars import is_variable, variables_schema
 from pistage.core.plans.plan import StepSecret
@@ -27,6 +27,10 @@ class SecretForm(StrEnum):
     FILE = "file"
 
 
+class OptionalSecret(StepSecret):
+    """A request with `optional: true`. Planning removes it or makes it an ordinary one, so no stored plan has it."""
+
+
 SECRET_NAME_SCHEMA: Final = schemas.text(rf"^{SECRET_NAME}$|\{{[{{%]")
 SECRET: Final = level_of(
     "a secret",
@@ -37,6 +41,13 @@ SECRET: Final = level_of(
         schemas.choice(SecretForm),
         default="variable",
         example="file",
+    ),
+    KeySpec(
+        "optional",
+        "Whether the step also runs if the secret does not exist or the run is untrusted. The variable is then empty.",
+        schemas.boolean(),
+        default=False,
+        example=True,
     ),
 )
 ID_TOKEN_KEYS: Final = level_of(
@@ -68,7 +79,7 @@ def secrets_field(report: DocumentReport, node: Node | None) -> Mapping[str, Ste
     for variable, item in mapping.entries.items() if mapping is not None else ():
         assert mapping is not None
         if is_variable(report, mapping.keys[variable], variable) and not is_null(item):
-            secret = secret_field(report, variable, item)
+            secret = secret_field(report, variable, item, may_be_optional=True)
             found |= {} if secret is None else {variable: secret}
     return found
 
@@ -99,12 +110,18 @@ def id_tokens_field(report: DocumentReport, node: Node | None) -> Mapping[str, S
     return found
 
 
-def secret_field(report: DocumentReport, variable: str, item: Node) -> StepSecret | None:
+def secret_field(
+    report: DocumentReport, variable: str, item: Node, *, may_be_optional: bool = False
+) -> StepSecret | None:
     """Read the secret for one variable, written as a name or as a mapping with `name`."""
-    form, named = SecretForm.VARIABLE, item
+    form, named, kind = SecretForm.VARIABLE, item, StepSecret
     if isinstance(item, MapNode):
         check_keys(report, item, SECRET)
         form = choice_field(report, item.get("as"), "as", SecretForm) or form
+        if boolean_field(report, item.get("optional"), "optional"):
+            kind = OptionalSecret
+            if not may_be_optional:
+                report.error(item, "bad-secret", "this secret cannot be optional", "remove 'optional'")
         found = item.get("name")
         if found is None:
             report.error(item, "no-name", f"the secret for '{shortened(variable)}' has no 'name'", "name the secret")
@@ -117,4 +134,4 @@ def secret_field(report: DocumentReport, variable: str, item: Node) -> StepSecre
         message = "this is not a valid secret name"  # never quote the value: it may be the secret itself
         report.error(named, "bad-secret", message, "store the secret with pistage secret set NAME, and write that name")
         return None
-    return StepSecret(variable=variable, name=name, is_file=form is SecretForm.FILE)
+    return kind(variable=variable, name=name, is_file=form is SecretForm.FILE)

@@ -49,6 +49,7 @@ class Catalogue(Frozen, kw_only=False):
     advice: str = ""  # hint for an unknown name
     knows_acceptance: bool = True  # false if no result ever has `is_accepted`
     commits: CalledCommits | None = None  # only a master can read other repositories
+    has_secret: Callable[[str], bool] | None = None  # for optional secrets; None for an untrusted run
 
     def __call__(self, name: str) -> ActionText | None:
         return self.look_up(name)

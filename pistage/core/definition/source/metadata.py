@@ -37,7 +37,7 @@ def inputs_schema(text: str | bytes) -> dict[str, object]:
     root, inputs = _read(text)
     ignored = LintReport().for_document()
     name, description = (scalar_field(ignored, root.get(key), key) or "" for key in ("name", "description"))
-    return schema_of(name, description, inputs)
+    return schema_of(name, description, inputs and inputs.for_manual_run())
 
 
 def form_schema(text: str | bytes) -> dict[str, object]:

@@ -136,6 +136,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
     fuel: Fuel = field(default_factory=Fuel)
     needed: dict[str, None] = field(default_factory=dict)
     keeps_parameters: bool = False  # the supplied parameters will be stored unchanged
+    is_manual: bool = False  # a person starts the run, so inputs with `required: manual` need a value
     secrets: SecretNames = field(default_factory=SecretNames)
     git: ScopedParameter | None = None  # `.git` for every scope, if the file belongs to a repository
     time: ScheduledTime | None = None  # the logical date; None in lint

@@ -33,7 +33,8 @@ async def followed_runs(snapshot: Snapshot, rule_id: str, count: int) -> list[Ro
 
 _RULES: Final = "SELECT id, project, definition, owner, created_at, at, fence, spec FROM after_rule"
 _DUE: Final = """
-SELECT after_id, run_id, (SELECT json_extract(plan, '$.scheduled') FROM run WHERE id = run_id AND json_valid(plan))
+SELECT after_id, run_id, (SELECT json_extract(plan, '$.scheduled') FROM run WHERE id = run_id AND json_valid(plan)),
+  (SELECT is_untrusted FROM run WHERE id = run_id)
 FROM after_due WHERE outcome = '' ORDER BY at, run_id, after_id LIMIT ?
 """
 _LATEST: Final = """
@@ -49,14 +50,21 @@ async def due_runs(snapshot: Snapshot, count: int) -> list[tuple[Row, tuple[str,
     """Return the oldest finished runs that should trigger a downstream run but have not done so yet.
 
     The result is a list of (row of the triggering `after` rule, run ids, scheduled date as JSON). Runs share a tuple if
-    they have the same rule and the same scheduled date. The date is None for runs that no schedule started.
+    they have the same rule, scheduled date and trust, which the row has as `is_untrusted`. The date is None for runs
+    that no schedule started.
     """
-    runs: dict[tuple[str, str | None], list[str]] = {}
-    for rule_id, run_id, scheduled in await snapshot.rows(_DUE, (count,)):
-        runs.setdefault((rule_id, scheduled), []).append(run_id)
+    runs: dict[tuple[str, str | None, bool], list[str]] = {}
+    for rule_id, run_id, scheduled, is_untrusted in await snapshot.rows(_DUE, (count,)):
+        runs.setdefault((rule_id, scheduled, bool(is_untrusted)), []).append(run_id)
     return [
-        ((await snapshot.rows(f"{_RULES} WHERE id = ?", (rule_id,)))[0], tuple(ended), scheduled)
-        for (rule_id, scheduled), ended in runs.items()
+        (
+            (await snapshot.rows(f"SELECT *, ? AS is_untrusted FROM ({_RULES} WHERE id = ?)", (is_untrusted, rule_id)))[
+                0
+            ],
+            tuple(ended),
+            scheduled,
+        )
+        for (rule_id, scheduled, is_untrusted), ended in runs.items()
     ]
 
 

@@ -35,6 +35,11 @@ async def rule_and_owner(snapshot: Snapshot, project: str, name: str) -> Row | N
     return await snapshot.row(f"SELECT rule, owner, at FROM secret {_VALUES} LIMIT 1", (project, name))
 
 
+def exists(db: sqlite3.Connection, project: str, name: str) -> bool:
+    """Return whether a secret has any value. This blocks, so call it in a worker thread."""
+    return db.execute(f"SELECT 1 FROM secret {_VALUES} LIMIT 1", (project, name)).fetchone() is not None
+
+
 async def rules_of_values(snapshot: Snapshot, project: str, name: str) -> dict[str, SecretRule]:
     """Return the rule of each value of a secret by its storage key. An unreadable rule is returned as empty."""
     rows = await snapshot.rows(f"{_SECRETS} {_VALUES}", (project, name))

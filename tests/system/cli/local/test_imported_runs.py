@@ -125,3 +125,27 @@ def test_a_workflow_can_set_the_variable_ci(call: Call) -> None:
     Path(".github/workflows/ci.yml").write_text(workflow(steps))
     assert call("import")[0] == 0
     assert seen_in(call("run", *HOST)[1]) == ["false", "true"]
+
+
+def test_imported_secrets_are_empty_until_they_are_set(call: Call, tmp_path: Path) -> None:
+    step = """{run: 'echo saw ${#A} ${#B} ${B+set}', env: {A: '${{ secrets.ONE }}', B: '${{ secrets.TWO }}'}}"""
+    Path(".github/workflows/ci.yml").write_text(workflow(step))
+    Path(".github/workflows/old.yml").write_text("# on: push\n\n#jobs: {}\n")
+    assert call("import")[0] == 0
+    assert seen_in(call("run", *HOST)[1]) == ["0 0 set"]
+    (tmp_path / "value").write_text("twelve-chars")
+    assert call("secret", "set", "one", "--file", str(tmp_path / "value"))[0] == 0
+    assert seen_in(call("run", *HOST)[1]) == ["12 0 set"]
+
+
+def test_step_behind_a_cache_miss_runs_once_for_each_key(call: Call) -> None:
+    steps = """{uses: actions/checkout@v4},
+      {uses: actions/cache@v4, id: sdk, with: {path: sdk, key: "sdk-${{ hashFiles('tracked.txt') }}"}},
+      {if: "steps.sdk.outputs.cache-hit != 'true'", run: 'mkdir sdk; cp tracked.txt sdk; echo saw miss'},
+      {run: 'echo saw $(cat sdk/tracked.txt)'}"""
+    Path(".github/workflows/ci.yml").write_text(workflow(steps))
+    assert call("import")[0] == 0
+    for version, expected in (("1", ["1", "miss"]), ("1", ["1"]), ("2", ["2", "miss"])):
+        Path("tracked.txt").write_text(version)
+        code, printed = call("run", *HOST)
+        assert (code, seen_in(printed)) == (0, expected), printed

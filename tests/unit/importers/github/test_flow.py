@@ -196,7 +196,11 @@ def test_repository_guard_holds_in_a_local_run() -> None:
 
 
 def test_differences_of_shared_secrets_and_run_numbers_are_reported() -> None:
-    text = workflow("{run: 'echo ${{ github.run_number }}'}", top="on: push\nenv: {T: '${{ secrets.T }}'}")
+    text = workflow(
+        "{run: 'echo ${{ github.run_number }}'}",
+        "environment: production,",
+        top="on: push\nenv: {T: '${{ secrets.T }}'}",
+    )
     assert "starts again at 1" in said(text, "changed") and "a local run skips them all" in said(text, "changed")
 
 
@@ -305,6 +309,10 @@ def test_action_that_cannot_be_inlined_is_a_single_todo(keys: str, runs: str, to
     assert todo in message
 
 
+def optional(**names: str) -> dict[str, dict[str, str]]:
+    return {variable: {"name": name, "optional": "true"} for variable, name in names.items()}
+
+
 def test_called_workflow_gets_only_its_inputs_and_secrets() -> None:
     top = "on: {workflow_call: {inputs: {n: {type: number, default: 2}, on: {type: boolean}}}}\nenv: {INNER: b}"
     env = "{N: '${{ inputs.n }}', KEY: '${{ secrets.key }}', OTHER: '${{ secrets.other }}'}"
@@ -316,8 +324,8 @@ def test_called_workflow_gets_only_its_inputs_and_secrets() -> None:
     pipeline = written(text, files)
     a, b, c = pipeline["tasks"].values()
     assert ("env" in pipeline, a["env"], c["env"]) == (False, {"INNER": "b"}, {"OUTER": "a"})
-    assert a["steps"] == [{"env": {"N": "2", "OTHER": ""}, "secrets": {"KEY": "deploy"}, "run": "x"}]
-    assert b["steps"][0]["secrets"] == {"KEY": "key", "OTHER": "other"}
+    assert a["steps"] == [{"env": {"N": "2", "OTHER": ""}, "secrets": optional(KEY="deploy"), "run": "x"}]
+    assert b["steps"][0]["secrets"] == optional(KEY="key", OTHER="other")
 
 
 def test_matrix_calls_a_workflow_once_for_each_value() -> None:
@@ -389,9 +397,9 @@ def test_secrets_that_were_not_passed_reach_only_a_called_job_with_an_environmen
     }
     tasks = written(jobs(a=f"uses: ./{CALLED}, secrets: {{a: '${{{{ secrets.own }}}}'}}"), files)["tasks"]
     assert {name: task["steps"][0]["secrets"] for name, task in tasks.items()} == {
-        "a-x": {"A": "own"},
+        "a-x": optional(A="own"),
         "a-y": {"A": "own", "B": "b"},
-        "a-z": {"A": "own"},
+        "a-z": optional(A="own"),
     }
 
 

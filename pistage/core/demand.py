@@ -47,6 +47,7 @@ _FEATURES: Final = {
     Feature.REUSE: "the key reuse",
     Feature.SPLIT: "the key split",
     Feature.STRICT_FILES: "reports.strict, cache.fallback and $PISTAGE_SPLIT_RELATIVE",
+    Feature.STEP_ARTIFACTS: "the key step of artifacts",
     Feature.KEPT_TIMES: "the key touch",
     Feature.TAGS: "the key pull",
     Feature.PUSH_KEYS: "the key publish, and passwords with from_env",
@@ -280,6 +281,8 @@ def _features_of(task: Task) -> Iterator[Feature]:  # noqa: PLR0912, PLR0915 - o
         yield Feature.STRICT_FILES
     if any(one.keeps_times for one in task.artifacts):
         yield Feature.KEPT_TIMES
+    if any(one.steps for one in task.artifacts):
+        yield Feature.STEP_ARTIFACTS
     if any(one.keeps_paths for one in task.files):
         yield Feature.ORIGINAL_PATHS
     if any(step.is_plugin for step in task.steps()):

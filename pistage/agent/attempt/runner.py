@@ -181,6 +181,7 @@ class Runner:
             files=self._checkout,
             engine=self._engine,
             publisher=self._publisher,
+            artifacts=self._files,
             phases=self._phases,
             agent_name=agent_name,
             grace_s=grace_s,

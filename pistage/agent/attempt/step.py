@@ -30,6 +30,7 @@ from pistage.agent.attempt.step_logs import StepOutput
 from pistage.agent.attempt.step_progress import ActiveStep, StepProgress
 from pistage.agent.attempt.step_tries import StepTries
 from pistage.agent.attempt.summaries import collect_summary
+from pistage.agent.attempt.workspace_files import WorkspaceFiles
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.logs.masking import Masks
 from pistage.agent.logs.outbox import Outbox, OutputRefusedError, StreamKey
@@ -69,8 +70,9 @@ class StepRunner:
         agent_name: str,
         grace_s: float,
         report: Callable[[AttemptEvent], Awaitable[None]],
+        artifacts: WorkspaceFiles | None = None,
     ) -> None:
-        self._entry, self._assign = entry, entry.assign
+        self._entry, self._assign, self._artifacts = entry, entry.assign, artifacts
         self._executor, self._outputs_left, self._outbox = executor, outputs, outbox
         self._stops, self._added, self._report = brake, added, report
         self.masks = Masks(())  # secrets to mask in logs and results; set when the attempt starts
@@ -205,6 +207,7 @@ class StepRunner:
         try:
             result = await self._outcome(active, cases)
             result = await self._with_outputs(active, result)
+            result = await self._with_artifacts(step, result, cases)
             return await self._finish(step, result, active, cases)
         finally:
             del self._outputs[step.id]
@@ -272,6 +275,15 @@ class StepRunner:
         except ExecutionError as failure:
             if result.state is State.SUCCEEDED:
                 return results.failed(failure.failure, failure.reason)
+        return result
+
+    async def _with_artifacts(self, step: Step, result: Result, cases: Cases) -> Result:
+        """Upload a step's artifacts before it counts as finished, so that a restarted agent repeats the upload."""
+        try:
+            if self._artifacts is not None:
+                result = await self._artifacts.store_at_step(step.id, result, cases)
+        except StoppedError as interruption:
+            return self._progress.interrupted(step, interruption, cases) if result.state is State.SUCCEEDED else result
         return result
 
     async def _finish(self, step: Step, result: Result, active: ActiveStep | None, cases: Cases = NO_CASES) -> bool:

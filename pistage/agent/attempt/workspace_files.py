@@ -13,7 +13,7 @@ from pathlib import PurePosixPath
 from typing import Any, Final
 
 from pistage.agent.attempt import results
-from pistage.agent.attempt.cancellation import StopController, StoppedError
+from pistage.agent.attempt.cancellation import Cases, StopController, StoppedError
 from pistage.agent.attempt.changing_files import store_when_stable
 from pistage.agent.attempt.foreign_mounts import StepMounts
 from pistage.agent.attempt.mounted_trees import MountedTrees
@@ -39,7 +39,7 @@ from pistage.wire.bundles import BundleEntry, FileKind, fit_in_root
 from pistage.wire.job_files import find_conflict
 from pistage.wire.stored_files import UploadRequest
 
-_STORED: Final = "artifact:"  # journal key prefix: an artifact that was stored after the last step
+_STORED: Final = "artifact:"  # journal key prefix: an artifact that was stored for good
 _LAST_CHECKPOINT_S: Final = 10.0  # minimum time for the final checkpoint of a stopped task
 
 
@@ -193,8 +193,27 @@ class WorkspaceFiles:
             await self._store_after(result)
         return result
 
-    def _left(self) -> list[Artifact]:
-        return [one for one in self._assign.task.artifacts if self._entry.read(_STORED + one.name) is None]
+    async def store_at_step(self, step_id: str, result: Result, cases: Cases) -> Result:
+        """Store the artifacts that name a step which has ended, and return the step's result.
+
+        A failed upload fails a successful step. Raises StoppedError if the attempt is stopped meanwhile.
+        """
+        outcome = {State.SUCCEEDED: KeepWhen.SUCCESS, State.FAILED: KeepWhen.FAILURE}.get(result.state)
+        for artifact in (one for one in self._left(step_id) if outcome and one.when in {outcome, KeepWhen.ALWAYS}):
+            try:
+                async with self._brake.scope(cases=cases):
+                    await self._store(artifact, is_last=True)
+            except ExecutionError as error:
+                if result.state is State.SUCCEEDED:
+                    result = results.failed(error.failure, f"artifact {artifact.name}: {error.reason}")
+                else:
+                    self._remarks.add(f"artifact {artifact.name} was not stored: {error.reason}")
+        return result
+
+    def _left(self, step_id: str = "") -> list[Artifact]:
+        """Return the artifacts that are yet to be stored at the end of a step, or by default of the task."""
+        due = (one for one in self._assign.task.artifacts if step_id in (one.steps or ("",)))
+        return [one for one in due if self._entry.read(_STORED + one.name) is None]
 
     async def _store_after(self, result: Result) -> None:
         """Upload the artifacts of an attempt that did not succeed. Upload errors only cause warnings.

@@ -35,6 +35,7 @@ class Artifact(Frozen):
     is_resumed: bool = False
     may_be_missing: bool = False  # otherwise the task fails if no file matches
     keeps_times: Annotated[bool, Since(7)] = False  # `touch: false`
+    steps: Annotated[tuple[str, ...], Since(7)] = ()  # the ids of the steps at whose end it is uploaded, if any
 
 
 class FilesFrom(Frozen):

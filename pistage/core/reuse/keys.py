@@ -71,7 +71,7 @@ KEYED: Final[Mapping[type, Mapping[str, str]]] = {
 #: count as two changes.
 _LISTS: Final = frozenset({"parameters", "services"})
 #: Fields that enter a key only if they are set, because released keys lack them.
-_ADDED: Final[Mapping[type, str]] = {Artifact: "keeps_times", Cache: "is_exact_only", ReportPaths: "is_strict"}
+_ADDED: Final[Mapping[type, str]] = {Artifact: "keeps_times steps", Cache: "is_exact_only", ReportPaths: "is_strict"}
 _OPTIONAL: Final = frozenset({"split", "publish"})
 #: The fields that no step can observe, with the reason.
 NOT_KEYED: Final[Mapping[type, Mapping[str, str]]] = {
@@ -196,8 +196,9 @@ def _parts_of(value: Any, place: str) -> Iterator[tuple[str, object]]:
 def _plain(item: object) -> object:
     plain = codec.to_plain(type(item), item)
     for one, fields in zip(item, plain, strict=True) if isinstance(item, tuple) else [(item, plain)]:
-        if (name := _ADDED.get(type(one))) and not fields[name]:
-            del fields[name]
+        for name in _ADDED.get(type(one), "").split():
+            if not fields[name]:
+                del fields[name]
     return plain
 
 

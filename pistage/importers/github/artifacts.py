@@ -1,7 +1,7 @@
 """Converts the GitHub actions that upload and download artifacts, and those that publish a release.
 
-Pistage uploads after a task's last step and downloads before its first, within the workspace. Where that would change
-the result, a step copies the files at the place of the action.
+Pistage downloads before a task's first step, and uploads only files of the workspace, under fixed names. Where that
+would change the result, a step copies the files at the place of the action.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from fnmatch import fnmatchcase
 from typing import Final
 
+from pistage.core.values.nodes import MapNode, Node, ScalarNode
 from pistage.importers.conversion import Draft, NotConvertedError
 from pistage.importers.github.drafts import EMBEDDED, ActionConverter, ActionStep, UploadedArtifact
 from pistage.importers.github.expressions import KnownTerm, RunningTerm, VariesError
@@ -36,8 +37,8 @@ def _upload(step: ActionStep) -> str:
     written, is_of_matrix = _pattern_of(step, source), len(job.scope.jobs) > 1
     is_required, days = step.text("if-no-files-found") == "error", step.text("retention-days")
     paths = _workspace_paths(step, lines)
-    is_inexact = is_of_matrix or not step.is_unconditional or "*" in written or bool(job.later_scripts())
-    is_copy = paths is None or (is_inexact and job.is_needed) or (is_required and not step.is_unconditional)
+    is_inexact = is_of_matrix or not step.is_unconditional or "*" in written
+    is_copy = paths is None or (is_inexact and job.is_needed) or step.is_tested_by_script
     script = _copy_script(step, lines) if is_copy else ""
     kept = job.task.setdefault("artifacts", {})
     name = re.sub(r"[\W_]+", "-", written, flags=re.ASCII).strip("-")[:100] or "artifact"
@@ -49,13 +50,14 @@ def _upload(step: ActionStep) -> str:
     if is_copy:
         script = script.replace("\0", f"{name}/{step.word(source)}")
         script += '[ -e "$copy" ] || { echo "no files to upload" >&2; exit 1; }\n' if is_required else ""
-    elif not step.is_unconditional:
-        step.say(f"'{name}' is uploaded whenever its files exist, whatever the condition")
+    elif not step.is_unconditional or not all(map(_is_upload, job.later)):
+        script, step.scope.step["name"] = "true", f"Upload the artifact {name}"[:100]
     paths = [f"{_UPLOADS}/{name}/"] if is_copy or paths is None else paths
     options = {
         "paths": [one for one in paths if not one.startswith("!")],
         "exclude": [one[1:] for one in paths if one.startswith("!")] + hidden,
-        "when": "always" if is_copy else step.state.removesuffix("success"),
+        "step": step.scope.step.get("name"),
+        "when": "always" if is_copy else not script and step.state.removesuffix("success"),
         "keep": days not in {"", "0"} and f"{days}d",
         "missing": (is_copy or not is_required) and "ignore",
     }
@@ -65,6 +67,11 @@ def _upload(step: ActionStep) -> str:
     upload.problem = "it comes from a matrix or has a condition" if is_inexact and not is_copy else ""
     job.uploads.append(upload)
     return script
+
+
+def _is_upload(node: Node) -> bool:
+    uses = node.get("uses") if isinstance(node, MapNode) else None
+    return isinstance(uses, ScalarNode) and uses.text.lower().startswith("actions/upload-artifact@")
 
 
 def _upload_pages(step: ActionStep) -> str:

@@ -80,6 +80,7 @@ class ActionStep(Frozen):
     state: str  # `success`, `failure` or `always`
     is_certain: bool  # the step has no condition other than `state`, for the matrix jobs in scope
     id: str = ""
+    is_tested_by_script: bool = False  # its condition is known only in the shell, so its step always runs
     # A script step that prepares this one, if the action becomes `build` or `dep`.
     preparation: Draft = field(default_factory=dict)
 

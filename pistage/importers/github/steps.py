@@ -161,7 +161,7 @@ def _converted(job: JobDraft, node: MapNode, jobs: Sequence[int]) -> list[Draft]
             job.conversion.drop(node, f"a step with 'if: {shortened(as_text(node.get('if')))}': it never runs on Linux")
         return []
     when = both([scope.rows.condition(scope.jobs, job.scope.jobs), truth or "true"])
-    action = _action_of(job, node, scope, state, is_certain=truth == "true") if node.get("uses") else None
+    action = _action_of(job, node, scope, state, truth=truth) if node.get("uses") else None
     if action is None:
         script, lines = _own_script(job, node, scope, env)
     elif script := converted_script(script_for(action), scope):
@@ -208,7 +208,7 @@ def _set_options(node: MapNode, scope: ExpressionScope, state: str, when: str) -
     step["when"] = parts if len(parts) == 2 else "".join(parts) or None
     step["timeout"] = minutes_in(node.get("timeout-minutes"), scope)
     step["may_fail"] = scope.text(as_text(node.get("continue-on-error"))) == "true" or None
-    step["name"] = _name_of(node, scope)
+    step["name"] = step.get("name") or _name_of(node, scope)
 
 
 def _exports(env: dict[str, str], of_job: ExpressionScope) -> list[str]:
@@ -239,7 +239,7 @@ def _name_of(node: MapNode, scope: ExpressionScope) -> str | None:
     return shortened("".join(char for char in name if char.isprintable()), 100) or None
 
 
-def _action_of(job: JobDraft, node: MapNode, scope: ExpressionScope, state: str, *, is_certain: bool) -> ActionStep:
+def _action_of(job: JobDraft, node: MapNode, scope: ExpressionScope, state: str, *, truth: str) -> ActionStep:
     name, _, version = (uses := as_text(node.get("uses"))).partition("@")
     if name.lower() not in ACTIONS:
         raise NotConvertedError(f"actions are not run: {hint_for_action(uses) or 'write its commands as run'}")
@@ -252,7 +252,8 @@ def _action_of(job: JobDraft, node: MapNode, scope: ExpressionScope, state: str,
         version=version,
         given=given,
         state=state,
-        is_certain=is_certain,
+        is_certain=truth == "true",
+        is_tested_by_script=not truth,
         id=as_text(node.get("id")),
     )
 
@@ -310,15 +311,6 @@ def _check(script: str, variables: set[str]) -> None:
 
 
 def _note_script(job: JobDraft, script: str, *, is_own: bool) -> None:
-    """Record that a step converted from GitHub Actions runs `script`.
-
-    `is_own` means that the user wrote the script. It could then change the files of the job's earlier uploads, because
-    Pistage uploads artifacts after the last step.
-    """
+    """Record that a converted step runs `script`. `is_own` means that the user wrote it."""
     job.scripts.append(script)
-    if not is_own:
-        return
-    job.contexts.has_own_script = True
-    for upload in (one for one in job.uploads if one.job == job.name and not one.is_copy):
-        upload.problem = "later steps of its job could change it"
-        job.conversion.change(upload.at, f"the artifact '{upload.name}' is uploaded after the last step of its task")
+    job.contexts.has_own_script |= is_own

@@ -90,8 +90,9 @@ def installing_pipeline() -> dict[str, Any]:
     install = (
         "for d in kept new; do mkdir -p $d/a; seq 800000 >$d/a/f; ln -s /bin $d/l; touch -t 200101010000 $d/a/f; done"
     )
-    artifacts = {"kept": {"paths": "kept", "touch": False}, "new": "new"}
-    tasks: dict[str, Any] = {"install": {"run": install, "artifacts": artifacts}}
+    artifacts = {"kept": {"paths": "kept", "touch": False}, "new": {"paths": "new", "step": "install"}}
+    steps = [{"name": "install", "run": install}, {"run": "rm -r new"}]
+    tasks: dict[str, Any] = {"install": {"steps": steps, "artifacts": artifacts}}
     look = "find . | sort | xargs stat -c '%N %a %u'; md5sum */a/f; find . -mtime +1"
     for name in ("first", "second", "third"):
         run = f"({look}) {_SEEN}; echo | tee -a */a/f; mv kept/a b; rm -r new"

@@ -239,7 +239,8 @@ class _Pipeline(Frozen, kw_only=False):
         with these settings.
         """
         node = self._with_late_texts(node, ("artifacts", "reports"), late)
-        kept = self._files_reader().of_group(node.get("artifacts"), node.get("files"), node.get("reports"), needed)
+        reader = replace(self._files_reader(), steps=tuple(task.steps()))
+        kept = reader.of_group(node.get("artifacts"), node.get("files"), node.get("reports"), needed)
         late_values = (*task.late, *kept.late)
         task = replace(task, artifacts=kept.artifacts, files=kept.files, reports=kept.reports, late=late_values)
         names = parameter_names(node.get("reuse"), self.given, self.report)

@@ -363,7 +363,8 @@ def _one_task(
     unknown = (expander.renderer.needed, expander.library.missing, expander.images_missing)
     if (expander.renderer.is_strict or not any(unknown)) and not expander.renderer.matrix.is_needed:
         check_growth(use.definition.report, expanded.settings.retry, group.name, contexts)
-    kept = FilesReader(use.definition.report, expander.renderer, scope).of_group(
+    steps = () if expander.library.missing else tuple(body.steps())
+    kept = FilesReader(use.definition.report, expander.renderer, scope, steps=steps).of_group(
         group.artifacts, group.files, group.reports, _artifacts_of(needed)
     )
     matrix, lists = builder.matrix

@@ -28,7 +28,7 @@ from pistage.core.definition.templates.runtime_expressions import RuntimeString
 from pistage.core.definition.templates.scope import Scope
 from pistage.core.paths.patterns import PathPatternError, clean_pattern
 from pistage.core.plans.artifacts_and_caches import Artifact, Cache, FilesFrom, KeepWhen, ReportPaths
-from pistage.core.plans.plan import Workspace
+from pistage.core.plans.plan import Step, Workspace
 from pistage.core.plans.runtime_expressions import LateKind, LateValue
 from pistage.core.values.durations import seconds_of
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, is_null, shortened
@@ -92,6 +92,13 @@ ARTIFACT: Final = level_of(
         example="ignore",
     ),
     KeySpec(
+        "step",
+        "The name of the step at whose end the files are uploaded. `when` then refers to that step's result.",
+        schemas.text(),
+        default_text="the end of the task",
+        example="make",
+    ),
+    KeySpec(
         "touch",
         "Whether later tasks get the files with the current time. `false` keeps their times, so they can be mounted.",
         schemas.boolean(),
@@ -143,7 +150,7 @@ CACHE: Final = level_of(
 )
 #: If `artifacts` has one of these keys next to `paths`, it is a single unnamed artifact in another tool's syntax, not a
 #: mapping of artifact names.
-_OF_ONE_ARTIFACT: Final = (ARTIFACT.keys | {"expire_in", "name", "untracked", "expose_as"}) - {"paths", "touch"}
+_OF_ONE_ARTIFACT: Final = (ARTIFACT.keys | {"expire_in", "name", "untracked", "expose_as"}) - {"paths", "touch", "step"}
 
 
 def artifact_schema() -> Schema:
@@ -214,6 +221,7 @@ class FilesReader(Frozen, kw_only=False):
     renderer: Renderer
     scope: Scope
     has_templates: bool = True
+    steps: tuple[Step, ...] = ()  # those of the task; none if lint does not know them all
 
     def of_group(
         self,
@@ -314,11 +322,28 @@ class FilesReader(Frozen, kw_only=False):
             is_resumed=boolean_field(self.report, node.get("resume"), f"{label}.resume"),
             may_be_missing=missing is MissingFilesPolicy.IGNORE,
             keeps_times=not boolean_field(self.report, node.get("touch"), f"{label}.touch", default=True),
+            steps=self._steps_named(node, f"{label}.step"),
         )
         if artifact.is_resumed and artifact.every_s is None and artifact.when is KeepWhen.SUCCESS:
             message = f"{label} is stored only after a success, so an attempt that fails leaves nothing to resume"
             self.report.warn(node.keys["resume"], "no-effect", message, "add 'every: 10m' or 'when: always'")
         return artifact
+
+    def _steps_named(self, artifact: MapNode, label: str) -> tuple[str, ...]:
+        if (name := text_field(self.report, node := artifact.get("step"), label)) is None or not isinstance(
+            node, ScalarNode
+        ):
+            return ()
+        if artifact.get("every") is not None:
+            self.report.error(node, "no-effect", f"{label} cannot be combined with 'every'", "remove one of them")
+        if (
+            not (found := tuple(step.id for step in self.steps if step.name == name))
+            and self.steps
+            and not node.is_unknown
+        ):
+            names = ", ".join(f"'{shortened(step.name, 40)}'" for step in self.steps[:20])
+            self.report.error(node, "unknown-step", f"there is no step '{shortened(name)}'", f"the steps are {names}")
+        return found
 
     def _every(self, node: Node | None, label: str) -> float | None:
         least = limits.CHECKPOINT_S_MIN

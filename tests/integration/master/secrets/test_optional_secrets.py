@@ -23,9 +23,9 @@ async def test_only_trusted_runs_request_those_that_exist_in_their_project(tmp_p
 
         for path in ("one", "two?project=lab"):
             assert (await api.call("PUT", f"/api/v1/secrets/{path}", json={"value": "long enough"}))[0] == 200
-        later = f"name: later\nafter: {{pipeline: first, on: [cancelled]}}\n{PIPELINE}"
+        later = f"name: later\nafter: {{pipeline: first, state: ended}}\n{PIPELINE}"
         status, answer = await api.call("POST", "/api/v1/runs", data=later)
-        assert status < 300, answer
+        assert status < 300, answer["detail"]
         runs = []
         for is_untrusted in (False, True):
             body = {"definition": f"name: first\n{PIPELINE}", "untrusted": is_untrusted}

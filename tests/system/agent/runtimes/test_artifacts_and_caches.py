@@ -94,6 +94,27 @@ async def test_artifact_passes_files_to_the_next_task(master: FakeMaster) -> Non
     assert end.notes == ("a task: there is no directory x: b left no artifact y",)
 
 
+async def test_artifact_of_a_step_has_the_files_of_that_moment(master: FakeMaster) -> None:
+    steps = (
+        script("printf first >app"),
+        script("printf failed >app; false", id="2", may_fail=True),
+        script("printf last >app", id="3"),
+        script("true", id="4"),
+    )
+    artifacts = (
+        Artifact(name="first", paths=("app",), steps=("1", "3")),
+        Artifact(name="failed", paths=("app",), steps=("2",), when=KeepWhen.FAILURE),
+        Artifact(name="if-passed", paths=("app",), steps=("2",)),
+        Artifact(name="missing", paths=("none",), steps=("3",)),
+        Artifact(name="skipped", paths=("app",), steps=("4",), when=KeepWhen.ALWAYS),
+        Artifact(name="last", paths=("app",), when=KeepWhen.ALWAYS),
+    )
+    end = await master.run(task(*steps, artifacts=artifacts, shares_workspace=True))
+    assert end.result.reason.startswith("step 3") and "artifact missing: no file" in end.result.reason
+    stored = {name: master.files.contents(one.bundle) for name, one in master.artifacts_of(end.attempt_id).items()}
+    assert stored == {name: {"app": name.encode()} for name in ("first", "failed", "last")}
+
+
 async def artifact_of(master: FakeMaster, path: str, text: str, directory: str = "") -> StoredFiles:
     end = await master.run(keeping(f"mkdir -p {path}; cd {path}; : >.x; {text}", Artifact(name="a", paths=(path,))))
     assert (end.result.state, end.notes) == (State.SUCCEEDED, ()), end.result.reason

@@ -149,3 +149,16 @@ def test_step_behind_a_cache_miss_runs_once_for_each_key(call: Call) -> None:
         Path("tracked.txt").write_text(version)
         code, printed = call("run", *HOST)
         assert (code, seen_in(printed)) == (0, expected), printed
+
+
+def test_imported_uploads_take_the_files_at_their_steps(call: Call) -> None:
+    up, down = "uses: actions/upload-artifact@v4", "uses: actions/download-artifact@v4"
+    steps = f"""{{run: 'mkdir dist; echo staging >dist/app'}}, {{{up}, with: {{name: one, path: dist}}}},
+      {{run: 'echo production >dist/app'}}, {{{up}, with: {{name: two, path: dist}}}}"""
+    later = (
+        f"  b: {{runs-on: ubuntu-latest, needs: a, steps: [{{{down}}}, {{run: 'echo saw $(cat one/app two/app)'}}]}}"
+    )
+    Path(".github/workflows/ci.yml").write_text(workflow(steps) + later)
+    assert call("import")[0] == 0 and "_uploads" not in Path(".pistage/ci.yaml").read_text()
+    code, printed = call("run", *HOST)
+    assert (code, seen_in(printed)) == (0, ["staging production"]), printed

@@ -135,7 +135,7 @@ TASK = Task(
     outputs=(Output(name="o"),),
     late=(LateValue(kind=LateKind.ENV, text=LateText(template="t")),),
     matrix=Matrix(lists=(("n", "[1]"),)),
-    artifacts=(Artifact(name="a", paths=("p",), exclude=("e",), keep_s=1.0, every_s=10.0),),
+    artifacts=(Artifact(name="a", steps=("1",), paths=("p",), exclude=("e",), keep_s=1.0, every_s=10.0),),
     files=(FilesFrom(directory="d", task="t", artifact="a"),),
     reports=ReportPaths(junit=("j",), coverage=("c",)),
     wait=Wait(runs=("Orders",)),

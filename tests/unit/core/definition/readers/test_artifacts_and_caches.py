@@ -245,3 +245,10 @@ def test_touch_beside_the_artifacts_gets_a_hint_that_works(first: str) -> None:
     (finding,) = lint_pipeline(f"{start}artifacts: {{{first}, touch: false}}", actions=None).findings
     assert only_task(start + finding.hint.removeprefix("write ")).artifacts[0].keeps_times
     assert only_task(f"{start}artifacts: {{{first}, touch: b}}").artifacts[1].name == "touch"
+
+
+def test_step_of_an_artifact_must_exist_and_excludes_checkpoints() -> None:
+    text = "name: a\nimage: i\ntasks: {t: {steps: [{run: x}, {name: b, run: y}], artifacts: {o: {paths: o, %s}}}}"
+    task = only_task(text % "step: b")
+    assert task.artifacts[0].steps == (list(task.steps())[1].id,)
+    assert [one["code"] for one in refused(text % "step: c, every: 10m")] == ["no-effect", "unknown-step"]

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from pistage.core.values.nodes import MapNode, shortened, text_values
-from pistage.importers.conversion import Draft, NotConvertedError
+from pistage.importers.conversion import Draft, NotConvertedError, as_text
 from pistage.importers.github.docker import LOGIN
 from pistage.importers.github.drafts import ActionConverter, ActionStep, JobDraft
 
@@ -93,7 +93,7 @@ def _cache(step: ActionStep) -> str:
     is_downloads, readers = all(map(_DOWNLOADS.match, made)), _readers_of_hit(step)
     is_safe = ((may_be_older or not (files or readers)) and not (is_of_run and step.job.earlier)) or is_downloads
     # A hit must mean what it does on GitHub: the same key, saved after the job, and filled by the job's own scripts.
-    is_whole = bool(readers) and all(one.get("run") for one in readers) and step.name == "actions/cache"
+    is_whole = bool(readers) and all(_is_bash(step.job, one) for one in readers) and step.name == "actions/cache"
     is_whole &= not is_of_run and all(re.fullmatch(r"(?:\s*'[^'!]+'\s*,?)+", one) for one in hashed)
     if not (made and (is_safe or is_whole) and step.is_unconditional) or re.search(r"(?m)^\s*!|\.\.|buildx", paths):
         message = f"{step.name} of {shortened(paths)}: the steps run as on a cache miss; see 'cache'"
@@ -107,6 +107,11 @@ def _cache(step: ActionStep) -> str:
     cache["fallback"] = bool(may_be_older)
     step.scope.step["env"] = {"GITHUB_ACTION": step.id}
     return '[ "$PISTAGE_CACHE_HIT" != true ] || echo cache-hit=true >>"$GITHUB_OUTPUT"'
+
+
+def _is_bash(job: JobDraft, step: MapNode) -> bool:
+    shell = as_text(step.get("shell")) or job.defaults.get("shell") or job.task.get("shell") or "bash"
+    return step.get("run") is not None and shell.startswith("bash")
 
 
 def _readers_of_hit(step: ActionStep) -> list[MapNode]:

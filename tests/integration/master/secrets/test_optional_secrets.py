@@ -33,6 +33,6 @@ async def test_only_trusted_runs_request_those_that_exist_in_their_project(tmp_p
             await api.call("POST", f"/api/v1/runs/{runs[-1]['id']}/cancel")
         runs += await until(later_runs, 30)
         for run, expected in zip(runs, [(["one"], {"B": ""}), ([], {"A": "", "B": ""})] * 2, strict=True):
-            (task,) = (await api.call("GET", f"/api/v1/runs/{run['id']}/plan"))[1]["tasks"]
+            (task,) = (await api.call("GET", f"/api/v1/runs/{run['id']}/plan"))[1]["plan"]["tasks"]
             for user in (task["body"]["children"][0], task["services"][0]):
                 assert ([one["name"] for one in user["secrets"]], user["env"]) == expected

@@ -43,7 +43,10 @@ def test_a_filter_follows_the_workflows_that_it_names(pattern: str, added: list[
     assert yaml.load(written, yaml.BaseLoader)["on"]["changed"] == ["src/**", pattern, *added]
 
 
-@pytest.mark.parametrize(("action", "reader"), [("cache/restore", "run: x"), ("cache", "uses: snok/install-poetry@v1")])
+@pytest.mark.parametrize(
+    ("action", "reader"),
+    [("cache/restore", "run: x"), ("cache", "run: x, shell: sh"), ("cache", "uses: snok/install-poetry@v1")],
+)
 def test_a_cache_is_dropped_if_its_hit_cannot_be_converted(action: str, reader: str) -> None:
     steps = f"""{{uses: actions/{action}@v4, id: c, with: {{path: sdk, key: k}}}},
       {{if: "steps.c.outputs.cache-hit != 'true'", {reader}}}"""

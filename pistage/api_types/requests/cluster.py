@@ -84,12 +84,16 @@ class QueueBody(Body):
 
 
 class LoginBody(Body):
-    """Login credentials: a user name and password, the cluster token, or the code from a login link."""
+    """Login credentials: a user name and password, the cluster token, or the code from a login link.
+
+    With `unconfirmed`, the code of an invitation stays unused, and a 409 response names its user.
+    """
 
     token: Hidden[Annotated[str, Meta(max_length=limits.LOGIN_BODY_BYTES_MAX)] | None] = None
     code: Hidden[Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None] = None
     user: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None
     password: Hidden[Annotated[str, Meta(max_length=limits.LOGIN_BODY_BYTES_MAX)] | None] = None
+    unconfirmed: bool = False
 
 
 class LoginLinkBody(Body):

@@ -9,13 +9,13 @@ import { logIn } from '../session.js'
 
 /**
  * @typedef {{takes_passwords: boolean, takes_cluster_token: boolean, sso: string | null, public_projects?: string[]}} Options The response of `GET /session/options`.
- * @typedef {{message: string, hint?: string}} Problem
+ * @typedef {{message: string, hint?: string, code?: string}} Problem
  */
 
 /** @type {Options} The fallback that every master supports, including an older one behind the same URL. */
 const TOKEN_ALONE = { takes_passwords: false, takes_cluster_token: true, sso: null }
 
-/** Parse the URL fragment. `#CODE/where/to` logs in immediately; `#/where/to` shows the login form first. */
+/** Parse the URL fragment. `#CODE/where/to` logs in, after a confirmation if it is an invitation; `#/where/to` shows the login form first. */
 function readHash() {
   const hash = location.hash.slice(1) // not decoded, because decoding could change the target URL
   const slash = hash.indexOf('/')
@@ -32,8 +32,9 @@ export function open(place, frame) {
   let isBusy = false
   let isByLink = Boolean(code)
   let wantsToken = false
+  let question = ''
 
-  /** @param {Record<string, string>} credential */
+  /** @param {Record<string, string | boolean>} credential */
   const enter = async (credential) => {
     isBusy = true
     problem = null
@@ -43,6 +44,9 @@ export function open(place, frame) {
       go(base + (made.is_invited ? `/password#${target}` : target), { replace: true })
     } catch (error) {
       problem = /** @type {Problem} */ (error)
+      // An older leader rejects the field, and cannot tell whose link this is.
+      const asked = { conflict: problem.message, invalid: 'this link logs you in' }[problem.code ?? '']
+      question = credential.unconfirmed && asked ? asked : ''
       isBusy = isByLink = false
       frame.draw()
     }
@@ -62,7 +66,7 @@ export function open(place, frame) {
 
   if (code) {
     history.replaceState(null, '', `${base}/login#${target}`) // keep the single-use code out of the history
-    enter({ code })
+    enter({ code, unconfirmed: true })
   }
   get('/session/options', { project: null }).catch(() => TOKEN_ALONE).then((offered) => {
     options = offered
@@ -88,9 +92,13 @@ export function open(place, frame) {
       openOnes.length > 0 && h('p', { class: 'quiet' }, 'Public projects: ', openOnes.map((name, at) =>
         [at > 0 && ', ', h('a', { href: address('runs', { project: name }), target: '_self' }, name)])))
   }
+  const invitation = () => h('div', { class: 'login sheet' }, h('h1', {}, 'Accept the invitation'),
+    h('p', {}, 'Continue only if it is meant for you: ', h('bdi', {}, question), '.'),
+    h('p', { class: 'quiet' }, 'The link works once. Choose your password next, in this browser.'),
+    h('button', { class: 'main', disabled: isBusy, on: { click: () => enter({ code }) } }, 'Accept invitation'))
   return {
     title: 'Log in',
-    view: () => (isByLink || !options ? h('p', { class: 'quiet' }, isByLink ? 'Logging in …' : 'Loading …') : form(options)),
+    view: () => (question ? invitation() : isByLink || !options ? h('p', { class: 'quiet' }, isByLink ? 'Logging in …' : 'Loading …') : form(options)),
   }
 }
 

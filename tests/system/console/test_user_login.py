@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 from playwright.async_api import Browser, Page, expect
 
-from tests.support.console.pages import PATIENCE_MS, Served
+from tests.support.console.accessibility import barriers_of
+from tests.support.console.pages import PATIENCE_MS, Served, a_page
 
 pytestmark = [pytest.mark.browser]
 PASSWORD = "correct horse battery"
@@ -42,6 +43,7 @@ async def test_an_invitation_leads_to_a_password_and_a_first_run(cluster: Served
     await cluster.client.put_action("Greet", "name: Greet\nrun: echo hello\n")
     async with a_new_browser(browser, cluster) as page:
         await page.goto((await cluster.client.invite_user("ada"))["url"])
+        await page.get_by_role("button", name="Accept invitation").click()
         await expect(page.get_by_role("heading", name="Choose your password")).to_be_visible()
         await set_password(page, "the first password", "the frist password")
         await expect(page.get_by_text("The new passwords do not match")).to_be_visible()
@@ -57,6 +59,32 @@ async def test_an_invitation_leads_to_a_password_and_a_first_run(cluster: Served
         await set_password(page, PASSWORD, PASSWORD)
         await expect(page.get_by_role("heading", name="Home")).to_be_visible()
     assert (await cluster.client.log_in(PASSWORD, user="ada"))["user"] == "ada"
+
+
+async def test_invitation_belongs_to_the_first_browser_that_accepts_it(cluster: Served, browser: Browser) -> None:
+    await cluster.client.add_user("ada", is_operator=True)
+    link, session = (await cluster.client.invite_user("ada"))["url"], "/api/v1/session"
+    async with a_new_browser(browser, cluster) as first, a_page(browser, cluster) as other:
+        assert (await first.request.get(link)).ok
+        foreign = {"Origin": "https://other.test"}
+        assert (await first.request.post(session, data={"code": link.split("#")[1]}, headers=foreign)).status == 403
+        for page in (other, first):
+            before = await page.context.cookies()
+            await page.goto(link)
+            await expect(page.get_by_text("logs you in as ada")).to_be_visible()
+            assert await page.context.cookies() == before
+        assert await barriers_of(first) == []
+        await first.get_by_role("button", name="Accept invitation").click()
+        await expect(first.get_by_role("heading", name="Choose your password")).to_be_visible()
+        await other.context.clear_cookies()
+        await other.get_by_role("button", name="Accept invitation").click()
+        await expect(other.get_by_text("this link has been used")).to_be_visible()
+        assert (await other.request.put(f"{session}/password", data={"password": PASSWORD})).status == 401
+        await set_password(first, PASSWORD, PASSWORD)
+        await expect(first.get_by_role("heading", name="Home")).to_be_visible()
+        await other.reload()
+        await log_in(other, PASSWORD)
+        await expect(other.get_by_role("heading", name="Home")).to_be_visible()
 
 
 async def test_pistage_login_gets_a_token_when_the_code_is_confirmed(

@@ -146,6 +146,8 @@ class LoginHandlers(ClientHandlers, kw_only=False):
             case LoginBody(code=str(code), token=None, user=None, password=None):
                 link = self.logins.digest_of(code)
                 owner = request[CLAIMED_USER] = await verification.load_link_owner(self.replica, link)
+                if sent.unconfirmed and owner != CLUSTER:  # any site can send a browser to its own invitation
+                    raise PistageError(Code.CONFLICT, f"this link logs you in as {owner}", hint='omit "unconfirmed"')
             case _:
                 raise PistageError(Code.INVALID, f"expected one of {_SHOWN}", hint="`pistage open` creates a link")
         if owner == CLUSTER:

@@ -6,6 +6,7 @@ import { get } from '../api.js'
 import { confirm, dialog } from '../dialog.js'
 import { h } from '../dom.js'
 import { markOf, peopleOf, runOf, summaryOf, timeOf, versionOf } from '../environments/deployments.js'
+import { askRule } from '../environments/rule.js'
 import { ask } from '../listed.js'
 import { inText } from '../marks.js'
 import { empty, line } from '../pieces.js'
@@ -20,6 +21,7 @@ import { watched } from '../watched.js'
  * @typedef {import('../environments/deployments.js').Deployment} Deployment
  * @typedef {{repositories: string[], branches: string[], tags: string[]}} Rule
  * @typedef {object} Environment As in the API.
+ * @property {string} name
  * @property {string} scope
  * @property {Rule?} rule
  * @property {string[]} [approved_by]
@@ -95,11 +97,12 @@ export function open({ path: [, name], query }, frame) {
       const { scope, url, rule, approved_by: approvers = [], freeze, is_retired: isRetired, current, last_success: success, rollback_to: previous, history } = known.value
       const pauses = known.value.pauses?.filter(({ kind }) => kind !== 'freeze') ?? []
       return [
-        h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name)),
+        h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name)), h('div', { class: 'actions' },
+          may('admin') && h('button', { on: { click: () => known.value && askRule(frame, known.value) } }, 'Edit rule'),
           may('admin') && h('button', { on: { click: freeze ? unfreeze : askFreeze } }, freeze ? 'Unfreeze' : 'Freeze'),
           pauses.length > 0 && mayResume() && h('button', { on: { click: () => resume() } }, 'Resume'),
           may('runner') && name.startsWith('review/') && current && !isRetired && h('button', { on: { click: stop } }, 'Stop'),
-          may('runner') && previous?.has_run && h('button', { on: { click: () => rollBack(previous) } }, 'Roll back')),
+          may('runner') && previous?.has_run && h('button', { on: { click: () => rollBack(previous) } }, 'Roll back'))),
         h('section', { class: 'sheet', 'aria-label': 'Current deployment' }, facts([
           ['Frozen', freeze && [h('bdi', {}, freeze.reason), ' (', h('bdi', {}, personOf(freeze.by)), ')']],
           ['Paused', pauses.length > 0 && h('bdi', {}, pauses.map(({ reason }) => reason).join('; '))],

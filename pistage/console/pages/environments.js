@@ -1,8 +1,10 @@
 // @ts-check
 // The list of environments, each with its current deployment.
 
+import { may } from '../access.js'
 import { h } from '../dom.js'
 import { markOf, peopleOf, runOf, timeOf, versionOf } from '../environments/deployments.js'
+import { askRule } from '../environments/rule.js'
 import { upTo } from '../listed.js'
 import { badge, empty, line } from '../pieces.js'
 import { address, link } from '../router.js'
@@ -31,7 +33,7 @@ export function open(place, frame) {
     },
     close: known.close,
     view: () => [
-      h('div', { class: 'title' }, h('h1', {}, 'Environments')),
+      h('div', { class: 'title' }, h('h1', {}, 'Environments'), may('admin') && h('button', { on: { click: () => askRule(frame) } }, 'Set a rule')),
       known.value && (known.value.items.length > 0
         ? table(['Environment', 'State', 'Run', 'Commit', 'Deployed by', 'Started'], known.value.items.map(row))
         : empty('No environments yet', h('p', {}, 'A task with ', h('code', {}, 'deploys: production'), ' creates an environment and records each deployment.'))),

@@ -1,20 +1,22 @@
 // @ts-check
 // The page of a repository: its branches, pull requests and tags with their latest runs, and the result of each event.
 
+import { may } from '../access.js'
 import { get } from '../api.js'
-import { dialog } from '../dialog.js'
+import { confirm, dialog } from '../dialog.js'
 import { h, inParts } from '../dom.js'
 import { apart, inText } from '../marks.js'
 import { empty } from '../pieces.js'
 import { said } from '../said.js'
 import { once } from '../once.js'
 import { CHANGES, commitOfHead, problemOf, runsOf, stateOf, unposted, unpostedComment } from '../repositories/heads.js'
-import { address, base, link } from '../router.js'
+import { address, base, go, link } from '../router.js'
 import { mergeOf } from '../run/commit.js'
 import { outside, pullLink } from '../run/git.js'
 import { personOf, stopped } from '../run/starter.js'
 import { facts, table } from '../table.js'
 import { duration, since, time } from '../time.js'
+import { showWarnings } from '../warnings.js'
 import { watched } from '../watched.js'
 import { focusNext } from './runs.js'
 
@@ -44,6 +46,13 @@ export function open({ path: [, name] }, frame) {
   }
   /** @type {{value: any, isGone: boolean, refresh: () => void, close: () => void}} */
   const known = watched(frame, load, CHANGES)
+
+  const remove = () => confirm(inText`Remove ${name}`,
+    'Pushes will start no more runs. Its webhook, settings, schedules and caches are deleted. Its runs and its code remain.',
+    'Remove repository', async () => {
+      const removed = await frame.act(inText`Removed ${name}`, 'DELETE', path)
+      if (removed) showWarnings('The repository is removed', removed.warnings, () => go(address('repositories')))
+    })
 
   /** @param {string} title @param {string} kind @param {string[]} columns @param {unknown[]} rows */
   const part = (title, kind, columns, rows) => {
@@ -75,6 +84,7 @@ export function open({ path: [, name] }, frame) {
       const others = branch.items.filter((/** @type {Head} */ one) => one.ref !== head?.ref)
       return [
         h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name)), h('div', { class: 'actions' },
+          may('admin') && h('button', { on: { click: remove } }, 'Remove'),
           link(address('runs', { repository: name }), 'View runs', { class: 'button' }), link(address('start'), 'Start a run', { class: 'button main' }))),
         problemOf(repository), stopped(repository),
         repository.suspended_branches?.map((/** @type {{branch: string, reason: string}} */ one) => h('p', { class: 'is-failed' },

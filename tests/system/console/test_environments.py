@@ -16,6 +16,8 @@ from tests.support.forges.previews import CLOSED, PATH, some_previews
 from tests.support.forges.servers import a_forge
 from tests.support.git.commit_statuses import a_checked
 from tests.support.master.approvals import waiting
+from tests.support.master.fakes import a_master
+from tests.support.master.repositories import a_repository
 
 pytestmark = [pytest.mark.browser]
 
@@ -113,3 +115,52 @@ async def test_a_retired_environment_is_marked_and_keeps_its_history(browser: Br
         await expect(page.get_by_role("region", name="Current deployment")).to_contain_text("Retired by")
         await expect(rows).to_contain_text(["retirement", "Roll back to #1"])
         assert await barriers_of(page) == []
+
+
+async def test_admin_edits_rules_and_removes_a_repository(browser: Browser, tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api, a_page_of_master(browser, api) as page:
+        dialog, current = page.get_by_role("dialog"), page.get_by_role("region", name="Current deployment")
+
+        async def save(**fields: str) -> None:
+            for label, text in fields.items():
+                await dialog.get_by_role("textbox", name=label).fill(text)
+            async with page.expect_response(lambda response: response.request.method == "PUT"):
+                await dialog.get_by_role("button", name="Save rule").click()
+
+        async def stored() -> list[tuple[object, ...]]:
+            items = (await api.call("GET", "/api/v1/environments"))[1]["items"]
+            return [(one["scope"], one["rule"], one["approved_by"]) for one in items]
+
+        for name in ("shop/prices", "shop/web"):
+            await a_repository(api, name=name)
+        await page.goto("/environments")
+        await page.get_by_role("button", name="Set a rule").click()
+        await save(Environment="eu/live", Repositories="<b>no", Branches="main\n\n fix/*", Approvers="role:admin")
+        await expect(page.get_by_role("alert")).to_contain_text("no repository '<b>no'")
+        await save(Repositories="shop/prices", Tags="v*")
+        await page.get_by_role("button", name="Edit rule").click()
+        assert await barriers_of(page) == []
+        await save(Repositories="shop/web")
+        await expect(page.get_by_role("alert")).to_contain_text("does not allow 'shop/prices'")
+        rule = {"repositories": ["shop/prices"], "branches": ["main", "fix/*"], "tags": ["v*"]}
+        assert await stored() == [("shop/prices", rule, ["role:admin"])]
+        await dialog.get_by_role("checkbox").check()
+        await save(Repositories="shop/prices")
+        await expect(current).to_contain_text("the whole project")
+        assert await stored() == [("", rule, ["role:admin"])]
+        await page.reload()
+        await page.get_by_role("button", name="Edit rule").click()
+        await save(Repositories="", Branches="", Tags="", Approvers="")
+        await expect(dialog.get_by_role("listitem").first).to_be_visible()  # the rule became weaker
+        await dialog.get_by_role("button", name="Continue").click()
+        await expect(current).to_contain_text("No rule")
+        assert await barriers_of(page) == []
+
+        await page.goto("/repositories/shop%2Fprices")
+        await page.get_by_role("button", name="Remove").click()
+        await dialog.get_by_role("button", name="Go back").click()
+        await page.get_by_role("button", name="Remove").click()
+        assert await barriers_of(page) == []
+        await dialog.get_by_role("button", name="Remove repository").click()
+        await expect(page).to_have_url("/repositories")
+        assert [one["name"] for one in (await api.call("GET", "/api/v1/repositories"))[1]["items"]] == ["shop/web"]

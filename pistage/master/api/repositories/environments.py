@@ -121,9 +121,8 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
             raise PistageError(Code.INVALID, message, hint=ENVIRONMENT_NAMES)
         project, repository, rule = self.callers.project_of(request), _repository_in(request), _rule_of(sent)
         if repository and rule.repositories and repository not in rule.repositories:
-            raise PistageError(
-                Code.INVALID, f"the rule does not allow {repository[:200]!r}", hint="leave out ?repository="
-            )
+            hint = "keep the environment's own repository in the rule; in the API, you can leave out ?repository="
+            raise PistageError(Code.INVALID, f"the rule does not allow {repository[:200]!r}", hint=hint)
         if sent.shared is False and len({*rule.repositories, repository} - {""}) != 1:
             message = "an environment that is not shared belongs to exactly one repository"
             raise PistageError(Code.INVALID, message, hint="name it with --repo")

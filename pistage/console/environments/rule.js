@@ -1,0 +1,48 @@
+// @ts-check
+// The dialog that sets the rule of an environment, as `pistage environment set` does.
+
+import { dialog } from '../dialog.js'
+import { h } from '../dom.js'
+import { ask } from '../listed.js'
+import { inText } from '../marks.js'
+import { address, go } from '../router.js'
+import { showWarnings } from '../warnings.js'
+
+const SUBMITTED = '(submitted)' // the scope of an environment that no repository has used
+const LISTS = [
+  ['repositories', 'Repositories', 'such as shop/prices'],
+  ['branches', 'Branches', 'such as main or release/*'],
+  ['tags', 'Tags', 'such as v*'],
+  ['approved_by', 'Approvers', 'a user, role:ROLE or group:GROUP'],
+]
+
+/**
+ * Edit the rule of `known`, or ask for the name of an environment too.
+ * @param {import('../listed.js').Frame} frame @param {import('../pages/environment.js').Environment} [known]
+ */
+export function askRule(frame, known) {
+  const wasShared = known?.scope === ''
+  /** @type {Record<string, string[] | undefined>} */
+  const values = { ...known?.rule, approved_by: known?.approved_by }
+  ask(known ? inText`Rule of ${known.name}` : 'Set a rule', () => [
+    !known && h('label', {}, 'Environment', h('input', { name: 'environment', required: true, placeholder: 'such as production' })),
+    h('p', { class: 'hint' }, 'Name who may deploy and approve, one per line. ',
+      known ? 'Empty all fields to remove the rule.' : 'This replaces an existing rule.'),
+    LISTS.map(([name, label, placeholder]) => h('label', {}, label,
+      h('textarea', { name, rows: 2, placeholder, spellcheck: 'false', required: !known && name === 'repositories', value: values[name]?.join('\n') ?? '' }))),
+    h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'shared', checked: wasShared }), 'Shared in the project (always, with several repositories)'),
+  ], 'Save rule', async (typed) => {
+    const name = known?.name ?? typed.environment
+    const rule = Object.fromEntries(LISTS.map(([key]) => [key, typed[key].split('\n').map((one) => one.trim()).filter(Boolean)]))
+    const isShared = 'shared' in typed
+    // Naming the owner keeps the rule from reaching another repository's environment of the same name.
+    const selector = known?.scope && (known.scope !== SUBMITTED || !rule.repositories.length) ? { repository: known.scope } : {}
+    const saved = await frame.act(inText`Saved the rule of ${name}`, 'PUT', `/environments/${encodeURIComponent(name)}`,
+      { ...rule, shared: isShared === wasShared ? null : isShared }, selector)
+    if (!saved) return
+    dialog.close()
+    showWarnings('The rule is saved', saved.warnings?.map((/** @type {{message: string}} */ one) => one.message), () => {
+      if (saved.scope !== known?.scope) go(address(['environments', name], { repository: saved.scope }))
+    })
+  })
+}

@@ -142,7 +142,7 @@ _JOBS: Final = (
         name="debian13",
         summary="current engines, systemd and cgroup v2 on a separate machine",
         paths=_ANY,
-        provides=(*_HOST, "engine", "executable", "machine"),
+        provides=(*_HOST, "engine", "executable", "machine", "compose", "mmdebstrap", "nginx"),
         is_nightly=True,
     ),
     Job(

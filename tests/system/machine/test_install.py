@@ -1,12 +1,15 @@
 """Runs `pistage cluster init --install` under a real systemd, as the team cluster guide does."""
 
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 import trustme
 
 from tests.support.executable import require_executable
 from tests.support.machine import in_machine
+from tests.support.paths import ROOT
+from tests.support.suite.needs import require
 
 pytestmark = [
     pytest.mark.machine,
@@ -25,6 +28,7 @@ def clean_machine() -> Iterator[None]:
     in_machine("cat >/usr/local/bin/pistage; chmod +x /usr/local/bin/pistage", require_executable().read_bytes())
     yield
     in_machine("""
+        systemctl stop test-nginx test-master test-agent || true
         systemctl disable --now pistage-agent pistage-master || true
         rm -rf /etc/pistage /var/lib/pistage /var/lib/pistage-unpacked /etc/systemd/system/pistage-* /home/dev/data
         rm -rf /root/.config/pistage; userdel pistage || true
@@ -61,3 +65,60 @@ def test_master_behind_a_proxy_is_set_up_before_the_proxy_runs() -> None:
     """)
     assert "\nhttps://ci.example.test/login#" in output
     assert '"state": "up"' in output
+
+
+@pytest.mark.nginx
+def test_master_and_agent_are_added_behind_nginx() -> None:
+    certificate = (authority := trustme.CA()).issue_cert("localhost")
+    first = (ROOT / "conf/deploy/nginx.conf").read_text(encoding="utf-8").replace(":8470", ":847")
+    second = first[first.index("server {") :].replace("443", "444").replace(":847", ":848")
+    nginx = Path(require("nginx"))
+    unpacked = nginx.parent / "usr/sbin/nginx"  # by scripts/services/nginx, which names a wrapper
+    files = {
+        "tls/cert.pem": certificate.cert_chain_pems[0].bytes(),
+        "tls/key.pem": certificate.private_key_pem.bytes(),
+        "tls/ca.pem": authority.cert_pem.bytes(),
+        "environment": b"SSL_CERT_FILE=/etc/pistage/tls/ca.pem",
+        "nginx": (unpacked if unpacked.exists() else nginx).read_bytes(),
+        "nginx.conf": f"daemon off; events {{}} http {{ access_log off;\n{first}{second} }}".encode(),
+    }
+    for name, content in files.items():
+        in_machine(f"mkdir -p /etc/pistage/tls /var/lib/nginx; cat >/etc/pistage/{name}", content)
+    in_machine(f"""
+        export DOCKER_HOST=unix:///run/docker.sock $(cat /etc/pistage/environment)
+        link=$({INSTALL} --master localhost --behind-proxy --runtime docker)
+        chmod +x /etc/pistage/nginx; systemd-run -u test-nginx /etc/pistage/nginx -c /etc/pistage/nginx.conf
+        echo 'a long enough password' | pistage login "$link"
+    """)
+    _add_master_and_agent("https://localhost:443", "https://localhost:444", "127.0.0.1:848")
+
+
+def test_master_and_agent_are_added_with_the_clusters_own_tls() -> None:
+    in_machine(f"""
+        link=$(DOCKER_HOST=unix:///run/docker.sock {INSTALL} --master 127.0.0.1 --runtime docker)
+        echo 'a long enough password' | pistage login "$link" --tls-ca /etc/pistage/ca.pem
+    """)
+    _add_master_and_agent("https://127.0.0.1:8470", "https://127.0.0.1:8471", "127.0.0.1:8471")
+
+
+def _add_master_and_agent(first: str, second: str, listen: str) -> None:
+    """Add both, and check that the new master can lead both agents after a restart of the first services."""
+    in_machine("cat >/home/dev/p.yaml", PIPELINE)
+    serve = "-p Type=notify -p User=root -p EnvironmentFile=-/etc/pistage/environment pistage serve"
+    master = f"--config /etc/pistage/master.yaml --listen {listen} --advertise {second} --peers {first}"
+    output = in_machine(f"""
+        export DOCKER_HOST=unix:///run/docker.sock $(cat /etc/pistage/environment 2>/dev/null)
+        eventually() {{ for _ in $(seq 30); do eval "$1" && return; sleep 2; done; return 1; }}
+        echo kept | pistage secret set key
+        pistage cluster join {master} --data-dir /var/lib/pistage/m2
+        systemd-run -u test-master {serve} --role master {master} --data-dir /var/lib/pistage/m2
+        systemd-run -u test-agent -E DOCKER_HOST {serve} --role agent --runtime docker --name second \\
+            --data-dir /var/lib/pistage/a2 --join "$(pistage agent token)"
+        eventually 'pistage cluster transfer {second}'
+        systemctl restart pistage-master pistage-agent
+        eventually 'pistage cluster transfer {second}'
+        eventually 'test $(pistage agent ls --json | grep -c "state.: .up") = 2'
+        pistage run /home/dev/p.yaml
+        pistage cluster status
+    """)
+    assert "of 2 voting masters" in output, output

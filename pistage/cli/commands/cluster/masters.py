@@ -250,6 +250,11 @@ def _print_keys(keys: list[str]) -> None:
     type=click.Path(file_okay=False, exists=True, path_type=Path),
     help="With --install: take over this data directory of `pistage dev`.",
 )
+@click.option(
+    "--phase",
+    type=click.Choice(["files", "cluster"]),
+    help="With --install, for containers: use no systemd, and only write the files or prepare the running cluster.",
+)
 @click.option("--dry-run", "is_dry", is_flag=True, help="With --install: print the plan, and change nothing.")
 def init(
     *, directory: Path | None, masters: tuple[str, ...], is_install: bool = False, is_dry: bool = False, **given: Any

@@ -1,6 +1,7 @@
 """Tests of `pistage cluster init --install`, with a fake systemd that runs real services."""
 
 import json
+import re
 import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -8,6 +9,7 @@ from pathlib import Path
 
 import pytest
 import trustme
+import yaml
 
 from pistage.cli.commands.access import login
 from pistage.cli.commands.cluster.install import configuration
@@ -22,6 +24,7 @@ from pistage.master.secrets.cluster_key import make_key_file
 from pistage.value import replace
 from pistage.wire.invitations import parse_join_token
 from tests.support.cli.fake_systemd import FakeSystemd
+from tests.support.paths import ROOT
 from tests.support.ports import free_port
 
 PIPELINE = "name: Secret\nsecrets: {KEY: key}\nrun: test $KEY = kept"
@@ -98,6 +101,37 @@ def test_data_of_dev_survives_an_interruption_at_each_step(machine, options, tmp
     shutil.rmtree(dev)
     machine.changes = []
     install(machine, replace(options, dev_dir=dev), is_dry=False)
+    assert machine.changes == []
+
+
+def test_phases_of_the_compose_file_need_no_systemd(machine, options, capsys, monkeypatch) -> None:
+    services = yaml.safe_load((ROOT / "conf/deploy/compose-team.yaml").read_bytes())["services"]
+    assert {one["pull_policy"] for one in services.values()} == {"never"}
+    (machine.root / "run/systemd/system").rmdir()
+    monkeypatch.setattr("pistage.cli.commands.cluster.install.machine.LocalMachine", lambda: machine)
+    for before, role, links in (("files", "master", 0), ("setup", "agent", 1)):
+        (line,) = re.findall(r"cluster init [-a-z ]+", " ".join(services[before]["entrypoint"]))
+        assert execute([*line.split(), "--master", options.url, "--runtime", "oci"]) == 0
+        assert (capsys.readouterr().out.count("/login#"), f"pistage-{role}" in machine.units) == (links, False)
+        assert services[role]["depends_on"] == {before: {"condition": "service_completed_successfully"}}
+        assert (machine.root / services[role]["command"][-1].lstrip("/")).exists()
+        machine.run("systemctl", "enable", "--now", f"pistage-{role}")
+    assert (f"chown pistage:pistage {machine.master_dir}" in machine.changes, machine.unit_dir.exists()) == (
+        True,
+        False,
+    )
+    assert [one["state"] for one in ask(machine, capsys, "agent ls")] == ["up"]
+    assert [one["is_strict"] for one in ask(machine, capsys, "project ls")] == [True]
+
+
+def test_proxied_port_must_be_privileged(machine, options) -> None:
+    (setting := machine.root / "proc/sys/net/ipv4/ip_unprivileged_port_start").parent.mkdir(parents=True)
+    setting.write_text("848\n")
+    install(machine, proxied := replace(options, is_behind_proxy=True), is_dry=True)
+    setting.write_text("847\n")
+    install(machine, options, is_dry=True)
+    with pytest.raises(PistageError, match="ip_unprivileged_port_start is 847"):
+        install(machine, proxied, is_dry=False)
     assert machine.changes == []
 
 

@@ -41,7 +41,7 @@ def missing_files(machine: LocalMachine, options: InstallOptions) -> Iterator[In
         directory / "token": (secrets.token_hex(TOKEN_BYTES) + "\n", private),
         directory / "master.yaml": (_master_file(machine, options), shared),
         directory / "agent.yaml": (_agent_file(machine, options), shared),
-        **{machine.unit_dir / name: (text, public) for name, text in _units(options)},
+        **{machine.unit_dir / name: (text, public) for name, text in _units(options) if not options.phase},
     }
     client = {"server": options.local_url, "token_file": directory / "token"}
     if not options.is_behind_proxy:

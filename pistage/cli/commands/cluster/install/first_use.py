@@ -62,6 +62,8 @@ def invite_administrator(machine: LocalMachine, name: str) -> None:
             stdio.print_message(
                 f"  nothing to do: {active[0]} is a cluster administrator, so the project stays as it is"
             )
+            again = f"pistage user invite NAME --config {machine.config_dir / 'client.yaml'}"
+            stdio.print_message(f"  to replace a forgotten password: {again}")
             return ""
         if name not in administrators:
             if any(one["name"] == name for one in users):

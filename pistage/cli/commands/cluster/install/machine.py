@@ -37,9 +37,9 @@ class LocalMachine:
         self.master_dir = root / "var/lib/pistage/master"
         self.agent_dir = root / "var/lib/pistage/agent"
 
-    def check(self) -> None:
+    def check(self, *, needs_systemd: bool = True) -> None:
         """Raise PistageError unless root runs this command under systemd, and the units would start this version."""
-        if not (self.root / "run/systemd/system").is_dir():
+        if needs_systemd and not (self.root / "run/systemd/system").is_dir():
             hint = "omit --install, and start the master with `pistage serve`; see docs/operations/deployment.md"
             raise PistageError(Code.USAGE, "--install needs systemd, which does not run here", hint=hint)
         if self.run("id", "-u") != "0":
@@ -48,6 +48,14 @@ class LocalMachine:
             message = f"the services run {self.program}, which must be Pistage {__version__}; found: {version[:200]}"
             raise PistageError(Code.USAGE, message, hint="copy the executable there, or link a pip installation")
         self.refuse_if_hidden(self.program, hint="install Pistage elsewhere, such as in /opt/pistage")
+
+    def check_privileged(self, port: int) -> None:
+        """Raise PistageError `usage` if any user may listen on `port`. Kernels without the setting reserve it."""
+        setting = self.root / "proc/sys/net/ipv4/ip_unprivileged_port_start"
+        if setting.exists() and (first := int(setting.read_bytes())) <= port:
+            message = f"net.ipv4.{setting.name} is {first}, so any local user could pose as the master on port {port}"
+            hint = "set it to 1024 in /etc/sysctl.d and run `sysctl --system`, or omit --behind-proxy"
+            raise PistageError(Code.USAGE, message, hint=hint)
 
     def refuse_if_hidden(self, file: Path, *, hint: str) -> None:
         """Raise PistageError `usage` if the master's service cannot see `file`."""

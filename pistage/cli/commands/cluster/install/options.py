@@ -13,7 +13,7 @@ from pistage.errors import Code, PistageError
 from pistage.value import Frozen
 
 #: Behind a proxy, the master has no TLS. Its port is privileged, so that no local user can pose as it during a restart.
-_PROXIED_URL: Final = "http://127.0.0.1:847"
+PROXIED_PORT: Final = 847
 
 
 class InstallOptions(Frozen):
@@ -26,12 +26,13 @@ class InstallOptions(Frozen):
     tls_cert: Path | None = None
     tls_key: Path | None = None
     dev_dir: Path | None = None
+    phase: str = ""  # without systemd: "files" before the master starts, and "cluster" before the agent does
 
     @property
     def local_url(self) -> str:
         """Return the URL that works on the master's machine, even before its name resolves or its proxy runs."""
         if self.is_behind_proxy:
-            return _PROXIED_URL
+            return f"http://127.0.0.1:{PROXIED_PORT}"
         address = urlsplit(self.url)
         if is_loopback(host := address.hostname or ""):
             return self.url

@@ -8,8 +8,8 @@ from functools import partial
 from pistage.cli.commands.cluster.install import first_use
 from pistage.cli.commands.cluster.install.configuration import missing_files
 from pistage.cli.commands.cluster.install.dev_data import has_taken_over, pending_takeover
-from pistage.cli.commands.cluster.install.machine import USER, InstallStep, LocalMachine
-from pistage.cli.commands.cluster.install.options import InstallOptions
+from pistage.cli.commands.cluster.install.machine import USER, InstallStep, LocalMachine, has_files
+from pistage.cli.commands.cluster.install.options import PROXIED_PORT, InstallOptions
 from pistage.cli.screen import stdio, terminal
 from pistage.errors import Code, PistageError
 from pistage.value import replace
@@ -17,7 +17,9 @@ from pistage.value import replace
 
 def install(machine: LocalMachine, options: InstallOptions, *, is_dry: bool) -> None:
     """Set up whatever is missing, or with `is_dry` only print the plan. Raises PistageError."""
-    machine.check()
+    machine.check(needs_systemd=not options.phase)
+    if options.is_behind_proxy:
+        machine.check_privileged(PROXIED_PORT)
     for file in filter(None, (options.tls_cert, options.tls_key)):
         machine.refuse_if_hidden(file, hint=f"move the file to {machine.config_dir}")
     options.check()
@@ -31,7 +33,7 @@ def install(machine: LocalMachine, options: InstallOptions, *, is_dry: bool) -> 
     except OSError as error:
         message, hint = f"{error.filename}: {error.strerror}", "remove the cause, and repeat the command"
         raise PistageError(Code.STORAGE, message, hint=hint) from None
-    if not is_dry:
+    if not is_dry and options.phase != "files":
         _print_next(machine, options)
 
 
@@ -44,10 +46,15 @@ def _plan(machine: LocalMachine, options: InstallOptions) -> Iterator[InstallSte
     for file in filter(None, (options.tls_cert, options.tls_key)):
         yield InstallStep(title=f"check that {USER} can read {file}", apply=partial(machine.check_readable, file))
     yield from takeover
-    yield from _start(machine, "pistage-master")
+    if options.phase == "files":
+        if not has_files(machine.master_dir):
+            create = partial(machine.make_directory, machine.master_dir, 0o700, f"{USER}:{USER}")
+            yield InstallStep(title=f"create {machine.master_dir}", apply=create)
+        return
+    yield from () if options.phase else _start(machine, "pistage-master")
     if first_use.needs_join(machine):
         yield InstallStep(title="join the local agent", apply=partial(first_use.join_agent, machine, options))
-    yield from _start(machine, "pistage-agent")
+    yield from () if options.phase else _start(machine, "pistage-agent")
     title = f"make the project strict and invite {options.admin}, unless the cluster has an administrator"
     yield InstallStep(title=title, apply=partial(first_use.invite_administrator, machine, options.admin))
 

@@ -146,6 +146,7 @@ async def test_admin_edits_rules_and_removes_a_repository(browser: Browser, tmp_
         assert await stored() == [("shop/prices", rule, ["role:admin"])]
         await dialog.get_by_role("checkbox").check()
         await save(Repositories="shop/prices")
+        await page.wait_for_url(lambda url: "prices" not in url)
         await expect(current).to_contain_text("the whole project")
         assert await stored() == [("", rule, ["role:admin"])]
         await page.reload()
@@ -159,7 +160,9 @@ async def test_admin_edits_rules_and_removes_a_repository(browser: Browser, tmp_
         await page.goto("/repositories/shop%2Fprices")
         await page.get_by_role("button", name="Remove").click()
         await dialog.get_by_role("button", name="Go back").click()
+        await expect(dialog).to_have_count(0)
         await page.get_by_role("button", name="Remove").click()
+        await expect(dialog).to_contain_text("shop/prices")
         assert await barriers_of(page) == []
         await dialog.get_by_role("button", name="Remove repository").click()
         await expect(page).to_have_url("/repositories")

@@ -70,7 +70,7 @@ PAGES = {
     "/actions/Build": ("viewer", "Used by", "Start=runner, Schedule=editor, Edit=editor, Delete=editor"),
     "/actions/Build?edit=1": ("editor", "Edit Build", "Register=editor, Discard changes=editor"),
     "/repositories": ("viewer", "No repositories yet", "Add a Git provider=operator"),
-    "/environments": ("viewer", "No environments yet", ""),
+    "/environments": ("viewer", "No environments yet", "Set a rule=admin"),
     "/triggers": ("viewer", "/hooks/push", "Add a webhook=editor, Add a notification channel=editor"),
     "/triggers/push": ("viewer", "Deduplication window", "Edit=editor, Remove=editor"),
     "/triggers/push?edit=1": ("editor", "Edit push", "Save=editor, Discard changes=editor"),

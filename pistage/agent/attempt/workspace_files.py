@@ -32,7 +32,7 @@ from pistage.core.attempt_events import ArtifactStored, AttemptEvent, StepStarte
 from pistage.core.model import Result, State
 from pistage.core.paths.selection import Selection, root_of
 from pistage.core.plans.artifacts_and_caches import Artifact, KeepWhen
-from pistage.core.plans.plan import FailureClass
+from pistage.core.plans.plan import FailureClass, When
 from pistage.value import replace
 from pistage.wire import now_ms
 from pistage.wire.bundles import BundleEntry, FileKind, fit_in_root
@@ -199,6 +199,7 @@ class WorkspaceFiles:
         A failed upload fails a successful step. Raises StoppedError if the attempt is stopped meanwhile.
         """
         outcome = {State.SUCCEEDED: KeepWhen.SUCCESS, State.FAILED: KeepWhen.FAILURE}.get(result.state)
+        cases = cases | {When.FAILURE} if result.state is State.FAILED else cases  # also after the task's timeout
         for artifact in (one for one in self._left(step_id) if outcome and one.when in {outcome, KeepWhen.ALWAYS}):
             try:
                 async with self._brake.scope(cases=cases):

@@ -38,6 +38,7 @@ def _upload(step: ActionStep) -> str:
     is_required, days = step.text("if-no-files-found") == "error", step.text("retention-days")
     paths = _workspace_paths(step, lines)
     is_inexact = is_of_matrix or not step.is_unconditional or "*" in written
+    is_inexact |= isinstance(step.at, MapNode) and "continue-on-error" in step.at.entries
     is_copy = paths is None or (is_inexact and job.is_needed) or step.is_tested_by_script
     script = _copy_script(step, lines) if is_copy else ""
     kept = job.task.setdefault("artifacts", {})

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-from pistage.core.values.nodes import MapNode, shortened, text_values
+from pistage.core.values.nodes import MapNode, ScalarNode, shortened, text_values, walk_nodes
 from pistage.importers.conversion import Draft, NotConvertedError, as_text
 from pistage.importers.github.docker import LOGIN
 from pistage.importers.github.drafts import ActionConverter, ActionStep, JobDraft
@@ -19,6 +19,7 @@ _MOVED: Final = {
     "~/.cargo/registry": "/usr/local/cargo/registry",
     "~/.cargo/git": "/usr/local/cargo/git",
 }
+_OF_TOOLCHAINS: Final = re.compile(r"~/(?:\.cargo|\.rustup|go|\.gem)\b")  # the images install programs elsewhere
 #: For each tool, the paths of its cache and the files that select it.
 _CACHES: Final = {
     "pip": ("~/.cache/pip", "**/requirements*.txt pyproject.toml"),
@@ -95,6 +96,9 @@ def _cache(step: ActionStep) -> str:
     # A hit must mean what it does on GitHub: the same key, saved after the job, and filled by the job's own scripts.
     is_whole = bool(readers) and all(_is_bash(step.job, one) for one in readers) and step.name == "actions/cache"
     is_whole &= not is_of_run and all(re.fullmatch(r"(?:\s*'[^'!]+'\s*,?)+", one) for one in hashed)
+    is_whole &= not any(map(_OF_TOOLCHAINS.match, made))
+    if "'false'" in "".join(one.text for node in readers for one in walk_nodes(node) if isinstance(one, ScalarNode)):
+        is_safe = is_whole = False  # a script cannot tell an older cache from none
     if not (made and (is_safe or is_whole) and step.is_unconditional) or re.search(r"(?m)^\s*!|\.\.|buildx", paths):
         message = f"{step.name} of {shortened(paths)}: the steps run as on a cache miss; see 'cache'"
         step.job.conversion.drop(step.at, message)
@@ -104,7 +108,8 @@ def _cache(step: ActionStep) -> str:
     step.job.caches.append(cache)
     if not is_whole or is_downloads:  # the images may keep their downloads elsewhere
         return ""
-    cache["fallback"] = bool(may_be_older)
+    # Unlike GitHub, Pistage also saves changes after a hit, which another job must not get.
+    cache |= {"key": f"{step.job.name}-{name}", "fallback": bool(may_be_older)}
     step.scope.step["env"] = {"GITHUB_ACTION": step.id}
     return '[ "$PISTAGE_CACHE_HIT" != true ] || echo cache-hit=true >>"$GITHUB_OUTPUT"'
 

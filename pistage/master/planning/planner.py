@@ -328,7 +328,7 @@ class Planner:
 
         def with_commits(actions: Catalogue) -> T:
             if submission.is_untrusted or submission.has_untrusted_trigger:
-                actions = replace(actions, has_secret=None)
+                actions = replace(actions, secret_rules=None)
             return work(replace(actions, commits=commit_of) if fetch else actions)
 
         is_stranger = submission.has_text_of_stranger
@@ -630,7 +630,7 @@ def _catalogue(opened: Callable[[], sqlite3.Connection], project: str) -> Catalo
     return Catalogue(
         lambda name: action_queries.newest(opened(), project, name) or predefined_action(name),
         names,
-        has_secret=lambda name: secret_queries.exists(opened(), project, name),
+        secret_rules=lambda name: secret_queries.read_rules(opened(), project, name),
     )
 
 

@@ -9,22 +9,33 @@ from __future__ import annotations
 from functools import cache
 from typing import TypeVar
 
+from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.readers.secrets import OptionalSecret
 from pistage.core.definition.source.library import Actions, Catalogue
+from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.plan import Plan, Service, Step, StepSecret, Task
+from pistage.core.plans.secrets import SecretRule
 from pistage.core.plans.transforms import with_steps
 from pistage.core.plans.variants import with_each_task
+from pistage.core.repositories.ref_rules import is_among
+from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT
 from pistage.value import asdict, replace
 
 _User = TypeVar("_User", Step, Service)
 
 
-def settle_optional_secrets(plan: Plan, actions: Actions) -> Plan:
-    """Request the optional secrets that the catalogue offers, and set the variables of the others to ""."""
+def settle_optional_secrets(plan: Plan, actions: Actions, report: DocumentReport) -> Plan:
+    """Request the optional secrets that exist for the run's repository and ref, and leave the other variables empty."""
 
     @cache
     def is_offered(name: str) -> bool:
-        return isinstance(actions, Catalogue) and actions.has_secret is not None and actions.has_secret(name)
+        rules = actions.secret_rules(name) if isinstance(actions, Catalogue) and actions.secret_rules else []
+        if any(_is_for(rule, plan.git) for rule in rules):
+            return True
+        if plan.git is not None and plan.git.event is GitEvent.LOCAL:
+            message = f"this machine has no secret '{name}', so the steps that name it run with an empty value"
+            report.warn(NOT_IN_THE_DOCUMENT, "no-secret", message, "to skip them instead, remove 'optional'")
+        return False
 
     def settled(user: _User) -> _User:
         if not (optional := _optional_in(user)):
@@ -43,3 +54,10 @@ def settle_optional_secrets(plan: Plan, actions: Actions) -> Plan:
 
 def _optional_in(user: Step | Service) -> list[OptionalSecret]:
     return [one for one in user.secrets if isinstance(one, OptionalSecret)]
+
+
+def _is_for(rule: SecretRule, git: GitFacts | None) -> bool:
+    if git is None or not rule.repositories:
+        return not rule.repositories
+    is_of_ref = not (rule.branches or rule.tags) or is_among(git.ref, rule.branches, rule.tags)
+    return git.repository in rule.repositories and is_of_ref

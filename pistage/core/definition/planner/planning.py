@@ -205,7 +205,7 @@ def build_plan(
     plan = planner.plan(text, parameters or {}, start_node)
     if planner.lint_report.errors or plan is None:
         raise planner.lint_report.refusal()
-    plan = _guarded(planner, settle_optional_secrets(plan, actions), actions, has_fingerprints=has_fingerprints)
+    plan = _guarded(planner, plan, actions, has_fingerprints=has_fingerprints)
     plan = replace(plan, parameters=planner.parameters) if has_parameters else plan
     return _planned(planner, replace(plan, caption=planner.caption) if has_caption else plan)
 
@@ -567,13 +567,14 @@ class _Planner:
 
 
 def _guarded(planner: _Planner, plan: Plan, actions: Actions, *, has_fingerprints: bool) -> Plan:
-    """Finish a plan: withhold restricted secrets if a parameter injects code, and add task hashes.
+    """Finish a plan: settle optional secrets, withhold restricted ones if a parameter injects code, and add hashes.
 
     A parameter supplied to the run injects code if it becomes shell syntax or selects an image. The plan then loses
     access to the secrets that are restricted to an action.
 
     The hashes are added only with `has_fingerprints`. Path filters use them to detect tasks whose definition changed.
     """
+    plan = settle_optional_secrets(plan, actions, planner.lint_report.for_document())
     commit = planner.library.commit
     code = next((one for one in planner.renderer.scripts.injected if one.giver is not ValueSupplier.CALLER), None)
     if code is not None:  # never treat the run as a registered action, even if this source is registered later

@@ -343,6 +343,10 @@ class FilesReader(Frozen, kw_only=False):
         ):
             names = ", ".join(f"'{shortened(step.name, 40)}'" for step in self.steps[:20])
             self.report.error(node, "unknown-step", f"there is no step '{shortened(name)}'", f"the steps are {names}")
+        if len({step.action for step in self.steps if step.name == name}) > 1:
+            self.report.error(
+                node, "repeated-name", f"an action also has a step '{shortened(name)}'", "rename the step"
+            )
         return found
 
     def _every(self, node: Node | None, label: str) -> float | None:

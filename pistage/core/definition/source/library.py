@@ -20,6 +20,7 @@ from pistage.core.definition.source.loading import TreeReader, read_document
 from pistage.core.definition.source.parsing import Definition, parse_pistages, unparsed_json
 from pistage.core.plans.languages import DEFAULTS, Language
 from pistage.core.plans.plan import Pin
+from pistage.core.plans.secrets import SecretRule
 from pistage.core.repositories.commits import DIRECTORY, ENDINGS, Commit
 from pistage.core.values.documents import read_tree
 from pistage.core.values.nodes import MapNode, ScalarNode, shortened
@@ -49,7 +50,7 @@ class Catalogue(Frozen, kw_only=False):
     advice: str = ""  # hint for an unknown name
     knows_acceptance: bool = True  # false if no result ever has `is_accepted`
     commits: CalledCommits | None = None  # only a master can read other repositories
-    has_secret: Callable[[str], bool] | None = None  # for optional secrets; None for an untrusted run
+    secret_rules: Callable[[str], list[SecretRule]] | None = None  # for optional secrets; None for an untrusted run
 
     def __call__(self, name: str) -> ActionText | None:
         return self.look_up(name)

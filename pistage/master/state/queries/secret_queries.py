@@ -35,9 +35,10 @@ async def rule_and_owner(snapshot: Snapshot, project: str, name: str) -> Row | N
     return await snapshot.row(f"SELECT rule, owner, at FROM secret {_VALUES} LIMIT 1", (project, name))
 
 
-def exists(db: sqlite3.Connection, project: str, name: str) -> bool:
-    """Return whether a secret has any value. This blocks, so call it in a worker thread."""
-    return db.execute(f"SELECT 1 FROM secret {_VALUES} LIMIT 1", (project, name)).fetchone() is not None
+def read_rules(db: sqlite3.Connection, project: str, name: str) -> list[SecretRule]:
+    """Return the rule of each value of a secret. This blocks, so call it in a worker thread."""
+    rows = db.execute(f"SELECT rule FROM secret {_VALUES}", (project, name)).fetchall()
+    return [codec.from_json_or_none(SecretRule, row[0]) or SecretRule() for row in rows]
 
 
 async def rules_of_values(snapshot: Snapshot, project: str, name: str) -> dict[str, SecretRule]:

@@ -115,6 +115,13 @@ async def test_artifact_of_a_step_has_the_files_of_that_moment(master: FakeMaste
     assert stored == {name: {"app": name.encode()} for name in ("first", "failed", "last")}
 
 
+@pytest.mark.by_day("host")
+async def test_artifact_of_a_step_survives_the_timeout_of_its_task(master: FakeMaster) -> None:
+    log = Artifact(name="log", paths=("log",), steps=("1",), when=KeepWhen.ALWAYS)
+    end = await master.run(keeping("echo >log; sleep 600", log, timeout_s=10.0))
+    assert (end.result.state, list(master.artifacts_of(end.attempt_id))) == (State.FAILED, ["log"])
+
+
 async def artifact_of(master: FakeMaster, path: str, text: str, directory: str = "") -> StoredFiles:
     end = await master.run(keeping(f"mkdir -p {path}; cd {path}; : >.x; {text}", Artifact(name="a", paths=(path,))))
     assert (end.result.state, end.notes) == (State.SUCCEEDED, ()), end.result.reason

@@ -135,7 +135,8 @@ def test_imported_secrets_are_empty_until_they_are_set(call: Call, tmp_path: Pat
     assert seen_in(call("run", *HOST)[1]) == ["0 0 set"]
     (tmp_path / "value").write_text("twelve-chars")
     assert call("secret", "set", "one", "--file", str(tmp_path / "value"))[0] == 0
-    assert seen_in(call("run", *HOST)[1]) == ["12 0 set"]
+    assert seen_in(printed := call("run", *HOST)[1]) == ["12 0 set"]
+    assert ("no secret 'one'" in printed, "no secret 'two'" in printed) == (False, True)
 
 
 def test_step_behind_a_cache_miss_runs_once_for_each_key(call: Call) -> None:

@@ -51,3 +51,12 @@ def test_a_cache_is_dropped_if_its_hit_cannot_be_converted(action: str, reader: 
     steps = f"""{{uses: actions/{action}@v4, id: c, with: {{path: sdk, key: k}}}},
       {{if: "steps.c.outputs.cache-hit != 'true'", {reader}}}"""
     assert "as on a cache miss" in said(workflow(steps), "dropped")
+
+
+@pytest.mark.parametrize(
+    ("inputs", "test"), [("path: ~/.cargo/bin", "!= 'true'"), ("path: a, restore-keys: k", "== 'false'")]
+)
+def test_a_cache_is_dropped_if_a_hit_would_mislead_its_reader(inputs: str, test: str) -> None:
+    steps = f"""{{uses: actions/cache@v4, id: c, with: {{{inputs}, key: k}}}},
+      {{if: "steps.c.outputs.cache-hit {test}", run: x}}"""
+    assert "as on a cache miss" in said(workflow(steps), "dropped")

@@ -161,7 +161,7 @@ async def push_unfinished(watched: Watched, files: dict[str, str] | None = None)
     """Push to the pull request 7 while its title is `WIP`, and return the commit."""
     watched.tree.git("switch", "-c", "topic")
     watched.forge.open(7, "topic", commit := watched.tree.commit(files))
-    assert not any(plan.refusal for plan in await edit(watched, title="WIP"))
+    assert {plan.refusal for plan in await edit(watched, title="WIP")} == {""}
     return commit
 
 
@@ -207,6 +207,22 @@ async def test_a_new_title_fails_the_pull_request_however_it_arrives(tmp_path: P
             8 if way == "replaced" else 7, "topic", commit, base="next" if way == "retargeted" else "main"
         )
         assert outcomes(await watched.look()) == {"ci": "push a new commit"}
+
+
+@pytest.mark.nightly(BY_DAY)
+async def test_a_new_title_fails_the_pull_request_wherever_the_push_read_it(tmp_path: Path) -> None:
+    first = "tasks:\n  a: {run: x, outputs: [v]}\n"
+    texts = {
+        "file": f'when: "{FINISHED}"\nrun: x',
+        "step": f'tasks:\n  a: [{{run: x}}, {{run: y, when: "{FINISHED}"}}]',
+        "job": f'tasks:\n  a: {{run: x, matrix: {{n: [1, 2]}}, when: ".matrix.n == 1 or {FINISHED}"}}',
+        "late": f'{first}  b: {{run: x, needs: a, when: ".needs.a.outputs.v != .git.pull_request.title"}}',
+        "changed": f'{first}  b: {{run: x, changed: [src], when: "{FINISHED}"}}',
+    }
+    files = {f".pistage/{name}.yaml": f"on: push\nimage: alpine\n{text}" for name, text in texts.items()}
+    async with a_watched(tmp_path, a_file()) as watched:
+        await push_unfinished(watched, files | {"src/a": ""})
+        assert outcomes(await edit(watched, title="Done")) == dict.fromkeys(texts, "push a new commit")
 
 
 async def test_the_check_of_a_push_says_what_to_do_after_a_new_title(tmp_path: Path) -> None:

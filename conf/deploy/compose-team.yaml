@@ -37,7 +37,8 @@ services:
       - sh
       - -c
       - |
-        timeout 300 sh -c 'until pistage cluster status --config /etc/pistage/client.yaml; do sleep 1; done' >/dev/null 2>&1
+        # Exit code 4 means that the master answers, but the cluster token is retired.
+        timeout 300 sh -c 'until pistage cluster status --config /etc/pistage/client.yaml || [ $$? = 4 ]; do sleep 1; done' >/dev/null 2>&1
         exec pistage cluster init --install --phase cluster "$$@"
       - setup
     command: *options

@@ -68,9 +68,20 @@ def test_compose_sets_up_a_cluster_that_outlives_its_containers() -> None:
     assert compose("exec -T master stat -c %U /var/lib/pistage/master/raft.db") == "pistage\n"
     compose("up -d")
     compose("down")
+    compose("run --rm --entrypoint find files /etc/pistage -name *.yaml -delete")
     compose("up -d")
     assert "nothing to do: ada is a cluster administrator" in compose("logs setup")
     compose(f"exec -T agent pistage run - {CLIENT}", PIPELINE)
     (agent,) = json.loads(compose(f"exec -T agent pistage agent ls --json {CLIENT}"))
     (default,) = json.loads(compose(f"exec -T agent pistage project ls --json {CLIENT}"))
     assert (agent["state"], default["is_strict"]) == ("up", True)
+
+
+def test_the_agent_starts_after_the_cluster_token_is_retired() -> None:
+    compose("up -d")
+    (link,) = re.findall(r"https://\S+/login#\S+", compose("logs setup"))
+    compose(f"exec -T agent pistage login {link} --tls-ca /etc/pistage/ca.pem", "a long enough password")
+    compose("exec -T agent pistage token rm cluster")
+    compose("down")
+    compose("up -d")
+    assert sorted(compose("ps --services --status running").split()) == ["agent", "master"]

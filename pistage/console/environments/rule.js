@@ -1,6 +1,7 @@
 // @ts-check
 // The dialog that sets the rule of an environment, as `pistage environment set` does.
 
+import { get } from '../api.js'
 import { dialog } from '../dialog.js'
 import { h } from '../dom.js'
 import { ask } from '../listed.js'
@@ -37,6 +38,11 @@ export function askRule(frame, known) {
     const isShared = 'shared' in typed
     // Naming the owner keeps the rule from reaching another repository's environment of the same name.
     const selector = known?.scope && (known.scope !== SUBMITTED || !rule.repositories.length) ? { repository: known.scope } : {}
+    if (known?.scope === SUBMITTED && rule.repositories.length === 1) {
+      const other = await get(`/environments/${encodeURIComponent(name)}`, { repository: rule.repositories[0] }).catch((error) => error)
+      if (other instanceof Error && /** @type {any} */ (other).code !== 'not_found') return frame.miss(other)
+      if (other.scope === rule.repositories[0]) return frame.miss(new Error(inText`${other.scope} has its own ${name}: edit the rule there`))
+    }
     const saved = await frame.act(inText`Saved the rule of ${name}`, 'PUT', `/environments/${encodeURIComponent(name)}`,
       { ...rule, shared: isShared === wasShared ? null : isShared }, selector)
     if (!saved) return

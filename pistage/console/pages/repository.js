@@ -48,7 +48,8 @@ export function open({ path: [, name] }, frame) {
   const known = watched(frame, load, CHANGES)
 
   const remove = () => confirm(inText`Remove ${name}`,
-    'Pushes will start no more runs. Its webhook, settings, schedules and caches are deleted. Its runs and its code remain.',
+    'Pushes will start no more runs, and unfinished runs cannot check out or report. Its webhook, settings, schedules and caches are deleted. '
+    + 'Its runs and its code remain. If you add it again, bind its secrets and environments again.',
     'Remove repository', async () => {
       const removed = await frame.act(inText`Removed ${name}`, 'DELETE', path)
       if (removed) showWarnings('The repository is removed', removed.warnings, () => go(address('repositories')))

@@ -137,7 +137,7 @@ INPUT: Final = level_of(
     KeySpec(
         "required",
         "Whether a value must be given. `manual`: only if a person starts the run.",
-        {"enum": [True, False, "manual"]},
+        schemas.any_of(schemas.boolean(), {"type": "string", "pattern": "^manual$"}),
         default=False,
         example=True,
     ),

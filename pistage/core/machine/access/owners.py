@@ -17,6 +17,7 @@ from pistage.core.machine.access import rows
 from pistage.core.machine.outcome import Transaction
 from pistage.core.plans.secrets import SecretRule
 from pistage.core.repositories.environments import EnvironmentRule
+from pistage.core.repositories.settings import Forge
 from pistage.value import Frozen, replace
 
 #: The columns (`table.column`) that name the user whose account a row belongs to. These rows are deleted with the user.
@@ -109,6 +110,9 @@ KNOWN_BY: Final = {
     DependentKind.AFTER: "SELECT known_by FROM after_rule WHERE project = ? AND definition = ?",
     DependentKind.RECEIVER: "SELECT known_by FROM receiver WHERE project = ? AND name = ?",
 }
+_FOLLOWING: Final = """
+SELECT spec FROM forge WHERE json_valid(spec) AND INSTR(json_extract(spec, '$.followed'), ?) ORDER BY spec
+"""
 #: The tables whose `rule` column has `approved_by`.
 _DEMANDING: Final = {"secret": SecretRule, "environment": EnvironmentRule}
 
@@ -222,6 +226,14 @@ def move(tx: Transaction, name: str, new: str, also: Sequence[str] = ()) -> None
             if (rule := codec.from_json_or_none(kind, text)) is not None and name in rule.approved_by:
                 rule = replace(rule, approved_by=tuple(new if one == name else one for one in rule.approved_by))
                 tx.db.execute(f"UPDATE {table} SET rule = ? WHERE rule = ?", (codec.to_json(kind, rule), text))
+    for (text,) in tx.db.execute(_FOLLOWING, (json.dumps(name),)).fetchall():
+        forge: Forge = codec.from_json(Forge, text)
+        followed = tuple(
+            replace(one, owners=tuple(new if who == name else who for who in one.owners)) for one in forge.followed
+        )
+        tx.db.execute(
+            "UPDATE forge SET spec = ? WHERE spec = ?", (codec.to_json(Forge, replace(forge, followed=followed)), text)
+        )
 
 
 def _rank_of(account: Account, project: str) -> int:

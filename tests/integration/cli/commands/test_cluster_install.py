@@ -77,6 +77,10 @@ def test_administrator_logs_in_and_a_repetition_changes_nothing(machine, options
     assert [one["is_strict"] for one in ask(machine, capsys, "project ls")] == [False]
     assert [one["name"] for one in ask(machine, capsys, "user ls")] == ["admin"]
 
+    assert execute(["token", "rm", "cluster"]) == 0
+    install(machine, options, is_dry=False)
+    assert "has retired the cluster token" in capsys.readouterr().err
+
 
 def test_data_of_dev_survives_an_interruption_at_each_step(machine, options, tmp_path, capsys) -> None:
     (file := tmp_path / "secret.yaml").write_text(PIPELINE)

@@ -55,6 +55,9 @@ def invite_administrator(machine: LocalMachine, name: str) -> None:
     """Print an invitation link for the first administrator. Change nothing once an administrator can log in."""
 
     async def invite(client: Client) -> str:
+        if not (await client.fetch_login_options())["takes_cluster_token"]:
+            stdio.print_message("  nothing to do: a cluster administrator has retired the cluster token")
+            return ""
         users = await all_items(client.fetch_users)
         people = [one for one in users if one["kind"] != "service"]
         administrators = {one["name"]: one for one in people if one["is_operator"] or one["is_operator_by_group"]}

@@ -20,6 +20,8 @@ from pistage.master.api.routes import declared_routes
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.web.permissions import LEAST_ROLE
 from tests.support.cases import assert_none
+from tests.support.forges.organizations import GitLabGroups
+from tests.support.forges.servers import a_forge
 from tests.support.master.api.feed.listener import Listener
 from tests.support.master.approvals import decide, waiting
 from tests.support.master.fake_receiver import a_receiver
@@ -43,7 +45,7 @@ THINGS: dict[str, tuple[str, dict[str, Any]]] = {
     "environments": ("Hello", {"json": {}}),
 }
 NAMES = {kind: name for kind, (name, _) in THINGS.items()} | {"caches": "Hello", "afters": "Again", "members": "bea"}
-NAMES |= {"repositories": "Hello", "statistics": "Hello"}
+NAMES |= {"forges": "Hello", "repositories": "Hello", "statistics": "Hello"}
 #: Required arguments. Without them, a request would be rejected before any lookup.
 NEEDED: dict[str, dict[str, Any]] = {
     f"{API}/runs/{{id}}/priority": {"json": {"priority": 1}},
@@ -118,13 +120,18 @@ async def ask_everything(api: Api, run_id: str, methods: set[str]) -> dict[str, 
 
 async def test_admin_cannot_read_or_change_another_projects_resources(tmp_path: Path) -> None:
     make_key_file(tmp_path / "key")
-    async with a_receiver() as receiver, a_master(tmp_path / "m", cluster_key_file=tmp_path / "key", **LOOPBACK) as api:
+    async with (
+        a_receiver() as receiver,
+        a_forge(GitLabGroups, tmp_path / "forge") as forge,
+        a_master(tmp_path / "m", cluster_key_file=tmp_path / "key", **LOOPBACK) as api,
+    ):
         await a_project(api, "shop")
         await a_project(api, "lab")
         owner = InProject(await a_user(api, "bea", shop="admin"), "shop")
         other = await a_user(api, "ada", lab="admin", default="admin")
         await furnish(owner, receiver.url)
         await a_repository(api, "Hello", project="shop")
+        await api.call("PUT", f"{API}/forges/Hello?project=shop", json=forge.body)
         run_id, never = await a_report(api, "shop"), wire.new_id()
         before = await ask_everything(owner, run_id, {"GET"})
         unread = {route: status for route, (status, _) in before.items() if status != 200}

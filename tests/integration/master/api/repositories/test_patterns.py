@@ -131,4 +131,9 @@ async def test_following_needs_the_same_owner_and_a_current_administrator(api, f
     assert await after_a_round(api, forge) == []
     assert "ada is not a cluster administrator" in str(await api.call("GET", "/api/v1/forges"))
     await propose(api, c.SetOperator(name="ada", is_operator=True))
+    await propose(api, c.RenameUser(name="ada", new_name="grace"))
+    assert await after_a_round(api, forge) == ["shop/new"]
+    await propose(api, c.RemoveUser(name="grace"))
+    await a_user(api, "grace", is_operator=True)  # another person
+    await forge.add_repository("shop/newer")
     assert await after_a_round(api, forge) == ["shop/new"]

@@ -129,7 +129,7 @@ const askLogin = (frame, forge) => ask(inText`Login with ${forge.name}`, () => [
   loginFields(forge.kind, true, forge),
   h('p', { class: 'hint' }, forge.app_id && "An App needs read access to the organization's Members. ", "Changes apply at each user's next login."),
 ], 'Save', async (typed) => {
-  if (await frame.act('Saved the login', 'PUT', `${routeOf(forge.name)}/login`, loginOf(typed))) dialog.close()
+  await save(frame, 'Saved the login', `${routeOf(forge.name)}/login`, loginOf(typed))
 })
 
 /** @param {Frame} frame @param {string} kind @param {Record<string, string>} typed @param {Forge} [known] */
@@ -138,9 +138,14 @@ async function connect(frame, kind, typed, known) {
   const login = { ...loginOf(typed), client_id: typed.client_id ?? known?.client_id ?? '' }
   const hasLogin = Object.keys(login.groups).length > 0 || login.client_id // an older leader rejects the key
   const body = { kind, url, token, clone_token, username, password, authority, ...(hasLogin && { login }) }
-  const added = await frame.act(inText`Connected ${forge}`, 'PUT', routeOf(forge), body)
-  if (added?.warnings.length) dialog.open(inText`Connected ${forge}`, () => added.warnings.map(warning))
-  else if (added) dialog.close()
+  await save(frame, inText`Connected ${forge}`, routeOf(forge), body)
+}
+
+/** @param {Frame} frame @param {string} title @param {string} route @param {object} body */
+async function save(frame, title, route, body) {
+  const saved = await frame.act(title, 'PUT', route, body)
+  if (saved?.warnings.length) dialog.open(title, () => saved.warnings.map(warning))
+  else if (saved) dialog.close()
 }
 
 /** @param {Frame} frame @param {Record<string, string>} typed */

@@ -39,7 +39,7 @@ SHOWN: Final = {
     "webhook": "owner known_by action spec.untrusted spec.when spec.events spec.changes spec.inputs spec.window_ms",
     "after_rule": "owner spec.afters",
     "receiver": "owner spec.url spec.on spec.on_approval spec.on_events spec.pipelines spec.allows_untrusted",
-    "forge": "spec.kind spec.url spec.authority spec.app_id spec.has_clone_token spec.login spec.followed",
+    "forge": "spec.kind spec.url spec.authority spec.app_id spec.has_clone_token" + " spec.login spec.followed",
     "environment": "rule.repositories rule.repository_ids rule.branches rule.tags rule.approved_by freeze_reason"
     " rollback_run lost_run",
     "suspension": "reason renewed_at",

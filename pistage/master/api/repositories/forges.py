@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+import re
+from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 from sqlite3 import Row
 from typing import Final
@@ -111,6 +112,7 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
             warnings.append("the clone token was removed, because none was given")
         if known and known.hook_url and not forge.hook_url:
             warnings.append("the App's webhook is out of use: repeat `pistage repo add` for each repository")
+        warnings += await _group_warnings(api, login.groups if login else ())
         added = AddedForge(name=name, is_new=is_new, warnings=warnings + await _scope_warnings(api, credentials))
         return http.answer(added, status=201 if is_new else 200)
 
@@ -121,7 +123,7 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
         By.LEADER,
         query="project",
         body=ForgeLoginBody,
-        answers={204: None},
+        answers={200: AddedForge},
     )
     @summary("""Let users log in with a Git provider: {"groups"} maps organizations and teams to roles in ?project=, and
     turns the login off if empty; {"client_id", "client_secret"} replace the OAuth application.""")
@@ -133,7 +135,7 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
             known = await self.remotes.load_forge(project, name)
             await store.refuse_bad_login(project, name, known.settings.url, sent.groups)
             await store.put(request, project, name, *with_login(known.settings, known.credentials, sent))
-        return web.Response(status=204)
+        return http.answer(AddedForge(name=name, is_new=False, warnings=await _group_warnings(known.api, sent.groups)))
 
     @Route("DELETE", "/api/v1/forges/{name}", Permission.OPERATOR, By.LEADER, query="project", answers={204: None})
     @summary("Remove a Git provider of ?project= and its credentials; refused while it has repositories.")
@@ -203,6 +205,19 @@ async def why_not_followed(snapshot: Snapshot, followed: FollowedPattern) -> str
         if not (user and (user["is_operator"] or user["is_operator_by_group"])):
             return f"{followed.pattern} is paused, because {name} is not a cluster administrator: follow it again"
     return ""
+
+
+async def _group_warnings(api: ForgeApi, groups: Iterable[str]) -> list[str]:
+    """Warn of each organization that is not known to exist, because anybody could register a mistyped name."""
+    unknown = {re.split("[:/]", group.lower())[0] for group in groups}
+    with suppress(PistageError, TimeoutError):
+        async with asyncio.timeout(_SCOPES_S):
+            found = await api.fetch_repositories() if unknown else ()
+        unknown -= {one.path.lower().partition("/")[0] for one in found}
+    return [
+        f"Pistage found no repository of {one}: check the name, because whoever has it can log in"
+        for one in sorted(unknown)
+    ]
 
 
 async def _scope_warnings(api: ForgeApi, credentials: ForgeCredentials) -> list[str]:

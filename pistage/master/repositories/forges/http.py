@@ -293,7 +293,7 @@ class ForgeHttp:
         if isinstance(error, aiohttp.ClientConnectorCertificateError):
             reason, hint = (
                 "its certificate is not trusted",
-                "repeat pistage forge add, and give its CA certificate with --ca-file FILE",
+                "add the Git provider again with its CA certificate: pistage forge add takes it with --ca-file FILE",
             )
         elif isinstance(error, aiohttp.ClientHttpProxyError | aiohttp.ClientProxyConnectionError):
             reason, hint = reason_of_fault(error), "check HTTPS_PROXY and NO_PROXY on the masters"

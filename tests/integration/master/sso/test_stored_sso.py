@@ -19,9 +19,9 @@ def gitea(provider):
     """Return the body that adds the identity provider as a Gitea."""
 
     async def answer(request):
-        return web.json_response({"ok": True}, status=200 if request.method == "GET" else 422)
+        return web.json_response({"ok": True, "id": 1, "data": []}, status=200 if request.method == "GET" else 422)
 
-    provider.answers |= dict.fromkeys(("/api/v1/repos/search", "/api/v1/repos/migrate"), answer)
+    provider.answers |= dict.fromkeys(("/api/v1/user", "/api/v1/repos/search", "/api/v1/repos/migrate"), answer)
     provider.user["groups"] = ["SHOP", "SHOP:developers"]
     return {"kind": "gitea", "url": provider.issuer, "token": "a-token"}
 
@@ -39,7 +39,7 @@ async def test_only_named_groups_log_in_and_changes_need_no_restart(provider, gi
         assert await roles(api) == ("ada", {"lab": "editor"})
         assert "already log in" in (await api.call("PUT", FORGE, json=gitea | {"login": LOGIN}))[1]["detail"]
         for groups, expected in (({"lab": "admin"}, 403), ({}, 404), ({"shop": "viewer"}, ("ada", {"lab": "viewer"}))):
-            assert (await api.call("PUT", f"{FORGE}/login?project=lab", json={"groups": groups}))[0] == 204
+            assert (await api.call("PUT", f"{FORGE}/login?project=lab", json={"groups": groups}))[0] == 200
             assert await roles(api) == expected
         assert (await api.call("PUT", "/api/v1/users/bob", json={"kind": "sso", "subject": "2"}))[0] == 201
         for path in ("/api/v1/forges?project=lab", "/api/v1/audit?project=lab"):
@@ -67,6 +67,7 @@ async def test_the_login_survives_new_tokens_a_restart_and_an_upgrade_of_gitea(p
 
 async def test_teams_of_github_grant_roles(tmp_path) -> None:
     await (github := FakeGitHubLogin(tmp_path)).start()
+    github.lists["repos"], github.answers["/api/v3/user/repos"] = [], github.answers["/api/v3/user/teams"]
     try:
         async with a_public_master(tmp_path) as api:
             await api.call(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+from contextlib import suppress
 from enum import StrEnum, auto
 from typing import Final
 
@@ -16,7 +18,6 @@ _TIMEOUT: Final = aiohttp.ClientTimeout(total=5)
 # Some servers use the Git protocol only for such user agents. With version 2, the answer lists no refs.
 _HEADERS: Final = {"User-Agent": f"git/2 (Pistage/{__version__})", "Git-Protocol": "version=2"}
 _LFS_TYPES: Final = dict.fromkeys(("Accept", "Content-Type"), "application/vnd.git-lfs+json")
-_NO_LFS_OBJECTS: Final = b'{"operation": "download", "objects": []}'
 
 
 class GitAnswer(StrEnum):
@@ -31,15 +32,16 @@ class GitAnswer(StrEnum):
     OUTAGE = auto()  # a server error, a rate limit, or a connection that failed or stayed silent
 
 
-async def probe_git(remote: GitRemote, *, is_lfs: bool = False, commit: str = "") -> GitAnswer:
-    """Send the first request of a fetch or of an LFS download, or with `commit` the request for its files.
+async def probe_git(remote: GitRemote, *, lfs_object: tuple[str, int] | None = None, commit: str = "") -> GitAnswer:
+    """Send the first request of a fetch, the request for the files of `commit`, or the batch request for `lfs_object`.
 
-    Only the headers of the answer are read, and redirects are not followed.
+    `lfs_object` is a SHA-256 and a size. Redirects and LFS download links are not followed.
     """
     headers = _HEADERS | ({"Authorization": remote.authorization} if remote.password else {})
     method, url, body = "GET", f"{remote.url.rstrip('/')}/info/refs?service=git-upload-pack", None
-    if is_lfs:
-        method, url, body, headers = "POST", f"{remote.lfs_url}/objects/batch", _NO_LFS_OBJECTS, headers | _LFS_TYPES
+    if lfs_object:  # a server may reject an empty batch without reaching the service that is down
+        batch = json.dumps({"operation": "download", "objects": [{"oid": lfs_object[0], "size": lfs_object[1]}]})
+        method, url, body, headers = "POST", f"{remote.lfs_url}/objects/batch", batch.encode(), headers | _LFS_TYPES
     elif commit:
         method, url, body = "POST", f"{remote.url.rstrip('/')}/git-upload-pack", _fetch_request(commit)
         headers |= {"Content-Type": "application/x-git-upload-pack-request"}
@@ -49,6 +51,8 @@ async def probe_git(remote: GitRemote, *, is_lfs: bool = False, commit: str = ""
             aiohttp.ClientSession(timeout=_TIMEOUT, middlewares=[through_proxy]) as session,
             session.request(method, url, data=body, headers=headers, ssl=tls, allow_redirects=False) as response,
         ):
+            if body and response.status == 200:
+                await _drain(response)
             return _answer_of(response)
     except aiohttp.ClientHttpProxyError as refusal:
         return GitAnswer.OUTAGE if _is_temporary(refusal.status) else GitAnswer.UNREACHABLE
@@ -68,6 +72,13 @@ def _fetch_request(commit: str) -> bytes:
 
     command = packets("command=fetch", f"object-format={'sha256' if len(commit) == 64 else 'sha1'}")
     return f"{command}0001{packets('deepen 1', f'want {commit}', 'done')}0000".encode()
+
+
+async def _drain(response: aiohttp.ClientResponse) -> None:
+    """Discard the body of an answer. Raise ClientError if the connection breaks before its end."""
+    with suppress(TimeoutError):  # a healthy server may need longer for a large pack
+        while await response.content.readany():
+            pass
 
 
 def _answer_of(response: aiohttp.ClientResponse) -> GitAnswer:

@@ -73,8 +73,9 @@ class LastCheckout:
         listed = await self._mirror.git("ls-files", "-z", "--", ":(attr:filter=lfs)", variables=variables)
         pointers = await run_in_thread(self._pointers, os.fsdecode(listed).split("\0")[:-1])
         files.refuse_unless_room(0, sum(size for _, size in pointers.values()))
-        if await run_in_thread(_missing, pointers):
-            await self._mirror.fetch_lfs(remote, commit)
+        if missing := await run_in_thread(_missing, pointers):
+            file, size = pointers[missing[0]]
+            await self._mirror.fetch_lfs(remote, commit, (file.name, size))
         if missing := await run_in_thread(_missing, pointers):
             raise refusal(f"the server has no LFS object for {display_path(missing[0])}")
         return {path: file for path, (file, _) in pointers.items()}

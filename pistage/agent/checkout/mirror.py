@@ -67,7 +67,11 @@ class TransferError(GitError):
 
 
 class LfsError(UnreachableError):
-    """LFS objects could not be downloaded."""
+    """LFS objects could not be downloaded. `needed` is the SHA-256 and size of one of them."""
+
+    def __init__(self, message: str, needed: tuple[str, int] | None) -> None:
+        super().__init__(Code.UNAVAILABLE, message)
+        self.needed = needed
 
 
 class MirrorLimits(Frozen):
@@ -262,8 +266,11 @@ class Mirror:
                 await self._download("fetch", *_PLAIN, "--stdin", "--", remote.url, remote=remote, stdin=missing)
         return replace(history, refs={**history.refs, **reached})
 
-    async def fetch_lfs(self, remote: GitRemote, commit: str) -> None:
-        """Fetch the LFS objects of a commit. They always come from `remote`; `.lfsconfig` is ignored."""
+    async def fetch_lfs(self, remote: GitRemote, commit: str, needed: tuple[str, int] | None = None) -> None:
+        """Fetch the LFS objects of a commit. They always come from `remote`; `.lfsconfig` is ignored.
+
+        Raises LfsError, which names the object `needed`.
+        """
         url = remote.lfs_url
         settings = {"remote.origin.url": remote.url, "lfs.url": url, "lfs.transfer.maxretries": "2"}
         # A download may have its own Authorization header, and proxies reject duplicates. A credential helper therefore
@@ -276,7 +283,7 @@ class Mirror:
             batch = replace(remote, url=f"{url}/objects/batch")
             await self._download(*words, remote=batch, settings=settings, variables=login)
         except GitError as error:
-            raise LfsError(Code.UNAVAILABLE, error.message) from None
+            raise LfsError(error.message, needed) from None
 
     def lfs_object(self, name: str) -> Path:
         """Return the path of the LFS object with this SHA-256."""

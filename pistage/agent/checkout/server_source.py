@@ -252,7 +252,7 @@ async def _is_outage(error: ExecutionError | PistageError, remote: GitRemote, co
     """Return whether a failed request to a Git server may succeed later, judging by the server's answer to a probe."""
     if isinstance(error, RedirectError) or not isinstance(error, UnreachableError | TransferError):
         return False
-    answer = await probe_git(remote, is_lfs=isinstance(error, LfsError))
+    answer = await probe_git(remote, lfs_object=error.needed if isinstance(error, LfsError) else None)
     if answer is GitAnswer.SERVES:  # an overloaded server may list refs, but send no files
         answer = await probe_git(remote, commit=commit)
     if answer is GitAnswer.UNKNOWN_HOST:  # any other host may be a mistake in .gitmodules

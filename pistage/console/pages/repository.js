@@ -9,6 +9,7 @@ import { apart, inText } from '../marks.js'
 import { empty } from '../pieces.js'
 import { said } from '../said.js'
 import { once } from '../once.js'
+import { repairWebhook } from '../repositories/adding.js'
 import { CHANGES, commitOfHead, problemOf, runsOf, stateOf, unposted, unpostedComment } from '../repositories/heads.js'
 import { address, base, go, link } from '../router.js'
 import { mergeOf } from '../run/commit.js'
@@ -49,7 +50,7 @@ export function open({ path: [, name] }, frame) {
 
   const remove = () => confirm(inText`Remove ${name}`,
     'Pushes will start no more runs, and unfinished runs cannot check out or report. Its webhook, settings, schedules and caches are deleted. '
-    + 'Its runs and its code remain. If you add it again, bind its secrets and environments again.',
+    + 'Its runs and its code remain. No followed pattern adds it again. If you do, bind its secrets and environments again.',
     'Remove repository', async () => {
       const removed = await frame.act(inText`Removed ${name}`, 'DELETE', path)
       if (removed) showWarnings('The repository is removed', removed.warnings, () => go(address('repositories')))
@@ -85,6 +86,7 @@ export function open({ path: [, name] }, frame) {
       const others = branch.items.filter((/** @type {Head} */ one) => one.ref !== head?.ref)
       return [
         h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name)), h('div', { class: 'actions' },
+          may('admin') && repository.forge && repository.poll_s && h('button', { on: { click: () => repairWebhook(frame, repository) } }, 'Repair webhook'),
           may('admin') && h('button', { on: { click: remove } }, 'Remove'),
           link(address('runs', { repository: name }), 'View runs', { class: 'button' }), link(address('start'), 'Start a run', { class: 'button main' }))),
         problemOf(repository), stopped(repository),

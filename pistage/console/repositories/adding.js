@@ -115,13 +115,23 @@ async function addAll(frame, paths, body) {
   }))
 }
 
+/**
+ * Add a repository again, which ends its polling if a test delivery arrives.
+ * @param {Frame} frame @param {{name: string, forge: string, path: string}} repository
+ */
+export async function repairWebhook(frame, { name, forge, path }) {
+  dialog.open('Repair the webhook', () => h('p', { role: 'status' }, 'Waiting for a test delivery …'))
+  const { notes, error } = await add(frame, name, { forge, path })
+  dialog.open('Repair the webhook', () => (error ? errorView(error) : [h('p', { role: 'status' }, 'The repository is updated.'), notes.map(warning)]))
+}
+
 /** @param {Frame} frame @param {string} path @param {object} body @returns {Promise<Outcome>} */
 async function add(frame, path, body, waits = 0) {
   try {
-    /** @type {{hook: {has_arrived: boolean, problem: string, hint: string}?, problem: string, warnings: string[], files: {path: string, findings: {message: string}[]}[]}} */
-    const { hook, problem, warnings, files } = await send('PUT', `/repositories/${encodeURIComponent(path)}`, { ...body, path })
+    /** @type {{hook: {url: string, has_arrived: boolean, problem: string, hint: string}?, problem: string, warnings: string[], files: {path: string, findings: {message: string}[]}[]}} */
+    const { hook, problem, warnings, files } = await send('PUT', `/repositories/${encodeURIComponent(path)}`, { path, ...body })
     const notes = [
-      hook && !hook.has_arrived ? `Pistage polls it every 30 seconds: ${[hook.problem, hook.hint].filter(Boolean).join('; ')}` : '',
+      hook && !hook.has_arrived ? `Pistage polls it every 30 seconds until ${hook.url} gets deliveries: ${[hook.problem, hook.hint].filter(Boolean).join('; ')}` : '',
       problem && `Cannot read the repository: ${problem}`,
       ...files.flatMap((file) => file.findings.map(({ message }) => `${file.path}: ${message}`)),
       ...warnings,

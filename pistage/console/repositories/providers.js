@@ -9,6 +9,7 @@ import { ask } from '../listed.js'
 import { inText } from '../marks.js'
 import { base } from '../router.js'
 import { table } from '../table.js'
+import { showWarnings } from '../warnings.js'
 import { field, warning, WORDS } from './fields.js'
 
 /**
@@ -144,8 +145,7 @@ async function connect(frame, kind, typed, known) {
 /** @param {Frame} frame @param {string} title @param {string} route @param {object} body */
 async function save(frame, title, route, body) {
   const saved = await frame.act(title, 'PUT', route, body)
-  if (saved?.warnings.length) dialog.open(title, () => saved.warnings.map(warning))
-  else if (saved) dialog.close()
+  if (saved) showWarnings(title, saved.warnings, dialog.close)
 }
 
 /** @param {Frame} frame @param {Record<string, string>} typed */

@@ -13,7 +13,7 @@ from pistage.master.secrets.cluster_key import make_key_file
 from tests.support.console.accessibility import barriers_of
 from tests.support.console.pages import a_page_of_master
 from tests.support.forges.github import FakeGitHub, refusal
-from tests.support.forges.servers import CI, a_forge, be_patient
+from tests.support.forges.servers import CI, a_forge, add_repository, be_patient
 from tests.support.master.fakes import HELLO_YAML, a_master
 from tests.support.master.repositories import a_pull_request, a_push, a_repository, a_run_of
 
@@ -86,6 +86,13 @@ async def test_empty_page_guides_to_adding_a_provider_and_a_repository(
         await expect(page.get_by_role("heading", name="shop/prices", level=1)).to_be_visible()
         assert len(forge.repositories["shop/prices"].hooks) == 1
         await expect(page.get_by_role("region", name="Settings")).to_contain_text("one on each pull request")
+
+        await add_repository(api, "shop/prices", poll_s=3600)
+        await page.get_by_role("button", name="Repair webhook").click()
+        await expect(page.get_by_role("dialog")).to_contain_text("The repository is updated")
+        assert (len(forge.repositories["shop/prices"].hooks), await barriers_of(page)) == (1, [])
+        await page.keyboard.press("Escape")
+        await expect(page.get_by_role("region", name="Settings")).not_to_contain_text("Polling")
 
         async def refuse_comments(request: web.Request) -> web.Response | None:
             return refusal(403, "Forbidden") if request.path.endswith("/comments") else None

@@ -16,7 +16,7 @@ from pistage.value import Frozen
 
 _DELIVERY_WAIT_S = 10.0
 _TRUST_HINT: Final = (
-    "the Git provider must trust the masters' certificate: give it the output of `pistage "
+    "the Git provider must trust the masters' certificate: give it their ca.pem, or the output of `pistage "
     "cluster authority --pem FILE`, where FILE is the cluster key (Gitea reads it from "
     "SSL_CERT_FILE), or set public_url to a proxy that it trusts"
 )
@@ -95,7 +95,7 @@ class ForgeHook(Frozen):
             return {"has_arrived": True}
         hints = ["the Git provider must be able to reach this URL", self.repository.delivery_hint]
         if self.url.startswith("https:"):
-            hints.append(_TRUST_HINT)
+            hints.insert(0, _TRUST_HINT)
         return {"problem": problem, "hint": "; ".join(hints)}
 
 

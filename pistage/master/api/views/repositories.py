@@ -68,6 +68,7 @@ class RepositoryView(Frozen, kw_only=False):
             "url": settings.url,
             "page_url": web_url(f"{row['forge_url']}/{quote(settings.path)}") if row["forge_url"] else "",
             "forge": settings.forge,
+            "path": settings.path,
             "poll_s": settings.poll_s,
             "forks": settings.forks,
             "untrusted_branches": list(settings.untrusted_branches),

@@ -81,6 +81,7 @@ class RepositoryState(TypedDict, total=False):
     url: str  # the Git clone URL
     page_url: str  # web page at the Git provider; this and `forge` are "" without a provider
     forge: str
+    path: str  # at the Git provider
     poll_s: float | None
     forks: str
     # Patterns of the branches whose runs are untrusted; a strict project adds the branches of Dependabot and Renovate.

@@ -86,7 +86,7 @@ export function open({ path: [, name] }, frame) {
       const others = branch.items.filter((/** @type {Head} */ one) => one.ref !== head?.ref)
       return [
         h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name)), h('div', { class: 'actions' },
-          may('admin') && repository.forge && repository.poll_s && h('button', { on: { click: () => repairWebhook(frame, repository) } }, 'Repair webhook'),
+          may('admin') && repository.forge && repository.poll_s && h('button', { key: 'repair', on: { click: () => repairWebhook(frame, repository) } }, 'Repair webhook'),
           may('admin') && h('button', { on: { click: remove } }, 'Remove'),
           link(address('runs', { repository: name }), 'View runs', { class: 'button' }), link(address('start'), 'Start a run', { class: 'button main' }))),
         problemOf(repository), stopped(repository),

@@ -96,12 +96,16 @@ def events_between(
 def edits_between(pull_requests: Iterable[ObservedHead], seen: Mapping[str, ObservedHead]) -> Iterator[RepositoryEvent]:
     """Yield an event for each pull request that has a new title, draft state or labels, but no new commit or base.
 
+    A pull request also gets one if another from its branch was closed, because the push may have seen that one's title.
     The arguments are those of `events_between`.
     """
-    for one in pull_requests:
+    known = list(pull_requests)
+    closed = {old.branch for one in known if (old := one.pull_request) and not old.is_fork and old.ref not in seen}
+    for one in known:
         if (old := one.pull_request) and (head := seen.get(old.ref)) and (now := head.pull_request):
             about = old.with_edits_of(now)
-            if about != old and (head.commit, now.base) == (one.commit, old.base):
+            is_successor = not old.is_fork and old.branch in closed
+            if (about != old or is_successor) and (head.commit, now.base) == (one.commit, old.base):
                 move = HeadMove(ref=old.ref, before=one.commit, after=one.commit, pull_request=about, edited_from=old)
                 yield RepositoryEvent(moves=(move,), git_ref=head.git_ref, pull_requests=(about,))
 

@@ -225,6 +225,15 @@ async def test_a_new_title_fails_the_pull_request_wherever_the_push_read_it(tmp_
         assert outcomes(await edit(watched, title="Done")) == dict.fromkeys(texts, "push a new commit")
 
 
+async def test_closing_the_pull_request_whose_title_a_push_saw_fails_the_other_one(tmp_path: Path) -> None:
+    async with a_watched(tmp_path, a_file("{push: topic}", FINISHED)) as watched:
+        watched.forge.open(9, "topic", await push_unfinished(watched, {".pistage/own.yaml": a_file()}))
+        assert outcomes(await watched.look()) == {"own": "runs"}
+        del watched.forge.pull_requests[7]
+        assert outcomes(await watched.look()) == {"ci": "push a new commit"}
+        assert await watched.look() == []
+
+
 async def test_the_check_of_a_push_says_what_to_do_after_a_new_title(tmp_path: Path) -> None:
     async def says(state: str, text: str = "") -> bool:
         posted = (await forge.statuses("shop/app", commit)).get("Pistage/ci", {})

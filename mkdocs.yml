@@ -58,6 +58,7 @@ nav:
           - guides/scripts.md
           - guides/artifacts.md
           - guides/caching.md
+          - guides/tools.md
           - guides/result-reuse.md
           - guides/test-reports.md
           - guides/problems.md

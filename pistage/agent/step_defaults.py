@@ -40,6 +40,7 @@ _CERTIFICATE: Final = re.compile(r"-----BEGIN .*?-----END [A-Z0-9 ]+-----\n", re
 _PROXY_LOGIN: Final = re.compile(r"^(?>(?:\w+://)?)(.+)@")  # a proxy needs no scheme, and its password may be unescaped
 _URL_LOGIN: Final = re.compile(r'://([^\s/:"]*:[^\s/]+)@')  # the user may be an unescaped email address
 _URL_TOKEN: Final = re.compile(r"https?://([\w.~%+=-]+)@(?![^\s/]*@)")  # with other schemes, a lone name is a user
+_CONDA_TOKEN: Final = re.compile(r"/t/([\w-]+)/")
 _JAVA_PASSWORD: Final = re.compile(r"""\.proxyPassword=["']?([^\s"']+)""")
 _UNREACHABLE: Final = (
     "the agent's {} is not passed on, because containers cannot reach the agent's loopback address; "
@@ -91,7 +92,7 @@ class AgentDefaults(Frozen):
         for name, value in self.env.items():
             public = value
             for login in _logins_in(name, value):
-                public = public.replace(f"{login}@", "")
+                public = public.replace(f"{login}@", "").replace(f"/t/{login}/", "/")
             if name.lower() in (*PROXIES, NO_PROXY) or not any(password in public for password in passwords):
                 env[name] = public
         return replace(self, env=env)
@@ -102,9 +103,17 @@ class AgentDefaults(Frozen):
             yield from ((login, login.split(":", 1)[-1]) for login in _logins_in(name, value))
 
 
+def load_system_bundle() -> bytes:
+    """Return the certificates that this machine trusts, as PEM. Windows has them in no file."""
+    if bundle := _bundle(None, [], is_behind_proxy=True):
+        return bundle
+    return "".join(map(ssl.DER_cert_to_PEM_cert, tls_trusting("").get_ca_certs(binary_form=True))).encode()
+
+
 def _logins_in(name: str, value: str) -> list[str]:
     is_proxy = name.lower().endswith("_proxy")
-    patterns = (_PROXY_LOGIN,) if is_proxy else (_URL_LOGIN, _URL_TOKEN, _JAVA_PASSWORD)
+    patterns: tuple[re.Pattern[str], ...] = (_PROXY_LOGIN,) if is_proxy else (_URL_LOGIN, _URL_TOKEN, _JAVA_PASSWORD)
+    patterns += (_CONDA_TOKEN,) * (name == "CONDA_CHANNELS")
     return [login for pattern in patterns for login in pattern.findall(value) if login != ":"]  # ":" selects Kerberos
 
 

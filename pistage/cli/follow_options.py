@@ -94,7 +94,7 @@ def hold_option(function: Callable[..., Any]) -> Callable[..., Any]:
 
 def fresh_option(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add the option `--fresh`. The command receives it as `is_fresh`."""
-    text = "Ignore and replace the earlier results of tasks with `reuse`, and the cached layers of builds."
+    text = "Ignore and replace earlier results of tasks with `reuse`, cached `tools`, and the cached layers of builds."
     return click.option("--fresh", "is_fresh", is_flag=True, help=text)(function)
 
 

@@ -49,6 +49,7 @@ _FEATURES: Final = {
     Feature.STRICT_FILES: "reports.strict, cache.fallback and $PISTAGE_SPLIT_RELATIVE",
     Feature.STEP_ARTIFACTS: "the key step of artifacts",
     Feature.KEPT_TIMES: "the key touch",
+    Feature.TOOLS: "the key tools",
     Feature.TAGS: "the key pull",
     Feature.PUSH_KEYS: "the key publish, and passwords with from_env",
     Feature.STORED_IMAGES: "storing an image for publish",
@@ -295,6 +296,8 @@ def _features_of(task: Task) -> Iterator[Feature]:  # noqa: PLR0912, PLR0915 - o
         yield Feature.KEPT_PASSWORDS
     if has_inner_secrets(task):
         yield Feature.INNER_SECRETS
+    if task.has_tools:
+        yield Feature.TOOLS
     if task.has_build:
         yield Feature.BUILD
     if task.login_variables or any(step.publish for step in task.steps()):
@@ -351,6 +354,8 @@ def mismatches_except_size(demand: Demand, info: AgentInfo) -> Iterator[str]:
     if demand.needs_containers and not has_engine:
         needed = "`build` and `docker: true`" if Trait.PRIVATE_ENGINE in demand.traits else "networks and services"
         yield f"has no engine for {needed}"
+    if Feature.TOOLS in demand.features and not has_engine:
+        yield "has no containers to install `tools` in"
     if demand.is_untrusted and info.refuses_untrusted:
         yield "takes no untrusted runs (allow_untrusted)"
     yield from (REFUSALS.get(trait, f"refuses {trait}") for trait in demand.traits if trait in info.refuses)

@@ -111,6 +111,7 @@ class Feature(StrEnum):
     STEP_ARTIFACTS = "step_artifacts"  # `step` of artifacts
     KEPT_TIMES = "kept_times"  # `touch: false` of artifacts
     ITEM_STORAGE = "item_storage"  # separate volumes and networks for the items that a call makes during the run
+    TOOLS = "tools"  # the key `tools`
     BUILD = "build"  # requires the setting `allow_build`
     UNTRUSTED_BUILD = "untrusted_build"  # requires the setting `allow_untrusted_build`
     DOCKER = "docker"  # requires the setting `allow_docker`

@@ -26,6 +26,7 @@ ADDED[7] |= {"tasks.variants", "legs.variant"}
 ADDED[7] |= {"tasks.concurrency", "plan.parameters", "plans.parameters"}
 ADDED[7] |= {"tasks.wait", "plan.run_timeout_s", "plans.run_timeout_s"}
 ADDED[7] |= {"artifacts.keeps_times", "artifacts.steps"}
+ADDED[7] |= {"children[step].tools", "tasks.keeps_cached_tools"}
 ADDED[7] |= {"pull_request.is_draft", "pull_request.labels", "pull_request.base_commit"}
 ADDED[7] |= {"moves.edited_from", "heads.edited_from"}
 ADDED[7] |= {"verdicts.superseded_by"}

@@ -11,6 +11,7 @@ from pistage.agent.attempt.caches import StepCaches
 from pistage.agent.attempt.cancellation import NO_CASES, Cases, StopController, StoppedError
 from pistage.agent.attempt.env_files import ExportedVariables
 from pistage.agent.attempt.phases import PhaseTimer
+from pistage.agent.attempt.tools import AttemptTools
 from pistage.agent.journal.entries import JournalEntry
 from pistage.core.phases import Phase
 from pistage.core.plans.plan import Step
@@ -28,9 +29,11 @@ class CacheSchedule:
         variables: ExportedVariables,
         stops: StopController,
         phases: PhaseTimer,
+        *,
+        tools: AttemptTools,
     ) -> None:
         self._entry, self._caches, self._variables = entry, caches, variables
-        self._stops, self._phases = stops, phases
+        self._tools, self._stops, self._phases = tools, stops, phases
         self._restored_s: dict[str, float] = {}  # how long each step's cache took to restore
         self._spanning: defaultdict[str, list[Step]] = defaultdict(list)  # by container, the steps with `save: task`
         for step in entry.assign.task.steps():
@@ -42,6 +45,9 @@ class CacheSchedule:
         # A stop is handled when the command starts.
         with suppress(StoppedError), self._phases.timed(Phase.CACHE_RESTORE):
             async with self._stops.scope(cases=cases):
+                if self._tools.are_needed(step):
+                    await self._tools.provide(step)
+                    began = time.monotonic()
                 await self._caches.put_back(step, self._home_of(step))
         self._restored_s[step.id] = time.monotonic() - began
 

@@ -11,6 +11,7 @@ from pistage.agent.attempt.cache_schedule import CacheSchedule
 from pistage.agent.attempt.cancellation import StopConditions, StopController, StoppedError
 from pistage.agent.attempt.step_logs import StepOutput
 from pistage.agent.attempt.step_progress import ActiveStep, StepProgress
+from pistage.agent.attempt.tools import tools_note
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.logs.outbox import OutputRefusedError
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, Exit, RunningCommand, StepCommand
@@ -135,7 +136,7 @@ class CommandRunner:
         if step.id in self._progress.started:
             return
         cache = self._caches.take_note(step)
-        notes = ("" if self._progress.started else checkout.note_of(self._entry), cache)
+        notes = ("" if self._progress.started else checkout.note_of(self._entry), tools_note(self._entry, step), cache)
         started = StepStarted(
             at=now_ms(),
             attempt_id=self._assign.attempt_id,

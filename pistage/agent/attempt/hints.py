@@ -11,6 +11,7 @@ from pistage.core.model import Result
 from pistage.core.paths.filters import expression_of_list
 from pistage.core.plans.env_vars import variable_of
 from pistage.core.plans.plan import Context, Step, Task
+from pistage.core.plans.tools import package_of, tools_line
 from pistage.core.reuse.obstacles import PARAMETER_VARIABLE, RUN_VARIABLE
 from pistage.core.values.nodes import shortened
 
@@ -22,6 +23,18 @@ _MISSING = re.compile(
     | (?P<program>[^\s:]*/[^\s:]+):\ not\ found""",
     re.VERBOSE,
 )
+#: Matches what shells, `env` and make print. Only make's own message may follow.
+_MISSING_COMMAND = re.compile(
+    r"""(?: (?:sh|\d):\ (?:exec:\ )?(?P<shell>[a-z][a-z0-9_+-]{0,40}):\ (?:command\ )?not\ found
+    | (?:env|make(?:\[\d+\])?):\ ['‘]?(?P<other>[a-z][a-z0-9_+-]{0,40})['’]?:\ No\ such\ file\ or\ directory )
+    (?:\nmake.*)*\s*\Z""",
+    re.VERBOSE,
+)
+#: Built-in commands of bash, and programs that only an image or `docker: true` can provide.
+_NO_TOOLS = {"source", "pushd", "popd", "declare", "shopt", "sudo", "apk", "apt", "apt-get", "dnf", "yum", "docker"}
+#: The tools of programs that have another name.
+_TOOL_OF = {"npm": "node", "npx": "node", "python3": "python", "pip": "python", "pip3": "python", "cargo": "rust"}
+_TOOL_OF |= {"rustc": "rust", "javac": "java", "mvn": "maven", "gofmt": "go", "g++": "gxx", "cc": "gcc"}
 
 #: Matches the disk-full messages of the C library, Node.js, Git and the runtimes.
 NO_SPACE = re.compile(
@@ -75,6 +88,16 @@ def of_missing_file(task: Task, step: Step, last_words: str) -> str:
             remedy = "write `workspace: shared`" if is_in_workspace else "share a volume"
             return f"{place}: each `image` starts a container with its own files; leave `image` out, or {remedy}"
     return ""
+
+
+def of_missing_command(step: Step, last_words: str) -> str:
+    """Return the `tools` line that may provide a command that was not found, or ""."""
+    if (found := _MISSING_COMMAND.search(last_words)) is None:
+        return ""
+    name = _TOOL_OF.get(program := found["shell"] or found["other"], program)
+    if program in _NO_TOOLS or any(package_of(one) == package_of(name) for one, _ in step.tools):
+        return ""
+    return f"if conda-forge has {program}, write `{tools_line((*step.tools, (name, '*')))}`"
 
 
 def of_reuse(task: Task, step: Step, last_words: str) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from pistage.agent.attempt import checkout
+from pistage.agent.attempt.tools import used_tools
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.contract import Runtime
 from pistage.agent.runtimes.common.image_ids import fetch_image_ids
@@ -56,4 +57,5 @@ class InputObserver:
         pins = {key.removeprefix(PIN): pin for key, pin in self._entry.notes(PIN) if pin}
         local = {name: pin for name, pin in pins.items() if not digest_in(pin)}
         is_steady = await fetch_image_ids(self._runtime, local) == local
+        pins |= used_tools(self._entry)
         return ObservedInputs(files=checkout.inputs_digest_in(self._entry), images=pins) if is_steady else None

@@ -8,6 +8,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 
 from pistage.agent.attempt import env_vars, hints, results
 from pistage.agent.attempt.added_masks import AddedMasks
@@ -35,6 +36,7 @@ from pistage.agent.attempt.step import StepRunner
 from pistage.agent.attempt.step_defaults import AttemptDefaults
 from pistage.agent.attempt.step_tree import AttemptWalk
 from pistage.agent.attempt.summaries import attempt_summary
+from pistage.agent.attempt.tools import AttemptTools
 from pistage.agent.attempt.warnings import AttemptWarnings
 from pistage.agent.attempt.workspace_files import WorkspaceFiles
 from pistage.agent.checkout.checkouts import Checkouts
@@ -175,6 +177,16 @@ class Runner:
             caches=StepCaches(
                 self._entry, self._executor, transfers, self._remarks, report=self._report, mounted=self._mounted
             ),
+            tools=AttemptTools(
+                self._entry,
+                self._executor,
+                transfers,
+                self._remarks,
+                directory=self._settings.data_dir if self._settings else Path(),
+                has_secrets=bool(self._defaults.secrets),
+                report=self._report,
+            ),
+            has_containers=self._runtime.name in WITH_IMAGES,
             secrets=self._secrets,
             added=self._added,
             defaults=self._defaults,

@@ -17,6 +17,7 @@ from pistage.value import Mutable, field
 from pistage.wire import OpenShell
 from pistage.wire.shells import ShellAnswer, ShellFrame
 
+_ANY_SHELL = ("/bin/sh", "-c", 'exec "$(command -v bash || echo sh)"')
 _START_S: Final = 30.0
 #: When a step finishes, its debug shells get this long to exit and report their exit codes. A command in the shell may
 #: be the very thing that made the step finish.
@@ -74,6 +75,7 @@ class AttemptShells:
     async def _serve(
         self, asked: OpenShell, line: ShellConnection, context: Context, command: StepCommand
     ) -> ShellFrame:
+        words = (*command.wrapper, *(asked.command or _ANY_SHELL)) if command.wrapper else asked.command
         self._open.add(one := _Open(context.id))
         async with AsyncExitStack() as stack:
             stack.callback(one.is_gone.set_result, None)
@@ -84,7 +86,7 @@ class AttemptShells:
                     async with asyncio.timeout(_START_S):
                         place = await self._executor.shell(context, command)
                         stack.push_async_callback(place.pipes.close)
-                        await (shell := SupervisedShell(place)).start(asked.command, asked.terminal)
+                        await (shell := SupervisedShell(place)).start(words, asked.terminal)
                     return await _carried(shell, line)
                 except TimeoutError:
                     raise PistageError(Code.TIMEOUT, f"no shell could be opened within {_START_S:g} s") from None

@@ -30,6 +30,7 @@ from pistage.agent.attempt.step_logs import StepOutput
 from pistage.agent.attempt.step_progress import ActiveStep, StepProgress
 from pistage.agent.attempt.step_tries import StepTries
 from pistage.agent.attempt.summaries import collect_summary
+from pistage.agent.attempt.tools import AttemptTools
 from pistage.agent.attempt.workspace_files import WorkspaceFiles
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.logs.masking import Masks
@@ -60,6 +61,8 @@ class StepRunner:
         brake: StopController,
         *,
         caches: StepCaches,
+        tools: AttemptTools,
+        has_containers: bool,
         secrets: AttemptSecrets,
         added: AddedMasks,
         defaults: AttemptDefaults,
@@ -80,7 +83,8 @@ class StepRunner:
         self.holds = holds = AttemptHolds(entry, brake, report)
         self._variables = variables = ExportedVariables(entry, executor, secrets.title_of, added)
         self._progress = progress = StepProgress(entry, brake)
-        self._caches = CacheSchedule(entry, caches, variables, brake, phases)
+        self._tools, self._has_containers = tools, has_containers
+        self._caches = CacheSchedule(entry, caches, variables, brake, phases, tools=tools)
         self._commands = StepCommands(
             entry, progress, holds, variables=variables, secrets=secrets, defaults=defaults, agent_name=agent_name
         )
@@ -194,7 +198,7 @@ class StepRunner:
             await self._finish(step, results.skipped(self.note_stop().result(cases).reason), None)
             return False
         is_new = step.id not in self._progress.started
-        if is_new and step.cache is not None:
+        if is_new and (step.cache is not None or self._tools.are_needed(step)):
             await self._caches.restore(step, cases)
         output = self._outputs[step.id] = StepOutput(
             self._outbox, self._assign.attempt_id, step.id, is_new=is_new, masks=self._added.base, added=self._added
@@ -221,6 +225,8 @@ class StepRunner:
         step, output = active.step, active.output
         result: Result | None = None
         try:
+            if not self._stops.is_over(cases):  # otherwise the stop is the step's result
+                self._tools.begin(step)
             if step.build is not None:
                 await self._prepare_build(active, cases)
             result = await self._tries.run(active, cases)
@@ -242,7 +248,7 @@ class StepRunner:
             if result is None or result.state is State.SUCCEEDED:
                 return results.failed(FailureClass.FAILURE, f"its log could not be stored: {refusal}")
         assert result is not None, "a rejected log stays rejected"
-        return active.with_hint(result, self._assign.task)
+        return active.with_hint(result, self._assign.task, has_containers=self._has_containers)
 
     async def _prepare_build(self, active: ActiveStep, cases: Cases) -> None:
         # The log of a build that an earlier agent process started needs its masks even after a stop.

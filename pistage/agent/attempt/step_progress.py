@@ -75,7 +75,7 @@ class ActiveStep(Mutable):
     usage: StepUsage | None = None
     may_have_summary: bool = True  # false if the last command is known to have left none
 
-    def with_hint(self, result: Result, task: Task) -> Result:
+    def with_hint(self, result: Result, task: Task, *, has_containers: bool = False) -> Result:
         """Add to a failure the probable cause that the end of the step's log suggests."""
         if result.failure is not FailureClass.FAILURE or not result.exit_code:
             return result
@@ -83,5 +83,7 @@ class ActiveStep(Mutable):
         if self.build is not None:
             hint = hints.of_full_disk(about[2]) or self.build.hint(about[2])
         else:
-            hint = hints.of_full_disk(about[2]) or hints.of_missing_file(*about) or hints.of_reuse(*about)
+            hint = hints.of_full_disk(about[2]) or hints.of_missing_file(*about)
+            command = hints.of_missing_command(self.step, about[2]) if has_containers else ""
+            hint = hint or "; ".join(filter(None, (command, hints.of_reuse(*about))))
         return result if hint in result.reason else replace(result, reason=f"{result.reason}; {hint}")

@@ -26,6 +26,7 @@ from pistage.core.plans.reuse import Reuse
 from pistage.core.plans.runtime_expressions import LateKind, LateValue, Matrix, Output
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.plans.splits import Split
+from pistage.core.plans.tools import ToolSet
 from pistage.core.plans.waits import Wait
 from pistage.core.runtimes import PullPolicy
 from pistage.core.values.structures import INSIDE
@@ -327,6 +328,7 @@ class Step(Tagged, tag="step"):
     compat: Annotated[Compat | None, Since(5)] = None
     build: Annotated[Build | None, Since(6)] = None
     publish: Annotated[Publication | None, Since(7)] = None
+    tools: Annotated[ToolSet, Since(7)] = ()
 
     @property
     def as_build(self) -> Build | None:
@@ -423,7 +425,8 @@ class Task(Frozen):
     reuse: Annotated[Reuse | None, Since(5)] = None
     refusal: Annotated[str, Since(6)] = ""  # if set, the task fails with this reason instead of being queued
     has_docker: Annotated[bool, Since(6)] = False  # `docker: true`: every step can use the task's private engine
-    renews_layers: Annotated[bool, Since(7)] = False  # `--fresh`: its builds replace their layer caches
+    renews_layers: Annotated[bool, Since(7)] = False  # `--fresh`: it replaces its cached layers and tools
+    keeps_cached_tools: Annotated[bool, Since(7)] = False  # it neither stores nor removes a cache of tools
     # For a task that `changed` skips: it is skipped instead of refused once it has passed at this commit or the run's.
     unchanged_since: Annotated[str, Since(6)] = ""
     unchanged_jobs: Annotated[UnchangedJobs | None, Since(6)] = None
@@ -468,6 +471,11 @@ class Task(Frozen):
     def has_build(self) -> bool:
         """Return whether the task has a `build` step that is not skipped."""
         return any(step.build is not None and step.skip_reason is None for step in self.steps())
+
+    @property
+    def has_tools(self) -> bool:
+        """Return whether any step has `tools`."""
+        return any(step.tools for step in self.steps())
 
     @property
     def has_publish(self) -> bool:

@@ -31,4 +31,5 @@ class ObservedInputs(Frozen):
     """
 
     files: str = ""  # digest of the attempt's copy of a working tree
-    images: Mapping[str, str] = field(default_factory=dict)  # by image name: `NAME@DIGEST`, or the ID of a local image
+    # By image name: `NAME@DIGEST`, or the ID of a local image. Also the bundles of `tools`, by their `files_hash`.
+    images: Mapping[str, str] = field(default_factory=dict)

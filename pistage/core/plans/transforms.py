@@ -78,8 +78,8 @@ def with_fresh_results(plan: Plan) -> Plan:
 
 
 def with_fresh_layers(plan: Plan) -> Plan:
-    """Return the plan with its builds set to ignore and replace their layer caches."""
-    return with_each_task(plan, lambda one: replace(one, renews_layers=one.has_build))
+    """Return the plan with its tasks set to ignore and replace their cached layers and tools."""
+    return with_each_task(plan, lambda one: replace(one, renews_layers=one.has_build or one.has_tools))
 
 
 def without_reuse(plan: Plan) -> Plan:
@@ -202,12 +202,14 @@ def without_publish_steps(task: Task) -> Task:
 
 
 def without_caches(plan: Plan) -> Plan:
-    """Return the plan with caches removed, so that its steps neither restore nor save one."""
+    """Return the plan with caches removed, so that its steps neither restore nor save one. Tools are only restored."""
 
     def uncached(step: Step) -> Step:
         return replace(step, cache=None, build=step.build and replace(step.build, cache=BuildValue(text="false")))
 
-    return with_each_task(plan, lambda task: replace(task, body=with_steps(task.body, uncached)))
+    return with_each_task(
+        plan, lambda task: replace(task, body=with_steps(task.body, uncached), keeps_cached_tools=task.has_tools)
+    )
 
 
 def redacted(plan: Plan) -> Plan:

@@ -18,7 +18,7 @@ OWN: Final = {
     Task: """name body contexts needs when skip_reason services parameters resources retry timeout_s queue_timeout_s
         cleanup_s on_partition gang shares_workspace outputs late matrix may_fail artifacts files reports approval
         names_env names_mask_or_summary refusal unchanged_since unchanged_jobs hold_s
-        call called_by is_template item""",
+        call called_by is_template item keeps_cached_tools""",
     Context: "id language auth resources shm_bytes",
     Service: "name command env auth health ports user links cpus_milli memory_bytes shm_bytes",
     Step: """id name context script program entrypoint command env parameters shares_parameters workdir user
@@ -45,7 +45,7 @@ GUARDED: Final = {
         "reuse": "an untrusted run leaves no result, and removes none",
         "wait": "the leader fails an untrusted task that waits for runs",
         "split": "an untrusted run leaves no durations and no partition",
-        "renews_layers": "an untrusted run replaces only the layers of its own contributor",
+        "renews_layers": "an untrusted run replaces only the layers and tools of its own contributor",
         "has_docker": "`allow_untrusted_docker` of agents",
         "deploys": "the leader refuses every deployment of an untrusted run",
         "is_retirement": "a retirement is a deployment, which the leader refuses",
@@ -65,6 +65,7 @@ GUARDED: Final = {
     Step: {
         "secrets": "the rule of each secret",
         "cache": "each external contributor has separate caches",
+        "tools": "only the agent names channels, and each external contributor has separate caches",
         "publish": "agents refuse it",
         "build": "`allow_untrusted_build` of agents, and separate layer caches",
     },

@@ -63,13 +63,14 @@ KEYED: Final[Mapping[type, Mapping[str, str]]] = {
     Step: {
         "step {}": """id name context script program entrypoint command env parameters shares_parameters workdir
             user timeout_s when skip_reason is_async retries retried reentry failed action may_fail cache is_plugin
-            secrets shell compat publish"""
+            secrets shell compat publish""",
+        "'tools'": "tools",
     },
     Parameter: {"the parameter {}": "name value"},
 }
 #: Lists whose items have their own labels. An empty list adds nothing to the key; otherwise adding its first item would
 #: count as two changes.
-_LISTS: Final = frozenset({"parameters", "services"})
+_LISTS: Final = frozenset({"parameters", "services", "tools"})
 #: Fields that enter a key only if they are set, because released keys lack them.
 _ADDED: Final[Mapping[type, str]] = {Artifact: "keeps_times steps", Cache: "is_exact_only", ReportPaths: "is_strict"}
 _OPTIONAL: Final = frozenset({"split", "publish"})
@@ -91,7 +92,8 @@ NOT_KEYED: Final[Mapping[type, Mapping[str, str]]] = {
         "names_mask_or_summary": "it only places tasks",
         "queue_timeout_s": "it only applies before the task starts",
         "hold_s": "a task that was paused stores no result",
-        "renews_layers": "a task with a build cannot have `reuse`",
+        "renews_layers": "the leader compares the tools of a result with the cached ones",
+        "keeps_cached_tools": "the leader compares the tools of a result with the cached ones",
         "wait": "such a task cannot have `reuse`",
         "has_docker": "such a task cannot have `reuse`",
     },

@@ -23,6 +23,7 @@ from pistage.core.model import Result, State
 from pistage.core.plans.build_storage import IMAGE_ARTIFACT, LAYERS_KEY, layers_prefix
 from pistage.core.plans.git import STORED_CHECKOUT
 from pistage.core.plans.plan import FailureClass, Task
+from pistage.core.plans.tools import TOOLS_KEY
 from pistage.errors import Code, PistageError
 from pistage.master.agents.credentials import InvitedAgent
 from pistage.master.consensus.freshness import until_fresh
@@ -319,7 +320,8 @@ class AgentFileAccess:
 
 
 def _cache_keys(task: Task | None) -> set[str]:
-    return set() if task is None else {step.cache.key for step in task.steps() if step.cache is not None}
+    steps = [] if task is None else list(task.steps())
+    return {step.cache.key for step in steps if step.cache} | {TOOLS_KEY for step in steps if step.tools}
 
 
 async def _caches_of(snapshot: Snapshot, attempt: Row, task: Task) -> list[str]:

@@ -16,8 +16,10 @@ from pistage.core import codec, limits
 from pistage.core.changes import RunEnded
 from pistage.core.commands import DecideReuse, ReuseDecision, versions
 from pistage.core.machine import Outcome
+from pistage.core.machine.runs.cache_owners import CacheOwner
 from pistage.core.model import AgentInfo
 from pistage.core.plans.plan import Plan, Task
+from pistage.core.plans.tools import TOOLS_KEY
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.due_work import DueWorkers
 from pistage.master.consensus.replica import Replica
@@ -28,7 +30,7 @@ from pistage.master.reuse.merges import MergeProof, MergeSources
 from pistage.master.reuse.misses import MissExplainer
 from pistage.master.reuse.slots import RepositorySlots
 from pistage.master.state.database import Snapshot
-from pistage.master.state.queries import reuse_queries
+from pistage.master.state.queries import file_queries, reuse_queries
 from pistage.master.state.queries.repositories import repository_queries, result_queries
 from pistage.value import replace
 
@@ -109,6 +111,7 @@ class _Round:
     ) -> None:
         self._replica, self._contents, self._images, self._run = replica, contents, images, run.row
         self._keys, self._misses = KeyMaker(replica, contents, run), MissExplainer(replica, contents, run)
+        self._owners = run.owners
         self._proof = MergeProof(merges, run.repository, run.git.commit) if run.repository and run.git else None
 
     async def decision(self, due: Row) -> ReuseDecision:
@@ -132,7 +135,7 @@ class _Round:
             if reason := _reason_to_be_fresh(self._run, keyed.task, is_test=bool(due["is_test"])):
                 return replace(made, reason=reason, inputs=keyed.key.inputs)
             found, pull_number = await self._look_up(keyed)
-            source_id, reason = await self._checked(keyed, found)
+            source_id, reason = await self._checked(keyed, found, self._owners[due["position"]])
             if source_id and self._replica.command_version >= versions.DIGESTS_SINCE:
                 made = replace(made, notes=tuple(self._images.notes))
                 if pull_number is not None:
@@ -163,7 +166,7 @@ class _Round:
             raise PistageError(Code.UNAVAILABLE, f"the merge of {offered[0][2]} is not proven: {self._proof.problem}")
         return None, None
 
-    async def _checked(self, keyed: KeyedTask, found: _Found | None) -> tuple[str, str]:
+    async def _checked(self, keyed: KeyedTask, found: _Found | None, owner: CacheOwner) -> tuple[str, str]:
         """Check that the task can reuse a result. Returns `(run id, "")` on a hit, and `("", reason)` on a miss."""
         if found is None:
             return "", await self._misses.reason(keyed)
@@ -177,8 +180,20 @@ class _Round:
             await self._contents.refuse_unless_whole(json.loads(source["bundles"]))
         except PistageError as problem:
             return "", f"the artifacts of {title} are not complete: {problem.message}"
+        if keyed.task.has_tools and not await self._has_same_tools(keyed.task, source, owner):
+            return "", f"the tools of {title} were renewed, or are not cached"
         change = await self._images.change_for(self._run, keyed.task, source)
         return ("", f"{change} since {title}") if change else (source_id, "")
+
+    async def _has_same_tools(self, task: Task, source: Row, owner: CacheOwner) -> bool:
+        """Return whether the task would restore exactly the tools with which the result `source` was produced."""
+        async with self._replica.reader.snapshot() as snapshot:
+            for files_hash, bundle in json.loads(source["images"]).items():
+                if files_hash.startswith(TOOLS_KEY) and files_hash not in task.images:
+                    cache = await file_queries.best_cache(snapshot, owner, TOOLS_KEY, files_hash)
+                    if cache is None or cache["bundle"] != bundle:
+                        return False
+        return True
 
 
 async def _load_run(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> DueRun:

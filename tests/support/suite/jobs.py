@@ -85,12 +85,17 @@ _JOBS: Final = (
         paths=_ANY,
         provides=(*_HOST, "action_tools", "qemu", "gitea", "promtool"),
     ),
-    Job(name="containers", summary="Docker, `oci` and Podman", paths=_ANY, provides=(*_HOST, "engine", "podman")),
+    Job(
+        name="containers",
+        summary="Docker, `oci` and Podman",
+        paths=_ANY,
+        provides=(*_HOST, "engine", "podman", "micromamba"),
+    ),
     Job(
         name="kubernetes",
         summary="the runtime and the Helm chart on a real cluster",
         paths=_ANY,
-        provides=(*_HOST, "engine", "kubernetes", "gitea"),
+        provides=(*_HOST, "engine", "kubernetes", "gitea", "micromamba"),
     ),
     Job(
         name="console",
@@ -135,7 +140,7 @@ _JOBS: Final = (
         name="toolchains",
         summary="real compilers, package managers, PostgreSQL and Testcontainers in real images",
         paths=_ANY,
-        provides=(*_HOST, "engine", "real_images", "testcontainers"),
+        provides=(*_HOST, "engine", "real_images", "testcontainers", "micromamba"),
         is_nightly=True,
     ),
     Job(

@@ -132,6 +132,7 @@ NEEDS: Final = {
     "gitlab_ci_local": _downloaded("gitlab_ci_local", "gitlab-ci-local"),
     "haproxy": _downloaded("haproxy", "haproxy"),
     "keycloak": _downloaded("keycloak", "kc.sh"),
+    "micromamba": _downloaded("micromamba"),
     "nginx": _downloaded("nginx", "nginx"),
     "prometheus": _downloaded("prometheus", "prometheus"),
     "promtool": _downloaded("promtool", "promtool"),

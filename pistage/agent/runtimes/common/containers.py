@@ -45,13 +45,13 @@ def container_argv(command: StepCommand, entrypoint: Sequence[str], default: Seq
     if the resulting command line is empty.
     """
     if command.script is not None:
-        return script_argv(command.script)
+        return [*command.wrapper, *script_argv(command.script)]
     if command.entrypoint is not None:  # as in Docker, overriding the entrypoint discards the image's command
         entrypoint, default = command.entrypoint, ()
     words = [*entrypoint, *(command.command if command.command is not None else default)]
     if not words:
         raise ExecutionError(FailureClass.FAILURE, "its image has no command: set one")
-    return words
+    return [*command.wrapper, *words]
 
 
 def secret_paths(command: StepCommand) -> dict[str, str]:

@@ -145,6 +145,7 @@ class StepCommand(Frozen, not_compared="launch"):
     variables_of: str = ""  # id of the step whose directory is PISTAGE_ENV, or ""
     variables: Path | None = None  # sandbox only: the directory mounted as PISTAGE_ENV
     summary_of: str = ""  # id of the step whose file is PISTAGE_SUMMARY, or ""
+    wrapper: tuple[str, ...] = ()  # supervised containers only: the words that precede the command line
     launch: LaunchGate = field(default_factory=LaunchGate)
 
 

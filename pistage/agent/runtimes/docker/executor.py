@@ -281,10 +281,12 @@ class DockerExecutor:
         """Return whether a container must run Pistage's step supervisor as its main process, instead of a step's
         command.
 
-        That is always necessary if the container runs several commands or uses service ports, caches or secrets.
+        That is always necessary if the container runs several commands or uses service ports, caches, tools or secrets.
         """
         steps = self._assign.task.steps_in(context)
-        has_files = any(step.cache or step.secrets or (step.build and step.build.may_push) for step in steps)
+        has_files = any(
+            step.cache or step.tools or step.secrets or (step.build and step.build.may_push) for step in steps
+        )
         return self._assign.task.is_shared(context) or self._has_ports or has_files
 
     async def forget_secrets(self, context: Context, command: StepCommand) -> None:

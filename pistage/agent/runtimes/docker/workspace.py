@@ -43,7 +43,7 @@ def can_serve_workspace(task: Task) -> bool:
         and (
             task.is_shared(context)
             or is_lone_script(task)
-            or any(one.cache or one.secrets or (one.build and one.build.may_push) for one in steps)
+            or any(one.cache or one.tools or one.secrets or (one.build and one.build.may_push) for one in steps)
         )
     )
 

@@ -54,6 +54,7 @@ from pistage.agent.runtimes.supervisor.requests import (
 from pistage.core.phases import Phase
 from pistage.core.plans.env_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, Step
+from pistage.core.plans.tools import tools_directory
 from pistage.value import replace
 from pistage.wire import Assign
 
@@ -201,6 +202,7 @@ class OciExecutor:
             own = [*own_volumes(self._assign, context), *empty_volumes(self._machine, self._assign, context)]
             workdirs = [step.workdir for step in self._assign.task.steps_in(context)]
             *workdirs, workspace = await self._marked(context, [*workdirs, WORKSPACE])
+            workdirs += {tools_directory(step.tools) for step in self._assign.task.steps_in(context) if step.tools}
             orders = directory_orders(self._assign.task, context, owner, [*own, workspace], workdirs)
             of_image = order(SupervisorOrder.DIRECTORIES, DirectoryOwner.ROOT, *image.volumes)
             await container.carry_out(*orders, of_image)

@@ -114,6 +114,11 @@ class SharedSettings(Frozen):
         """
         return {name: value for (owner, name), value in self.fields.items() if owner is kind}
 
+    def without_step_fields(self, *names: str) -> SharedSettings:
+        """Return a copy without the settings for these fields of `Step`."""
+        dropped = {(Step, name) for name in names}
+        return replace(self, fields={key: value for key, value in self.fields.items() if key not in dropped})
+
     def asked_by(self, action: str) -> SharedSettings:
         """Return a copy of the settings in which each secret is labeled as requested by `action`.
 

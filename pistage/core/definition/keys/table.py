@@ -59,6 +59,7 @@ from pistage.core.definition.readers.storage import (
     queue_field,
     workdir_field,
 )
+from pistage.core.definition.readers.tools import TOOLS_SCHEMA, tools_field
 from pistage.core.definition.readers.waits import wait_schema
 from pistage.core.definition.repository.changes import changed_schema
 from pistage.core.definition.repository.checkouts import checkout_schema
@@ -607,6 +608,16 @@ _SETTINGS: Final = (
         sets=(Step, "workdir"),
         default="/workspace",
         example="server",
+    ),
+    KeySpec(
+        "tools",
+        "Toolchains and programs from conda-forge for the steps' PATH, as names with versions.",
+        TOOLS_SCHEMA,
+        PISTAGES,
+        read=tools_field,
+        sets=(Step, "tools"),
+        more="It replaces an inherited `tools`. See [tools](../guides/tools.md).",
+        example={"node": 22, "jq": "*"},
     ),
     KeySpec(
         "user",

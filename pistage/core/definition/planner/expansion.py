@@ -45,6 +45,7 @@ from pistage.core.definition.readers.matrix import MatrixReader, names_in_matrix
 from pistage.core.definition.readers.plugin_settings import plugin_settings
 from pistage.core.definition.readers.scripts import program_of, title_of
 from pistage.core.definition.readers.storage import declared_networks, declared_volumes
+from pistage.core.definition.readers.tools import check_requirements
 from pistage.core.definition.source.library import Library
 from pistage.core.definition.source.parsing import Definition, StepSource, TaskSource
 from pistage.core.definition.source.shell_warnings import check_command
@@ -253,7 +254,7 @@ class Expander(Mutable, kw_only=False):
         scope = scope.with_entries(self.renderer.entries(step.with_, scope, report, origin))
         own = self._settings_of(step, scope, use)
         self.storage_users.add(use, own, spot.task)
-        settings = use.beside.over(own.over(spot.base))
+        settings = use.beside.over(own.over(spot.base.without_step_fields("tools") if step.is_plugin else spot.base))
         build, publish, settings = self._build(step, scope, use, settings)
         own_image = self._image(step.node.get("image"), scope, use)
         image = ENGINE_IMAGE if build else spot.images.replacement or own_image or spot.images.fallback
@@ -289,13 +290,14 @@ class Expander(Mutable, kw_only=False):
             action=use.title,
             may_fail=step.may_fail,
             cache=FilesReader(report, self.renderer, scope).of_step(step.node.get("cache")),
-            is_plugin=step.node.get("settings") is not None,
+            is_plugin=step.is_plugin,
             build=build,
             publish=publish,
             shell=step.shell.shell,
             compat=step.shell.compat,
             **settings.fields_of(Step),
         )
+        check_requirements(made, report, step.node)
         made = made if made.name else replace(made, name=default_name(made))
         made = spot.task.sharing(made, self.renderer.parameters(inherited, report, step.node), report, step.node)
         made = self.renderer.hide_secrets(made, exported)
@@ -321,8 +323,8 @@ class Expander(Mutable, kw_only=False):
             message = "a step with 'build' or 'publish' cannot run the scripts of 'reentry' or 'failed'"
             report.error(step.node, "no-effect", message, "add a step with when: failure")
         secrets = use.asking(SharedSettings(secrets=reader.secrets)).secrets
-        fields = {key: value for key, value in settings.fields.items() if key != (Step, "user")}
-        settings = replace(settings.with_variables(reader.env, secrets), fields=fields, mounts=(), networks=())
+        settings = settings.without_step_fields("user", "tools")
+        settings = replace(settings.with_variables(reader.env, secrets), mounts=(), networks=())
         return build, publish, settings
 
     def _context(
@@ -485,7 +487,7 @@ class Expander(Mutable, kw_only=False):
         return CallSite(
             definition=definition,
             scope=replace(inner_scope, is_skipped=skip_reason is not None),
-            far=spot.base,
+            far=spot.base.without_step_fields("tools") if has_own_images(definition, ()) else spot.base,
             chain=(*use.chain, step.dep.text),
             images=InheritedImages(replacement=image, fallback=spot.images.fallback),
             beside=use.beside.over(beside),

@@ -84,7 +84,7 @@ def shared_with_caller(tasks: Sequence[Task], action: str) -> str:
     for task in (one for one in tasks if one.skip_reason is None):
         if task.checkout is not None:
             return "a checkout (unless the call has 'checkout: false')"
-        is_cached = task.reuse or task.has_build or any(step.cache for step in task.steps())
+        is_cached = task.reuse or task.has_build or task.has_tools or any(step.cache for step in task.steps())
         if is_cached and all(use.action != action for use in task.secret_uses()):
             return f"the caches of '{shortened(task.name, 40)}', which requests none of its secrets,"
     return ""
@@ -118,7 +118,7 @@ class _Others:
         for name, steps in self._steps.items():
             for step in (step for step in steps.values() if (name, step.id) not in own):
                 self._entered[name].add(step.context)
-                self._caching |= {name} if step.cache is not None else set()
+                self._caching |= {name} if step.cache or step.tools else set()
             self._storage.update(self._storage_in(name, self._entered[name]))
 
     def shared_with(self, use: ActionUse) -> str:
@@ -136,7 +136,7 @@ class _Others:
             return "shares the Docker engine of its task with a step of its caller"
         if self._tasks[use.task].hands_on_variables and self._entered[use.task]:
             return "shares the variables in $PISTAGE_ENV with a step of its caller"
-        if use.task in self._caching and any(step.cache is not None for step in steps):
+        if use.task in self._caching and any(step.cache or step.tools for step in steps):
             return "shares the caches of its task with a step of its caller"
         kind, name = min(self._storage.intersection(self._storage_in(use.task, contexts)), default=("", ""))
         return kind and f"shares the {kind} '{shortened(name, 40)}' with its caller"

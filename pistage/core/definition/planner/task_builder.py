@@ -102,6 +102,7 @@ class PlanBudget(Mutable, kw_only=False):
             step.script or "",
             *step.reentry,
             *step.failed,
+            *(name + version for name, version in step.tools),
             *(step.command or ()),
             *(step.entrypoint or ()),
             *((step.program.text, step.program.stdin, *step.program.args) if step.program else ()),

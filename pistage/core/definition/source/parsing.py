@@ -92,6 +92,10 @@ class StepSource(Frozen):
     shell: ShellSetting = field(default_factory=ShellSetting)  # merged with the shell of its task and its file
 
     @property
+    def is_plugin(self) -> bool:
+        return self.node.get("settings") is not None
+
+    @property
     def build(self) -> Node | None:
         """Return the value of `build`, or None if the step does not build an image."""
         return self.node.get("build") if _command_keys(self.node)[:1] == ["build"] else None

@@ -11,6 +11,7 @@ from aiohttp import web
 from pistage import wire
 from pistage.core import limits
 from pistage.core.commands import RemoveCaches, versions
+from pistage.core.plans.tools import TOOLS_KEY
 from pistage.errors import Code, PistageError
 from pistage.master.agents.credentials import invited_in
 from pistage.master.agents.file_access import AgentFileAccess
@@ -102,8 +103,17 @@ class AgentFileHandlers(Mutable, kw_only=False):
             agent_id = request.get(AGENT)
             attempt = await file_queries.storing_attempt(snapshot, wanted.attempt_id, wanted.fence, agent_id)
             found = await file_queries.best_cache(snapshot, attempt, wanted.key, wanted.files_hash)
+            is_tools = wanted.key == TOOLS_KEY and wanted.files_hash.startswith(TOOLS_KEY)
+            task = await assignment_queries.task_of_attempt(snapshot, wanted.attempt_id) if is_tools else None
+            is_manual = is_tools and await file_queries.is_manual(snapshot, attempt.run_id)
         if agent_id is not None:
             await self.own_files.refuse_foreign_cache(wanted.attempt_id, wanted.key)
+        if found is not None and task is not None and task.renews_layers and found["run_id"] != attempt.run_id:
+            # A manual run stores no caches, so only their removal renews the tools of later runs.
+            is_own = (found["git_ref"], found["is_untrusted"]) == (attempt.git_ref, attempt.is_untrusted)
+            if is_manual and is_own and not task.keeps_cached_tools:
+                await self.replica.propose(RemoveCaches(keys=(file_queries.cache_key(found),)))
+            found = None
         if found is None:
             raise PistageError(Code.NOT_FOUND, f"there is no cache {wanted.key!r} yet")
         if agent_id is not None:

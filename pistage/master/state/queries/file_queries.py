@@ -14,7 +14,7 @@ from pistage.core import limits
 from pistage.core.commands import ArtifactKey, ArtifactStored, CacheKey
 from pistage.core.machine.history.details import ARTIFACT_TASK
 from pistage.core.machine.runs.artifacts_and_caches import CACHE_KEY, IS_CHECKOUT
-from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, cache_owner
+from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, CacheOwner, cache_owner
 from pistage.core.machine.runs.logs import ARE_LOGS_NEEDED
 from pistage.core.model import Feature, State
 from pistage.core.plans.build_storage import LAYERS_KEY
@@ -203,7 +203,12 @@ _RUNNING: Final = "SELECT id FROM attempt WHERE run_id = ? AND finished_at IS NU
 _STORED: Final = "SELECT attempt_id, name FROM artifact WHERE run_id = ?"
 
 
-async def best_cache(snapshot: Snapshot, attempt: StoringAttempt, key: str, files_hash: str) -> Row | None:
+async def is_manual(snapshot: Snapshot, run_id: str) -> bool:
+    """Return whether a run is a manual run of a repository, which stores no caches."""
+    return await snapshot.row("SELECT 1 FROM run WHERE id = ? AND git_event = 'manual'", (run_id,)) is not None
+
+
+async def best_cache(snapshot: Snapshot, attempt: StoringAttempt | CacheOwner, key: str, files_hash: str) -> Row | None:
     """Choose the stored cache to restore for an attempt, or return None.
 
     An exact match has the same `files_hash`, the hash of the files that the cache key depends on. The fallback is the
@@ -220,7 +225,7 @@ async def best_cache(snapshot: Snapshot, attempt: StoringAttempt, key: str, file
 
 
 _BEST_CACHE: Final = f"""
-SELECT {CACHE_KEY}, bundle, used_at, files_hash = ?7 AS is_exact
+SELECT {CACHE_KEY}, bundle, used_at, run_id, files_hash = ?7 AS is_exact
 FROM cache
 WHERE project = ?1 AND pipeline = ?2 AND is_untrusted IN (0, ?3) AND stranger IN ('', ?4) AND action = ?5 AND key = ?6
   AND (NOT is_untrusted OR stranger = ?4) AND files_hash NOT GLOB '{LAYERS_KEY}*'

@@ -157,6 +157,12 @@ def test_password_that_no_proxy_variable_repeats_is_a_secret_too(
     assert AttemptDefaults(agent, an_entry(tmp_path, is_trusted=False)).under({}, {}).get(name) == public
 
 
+def test_token_in_the_path_of_a_conda_channel_is_a_password() -> None:
+    agent = loaded({}, env={"CONDA_CHANNELS": "https://mirror.test/t/ab-12345678/forge"})
+    assert "ab-12345678" in agent.secrets
+    assert agent.without_logins().env == {"CONDA_CHANNELS": "https://mirror.test/forge"}
+
+
 def test_empty_login_and_other_uses_of_an_at_sign_are_no_secrets() -> None:
     env = {"DSN": "postgres://ann@db/shop", "SITE": '{"url":"https://site.test","mail":"ann@site.test"}'}
     agent = loaded({"HTTPS_PROXY": "http://:@proxy.test"}, env=env)  # makes curl and Git use Kerberos

@@ -138,6 +138,7 @@ class GeneratedTask(TaskModel):
             "image": self.image,
             "pull": self.pull,
             "docker": self.has_docker,
+            "tools": self.image == "debian" and {"node": 22, "jq": "1.8" if self.flag else "*"},
             "env": _present(env),
             "paths": self.has_paths and paths,
             "reuse": {"paths": paths} | parameters if self.reuse == "paths" else bool(self.reuse),

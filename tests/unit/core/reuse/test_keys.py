@@ -83,6 +83,7 @@ STEP = Step(
     shell=("bash",),
     compat=Compat.GITHUB,
     build=Build(),
+    tools=(("node", "22"),),
     publish=Publication(
         tags=(BuildValue(),), logins=(BuildLogin(registry=BuildValue(), username=BuildValue(), password="P"),)
     ),

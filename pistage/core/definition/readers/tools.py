@@ -1,0 +1,62 @@
+"""The reader of `tools`. Names and versions cannot select a channel, a URL or a file."""
+
+from __future__ import annotations
+
+import re
+from contextlib import nullcontext
+from typing import Final
+
+from pistage.core.definition.document import schemas
+from pistage.core.definition.document.fields import scalar_field
+from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.plans.languages import Installer
+from pistage.core.plans.plan import Step
+from pistage.core.plans.tools import ToolSet, package_of
+from pistage.core.values.nodes import MapNode, Node, ScalarNode, shortened
+
+_NAME: Final = r"(?!.*\.(?:conda|bz2)$)[a-z0-9_][a-z0-9_.-]{0,63}"
+_NUMBER: Final = r"[0-9][0-9a-z_]{0,15}(?:\.[0-9][0-9a-z_]{0,15}){0,5}"
+_BOUND: Final = rf"(?:[<>]=?|[=!]=){_NUMBER}"
+_VERSION: Final = re.compile(rf"\*|{_NUMBER}(?:\.\*)?|{_BOUND}(?:, ?{_BOUND}){{0,3}}")
+_TOOLS_MAX: Final = 100
+_INTERPRETERS: Final = {Installer.PIP: "python", Installer.NPM: "nodejs"}
+TOOLS_SCHEMA: Final = schemas.map_of({"type": ["string", "number"]}, names=_NAME)
+
+
+def tools_field(report: DocumentReport, node: Node, label: str) -> ToolSet | None:
+    """Read `tools`. A version keeps its spelling, so 3.10 is not 3.1."""
+    # Earlier releases ignored the key, so a file may have a note or an anchor there.
+    if not isinstance(node, MapNode) or not all(isinstance(one, ScalarNode) for one in node.entries.values()):
+        if not (isinstance(node, ScalarNode) and node.is_unknown):
+            message = f"'{label}' is not a mapping of names to versions and is ignored"
+            report.warn(node, "unknown-key", message, "write tools: {node: 22, jq: '*'}")
+        return None
+    with report.of_former_note() if report.forgives_slips else nullcontext(report) as lenient:
+        tools = _read(lenient, node, label)
+        return None if report.forgives_slips and lenient.lint_report.errors else tools
+
+
+def check_requirements(step: Step, report: DocumentReport, at: Node) -> None:
+    """Reject a script whose `requirements` would be installed for another interpreter than the one that runs it."""
+    installer = step.program.installer if step.program and step.program.requirements else None
+    for name, _ in step.tools:
+        if installer and package_of(name) == _INTERPRETERS[installer]:
+            message = f"'requirements' are installed for the image's {name}, which 'tools' replaces"
+            report.error(at, "bad-value", message, f"run `{installer} install` in an earlier step instead")
+
+
+def _read(report: DocumentReport, asked: MapNode, label: str) -> ToolSet:
+    if len(asked.entries) > _TOOLS_MAX:
+        report.error(asked, "bad-value", f"'{label}' has more than {_TOOLS_MAX} entries", "put some into the image")
+    tools = []
+    for name, value in asked.entries.items():
+        version = scalar_field(report, value, name)
+        if not re.fullmatch(_NAME, name):
+            hint = "write the name of a conda-forge package in lowercase, such as jq"
+            report.error(asked.keys[name], "bad-value", f"'{shortened(name)}' is not the name of a tool", hint)
+        elif version is not None and not _VERSION.fullmatch(version):
+            hint = "write a version such as 22 or 3.12.4, a range such as '>=20,<23', or '*' for the newest"
+            report.error(value, "bad-value", f"'{shortened(version)}' is not a version of {name}", hint)
+        elif version is not None:
+            tools.append((name, version.replace(" ", "")))
+    return tuple(sorted(tools))

@@ -69,6 +69,8 @@ def _begin_tree(top: Path) -> dict[str, str]:
     for one in starters:
         if one.recipe and not one.recipe.test:
             stdio.print_message(f"note: found no test command, so the task '{one.task}' runs no tests")
+        if one.recipe and one.recipe.note:
+            stdio.print_message(f"note: {one.recipe.note}")
     stdio.print_message(f"wrote {_quoted(file)}{markers and ' for '}{markers}; check its commands. Next:")
     named = "" if find_tree_root(Path()) == top else f" {_quoted(file)}"
     rows = {

@@ -14,6 +14,7 @@ from pistage.cli.local import recipes
 from pistage.cli.local.python_dependencies import Read
 from pistage.cli.local.recipes import Recipe
 from pistage.core import limits
+from pistage.core.plans.tools import tools_line
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,8 +58,7 @@ _ROWS: Final[tuple[_Row, ...]] = (
     ("php", "composer.json", "", recipes.composer),
 )
 _RULE: Final = r"([-\w]+ +)*{}( +[-\w]+)* *:(?!:*=)"  # matches a Makefile rule that has the given target
-#: Makefile recipes, used only if no row of `_ROWS` matches. The Makefile of a project in one of those languages would
-#: need tools that this image lacks.
+#: Makefile recipes, used only if no row of `_ROWS` matches.
 _LAST_ROWS: Final[tuple[_Row, ...]] = (
     *(
         ("make", "Makefile", _RULE.format(target), Recipe(image="gcc:14", build=("make",), test=(f"make {target}",)))
@@ -84,20 +84,39 @@ _RELEASE: Final = """\
 def starters_for(top: Path) -> list[StarterTask]:
     """Return a starter task for each language of the project and for its Dockerfile, or else a placeholder task."""
     image = [_IMAGE] if _IMAGE.fits(top) else []
-    for table in (_ROWS, _LAST_ROWS):
-        chosen: dict[str, StarterTask] = {}
-        for one in (_starter_of(row, partial(_read, top)) for row in table):
-            if one.fits(top):
-                chosen.setdefault(one.task, one)
-        if chosen:
-            return [*chosen.values(), *image]
-    return image or [_ANY]
+    chosen = _first_matches(top, _ROWS)
+    if len(chosen) > 1 and not any(any(top.glob("*/" * depth + "*test*.py")) for depth in range(4)):
+        chosen = [one for one in chosen if one.marker != "requirements.txt"]  # as for a project's documentation
+    return [*(_with_make(top, chosen) if chosen else _first_matches(top, _LAST_ROWS)), *image] or [_ANY]
 
 
 def definition_of(starters: list[StarterTask]) -> str:
     """Return the YAML of a pipeline file with these tasks."""
     release = _RELEASE.replace("NEEDS", ", ".join(one.task for one in starters)) if _IMAGE in starters else ""
     return _TOP + "".join(f"  {line}\n" for one in starters for line in _lines_of(one)) + release
+
+
+def _first_matches(top: Path, table: tuple[_Row, ...]) -> list[StarterTask]:
+    chosen: dict[str, StarterTask] = {}
+    for one in (_starter_of(row, partial(_read, top)) for row in table):
+        if one.fits(top):
+            chosen.setdefault(one.task, one)
+    return [*chosen.values()]
+
+
+def _with_make(top: Path, starters: list[StarterTask]) -> list[StarterTask]:
+    """Replace the tasks by one that runs `make test`, if the target exists and one container can have all languages."""
+    *others, main = starters  # Python and Node.js come first, and can be tools in any image but PHP's, which has musl
+    fits = all(one.task in {"python", "node"} and main.task != "php" for one in others)
+    # Beside a language's own test command, `check` often only lints.
+    target = next(
+        (one for one in ("test", "tests") if replace(_ANY, marker="Makefile", has=_RULE.format(one)).fits(top)), ""
+    )
+    if not (fits and target and main.recipe):
+        return starters
+    added = [replace(one.recipe, locks=(one.marker, *one.recipe.locks)) for one in others if one.recipe]
+    row = ("test" if others else main.task, main.marker, main.has, recipes.with_make(main.recipe, added, target))
+    return [_starter_of(row, partial(_read, top))]
 
 
 def _read(top: Path, name: str) -> str | None:
@@ -123,6 +142,8 @@ def _lines_of(starter: StarterTask) -> Iterator[str]:
         yield "  build: true"
         return
     yield f"  image: {starter.image}"
+    if recipe.tools:
+        yield f"  {tools_line(recipe.tools)}"
     if recipe.shell:
         yield f"  shell: {recipe.shell}"
     if recipe.reports:

@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
 from pistage.cli.local.python_dependencies import Read, declared_for_tests, parse_or_none, table_at
+from pistage.core.plans.tools import ToolSet
 
 _REPORT: Final = "junit: junit.xml"
 _PYTEST: Final = "python -m pytest --junitxml=junit.xml"
+_TOX_COMMANDS: Final = re.compile(r"(?m)^\[testenv\].*\n(?:(?!\[).*\n)*?commands *=")
+_PYTEST_DJANGO: Final = re.compile(r"pytest[-_]django|DJANGO_SETTINGS_MODULE|--ds\b")
 _YARN_CACHES: Final = "~/.cache/yarn, /usr/local/share/.cache/yarn, ~/.yarn/berry/cache"
+_BUN_LOCKS: Final = ("bun.lock", "bun.lockb")
+_GO_REPORTER: Final = "go install github.com/jstemmer/go-junit-report/v2@v2.1.0"
 _NODE_SPEC: Final = "--test-reporter=spec --test-reporter-destination=stdout"
 _NODE_JUNIT: Final = "--test-reporter=junit --test-reporter-destination=junit.xml"
 
@@ -32,6 +38,9 @@ class Recipe:
     locks: tuple[str, ...] = ()  # files whose content keys the caches, if they exist
     reports: str = ""  # entries to insert into a YAML mapping
     shell: str = ""
+    tools: ToolSet = ()
+    runner: str = ""  # precedes a command that needs the installed packages
+    note: str = ""  # what the user must still do
 
 
 def pip(read: Read, *, is_package: bool = True) -> Recipe:
@@ -45,14 +54,14 @@ def pip(read: Read, *, is_package: bool = True) -> Recipe:
     install = ["pip install 'pip>=25.1'  # for --group"] if declared.groups else []
     install += [f"pip install -r {file}" for file in hashed]
     install += [" ".join(["pip install", *words, *declared.packages, "pytest"])]
-    return _python(read, install, _PYTEST, "~/.cache/pip", ("pyproject.toml", "setup.cfg", *files))
+    return _python(read, install, "", "~/.cache/pip", ("pyproject.toml", "setup.cfg", *files))
 
 
 def uv(read: Read) -> Recipe:
     declared = declared_for_tests(read)
     chosen = [*(f"--extra {one}" for one in declared.extras), *(f"--group {one}" for one in declared.groups)]
     install = ["pip install uv", " ".join(["uv sync --locked", *chosen]), f"uv pip install {declared.rest}"]
-    return _python(read, install, f"uv run --no-sync {_PYTEST}", "~/.cache/pip, ~/.cache/uv")
+    return _python(read, install, "uv run --no-sync ", "~/.cache/pip, ~/.cache/uv")
 
 
 def poetry(read: Read) -> Recipe:
@@ -60,7 +69,7 @@ def poetry(read: Read) -> Recipe:
     chosen = [*(f"--extras {one}" for one in declared.extras), *(f"--with {one}" for one in declared.groups)]
     install = ["pip install poetry", " ".join(["poetry install", *chosen]), f"poetry run pip install {declared.rest}"]
     # Do not cache Poetry's virtual environments: a package would remain there after the project dropped it.
-    return _python(read, install, f"poetry run {_PYTEST}", "~/.cache/pip, ~/.cache/pypoetry/artifacts")
+    return _python(read, install, "poetry run ", "~/.cache/pip, ~/.cache/pypoetry/artifacts")
 
 
 def node(read: Read, *, tool: str = "npm") -> Recipe:
@@ -69,13 +78,20 @@ def node(read: Read, *, tool: str = "npm") -> Recipe:
     found = re.match(r"v?([0-9]{2})\b", read(".nvmrc") or read(".node-version") or "")
     version = int(found[1]) if found else 22
     corepack = "corepack enable" if version < 25 else "npm install --global --force corepack"
+    is_bun = any(read(lock) is not None for lock in _BUN_LOCKS)
+    tool = "bun" if is_bun else tool
     install, cached = {
+        "bun": (("bun install --frozen-lockfile",), "~/.bun/install/cache"),
         "npm": (("npm install" if read("package-lock.json") is None else "npm ci",), "~/.npm/_cacache"),
         "pnpm": ((corepack, "pnpm install --frozen-lockfile"), "~/.cache/node, ~/.local/share/pnpm, .pnpm-store"),
         "yarn": ((corepack, "yarn install --frozen-lockfile"), f"~/.cache/node, {_YARN_CACHES}"),
     }[tool]
+    if tool == "yarn" and version < 14:  # these images have Yarn, but no Corepack
+        install = install[1:]
     build = (f"{tool} run build",) if "build" in scripts else ()
     recipe = Recipe(image=f"node:{version}", install=install, install_cache=cached, build=build)
+    if is_bun:
+        recipe = replace(recipe, tools=(("bun", "1"),), locks=_BUN_LOCKS)
     if "test" not in scripts or "no test specified" in (script := str(scripts["test"])):
         return recipe
     test = f"{tool} run test"
@@ -98,7 +114,7 @@ def go(read: Read) -> Recipe:
     return Recipe(
         image="golang:1",
         shell="bash",  # bash has pipefail, so a failure of `go test` fails the step
-        install=(*download, "go install github.com/jstemmer/go-junit-report/v2@v2.1.0"),
+        install=(*download, _GO_REPORTER),
         install_cache="/go/pkg/mod",
         build=("go build ./...", "go vet ./..."),
         build_cache="~/.cache/go-build",
@@ -120,10 +136,13 @@ def bundler(read: Read) -> Recipe:
 
 
 def composer(read: Read) -> Recipe:
-    has_pest = "pestphp/pest" in table_at(parse_or_none(json.loads, read("composer.json")), "require-dev")
+    package = parse_or_none(json.loads, read("composer.json"))
+    has_pest = "pestphp/pest" in table_at(package, "require-dev")
+    extensions = ", ".join(one for one in table_at(package, "require") if re.fullmatch(r"ext-[\w-]{1,40}", one))
     is_configured = any(read(f"phpunit.{ending}") for ending in ("xml", "xml.dist", "dist.xml"))
-    return Recipe(
+    recipe = Recipe(
         image="composer:2",
+        note=extensions and f"the project requires {extensions}; if composer:2 lacks one, name an image that has it",
         install=("composer install --no-interaction",),
         install_cache="/tmp/cache",
         locks=("composer.lock",),
@@ -132,12 +151,36 @@ def composer(read: Read) -> Recipe:
         ),
         reports=_REPORT,
     )
+    return replace(recipe, test=("composer test",), reports="") if "test" in table_at(package, "scripts") else recipe
 
 
-def _python(read: Read, install: list[str], test: str, cached: str, locks: tuple[str, ...] = ()) -> Recipe:
+def with_make(recipe: Recipe, others: Sequence[Recipe], target: str) -> Recipe:
+    """Return a recipe that tests with a Make target. The languages of `others` become tools in its image."""
+    every = (recipe, *others)
+    tools = [one.image.partition(":")[::2] for one in others] + [tool for one in every for tool in one.tools]
+    tools += [("make", "*")] * (recipe.image in {GRADLE.image, MAVEN.image})
+    return replace(
+        recipe,
+        tools=tuple(tools),
+        install=tuple(command for one in every for command in one.install if command != _GO_REPORTER),
+        install_cache=", ".join(one.install_cache for one in every if one.install_cache),
+        locks=tuple(lock for one in every for lock in one.locks),
+        build=tuple(command for one in reversed(every) for command in one.build),
+        test=(f"{''.join(one.runner for one in every)}make {target}",),
+        reports="",
+    )
+
+
+def _python(read: Read, install: list[str], runner: str, cached: str, locks: tuple[str, ...] = ()) -> Recipe:
     found = re.match(r"3\.[0-9]{1,2}\b", read(".python-version") or "")
     image = f"python:{found[0] if found else _allowed_python(read)}"
-    return Recipe(image=image, install=tuple(install), install_cache=cached, locks=locks, test=(test,), reports=_REPORT)
+    recipe = Recipe(image=image, install=tuple(install), install_cache=cached, locks=locks, runner=runner)
+    if not runner and _TOX_COMMANDS.search(read("tox.ini") or ""):
+        return replace(recipe, install=(*install, "pip install tox"), test=("tox -e py",))
+    settings = ("pytest.ini", "pyproject.toml", "setup.cfg", "tox.ini", *locks)
+    if "django" in (read("manage.py") or "") and not any(_PYTEST_DJANGO.search(read(one) or "") for one in settings):
+        return replace(recipe, test=(f"{runner}python manage.py test",))
+    return replace(recipe, test=(runner + _PYTEST,), reports=_REPORT)
 
 
 def _allowed_python(read: Read) -> str:

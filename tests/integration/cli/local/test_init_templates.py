@@ -61,6 +61,15 @@ CHOICES = [
     ({"pyproject.toml": f"{PROJECT}[tool.tox.env_run_base]\ndeps = ['a']"}, "pip install -e . a pytest"),
     ({"composer.json": "{}", "phpunit.xml.dist": "<phpunit/>"}, "vendor/bin/phpunit --log-junit junit.xml"),
     ({"composer.json": '{"require-dev": {"pestphp/pest": "3"}}'}, "vendor/bin/pest --log-junit junit.xml tests"),
+    ({"setup.py": "", "tox.ini": TOX}, "tox -e py"),
+    ({"setup.py": "", "tox.ini": "[testenv]\n[testenv:lint]\ncommands = c\n"}, "python -m pytest --junitxml=junit.xml"),
+    ({"uv.lock": "", "manage.py": "import django"}, "uv run --no-sync python manage.py test"),
+    ({"requirements.txt": "pytest-django", "manage.py": "import django"}, "python -m pytest --junitxml=junit.xml"),
+    ({"poetry.lock": "", "Makefile": "test:\n"}, "poetry run make test"),
+    ({"Gemfile": "", "Makefile": "check:\n"}, "bundle exec rake"),
+    ({"go.mod": "", "requirements.txt": "mkdocs"}, "go mod download"),
+    (package("bun test") | {"bun.lock": ""}, "bun run test"),
+    ({"composer.json": '{"scripts": {"test": "phpunit"}}'}, "composer test"),
     ({}, "ls"),
 ]
 
@@ -94,6 +103,27 @@ def test_the_content_of_a_file_chooses_the_commands(files: dict[str, str], comma
 )
 def test_a_version_file_chooses_the_image(files: dict[str, str], image: str, tmp_path: Path) -> None:
     assert starter_for(tmp_path, files).image == image
+
+
+@pytest.mark.parametrize(
+    ("files", "expected"),
+    [
+        ("go.mod yarn.lock requirements.txt a_test.py", {"test": {"node": "22", "python": "3.13"}}),
+        ("pom.xml", {"java": {"make": "*"}}),
+        ("go.mod Cargo.toml", {"go": {}, "rust": {}}),
+        ("composer.json package.json", {"node": {}, "php": {}}),
+    ],
+)
+def test_make_target_gets_the_other_languages_as_tools(files: str, expected: object, tmp_path: Path) -> None:
+    for name in ("Makefile", *files.split()):
+        (tmp_path / name).write_text("test:\n")
+    tasks = plan_of(definition_of(starters_for(tmp_path))).tasks
+    assert {task.name: dict(task.first_step().tools) for task in tasks} == expected
+
+
+def test_required_php_extensions_get_a_note(tmp_path: Path) -> None:
+    starter = starter_for(tmp_path, {"composer.json": '{"require": {"php": "8", "ext-intl": "*"}}'})
+    assert "requires ext-intl;" in starter.recipe.note
 
 
 def test_cache_precedes_the_tests_and_is_keyed_by_existing_files(tmp_path: Path) -> None:

@@ -7,12 +7,14 @@ call of Corepack in the pipeline files. Steps fetch their packages over the netw
 import os
 import re
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from pistage.cli.local.init_templates import STARTERS
 from pistage.cli.root import execute
+from tests.support.agent.conda_channel import put_micromamba_on_path
 from tests.support.agent.runtimes.oci import oci_settings
 from tests.support.cli.projects import PROJECTS, Project
 from tests.support.cli.toolchains import TOOLCHAINS
@@ -96,6 +98,33 @@ def test_other_init_templates_pass_with_working_code_and_fail_with_broken_code(
     require_engine(REAL_TOOLS)
     write_pipeline("init", TOOLCHAINS[marker], call, REAL_TOOLS)
     run_red_and_green(TOOLCHAINS[marker], call, runtime)
+
+
+ENTRY_POINTS = {
+    "tox": {**PROJECTS["python"].files, "tox.ini": "[testenv]\nextras = test\ncommands = pytest\n"},
+    "make": {**PROJECTS["node"].files, **PROJECTS["python"].files, "Makefile": "test:\n\tnpm test && pytest\n"},
+    "django": {
+        "requirements.txt": "Django>=4.2,<6\n",
+        "manage.py": "import django.conf, django.core.management as m\n"
+        "django.conf.settings.configure(); m.execute_from_command_line()\n",
+        "src/sums.py": PROJECTS["python"].files["src/sums.py"],
+        "tests.py": "import django.test, src.sums\nclass Sums(django.test.SimpleTestCase):\n"
+        "    def test_adds(self): assert src.sums.add(2, 3) == 5\n",
+    },
+}
+
+
+@pytest.mark.micromamba
+@pytest.mark.parametrize("runtime", ["docker"], indirect=True)
+@pytest.mark.parametrize("name", ENTRY_POINTS)
+def test_init_runs_the_entry_point_of_the_project(
+    name: str, runtime: str, call: Call, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put_micromamba_on_path(monkeypatch)
+    project = replace(PROJECTS["python"], files=ENTRY_POINTS[name], passed="2 passed|Ran 1 test", failed="FAIL.*adds")
+    write_pipeline("init", project, call)
+    for is_broken in (False, True):
+        run(project, call, runtime, is_broken=is_broken)
 
 
 def run_red_and_green(project: Project, call: Call, runtime: str) -> None:

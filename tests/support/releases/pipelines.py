@@ -60,6 +60,7 @@ OTHER_KEYS = {
     "No release has it in a task, and it changes no result.": "concurrency",
     "The latest release does not have it.": "wait",
     "No release has it; every generated pipeline is also called, and compared with itself.": "call",
+    "No release has it, and it needs a package channel.": "tools",
     "It needs a repository.": "changed checkout deploys paths retires reuse split",
     "It needs an approver, a secret or a registry.": "approve build id_tokens publish pull secrets",
 }

@@ -183,7 +183,7 @@ async def _compare(
     for location in found:
         path, problem = location.path, ""
         if (known := own.get(location.id) or own.get(path.lower())) is None:
-            problem = "another repository has this name: add it with `pistage repo add --name`" if path in names else ""
+            problem = "another repository has this name: see --name of `pistage repo add`" if path in names else ""
         elif known.settings.path.lower() == path.lower():
             path = known.settings.path
         else:

@@ -81,7 +81,7 @@ async def test_commands_and_a_metric_announce_a_token_that_expires_soon(tmp_path
         assert await samples(api, "pistage_provider_token_expiry_seconds") == pytest.approx(left_s, abs=60)
 
         forge.expiries = {}
-        assert (await api.call("PUT", f"{FORGES}/git", json=forge.body))[1]["warnings"] == []
+        assert (await api.call("PUT", f"{FORGES}/git", json=forge.body | {"clone_token": READER}))[1]["warnings"] == []
         assert await samples(api, "pistage_provider_token_expiry_seconds") == {}
 
 

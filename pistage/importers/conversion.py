@@ -93,6 +93,7 @@ class Conversion(Mutable, kw_only=False):
     variables: dict[str, None] = field(default_factory=dict)  # those that the user may have to give a value
     is_dropped: bool = False  # the whole file has no use here, and a remark says why
     origin: str = ""  # the path of the file
+    image: str = ""  # the user's replacement for GitHub's hosted runners
 
     def spend(self, work: int) -> None:
         """Charge `work` units to the import's budget, which stops a file from expanding without limit.

@@ -49,8 +49,13 @@ class ImportedFile(Frozen):
     permissions: tuple[str, ...] = ()
 
 
-def import_foreign_file(text: str, origin: str, *, read: FileReader, machine: CronMachine) -> list[ImportedFile]:
-    """Convert `text`, the content of the file `origin`. Raise PistageError `invalid` if its format is unsupported."""
+def import_foreign_file(
+    text: str, origin: str, *, read: FileReader, machine: CronMachine, image: str = ""
+) -> list[ImportedFile]:
+    """Convert `text`, the content of the file `origin`. Raise PistageError `invalid` if its format is unsupported.
+
+    `image` replaces GitHub's hosted runners.
+    """
     if len(text) > limits.DOCUMENT_BYTES_MAX or (is_crontab(text) and text.count("\n") > _CRON_LINES_MAX):
         raise PistageError(Code.INVALID, f"{origin} is too large to be converted", hint="split it up")
     if ".github/workflows/" in origin and all(line.strip()[:1] in {"", "#"} for line in text.splitlines()):
@@ -63,7 +68,7 @@ def import_foreign_file(text: str, origin: str, *, read: FileReader, machine: Cr
             names.add(draft["name"])
             made.append(_checked(draft["name"], draft, conversion, origin))
         return made
-    conversion = Conversion(read, origin=origin)
+    conversion = Conversion(read, origin=origin, image=image)
     try:
         root = read_gitlab(text, conversion)
         if (tool := tool_of(root)) is OtherTool.GITHUB:  # GitHub refuses repeated keys

@@ -57,8 +57,11 @@ def importable_files(top: Path) -> list[Path]:
     "--to", type=click.Path(file_okay=False, path_type=Path), metavar="DIRECTORY", help="Write the files here."
 )
 @click.option("--system", "is_system", is_flag=True, help="Each line of the crontab names a user, as in /etc/crontab.")
+@click.option(
+    "--image", default="", metavar="IMAGE", help="Run GitHub's jobs in this image, without the default tools."
+)
 @stdio.result_option
-def import_verb(files: tuple[str, ...], to: Path | None, is_system: bool, fmt: str = "table") -> None:
+def import_verb(files: tuple[str, ...], to: Path | None, is_system: bool, fmt: str = "table", image: str = "") -> None:
     names = files or tuple(relative_path(file) for file in importable_files(require_tree_root()))
     if not names:
         message = "this working tree has neither .github/workflows/ nor .gitlab-ci.yml"
@@ -67,7 +70,7 @@ def import_verb(files: tuple[str, ...], to: Path | None, is_system: bool, fmt: s
     schema = EditorSchema()
     for name in names:
         try:
-            items += _converted(name, to, schema, is_system=is_system)
+            items += _converted(name, to, schema, is_system=is_system, image=image)
         except PistageError as error:
             items.append({"source": name, "error": error.message + (f": {error.hint}" if error.hint else "")})
     _mark_ignored([item for item in items if "file" in item])
@@ -80,7 +83,7 @@ def import_verb(files: tuple[str, ...], to: Path | None, is_system: bool, fmt: s
         raise click.exceptions.Exit(1)
 
 
-def _converted(name: str, to: Path | None, schema: EditorSchema, *, is_system: bool) -> list[dict[str, Any]]:
+def _converted(name: str, to: Path | None, schema: EditorSchema, *, is_system: bool, image: str) -> list[dict[str, Any]]:
     from pistage.importers.crontab import CronMachine
     from pistage.importers.importing import import_foreign_file
 
@@ -90,7 +93,7 @@ def _converted(name: str, to: Path | None, schema: EditorSchema, *, is_system: b
     machine = CronMachine(host=socket.gethostname(), timezone=_timezone(), is_system=is_system)
     origin = "standard input" if name == "-" else name.replace(os.sep, "/")
     items: list[dict[str, Any]] = []
-    for one in import_foreign_file(_text_of(name), origin, read=partial(_file_in, top), machine=machine):
+    for one in import_foreign_file(_text_of(name), origin, read=partial(_file_in, top), machine=machine, image=image):
         stem = one.name or ("ci" if name == "-" else file.stem.lstrip("."))
         target = Path(relative_path((to or (Path() if one.name else top / DIRECTORY)) / f"{stem}.yaml"))
         remarks = [{"kind": said.kind, "line": said.at.line, "message": said.message} for said in one.remarks]

@@ -183,3 +183,7 @@ def _leave_actions(job: JobDraft, image: str, at: SourcePosition) -> None:
             step["image"] = image
             job.conversion.change(at, "the steps after a release run in a new container, with only the workspace")
         is_after_action = "dep" in step or (is_after_action and "run" not in step)
+
+
+def share_tools(draft: Draft) -> None:
+    """State the default tools once."""

@@ -16,6 +16,7 @@ from pistage.importers.github.jobs import WorkflowJobs, defaults_in, set_variabl
 from pistage.importers.github.results import JobCondition, task_reference
 from pistage.importers.github.secrets import make_secrets_optional, needs_its_secrets, note_shared_secrets
 from pistage.importers.github.tokens import TOKEN
+from pistage.importers.github.toolchains import share_tools
 from pistage.value import replace
 
 
@@ -61,6 +62,7 @@ def converted_workflow(root: MapNode, conversion: Conversion) -> Draft:
     }
     conversion.apply(root, rules, draft, {})
     _declare_variables(draft, contexts, conversion)
+    share_tools(draft)
     if not any(map(needs_its_secrets, draft.get("tasks", {}).values())):
         make_secrets_optional(draft)
     note_shared_secrets(draft, root.get("env") or root, conversion)

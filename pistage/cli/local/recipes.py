@@ -86,8 +86,8 @@ def node(read: Read, *, tool: str = "npm") -> Recipe:
         "pnpm": ((corepack, "pnpm install --frozen-lockfile"), "~/.cache/node, ~/.local/share/pnpm, .pnpm-store"),
         "yarn": ((corepack, "yarn install --frozen-lockfile"), f"~/.cache/node, {_YARN_CACHES}"),
     }[tool]
-    if tool == "yarn" and version < 14:  # these images have Yarn, but no Corepack
-        install = install[1:]
+    if tool == "yarn" and version < 14:  # these have no Corepack, and only their images have Yarn
+        install = ("command -v yarn || npm install --global yarn@1", *install[1:])
     build = (f"{tool} run build",) if "build" in scripts else ()
     recipe = Recipe(image=f"node:{version}", install=install, install_cache=cached, build=build)
     if is_bun:
@@ -178,7 +178,10 @@ def _python(read: Read, install: list[str], runner: str, cached: str, locks: tup
     if not runner and _TOX_COMMANDS.search(read("tox.ini") or ""):
         return replace(recipe, install=(*install, "pip install tox"), test=("tox -e py",))
     settings = ("pytest.ini", "pyproject.toml", "setup.cfg", "tox.ini", *locks)
-    if "django" in (read("manage.py") or "") and not any(_PYTEST_DJANGO.search(read(one) or "") for one in settings):
+    # Django's runner would pass without finding the tests that are written for pytest.
+    has_pytest = any(read(one) is not None for one in ("conftest.py", "tests/conftest.py", "pytest.ini"))
+    has_pytest |= any(_PYTEST_DJANGO.search(read(one) or "") for one in settings)
+    if "django" in (read("manage.py") or "") and not has_pytest:
         return replace(recipe, test=(f"{runner}python manage.py test",))
     return replace(recipe, test=(runner + _PYTEST,), reports=_REPORT)
 

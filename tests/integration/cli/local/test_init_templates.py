@@ -65,6 +65,10 @@ CHOICES = [
     ({"setup.py": "", "tox.ini": "[testenv]\n[testenv:lint]\ncommands = c\n"}, "python -m pytest --junitxml=junit.xml"),
     ({"uv.lock": "", "manage.py": "import django"}, "uv run --no-sync python manage.py test"),
     ({"requirements.txt": "pytest-django", "manage.py": "import django"}, "python -m pytest --junitxml=junit.xml"),
+    (
+        {"uv.lock": "", "manage.py": "import django", "conftest.py": ""},
+        "uv run --no-sync python -m pytest --junitxml=junit.xml",
+    ),
     ({"poetry.lock": "", "Makefile": "test:\n"}, "poetry run make test"),
     ({"Gemfile": "", "Makefile": "check:\n"}, "bundle exec rake"),
     ({"go.mod": "", "requirements.txt": "mkdocs"}, "go mod download"),

@@ -21,7 +21,9 @@ VERSIONS = {
 }
 #: The fields that each version added to commands of earlier versions. Code that proposes such a command must leave them
 #: empty for older masters, or `versions.version_of` must make the command wait until every master is upgraded.
-ADDED: dict[int, set[str]] = {7: {"git.simulated", "cache.is_exact_only", "reports.is_strict", "split.names_relative"}}
+ADDED: dict[int, set[str]] = {
+    7: {"git.simulated", "cache.is_exact_only", "cache.saving_step", "reports.is_strict", "split.names_relative"}
+}
 ADDED[7] |= {"tasks.variants", "legs.variant"}
 ADDED[7] |= {"tasks.concurrency", "plan.parameters", "plans.parameters"}
 ADDED[7] |= {"tasks.wait", "plan.run_timeout_s", "plans.run_timeout_s"}

@@ -20,7 +20,7 @@ _SAVING = "saving:"  # journal key prefix, plus a step id: whether caches may st
 
 
 class CacheSchedule:
-    """Restores a cache before its step. Saves it after that step or, with `save: task`, after its container's last."""
+    """Restores a cache before its step. Saves it after that step, the one that it names, or its container's last."""
 
     def __init__(
         self,
@@ -36,9 +36,16 @@ class CacheSchedule:
         self._tools, self._stops, self._phases = tools, stops, phases
         self._restored_s: dict[str, float] = {}  # how long each step's cache took to restore
         self._spanning: defaultdict[str, list[Step]] = defaultdict(list)  # by container, the steps with `save: task`
-        for step in entry.assign.task.steps():
+        self._due: defaultdict[str, list[Step]] = defaultdict(list)  # by step id, the steps whose caches it saves
+        steps = list(entry.assign.task.steps())
+        for number, step in enumerate(steps):
             if step.cache is not None and step.cache.spans_task:
                 self._spanning[step.context].append(step)
+            elif step.cache is not None and (name := step.cache.saving_step):
+                for later in (one for one in steps[number:] if (one.name, one.context) == (name, step.context)):
+                    self._due[later.id].append(step)
+            elif step.cache is not None:
+                self._due[step.id].append(step)
 
     async def restore(self, step: Step, cases: Cases) -> None:
         began = time.monotonic()
@@ -58,12 +65,12 @@ class CacheSchedule:
 
     def begin_saving(self, step: Step) -> None:
         """Record that caches may be due after `step`, so that a restarted agent still saves them."""
-        if step.cache is not None or self._spanning[step.context]:
+        if self._due[step.id] or self._spanning[step.context]:
             self._entry.write(_SAVING + step.id, True)
 
     async def save_after_step(self, step: Step, cases: Cases) -> None:
-        if step.cache is not None and not step.cache.spans_task:
-            await self._store_cache(step, cases)
+        for owner in self._due[step.id]:
+            await self._store_cache(owner, cases)
 
     async def save_after_container(self, context: str) -> None:
         for step in self._spanning[context]:

@@ -69,6 +69,7 @@ class Cache(Frozen):
     files: tuple[str, ...] = ()
     spans_task: Annotated[bool, Since(6)] = False
     is_exact_only: Annotated[bool, Since(7)] = False  # `fallback: false`
+    saving_step: Annotated[str, Since(7)] = ""  # the name of the step after whose success it is saved instead
 
 
 class ReportPaths(Frozen):

@@ -72,7 +72,11 @@ KEYED: Final[Mapping[type, Mapping[str, str]]] = {
 #: count as two changes.
 _LISTS: Final = frozenset({"parameters", "services", "tools"})
 #: Fields that enter a key only if they are set, because released keys lack them.
-_ADDED: Final[Mapping[type, str]] = {Artifact: "keeps_times steps", Cache: "is_exact_only", ReportPaths: "is_strict"}
+_ADDED: Final[Mapping[type, str]] = {
+    Artifact: "keeps_times steps",
+    Cache: "is_exact_only saving_step",
+    ReportPaths: "is_strict",
+}
 _OPTIONAL: Final = frozenset({"split", "publish"})
 #: The fields that no step can observe, with the reason.
 NOT_KEYED: Final[Mapping[type, Mapping[str, str]]] = {

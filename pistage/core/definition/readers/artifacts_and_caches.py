@@ -31,7 +31,16 @@ from pistage.core.plans.artifacts_and_caches import Artifact, Cache, FilesFrom, 
 from pistage.core.plans.plan import Step, Workspace
 from pistage.core.plans.runtime_expressions import LateKind, LateValue
 from pistage.core.values.durations import seconds_of
-from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, is_null, shortened
+from pistage.core.values.nodes import (
+    NOT_IN_THE_DOCUMENT,
+    ListNode,
+    MapNode,
+    Node,
+    ScalarNode,
+    SourcePosition,
+    is_null,
+    shortened,
+)
 from pistage.core.values.scalars import ScalarKind
 from pistage.value import Frozen
 
@@ -147,6 +156,13 @@ CACHE: Final = level_of(
         default="step",
         example="task",
     ),
+    KeySpec(
+        "step",
+        "The name of a later step in the same container. The cache is saved only when that step has succeeded.",
+        schemas.text(),
+        default_text="as `save` says",
+        example="install",
+    ),
 )
 #: If `artifacts` has one of these keys next to `paths`, it is a single unnamed artifact in another tool's syntax, not a
 #: mapping of artifact names.
@@ -235,6 +251,7 @@ class FilesReader(Frozen, kw_only=False):
         `files` downloads artifacts of other tasks, so it is checked against `needed`, which maps each dependency to the
         names of its artifacts, or to None if they are not known yet.
         """
+        self._check_saving_steps()
         late: dict[str, LateValue] = {}
         kept = self._artifacts(artifacts, late)
         read = self._reports(reports, late)
@@ -262,8 +279,25 @@ class FilesReader(Frozen, kw_only=False):
         paths = self._patterns(cache.get("paths"), "cache.paths", may_be_anywhere=True)
         files = self._patterns(cache.get("files"), "cache.files", may_be_anywhere=True)
         span = choice_field(self.report, cache.get("save"), "cache.save", CacheSpan)
-        is_exact_only, spans_task = not self._has_fallback(cache, paths), span is CacheSpan.TASK
-        return Cache(paths=paths, key=key or "", files=files, spans_task=spans_task, is_exact_only=is_exact_only)
+        saving_step = text_field(self.report, cache.get("step"), "cache.step") or ""
+        return Cache(
+            paths=paths,
+            key=key or "",
+            files=files,
+            spans_task=span is CacheSpan.TASK and not saving_step,
+            is_exact_only=not self._has_fallback(cache, paths),
+            saving_step=saving_step,
+        )
+
+    def _check_saving_steps(self) -> None:
+        for number, step in enumerate(self.steps):
+            if step.cache is None or not (name := step.cache.saving_step):
+                continue
+            if not any(one.name == name and one.context == step.context for one in self.steps[number:]):
+                message = (
+                    f"cache.step of '{shortened(step.name)}': no later step in its container is '{shortened(name)}'"
+                )
+                self.report.error(NOT_IN_THE_DOCUMENT, "unknown-step", message, "give such a step that 'name'")
 
     def _has_fallback(self, cache: MapNode, paths: Iterable[str]) -> bool:
         if (node := cache.get("fallback")) is None:

@@ -15,6 +15,7 @@ from pistage.core.attempt_events import StepFinished
 from pistage.core.model import State
 from pistage.core.plans.artifacts_and_caches import Cache
 from pistage.core.plans.plan import FailureClass, When
+from pistage.value import replace
 from pistage.wire import Cancel
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent
@@ -117,6 +118,20 @@ async def test_edit_that_keeps_size_and_time_is_saved(master: FakeMaster, start_
         await master.run(task(script(f"{text}; touch -t 198510260815 a", cache=Cache(paths=("a", "b"), key="k"))))
         saved += [list(master.files.contents(bundle).values()) for bundle in master.files.caches.values()]
     assert saved == [[b"1"], [b"2"], [b"3", b"3"]]  # each is a state that a step has left, never a mixture
+
+
+async def test_cache_is_saved_only_when_its_named_step_succeeds(master: FakeMaster, start_agent: StartAgent) -> None:
+    await start_agent("host")
+    caches = [Cache(paths=(name,), key=name, saving_step=f"save {name}") for name in "ab"]
+    steps = (
+        script("printf early >a", cache=caches[0]),
+        script("printf wanted | tee a >b", id="2", cache=caches[1]),
+        replace(script("true", id="3"), name="save a"),
+        replace(script("printf late >a; false", id="4", may_fail=True), name="save b"),
+    )
+    await master.run(task(*steps))
+    saved = {key: list(master.files.contents(bundle).values()) for (key, _), bundle in master.files.caches.items()}
+    assert saved == {"a": [b"wanted"]}
 
 
 async def test_without_fallback_a_removed_dependency_is_gone(master: FakeMaster, start_agent: StartAgent) -> None:

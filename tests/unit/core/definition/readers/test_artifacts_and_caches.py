@@ -247,6 +247,14 @@ def test_touch_beside_the_artifacts_gets_a_hint_that_works(first: str) -> None:
     assert only_task(f"{start}artifacts: {{{first}, touch: b}}").artifacts[1].name == "touch"
 
 
+def test_step_of_a_cache_must_follow_in_its_container() -> None:
+    text = "name: a\nimage: i\ntasks: {t: [{name: a, run: x}, {run: y, cache: {paths: o, key: k, step: %s}}, %s]}"
+    task = only_task(text % ("b", "{name: b, run: z}"))
+    assert [step.cache.saving_step for step in task.steps() if step.cache] == ["b"]
+    for wrong in (("a", "{run: z}"), ("b", "{name: b, image: j, run: z}")):
+        assert [one["code"] for one in refused(text % wrong)] == ["unknown-step"]
+
+
 def test_step_of_an_artifact_must_exist_and_excludes_checkpoints() -> None:
     text = "name: a\nimage: i\ntasks: {t: {steps: [{run: x}, {name: b, run: y}], artifacts: {o: {paths: o, %s}}}}"
     task = only_task(text % "step: b")

@@ -445,7 +445,7 @@ class AgentConfig(_Section):
         bool, "runtime `docker` only: give images that are built without a push their tags, as `pistage run` does"
     ] = False
     ignore_images: Annotated[
-        bool, "runtimes `sandbox` and `host` only: accept steps that name an image, and ignore the image"
+        bool, "runtimes `sandbox` and `host` only: accept steps that name an image or `tools`, and ignore both"
     ] = False
     engine: Annotated[
         str, "address of Docker or Podman (default: DOCKER_HOST, the Docker context, or a usual socket)"

@@ -47,7 +47,7 @@ _FEATURES: Final = {
     Feature.REUSE: "the key reuse",
     Feature.SPLIT: "the key split",
     Feature.STRICT_FILES: "reports.strict, cache.fallback and $PISTAGE_SPLIT_RELATIVE",
-    Feature.STEP_ARTIFACTS: "the key step of artifacts",
+    Feature.STEP_ARTIFACTS: "the key step of artifacts and caches",
     Feature.KEPT_TIMES: "the key touch",
     Feature.TOOLS: "the key tools",
     Feature.TAGS: "the key pull",
@@ -282,7 +282,7 @@ def _features_of(task: Task) -> Iterator[Feature]:  # noqa: PLR0912, PLR0915 - o
         yield Feature.STRICT_FILES
     if any(one.keeps_times for one in task.artifacts):
         yield Feature.KEPT_TIMES
-    if any(one.steps for one in task.artifacts):
+    if any(one.steps for one in task.artifacts) or any(one.cache and one.cache.saving_step for one in task.steps()):
         yield Feature.STEP_ARTIFACTS
     if any(one.keeps_paths for one in task.files):
         yield Feature.ORIGINAL_PATHS
@@ -354,7 +354,7 @@ def mismatches_except_size(demand: Demand, info: AgentInfo) -> Iterator[str]:
     if demand.needs_containers and not has_engine:
         needed = "`build` and `docker: true`" if Trait.PRIVATE_ENGINE in demand.traits else "networks and services"
         yield f"has no engine for {needed}"
-    if Feature.TOOLS in demand.features and not has_engine:
+    if Feature.TOOLS in demand.features and not has_engine and not info.ignores_images:
         yield "has no containers to install `tools` in"
     if demand.is_untrusted and info.refuses_untrusted:
         yield "takes no untrusted runs (allow_untrusted)"

@@ -30,8 +30,8 @@ _MISSING_COMMAND = re.compile(
     (?:\nmake.*)*\s*\Z""",
     re.VERBOSE,
 )
-#: Built-in commands of bash, and programs that only an image or `docker: true` can provide.
-_NO_TOOLS = {"source", "pushd", "popd", "declare", "shopt", "sudo", "apk", "apt", "apt-get", "dnf", "yum", "docker"}
+#: Built-in commands of bash, and programs that only an image can provide.
+_NO_TOOLS = {"source", "pushd", "popd", "declare", "shopt", "sudo", "apk", "apt", "apt-get", "dnf", "yum"}
 #: The tools of programs that have another name.
 _TOOL_OF = {"npm": "node", "npx": "node", "python3": "python", "pip": "python", "pip3": "python", "cargo": "rust"}
 _TOOL_OF |= {"rustc": "rust", "javac": "java", "mvn": "maven", "gofmt": "go", "g++": "gxx", "cc": "gcc"}
@@ -95,6 +95,8 @@ def of_missing_command(step: Step, last_words: str) -> str:
     if (found := _MISSING_COMMAND.search(last_words)) is None:
         return ""
     name = _TOOL_OF.get(program := found["shell"] or found["other"], program)
+    if program == "docker":
+        return "for a Docker client and engine, write `docker: true`"
     if program in _NO_TOOLS or any(package_of(one) == package_of(name) for one, _ in step.tools):
         return ""
     return f"if conda-forge has {program}, write `{tools_line((*step.tools, (name, '*')))}`"

@@ -184,6 +184,7 @@ class Runner:
                 self._remarks,
                 directory=self._settings.data_dir if self._settings else Path(),
                 has_secrets=bool(self._defaults.secrets),
+                has_containers=self._runtime.name in WITH_IMAGES,
                 report=self._report,
             ),
             has_containers=self._runtime.name in WITH_IMAGES,

@@ -54,6 +54,7 @@ class AttemptTools:
         *,
         directory: Path,
         has_secrets: bool,
+        has_containers: bool,
         report: Callable[[AttemptEvent], Awaitable[None]],
     ) -> None:
         self._entry, self._executor, self._transfers, self._remarks = entry, executor, transfers, remarks
@@ -63,7 +64,7 @@ class AttemptTools:
         self._failures: dict[str, ExecutionError] = {}  # by the id of a set's first step
         self._first: defaultdict[str, dict[str, Step]] = defaultdict(dict)  # by container, then by directory
         for step in entry.assign.task.steps():
-            if step.tools and step.skip_reason is None:
+            if step.tools and step.skip_reason is None and has_containers:  # `ignore_images` also ignores tools
                 self._first[step.context].setdefault(tools_directory(step.tools), step)
 
     def are_needed(self, step: Step) -> bool:
@@ -86,7 +87,7 @@ class AttemptTools:
 
     def begin(self, step: Step) -> None:
         """Record that a step is about to run. Raise ExecutionError if it lacks its tools."""
-        if not step.tools:
+        if not (step.tools and self.are_needed(step)):
             return
         first = self._first[step.context][tools_directory(step.tools)]
         if not self._entry.read(_READY + first.id):

@@ -41,5 +41,6 @@ if [ -f "$pistage_file" ] && [ -z "${npm_config_nodedir+set}" ]; then
     export npm_config_nodedir="$CONDA_PREFIX"
   fi
 fi
+unset CONDA_PREFIX # uv, Poetry and maturin would prefer it to the project's virtual environment
 shift 2
 exec "$@"

@@ -21,6 +21,8 @@ for script in "$PREFIX"/bin/.*-post-link.sh; do
   PKG_NAME=${name%-post-link.sh} PATH=$PREFIX/bin:$PATH "$(command -v bash || echo sh)" "$script" ||
     { echo "$name failed" >&2; exit 3; }
 done
+# Python would link extensions with this linker, which does not find the libraries of the image.
+rm -f "$PREFIX/compiler_compat/ld"
 cd "$root/env/conda-meta"
 for record in *.json; do printf ' %s' "${record%.json}"; done >../.versions
 # The records have the channels' URLs, and untrusted runs can read the cache.

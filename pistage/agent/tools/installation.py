@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import secrets
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
@@ -52,9 +53,13 @@ class ToolInstallation:
 
     @property
     def identity(self) -> str:
-        """Return a digest of what the installed files depend on. The image and its mounts can affect them."""
+        """Return a digest of what the installed files depend on. The image and its mounts can affect them.
+
+        The channels count without their logins, which untrusted runs do not get.
+        """
         mounts = [(one.kind, one.source, one.target) for one in self._context.mounts]
-        return short_hash(self._root, self._context.image, mounts, self.machine, self._libc)
+        channels = [re.sub(r"(?<=://)[^/]*@", "", one) for one in channels_in(self._executor.provisions.installer_env)]
+        return short_hash(self._root, channels, self._context.image, mounts, self.machine, self._libc)
 
     async def prepare(self, ca_bundle: bytes) -> None:
         """Check that the image can run tools, and create their directory. Call this first."""

@@ -57,7 +57,7 @@ def tar_bz2(files: Mapping[str, bytes]) -> bytes:
 
 def _package(index: Mapping[str, object]) -> bytes:
     files = {
-        "bin/hello": f'#!/bin/sh\necho {index["version"]} $GREETING $(cat "$CONDA_PREFIX/linked") "$@"\n',
+        "bin/hello": f'#!/bin/sh\necho {index["version"]} $GREETING $(cat "${{0%/bin/*}}/linked") $CONDA_PREFIX "$@"\n',
         "bin/.hello-post-link.sh": 'echo "linked${OF_STEP:-}" >"$PREFIX/linked"\n',
         "etc/conda/activate.d/hello.sh": "export GREETING=active\n",
     }

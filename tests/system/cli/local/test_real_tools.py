@@ -28,10 +28,12 @@ npm install --offline --no-audit --no-update-notifier
 echo answer=$(node -p 'require("./build/Release/a")')"""
 PYTHON = """python -V | grep -F ' 3.12.'
 echo '#include <Python.h>
+#include <postgresql/libpq-fe.h>
 static PyModuleDef a = {PyModuleDef_HEAD_INIT, "a"};
 PyMODINIT_FUNC PyInit_a(void) { PyObject *m = PyModule_Create(&a);
-PyModule_AddIntConstant(m, "n", 42); return m; }' >a.c
-echo 'from setuptools import *; setup(name="a", ext_modules=[Extension("a", ["a.c"])])' >setup.py
+PyModule_AddIntConstant(m, "n", 42 * (PQlibVersion() > 0)); return m; }' >a.c
+echo 'from setuptools import *
+setup(name="a", ext_modules=[Extension("a", ["a.c"], libraries=["pq"])])' >setup.py
 pip install --no-index --no-build-isolation .
 echo answer=$(python -c 'import a; print(a.n)')"""
 GO = """go version | grep -F go1.26

@@ -64,18 +64,23 @@ def test_versions_are_an_input_of_reuse() -> None:
     assert old.key != new.key and changed_inputs(old.inputs, new.inputs) == ["'tools'"]
 
 
+NO_CONTAINERS = "has no containers to install `tools` in"
+
+
 @pytest.mark.parametrize(
     ("runtime", "lacks", "expected"),
     [
         ("oci", None, []),
         ("docker", Feature.TOOLS, ["runs version 1, which lacks the key tools: upgrade it"]),
-        ("host", None, ["has no containers to install `tools` in"]),
-        ("sandbox", None, ["has no containers to install `tools` in"]),
+        ("host", None, ["has no engine to run images with, and ignore_images is not set", NO_CONTAINERS]),
+        ("sandbox", None, []),
     ],
 )
-def test_tools_need_a_current_agent_with_containers(runtime: str, lacks: Feature | None, expected: list[str]) -> None:
+def test_tools_need_a_current_agent_that_has_containers_or_ignores_images(
+    runtime: str, lacks: Feature | None, expected: list[str]
+) -> None:
     wanted = demand.from_json(demand.demands_of(plan_of(document("{jq: 1}")))[0])
-    about = {"runtimes": (runtime,), "features": tuple(set(Feature) - {lacks}), "ignores_images": True}
+    about = {"runtimes": (runtime,), "features": tuple(set(Feature) - {lacks}), "ignores_images": runtime == "sandbox"}
     capacity = Capacity(cpus_milli=1000, memory_bytes=1 << 30, slots=1)
     agent = AgentInfo(id="a", name="a", incarnation="1", version="1", capacity=capacity, **about)
     assert list(demand.mismatches(wanted, agent)) == expected
@@ -99,3 +104,7 @@ def test_hint_after_a_missing_command_adds_to_the_tools(printed: str, name: str)
     assert bool(hint) == bool(name)
     if name:
         assert dict(only_step(f"name: a\nrun: x\n{hint.split('`')[1]}").tools) == {"go": "1.20", name: "*"}
+
+
+def test_hint_after_a_missing_docker_names_its_key() -> None:
+    assert "`docker: true`" in of_missing_command(only_step(document("{}")), "make: docker: No such file or directory")

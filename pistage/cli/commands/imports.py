@@ -83,7 +83,9 @@ def import_verb(files: tuple[str, ...], to: Path | None, is_system: bool, fmt: s
         raise click.exceptions.Exit(1)
 
 
-def _converted(name: str, to: Path | None, schema: EditorSchema, *, is_system: bool, image: str) -> list[dict[str, Any]]:
+def _converted(
+    name: str, to: Path | None, schema: EditorSchema, *, is_system: bool, image: str
+) -> list[dict[str, Any]]:
     from pistage.importers.crontab import CronMachine
     from pistage.importers.importing import import_foreign_file
 

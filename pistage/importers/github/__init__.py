@@ -2,5 +2,6 @@
 
 `workflow` handles the top-level keys, and passes the rest to `events`, `jobs` and `steps`. `calls` and `inlining`
 expand local workflows and composite actions, and `actions` converts the well-known ones. `syntax` parses expressions,
-which `expressions` evaluates with `contexts`. `images` and `toolchains` replace the hosted runners.
+which `expressions` evaluates with `contexts`. `toolchains` replaces the hosted runners, with `images`, `versions` and
+`manifests`.
 """

@@ -1,4 +1,4 @@
-"""Converts well-known GitHub actions (`uses:`) to task keys, an image or a few commands.
+"""Converts well-known GitHub actions (`uses:`) to task keys, tools, an image or a few commands.
 
 The actions themselves are never run.
 """
@@ -20,9 +20,11 @@ from pistage.importers.github.commands import COMMAND_ACTIONS, filled
 from pistage.importers.github.docker import DOCKER_ACTIONS
 from pistage.importers.github.drafts import ActionConverter, ActionStep
 from pistage.importers.github.expressions import KnownTerm, VariesError, running_variable
-from pistage.importers.github.images import image_of, version_in
+from pistage.importers.github.images import OFFICIAL_IMAGES, official_image
+from pistage.importers.github.manifests import rust_channel
 from pistage.importers.github.publishing import PUBLISHING_ACTIONS
-from pistage.importers.github.toolchains import php_extensions
+from pistage.importers.github.toolchains import USES_RUSTUP, php_extensions
+from pistage.importers.github.versions import series_of, version_in
 
 _REASONS: Final = {
     "it only uploads coverage; 'reports' shows coverage here": (
@@ -38,7 +40,7 @@ _REASONS: Final = {
         "marocchino/sticky-pull-request-comment thollander/actions-comment-pull-request"
         " peter-evans/create-or-update-comment peter-evans/find-comment"
     ),
-    "it only saves time": "actions/cache/save shivammathur/cache-extensions styfle/cancel-workflow-action",
+    "it only saves time": "shivammathur/cache-extensions styfle/cancel-workflow-action",
     "it only frees disk space on the runner": "jlumbroso/free-disk-space easimon/maximize-build-space",
     "it only configures GitHub's runner; restrict the network of agents instead": "step-security/harden-runner",
     "only GitHub's runners can sign its attestations, so none is published": (
@@ -59,8 +61,8 @@ _PHP_TOOLS: Final = {
     "phpcs": "squizlabs/php_codesniffer",
     "psalm": "vimeo/psalm",
 } | {name: f"{name}/{name}" for name in ("phpmd", "phpstan", "phpunit")}
-#: Language versions that have no official image. Each entry has a pattern for such versions, a script that installs one
-#: in the newest image, and a description of the script.
+#: Language versions that conda-forge lacks. Each entry has a pattern for such versions, a script that installs one
+#: with the newest toolchain, and a description of the script.
 _INSTALLED: Final = {
     "go": (
         "oldstable",
@@ -68,11 +70,17 @@ _INSTALLED: Final = {
         "Go downloads the first release of the version before the newest",
     ),
     "python": (
-        r"3\.[0-9]+t",
+        r"3\.[0-9]+(?:t|t?-dev)|pypy-?3(?:\.[0-9]+)?",
         'pip install uv\nuv venv --seed --python {} /tmp/python\necho /tmp/python/bin >>"$GITHUB_PATH"\n',
         "uv downloads it",
     ),
 }
+#: A tool keeps two numbers of its version, and these keep one, because conda-forge skips some releases.
+_MAJOR_ONLY: Final = frozenset({"node", "java", "gradle", "goreleaser", "helm", "deno"})
+#: The versions that a set-up action leaves in place if it is given none.
+_OF_RUNNER: Final = {"node": "22", "python": "3.12", "java": "17"}
+#: The scripts of these actions need nothing that the image lacks.
+SELF_CONTAINED: Final = frozenset({"actions/checkout", *ARTIFACT_ACTIONS, *CACHE_ACTIONS, *DOCKER_ACTIONS})
 
 
 def inputs_of(with_: MapNode) -> dict[str, str]:
@@ -136,34 +144,38 @@ def _clone(step: ActionStep) -> str:
     return f'git init -q "{path}"; cd "{path}"\ngit remote add origin "https://github.com/{repository}"\n{fetch}'
 
 
-def _take_image(step: ActionStep, toolchain: str, images: Mapping[int, str]) -> None:
-    taken = step.job.toolchains.setdefault(toolchain, {})
-    if any(taken.get(job, one) != one for job, one in images.items()):
-        raise NotConvertedError(f"this job already has another version of {toolchain}: write a task for each version")
-    taken.update(images)
+def _take(step: ActionStep, name: str, chosen: Mapping[int, str], *, is_image: bool = False) -> None:
+    """Record the version of a tool, or the official image of a language, for each matrix job of the step."""
+    job = step.job
+    if name not in job.set_up:
+        job.tools.pop(name, None)  # an earlier action needed any version
+    job.set_up.add(name)
+    taken = (job.toolchains if is_image else job.tools).setdefault(name, {})
+    if any(taken.get(number, one) != one for number, one in chosen.items()):
+        raise NotConvertedError(f"this job already has another version of {name}: write a task for each version")
+    taken.update(chosen)
     always = "" if step.is_certain and step.state != "failure" else ", whatever the condition"
-    step.say(f"{toolchain} comes from the image {', '.join(dict.fromkeys(images.values()))}{always}")
+    source = "the image" if is_image else "conda-forge, as the newest release that matches"
+    step.say(f"all steps get {name} from {source} {', '.join(dict.fromkeys(chosen.values()))}{always}")
 
 
-def _take_program(step: ActionStep, name: str, key: str, image: str, *, only_exact: bool = False) -> None:
-    """Copy a program from `image`, in which `{}` stands for the version in the input `key`.
+def _take_tool(step: ActionStep, name: str, versions: Mapping[int, str]) -> None:
+    depth = 1 if name in _MAJOR_ONLY else 2
+    short, exact = ({job: series_of(name, one.strip(), most) for job, one in versions.items()} for most in (depth, 3))
+    _take(
+        step, name, short if len(set(short.values())) == len(set(exact.values())) else exact
+    )  # keeps matrix jobs apart
 
-    `only_exact` is for an image without tags for major and minor versions, whose newest major version is 2.
-    """
-    images = {}
-    for job, text in step.scope.texts(step.source(key)).items():
-        version = re.sub(r"^[~> ]*v?|\.x$", "", text.strip())
-        version = "" if version in {"latest", "stable", "current", "2" * only_exact} else version
-        if not re.fullmatch(r"|\d+\.\d+\.\d+" if only_exact else r"[\d.]*", version):
-            raise NotConvertedError(f"no image is known for {name} '{shortened(text)}': write a step that installs it")
-        images[job] = image.format(version) if version else re.sub(r"v?\{\}", "latest", image)
-    _take_image(step, name, images)
+
+def _take_program(step: ActionStep, name: str, key: str = "version") -> None:
+    """Add the tool `name`, in the version that the input `key` names."""
+    _take_tool(step, name, step.scope.texts(step.source(key)))
 
 
 def _set_up(step: ActionStep, language: str, *files: str) -> str:
-    """Convert a GitHub action such as `setup-python` by choosing a container image for `language`.
+    """Convert a GitHub action such as `setup-python` to a tool, or to the official image of `language`.
 
-    If no image exists for the requested version, return a script that installs the version. Otherwise return "".
+    If conda-forge lacks the requested version, return a script that installs the version. Otherwise return "".
 
     `files` lists version files, such as `.nvmrc`. The first that exists supplies the version if the step specifies
     neither a version nor a version file.
@@ -183,14 +195,16 @@ def _set_up(step: ActionStep, language: str, *files: str) -> str:
     if len(set(installed.values())) > 1:
         raise VariesError(installed)
     version = installed[step.scope.jobs[0]]
-    _take_image(
-        step, language, {job: image_of(language, "" if version else one.strip()) for job, one in versions.items()}
-    )
+    if language in OFFICIAL_IMAGES:
+        _take(step, language, {job: official_image(language, one) for job, one in versions.items()}, is_image=True)
+    else:
+        usual = _OF_RUNNER.get(language, "")
+        _take_tool(step, language, {job: usual if version else one or usual for job, one in versions.items()})
     asked = step.text("cache")
     cache_downloads(step, "go" if language == "go" and asked != "false" else asked, "cache-dependency-path")
     if version:
-        step.say(f"'{version}' has no image, so {how}")
-    return version and script.format(version)
+        step.say(f"'{version}' is not on conda-forge, so {how}")
+    return version and script.format(version.removesuffix("-dev").replace("-", ""))
 
 
 def _python(step: ActionStep) -> str:
@@ -203,9 +217,11 @@ def _python(step: ActionStep) -> str:
 
 
 def _go(step: ActionStep) -> str:
+    # Go may download the release that a module asks for, unless version 6 of the action has fixed another.
+    is_fixed = "go-version" in step.given and not re.match(r"v[1-5]\b", step.version)
     script = _set_up(step, "go")
-    # Like the image, version 6 of the action keeps Go from downloading the newer toolchain that a module asks for.
-    if re.match(r"v[1-5]\b", step.version) and not script and "gotoolchain" not in step.job.contexts.env:
+    is_fixed &= not set(step.job.tools["go"].values()) <= {"*", "1"}
+    if not (is_fixed or script or "gotoolchain" in step.job.contexts.env):
         step.job.task.setdefault("env", {})["GOTOOLCHAIN"] = "auto"
     return script
 
@@ -224,11 +240,11 @@ def _node(step: ActionStep) -> str:
 
 
 def _java(step: ActionStep) -> None:
-    if (distribution := step.text("distribution")) not in {"temurin", "adopt"}:
-        step.say(f"the JDK is Temurin instead of '{shortened(distribution)}'")
+    step.ignore("distribution", "the JDK is the OpenJDK of conda-forge")
     if step.given.get("java-package") == "jdk":
         step.source("java-package")
     _set_up(step, "java")
+    step.job.tools.setdefault("maven", dict.fromkeys(step.job.scope.jobs, "3"))
 
 
 def _ruby(step: ActionStep) -> str:
@@ -280,8 +296,8 @@ def _beam(step: ActionStep) -> str:
         elixir, otp = (dict.fromkeys(otp, version_in(file, text, name)) for name in ("elixir", "erlang"))
     if not all(re.match(r"\d\d\b", one) for one in otp.values()):
         raise NotConvertedError("no official image is known for this version of OTP: set 'image'")
-    images = {job: image_of("elixir", one.partition("-otp")[0]) for job, one in elixir.items()}
-    _take_image(step, "elixir", {job: f"{images[job]}-otp-{one.partition('.')[0]}" for job, one in otp.items()})
+    images = {job: official_image("elixir", one.partition("-otp")[0]) for job, one in elixir.items()}
+    _take(step, "elixir", {job: f"{images[job]}-otp-{one[:2]}" for job, one in otp.items()}, is_image=True)
     return "mix local.hex --force\nmix local.rebar --force\n"
 
 
@@ -292,13 +308,28 @@ def _rust(step: ActionStep, default: str = "") -> str:
     step.provide({"name": term} if step.is_unconditional else {})
     if not all(re.fullmatch(r"stable|beta|nightly[\d-]*|1\.[\d.]+", one) for one in names):
         raise NotConvertedError("this toolchain is not converted: install it with rustup in the image rust:1")
-    _take_image(step, "rust", dict.fromkeys(step.scope.jobs, "rust:1"))
     options = {"--component": step.text("components"), "--target": f"{step.text('targets')},{step.text('target')}"}
     more = "".join(f" {flag} {one}" for flag, text in options.items() for one in re.findall(r"[\w.-]+", text))
+    if isinstance(term, KnownTerm) and not _needs_rustup(step, list(names), more):
+        _take_tool(step, "rust", {job: rust_channel(step.job, one) for job, one in term.texts.items()})
+        return ""
+    _take(step, "rust", dict.fromkeys(step.job.scope.jobs, "rust:1"), is_image=True)
     install = f"rustup toolchain install {toolchain} --profile minimal --no-self-update{more}\n"
     usual = "rustup component add --toolchain stable clippy rustfmt\n"  # preinstalled on GitHub's runners
     usual = f'[ "{toolchain}" != stable ] || {usual}' if len(set(names)) > 1 else usual
     return f"{install}{usual if 'stable' in names else ''}rustup default {toolchain}\n"
+
+
+def _needs_rustup(step: ActionStep, toolchains: list[str], options: str) -> bool:
+    """Return whether the job needs more than one stable toolchain with Clippy and rustfmt, which conda-forge has."""
+    job, is_pinned = step.job, rust_channel(step.job, "none") != "none"
+    if "rust" in job.set_up or job.is_read_later("toolchain") or not step.is_unconditional:
+        return True
+    if not rust_channel(job, "*") or (is_pinned and len(set(toolchains)) > 1):
+        return True
+    is_stable = all(re.fullmatch(r"stable|1\.[\d.]+", one) for one in toolchains)
+    has_more = re.sub(r" --component (?:clippy|rustfmt)", "", options)
+    return not is_stable or bool(has_more or USES_RUSTUP.search("\n".join([*job.scripts, job.later_scripts()])))
 
 
 def _rust_of_actions_rs(step: ActionStep) -> str:
@@ -310,11 +341,14 @@ def _rust_of_actions_rs(step: ActionStep) -> str:
 
 def _rust_with_flags(step: ActionStep) -> str:
     step.ignore("matcher cache-on-failure cache-key cache-shared-key")
-    if step.text("cache") != "false":
-        cache_downloads(step, "cargo")
-    flags = step.word(step.given.pop("rustflags", "-D warnings"))
+    has_cache, flags = step.text("cache") != "false", step.word(step.given.pop("rustflags", "-D warnings"))
     override = 'rustup override set "$(rustup default | cut -d" " -f1)"\n' if "toolchain" in step.given else ""
-    return _rust(step, "stable") + override + (flags and f'echo "RUSTFLAGS=${{RUSTFLAGS-{flags}}}" >>"$GITHUB_ENV"\n')
+    if override and rust_channel(step.job, "none") != "none":
+        step.job.scripts.append(override)  # only rustup can override the repository's toolchain file
+    script = _rust(step, "stable")
+    cache_downloads(step, "cargo" if has_cache else "")
+    export = flags and f'echo "RUSTFLAGS=${{RUSTFLAGS-{flags}}}" >>"$GITHUB_ENV"\n'
+    return (script and script + override) + export
 
 
 def _install_crates(step: ActionStep) -> str:
@@ -325,6 +359,7 @@ def _install_crates(step: ActionStep) -> str:
         if not re.fullmatch(r"(?:cargo-[\w-]+|cross|grcov|just|mdbook|trunk|wasm-pack)(?:@\d+\.\d+\.\d+)?", crate):
             raise NotConvertedError(f"write the command that installs {shortened(crate)}")
     step.say("the programs are compiled with cargo install")
+    step.need("rust")
     return f"cargo install --locked {' '.join(crates)}\n"
 
 
@@ -353,6 +388,11 @@ def _pnpm(step: ActionStep) -> str:
     return script + ("pnpm recursive install\n" if install == "true" else "")
 
 
+def _bun(step: ActionStep) -> str:
+    package = _requirement("bun", "@", step.text("bun-version").removeprefix("v"))
+    return f'npm install --global {package}\necho ~/.bun/bin >>"$GITHUB_PATH"\n'
+
+
 def _requirement(package: str, sign: str, version: str) -> str:
     version = re.sub(r"\.x$", ".*" if sign == "==" else "", version)
     if not re.fullmatch(r"|latest|\d[\d.*]*", version):
@@ -366,10 +406,8 @@ def _golangci_lint(step: ActionStep) -> str:
     step.ignore("verify", "the configuration is not checked against its schema")
     if not re.fullmatch(r"latest|v[12]\.[\d.]+", version := step.text("version") or "latest"):
         raise NotConvertedError("write the commands that install and run this version")
-    if any(
-        re.match(r"golang:1\.(?:1?\d|20)\b", step.job.toolchains.get("go", step.job.images).get(job, ""))
-        for job in step.scope.jobs
-    ):
+    step.need("go")
+    if any(re.fullmatch(r"1\.(?:1?\d|20)", one) for one in step.job.tools["go"].values()):
         raise NotConvertedError("building it needs Go 1.21 or newer: run it in the image golangci/golangci-lint")
     is_first = version.startswith("v1") or (version == "latest" and re.match(r"v[1-6]\b", step.version))
     package = f"github.com/golangci/golangci-lint{'' if is_first else '/v2'}/cmd/golangci-lint@{version}"
@@ -387,7 +425,9 @@ def _govulncheck(step: ActionStep) -> str:
 
 def _trivy(step: ActionStep) -> str:
     step.ignore("cache cache-dir hide-progress")
-    _take_program(step, "trivy", "version", "aquasec/trivy:{}")
+    _take_program(step, "trivy")
+    if step.given.get("format") == "sarif":
+        step.ignore("format output", "nothing here shows a SARIF file, so the findings go to the log")
     names = {one: one for one in ("format", "output", "exit-code", "ignore-unfixed", "severity", "scanners", "timeout")}
     names |= {"vuln-type": "pkg-types", "skip-dirs": "skip-dirs", "trivy-config": "config"}
     options = "".join(f"<{key}? --{option}=>" for key, option in names.items())
@@ -399,20 +439,19 @@ def _trivy(step: ActionStep) -> str:
 def _goreleaser(step: ActionStep) -> str:
     if step.text("distribution") not in {"", "goreleaser"}:
         raise NotConvertedError("only the free distribution is converted: write the commands that install this one")
-    if re.fullmatch(r"~> ?v?1", step.given.get("version", "")):
-        step.given["version"] = "1.26.2"  # the last release of version 1
-    _take_program(step, "goreleaser", "version", "goreleaser/goreleaser:v{}", only_exact=True)
+    _take_program(step, "goreleaser")
     config = "".join(step.job.conversion.read(f".goreleaser.{ending}") or "" for ending in ("yml", "yaml"))
     step.job.has_docker_setup |= re.search(r"(?m)^dockers(?:_v2)?:", config) is not None
-    step.job.scripts.append("go version")  # it runs the runner's Go
+    step.need("go")
     return "" if step.text("install-only") == "true" else filled(step, "<workdir?cd >\ngoreleaser <args>")
 
 
 def _hadolint(step: ActionStep) -> str:
-    _take_program(step, "hadolint", "version", "hadolint/hadolint:v{}-debian")
+    url = "https://github.com/hadolint/hadolint/releases/latest/download/hadolint-linux-$(uname -m | sed s/aarch/arm/)"
+    install = f'curl -fsSLo /tmp/hadolint "{url}"\nchmod +x /tmp/hadolint'
     ignored = "".join(f" --ignore {one}" for one in re.findall(r"\w+", step.text("ignore")))
     options = f"--failure-threshold <failure-threshold:info><config? --config >{ignored}"
-    return filled(step, f"hadolint {options} <dockerfile:Dockerfile>")
+    return filled(step, f"{install}\n/tmp/hadolint {options} <dockerfile:Dockerfile>")
 
 
 def _gradle(step: ActionStep) -> str:
@@ -420,7 +459,7 @@ def _gradle(step: ActionStep) -> str:
     step.say("the checksum of the Gradle wrapper is not validated")
     cache_downloads(step, "" if step.text("cache-disabled") == "true" else "gradle")
     if has_own := step.given.get("gradle-version", "wrapper") != "wrapper":
-        _take_program(step, "gradle", "gradle-version", "gradle:{}")
+        _take_program(step, "gradle", "gradle-version")
     step.source("gradle-version")
     return filled(step, f"{'gradle' if has_own else './gradlew'} <arguments>") if "arguments" in step.given else ""
 
@@ -455,11 +494,9 @@ ACTIONS: Final[Mapping[str, ActionConverter]] = {
     "ruby/setup-ruby": _ruby,
     "shivammathur/setup-php": _php,
     "erlef/setup-beam": _beam,
-    "oven-sh/setup-bun": lambda step: _take_program(step, "bun", "bun-version", "oven/bun:{}"),
-    "denoland/setup-deno": lambda step: _take_program(
-        step, "deno", "deno-version", "denoland/deno:{}", only_exact=True
-    ),
-    "azure/setup-helm": lambda step: _take_program(step, "helm", "version", "alpine/helm:{}"),
+    "oven-sh/setup-bun": _bun,
+    "denoland/setup-deno": partial(_take_program, name="deno", key="deno-version"),
+    "azure/setup-helm": partial(_take_program, name="helm"),
     "dtolnay/rust-toolchain": _rust,
     "actions-rs/toolchain": _rust_of_actions_rs,
     "actions-rust-lang/setup-rust-toolchain": _rust_with_flags,

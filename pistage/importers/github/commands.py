@@ -9,6 +9,7 @@ from typing import Final
 from pistage.core.values.nodes import shortened
 from pistage.importers.conversion import NotConvertedError
 from pistage.importers.github.drafts import ActionConverter, ActionStep
+from pistage.importers.github.manifests import CHROME
 
 #: A placeholder for an input: `<name>`, `<name:default>`, `<name?text>` for text that precedes a given value, or
 #: `<name!text>` for text that is written if the input is true.
@@ -76,7 +77,7 @@ _COMMANDS: Final = {
         "cargo install --locked cargo-deny\ncargo deny <arguments:--all-features> <command:check>",
         "log-level",
     ),
-    "browser-actions/setup-chrome": ("google-chrome --version", "install-dependencies"),
+    "browser-actions/setup-chrome": (f"{CHROME}\ngoogle-chrome --version", "install-dependencies"),
     "helm/kind-action": (
         "kind create cluster --name <cluster_name:chart-testing> --wait <wait:60s><config? --config >"
         "<node_image? --image >",
@@ -107,6 +108,8 @@ _COMMANDS: Final = {
         "github-token",
     ),
 }
+#: The tools that provide the programs which these commands start with.
+_TOOLS: Final = {"cargo": ["rust"], "GOTOOLCHAIN=auto go": ["go"], "kind": ["kubernetes-kind", "kubectl"]}
 
 
 def filled(step: ActionStep, script: str) -> str:
@@ -132,6 +135,7 @@ def _command(script: str, ignored: str) -> ActionConverter:
     def convert(step: ActionStep) -> str:
         step.ignore(ignored)
         step.say("it became commands, which use the program's newest version unless an input names one")
+        step.need(*(tool for start, tools in _TOOLS.items() if script.startswith(start) for tool in tools))
         return filled(step, script)
 
     return convert
@@ -139,6 +143,7 @@ def _command(script: str, ignored: str) -> ActionConverter:
 
 def _cargo(step: ActionStep) -> str:
     program = "cargo install --locked cross\ncross" if step.text("use-cross") == "true" else "cargo"
+    step.need("rust")
     return filled(step, f"{program}<toolchain? +> <command> <args:>")
 
 

@@ -15,6 +15,8 @@ from pistage.importers.github.image_tags import metadata_script
 from pistage.value import replace
 
 LOGIN: Final = 'printf %s "$REGISTRY_PASSWORD" | docker login --password-stdin'
+_CONTEXT: Final = "_context"  # a copy of the workspace without .git, which the context of a commit lacks
+_COPY: Final = f"cp -a . /tmp/{_CONTEXT}; mv /tmp/{_CONTEXT} .\nfind {_CONTEXT} -name .git -prune -exec rm -rf '{{}}' +"
 _DIGEST: Final = running_variable("BUILD_DIGEST")
 _DESCRIPTION: Final = """\
 hub() {{ curl -fsS -H 'Content-Type: application/json' --data-binary @- "https://hub.docker.com/v2/$@"; }}
@@ -38,6 +40,15 @@ def add_engine(job: JobDraft, reason: str, at: SourcePosition) -> None:
         job.conversion.change(at, said)
     else:
         steps[:] = [one for one in steps if LOGIN not in one.get("run", "")]
+
+
+def remove_contexts(steps: list[Draft]) -> None:
+    """Remove the copy that a build has used as its context, if any step follows."""
+    for number in reversed(range(1, len(steps))):
+        if _COPY in steps[number - 1].get("run", "") and number + 1 < len(steps):
+            steps.insert(
+                number + 1, {"name": "Remove the build context", "when": "always", "run": f"rm -rf {_CONTEXT}"}
+            )
 
 
 def _setup(step: ActionStep) -> None:
@@ -113,7 +124,11 @@ def _context(step: ActionStep) -> tuple[str, str]:
     step.job.has_checkout, step.job.task["checkout"] = True, step.job.task.get("checkout", {"submodules": True})
     if step.job.contexts.has_own_script:
         step.say("the context is the workspace with the changes of earlier steps, and not the commit")
-    return of_git[1] or "", dockerfile and posixpath.join(of_git[1] or "", dockerfile)
+    context = of_git[1] or ""
+    if "BUILDKIT_CONTEXT_KEEP_GIT_DIR" not in step.given.get("build-args", ""):
+        step.prepare(_COPY)
+        context = posixpath.join(_CONTEXT, context).rstrip("/")
+    return context, dockerfile and posixpath.join(context, dockerfile)
 
 
 def _bake(step: ActionStep) -> str:
@@ -139,6 +154,7 @@ def _description(step: ActionStep) -> str:
     if "github.event.repository.description" in step.given.get("short-description", ""):
         step.ignore("short-description", "the repository's description is unknown here, so Docker Hub keeps its own")
     exports = step.exports(names)
+    step.need("jq")
     readme = step.word(step.source("readme-filepath") or "README.md")
     repository = step.word(step.source("repository") or "${{ github.repository }}")
     step.scope.step["shell"] = "bash"

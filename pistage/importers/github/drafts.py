@@ -44,7 +44,11 @@ class JobDraft(Mutable):
     language: str = ""  # `container` if the job has one, and `images` then has its image for each matrix job
     images: dict[int, str] = field(default_factory=dict)
     toolchains: dict[str, dict[int, str]] = field(default_factory=dict)  # the images that `setup-*` actions chose
+    tools: dict[str, dict[int, str]] = field(default_factory=dict)  # the version of each tool, by matrix job
+    set_up: set[str] = field(default_factory=set)  # the languages and programs that actions have set up
+    runs_programs: bool = False  # a script may need more than the image has
     caches: list[Draft] = field(default_factory=list)  # the caches to restore before the next script
+    restored: dict[str, Draft] = field(default_factory=dict)  # the caches of `actions/cache/restore`, by `path`
     scripts: list[str] = field(default_factory=list)  # the scripts converted so far
     later: tuple[Node, ...] = ()  # the steps after the current one
     logins: list[ActionStep] = field(default_factory=list)  # the registry logins so far
@@ -161,6 +165,11 @@ class ActionStep(Frozen):
         """Pass inputs to the script in the variables that they map to. Return the commands that must precede it."""
         assignments = (self.scope.set_variable(name, self.source(key)) for key, name in variables.items())
         return "".join(f"export {one}\n" for one in assignments if one)
+
+    def need(self, *tools: str) -> None:
+        """Add the tools that the action's commands call, unless a set-up action chooses their versions."""
+        for name in (one for one in tools if one not in self.job.toolchains):
+            self.job.tools.setdefault(name, dict.fromkeys(self.job.scope.jobs, "*"))
 
     def say(self, message: str) -> None:
         self.job.conversion.change(self.at, f"{self.name}: {message}")

@@ -23,7 +23,7 @@ from pistage.importers.conversion import (
     escaped,
     has_command,
 )
-from pistage.importers.github.actions import ACTIONS, DROPPED, inputs_of, script_for
+from pistage.importers.github.actions import ACTIONS, DROPPED, SELF_CONTAINED, inputs_of, script_for
 from pistage.importers.github.caches import with_caches
 from pistage.importers.github.contexts import converted_script
 from pistage.importers.github.drafts import ActionStep, JobDraft
@@ -181,6 +181,7 @@ def _converted(job: JobDraft, node: MapNode, jobs: Sequence[int]) -> list[Draft]
     step["run"] = escaped("".join(f"{line}\n" for line in (*first, *lines)) + script)
     _set_options(node, scope, state, when)
     _note_script(job, script, is_own=action is None)
+    job.runs_programs |= action is None or action.name not in SELF_CONTAINED
     return with_caches(job, step)
 
 
@@ -274,6 +275,8 @@ def _own_script(job: JobDraft, node: MapNode, scope: ExpressionScope, env: dict[
         scope.step["shell"] = re.sub(r"^(\S+) \{0\}$", r"\1 +e", shell).removesuffix(" {0}")
     if not re.search("%(?:0A|0D|25)", source):  # only the old command decodes these escapes
         source = re.sub(r"""\becho (["']?)::set-output name=([\w-]+)::""", r'echo >>"$GITHUB_OUTPUT" \1\2=', source)
+    # A runner has the system libraries of the browsers.
+    source = re.sub(r"\bplaywright install(?![\w-]|.*--with-deps)", r"\g<0> --with-deps", source)
     script = converted_script(source, scope)
     _check(script, {*env, *job.contexts.env})
     # In Pistage, a value written to $GITHUB_ENV overrides only the `env` of the step that wrote it, so the job's `env`

@@ -1,70 +1,52 @@
-"""Gives a converted GitHub job what its runner had: several toolchains, other programs, and a Docker engine.
+"""Gives a converted GitHub job a substitute for its runner: an image, fixed packages, `tools` and a Docker engine.
 
-A task runs in the official image of one language. Each further toolchain is copied from its own official image: a step
-in that image packs it into the workspace, and the first step in the main image unpacks it at the same paths.
+Only the runner's label, set-up actions and the repository's manifests choose the image and the tools. Scripts do not,
+except that one which calls `rustup` or `docker` gets it.
 """
 
 from __future__ import annotations
 
+import posixpath
 import re
 from typing import Final
 
 from pistage.core.values.nodes import MapNode, SourcePosition
-from pistage.importers.conversion import Draft, escaped
+from pistage.importers.conversion import Draft, escaped, has_command
 from pistage.importers.github.artifacts import DOWNLOADS
-from pistage.importers.github.docker import LOGIN, add_engine
+from pistage.importers.github.docker import LOGIN, add_engine, remove_contexts
 from pistage.importers.github.drafts import JobDraft
-from pistage.importers.github.images import LANGUAGES, languages_in, preparation_for
-from pistage.importers.github.programs import engine_user, programs_in, with_called_files
-from pistage.value import Frozen
+from pistage.importers.github.manifests import engine_reason, has_file, report_browsers, rust_channel
+from pistage.importers.writer import Anchored
 
-
-class _Toolchain(Frozen, kw_only=False):
-    """The files of a toolchain in its image, and the `PATH` entries and variables that the image sets for it."""
-
-    files: str
-    path: str = ""
-    variables: str = ""
-    before: str = ""  # commands that create the files
-
-
-#: The toolchains that are statically linked, or need only an old glibc.
-_COPIED: Final = {
-    # The image's own Python needs that image's libraries, whereas the builds that uv installs are self-contained.
-    "python": _Toolchain(
-        "opt/python",
-        "/opt/python/venv/bin",
-        before="pip install uv\nexport UV_PYTHON_INSTALL_DIR=/opt/python\n"
-        'uv venv --seed --managed-python --python "${PYTHON_VERSION%.*}" /opt/python/venv\n',
-    ),
-    "rust": _Toolchain(
-        "usr/local/cargo usr/local/rustup",
-        "/usr/local/cargo/bin",
-        "CARGO_HOME=/usr/local/cargo RUSTUP_HOME=/usr/local/rustup",
-    ),
-    "go": _Toolchain("usr/local/go", "/go/bin:/usr/local/go/bin", "GOPATH=/go"),
-    "node": _Toolchain("usr/local/bin usr/local/include usr/local/lib/node_modules opt"),
-    "java": _Toolchain(
-        "opt/java usr/share/maven", "/opt/java/openjdk/bin:/usr/share/maven/bin", "JAVA_HOME=/opt/java/openjdk"
-    ),
-    "gradle": _Toolchain("opt/gradle", "/opt/gradle/bin"),
-    "bun": _Toolchain("usr/local/bin/bun usr/local/bin/bunx", "$HOME/.bun/bin"),
-    "deno": _Toolchain("usr/bin/deno", "$HOME/.deno/bin"),
-    "helm": _Toolchain("usr/bin/helm"),
-    "goreleaser": _Toolchain("usr/bin/goreleaser"),
-    "trivy": _Toolchain("usr/local/bin/trivy"),
-    "hadolint": _Toolchain("bin/hadolint"),
+SET_UP_NAME: Final = "Install the runner's programs"
+#: Debian and Ubuntu have these packages under the same names, except that Debian 11 lacks pipx.
+_SET_UP: Final = """\
+[[ $PATH = */pistage/tools-* ]] || exit 0  # without a container, use the programs of the machine
+apt-get update -qq
+apt-get install -qq --no-install-recommends bc bind9-dnsutils brotli cmake default-mysql-client \\
+  g++ git git-lfs iproute2 iputils-ping jq locales lsb-release lsof make net-tools netcat-openbsd \\
+  ninja-build openssh-client postgresql-client rsync shellcheck sqlite3 time tree unzip wget \\
+  yamllint zip zstd $(apt-cache pkgnames pipx) >/dev/null
+localedef -i en_US -f UTF-8 en_US.UTF-8
+npm install --global --silent --prefix /usr/local yarn@1
+printf '%s\\n' ~/go/bin ~/.cargo/bin ~/.local/bin >>"$GITHUB_PATH"
+"""
+#: With upper bounds, the resolver can pair these with an old toolchain that a set-up action asks for.
+_DEFAULT_TOOLS: Final = {"node": "<23", "python": "<3.13", "gh": "*", "go-yq": "*"}
+#: Programs of a runner that a task may lack, by the tool or the Debian package that has them.
+_IN_TOOLS: Final = {"mvn": "maven", "cargo": "rust", "aws": "awscli", "az": "azure-cli", "kind": "kubernetes-kind"} | {
+    name: name for name in ("go", "java", "gradle", "ant", "helm", "kubectl", "kustomize", "skopeo", "parallel")
 }
-#: The images of the other programs of a runner that can be copied.
-_OF_RUNNER: Final = {"gradle": "gradle:8", "helm": "alpine/helm:3"}
-#: Programs of a runner that the import cannot install.
-_MISSING: Final = frozenset(
-    re.findall(
-        r"\S+",
-        "ansible ansible-playbook aws az bazel brew buildah cabal chromedriver conda gcloud geckodriver ghc"
-        " julia kotlinc kustomize minikube packer podman pulumi pwsh sam sbt swift vcpkg",
-    )
+_IN_PACKAGES: Final = {"xvfb-run": "xvfb xauth", "7z": "p7zip-full"} | {
+    name: name for name in ("clang", "clang-format", "clang-tidy", "pigz", "sshpass", "ansible", "podman", "buildah")
+}
+_ELSEWHERE: Final = re.findall(
+    r"\S+",
+    "add-apt-repository ansible-playbook apt-key bazel brew bundle cabal chromedriver composer conda dotnet firefox"
+    " gcloud geckodriver gem ghc google-chrome julia kotlinc minikube packer php pulumi pwsh rake ruby sam sbt swift"
+    " vcpkg",
 )
+_IN_IMAGES: Final = {"php": "php composer", "ruby": "ruby gem bundle rake", "dotnet": "dotnet", "rust": "cargo"}
 _PHP_EXTENSIONS: Final = """\
 curl -fsSLo /usr/local/bin/install-php-extensions \\
   https://github.com/mlocati/docker-php-extension-installer/releases/latest/download/install-php-extensions
@@ -76,103 +58,139 @@ _IN_PHP_IMAGE: Final = re.compile(
     "ctype|curl|date|dom|fileinfo|filter|hash|iconv|json|libxml|mbstring|mysqlnd|openssl|pcre|pdo|pdo_sqlite|phar|posix"
     "|random|readline|reflection|session|simplexml|sodium|spl|sqlite3?|tokenizer|xml|xmlreader|xmlwriter|zlib"
 )
+#: Matches a script that only rustup can serve.
+USES_RUSTUP: Final = re.compile(r"(?m)^[^#\n]*?(?:(?<![\w.-])rustup |\bcargo \+)")
 
 
 def php_extensions(names: list[str]) -> str:
     """Return the arguments for `install-php-extensions` that add `names` to those of the official image."""
     both = {"mysql": "mysqli pdo_mysql", "pgsql": "pgsql pdo_pgsql"}  # Ubuntu has one package for each pair
-    plain = (re.sub(r"^(?:php|ext)-", "", one.lower()).replace("pdo-", "pdo_") for one in names)
+    plain = (re.sub(r"^(?:php-|ext-)?(?:zend-)?", "", one.lower()).replace("pdo-", "pdo_") for one in names)
     return " ".join(dict.fromkeys(both.get(one, one) for one in plain if not _IN_PHP_IMAGE.fullmatch(one)))
 
 
 def finish_task(job: JobDraft, runners: list[str], node: MapNode) -> None:
-    """Choose the task's image, and add the steps that install what its scripts expect of a runner.
+    """Set the task's image and tools, and add the steps that install the other programs of a runner.
 
     `runners` has the image that resembles the runner of each matrix job.
     """
     task, at = job.task, node.keys.get("runs-on", node)
-    workdirs = [one.get("workdir") or "" for one in task["steps"]]
-    workdirs += re.findall(r"""\bcd "?([\w./-]+)""", "\n".join(job.scripts))
+    scripts = "\n".join(job.scripts).replace(LOGIN, "echo")
+    workdirs = [one.get("workdir") or "" for one in task["steps"]] + re.findall(r"""\bcd "?([\w./-]+)""", scripts)
     directories = list(dict.fromkeys(["", *workdirs]))[:10]
-    scripts = with_called_files("\n".join(job.scripts).replace(LOGIN, "echo"), directories, job.conversion)
-    programs, is_container = programs_in(scripts), job.language == "container"
-    used = {*job.toolchains, *languages_in(scripts)}
-    languages = [one for one in LANGUAGES if one in used]
-    tested = languages or (list(LANGUAGES) if job.contexts.has_own_script else [])
-    clients = programs & {"cosign", "crane", "oras", "skopeo"} if job.logins else set()
-    reason = f"{min(clients)} reads Docker's login" if clients else ""
-    add_engine(job, reason or engine_user(programs, tested, directories, job.conversion), at)
-    if not is_container:
-        defaults = {one: LANGUAGES[one][0] for one in languages} | {
-            one: image for one, image in _OF_RUNNER.items() if one in programs
-        }
-        for name, image in defaults.items():
-            job.toolchains[name] = dict.fromkeys(job.scope.jobs, image) | job.toolchains.get(name, {})
-        job.images = job.toolchains.pop(languages[0]) if languages else dict(enumerate(runners))
-    copies, lines = _copies(job, at)
-    if any(one.startswith(f"{DOWNLOADS}/") for one in task.get("files", ())):
-        lines.append(f'[ ! -d {DOWNLOADS} ] || mv {DOWNLOADS} "$RUNNER_TEMP"')
-    if not is_container and job.scripts:
-        lines += _installations(job, scripts, next(iter(languages), ""), at)
-    first: list[Draft] = [{"name": "Install what the runner had", "run": escaped("\n".join(lines))}] if lines else []
+    add_engine(job, engine_reason(job, scripts, directories), at)
+    is_runner = job.runs_programs and job.language != "container" and not job.conversion.image
+    first: list[Draft] = [{"name": SET_UP_NAME, "run": _SET_UP}] if is_runner else []
+    if is_runner:
+        _add_defaults(job, scripts, directories)
+        _report_missing(job, scripts, at)
+        report_browsers(job, directories, at)
+    _choose_image(job, runners, at)
+    remove_contexts(task["steps"])
+    lines = _preparation(job, at)
+    first += [{"name": "Prepare the task", "run": escaped("\n".join(lines))}] if lines else []
     image = job.scope.rows.template(job.images)
-    task["steps"][:0] = [*copies, *first]
+    task["steps"][:0] = first
     if not task["steps"] or not all(one.keys() & {"build", "dep"} for one in task["steps"]):
-        (first[0] if copies else task)["image"] = image
-    if (copies or any("dep" in one for one in task["steps"])) and not job.has_checkout:
+        task["image"] = image
+        task["tools"] = {name: _version(job, versions) for name, versions in job.tools.items()}
+    if any("dep" in one for one in task["steps"]) and not job.has_checkout:
         task["workspace"] = "shared"
     _leave_actions(job, image, at)
 
 
-def _copies(job: JobDraft, at: SourcePosition) -> tuple[list[Draft], list[str]]:
-    """Return the steps that pack the further toolchains, and the commands that unpack them."""
-    steps: list[Draft] = []
+def share_tools(draft: Draft) -> None:
+    """State the script that installs the runner's programs once, as a YAML anchor."""
+    steps = [step for task in draft.get("tasks", {}).values() for step in task.get("steps", ())]
+    for step in (one for one in steps if one.get("run") == _SET_UP):
+        draft["x-runner"] = step["run"] = Anchored("runner", _SET_UP)
+
+
+def _add_defaults(job: JobDraft, scripts: str, directories: list[str]) -> None:
+    """Add the tools that every job gets, and a runner's toolchain for each manifest of the repository."""
+
+    def has(*names: str) -> bool:
+        paths = [posixpath.join(directory, name) for directory in directories for name in names]
+        return job.has_checkout and has_file(job, paths)
+
+    if has("composer.json") and not (job.toolchains or job.tools):
+        job.toolchains["php"] = dict.fromkeys(job.scope.jobs, "php:8.3")
+    defaults = _DEFAULT_TOOLS | ({} if "python" in job.tools else {"pyyaml": "*"})
+    if has("go.mod", "go.work") and "go" not in job.tools:
+        defaults["go"] = "*"
+        job.task.setdefault("env", {}).setdefault("GOTOOLCHAIN", "auto")
+    if has("pom.xml", "build.gradle", "build.gradle.kts"):
+        defaults |= {"java": "17", "maven": "3"} | ({} if has("gradlew", "pom.xml") else {"gradle": "*"})
+    channel = rust_channel(job, "*") if has("Cargo.toml") else None
+    if USES_RUSTUP.search(scripts) or (channel == "" and not job.toolchains):
+        job.tools.pop("rust", None)
+        job.toolchains.setdefault("rust", dict.fromkeys(job.scope.jobs, "rust:1"))
+    elif channel and "rust" not in job.toolchains:
+        defaults["rust"] = channel
+    for name, version in defaults.items():
+        job.tools[name] = dict.fromkeys(job.scope.jobs, version) | job.tools.get(name, {})
+
+
+def _version(job: JobDraft, versions: dict[int, str]) -> str:
+    """Return a tool's version. A matrix job that skips the set-up action gets that of another job."""
+    return job.scope.rows.template(dict.fromkeys(job.scope.jobs, next(iter(versions.values()))) | versions)
+
+
+def _choose_image(job: JobDraft, runners: list[str], at: SourcePosition) -> None:
+    languages = list(job.toolchains)
+    if job.language != "container":
+        # Lines that only prepare a build need a shell and no more.
+        is_bare = not job.runs_programs and any("build" in one for one in job.task["steps"])
+        is_bare &= all(one.get("name") == "Prepare the next step" for one in job.task["steps"] if "run" in one)
+        job.images = {at: job.conversion.image or ("alpine:3" if is_bare else one) for at, one in enumerate(runners)}
+        if languages:
+            job.language = languages.pop(0)
+            job.images |= job.toolchains[job.language]
+    for name in languages:
+        message = f"{name} needs its official image, but this job has another: set an 'image' that has both"
+        job.conversion.todo(job.task, at, f"'runs-on': {message}")
+    if job.runs_programs and job.language != "container":
+        job.conversion.change(at, "'runs-on': steps run as root in an image, which has fewer programs than a runner")
+
+
+def _preparation(job: JobDraft, at: SourcePosition) -> list[str]:
+    """Return the commands that complete a language's official image, and that move downloads out of the workspace."""
     lines = []
-    for name, images in job.toolchains.items():
-        if name not in _COPIED or any(one.startswith("pypy") for one in images.values()):
-            said = f"{name} cannot be copied to the image of this job: set an 'image' that has both, or install it"
-            job.conversion.todo(job.task, at, f"'runs-on': {said}")
-            continue
-        one, archive = _COPIED[name], f".{name}.tar"
-        image = job.scope.rows.template(dict.fromkeys(job.scope.jobs, next(iter(images.values()))) | images)
-        run = f"{one.before}tar -cf {archive} -C / {one.files}"
-        steps.append({"name": f"Copy {name} from its image", "image": image, "run": run})
-        lines.append(f"tar -xf {archive} -C /; rm {archive}")
-        lines += [f'echo "{one.path}" >>"$GITHUB_PATH"; PATH={one.path}:$PATH'] if one.path else []
-        lines += [f"printf '%s\\n' {one.variables} >>\"$GITHUB_ENV\""] if one.variables else []
-    return steps, lines
-
-
-def _installations(job: JobDraft, scripts: str, language: str, at: SourcePosition) -> list[str]:
-    """Return the commands that install other programs of the runner, and report those that stay missing."""
-    values = repr([job.contexts.legs, job.contexts.env, job.task["steps"]])
-    lines = preparation_for(scripts, values, language).splitlines()
-    if language == "php":
+    if any(one.startswith(f"{DOWNLOADS}/") for one in job.task.get("files", ())):
+        lines.append(f'[ ! -d {DOWNLOADS} ] || mv {DOWNLOADS} "$RUNNER_TEMP"')
+    if job.language == "rust":
+        lines.append("rustup set profile default; rustup component add clippy rustfmt")
+    if job.language == "php":
         locked = re.findall(r'"require": \{[^}]*', job.conversion.read("composer.lock") or "")
         needs = "".join([job.conversion.read("composer.json") or "", *locked])
         required = re.findall(r'"ext-([\w-]+)"\s*:\s*"[*^~>\d]', needs)
-        databases = [
-            one
-            for one, pattern in (("mysql", "mysql|mariadb"), ("pgsql", "postgres"))
-            if re.search(pattern, repr(job.task.get("services")))
-        ]
+        services = repr(job.task.get("services"))
+        databases = [one for one, of in (("mysql", "mysql|mariadb"), ("pgsql", "postgres")) if re.search(of, services)]
         lines.append(_PHP_EXTENSIONS.format(php_extensions(["zip", *required, *databases])))
-        said = "PHP has only the extensions of its image, and those that Composer's files or the workflow name"
-        job.conversion.change(at, f"'runs-on': {said}")
-    if language == "java" and "mvnw" in scripts:  # the image's value makes the Maven wrapper fail
-        lines.append('echo MAVEN_CONFIG= >>"$GITHUB_ENV"')
-    installs = "\n".join(re.findall(r"(?m)^.*\b(?:install|curl|wget)\b.*", scripts))
-    used = programs_in(scripts)
-    missing = [one for one in sorted(used & _MISSING) if not re.search(rf"\b{one.partition('-')[0]}", installs)]
-    if language not in {"", "java"}:  # the other images are based on Debian
-        missing += sorted(used & {"add-apt-repository", "apt-key"})
-    if missing:
-        said = f"the runner had {', '.join(missing)}, and the image does not: add a step that installs it"
-        job.conversion.todo(job.task, at, f"'runs-on': {said}")
-    job.conversion.change(at, "'runs-on': steps run as root in a Linux image, which has fewer programs than a runner")
-    if "google-chrome" in scripts:
-        job.conversion.change(at, "'runs-on': as root, Chrome starts only with the option --no-sandbox")
+        message = "PHP has only the extensions of its image, and those that Composer's files or the workflow name"
+        job.conversion.change(at, f"'runs-on': {message}")
     return lines
+
+
+def _report_missing(job: JobDraft, scripts: str, at: SourcePosition) -> None:
+    """Leave a `todo` for each command that a runner has and the task lacks, unless a script installs or defines it."""
+    job.conversion.spend(len(scripts) // 10)
+    own = "\n".join(re.findall(r"(?m)^.*\b(?:install|curl|wget|function)\b.*|^.*\(\) *\{", scripts))
+    own = re.sub(
+        r"(?m)^\s*(?:go|cargo|mvn|gem|bundle|composer|helm|dotnet|brew|conda) .*", "", own
+    )  # these use the program
+    present = [name for language in job.toolchains for name in _IN_IMAGES.get(language, "").split()]
+    remedies = {
+        **{name: f"add `{tool}: '*'` to 'tools'" for name, tool in _IN_TOOLS.items() if tool not in job.tools},
+        **{name: f"add the step `apt-get install {package}`" for name, package in _IN_PACKAGES.items()},
+        **dict.fromkeys(_ELSEWHERE, "add a step that installs it"),
+    }
+    words = set(re.findall(r"[\w-]+", scripts))
+    for name in sorted(remedies.keys() & words - set(present)):
+        if has_command(scripts, name) and not re.search(rf"(?:\b|lib){name.partition('-')[0]}", own):
+            job.conversion.todo(
+                job.task, at, f"'runs-on': the runner had {name}, and this task does not: {remedies[name]}"
+            )
 
 
 def _leave_actions(job: JobDraft, image: str, at: SourcePosition) -> None:
@@ -181,9 +199,7 @@ def _leave_actions(job: JobDraft, image: str, at: SourcePosition) -> None:
     for step in job.task["steps"]:
         if is_after_action and "run" in step:
             step["image"] = image
-            job.conversion.change(at, "the steps after a release run in a new container, with only the workspace")
+            job.conversion.change(
+                at, "the steps after a release run in a new container, with only the workspace and tools"
+            )
         is_after_action = "dep" in step or (is_after_action and "run" not in step)
-
-
-def share_tools(draft: Draft) -> None:
-    """State the default tools once."""

@@ -8,8 +8,10 @@ from pistage.core.definition.planner.runtime_expressions import resolve_task
 from pistage.core.plans.env_vars import matrix_variable_of
 from pistage.core.plans.plan import Step
 from pistage.core.plans.resolved_tasks import texts_of, with_runtime_values
+from pistage.core.plans.variants import task_of_job
 from pistage.core.values.parameters import loads
 from pistage.importers.crontab import CronMachine
+from pistage.importers.github.toolchains import SET_UP_NAME
 from pistage.importers.importing import ImportedFile, import_foreign_file
 from pistage.value import replace
 from tests.support.core.definition.commits import a_commit, plan_at
@@ -31,7 +33,10 @@ def workflow(steps: str = "{run: x}", job: str = "", top: str = "on: [push, pull
 
 
 def what_runs(text: str, files: Mapping[str, str] | None = None, **facts: Any) -> dict[str, list[Step]]:
-    """Return the steps that are not skipped, by task or matrix job. Each step's `context` is its image."""
+    """Return the steps that are not skipped, by task or matrix job. Each step's `context` is its image.
+
+    The step that installs the runner's programs is left out.
+    """
     pipeline = converted(text, files).text
     assert lint_pipeline(pipeline, actions=None).errors == (), pipeline
     parameters = facts.pop("parameters", None)
@@ -39,11 +44,10 @@ def what_runs(text: str, files: Mapping[str, str] | None = None, **facts: Any) -
     for task in plan_at(a_commit(pipeline, **facts), parameters=parameters).tasks:
         if task.skip_reason is not None or (made := resolve_task(task, ())).skip_reason is not None:
             continue
-        for name, matrix, own in [(f":{one.label}", one.matrix, one.task) for one in made.legs or ()] or [
-            ("", "{}", made)
-        ]:
-            leg = with_runtime_values(task, own.values)
+        legs = [(f":{one.label}", one.matrix, one.task, one.variant) for one in made.legs or ()]
+        for name, matrix, own, variant in legs or [("", "{}", made, None)]:
+            leg = with_runtime_values(task_of_job(task, variant), own.values)
             env = {matrix_variable_of(key): value for key, value in texts_of(loads(matrix)).items()}
-            steps = (step for step in leg.steps() if step.skip_reason is None)
+            steps = (step for step in leg.steps() if step.skip_reason is None and step.name != SET_UP_NAME)
             found[task.name + name] = [replace(s, env={**s.env, **env}, context=leg.context_of(s).image) for s in steps]
     return found

@@ -32,13 +32,10 @@ Call = Callable[..., tuple[int, str]]
 #: The official images that the generated files must name, with the local test image that replaces each.
 IMAGES = {
     "python:3.13": "python",
-    "python:3.11": "python",
     "node:22": "node",
-    "node:18": "node",
     "golang:1": "go",
-    "golang:1.19": "go",
     "gcc:14": "gcc",
-    "buildpack-deps:noble": "debian",
+    "buildpack-deps:noble": "buildpack",
     "postgres:15": "postgres",
 }
 
@@ -136,8 +133,14 @@ def run_red_and_green(project: Project, call: Call, runtime: str) -> None:
         assert code == 0 and (re.search(f"tests +{tests}", shown) or not project.has_report), shown
 
 
+@pytest.mark.micromamba
+@pytest.mark.parametrize("runtime", ["docker"], indirect=True)
 @pytest.mark.parametrize("name", PROJECTS)
-def test_an_imported_workflow_passes_until_the_code_is_broken(name: str, runtime: str, call: Call) -> None:
+def test_an_imported_workflow_passes_until_the_code_is_broken(
+    name: str, runtime: str, call: Call, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    require_engine("pistage-real-buildpack:1")  # it has no toolchain, so each must come from the imported file
+    put_micromamba_on_path(monkeypatch)
     write_pipeline("import", PROJECTS[name], call)
     for is_broken in (False, True):
         run(PROJECTS[name], call, runtime, is_broken=is_broken)

@@ -8,6 +8,7 @@ from pistage.core.definition import lint_pipeline
 from pistage.core.plans.builds import BuildValue
 from pistage.core.plans.plan import Step, Task
 from pistage.importers.github.commands import COMMAND_ACTIONS
+from pistage.importers.github.toolchains import SET_UP_NAME
 from tests.support.core.definition.commits import a_commit, of_pull_request, plan_at
 from tests.support.importers.imports import converted, said, what_runs, workflow
 from tests.support.paths import ROOT
@@ -22,6 +23,10 @@ def task_of(steps: str, files: dict[str, str] | None = None, job: str = "", **fa
     assert said(text, files=files) == ""
     (task,) = plan_at(a_commit(converted(text, files).text, **facts)).tasks
     return task
+
+
+def own_steps(task: Task) -> list[Step]:
+    return [step for step in task.steps() if step.name != SET_UP_NAME]
 
 
 def build(inputs: str, more: str = "") -> str:
@@ -50,16 +55,26 @@ def test_docker_actions_become_one_build_step_without_an_engine_for_scripts() ->
 
 def test_push_input_is_a_boolean_and_not_any_text() -> None:
     inputs = """tags: a, push: "${{ github.ref_type == 'tag' && 'true' || 'false' }}" """
-    (step,) = task_of(build(inputs)).steps()
+    _, step = task_of(build(inputs)).steps()
     assert step.build is not None and step.build.push.text == "false"
 
 
-def test_build_without_a_context_checks_out_the_commit() -> None:
-    assert task_of(build("tags: a")).checkout is not None
+def test_build_without_a_context_gets_the_commit_without_git_and_needs_no_runner() -> None:
+    task = task_of(build("tags: a, file: web/Prod"))
+    copy, step = task.steps()
+    assert task.checkout is not None and not task.has_tools and task.context_of(copy).image == "alpine:3"
+    assert "find _context -name .git" in copy.script
+    assert (step.build.context.text, step.build.dockerfile.text) == ("_context", "_context/web/Prod")
+    assert len(list(task_of(build("tags: a, build-args: BUILDKIT_CONTEXT_KEEP_GIT_DIR=1")).steps())) == 1
+
+
+def test_copy_of_a_build_context_is_gone_before_the_next_step() -> None:
+    steps = own_steps(task_of(f"{build('tags: a')}, {build('tags: b, context: .')}, {build('tags: c')}"))
+    assert [one.script == "rm -rf _context" for one in steps] == [False, False, True, False, False, False]
 
 
 def test_value_from_an_earlier_step_reaches_the_build_through_a_variable() -> None:
-    _, preparation, step = task_of("{id: v, run: x}, " + build("tags: 'a:${{ steps.v.outputs.v }}'")).steps()
+    _, preparation, step = own_steps(task_of("{id: v, run: x}, " + build("tags: 'a:${{ steps.v.outputs.v }}'")))
     assert '"a:${STEPS_V_V-}" >"$PISTAGE_ENV/BUILD_TAG_1"' in (preparation.script or "")
     assert step.build is not None and step.build.tags == (BuildValue(variable="BUILD_TAG_1"),)
 
@@ -88,42 +103,23 @@ def test_login_before_a_script_uses_the_engine_even_if_the_script_hides_docker()
         ("retry 3 /usr/bin/docker-compose up", {}, True),
         ("echo $(docker ps)", {}, True),
         ("ENGINE=docker; $ENGINE ps", {}, True),
-        ("make test", {"Makefile": "test: up\n\tx\nup:\n\t@docker compose up\n"}, True),
-        ("make lint", {"Makefile": "lint:\n\tx\nup:\n\t@docker compose up\n"}, False),
-        ("make -C e2e", {"e2e/Makefile": "COMPOSE ?= docker compose\nup:\n\t$(COMPOSE) up\n"}, True),
-        ("just test", {"justfile": "test *args: up\n    x\nup:\n    docker compose up\n"}, True),
-        ("task a", {"Taskfile.yml": "tasks:\n  a:\n    deps: [b]\n  b:\n    cmds:\n      - docker ps\n"}, True),
-        ("task a", {"Taskfile.yml": "tasks:\n  a:\n    cmds: [x]\n  b:\n    cmds:\n      - docker ps\n"}, False),
-        ("bash ci/test.sh", {"ci/test.sh": "docker run a"}, True),
-        ("npm run e2e", {"package.json": '{"scripts": {"a": "${b}", "e2e": "docker compose up"}}'}, True),
+        ("make test", {"Makefile": "test:\n\tdocker compose up\n"}, False),
         ("mvn verify", {"pom.xml": "<module>db</module>", "db/pom.xml": "org.testcontainers"}, True),
         ("./gradlew test", {"settings.gradle": "include 'a', ':b:c'", "b/c/build.gradle": "testcontainers"}, True),
         ("cd api && go test", {"api/go.mod": "github.com/testcontainers/testcontainers-go v1"}, True),
         ("pytest", {"pyproject.toml": "testcontainers"}, True),
         ("go test", {"go.mod": "github.com/testcontainers/testcontainers-go v1 // indirect"}, False),
-        ("npm test", {"go.mod": "github.com/testcontainers/testcontainers-go v1"}, False),
         ("cd docker; echo docker is fine # docker ps", {}, False),
     ],
 )
 def test_job_that_uses_docker_gets_an_engine(script: str, files: dict[str, str], expected: bool) -> None:
-    assert task_of(f"{{run: '{script}'}}", files).has_docker is expected
+    assert task_of(f"{CHECKOUT}, {{run: '{script}'}}", {"pom.xml": "", "go.mod": ""} | files).has_docker is expected
 
 
-@pytest.mark.parametrize(
-    ("steps", "images"),
-    [
-        ("{uses: actions/setup-node@v4, with: {node-version: 22}}, {run: go test}", ["node:22", "golang:1"]),
-        ("{run: composer install && npm ci}", ["node:lts", "php:8.3"]),
-        ("{run: bundle install && pip install a}", ["python:3", "ruby:3"]),
-        ("{uses: oven-sh/setup-bun@v2}, {run: timeout 5 cargo test}", ["oven/bun:latest", "rust:1"]),
-        ("{run: helm lint}", ["alpine/helm:3", "buildpack-deps:noble"]),
-        ("{uses: erlef/setup-beam@v1, with: {elixir-version: 1.18.x, otp-version: 27.3}}", ["elixir:1.18-otp-27"]),
-        ("{run: npm run bundle && kubectl get node && echo go}", ["node:lts"]),
-    ],
-)
-def test_further_toolchains_are_copied_to_the_main_image(steps: str, images: list[str]) -> None:
-    task = task_of(steps)
-    assert [one.image for one in task.contexts] == images and (task.shares_workspace or len(images) == 1)
+def test_only_the_dependencies_of_the_languages_that_are_set_up_need_an_engine() -> None:
+    files = {"go.mod": "github.com/testcontainers/testcontainers-go v1"}
+    found = [task_of(f"{{uses: actions/setup-{one}@v5}}, {{run: x}}", files).has_docker for one in ("node", "go")]
+    assert found == [False, True]
 
 
 def test_service_with_an_underscore_is_renamed_only_if_no_container_uses_its_name() -> None:
@@ -132,16 +128,9 @@ def test_service_with_an_underscore_is_renamed_only_if_no_container_uses_its_nam
     assert "not a host name" in said(text.replace("services", "container: i, services"))
 
 
-def test_runner_programs_are_installed() -> None:
-    text = scripts(what_runs(workflow("{run: 'if ! jq . a; then xargs zip b; fi; vendor/bin/phpunit'}"))["a"])
-    assert "install -y jq unzip zip git" in text and "install-php-extensions @composer" in text
-
-
 @pytest.mark.parametrize(
     ("steps", "command"),
     [
-        ("{run: yarn test}", "npm install --global yarn"),
-        ("{run: locale-gen de_DE.utf8}", "locales-all"),
         ("{uses: browser-actions/setup-chrome@v2}", "install -y /tmp/chrome.deb"),
         ("{uses: actions/checkout@v4, with: {repository: a/b}}", 'git init -q "."'),
         ("{uses: actions-rs/clippy-check@v1, with: {token: t, args: --all}}", "cargo clippy --all\n"),
@@ -169,12 +158,15 @@ def test_runner_programs_are_installed() -> None:
         ),
         ("{uses: crazy-max/ghaction-docker-meta@v5, with: {images: a, tags: 'type=raw,value=b,event=x'}}", 'add "b"'),
         ("{uses: crazy-max/ghaction-docker-buildx@v3, with: {qemu-version: latest}}, {run: make}", "make"),
-        ("{run: cargo clippy}", "rustup component add clippy"),
-        ("{run: go test && unzip a}", "install -y unzip"),
-        ("{run: apt-get install google-chrome-stable}", "install -y /tmp/chrome.deb"),
-        ("{run: composer install}", "@composer zip gd\n"),
+        (f"{CHECKOUT}, {{run: composer install}}", "@composer zip opcache gd\n"),
+        ("{run: npx playwright install chromium}", "playwright install --with-deps chromium"),
+        ("{uses: oven-sh/setup-bun@v2, with: {bun-version: 1.2.3}}", "npm install --global bun@1.2.3"),
+        ("{uses: aquasecurity/trivy-action@v1, with: {scan-type: fs, format: sarif, output: a}}", "trivy fs .\n"),
         ("{uses: ruby/setup-ruby@v1, with: {ruby-version: 3, bundler-cache: true}}", "BUNDLE_FROZEN=true"),
-        ("{uses: ramsey/composer-install@v3, with: {dependency-versions: lowest}}", "update --prefer-lowest"),
+        (
+            f"{CHECKOUT}, {{uses: ramsey/composer-install@v3, with: {{dependency-versions: lowest}}}}",
+            "update --prefer-lowest",
+        ),
         (
             "{id: r, uses: dtolnay/rust-toolchain@beta}, {run: 'cargo +${{ steps.r.outputs.name }} test'}",
             "cargo +beta test",
@@ -183,19 +175,14 @@ def test_runner_programs_are_installed() -> None:
 )
 def test_task_has_what_the_runner_or_the_action_provided(steps: str, command: str) -> None:
     lock = '{"packages": [{"require": {"ext-gd": "*"}, "require-dev": {"ext-amqp": "*"}}]}'
-    assert command in scripts(list(task_of(steps, {"composer.lock": lock}).steps())) + "\n"
-
-
-@pytest.mark.parametrize(("version", "expected"), [("v5", "auto"), ("v6", None)])
-def test_go_downloads_a_newer_toolchain_only_if_the_action_let_it(version: str, expected: str | None) -> None:
-    (step,) = task_of(f"{{uses: actions/setup-go@{version}}}, {{run: x}}").steps()
-    assert step.env.get("GOTOOLCHAIN") == expected
+    files = {"composer.lock": lock, "composer.json": '{"require": {"ext-zend-opcache": "*"}}'}
+    assert command in scripts(list(task_of(steps, files).steps())) + "\n"
 
 
 def test_problem_matcher_is_dropped_only_if_the_step_does_nothing_else() -> None:
     matcher = 'echo "::add-matcher::${{ runner.tool_cache }}/php.json"'
-    assert len(list(task_of(f"{{run: '{matcher}'}}, {{run: x}}").steps())) == 1
-    assert len(list(task_of(f"{{run: '{matcher}; x'}}, {{run: x}}").steps())) == 2
+    assert len(own_steps(task_of(f"{{run: '{matcher}'}}, {{run: x}}"))) == 1
+    assert len(own_steps(task_of(f"{{run: '{matcher}; x'}}, {{run: x}}"))) == 2
 
 
 def test_user_name_in_an_image_name_becomes_a_variable() -> None:
@@ -246,7 +233,17 @@ def test_each_cache_spans_the_task() -> None:
         ("go-a", True),
         ("pnpm", True),
     ]
-    assert {task.context_of(step).image for step in cached} == {"golang:1"}
+
+
+def test_cache_is_saved_at_the_step_of_its_save_action() -> None:
+    steps = """{id: c, uses: actions/cache/restore@v4, with: {path: sdk, key: k}},
+      {run: install, if: steps.c.outputs.cache-hit != 'true'},
+      {uses: actions/cache/save@v4, with: {path: other, key: o}},
+      {uses: actions/cache/save@v4, if: always(), with: {path: sdk, key: '${{ steps.c.outputs.cache-primary-key }}'}},
+      {run: spoil}"""
+    restore, install, save, _ = own_steps(task_of(steps))
+    assert (restore.cache.saving_step, restore.cache.spans_task, save.when) == (save.name, False, "always")
+    assert "STEPS_C_CACHE_HIT" in install.script
 
 
 def test_npm_cache_omits_the_logs_that_change_in_every_run() -> None:
@@ -328,8 +325,17 @@ def test_command_action_passes_lint_and_refuses_an_unknown_input(action: str) ->
         ("{uses: peaceiris/actions-gh-pages@v4, with: {personal_token: t, keep_files: true}}", "'keep_files' is not"),
         ("{run: x, env: {A B: c}}", "not a valid variable name"),
         ("{run: git push}", "no credentials"),
-        ("{run: php a && ruby b}", "ruby cannot be copied"),
-        ("{run: timeout 5 aws s3 ls}", "the runner had aws"),
+        ("{uses: ruby/setup-ruby@v1}, {uses: shivammathur/setup-php@v2}, {run: x}", "php needs its official image"),
+        ("{run: timeout 5 aws s3 ls}", "the runner had aws, and this task does not: add `awscli: '*'`"),
+        ("{run: bundle install}", "the runner had bundle"),
+        (
+            "{uses: actions/cache/restore@v4, with: {path: a, key: k}}, {id: b, run: x},"
+            " {uses: actions/cache/save@v4, if: always() && steps.b.outputs.ok, with: {path: a, key: k}}",
+            "only a script can test its condition",
+        ),
+        ("{run: cargo install a}", "the runner had cargo"),
+        ("{run: xvfb-run npm test}", "apt-get install xvfb"),
+        ("{run: google-chrome --version}", "the runner had google-chrome"),
         ("{run: sudo service mysql start}", "use 'services'"),
         ("{uses: shivammathur/setup-php@v2, with: {tools: novel}}", "installs novel"),
         ("{uses: actions/setup-go@v5}, {uses: actions/setup-go@v5, with: {go-version: 1.22}}", "another version"),

@@ -9,7 +9,6 @@ from random import Random
 import pytest
 
 from pistage.core.plans.git import GitEvent, PullRequest
-from pistage.importers.github.images import image_of
 from tests.support.core.definition.commits import a_commit, of_pull_request, of_tag, plan_at
 from tests.support.importers.imports import converted, said, what_runs, workflow
 
@@ -136,41 +135,13 @@ def test_matrix_include_extends_and_adds_jobs_as_on_github() -> None:
 def test_other_operating_systems_are_dropped_from_a_matrix() -> None:
     job = "runs-on: '${{ matrix.c.os }}', strategy: {matrix: {py-v: [3.10, pypy-3.11, 3.14t], c: [{os: ubuntu-22.04}, {os: macos-14}]}},"  # noqa: E501
     text = workflow("{uses: actions/setup-python@v5, with: {python-version: '${{ matrix.py-v }}'}}, {run: x}", job)
-    assert {name: [step.context for step in steps] for name, steps in what_runs(text).items()} == {
-        "a:3.10": ["python:3.10"],
-        "a:pypy-3.11": ["pypy:3.11"],
-        "a:3.14t": ["python:3", "python:3"],
+    assert {name: [dict(step.tools)["python"] for step in steps] for name, steps in what_runs(text).items()} == {
+        "a:3.10": ["3.10"],
+        "a:pypy-3.11": ["3.12", "3.12"],
+        "a:3.14t": ["3.12", "3.12"],
     }
+    assert "uv venv --seed --python pypy3.11 " in converted(text).text
     assert "macos-14" in said(text, "dropped") and "fail_fast: true" in converted(text).text
-
-
-@pytest.mark.parametrize(
-    ("language", "version", "image"),
-    [
-        ("go", "stable", "golang:1"),
-        ("go", "^1.22", "golang:1"),
-        ("go", "1.21.x", "golang:1.21"),
-        ("node", "lts/*", "node:lts"),
-        ("node", "~20.1.2", "node:20.1"),
-        ("node", "^20.1 || ^22.2", "node:22"),
-        ("node", ">=18 <21.0.0", "node:20"),
-        ("python", ">=3.9,<3.13", "python:3.12"),
-        ("python", ">=3.9, <4.0", "python:3"),
-        ("python", "~=3.12.1", "python:3.12"),
-        ("python", "==3.12.*", "python:3.12"),
-        ("python", "3.x", "python:3"),
-        ("python", "3.11-dev", "python:3.11"),
-        ("java", "21", "maven:3-eclipse-temurin-21"),
-        ("dotnet", "8.x", "mcr.microsoft.com/dotnet/sdk:8.0"),
-    ],
-)
-def test_tool_version_becomes_an_image_tag_that_exists(language: str, version: str, image: str) -> None:
-    assert image_of(language, version) == image
-
-
-def test_a_version_file_is_read() -> None:
-    text = workflow("{uses: actions/setup-go@v5, with: {go-version-file: go.mod}}, {run: x}")
-    assert what_runs(text, {"go.mod": "module a\n\ngo 1.22.3\n"})["a"][0].context == "golang:1.22"
 
 
 def test_skip_propagates_through_a_dropped_job() -> None:
@@ -259,17 +230,12 @@ def test_refs_that_shared_a_concurrency_group_still_do() -> None:
 def test_variable_that_a_script_could_change_is_checked_at_run_time() -> None:
     steps = "{run: ./prepare}, {uses: actions/setup-node@v4, with: {node-version: '${{ env.V }}'}}"
     _, check = what_runs(workflow(steps, "env: {V: 20},"))["a"]
-    assert check.context == "node:20" and (check.script or "").startswith('[ "${V-}" = "20" ] ||')
+    assert ("node", "20") in check.tools and (check.script or "").startswith('[ "${V-}" = "20" ] ||')
 
 
 def test_step_env_can_read_the_job_env() -> None:
     text = workflow("{run: x, env: {A: '${{ env.A }}-step', B: '${{ env.A }}'}}", "env: {A: job},")
     assert what_runs(text)["a"][0].env == {"A": "job-step", "B": "job"}
-
-
-def test_locale_is_generated_if_a_step_uses_it() -> None:
-    first, _ = what_runs(workflow("{run: x, env: {LANG: en_US.UTF-8}}"))["a"]
-    assert "localedef" in (first.script or "")
 
 
 def test_a_cache_that_could_be_outdated_is_dropped() -> None:

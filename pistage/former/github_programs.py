@@ -1,4 +1,4 @@
-"""Finds the programs that a GitHub job takes from its runner, in its scripts and in the files that they run."""
+"""How release 0.5.0 found the programs of a GitHub job, in its scripts and in the files that they run."""
 
 from __future__ import annotations
 

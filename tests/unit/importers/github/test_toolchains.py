@@ -1,0 +1,138 @@
+"""The image and the tools that replace a GitHub runner."""
+
+import pytest
+
+from pistage.importers.crontab import CronMachine
+from pistage.importers.github.toolchains import SET_UP_NAME
+from pistage.importers.importing import import_foreign_file
+from tests.support.core.definition.commits import a_commit, plan_at
+from tests.support.importers.imports import converted, said, what_runs, workflow
+
+DEFAULTS = {"node": "<23", "python": "<3.13", "pyyaml": "*", "gh": "*", "go-yq": "*"}
+RUNNER = "buildpack-deps:noble"
+
+
+def machine_of(steps: str, files: dict[str, str] | None = None, job: str = "") -> tuple[str, dict[str, str]]:
+    """Return the last step's image, and the tools that are not the defaults."""
+    step = what_runs(workflow(f"{{uses: actions/checkout@v4}}, {steps}, {{run: x}}", job), files)["a"][-1]
+    return step.context, dict(set(step.tools) - DEFAULTS.items())
+
+
+def set_up(language: str, version: str) -> str:
+    return f"{{uses: actions/setup-{language}@v4, with: {{{language}-version: '{version}'}}}}"
+
+
+@pytest.mark.parametrize("script", ["./gradlew bundle", "npm run php", "go() { :; }; go", "pip install a", "nc -z a"])
+def test_no_word_of_a_script_chooses_the_machine(script: str) -> None:
+    step = what_runs(workflow(f"{{run: '{script}'}}", "runs-on: ubuntu-22.04,"))["a"][0]
+    assert (step.context, dict(step.tools)) == ("buildpack-deps:jammy", DEFAULTS)
+
+
+@pytest.mark.parametrize(
+    ("language", "version", "expected"),
+    [
+        ("go", "stable", "*"),
+        ("go", "^1.22", "1"),
+        ("go", "1.21.x", "1.21"),
+        ("go", "1.22.3", "1.22"),
+        ("node", "", "22"),
+        ("node", "lts/Iron", "20"),
+        ("node", "v20.1.2", "20"),
+        ("node", "^20.1 || ^22.2", "22"),
+        ("node", ">=18 <21.0.0", "20"),
+        ("node", ">=18", "24"),
+        ("python", ">=3.9,<3.13", "3.12"),
+        ("python", ">=3.9, <4.0", "3"),
+        ("python", "~=3.12.1", "3.12"),
+        ("python", "==3.12.*", "3.12"),
+        ("python", "3.10", "3.10"),
+        ("java", "1.8", "8"),
+        ("java", "21.0.2", "21"),
+    ],
+)
+def test_set_up_action_becomes_a_tool(language: str, version: str, expected: str) -> None:
+    image, tools = machine_of(set_up(language, version))
+    assert (image, tools[language]) == (RUNNER, expected)
+
+
+@pytest.mark.parametrize(
+    ("steps", "files", "image", "tools"),
+    [
+        (f"{set_up('node', '20')}, {set_up('java', '21')}", {}, RUNNER, {"node": "20", "java": "21", "maven": "3"}),
+        (
+            "{uses: actions/setup-go@v5, with: {go-version-file: go.mod}}",
+            {"go.mod": "go 1.22.3"},
+            RUNNER,
+            {"go": "1.22"},
+        ),
+        ("{run: make}", {"go.mod": "", "Cargo.toml": ""}, RUNNER, {"go": "*", "rust": "*"}),
+        ("{run: x, working-directory: api}", {"api/pom.xml": ""}, RUNNER, {"java": "17", "maven": "3"}),
+        ("{uses: golangci/golangci-lint-action@v8}", {}, RUNNER, {"go": "*"}),
+        (set_up("dotnet", "8.x"), {}, "mcr.microsoft.com/dotnet/sdk:8.0", {}),
+        (
+            f"{{uses: ruby/setup-ruby@v1}}, {set_up('go', '1.24')}",
+            {".ruby-version": "3.3.1"},
+            "ruby:3.3.1",
+            {"go": "1.24"},
+        ),
+        (
+            "{uses: erlef/setup-beam@v1, with: {elixir-version: 1.18.x, otp-version: 27.3}}",
+            {},
+            "elixir:1.18-otp-27",
+            {},
+        ),
+        ("{run: composer install}", {"composer.json": "{}"}, "php:8.3", {}),
+        (set_up("node", "20"), {"composer.json": "{}"}, RUNNER, {"node": "20"}),
+        ("{uses: dtolnay/rust-toolchain@1.80.1, with: {components: clippy}}", {}, RUNNER, {"rust": "1.80"}),
+        (
+            "{uses: dtolnay/rust-toolchain@stable}",
+            {"rust-toolchain.toml": 'channel = "1.85.0"'},
+            RUNNER,
+            {"rust": "1.85"},
+        ),
+        ("{uses: dtolnay/rust-toolchain@stable}", {"rust-toolchain": "nightly\n"}, "rust:1", {}),
+        ("{uses: dtolnay/rust-toolchain@stable, with: {targets: wasm32-wasip1}}", {}, "rust:1", {}),
+        ("{uses: dtolnay/rust-toolchain@stable}, {run: rustup show}", {}, "rust:1", {}),
+        ("{uses: dtolnay/rust-toolchain@stable}, {uses: dtolnay/rust-toolchain@nightly}", {}, "rust:1", {}),
+        ("{run: rustup target add a}", {}, "rust:1", {}),
+        ("{run: 'x # rustup is not used'}", {}, RUNNER, {}),
+        ("{uses: actions-rs/cargo@v1, with: {command: test, toolchain: nightly}}", {}, "rust:1", {}),
+        ("{run: cargo +beta test}", {"Cargo.toml": ""}, "rust:1", {}),
+    ],
+)
+def test_actions_and_manifests_choose_the_machine(steps: str, files, image: str, tools: dict[str, str]) -> None:
+    assert machine_of(steps, files) == (image, tools)
+
+
+@pytest.mark.parametrize(
+    ("action", "versions", "mode"),
+    [("v5", "1.22, 1.23", "auto"), ("v6", "1.22, 1.23", None), ("v6", "1.24.0, 1.24.5", None)],
+)
+def test_go_matrix_keeps_its_versions_and_downloads_others_only_if_the_action_did(
+    action: str, versions: str, mode: str | None
+) -> None:
+    step = set_up("go", "${{ matrix.v }}").replace("v4", action)
+    found = what_runs(workflow(f"{step}, {{run: x}}", f"strategy: {{matrix: {{v: [{versions}]}}}},"))
+    assert [(dict(one.tools)["go"], one.env.get("GOTOOLCHAIN")) for (one,) in found.values()] == [
+        (version, mode) for version in versions.split(", ")
+    ]
+
+
+def test_two_jobs_share_one_list_of_programs() -> None:
+    text = converted(workflow() + "  b: {runs-on: ubuntu-latest, steps: [{run: y}]}\n").text
+    firsts = [task.first_step() for task in plan_at(a_commit(text)).tasks]
+    assert text.count("netcat-openbsd") == 1
+    assert [(one.name, "netcat-openbsd" in one.script) for one in firsts] == [(SET_UP_NAME, True)] * 2
+
+
+@pytest.mark.parametrize(("job", "image"), [("container: own,", ""), ("", "own")])
+def test_own_image_gets_only_the_tools_of_set_up_actions(job: str, image: str) -> None:
+    text = workflow(f"{set_up('node', '20')}, {{run: aws s3 ls}}", job)
+    (file,) = import_foreign_file(text, "ci.yml", read={"go.mod": ""}.get, machine=CronMachine(), image=image)
+    (task,) = plan_at(a_commit(file.text)).tasks
+    assert [(task.context_of(step).image, step.tools) for step in task.steps()] == [("own", (("node", "20"),))]
+
+
+def test_library_that_starts_a_browser_is_reported() -> None:
+    files = {"package.json": '{"devDependencies": {"puppeteer": "24"}}'}
+    assert "package.json names puppeteer, but the image has no browser" in said(workflow(), "changed", files)

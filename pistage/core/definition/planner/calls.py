@@ -140,8 +140,8 @@ class CallPlanner(Frozen, kw_only=False):
             members = self._members(site.skipped(use.skip_reason or own.skip_reason))
         _check_deployments(use, group, members)
         direct = {one.name[len(inner.name) + 1 :]: one for one in members if one.called_by == inner.name}
-        outputs = _exports({key: [one.name for one in task.outputs] for key, task in direct.items()})
-        artifacts = _exports({key: _artifact_names(task) for key, task in direct.items()})
+        outputs = exports_of({key: [one.name for one in task.outputs] for key, task in direct.items()})
+        artifacts = exports_of({key: _artifact_names(task) for key, task in direct.items()})
         declared = {(key, one.name): one for key, task in direct.items() for one in task.outputs}
         late = (replace(one, text=written_in(use.call.name, one.text)) for one in _conditions(verdict, own))
         task = Task(
@@ -226,11 +226,15 @@ def _artifact_names(task: Task) -> Iterable[str]:
     return task.call.artifacts if task.call else [one.name for one in task.artifacts]
 
 
-def _exports(names: Mapping[str, Iterable[str]]) -> Exports:
+def exports_of(names: Mapping[str, Iterable[str]]) -> Exports:
     """Export the names that the members declare. A name that several of them declare becomes `TASK/NAME`."""
     pairs = [(task, name) for task, own in names.items() for name in own]
-    counts = Counter(name for _, name in pairs)
-    return {name if counts[name] == 1 else f"{task}/{name}": (task, name) for task, name in pairs}
+    counts, exports = Counter(name for _, name in pairs), dict[tuple[str, str], str]()
+    taken: set[str] = set()  # an inner call may already export `TASK/NAME`, so shorter names come first
+    for task, name in sorted(pairs, key=lambda pair: pair[1].count("/")):
+        exports[task, name] = name if counts[name] == 1 and name not in taken else f"{task}/{name}"
+        taken.add(exports[task, name])
+    return {exports[pair]: pair for pair in pairs}
 
 
 def _paths_of(use: CallSite, group: TaskSource, inner: EnclosingCall, leg: LegValues) -> NameFilter | None:

@@ -5,6 +5,7 @@ import json
 import pytest
 
 from pistage.core.definition import build_plan, lint_pipeline
+from pistage.core.definition.planner.calls import exports_of
 from pistage.core.definition.planner.local_runs import with_only
 from pistage.core.definition.planner.path_filters import LastResult, with_skips
 from pistage.core.plans import deployment_tests
@@ -172,3 +173,12 @@ def test_files_of_a_call_do_not_override_separate_workspaces(callee: str) -> Non
     assert plan_of(text, {"Lib": callee.replace("own", "shared")}).tasks[-1].files
     with pytest.raises(PistageError, match="the 'files' of its call"):
         plan_of(text, {"Lib": callee})
+
+
+def test_export_of_an_inner_call_does_not_hide_that_of_a_task() -> None:
+    assert exports_of({"inner": ["a/go", "c/go"], "a": ["go"], "b": ["go"]}) == {
+        "inner/a/go": ("inner", "a/go"),
+        "c/go": ("inner", "c/go"),
+        "a/go": ("a", "go"),
+        "b/go": ("b", "go"),
+    }

@@ -13,7 +13,7 @@ from pistage.value import Frozen
 
 #: The draft key that holds the original source of a `todo`. It is written as a comment.
 ORIGINAL: Final = "#"
-_ORDER: Final = """name description todo # on schedule inputs dep with concurrency needs when changed paths deploys
+_ORDER: Final = """name description todo # on schedule inputs dep call with concurrency needs when changed paths deploys
     approve may_fail matrix fail_fast max_parallel agent image tools pull docker compat shell checkout workspace timeout
     retry services workdir env secrets provider_token files cache build run steps x- tasks outputs artifacts reports
     """.split()  # noqa: SIM905 - as a list it would fill a screen

@@ -37,6 +37,8 @@ Draft = dict[str, Any]
 KeyRule = Callable[[Node], object] | str | None
 #: Returns the content of a file in the repository, or None if the file does not exist.
 FileReader = Callable[[str], str | None]
+#: The subdirectory for the files that others call. Events never start files in subdirectories.
+CALLED: Final = "lib"
 SECRET_LIKE: Final = re.compile(r"TOKEN|PASSW|PASS$|SECRET|(?:^|_)KEY$|CREDENTIAL|WEBHOOK", re.IGNORECASE)
 # Limit on the work of one conversion, reached after a few seconds. One unit is one value visited or 100 characters.
 _WORK_MAX: Final = 1_000_000
@@ -92,6 +94,9 @@ class Conversion(Mutable, kw_only=False):
     work: int = 0
     variables: dict[str, None] = field(default_factory=dict)  # those that the user may have to give a value
     is_dropped: bool = False  # the whole file has no use here, and a remark says why
+    has_idle_jobs: bool = False  # a job has work, but no agent or event for it
+    is_only_called: bool = False  # the file is converted with each of its callers instead
+    called: dict[str, tuple[Draft, Conversion]] = field(default_factory=dict)  # by the name of the calling task
     origin: str = ""  # the path of the file
     image: str = ""  # the user's replacement for GitHub's hosted runners
 
@@ -319,7 +324,7 @@ def draft_by(converter: Converter, root: MapNode, conversion: Conversion) -> Dra
         with conversion.attempt(draft, root, "the file"):
             draft = converter(root, conversion)
     except ConversionTooLargeError:
-        conversion.remarks, conversion.work = [], 0
+        conversion.remarks, conversion.called, conversion.work = [], {}, 0
         conversion.todo(draft, root, "the file is too large to be converted: split it up")
     if not draft.get("tasks") and "todo" not in draft and not conversion.is_dropped:
         conversion.todo(draft, root, "none of the jobs can run on Linux: delete this file, or write its tasks")

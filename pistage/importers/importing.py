@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
+from itertools import count
 from typing import Final
 
 from pistage.core import limits
 from pistage.core.definition.other_tools.documents import OtherTool, tool_of
 from pistage.core.definition.planner.planning import lint_pipeline
+from pistage.core.plans.git import GitEvent, GitFacts
+from pistage.core.repositories.commits import Commit
 from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT, shortened
 from pistage.errors import Code, PistageError
 from pistage.importers.conversion import (
+    CALLED,
     Conversion,
     ConversionRemark,
     Draft,
@@ -34,7 +39,8 @@ class ImportedFile(Frozen):
     """A pipeline file that `pistage import` generated from another tool's file.
 
     For a crontab entry, `name` is the pipeline name derived from the entry's command. Otherwise `name` is empty, and
-    the pipeline is named after the original file. `text` is empty if the whole file was dropped.
+    the pipeline is named after the original file. `text` is empty if the whole file was dropped, or
+    `is_only_called`. For a called workflow, `source` is its path, and `name` is that of its file, without the suffix.
 
     The other fields say what the user must provide: `secrets`, values for `variables`, replacements for `actions`, and
     agents that have the settings `permissions`.
@@ -47,14 +53,23 @@ class ImportedFile(Frozen):
     variables: tuple[str, ...] = ()
     actions: tuple[str, ...] = ()
     permissions: tuple[str, ...] = ()
+    source: str = ""
+    is_only_called: bool = False
 
 
 def import_foreign_file(
-    text: str, origin: str, *, read: FileReader, machine: CronMachine, image: str = ""
+    text: str,
+    origin: str,
+    *,
+    read: FileReader,
+    machine: CronMachine,
+    image: str = "",
+    is_free: Callable[[ImportedFile], bool] = lambda _: True,
 ) -> list[ImportedFile]:
     """Convert `text`, the content of the file `origin`. Raise PistageError `invalid` if its format is unsupported.
 
-    `image` replaces GitHub's hosted runners.
+    `image` replaces GitHub's hosted runners. The files that the first result calls follow it. `is_free` says whether
+    such a file can have its name, because no other content has that name.
     """
     if len(text) > limits.DOCUMENT_BYTES_MAX or (is_crontab(text) and text.count("\n") > _CRON_LINES_MAX):
         raise PistageError(Code.INVALID, f"{origin} is too large to be converted", hint="split it up")
@@ -81,19 +96,48 @@ def import_foreign_file(
     draft = draft_by(converted_workflow if tool is OtherTool.GITHUB else converted_pipeline, root, conversion)
     if conversion.is_dropped:
         remarks = tuple(one for one in conversion.remarks if one.kind == "dropped")
-        return [ImportedFile(name="", text="", remarks=remarks, secrets=())]
-    todos = (one.message for one in conversion.remarks if one.kind == "todo" and tool is OtherTool.GITHUB)
+        return [ImportedFile(name="", text="", remarks=remarks, secrets=(), is_only_called=conversion.is_only_called)]
+    if tool is not OtherTool.GITHUB:
+        return [_checked("", draft, conversion, origin)]
+    called: dict[str, ImportedFile] = {}
+    return [_with_calls("", draft, conversion, called, is_free), *called.values()]
+
+
+def _with_calls(
+    name: str,
+    draft: Draft,
+    conversion: Conversion,
+    called: dict[str, ImportedFile],
+    is_free: Callable[[ImportedFile], bool],
+) -> ImportedFile:
+    """Turn a converted workflow into a file. Add the files that it calls to `called`, once for each content."""
+    for task, (inner, its) in conversion.called.items():
+        stem = re.sub(r"[^\w.-]", "-", its.origin.rpartition("/")[2].rpartition(".")[0], flags=re.ASCII)
+        file = replace(_with_calls(f"{CALLED}/{stem}", inner, its, called, is_free), source=its.origin)
+        choices = (replace(file, name=f"{file.name}-{number}") if number > 1 else file for number in count(1))
+        file = next(one for one in choices if called.get(one.name, one).text == one.text and is_free(one))
+        called[file.name] = file
+        if task in draft.get("tasks", ()):
+            draft["tasks"][task]["call"] = f"./{file.name.removeprefix(f'{CALLED}/' if name else '')}.yaml"
+    files = {f".pistage/{one.name}.yaml": one.text.encode() for one in called.values()}
+    git = GitFacts(repository="", event=GitEvent.PUSH, commit="", file=f".pistage/{name}-.yaml")
+    commit = Commit(git=git, files=files) if name or files else None
+    todos = (one.message for one in conversion.remarks if one.kind == "todo")
     actions = sorted({found[1] for message in todos if (found := _ACTION.match(message))})
-    return [replace(_checked("", draft, conversion, origin), actions=tuple(actions))]
+    return replace(_checked(name, draft, conversion, conversion.origin, commit), actions=tuple(actions))
 
 
-def _checked(name: str, draft: Draft, conversion: Conversion, origin: str) -> ImportedFile:
+def _checked(
+    name: str, draft: Draft, conversion: Conversion, origin: str, commit: Commit | None = None
+) -> ImportedFile:
     """Turn the result of an import into a pipeline file, with the conversion remarks as comments at the top.
 
     The result is linted first, and up to 20 errors are added to its `todo` key for the user to fix.
     """
     draft.setdefault("name", shortened(origin.rpartition("/")[2].partition(".")[0]) or "CI")
-    errors = [one for one in lint_pipeline(yaml_of(draft, []), actions=None).errors if one.code != "todo"]
+    errors = [
+        one for one in lint_pipeline(yaml_of(draft, []), actions=None, commit=commit).errors if one.code != "todo"
+    ]
     remarks = list({(one.kind, one.message): one for one in reversed(conversion.remarks)}.values())
     for error in errors[:20]:
         message = f"{error.path or 'the result'}: {error.message}" + (f" ({error.hint})" if error.hint else "")

@@ -10,17 +10,20 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from pistage.cli.arguments.wildcards import expand_wildcards
-from pistage.cli.editor_schema import EditorSchema
+from pistage.cli.editor_schema import SCHEMA_FILE, EditorSchema
 from pistage.cli.local.tree_paths import DIRECTORY, find_tree_root, relative_path, require_tree_root
 from pistage.cli.screen import stdio, terminal
 from pistage.core import limits
 from pistage.core.values.text import NoTextError, decode_text
 from pistage.errors import Code, PistageError
+
+if TYPE_CHECKING:
+    from pistage.importers.importing import ImportedFile
 
 #: The lists of an imported file that the user must act on, with their labels.
 _LEFT: Final = {
@@ -73,6 +76,8 @@ def import_verb(files: tuple[str, ...], to: Path | None, is_system: bool, fmt: s
             items += _converted(name, to, schema, is_system=is_system, image=image)
         except PistageError as error:
             items.append({"source": name, "error": error.message + (f": {error.hint}" if error.hint else "")})
+    sources = {Path(item["source"]).name for item in items if "file" in item}
+    items = [item for item in items if not item.get("is_only_called") or Path(item["source"]).name not in sources]
     _mark_ignored([item for item in items if "file" in item])
     _print(items)
     _print_summary(items)
@@ -94,20 +99,38 @@ def _converted(
     is_system = is_system or file.absolute() == Path("/etc/crontab") or file.absolute().parent.name == "cron.d"
     machine = CronMachine(host=socket.gethostname(), timezone=_timezone(), is_system=is_system)
     origin = "standard input" if name == "-" else name.replace(os.sep, "/")
-    items: list[dict[str, Any]] = []
-    for one in import_foreign_file(_text_of(name), origin, read=partial(_file_in, top), machine=machine, image=image):
+
+    def target_of(one: ImportedFile) -> Path:
         stem = one.name or ("ci" if name == "-" else file.stem.lstrip("."))
-        target = Path(relative_path((to or (Path() if one.name else top / DIRECTORY)) / f"{stem}.yaml"))
+        return Path(
+            relative_path((to or (Path() if one.name and not one.source else top / DIRECTORY)) / f"{stem}.yaml")
+        )
+
+    def is_written(one: ImportedFile) -> bool:
+        with suppress(OSError, ValueError):
+            return target_of(one).read_text(encoding="utf-8").partition("\n")[2] == one.text
+        return False
+
+    def is_free(one: ImportedFile) -> bool:
+        return not os.path.lexists(target_of(one)) or is_written(one)
+
+    items: list[dict[str, Any]] = []
+    read = partial(_file_in, top)
+    for one in import_foreign_file(_text_of(name), origin, read=read, machine=machine, image=image, is_free=is_free):
         remarks = [{"kind": said.kind, "line": said.at.line, "message": said.message} for said in one.remarks]
         if not one.text:
-            items.append({"source": origin, "is_dropped": True, "remarks": remarks, "secrets": []})
+            why = "is_only_called" if one.is_only_called else "is_dropped"
+            items.append({"source": origin, why: True, "remarks": remarks, "secrets": []})
             continue
-        made: dict[str, Any] = {"file": str(target), "remarks": remarks}
+        if one.source and ("error" in items[0] or is_written(one)):
+            continue
+        made: dict[str, Any] = {"file": str(target := target_of(one)), "remarks": remarks}
         made |= {key: list(getattr(one, key)) for key in _LEFT}
-        problem = _write(target, schema.line + one.text)
-        if not problem:
+        line = schema.line.replace(f"={SCHEMA_FILE}", f"=../{SCHEMA_FILE}") if one.source else schema.line
+        problem = _write(target, line + one.text)
+        if not problem and not one.source:
             schema.provide_for(target)
-        items.append({"source": origin} | ({"error": problem} if problem else made))
+        items.append({"source": one.source or origin} | ({"error": problem} if problem else made))
     return items
 
 
@@ -169,6 +192,8 @@ def _mark_ignored(items: list[dict[str, Any]]) -> None:
 def _print(items: list[dict[str, Any]]) -> None:
     for item in items:
         done = f"wrote {shlex.quote(item['file'])}" if "file" in item else f"dropped {item['source']}"
+        if item.get("is_only_called"):
+            done = f"skipped {item['source']}: it only runs when it is called, so import a workflow that calls it"
         stdio.print_message(terminal.clean(f"error: {item['error']}" if "error" in item else done))
         for one in item.get("remarks", ()):
             place = f"{item['source']}:{one['line']}" if one["line"] else item.get("file", item["source"])

@@ -154,7 +154,8 @@ def _download(step: ActionStep) -> str:
     direct = {posixpath.normpath(posixpath.join(base, "" if is_merged else one.written)): one for one in found}
     is_plain = "${{" not in wanted and step.is_unconditional and not job.contexts.has_own_script
     is_free = len(direct) == len(found) and not any(one in files or re.search(r"^[/~]|\.\.|\*", one) for one in direct)
-    if not is_plain or not is_free or any(one.is_copy for one in found):
+    is_of_caller = any("." in one.job for one in found)  # all tasks of the call receive such files
+    if not is_plain or not is_free or is_of_caller or any(one.is_copy for one in found):
         return _move_script(step, found, wanted, path or ".", is_merged=is_merged, is_required=bool(name))
     for directory, one in direct.items():
         files[directory] = f"{one.job}.{one.name}"

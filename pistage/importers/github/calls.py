@@ -1,93 +1,196 @@
-"""Reads the local reusable workflow that a GitHub Actions job calls, and passes inputs, secrets and outputs."""
+"""Converts a GitHub Actions job that uses a local reusable workflow to a `call`, and that workflow to its own file.
+
+A call passes only parameters and files. Whatever else the workflow gets from its caller, such as secret names and
+permissions, is written into its file, so callers that differ in these get separate files.
+"""
 
 from __future__ import annotations
 
 import json
 import posixpath
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
+from typing import Final
 
-from pistage.core.values.nodes import MapNode, ScalarNode
-from pistage.importers.conversion import Conversion, NotConvertedError, as_mapping, as_text
-from pistage.importers.github.contexts import WorkflowContexts
+from pistage.core.definition.planner.calls import exports_of
+from pistage.core.plans.calls import Exports
+from pistage.core.values.nodes import MapNode, Node, ScalarNode
+from pistage.importers.conversion import Conversion, Draft, NotConvertedError, as_mapping, as_text, atom, literal
+from pistage.importers.github.contexts import WORD, WorkflowContexts
+from pistage.importers.github.drafts import UploadedArtifact
 from pistage.importers.github.events import events_in
-from pistage.importers.github.expressions import ExpressionScope, Term
+from pistage.importers.github.expressions import (
+    ExpressionScope,
+    KnownTerm,
+    PlannedTerm,
+    Term,
+    planned_condition,
+    planned_text,
+)
 from pistage.importers.github.inlining import expression_for, node_of, read_called, substituted
-from pistage.importers.github.matrix import Leg
-from pistage.importers.github.results import ConvertedJob
-from pistage.importers.github.syntax import OPERATIONS, text_of
-from pistage.value import replace
+from pistage.importers.github.results import ConvertedJob, task_reference
+from pistage.value import Mutable, field, replace
 
-_KEYS = ("name", "run-name", "on", "permissions", "env", "defaults", "concurrency", "jobs")
+#: The prefix with which a called workflow names the jobs of its caller. No job's name has a dot.
+OUTER: Final = "caller."
+_RESERVED: Final = r"^(?=\d|(?:git|matrix|needs|schedule|vars)$)"
+_OUTPUT: Final = re.compile(r"\.needs(?:\.(\w+)|\['([\w-]+)'\])\.outputs(?:\.(\w+)|\['([\w/-]+)'\])")
 
 
-def called_workflow(
-    job: MapNode, leg: Leg, outer: str, conversion: Conversion, chain: Sequence[str]
-) -> tuple[str, MapNode]:
-    """Return the path and the content of the workflow that `job` calls, with its inputs and secrets inserted.
+class WorkflowCall(Mutable):
+    """One conversion of a called workflow: what it gets from its caller, and then the results."""
 
-    `leg` holds the job's matrix values. The job's references to `needs` get the prefix `outer`.
-    """
+    contexts: WorkflowContexts  # those of the called workflow
+    events: frozenset[str]
+    permissions: Node | None
+    uploads: list[UploadedArtifact]
+    chain: tuple[str, ...]  # the files that are being called
+    is_needed: bool
+    conversion: Conversion = field(default_factory=Conversion)
+    task: Draft = field(default_factory=dict)  # the `with` and `files` of the calling task
+    draft: Draft = field(default_factory=dict)
+    jobs: dict[str, ConvertedJob] = field(default_factory=dict)
+    outputs: MapNode = field(default_factory=lambda: as_mapping(None))
+
+
+WorkflowConverter = Callable[[MapNode, Conversion, WorkflowCall], Draft]
+
+
+def converted_callee(
+    job: MapNode, scope: ExpressionScope, call: WorkflowCall, convert: WorkflowConverter, *, is_fixed: bool
+) -> WorkflowCall:
+    """Convert the workflow that `job` calls. With `is_fixed`, known inputs are inserted instead of being parameters."""
     if not (uses := as_text(job.get("uses"))).startswith("./"):
         raise NotConvertedError("a workflow of another repository is not converted: copy it here, and import again")
-    path, root = read_called(conversion, [posixpath.normpath(uses)], chain)
-
-    def of_caller(reference: str) -> str | None:
-        context, *keys = reference.split(".")
-        if context != "matrix":
-            return f"${{{{ {outer}{reference} }}}}" if context == "needs" else None
-        value = leg
-        for key in keys:
-            value = OPERATIONS["["](value, key)
-        if isinstance(value, str | float):
-            return text_of(value)
-        return f"${{{{ fromJSON({expression_for(json.dumps(value))}) }}}}"
-
-    job = as_mapping(substituted(job, of_caller, at=None))
-    given = {name.lower(): as_text(one) for name, one in as_mapping(job.get("with")).entries.items()}
-    inputs = {}
-    for name, node in as_mapping(_interface_of(root).get("inputs")).entries.items():
-        kind = as_text(as_mapping(node).get("type"))
-        text = given.get(name.lower(), as_text(as_mapping(node).get("default")))
-        if kind in {"boolean", "number"} and "${{" not in text:
-            text = f"${{{{ {text or ('false' if kind == 'boolean' else '0')} }}}}"
-        inputs[name.lower()] = text
-    is_inherited = isinstance(job.get("secrets"), ScalarNode)
-    secrets = {name.lower(): as_text(one) for name, one in getattr(job.get("secrets"), "entries", {}).items()}
-
-    def resolve(reference: str, *, has_others: bool = is_inherited) -> str | None:
-        context, _, name = reference.partition(".")
-        if context == "secrets" and name != "github_token":
-            return secrets.get(name, None if has_others else "")
-        return inputs.get(name, "") if context == "inputs" and name else None
-
-    jobs = {}
-    for name, node in as_mapping(root.get("jobs")).entries.items():
-        # A job with an environment also gets that environment's secrets.
-        has_others = is_inherited or "environment" in as_mapping(node).entries
-        jobs[name] = as_mapping(substituted(node, partial(resolve, has_others=has_others), at=job))
-        if isinstance(jobs[name].get("secrets"), ScalarNode) and not is_inherited:  # it passes on only what it has
-            jobs[name] = node_of(jobs[name].entries | {"secrets": secrets}, job)
-    rest = as_mapping(substituted(root.without("jobs"), resolve, at=job), *_KEYS)
-    return path, node_of(rest.entries | {"jobs": jobs}, job)
+    outer = scope.conversion
+    path, root = read_called(outer, [posixpath.normpath(uses)], call.chain)
+    interface = as_mapping(events_in(root.get("on")).get("workflow_call"))
+    call = replace(
+        call,
+        contexts=replace(call.contexts, at=root, variables={}),
+        uploads=[replace(one, job=OUTER + one.job) for one in call.uploads],
+        chain=(*call.chain, path),
+        conversion=Conversion(outer.read, origin=path, image=outer.image, work=outer.work),
+        task={"call": path, "with": {}, "files": {}},
+        draft={"inputs": {}},
+        outputs=as_mapping(interface.get("outputs")),
+    )
+    fixed = dict(_pass_inputs(job, as_mapping(interface.get("inputs")), scope, call, is_fixed=is_fixed))
+    call.outputs = as_mapping(substituted(call.outputs, fixed.get, at=None))
+    root = _with_secrets(as_mapping(substituted(root.without("on"), fixed.get, at=None)), job)
+    call.draft |= convert(root, call.conversion, call)
+    outer.work = call.conversion.work
+    for task in call.draft.get("tasks", {}).values():  # only the call can name the tasks of the caller
+        given = {key: one for key, one in task.get("files", {}).items() if one.startswith(OUTER)}
+        call.task["files"] |= {key: task["files"].pop(key).removeprefix(OUTER) for key in given}
+        task["needs"] = [one for one in task.get("needs", ()) if not one.startswith(OUTER)]
+    call.task["needs"] = [one.rpartition(".")[0] for one in call.task["files"].values()]
+    return call
 
 
-def outputs_in(
-    called: MapNode, jobs: Mapping[str, ConvertedJob], scope: ExpressionScope, contexts: WorkflowContexts
-) -> dict[str, Term]:
-    """Evaluate the outputs of a called workflow. One that cannot be converted is a `todo` only where it is read."""
+def todos_in(conversion: Conversion) -> set[str]:
+    """Return the messages of the todos in a file and in the files that it calls."""
+    own = {one.message for one in conversion.remarks if one.kind == "todo"}
+    return own.union(*(todos_in(inner) for _, inner in conversion.called.values()))
+
+
+def outputs_of(name: str, call: WorkflowCall, scope: ExpressionScope) -> dict[str, Term]:
+    """Return the outputs of the call `name`. One that cannot be converted is a `todo` only where it is read."""
     values = {
-        f"jobs.{name.lower()}.outputs.{key}": one for name, job in jobs.items() for key, one in job.outputs.items()
+        f"jobs.{key.lower()}.outputs.{k}": one for key, job in call.jobs.items() for k, one in job.outputs.items()
     }
-    scope = replace(scope, look_up=replace(contexts, values={**contexts.values, **values}).look_up)
+    scope = replace(scope, look_up=replace(call.contexts, values={**call.contexts.values, **values}).look_up)
+    exports = {source: export for export, source in _exports(call.draft, call.conversion, "outputs").items()}
+
+    def exported(found: re.Match[str]) -> str:
+        export = exports[found[1] or found[2], found[3] or found[4]]
+        return f"{task_reference(name)}.outputs" + (f".{export}" if export.isidentifier() else f"[{literal(export)}]")
+
     outputs: dict[str, Term] = {}
-    for name, node in as_mapping(_interface_of(called).get("outputs")).entries.items():
+    for key, node in call.outputs.entries.items():
         with suppress(NotConvertedError):
-            text = as_text(as_mapping(node).get("value"))
-            outputs[name.lower().replace("-", "_")] = scope.planned(scope.joined(scope.terms(text)))
+            value = scope.planned(scope.joined(scope.terms(as_text(as_mapping(node).get("value"))))).expression
+            # The caller sees neither the parameters of the called file nor the states of its tasks.
+            if re.search(r"(?<![\w\])])\.(?!git\.)", re.sub(r"'[^']*'", "", _OUTPUT.sub("", value))):
+                continue
+            if not _OUTPUT.fullmatch(value) and value != "''":
+                text = f"{atom(_OUTPUT.sub(exported, value))} if {task_reference(name)}.state != 'skipped' else ''"
+            else:
+                text = _OUTPUT.sub(exported, value)
+            outputs[key.lower().replace("-", "_")] = planned_text(text)
     return outputs
 
 
-def _interface_of(workflow: MapNode) -> MapNode:
-    return as_mapping(events_in(workflow.get("on")).get("workflow_call"))
+def uploads_of(name: str, call: WorkflowCall, *, is_matrix: bool) -> Iterator[UploadedArtifact]:
+    """Yield the artifacts of a called workflow as those of the call `name`."""
+    exports = {source: export for export, source in _exports(call.draft, call.conversion, "artifacts").items()}
+    for one in (one for one in call.uploads if (one.job, one.name) in exports):
+        is_mixed = is_matrix and (one.is_of_matrix or not one.is_copy)
+        problem = "it comes from a workflow that a matrix calls" if is_mixed else one.problem
+        export = exports[one.job, one.name]
+        yield replace(one, job=name, name=export, problem=problem, is_of_matrix=is_matrix or one.is_of_matrix)
+
+
+def _exports(draft: Draft, conversion: Conversion, key: str) -> Exports:
+    nested = {name: _exports(*called, key) for name, called in conversion.called.items()}
+    return exports_of({name: nested.get(name, task.get(key, ())) for name, task in draft.get("tasks", {}).items()})
+
+
+def _pass_inputs(
+    job: MapNode, declared: MapNode, scope: ExpressionScope, call: WorkflowCall, *, is_fixed: bool
+) -> Iterator[tuple[str, str]]:
+    """Declare and pass the inputs that become parameters. Yield the reference and the text of each other input."""
+    given = {name.lower(): as_text(one) for name, one in as_mapping(job.get("with")).entries.items()}
+    if strange := sorted(given.keys() - {name.lower() for name in declared.entries}):
+        raise NotConvertedError(f"the called workflow has no input '{strange[0][:60]}'")
+    for name, node in declared.entries.items():
+        kind, default, about = (as_text(as_mapping(node).get(key)) for key in ("type", "default", "description"))
+        default, is_typed = default or {"boolean": "false", "number": "0"}.get(kind, ""), kind in {"boolean", "number"}
+        text = given.get(name.lower(), default)
+        term = scope.term(f"${{{{ {text} }}}}" if is_typed and "${{" not in text else text)
+        # GitHub pastes a value into a script. A variable does the same only for a plain word.
+        if isinstance(term, KnownTerm) and (is_fixed or not all(map(WORD.fullmatch, term.texts.values()))):
+            value = scope.text(text)
+            value = f"${{{{ fromJSON({expression_for(value)}) }}}}" if is_typed else value
+            yield f"inputs.{name.lower()}", value
+            continue
+        plain = re.sub(_RESERVED, "_", re.sub(r"\W", "_", name, flags=re.ASCII))
+        made: Draft = {"description": about} if about else {}
+        made |= {"type": kind} if is_typed else {}
+        call.draft["inputs"][plain] = made | ({} if "${{" in default else {"default": _typed(default, kind)})
+        if name.lower() in given or "${{" in default:
+            call.task["with"][plain] = _typed(scope.template(text), kind)
+        typed = {"boolean": planned_condition(f".{plain}"), "number": PlannedTerm(f".{plain}", f".{plain} != 0")}
+        value_of_input = typed.get(kind, planned_text(f".{plain}"))
+        call.contexts.values = {**call.contexts.values, f"inputs.{name.lower()}": value_of_input}
+
+
+def _typed(text: str, kind: str) -> object:
+    is_literal = kind in {"boolean", "number"} and re.fullmatch(r"true|false|0|[1-9][0-9]{0,14}", text)
+    return json.loads(text) if is_literal else text
+
+
+def _with_secrets(root: MapNode, job: MapNode) -> MapNode:
+    """Replace each secret in a called workflow by what `job` passes for it."""
+    if isinstance(job.get("secrets"), ScalarNode):  # `inherit`
+        return root
+    secrets = {name.lower(): as_text(one) for name, one in as_mapping(job.get("secrets")).entries.items()}
+    if re.search(r"(?i)\b(?:needs|inputs|matrix|strategy) *[.\[]", " ".join(secrets.values())):
+        raise NotConvertedError("its 'secrets' depend on values that the called file cannot read: name each secret")
+
+    def resolve(reference: str, *, has_others: bool = False) -> str | None:
+        context, _, name = reference.partition(".")
+        is_passed = context == "secrets" and name != "github_token"
+        return secrets.get(name, None if has_others else "") if is_passed else None
+
+    jobs: dict[str, Node] = {}
+    for name, node in as_mapping(root.get("jobs")).entries.items():
+        # A job with an environment also gets that environment's secrets.
+        has_others = "environment" in as_mapping(node).entries
+        jobs[name] = own = as_mapping(substituted(node, partial(resolve, has_others=has_others), at=None))
+        if isinstance(own.get("secrets"), ScalarNode):  # it passes on only what it has
+            jobs[name] = replace(own, entries=own.entries | {"secrets": node_of(secrets, own)})
+    rest = as_mapping(substituted(root, resolve, at=None))
+    return replace(rest, entries=rest.entries | {"jobs": replace(as_mapping(root.get("jobs")), entries=jobs)})

@@ -122,7 +122,7 @@ _DIFFERENCES: Final = {
 }
 #: GitHub pastes an expression's value into a script. If the value matches one of these patterns, a shell variable
 #: behaves the same. `_OPTIONS` allows several words.
-_WORD: Final = re.compile(r"[\w./:@+,-]*")
+WORD: Final = re.compile(r"[\w./:@+,-]*")
 _OPTIONS: Final = re.compile(r"(?:-[\w./:@+,= -]*)?")
 _OF_SHELL: Final = re.compile(r"""\\[^\0]|<<<|<<-?[ \t]*(['"\\]?)([\w-]+)['"]?|\$?['(]|(?<!\S)#|["`)\n\0]""", re.DOTALL)
 
@@ -272,8 +272,8 @@ def _in_script(term: Term, scope: ExpressionScope, quoting: str, before: str, af
     is_alone = not after[:1].strip() and not (isinstance(term, RunningTerm) and re.fullmatch(r" [\w+-]", after))
     if isinstance(term, KnownTerm):
         texts = term.texts
-        plain = _OPTIONS if before[-1:].isspace() else _WORD
-        is_plain = quoting == "'" or all(_WORD.fullmatch(one) or plain.fullmatch(one) for one in texts.values())
+        plain = _OPTIONS if before[-1:].isspace() else WORD
+        is_plain = quoting == "'" or all(WORD.fullmatch(one) or plain.fullmatch(one) for one in texts.values())
         if len(set(texts.values())) == 1 and not (term.variable and is_open):
             return texts[scope.jobs[0]]
         if not (is_open and is_plain) or "'" in "".join(texts.values()):

@@ -22,15 +22,30 @@ from pistage.importers.conversion import (
     as_text,
     as_texts,
     atom,
+    both,
     escaped,
     health_of,
 )
-from pistage.importers.github.calls import called_workflow, outputs_in
+from pistage.importers.github.calls import (
+    OUTER,
+    WorkflowCall,
+    WorkflowConverter,
+    converted_callee,
+    outputs_of,
+    todos_in,
+    uploads_of,
+)
 from pistage.importers.github.contexts import EVENT_NAMES, WorkflowContexts
 from pistage.importers.github.drafts import JobDraft, UploadedArtifact
-from pistage.importers.github.expressions import ExpressionScope, RunningTerm, Term, planned_condition, planned_text
+from pistage.importers.github.expressions import (
+    ExpressionScope,
+    RunningTerm,
+    Term,
+    VariesError,
+    planned_condition,
+    planned_text,
+)
 from pistage.importers.github.gates import gate_steps
-from pistage.importers.github.housekeeping import without_housekeeping
 from pistage.importers.github.images import image_of_runner
 from pistage.importers.github.inlining import PROBLEM, composite_steps, inlined_job, with_outcomes
 from pistage.importers.github.matrix import legs_in, row_of
@@ -58,7 +73,7 @@ _OF_SERVICE: Final = {"--user": "user", "--shm-size": "shm_size"}
 
 
 class WorkflowJobs(Mutable):
-    """Converts the jobs of one GitHub Actions workflow, and those of the workflows that it calls.
+    """Converts the jobs of one GitHub Actions workflow.
 
     `contexts` and `defaults` come from its top level. `workflow` supplies the `env` and `permissions` of each job.
     """
@@ -66,43 +81,37 @@ class WorkflowJobs(Mutable):
     conversion: Conversion
     contexts: WorkflowContexts
     defaults: dict[str, str]
+    convert_called: WorkflowConverter
+    call: WorkflowCall | None = None  # if this workflow is called
     workflow: MapNode = field(default_factory=lambda: as_mapping(None))
     taken: set[str] = field(default_factory=set)  # the task names that are in use
     tasks: dict[str, Draft] = field(default_factory=dict)
-    caller: str = ""  # the name of the calling job
-    chain: tuple[str, ...] = ()  # the files that are being called
     uploads: list[UploadedArtifact] = field(default_factory=list)
     needed: set[str] = field(default_factory=set)  # the tasks that another task may need
 
-    def tasks_of(self, jobs: MapNode, start: JobCondition | None = None) -> dict[str, Draft]:
-        """Convert `jobs`, which run only if `start` holds, and return all tasks."""
-        self.taken.update(jobs.entries)
-        self._convert_jobs(jobs, start or JobCondition(events=frozenset(EVENT_NAMES)))
-        return self.tasks
-
-    def _convert_jobs(self, jobs: MapNode, start: JobCondition) -> dict[str, ConvertedJob]:
+    def convert(self, jobs: MapNode, start: JobCondition) -> dict[str, ConvertedJob]:
+        """Convert `jobs`, which run only if `start` holds, and add them to `tasks`."""
         needs = {name: as_texts(as_mapping(job).get("needs")) for name, job in jobs.entries.items()}
         done: dict[str, ConvertedJob] = {}
         earlier: dict[str, dict[str, None]] = {}
-        for key in _in_order(needs):
-            earlier[key] = {one: None for need in needs[key] for one in (*earlier[need], need)}
-            self.conversion.spend(sum(len(earlier[need]) + 1 for need in needs[key]))
-            name = key if not self.caller else self.caller if len(needs) == 1 else self._unique(f"{self.caller}-{key}")
-            node, task = as_mapping(jobs.entries[key]), dict[str, Any]()
+        for name in _in_order(needs):
+            earlier[name] = {one: None for need in needs[name] for one in (*earlier[need], need)}
+            self.conversion.spend(sum(len(earlier[need]) + 1 for need in needs[name]))
+            node, task = as_mapping(jobs.entries[name]), dict[str, Any]()
             contexts = replace(self.contexts, at=node, steps={}, ports={})
             scope = ExpressionScope(conversion=self.conversion, look_up=contexts.look_up, step=task)
-            direct, before = {one: done[one] for one in needs[key]}, [done[one] for one in earlier[key]]
+            direct, before = {one: done[one] for one in needs[name]}, [done[one] for one in earlier[name]]
             convert = partial(condition_of, scope=scope, contexts=contexts, needs=direct, earlier=before, caller=start)
             condition = convert("")
             with self.conversion.attempt(task, node.keys.get("if", node), "if"):
                 condition = convert(as_text(node.get("if")))
-            if self.caller or any(key in some for some in needs.values()):
+            if (self.call and self.call.is_needed) or any(name in some for some in needs.values()):
                 self.needed.add(name)
             # A task that runs only after a failure would block its dependents when it is skipped.
             if condition.keyword == "failure" and name in self.needed:
                 condition = replace(condition, keyword="always")
             contexts.values = {**contexts.values, **condition.values}
-            done[key] = self._add(name, node, scope, contexts, condition)
+            done[name] = self._add(name, node, scope, contexts, condition)
         return done
 
     def add_gate(self, name: str, keys: Draft) -> str:
@@ -127,6 +136,7 @@ class WorkflowJobs(Mutable):
         if condition.is_impossible and "todo" not in task:
             why = f"'if: {source}' or the condition of an earlier job" if source else "the condition of an earlier job"
             self.conversion.drop(node, f"the job '{shortened(name)}' can never run: {why} is false for these events")
+            self.conversion.has_idle_jobs = True
             return dropped_job(condition)
         if condition.keyword != "success" and "cancelled" in source:
             self.conversion.change(node, f"'{source}': cancelled() is true only if an earlier task was cancelled")
@@ -136,6 +146,8 @@ class WorkflowJobs(Mutable):
             node, condition = self._inlined(node, contexts, condition)
             outputs = self._convert(name, node, scope, contexts, condition)
             if outputs is not None and "todo" not in task:
+                if self.call and self.call.is_needed:  # a call whose tasks are all skipped would count as skipped
+                    self.tasks[name] = _waiting(dict(_GATE), condition)
                 return dropped_job(condition, outputs)
         if "todo" in task:
             task[ORIGINAL] = text_values(node.without("steps") if task.get("steps") else node)
@@ -145,40 +157,66 @@ class WorkflowJobs(Mutable):
         declared = () if task.get("matrix") else task.get("outputs", ())
         return converted_task(name, condition, may_fail=bool(task.get("may_fail")), outputs=declared)
 
+    def _sources(self, condition: JobCondition) -> list[str]:
+        """Return the tasks whose artifacts a job can download, including those of a caller."""
+        return [*condition.earlier, *(one.job for one in self.uploads if one.job.startswith(OUTER))]
+
     def _call(
         self, name: str, node: MapNode, scope: ExpressionScope, contexts: WorkflowContexts, condition: JobCondition
     ) -> ConvertedJob:
-        """Convert a job that calls a local workflow, once for each combination of its matrix."""
+        """Convert a job that calls a local workflow.
+
+        If parameters leave more todos than fixed values do, each matrix job calls a file that has its values.
+        """
         if "todo" in scope.step:
             raise NotConvertedError("its workflow is converted only if its condition is: change that, and import again")
-        strategy = as_mapping(as_mapping(node, *_CALL_KEYS).get("strategy"), "matrix", "fail-fast")
-        legs, jobs, outputs = legs_in(strategy.get("matrix"), scope), list[ConvertedJob](), dict[str, Term]()
-        if len(legs) > 1:
-            self.conversion.change(
-                node, f"'{shortened(name)}': each matrix job became tasks of its own, without fail-fast"
-            )
-        _drop_concurrency(self.conversion, node, has_environment=False)
-        outer = f"caller{len(self.chain)}."
-        values = {**self.contexts.values, **{outer + key: term for key, term in condition.values.items()}}
-        for leg in legs:
-            path, called = called_workflow(node, leg, outer, self.conversion, self.chain)
-            _drop_concurrency(self.conversion, called, has_environment=False)
-            permissions = called.get("permissions") or node.get("permissions") or self.workflow.get("permissions")
-            inner = replace(
-                self,
-                contexts=replace(self.contexts, values=values),
-                defaults=defaults_in(as_mapping(called.get("defaults"))),
-                workflow=replace(called, entries=called.entries | {"permissions": permissions or as_mapping(None)}),
-                caller=self._unique("-".join([name, *row_of(leg).values()])) if len(legs) > 1 else name,
-                chain=(*self.chain, path),
-            )
-            own = as_mapping(called.get("jobs"))
-            done = inner._convert_jobs(
-                own if name in self.needed else without_housekeeping(own, self.conversion), condition
-            )
-            jobs += done.values()
-            outputs = outputs_in(called, done, scope, inner.contexts) if len(legs) == 1 else {}
-        return converted_call(condition, jobs, outputs)
+        strategy = as_mapping(as_mapping(node, *_CALL_KEYS).get("strategy"), "matrix", "fail-fast", "max-parallel")
+        legs = contexts.legs = legs_in(strategy.get("matrix"), scope)
+        contexts.positions = range(len(legs))
+        whole = replace(scope, rows=MatrixRows([row_of(leg) for leg in legs]), jobs=range(len(legs)))
+        drop_concurrency(self.conversion, node, has_environment=False)
+        of_event = {key: one for key, one in contexts.values.items() if re.match(r"github\.(?!event\.inputs)", key)}
+        given = WorkflowCall(
+            contexts=WorkflowContexts(at=node, workflow=contexts.workflow, values=of_event),
+            events=condition.events.union(EVENT_NAMES),
+            permissions=node.get("permissions") or self.workflow.get("permissions"),
+            uploads=[one for one in self.uploads if one.job in self._sources(condition)],
+            chain=self.call.chain if self.call else (),
+            is_needed=name in self.needed,
+        )
+        convert, shared = partial(converted_callee, node, convert=self.convert_called), None
+        with suppress(VariesError):
+            shared = convert(whole, given, is_fixed=False)
+        if shared is None or todos_in(shared.conversion):
+            given.events = condition.events
+            calls = [convert(replace(whole, jobs=[job]), given, is_fixed=True) for job in whole.jobs]
+            if shared is None or max(len(todos_in(one.conversion)) for one in calls) < len(todos_in(shared.conversion)):
+                if len(calls) == 1:
+                    return self._add_call(name, calls[0], node, scope, condition)
+                self.conversion.change(node, f"'{shortened(name)}': each matrix job is a call, without 'strategy'")
+                names = [self._unique("-".join([name, *row.values()])) for row in whole.rows.rows]
+                added = [self._add_call(*pair, node, scope, condition) for pair in zip(names, calls, strict=True)]
+                return converted_call(condition, added)
+        shared.task["matrix"] = whole.rows.written()
+        _set_limits(shared.task, whole, strategy)
+        return self._add_call(name, shared, node, scope, condition)
+
+    def _add_call(
+        self, name: str, call: WorkflowCall, at: Node, scope: ExpressionScope, condition: JobCondition
+    ) -> ConvertedJob:
+        is_matrix = bool(call.task.get("matrix"))
+        if not call.draft.get("tasks") and "todo" not in call.draft:
+            self.conversion.drop(at, f"the job '{shortened(name)}': no job of its workflow remains after conversion")
+            self.conversion.has_idle_jobs |= call.conversion.has_idle_jobs
+            return dropped_job(replace(condition, exact="false"))
+        if call.task["files"] and len(call.draft["tasks"]) > 1:
+            self.conversion.change(at, f"'{shortened(name)}': all called tasks get the artifacts, in _downloads/")
+        self.tasks[name], self.conversion.called[name] = _waiting(call.task, condition), (call.draft, call.conversion)
+        self.uploads += uploads_of(name, call, is_matrix=is_matrix)
+        if all(both(job.condition.if_green) != "true" for job in call.jobs.values()):  # all of them may be skipped
+            condition = replace(condition, if_green=(*condition.if_green, f"{task_reference(name)}.state != 'skipped'"))
+        made = converted_task(name, condition, may_fail=False, outputs=())
+        return made if is_matrix else replace(made, outputs=outputs_of(name, call, scope))
 
     def _inlined(
         self, node: MapNode, contexts: WorkflowContexts, condition: JobCondition
@@ -207,6 +245,7 @@ class WorkflowJobs(Mutable):
         contexts.positions = range(len(contexts.legs))
         runners = self._runners(name, node, replace(scope, jobs=range(len(contexts.legs))))
         if not runners:
+            self.conversion.has_idle_jobs = True
             return {}
         contexts.legs, contexts.positions = [contexts.legs[job] for job in runners], list(runners)
         scope = replace(scope, rows=MatrixRows([row_of(leg) for leg in contexts.legs]), jobs=range(len(runners)))
@@ -217,7 +256,7 @@ class WorkflowJobs(Mutable):
             scope=scope,
             task=task,
             uploads=self.uploads,
-            earlier=dict.fromkeys(condition.earlier),
+            earlier=dict.fromkeys(self._sources(condition)),
             defaults=dict(self.defaults),
             is_needed=name in self.needed,
         )
@@ -293,7 +332,7 @@ def _waiting(task: Draft, condition: JobCondition) -> Draft:
     return task
 
 
-def _drop_concurrency(conversion: Conversion, node: MapNode, *, has_environment: bool) -> None:
+def drop_concurrency(conversion: Conversion, node: MapNode, *, has_environment: bool) -> None:
     """Drop the `concurrency` of a job or a called workflow, unless it is the only lock of a deployment."""
     if (group := node.get("concurrency")) is None:
         return
@@ -331,8 +370,8 @@ def _rules_for(job: JobDraft, keys: MapNode, strategy: MapNode) -> Mapping[str, 
     return {
         **dict.fromkeys(("needs", "if", "runs-on", "permissions", "outputs")),
         "name": partial(_describe, job),
-        "concurrency": lambda _: _drop_concurrency(job.conversion, keys, has_environment="environment" in keys.entries),
-        "strategy": lambda _: _set_limits(job, strategy),
+        "concurrency": lambda _: drop_concurrency(job.conversion, keys, has_environment="environment" in keys.entries),
+        "strategy": lambda _: _set_limits(task, scope, strategy),
         "continue-on-error": partial(_allow_failures, job),
         "timeout-minutes": lambda node: task.update(timeout=minutes_in(node, scope)),
         "environment": partial(_set_environment, job),
@@ -367,11 +406,11 @@ def _describe(job: JobDraft, node: Node) -> None:
         job.task["description"] = as_text(node)
 
 
-def _set_limits(job: JobDraft, strategy: MapNode) -> None:
-    if job.task["matrix"]:
-        most = job.scope.text(as_text(strategy.get("max-parallel")))
-        job.task["fail_fast"] = job.scope.text(as_text(strategy.get("fail-fast"))) != "false" or None
-        job.task["max_parallel"] = int(most) if re.fullmatch("[0-9]{1,3}", most) else most or None
+def _set_limits(task: Draft, scope: ExpressionScope, strategy: MapNode) -> None:
+    if task["matrix"]:
+        most = scope.text(as_text(strategy.get("max-parallel")))
+        task["fail_fast"] = scope.text(as_text(strategy.get("fail-fast"))) != "false" or None
+        task["max_parallel"] = int(most) if re.fullmatch("[0-9]{1,3}", most) else most or None
 
 
 def _allow_failures(job: JobDraft, node: Node) -> None:

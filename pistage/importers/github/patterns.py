@@ -12,7 +12,7 @@ from itertools import groupby, product
 from typing import Final
 
 from pistage.core.values.nodes import MapNode, shortened
-from pistage.importers.conversion import Conversion, NotConvertedError, as_texts
+from pistage.importers.conversion import CALLED, Conversion, NotConvertedError, as_texts
 
 _DIGITS: Final = "[0-9]+"
 _OPTIONAL: Final = re.compile(r"(\[[^]]*\]|[^*?+])\?")
@@ -45,10 +45,11 @@ def _with_new_paths(pattern: str, conversion: Conversion) -> list[str]:
     """Return a path pattern, and those of the pipeline files that replace the workflows which it names."""
     if not (found := _WORKFLOWS.fullmatch(pattern)):
         return [pattern]
-    names = [found["name"] or "**"]
-    if not found["sign"] and "workflow_call" in (conversion.read(pattern) or ""):  # its jobs are in this file too
-        names.append(conversion.origin.rpartition("/")[2])
-    return [pattern, *dict.fromkeys(f"{found['sign']}.pistage/{re.sub('[.]yml$', '.yaml', one)}" for one in names)]
+    name = re.sub("[.]yml$", ".yaml", found["name"] or "**")
+    is_called = "workflow_call" in (conversion.read(pattern.removeprefix("!")) or "")
+    names = [name, *[f"{CALLED}/{name.rpartition('.')[0]}*.yaml"] * is_called]
+    names += [f"{CALLED}/{name}"] * ("*" in name and "**" not in name)
+    return [pattern, *(f"{found['sign']}.pistage/{one}" for one in names)]
 
 
 def _variants(pattern: str) -> list[str]:

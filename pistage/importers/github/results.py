@@ -27,7 +27,7 @@ _STATES: Final = {"success": ["succeeded"], "failure": ["failed", "lost"], "canc
 
 
 class JobCondition(Frozen):
-    """When a job runs. The jobs of a called workflow run only if the condition of their caller holds too."""
+    """When a job runs."""
 
     events: frozenset[str]  # the GitHub events in which the job may run
     keyword: str = "success"
@@ -126,8 +126,8 @@ def dropped_job(condition: JobCondition, outputs: Mapping[str, Term] | None = No
     return ConvertedJob(condition=condition, results=results, outputs=outputs or {})
 
 
-def converted_call(caller: JobCondition, jobs: Sequence[ConvertedJob], outputs: Mapping[str, Term]) -> ConvertedJob:
-    """Describe a job that calls a workflow. It is skipped if all of `jobs`, the called jobs, are skipped."""
+def converted_call(caller: JobCondition, jobs: Sequence[ConvertedJob]) -> ConvertedJob:
+    """Describe a job that became the calls `jobs`, one for each matrix job. It is skipped if all of them are."""
     passed, failed, cancelled = (either(job.results[one] for job in jobs) for one in _STATES)
     rests = (both(one for one in job.condition.if_green if one not in caller.if_green) for job in jobs)
     condition = replace(
@@ -141,7 +141,7 @@ def converted_call(caller: JobCondition, jobs: Sequence[ConvertedJob], outputs: 
         "failure": failed,
         "cancelled": cancelled,
     }
-    return ConvertedJob(condition=condition, results=results, outputs=outputs)
+    return ConvertedJob(condition=condition, results=results)
 
 
 def task_reference(name: str) -> str:

@@ -99,7 +99,7 @@ def finish_task(job: JobDraft, runners: list[str], node: MapNode) -> None:
     _leave_actions(job, image, at)
 
 
-def share_tools(draft: Draft) -> None:
+def share_set_up(draft: Draft) -> None:
     """State the script that installs the runner's programs once, as a YAML anchor."""
     steps = [step for task in draft.get("tasks", {}).values() for step in task.get("steps", ())]
     for step in (one for one in steps if one.get("run") == _SET_UP):

@@ -8,47 +8,71 @@ from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.values.nodes import MapNode, Node, ScalarNode, shortened, text_values, walk_nodes
 from pistage.core.values.scalars import ScalarKind
 from pistage.importers.conversion import Conversion, Draft, KeyRule, as_mapping, as_text, both, report_conversion
+from pistage.importers.github.calls import WorkflowCall
 from pistage.importers.github.contexts import REF, WorkflowContexts
 from pistage.importers.github.events import IS_TAG, events_in, set_events, without_spare_events
 from pistage.importers.github.expressions import IS_QUEUED, ExpressionScope, KnownTerm
 from pistage.importers.github.housekeeping import without_housekeeping
-from pistage.importers.github.jobs import WorkflowJobs, defaults_in, set_variables
+from pistage.importers.github.jobs import WorkflowJobs, defaults_in, drop_concurrency, set_variables
 from pistage.importers.github.results import JobCondition, task_reference
 from pistage.importers.github.secrets import make_secrets_optional, needs_its_secrets, note_shared_secrets
 from pistage.importers.github.tokens import TOKEN
-from pistage.importers.github.toolchains import share_tools
+from pistage.importers.github.toolchains import share_set_up
 from pistage.value import replace
 
 
 def converted_workflow(root: MapNode, conversion: Conversion) -> Draft:
     """Convert a GitHub Actions workflow to an equivalent draft pipeline.
 
-    If the workflow needs no pipeline, set `conversion.is_dropped` and return an empty draft.
+    If the workflow needs no pipeline of its own, set `conversion.is_dropped` and return an empty draft.
     """
     root = without_spare_events(root, conversion)
-    events, jobs = events_in(root.get("on")).keys(), without_housekeeping(as_mapping(root.get("jobs")), conversion)
-    if events == {"workflow_call"}:
-        conversion.drop(root, "the workflow only runs when it is called: its jobs become tasks of each caller")
-    if events == {"workflow_call"} or (as_mapping(root.get("jobs")).entries and not jobs.entries):
+    if events_in(root.get("on")).keys() == {"workflow_call"}:
+        conversion.is_dropped = conversion.is_only_called = True
+        return {}
+    jobs = as_mapping(root.get("jobs"))
+    has_work = without_housekeeping(jobs, conversion).entries or not jobs.entries
+    draft = _converted(root, conversion, None) if has_work else {"tasks": {}}
+    if jobs.entries and draft.get("tasks") == {} and not conversion.has_idle_jobs:
         conversion.is_dropped = True
         return {}
+    if not draft.get("on"):
+        draft["retry"] = 0  # no automatic retry, as in a file that has `on`
+    if not (draft.get("on") or draft.keys() & {"schedule", "todo"}):
+        conversion.todo(draft, root, "no event starts this workflow: write 'on'")
+    return draft
+
+
+def _converted(root: MapNode, conversion: Conversion, call: WorkflowCall | None) -> Draft:
+    """Convert a workflow for its own events, or for `call`."""
+    jobs = as_mapping(root.get("jobs"))
+    jobs = jobs if call and call.is_needed else without_housekeeping(jobs, conversion)
     draft: Draft = {"compat": "github", "timeout": "6h"}
     contexts = WorkflowContexts(at=root, workflow=f".github/workflows/{conversion.origin.rpartition('/')[2]}")
+    contexts = call.contexts if call else contexts
     scope = ExpressionScope(conversion=conversion, look_up=contexts.look_up, step=draft)
-    # A called workflow does not get its caller's `env`. The token and `vars` are resolved for each task.
-    has_calls = any(isinstance(job, MapNode) and job.get("uses") for job in jobs.entries.values())
-    is_env_by_task = has_calls or re.search(
+    # The token and `vars` are resolved for each task.
+    is_env_by_task = re.search(
         r"(?i)\.(?:github_)?token\b|\bvars\.", repr(text_values(root.get("env") or as_mapping(None)))
     )
     shared = root if is_env_by_task else root.without("env")
-    made = WorkflowJobs(conversion=conversion, contexts=contexts, defaults={}, workflow=shared, taken=set(jobs.entries))
+    if call and call.permissions and not root.get("permissions"):
+        shared = replace(shared, entries=shared.entries | {"permissions": call.permissions})
+    made = WorkflowJobs(conversion=conversion, contexts=contexts, defaults={}, convert_called=_converted, call=call)
+    made.workflow, made.taken, made.uploads = shared, set(jobs.entries), call.uploads if call else []
 
     def set_name(node: Node) -> None:
-        draft["name"] = contexts.workflow = shortened(as_text(node), 100)
+        draft["name"] = shortened(as_text(node), 100)
+        contexts.workflow = contexts.workflow if call else draft["name"]
 
     def set_tasks(_: Node) -> None:
-        start = _start_of(frozenset(events - {"workflow_call"}), contexts, made)
-        draft["tasks"] = made.tasks_of(jobs, start)
+        if call:
+            call.jobs = made.convert(jobs, JobCondition(events=call.events))
+        else:
+            made.convert(
+                jobs, _start_of(frozenset(events_in(root.get("on")).keys() - {"workflow_call"}), contexts, made)
+            )
+        draft["tasks"] = made.tasks
 
     rules: dict[str, KeyRule] = {
         "permissions": None,
@@ -57,12 +81,16 @@ def converted_workflow(root: MapNode, conversion: Conversion) -> Draft:
         "run-name": "it only names runs; see 'title'",
         "on": lambda node: set_events(node, scope, contexts),
         "env": None if is_env_by_task else lambda node: set_variables(node, scope, contexts),
-        "concurrency": lambda node: _set_concurrency(node, scope),
+        "concurrency": lambda node: (
+            drop_concurrency(conversion, root, has_environment=False) if call else _set_concurrency(node, scope)
+        ),
         "jobs": set_tasks,
     }
     conversion.apply(root, rules, draft, {})
+    if call:
+        draft["retry"] = 0  # also if only a schedule starts the caller
     _declare_variables(draft, contexts, conversion)
-    share_tools(draft)
+    share_set_up(draft)
     if not any(map(needs_its_secrets, draft.get("tasks", {}).values())):
         make_secrets_optional(draft)
     note_shared_secrets(draft, root.get("env") or root, conversion)
@@ -71,10 +99,6 @@ def converted_workflow(root: MapNode, conversion: Conversion) -> Draft:
     for one in walk_nodes(root):
         if isinstance(one, ScalarNode) and one.kind is ScalarKind.FLOAT and one.text.endswith("0"):
             conversion.change(one, f"{one.text} is kept as written; GitHub reads it as a number and drops the last 0")
-    if not draft.get("on"):
-        draft["retry"] = 0  # no automatic retry, as in a file that has `on`
-    if not (draft.get("on") or draft.keys() & {"schedule", "todo"}):
-        conversion.todo(draft, root, "no event starts this workflow: write 'on'")
     return draft
 
 

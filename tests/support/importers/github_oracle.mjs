@@ -49,7 +49,7 @@ export default async function ({ expressions, parser }, scenarios) {
         jobs[id] = { result: 'skipped', outputs: {}, earlier }
       } else if (job.ref) {
         const given = Object.fromEntries(entries(job['input-values']).map(([key, one]) => [key, valueOf(one, context)]))
-        jobs[id] = { ...(await runWorkflow(scenario, job.ref.value.slice(2), given, `${prefix}${id}-`, ran)), earlier }
+        jobs[id] = { ...(await runWorkflow(scenario, job.ref.value.slice(2), given, `${prefix}${id}/`, ran)), earlier }
       } else {
         ran.push(prefix + id)
         const fails = scenario.failing.includes(prefix + id) && !below(parsed.value, 'jobs', id, 'continue-on-error')

@@ -101,22 +101,20 @@ def run_plan(cluster: Cluster, plan: Plan, failing: Collection[str], outputs: Ma
     """Run a plan without matrices, and return the tasks that started. `outputs` holds each task's output `go`."""
     run_id, ran = f"r{cluster.index}", list[str]()
     assert cluster.submit(plan, run_id).error is None
+
+    def needed(name: str) -> NeededTask:
+        task, state = plan.task_of(name), State(cluster.states(run_id)[name])
+        members = tuple(needed(one.name) for one in plan.tasks if one.called_by == name)
+        own = json.dumps({"go": outputs.get(name, "")} if name in ran else {})
+        return NeededTask(name=name, state=state, declared=task.outputs, outputs=own, call=task.call, members=members)
+
     while row := cluster.db.execute(_NEXT_TASK, (run_id,)).fetchone():
         name, position, state = row
         if state == "queued":
             ran.append(name)
             cluster.run_to(name, FAILED if name in failing else DONE, run_id)
             continue
-        needed = [
-            NeededTask(
-                name=one,
-                state=State(cluster.states(run_id)[one]),
-                declared=plan.task_of(one).outputs,
-                outputs=json.dumps({"go": outputs.get(one, "")} if one in ran else {}),
-            )
-            for one in plan.task_of(name).needs
-        ]
-        made = resolve_task(plan.task_of(name), needed)
+        made = resolve_task(plan.task_of(name), [needed(one) for one in plan.task_of(name).needs])
         done = commands.Resolution(run_id=run_id, position=position, values=made.values, skip_reason=made.skip_reason)
         cluster.apply(commands.ResolveTasks(resolutions=(done,)))
     assert State(cluster.run(run_id)[0]).is_terminal, cluster.states(run_id)

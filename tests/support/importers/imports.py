@@ -3,33 +3,69 @@
 from collections.abc import Mapping
 from typing import Any
 
+from pistage.core.commands import RaiseVersion, versions
 from pistage.core.definition import lint_pipeline
 from pistage.core.definition.planner.runtime_expressions import resolve_task
 from pistage.core.plans.env_vars import matrix_variable_of
 from pistage.core.plans.plan import Step
 from pistage.core.plans.resolved_tasks import texts_of, with_runtime_values
 from pistage.core.plans.variants import task_of_job
+from pistage.core.repositories.commits import Commit
 from pistage.core.values.parameters import loads
 from pistage.importers.crontab import CronMachine
 from pistage.importers.github.toolchains import SET_UP_NAME
 from pistage.importers.importing import ImportedFile, import_foreign_file
 from pistage.value import replace
 from tests.support.core.definition.commits import a_commit, plan_at
+from tests.support.core.machine.cluster import Cluster
+from tests.support.importers.github_runs import run_plan
+
+
+def all_converted(text: str, files: Mapping[str, str] | None = None, image: str = "") -> list[ImportedFile]:
+    """Return the imported file, followed by those that it calls."""
+    return import_foreign_file(text, "ci.yml", read=(files or {}).get, machine=CronMachine(), image=image)
 
 
 def converted(text: str, files: Mapping[str, str] | None = None) -> ImportedFile:
-    (one,) = import_foreign_file(text, "ci.yml", read=(files or {}).get, machine=CronMachine())
-    return one
+    return all_converted(text, files)[0]
+
+
+def in_own_image(text: str, files: Mapping[str, str] | None = None) -> ImportedFile:
+    """Convert a workflow with `--image`, so that its tasks have only their own steps."""
+    return all_converted(text, files, "own")[0]
+
+
+def commit_of(imported: list[ImportedFile], **facts: Any) -> Commit:
+    return a_commit(imported[0].text, {f"{one.name}.yaml": one.text for one in imported[1:]}, **facts)
 
 
 def said(text: str, kind: str = "todo", files: Mapping[str, str] | None = None) -> str:
-    return "\n".join(one.message for one in converted(text, files).remarks if one.kind == kind)
+    return "\n".join(one.message for file in all_converted(text, files) for one in file.remarks if one.kind == kind)
 
 
 def workflow(steps: str = "{run: x}", job: str = "", top: str = "on: [push, pull_request]") -> str:
     """Build a workflow with the job `a`. `job` has further job keys, each followed by a comma."""
     runner = "" if "runs-on" in job else "runs-on: ubuntu-latest, "
     return f"{top}\njobs:\n  a: {{{runner}{job} steps: [{steps}]}}\n"
+
+
+def jobs(top: str = "on: [push, pull_request]", **keys: str) -> str:
+    """Build a workflow from the keys of each job. A job without `uses` gets a runner and, by default, a step."""
+    lines = []
+    for name, own in keys.items():
+        parts = [own, *([] if own.startswith("uses") else ["runs-on: ubuntu-latest"])]
+        parts += [] if own.startswith("uses") or "steps:" in own else ["steps: [{run: x}]"]
+        lines.append(f"  {name}: {{{', '.join(filter(None, parts))}}}\n")
+    return f"{top}\njobs:\n{''.join(lines)}"
+
+
+def started(text: str, failing: str = "", files: dict[str, str] | None = None, **facts: Any) -> str:
+    """Return the tasks that start, if those in `failing` fail."""
+    assert said(text, files=files) == ""
+    (cluster := Cluster()).apply(RaiseVersion(command_version=versions.NEWEST))
+    cluster.register()
+    plan = plan_at(commit_of(all_converted(text, files), **facts))
+    return " ".join(sorted(run_plan(cluster, plan, failing.split(), {})))
 
 
 def what_runs(text: str, files: Mapping[str, str] | None = None, **facts: Any) -> dict[str, list[Step]]:

@@ -14,6 +14,7 @@ import pytest
 
 from pistage.cli.root import execute
 from tests.support.core.definition.foreign_files import CRONTAB, GITHUB, GITLAB
+from tests.support.importers.github_calls import write_workflows
 from tests.support.importers.imports import workflow
 
 Call = Callable[..., tuple[int, str]]
@@ -46,6 +47,32 @@ def test_imported_workflow_behaves_as_on_github(call: Call) -> None:
     code, printed = call("run", *HOST)
     expected = ["V1 handed main", "V1 in V1 handed main", "V1 in V1 handed main", "the failure", "tool {{.ID}}"]
     assert (code, seen_in(printed)) == (1, sorted([*expected, "full full", "a  b"])), printed
+
+
+def test_inputs_outputs_and_artifacts_cross_the_calls(call: Call) -> None:
+    write_workflows()
+    code, printed = call("import")
+    assert code == 0 and "dropped workflows" not in printed and "skipped" not in printed, printed
+    assert sorted(one.name for one in Path(".pistage").glob("*.yaml")) == ["all.yaml", "ci.yaml", "ship.yaml"]
+    assert (linted := call("lint"))[0] == 0, linted[1]
+    code, printed = call("run", ".pistage/ci.yaml", *HOST)
+    expected = ["1-plain success 1", "1-plain+loud with extra plain", "CI on push"]
+    assert (code, seen_in(printed)) == (0, expected), printed
+    code, printed = call("run", ".pistage/all.yaml", *HOST)
+    assert (code, seen_in(printed)) == (0, ["all with a b extra"]), printed
+
+
+def test_import_of_a_caller_writes_the_called_files_and_keeps_edited_ones(call: Call) -> None:
+    write_workflows()
+    assert "import a workflow that calls it" in call("import", ".github/workflows/build.yml")[1]
+    assert call("import", ".github/workflows/ci.yml", "--to", "out")[0] == 0
+    Path("out/lib/build.yaml").write_text("edited")
+    assert call("import", ".github/workflows/ci.yml", "--to", "out")[0] == 2
+    before = sorted(Path("out/lib").iterdir())
+    Path("out/ci.yaml").unlink()
+    assert call("import", ".github/workflows/ci.yml", "--to", "out")[0] == 0
+    assert Path("out/lib/build.yaml").read_text() == "edited" and len(list(Path("out/lib").iterdir())) > len(before)
+    assert "./lib/build.yaml" not in Path("out/ci.yaml").read_text()
 
 
 def test_imported_pipeline_behaves_as_on_gitlab(call: Call) -> None:

@@ -13,14 +13,14 @@ import pytest
 from pistage.core.commands import RaiseVersion, versions
 from pistage.core.plans.git import GitEvent
 from pistage.importers.github import results as github_results
-from tests.support.core.definition.commits import a_commit, plan_at
+from tests.support.core.definition.commits import plan_at
 from tests.support.core.machine.cluster import Cluster
 from tests.support.importers import github_runs
-from tests.support.importers.imports import converted
+from tests.support.importers.imports import all_converted, commit_of
 from tests.support.suite.needs import require
 
 pytestmark = [pytest.mark.expressions, pytest.mark.nightly("tests/unit/importers/github/test_flow.py")]
-NAMES = ["-".join(path) for depth in (1, 2, 3) for path in product("abcdef", repeat=depth)]
+NAMES = ["/".join(path) for depth in (1, 2, 3) for path in product("abcdef", repeat=depth)]
 
 
 def differences(seeds: range, seen: Counter[str]) -> Iterator[str]:
@@ -30,16 +30,16 @@ def differences(seeds: range, seen: Counter[str]) -> Iterator[str]:
     cluster.register()
     for seed in seeds:
         files = github_runs.generate_files(random := Random(seed))
-        imported = converted(files["ci.yml"], files)
-        remarks = "\n".join(f"{one.kind}: {one.message}" for one in imported.remarks)
+        imported = all_converted(files["ci.yml"], files)
+        remarks = "\n".join(f"{one.kind}: {one.message}" for file in imported for one in file.remarks)
         if "none of the jobs can run" in remarks or "at most 200 tokens" in remarks:
             continue
         assert "todo: " not in remarks, f"seed {seed}: {remarks}"
-        seen.update(one for one in ("[always, ", "when: failure", "-a:", "can never run") if one in imported.text)
+        seen.update(one for one in ("[always, ", "when: failure", "call: ", "can never run") if one in imported[0].text)
         for facts, github in github_runs.EVENTS:
             is_manual = facts.get("event") is GitEvent.MANUAL
             inputs = {"flag": random.random() < 0.5, "word": random.choice(["yes", "no"])} if is_manual else {}
-            plan = plan_at(a_commit(imported.text, **facts), parameters=inputs)
+            plan = plan_at(commit_of(imported, **facts), parameters=inputs)
             for share in (0, 0.3):
                 failing = [name for name in NAMES if random.random() < share]
                 outputs = {name: random.choice(["yes", ""]) for name in NAMES}

@@ -1,4 +1,4 @@
-"""Tests of the control flow of imported GitHub Actions workflows: events, conditions, calls and dropped workflows."""
+"""Tests of the control flow of imported GitHub Actions workflows: events, conditions and dropped workflows."""
 
 import json
 import re
@@ -18,42 +18,29 @@ from pistage.importers.github.patterns import patterns_in
 from pistage.importers.importing import import_foreign_file
 from tests.support.core.definition.commits import a_commit, of_pull_request, of_tag, plan_at
 from tests.support.core.machine.cluster import Cluster
-from tests.support.importers.github_runs import run_plan
-from tests.support.importers.imports import converted, said, what_runs, workflow
+from tests.support.importers.imports import (
+    converted,
+    in_own_image,
+    jobs,
+    said,
+    started,
+    what_runs,
+    workflow,
+)
 
 ACTION = ".github/actions/x/action.yml"
-CALLED = ".github/workflows/x.yml"
 USES = "uses: ./.github/actions/x"
-
-
-def jobs(top: str = "on: [push, pull_request]", **keys: str) -> str:
-    """Build a workflow from the keys of each job. A job without `uses` gets a runner and, by default, a step."""
-    lines = []
-    for name, own in keys.items():
-        parts = [own, *([] if own.startswith("uses") else ["runs-on: ubuntu-latest"])]
-        parts += [] if own.startswith("uses") or "steps:" in own else ["steps: [{run: x}]"]
-        lines.append(f"  {name}: {{{', '.join(filter(None, parts))}}}\n")
-    return f"{top}\njobs:\n{''.join(lines)}"
 
 
 def written(text: str, files: dict[str, str] | None = None) -> Any:
     assert said(text, files=files) == ""
-    return text_values(read_foreign(converted(text, files).text))
-
-
-def started(text: str, failing: str = "", files: dict[str, str] | None = None, **facts: Any) -> str:
-    """Return the tasks that start, if those in `failing` fail."""
-    assert said(text, files=files) == ""
-    (cluster := Cluster()).register()
-    return " ".join(
-        sorted(run_plan(cluster, plan_at(a_commit(converted(text, files).text, **facts)), failing.split(), {}))
-    )
+    return text_values(read_foreign(in_own_image(text, files).text))
 
 
 def values_after(text: str, name: str, states: dict[str, State]) -> list[Any]:
     """Return the steps of the task `name` after its dependencies have ended in `states`."""
     assert said(text) == ""
-    task = plan_at(a_commit(converted(text).text)).task_of(name)
+    task = plan_at(a_commit(in_own_image(text).text)).task_of(name)
     made = resolve_task(task, [NeededTask(name=one, state=state, outputs="{}") for one, state in states.items()])
     return [step for step in with_runtime_values(task, made.values).steps() if step.skip_reason is None]
 
@@ -85,7 +72,7 @@ def test_skipped_failure_handler_does_not_block_later_jobs() -> None:
 
 def test_job_that_is_not_to_run_after_a_cancellation_is_skipped_then() -> None:
     text = jobs(a="", b="needs: a, if: '!cancelled()'")
-    task = plan_at(a_commit(converted(text).text)).task_of("b")
+    task = plan_at(a_commit(in_own_image(text).text)).task_of("b")
     assert resolve_task(task, [NeededTask(name="a", state=State.CANCELLED, outputs="{}")]).skip_reason is not None
 
 
@@ -128,7 +115,7 @@ def test_steps_read_the_results_of_earlier_jobs() -> None:
 def test_step_with_a_status_function_keeps_its_condition_in_the_plan() -> None:
     """The run of a push replaces that of a pull request unless the plans show that the latter has more steps."""
     text = workflow("{run: make}, {if: always() && github.event_name == 'pull_request', run: check}")
-    push, pull_request = (plan_at(a_commit(converted(text).text, **facts)) for facts in ({}, of_pull_request()))
+    push, pull_request = (plan_at(a_commit(in_own_image(text).text, **facts)) for facts in ({}, of_pull_request()))
     assert [step.when for step in pull_request.tasks[0].steps()] == ["success", "always"]
     assert push.selected_steps < pull_request.selected_steps
 
@@ -181,7 +168,7 @@ def test_path_filter_becomes_a_task_that_decides_for_later_jobs() -> None:
     text = jobs(changes=changes, a="needs: changes, if: needs.changes.outputs.api == 'true'")
     tasks = written(text)["tasks"]
     assert list(tasks) == ["changed-api", "a"] and tasks["changed-api"]["changed"]["files"] == ["api/*.c", "api/*.h"]
-    task = plan_at(a_commit(converted(text).text, event=GitEvent.LOCAL)).task_of("a")
+    task = plan_at(a_commit(in_own_image(text).text, event=GitEvent.LOCAL)).task_of("a")
     ends = [
         resolve_task(task, [NeededTask(name="changed-api", state=one, outputs="{}")])
         for one in (State.SUCCEEDED, State.SKIPPED)
@@ -226,7 +213,7 @@ def test_release_waits_for_an_approval_of_its_tag() -> None:
     tasks = written(text)["tasks"]
     assert "approve" in tasks["approve-release"] and tasks["a"]["needs"] == tasks["b"]["needs"] == ["approve-release"]
     assert started(text) == "a"
-    plan = plan_at(a_commit(converted(text).text, **of_tag("v1")))
+    plan = plan_at(a_commit(in_own_image(text).text, **of_tag("v1")))
     assert next(plan.task_of("b").steps()).env["V"] == "v1"
     (cluster := Cluster()).submit(plan)
     assert set(cluster.states().values()) == {"pending"}
@@ -309,39 +296,6 @@ def test_action_that_cannot_be_inlined_is_a_single_todo(keys: str, runs: str, to
     assert todo in message
 
 
-def optional(**names: str) -> dict[str, dict[str, str]]:
-    return {variable: {"name": name, "optional": "true"} for variable, name in names.items()}
-
-
-def test_called_workflow_gets_only_its_inputs_and_secrets() -> None:
-    top = "on: {workflow_call: {inputs: {n: {type: number, default: 2}, on: {type: boolean}}}}\nenv: {INNER: b}"
-    env = "{N: '${{ inputs.n }}', KEY: '${{ secrets.key }}', OTHER: '${{ secrets.other }}'}"
-    files = {CALLED: jobs(top, x=f"steps: [{{run: x, env: {env}}}, {{run: y, if: inputs.on}}]")}
-    call = f"uses: ./{CALLED}, secrets:"
-    text = jobs(
-        "on: push\nenv: {OUTER: a}", a=f"{call} {{key: '${{{{ secrets.DEPLOY }}}}'}}", b=f"{call} inherit", c=""
-    )
-    pipeline = written(text, files)
-    a, b, c = pipeline["tasks"].values()
-    assert ("env" in pipeline, a["env"], c["env"]) == (False, {"INNER": "b"}, {"OUTER": "a"})
-    assert a["steps"] == [{"env": {"N": "2", "OTHER": ""}, "secrets": optional(KEY="deploy"), "run": "x"}]
-    assert b["steps"][0]["secrets"] == optional(KEY="key", OTHER="other")
-
-
-def test_matrix_calls_a_workflow_once_for_each_value() -> None:
-    top = "on: {workflow_call: {inputs: {v: {type: string}}}}"
-    files = {CALLED: jobs(top, x="", y="needs: x, if: inputs.v == 'new'")}
-    call = f"uses: ./{CALLED}, strategy: {{matrix: {{v: [old, new]}}}}, with: {{v: '${{{{ matrix.v }}}}'}}"
-    text = jobs(a=call, b="needs: a")
-    assert started(text, files=files) == "a-new-x a-new-y a-old-x b"
-    assert started(text, "a-old-x", files) == "a-new-x a-new-y a-old-x"
-
-
-def test_workflow_that_calls_itself_is_a_todo() -> None:
-    text = jobs(a=f"uses: ./{CALLED}")
-    assert "calls itself" in said(text, files={CALLED: text})
-
-
 @pytest.mark.parametrize(
     ("steps", "is_dropped"),
     [
@@ -371,7 +325,7 @@ def test_workflow_that_calls_itself_is_a_todo() -> None:
 )
 def test_only_workflows_that_maintain_the_project_at_github_are_dropped(steps: str, is_dropped: bool) -> None:
     text = jobs("on: [issues, pull_request]", analyze=f"steps: [{steps}]")
-    assert (converted(text).text == "") is is_dropped is ("only maintains the project" in said(text, "dropped"))
+    assert (in_own_image(text).text == "") is is_dropped is ("only maintains the project" in said(text, "dropped"))
 
 
 def test_build_that_is_also_scanned_is_not_dropped() -> None:
@@ -381,26 +335,6 @@ def test_build_that_is_also_scanned_is_not_dropped() -> None:
 def test_housekeeping_job_stays_if_a_deployment_needs_it() -> None:
     text = jobs(a="steps: [{uses: actions/dependency-review-action@v4}]", b="needs: a")
     assert "dependency-review-action" in said(text)
-
-
-def test_housekeeping_of_a_called_workflow_is_dropped_unless_a_job_needs_the_call() -> None:
-    files, call = {CALLED: jobs("on: workflow_call", x="steps: [{uses: actions/labeler@v5}]")}, f"uses: ./{CALLED}"
-    assert started(jobs(a=call, b=""), files=files) == "b"
-    assert "actions/labeler" in said(jobs(a=call, b="needs: a"), files=files)
-
-
-def test_secrets_that_were_not_passed_reach_only_a_called_job_with_an_environment() -> None:
-    step, inner = "steps: [{run: x, env: {A: '${{ secrets.a }}', B: '${{ secrets.b }}'}}]", ".github/workflows/y.yml"
-    files = {
-        CALLED: jobs("on: workflow_call", x=step, y=f"environment: e, {step}", z=f"uses: ./{inner}, secrets: inherit"),
-        inner: jobs("on: workflow_call", x=step),
-    }
-    tasks = written(jobs(a=f"uses: ./{CALLED}, secrets: {{a: '${{{{ secrets.own }}}}'}}"), files)["tasks"]
-    assert {name: task["steps"][0]["secrets"] for name, task in tasks.items()} == {
-        "a-x": optional(A="own"),
-        "a-y": {"A": "own", "B": "b"},
-        "a-z": optional(A="own"),
-    }
 
 
 @pytest.mark.parametrize("last", [State.SUCCEEDED, State.LOST, State.CANCELLED, State.SKIPPED])

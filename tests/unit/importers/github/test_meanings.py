@@ -31,9 +31,9 @@ def test_only_a_deployment_needs_its_secrets(job: str, count: int) -> None:
     [
         (".github/workflows/ci.yml", [".pistage/ci.yaml"]),
         ("!.github/workflows/docs.yaml", ["!.pistage/docs.yaml"]),
-        (".github/workflows/*.yml", [".pistage/*.yaml"]),
+        (".github/workflows/*.yml", [".pistage/*.yaml", ".pistage/lib/*.yaml"]),
         (".github/**", [".pistage/**"]),
-        (".github/workflows/called.yml", [".pistage/called.yaml", ".pistage/ci.yaml"]),
+        (".github/workflows/called.yml", [".pistage/called.yaml", ".pistage/lib/called*.yaml"]),
         (".github/dependabot.yml", []),
     ],
 )

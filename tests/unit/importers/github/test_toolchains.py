@@ -2,11 +2,9 @@
 
 import pytest
 
-from pistage.importers.crontab import CronMachine
 from pistage.importers.github.toolchains import SET_UP_NAME
-from pistage.importers.importing import import_foreign_file
 from tests.support.core.definition.commits import a_commit, plan_at
-from tests.support.importers.imports import converted, said, what_runs, workflow
+from tests.support.importers.imports import all_converted, converted, said, what_runs, workflow
 
 DEFAULTS = {"node": "<23", "python": "<3.13", "pyyaml": "*", "gh": "*", "go-yq": "*"}
 RUNNER = "buildpack-deps:noble"
@@ -128,7 +126,7 @@ def test_two_jobs_share_one_list_of_programs() -> None:
 @pytest.mark.parametrize(("job", "image"), [("container: own,", ""), ("", "own")])
 def test_own_image_gets_only_the_tools_of_set_up_actions(job: str, image: str) -> None:
     text = workflow(f"{set_up('node', '20')}, {{run: aws s3 ls}}", job)
-    (file,) = import_foreign_file(text, "ci.yml", read={"go.mod": ""}.get, machine=CronMachine(), image=image)
+    (file,) = all_converted(text, {"go.mod": ""}, image)
     (task,) = plan_at(a_commit(file.text)).tasks
     assert [(task.context_of(step).image, step.tools) for step in task.steps()] == [("own", (("node", "20"),))]
 

@@ -16,6 +16,7 @@ from pistage.cli.root import execute
 from tests.support.core.definition.foreign_files import CRONTAB, GITHUB, GITLAB
 from tests.support.importers.github_calls import write_workflows
 from tests.support.importers.imports import workflow
+from tests.support.paths import ROOT
 
 Call = Callable[..., tuple[int, str]]
 HOST = ("--plain", "--runtime", "host")
@@ -40,10 +41,13 @@ def seen_in(printed: str) -> list[str]:
     return sorted(re.findall(r"(?m)(?:^|\| )saw (.*)", printed))
 
 
-def test_imported_workflow_behaves_as_on_github(call: Call) -> None:
+@pytest.mark.parametrize("release", ["", "f64ba60a9"])
+def test_imported_workflow_behaves_as_on_github(call: Call, release: str) -> None:
     Path(".github/workflows/ci.yml").write_text(GITHUB)
     code, printed = call("import")
     assert code == 0 and "dropped: 'test' with runs-on windows-latest" in printed, printed
+    if release:  # the file that this release wrote for the same workflow
+        Path(".pistage/ci.yaml").write_text((ROOT / f"tests/released/imported-{release}.yaml").read_text())
     code, printed = call("run", *HOST)
     expected = ["V1 handed main", "V1 in V1 handed main", "V1 in V1 handed main", "the failure", "tool {{.ID}}"]
     assert (code, seen_in(printed)) == (1, sorted([*expected, "full full", "a  b"])), printed

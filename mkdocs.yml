@@ -40,6 +40,10 @@ nav:
       - start/installation.md
       - start/windows.md
       - start/tutorial.md
+      - start/python.md
+      - start/node.md
+      - start/go.md
+      - start/java.md
       - start/team-cluster.md
       - guides/migration.md
       - guides/migration-by-hand.md

@@ -11,6 +11,7 @@ PAGES = [
     "README",
     "index",
     "start/tutorial",
+    *(f"start/{language}" for language in ("python", "node", "go", "java")),
     *(f"guides/{page.stem}" for page in sorted(ROOT.glob("docs/guides/*.md"))),
     "concepts/scheduling",
     "operations/projects",

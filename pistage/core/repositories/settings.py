@@ -7,7 +7,7 @@ from typing import Annotated
 
 from pistage.core.access import Role
 from pistage.core.field_versions import Since
-from pistage.value import Frozen
+from pistage.value import Frozen, field
 
 
 class ForgeKind(StrEnum):
@@ -23,6 +23,8 @@ class ForgeLogin(Frozen):
 
     client_id: str
     groups: dict[str, Role]  # roles in the provider's project, by lowercase name
+    #: The provider's ID of each group's organization, by lowercase name, because another account can take that name.
+    organization_ids: dict[str, str] = field(default_factory=dict)
 
 
 class FollowedPattern(Frozen):

@@ -48,6 +48,11 @@ def sync_command(
     )
 
 
+def organization_of(group: str) -> str:
+    """Return the lowercase name of the organization or top-level group to which a Git provider's group belongs."""
+    return re.split("[:/]", group.lower())[0]
+
+
 def subject_of(settings: SingleSignOn, sub: str) -> str:
     """Return the key that identifies an SSO user in the state.
 

@@ -41,6 +41,9 @@ class GitLabGroups(_Listing, FakeGitLab):
         if request.path == "/api/v4/projects" and token == TOKEN:
             assert request.query["membership"] == "true"
             return page_of(request, self.listed("path_with_namespace", "namespace"), 20)
+        if request.path.startswith("/api/v4/groups/") and token == TOKEN:
+            is_known = request.path.removeprefix("/api/v4/groups/") in {"shop", "shop/developers"}
+            return web.json_response({"id": 5}, status=200 if is_known else 404)
         if request.path == "/api/v4/personal_access_tokens/self" and token in {TOKEN, READER}:
             scope = "read_repository" if token == READER else "api" if self.may_write else "read_api"
             return web.json_response({"id": 4, "scopes": [scope]})
@@ -86,6 +89,11 @@ class GitHubOrganizations(_Listing, FakeGitHub):
                 return (
                     self._convert(code) if "Authorization" not in request.headers else refusal(401, "Bad credentials")
                 )
+            case ["orgs", "shop", "installation"]:
+                return await self._answer_version(request, token, ["app", "installations", "7"])
+            case ["orgs", "shop", "teams", "developers"] if self.is_valid(token):
+                assert "members" in self.issued[token]["permissions"]
+                return web.json_response(objects.team(slug="developers", organization=objects.organization()))
             case ["user", "repos"] if token == TOKEN:
                 return page_of(request, self._repositories(), 30)
             case ["installation", "repositories"] if self.is_valid(token):
@@ -98,6 +106,8 @@ class GitHubOrganizations(_Listing, FakeGitHub):
         if parts == ["app", "installations"]:
             suspended = self.shown_installation("lab", id=8, suspended_at="2026-01-01T00:00:00Z")
             return page_of(request, [self.shown_installation("shop"), suspended], 30)
+        if parts == ["app", "installations", "7"]:
+            return web.json_response(self.shown_installation("shop"))
         if parts == ["app", "hook", "deliveries"]:
             return web.json_response(self.deliveries[:30])
         return await super()._answer_app(request, parts)
@@ -112,7 +122,9 @@ class GitHubOrganizations(_Listing, FakeGitHub):
         self.codes.remove(code)
         app = {"id": int(APP_ID), "html_url": f"{self.url}/github-apps/pistage", "client_id": "Iv1.pistage"}
         keys = {"pem": body_of_app(self.url)["app_key"], "client_secret": "of-logins", "webhook_secret": HOOK_SECRET}
-        return web.json_response(objects.app(permissions=self.granted) | app | keys, status=201)
+        return web.json_response(
+            objects.app(permissions=self.granted, owner=objects.user("shop")) | app | keys, status=201
+        )
 
 
 class _Form(HTMLParser):

@@ -122,6 +122,8 @@ class SsoHandlers(Mutable, kw_only=False):
         provider = await self._provider()
         flow = self._flows.resume(request.cookies.get(_COOKIE, ""), request.query.get("state", ""))
         user = await provider.fetch_user(flow, request.query)
+        if provider.is_git_provider and self.stored_sso is not None:
+            user = await self.stored_sso.with_confirmed_groups(provider, user)
         name = await self._admit(request, provider, user)
         response = _redirect(self.settings.public_url + flow.page)
         self._logout.note_login(response, user.id_token)  # first, because older masters forward only the last cookie

@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from pistage.config.services import SingleSignOn
 from pistage.core.repositories.settings import ForgeKind
-from pistage.errors import PistageError
+from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
-from pistage.master.repositories.forges.http import forge_ssl_context
+from pistage.master.repositories.forges.http import ForgeRefusalError, forge_ssl_context
+from pistage.master.repositories.forges.interface import ForgeApi
 from pistage.master.repositories.remotes import RegisteredForge, Remotes
+from pistage.master.sso.claims import ProviderUser
+from pistage.master.sso.roles import organization_of
 from pistage.master.state.queries.repositories import forge_queries
+from pistage.value import replace
 
 if TYPE_CHECKING:
     from pistage.master.sso.provider import IdentityProvider
 
 log = logging.getLogger(__name__)
 
+_CONFIRM_S: Final = 10.0  # forwarding a login to the leader times out after a minute
 _LABELS: Final = {ForgeKind.GITEA: "Gitea", ForgeKind.GITHUB: "GitHub", ForgeKind.GITLAB: "GitLab"}
 
 
@@ -50,6 +56,22 @@ class StoredSso:
                 await former.close()
         return self._provider
 
+    async def with_confirmed_groups(self, provider: IdentityProvider, user: ProviderUser) -> ProviderUser:
+        """Keep only a user's groups in the login's organizations, and only if each name still has its stored ID."""
+        if self._source is not None and (login := self._source[1].settings.login):
+            api, ids = self._source[1].api, login.organization_ids
+            try:
+                async with asyncio.timeout(_CONFIRM_S):
+                    claimed = ids.keys() & map(organization_of, user.groups)
+                    same = {name for name in sorted(claimed) if await _has_id(api, name, ids[name])}
+                user = replace(user, groups=tuple(one for one in user.groups if organization_of(one) in same))
+            except (PistageError, TimeoutError) as error:
+                log.warning("cannot confirm the organizations of a login: %s", str(error) or "timeout")
+                user = replace(user, groups=(), why_no_groups="the Git provider did not confirm their organizations")
+        if await self.load() is not provider:  # the former settings may grant a role that has just been revoked
+            raise PistageError(Code.CONFLICT, "the Git provider's settings have just changed", hint="log in again")
+        return user
+
     def _client_of(self, project: str, registered: RegisteredForge) -> IdentityProvider | None:
         from pistage.master.repositories.forges.github import api_url_of  # noqa: PLC0415 - most masters have none
         from pistage.master.sso import github, provider  # noqa: PLC0415 - as above
@@ -72,6 +94,17 @@ class StoredSso:
         if forge.kind is ForgeKind.GITHUB:
             return github.GitHubLogin(settings, self._public_url, stored, api_url=api_url_of(forge.url))
         return provider.IdentityProvider(settings, self._public_url, stored)
+
+
+async def _has_id(api: ForgeApi, organization: str, stored_id: str) -> bool:
+    try:
+        if await api.fetch_group_id(organization) == stored_id:
+            return True
+    except ForgeRefusalError as refusal:
+        if refusal.status >= 400 and refusal.status != 404:  # Gitea redirects from a former name
+            raise
+    log.warning("the groups of %s grant nothing: the organization was renamed, deleted or hidden", organization)
+    return False
 
 
 async def provider_in_use(configured: IdentityProvider | None, stored: StoredSso | None) -> IdentityProvider | None:

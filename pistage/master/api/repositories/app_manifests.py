@@ -32,6 +32,7 @@ from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, forge_
 from pistage.master.repositories.forges.interface import ForgeCredentials
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.sso.flows import CALLBACK_PATH
+from pistage.master.sso.roles import organization_of
 from pistage.master.web import bodies, csrf, http
 from pistage.master.web.console import plain_page
 from pistage.master.web.permissions import Permission
@@ -48,7 +49,12 @@ _FORM: Final = """\
 </form>"""
 
 
+class _Owner(ForgeItem):
+    login: str = ""
+
+
 class _App(ForgeItem):
+    owner: _Owner
     html_url: Annotated[str, Meta(pattern="^https?://")]
     pem: Hidden[str]
     client_id: str
@@ -88,6 +94,9 @@ class AppManifestHandlers(Mutable, kw_only=False, dict=True):
         if sent.groups and not sent.organization:
             message = "only its owner can log in with the App of a personal account"
             raise PistageError(Code.INVALID, message, hint="name an organization, or no groups")
+        if others := sorted(set(map(organization_of, sent.groups or ())) - {sent.organization.lower()}):
+            message = f"the App of {sent.organization} cannot see the members of {others[0]}"
+            raise PistageError(Code.INVALID, message, hint=f"name only {sent.organization} and its teams")
         hook_url = base + http.in_project(FORGE_HOOK_PATH + sent.name, project) if sent.webhook else ""
         forge = Forge(kind=ForgeKind.GITHUB, url=checked_url(sent.url), authority=sent.authority, hook_url=hook_url)
         flow = _Flow(
@@ -137,7 +146,9 @@ class AppManifestHandlers(Mutable, kw_only=False, dict=True):
             login = ForgeLoginBody(
                 groups=flow.sent.groups or {}, client_id=app.client_id, client_secret=app.client_secret
             )
-            await self.forge_store.put(request, flow.project, flow.sent.name, *with_login(forge, credentials, login))
+            ids = {app.owner.login.lower(): str(app.owner.id)} if login.groups else {}
+            forge, credentials = with_login(forge, credentials, login, ids)
+            await self.forge_store.put(request, flow.project, flow.sent.name, forge, credentials)
             self._flows.pop(self.callers.caller_of(request).credential, None)
         return http.answer(CreatedApp(install_url=forge.install_url), status=201)
 

@@ -79,7 +79,9 @@ class ForgeStore(Frozen, kw_only=False):
             return bool((await self.replica.propose(command)).value["is_new"])
 
 
-def with_login(forge: Forge, credentials: ForgeCredentials, sent: ForgeLoginBody) -> tuple[Forge, ForgeCredentials]:
+def with_login(
+    forge: Forge, credentials: ForgeCredentials, sent: ForgeLoginBody, organization_ids: dict[str, str]
+) -> tuple[Forge, ForgeCredentials]:
     """Return a provider and its credentials with the requested login. Raise `invalid` if it lacks an application."""
     known_id = forge.login.client_id if forge.login else ""
     client_id = sent.client_id or known_id
@@ -89,7 +91,8 @@ def with_login(forge: Forge, credentials: ForgeCredentials, sent: ForgeLoginBody
     if not (client_id and secret):
         message = "the login needs the client ID and secret of an OAuth application"
         raise PistageError(Code.INVALID, message, hint="create one at the Git provider, or name no groups")
-    login = ForgeLogin(client_id=client_id, groups={group.lower(): role for group, role in sent.groups.items()})
+    groups = {group.lower(): role for group, role in sent.groups.items()}
+    login = ForgeLogin(client_id=client_id, groups=groups, organization_ids=organization_ids)
     return replace(forge, login=login), replace(credentials, client_secret=secret)
 
 

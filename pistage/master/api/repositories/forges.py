@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 from sqlite3 import Row
@@ -36,6 +35,7 @@ from pistage.master.repositories.forges.interface import ForgeApi, ForgeCredenti
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.secrets.store import SecretStore
 from pistage.master.sso.flows import CALLBACK_PATH
+from pistage.master.sso.roles import organization_of
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.access import account_queries
 from pistage.master.state.queries.repositories import forge_queries
@@ -102,10 +102,11 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
             forge = dated if self.replica.command_version >= versions.TOKEN_EXPIRY_SINCE else forge
             if (known := await store.load(project, name)) and (known.kind, known.url) == (forge.kind, forge.url):
                 forge, credentials = await self._with_kept(project, name, known, forge, credentials)
+            ids = await _fetch_organization_ids(api, login.groups if login else (), forge)
             if login and login.groups and not (login.client_id or forge.login) and forge.kind is ForgeKind.GITLAB:
                 login = await self._create_at_gitlab(api, login)
             if login is not None:
-                forge, credentials = with_login(forge, credentials, login)
+                forge, credentials = with_login(forge, credentials, login, ids)
             is_new = await store.put(request, project, name, forge, credentials)
         warnings = plain_http_warnings(forge.url) + expiry_warnings(name, dated, self.replica.now_ms())
         if known and known.has_clone_token and not forge.has_clone_token:
@@ -134,7 +135,8 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
         async with store.locks.forges:
             known = await self.remotes.load_forge(project, name)
             await store.refuse_bad_login(project, name, known.settings.url, sent.groups)
-            await store.put(request, project, name, *with_login(known.settings, known.credentials, sent))
+            ids = await _fetch_organization_ids(known.api, sent.groups, known.settings)
+            await store.put(request, project, name, *with_login(known.settings, known.credentials, sent, ids))
         return http.answer(AddedForge(name=name, is_new=False, warnings=await _group_warnings(known.api, sent.groups)))
 
     @Route("DELETE", "/api/v1/forges/{name}", Permission.OPERATOR, By.LEADER, query="project", answers={204: None})
@@ -207,15 +209,30 @@ async def why_not_followed(snapshot: Snapshot, followed: FollowedPattern) -> str
     return ""
 
 
+async def _fetch_organization_ids(api: ForgeApi, groups: Iterable[str], known: Forge) -> dict[str, str]:
+    """Return the IDs of the groups' organizations. A stored ID stays, so that no edit accepts a name's new holder."""
+    stored, found = known.login.organization_ids if known.login else {}, {}
+    for name in sorted(set(map(organization_of, groups))):
+        try:
+            found[name] = stored.get(name) or await api.fetch_group_id(name)
+        except PistageError as error:
+            hint = "check the name, and that the token can read it (read:organization on Gitea) or the App is installed"
+            message = f"cannot find the organization {name}: {error.message}"
+            raise PistageError(Code.CONFLICT, message, hint=hint) from None
+    return found
+
+
 async def _group_warnings(api: ForgeApi, groups: Iterable[str]) -> list[str]:
-    """Warn of each organization that is not known to exist, because anybody could register a mistyped name."""
-    unknown = {re.split("[:/]", group.lower())[0] for group in groups}
-    with suppress(PistageError, TimeoutError):
+    """Warn of each team that is not known to exist, because a member could create one with a mistyped name."""
+    unknown = {group.lower() for group in groups if group.lower() != organization_of(group)}
+    with suppress(TimeoutError):
         async with asyncio.timeout(_SCOPES_S):
-            found = await api.fetch_repositories() if unknown else ()
-        unknown -= {one.path.lower().partition("/")[0] for one in found}
+            for team in sorted(unknown):
+                with suppress(PistageError):
+                    await api.fetch_group_id(team)
+                    unknown.remove(team)
     return [
-        f"Pistage found no repository of {one}: check the name, because whoever has it can log in"
+        f"Pistage cannot find {one}: check the name, because whoever creates that team gets its role"
         for one in sorted(unknown)
     ]
 

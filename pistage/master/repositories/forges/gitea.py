@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Final
+from urllib.parse import quote
 
 import aiohttp
 
@@ -13,6 +14,7 @@ from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, PullRequest
 from pistage.core.repositories.pushes import UNTOLD, ForgeAccount, Push
 from pistage.core.repositories.settings import Forge
 from pistage.core.repositories.statuses import CommitStatus, StatusState
+from pistage.errors import Code, PistageError
 from pistage.master.repositories.forges.common import (
     ForgeLabel,
     ForgeUser,
@@ -37,6 +39,7 @@ from pistage.master.repositories.forges.locations import fetch_wrapped_locations
 from pistage.validation import InvalidValueError, Model
 from pistage.value import field, replace
 
+_TEAMS_MAX: Final = 1000
 _STATES: Final = {
     StatusState.PENDING: "pending",
     StatusState.RUNNING: "pending",
@@ -115,6 +118,10 @@ class _Activity(ForgeItem):
     created: datetime
 
 
+class _Team(ForgeItem):
+    name: str
+
+
 class GiteaApi:
     """The `ForgeApi` implementation for Gitea and Forgejo."""
 
@@ -145,6 +152,16 @@ class GiteaApi:
         with suppress(ForgeRefusalError):  # without the scope read:user, the list has every public repository too
             path += f"&uid={(await self._http.fetch(ForgeItem, '/user', token)).id}"
         return await fetch_wrapped_locations(self._http, path, token)
+
+    async def fetch_group_id(self, group: str) -> str:
+        organization, _, team = group.partition(":")
+        path, token = f"/orgs/{quote(organization, safe='')}", self._credentials.token
+        if not team:
+            return str((await self._http.fetch(ForgeItem, path, token)).id)
+        for one in await self._http.fetch_all(_Team, f"{path}/teams?limit=50", token, per_page=50, most=_TEAMS_MAX):
+            if one.name.lower() == team.lower():
+                return str(one.id)
+        raise PistageError(Code.NOT_FOUND, f"{organization} has no team {team}")
 
     def repository(self, path: str) -> ForgeRepository:
         return _Repository(self._http, f"/repos/{path}", f"{self._url}/{path}", self._credentials)

@@ -16,7 +16,8 @@ from pistage.master.repositories.forges.interface import ForgeCredentials
 from pistage.validation import Model
 from pistage.value import Hidden
 
-_SCOPES: Final = ("write:repository", "write:issue", "read:user")  # statuses and webhooks, comments, its own name
+#: For statuses and webhooks, comments, the account's own name, and the IDs of the organizations that can log in.
+_SCOPES: Final = ("write:repository", "write:issue", "read:user", "read:organization")
 
 
 class _Token(Model):

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, ClassVar, Final
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 import aiohttp
 
@@ -138,6 +138,13 @@ class GitHubApi:
         if self._app is None:
             return await fetch_locations(self._http, "/user/repos?per_page=100", self._credentials.token)
         return await self._app.fetch_repositories(self._by_owner)
+
+    async def fetch_group_id(self, group: str) -> str:
+        organization, _, team = (quote(one, safe="") for one in group.partition(":"))
+        if self._app is None:
+            path = f"/orgs/{organization}" + (team and f"/teams/{team}")
+            return str((await self._http.fetch(ForgeItem, path, self._credentials.token)).id)
+        return await self._app.fetch_group_id(organization, team)
 
     async def fetch_delivery_problem(self) -> str:
         """Return why the latest delivery of the App's own webhook failed, or "" if it arrived."""

@@ -58,6 +58,10 @@ class _Installation(ForgeItem):
     suspended_at: str | None = None
 
 
+class _OrganizationInstallation(ForgeItem):
+    account: ForgeItem
+
+
 class _Delivery(ForgeItem):
     delivered_at: datetime
     status: str
@@ -93,6 +97,15 @@ class GitHubApp:
                 http = clients[one.account.login.lower()]
                 found += await fetch_wrapped_locations(http, "/installation/repositories?per_page=100", token)
         return found
+
+    async def fetch_group_id(self, organization: str, team: str) -> str:
+        """Return the ID of an organization that has installed the App, or of its `team`. Both names are URL-encoded."""
+        found = await self._http.fetch(_OrganizationInstallation, f"/orgs/{organization}/installation", self._jwt())
+        if not team:
+            return str(found.account.id)
+        where, scope = f"/app/installations/{found.id}/access_tokens", {"permissions": {"members": "read"}}
+        token = (await self._http.fetch(_Token, where, self._jwt(), scope)).token
+        return str((await self._http.fetch(ForgeItem, f"/orgs/{organization}/teams/{team}", token)).id)
 
     async def fetch_delivery_problem(self) -> str:
         """Return why the latest delivery of the App's webhook failed, or "". GitHub cannot send it a test."""

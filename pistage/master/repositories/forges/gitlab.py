@@ -140,6 +140,10 @@ class GitLabApi:
         path = "/projects?membership=true&archived=false&order_by=id&sort=asc&per_page=100"
         return await fetch_locations(self._http, path, self._credentials.token)
 
+    async def fetch_group_id(self, group: str) -> str:
+        path = f"/groups/{quote(group, safe='')}?with_projects=false"
+        return str((await self._http.fetch(ForgeItem, path, self._credentials.token)).id)
+
     async def create_application(self, redirect_uri: str) -> tuple[str, str]:
         """Register an OAuth application, and return its client ID and secret. Older versions lack this route."""
         asked = {"name": "Pistage", "redirect_uri": redirect_uri, "scopes": "openid profile", "confidential": True}

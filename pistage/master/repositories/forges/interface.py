@@ -208,5 +208,8 @@ class ForgeApi(Protocol):
     async def fetch_repositories(self) -> Sequence[ForgeLocation]:
         """Return the repositories that the credentials can access, except archived ones and mirrors."""
 
+    async def fetch_group_id(self, group: str) -> str:
+        """Return the ID of an organization, or of a team such as `shop:developers` or `shop/developers` on GitLab."""
+
     def repository(self, path: str) -> ForgeRepository:
         """Return a client for the repository at a path such as `shop/prices`, without sending a request."""

@@ -10,8 +10,15 @@ from tests.support.master.sso.fake_github import FakeGitHubLogin
 from tests.support.master.sso.fake_provider import CLIENT_ID, CLIENT_SECRET
 from tests.support.master.sso.logins import log_in, roles_in
 
-FORGE = "/api/v1/forges/git"
+FORGE, SHOP = "/api/v1/forges/git", "/api/v1/orgs/shop"
 LOGIN = {"groups": {"Shop:Developers": "editor"}, "client_id": CLIENT_ID, "client_secret": CLIENT_SECRET}
+
+
+def answering(body, status: int = 200):
+    async def answer(_):
+        return web.json_response(body, status=status)
+
+    return answer
 
 
 @pytest.fixture
@@ -22,6 +29,8 @@ def gitea(provider):
         return web.json_response({"ok": True, "id": 1, "data": []}, status=200 if request.method == "GET" else 422)
 
     provider.answers |= dict.fromkeys(("/api/v1/user", "/api/v1/repos/search", "/api/v1/repos/migrate"), answer)
+    provider.answers |= {SHOP: answering({"id": 5}), "/api/v1/orgs/lab": answering({"id": 6})}
+    provider.answers[f"{SHOP}/teams"] = answering([{"id": 1, "name": "Developers"}])
     provider.user["groups"] = ["SHOP", "SHOP:developers"]
     return {"kind": "gitea", "url": provider.issuer, "token": "a-token"}
 
@@ -65,9 +74,23 @@ async def test_the_login_survives_new_tokens_a_restart_and_an_upgrade_of_gitea(p
         assert await roles(api) == 404  # another server must not get the client secret
 
 
+async def test_whoever_takes_the_name_of_an_organization_gets_no_role(provider, gitea, tmp_path) -> None:
+    async with a_public_master(tmp_path) as api:
+        assert (await api.call("PUT", FORGE, json=gitea | {"login": LOGIN}))[1]["warnings"] == []
+        for answer in (answering({"id": 9}), answering({}, 404), answering({}, 307), answering({}, 500)):
+            provider.answers[SHOP] = answer
+            assert (await api.call("PUT", f"{FORGE}/login", json=LOGIN))[0] == 200  # keeps the stored ID
+            assert await roles(api) == 403
+        provider.answers[SHOP] = answering({"id": 5})
+        assert await roles(api) == ("ada", {"default": "editor"})
+        provider.answers[SHOP] = answering({}, 500)
+        assert await roles(api) == 503
+
+
 async def test_teams_of_github_grant_roles(tmp_path) -> None:
     await (github := FakeGitHubLogin(tmp_path)).start()
     github.lists["repos"], github.answers["/api/v3/user/repos"] = [], github.answers["/api/v3/user/teams"]
+    github.answers["/api/v3/orgs/shop"] = answering({"id": 100})
     try:
         async with a_public_master(tmp_path) as api:
             await api.call(

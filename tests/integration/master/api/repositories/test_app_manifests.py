@@ -101,6 +101,11 @@ async def test_a_callback_survives_an_outage_but_expires(api, github, monkeypatc
 async def test_the_app_logs_users_in_and_bad_requests_never_reach_github(api, github) -> None:
     await create_app(api, github, groups={"shop": "editor"}, comments=True)
     assert (github.granted["members"], github.granted["pull_requests"]) == ("read", "write")
+    stored = await api.master.context.remotes.load_forge("default", "git")
+    assert stored.settings.login.organization_ids == {"shop": await stored.api.fetch_group_id("shop")}
+    teams = {"groups": {"shop:developers": "editor", "shop:devs": "admin"}}
+    (warning,) = (await api.call("PUT", f"{FORGES}/git/login", json=teams))[1]["warnings"]
+    assert "shop:devs" in warning
     asked = URL(await redirect_of(api, f"{api.url}/api/v1/sso/login")).query
     assert (asked["client_id"], [asked["redirect_uri"]]) == ("Iv1.pistage", github.manifest["callback_urls"])
     for body, words in (
@@ -108,6 +113,7 @@ async def test_the_app_logs_users_in_and_bad_requests_never_reach_github(api, gi
         ({"organization": "a/b"}, "organization"),
         ({"groups": {"lab": "viewer"}}, "personal account"),
         ({"groups": {"lab": "viewer"}, "organization": "lab"}, "already log in"),
+        ({"groups": {"lab:all": "viewer"}, "organization": "Shop"}, "cannot see the members of lab"),
         ({"authority": "not PEM"}, "certificate"),
     ):
         assert words in (await api.call("POST", APP_ROUTE, json={"name": "two", "url": github.url} | body))[1]["detail"]

@@ -39,7 +39,8 @@ async def test_gitlab_creates_the_oauth_application_or_the_user_is_asked(tmp_pat
         assert [one["redirect_uri"] for one in asked] == [f"{api.url}/api/v1/sso/callback"]
         assert (await api.call("GET", "/api/v1/forges"))[1]["items"][0]["client_id"] == "made"
 
-        await forge.add_repository("shop/prices")
-        groups = dict.fromkeys(("Shop/developers", "shpo"), "editor")
+        refused = (await api.call("PUT", "/api/v1/forges/git/login", json={"groups": {"shpo": "editor"}}))[1]
+        assert refused["detail"].startswith("cannot find the organization shpo")
+        groups = dict.fromkeys(("Shop/developers", "shop/devs"), "editor")
         (warning,) = (await api.call("PUT", "/api/v1/forges/git/login", json={"groups": groups}))[1]["warnings"]
-        assert warning.startswith("Pistage found no repository of shpo")
+        assert warning.startswith("Pistage cannot find shop/devs")

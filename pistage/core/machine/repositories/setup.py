@@ -8,6 +8,7 @@ from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.commands import versions
 from pistage.core.machine import commit_statuses, secrets, status_scopes
+from pistage.core.machine.access import accounts
 from pistage.core.machine.access.rows import known_by_column
 from pistage.core.machine.changed_subjects import Subject
 from pistage.core.machine.masters import command_version
@@ -30,6 +31,9 @@ _FORGE_OF: Final = """
 SELECT IIF(forge_id = '', LOWER(json_extract(repository.spec, '$.path')), forge_id),
   forge.spec, forge.project, forge.name FROM repository
 JOIN forge ON (forge.project, forge.name) = (repository.project, repository.forge) WHERE repository.id = ?
+"""
+_USERS_OF_ISSUER: Final = """
+SELECT name FROM user WHERE INSTR(subject, ?1 || ' ') = 1 OR INSTR(subject, ?1 || '/ ') = 1 ORDER BY name
 """
 _OF_FORGE: Final = "SELECT id, name FROM repository WHERE project = ? AND forge = ? ORDER BY name"
 _PUT_REPOSITORY: Final = """
@@ -85,6 +89,8 @@ def _put_forge(tx: Transaction, command: c.PutForge) -> dict[str, object]:
             _refuse_with_repositories(tx, *key, "its kind and its address cannot change: ")
         else:  # a repository may have been removed since the leader read the settings
             command = replace(command, forge=replace(command.forge, removed_ids=before.removed_ids))
+        if not (command.forge.login and command.forge.login.groups) or before.url != command.forge.url:
+            _end_group_roles(tx, before)
     (count,) = tx.db.execute("SELECT COUNT(*) FROM forge WHERE project = ?", (command.project,)).fetchone()
     if is_new and count >= limits.FORGES_MAX:
         message = f"there are {count} forges; a project has at most {limits.FORGES_MAX}"
@@ -119,11 +125,21 @@ def delete_forge(tx: Transaction, command: c.DeleteForge) -> dict[str, object]:
     """Delete a Git provider. Rejected while it has repositories."""
     key = (command.project, command.name)
     _refuse_with_repositories(tx, *key)
-    if not tx.db.execute("DELETE FROM forge WHERE project = ? AND name = ?", key).rowcount:
+    known = tx.db.execute("SELECT spec FROM forge WHERE project = ? AND name = ?", key).fetchone()
+    if known is None:
         raise _no_forge(command.name)
+    tx.db.execute("DELETE FROM forge WHERE project = ? AND name = ?", key)
+    _end_group_roles(tx, codec.from_json(Forge, known[0]))
     secrets.delete(tx, command.project, SECRET_OF_FORGE + command.name)
     tx.subjects.append(Subject("forge", *key, is_gone=True))
     return {}
+
+
+def _end_group_roles(tx: Transaction, forge: Forge) -> None:
+    """Remove the groups and roles that a provider's login has granted, because no later login would."""
+    if forge.login and forge.login.groups:
+        for (name,) in tx.db.execute(_USERS_OF_ISSUER, (forge.url,)).fetchall():
+            accounts.set_groups(tx, name, groups=(), roles={}, is_operator=False)
 
 
 def _put_repository(tx: Transaction, command: c.PutRepository) -> dict[str, object]:

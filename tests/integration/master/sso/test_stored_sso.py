@@ -87,6 +87,18 @@ async def test_whoever_takes_the_name_of_an_organization_gets_no_role(provider, 
         assert await roles(api) == 503
 
 
+@pytest.mark.parametrize(("method", "path"), [("PUT", f"{FORGE}/login"), ("DELETE", FORGE)])
+async def test_ending_the_login_revokes_the_roles_of_its_groups(provider, gitea, tmp_path, method, path) -> None:
+    async with a_public_master(tmp_path, projects=("default", "lab")) as api, a_browser(api.url) as browser:
+        await api.call("PUT", FORGE, json=gitea | {"login": LOGIN})
+        await log_in(browser)
+        await api.call("PUT", "/api/v1/members/ada?project=lab", json={"role": "viewer"})
+        await api.call("PUT", FORGE, json=gitea | {"token": "a-new-token"})
+        assert roles_in((await browser.call("GET", "/api/v1/session"))[1]) == {"default": "editor", "lab": "viewer"}
+        assert (await api.call(method, path, json={"groups": {}} if method == "PUT" else None))[0] < 300
+        assert roles_in((await browser.call("GET", "/api/v1/session"))[1]) == {"lab": "viewer"}
+
+
 async def test_teams_of_github_grant_roles(tmp_path) -> None:
     await (github := FakeGitHubLogin(tmp_path)).start()
     github.lists["repos"], github.answers["/api/v3/user/repos"] = [], github.answers["/api/v3/user/teams"]

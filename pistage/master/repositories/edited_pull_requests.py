@@ -16,7 +16,7 @@ from typing import Final
 from pistage.core.commands import FileRun, HeadMove
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.plans.git import BRANCHES, GitEvent, GitFacts, PullRequest
-from pistage.core.plans.plan import Plan
+from pistage.core.plans.plan import Plan, Task
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.repositories.commits import Commit
 from pistage.core.repositories.comparison import RepositoryEvent
@@ -73,18 +73,29 @@ class EditPlanner(Frozen, kw_only=False):
         push = replace(own.git, event=GitEvent.PUSH, branch=about.branch)
         async with self.replica.reader.snapshot() as snapshot:
             last = await repository_queries.last_run(snapshot, self.repository, push)
+            own_last = await repository_queries.last_run(snapshot, self.repository, own.git)
         seen = former if last is None else last.pull_request  # a check stays green if its run is deleted
-        if seen is None or seen.title == about.title or push.branch == push.default_branch:
+        if is_push_first := last is not None and seen is None:
+            # Opening a pull request fails nothing, but a new title can, and that failure stays.
+            has_failed = own_last is not None and own_last.is_refused
+            if not has_failed and (former is None or former.title == about.title):
+                return None
+            seen = None if has_failed else former
+        elif seen is None or seen.title == about.title or (seen.ref != about.ref and seen.ref in open_refs):
             return None
-        if seen.ref != about.ref and seen.ref in open_refs:
+        if push.branch == push.default_branch:
             return None
         push = replace(push, sender=last.sender) if last else push
-        seen = replace(seen, base_commit=about.base_commit)
-        if not (new := await self._plan(replace(own, git=replace(push, pull_request=seen.with_edits_of(about))))):
+        seen = seen and replace(seen, base_commit=about.base_commit)
+        current = seen.with_edits_of(about) if seen else about
+        if not (new := await self._plan(replace(own, git=replace(push, pull_request=current)))):
             return None
-        old = await self._plan(replace(own, git=replace(push, pull_request=seen)), new.plan.scheduled)
+        done: list[Task] = []
+        for view in (seen, None) if is_push_first and seen else (seen,):
+            old = await self._plan(replace(own, git=replace(push, pull_request=view)), new.plan.scheduled)
+            done += old.plan.tasks if old else ()
         run = await self._plan(own, new.plan.scheduled)
-        altered = replace(new.plan, tasks=tuple(one for one in new.plan.tasks if not (old and one in old.plan.tasks)))
+        altered = replace(new.plan, tasks=tuple(one for one in new.plan.tasks if one not in done))
         is_newly_refused = new.plan.refusal and not (last and last.is_refused) and not (run and run.plan.refusal)
         return new if is_newly_refused or altered.selected_steps - (run.plan.selected_steps if run else set()) else None
 

@@ -225,6 +225,26 @@ async def test_a_new_title_fails_the_pull_request_wherever_the_push_read_it(tmp_
         assert outcomes(await edit(watched, title="Done")) == dict.fromkeys(texts, "push a new commit")
 
 
+async def test_a_push_before_the_pull_request_fails_it_only_after_a_new_title(tmp_path: Path) -> None:
+    finished = f".git.pull_request and {FINISHED}"
+    texts = {
+        "ran": a_file("push", f"not .git.pull_request or {FINISHED}"),
+        "any": a_file("push", ".git.pull_request"),
+        "mixed": a_file("[push, pull_request]", f".git.event == 'push' and {finished}")
+        + "  more: {when: \".git.pull_request and 'more' in .git.pull_request.labels\", run: x}\n",
+    }
+    async with a_watched(tmp_path, a_file("push", finished)) as watched:
+        watched.tree.git("switch", "-c", "topic")
+        commit = watched.tree.commit({f".pistage/{name}.yaml": text for name, text in texts.items()})
+        assert [plan.refusal for plan in await watched.look()] == [""] * 4
+        watched.forge.open(7, "topic", commit)
+        assert not any(plan.refusal for plan in await edit(watched, title="Done"))
+        assert await edit(watched, title="WIP") == []
+        fails = "push a new commit"
+        assert outcomes(await edit(watched, title="Done")) == {"ci": fails, "mixed": fails}
+        assert outcomes(await edit(watched, labels=("more",))) == {"mixed": fails}
+
+
 async def test_closing_the_pull_request_whose_title_a_push_saw_fails_the_other_one(tmp_path: Path) -> None:
     async with a_watched(tmp_path, a_file("{push: topic}", FINISHED)) as watched:
         watched.forge.open(9, "topic", await push_unfinished(watched, {".pistage/own.yaml": a_file()}))

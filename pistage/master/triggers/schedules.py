@@ -319,8 +319,10 @@ class CronTrigger:
         plan = FirePlan(plan=planned.plan, source=text if about.action is not None else "")
         made = _SizedPlan(plan, len(codec.to_json(Plan, planned.plan)) + len(plan.source))
         # Do not cache plans with secret values, which are stored only while a run references them, or plans with a
-        # logical date, which apply to a single occurrence. A called repository may have changed by the next one.
-        if not planned.secrets and planned.plan.scheduled is None and not any(pin.commit for pin in planned.plan.pins):
+        # logical date, which apply to a single occurrence. A called repository or an optional secret may have changed
+        # by the next one.
+        may_change = planned.has_optional_secrets or any(pin.commit for pin in planned.plan.pins)
+        if not planned.secrets and planned.plan.scheduled is None and not may_change:
             plans.keep(key, made)
         return made
 

@@ -16,7 +16,7 @@ from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.plan import Plan, Service, Step, StepSecret, Task
 from pistage.core.plans.secrets import SecretRule
 from pistage.core.plans.transforms import with_steps
-from pistage.core.plans.variants import with_each_task
+from pistage.core.plans.variants import and_variants
 from pistage.core.repositories.ref_rules import is_among
 from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT
 from pistage.value import asdict, replace
@@ -25,38 +25,52 @@ _User = TypeVar("_User", Step, Service)
 
 
 def settle_optional_secrets(plan: Plan, actions: Actions, report: DocumentReport) -> Plan:
-    """Request the optional secrets that exist for the run's repository and ref, and leave the other variables empty."""
+    """Request the optional secrets that exist for a task's repository, ref and environment, and leave the rest empty."""
 
     @cache
-    def is_offered(name: str) -> bool:
+    def is_offered(name: str, environment: str | None) -> bool:
         rules = actions.secret_rules(name) if isinstance(actions, Catalogue) and actions.secret_rules else []
-        if any(_is_for(rule, plan.git) for rule in rules):
+        if any(_is_for(rule, plan.git, environment) for rule in rules):
             return True
         if plan.git is not None and plan.git.event is GitEvent.LOCAL:
             message = f"this machine has no secret '{name}', so the steps that name it run with an empty value"
             report.warn(NOT_IN_THE_DOCUMENT, "no-secret", message, "to skip them instead, remove 'optional'")
         return False
 
-    def settled(user: _User) -> _User:
+    def settled(user: _User, environment: str | None) -> _User:
         if not (optional := _optional_in(user)):
             return user
-        empty = {one.variable: "" for one in optional if not is_offered(one.name)}
+        empty = {one.variable: "" for one in optional if not is_offered(one.name, environment)}
         kept = tuple(StepSecret(**asdict(one)) for one in user.secrets if one.variable not in empty)
         return replace(user, secrets=kept, env={**user.env, **empty})
 
-    def settled_task(task: Task) -> Task:
-        if not any(map(_optional_in, task.steps())) and not any(map(_optional_in, task.services)):
+    def settled_task(task: Task, environment: str | None) -> Task:
+        if task.variants:
+            task = replace(task, variants=tuple(settled_task(one, environment) for one in task.variants))
+        if not _has_optional(task):
             return task
-        return replace(task, body=with_steps(task.body, settled), services=tuple(settled(one) for one in task.services))
+        services = tuple(settled(one, environment) for one in task.services)
+        return replace(task, body=with_steps(task.body, lambda step: settled(step, environment)), services=services)
 
-    return with_each_task(plan, settled_task)
+    return replace(plan, tasks=tuple(settled_task(task, task.deploys) for task in plan.tasks))
+
+
+def has_optional_secrets(plan: Plan) -> bool:
+    """Return whether a plan has optional secrets that are not settled yet."""
+    return any(map(_has_optional, and_variants(plan.tasks)))
+
+
+def _has_optional(task: Task) -> bool:
+    return any(map(_optional_in, task.steps())) or any(map(_optional_in, task.services))
 
 
 def _optional_in(user: Step | Service) -> list[OptionalSecret]:
     return [one for one in user.secrets if isinstance(one, OptionalSecret)]
 
 
-def _is_for(rule: SecretRule, git: GitFacts | None) -> bool:
+def _is_for(rule: SecretRule, git: GitFacts | None, environment: str | None) -> bool:
+    if rule.environments and environment not in rule.environments:
+        return False
     if git is None or not rule.repositories:
         return not rule.repositories
     is_of_ref = not (rule.branches or rule.tags) or is_among(git.ref, rule.branches, rule.tags)

@@ -63,7 +63,7 @@ from pistage.core.definition.planner.approvals import check_approvals, check_dep
 from pistage.core.definition.planner.graph import colocation_groups, upstream_of, with_needs_past_skipped
 from pistage.core.definition.planner.input_validation import check_scheduled
 from pistage.core.definition.planner.matrix_checks import check_legs
-from pistage.core.definition.planner.optional_secrets import settle_optional_secrets
+from pistage.core.definition.planner.optional_secrets import has_optional_secrets, settle_optional_secrets
 from pistage.core.definition.planner.path_filters import fingerprints_of, with_changed_tasks
 from pistage.core.definition.planner.pipeline_json import NAMELESS, plan_pipeline
 from pistage.core.definition.planner.plan_parts import PlanParts
@@ -112,6 +112,7 @@ class PlanningResult(Frozen):
     secrets: Hidden[Mapping[str, str]] = field(default_factory=dict)
     paths: Mapping[str, tuple[str, ...]] = field(default_factory=dict)  # the `paths` of each task that has them
     has_external_skips: bool = False  # the Git context or a missing secret may skip steps
+    has_optional_secrets: bool = False  # the plan depends on which secrets exist
 
 
 class Lint(Frozen):
@@ -205,9 +206,11 @@ def build_plan(
     plan = planner.plan(text, parameters or {}, start_node)
     if planner.lint_report.errors or plan is None:
         raise planner.lint_report.refusal()
+    has_optional = has_optional_secrets(plan)
     plan = _guarded(planner, plan, actions, has_fingerprints=has_fingerprints)
     plan = replace(plan, parameters=planner.parameters) if has_parameters else plan
-    return _planned(planner, replace(plan, caption=planner.caption) if has_caption else plan)
+    planned = _planned(planner, replace(plan, caption=planner.caption) if has_caption else plan)
+    return replace(planned, has_optional_secrets=has_optional)
 
 
 def lint_pipeline(

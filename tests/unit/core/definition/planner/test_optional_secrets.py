@@ -19,3 +19,13 @@ def test_a_secret_of_another_repository_or_ref_is_empty() -> None:
     commit = a_commit(text, repository="shop/a", branch="main")
     (step,) = build_plan(text, actions=actions, commit=commit).plan.tasks[0].steps()
     assert ([one.name for one in step.secrets], step.env) == (["main"], {"tags": "", "other": ""})
+
+
+def test_a_secret_of_an_environment_is_empty_in_every_other_task() -> None:
+    step = "run: x, secrets: {A: {name: one, optional: true}}"
+    tasks = {"test": "", "stage": "deploys: staging", "ship": "deploys: production"}
+    text = "on: push\nimage: i\ntasks:\n" + "".join(f"  {name}: {{{step}, {more}}}\n" for name, more in tasks.items())
+    actions = Catalogue(lambda _: None, tuple, secret_rules=lambda _: [SecretRule(environments=("production",))])
+    plan = build_plan(text, actions=actions, commit=a_commit(text, repository="shop/a", branch="main")).plan
+    found = {task.name: (len(step.secrets), step.env) for task in plan.tasks for step in task.steps()}
+    assert found == {"test": (0, {"A": ""}), "stage": (0, {"A": ""}), "ship": (1, {})}

@@ -99,12 +99,13 @@ class ForgeHook(Frozen):
         return {"problem": problem, "hint": "; ".join(hints)}
 
 
-async def fetch_app_hook(forge: RegisteredForge) -> AddedHook:
-    """Return the status of the webhook that serves all repositories of a GitHub App."""
+async def fetch_app_hook(forge: RegisteredForge) -> AddedHook | None:
+    """Return the status of the webhook that serves all repositories of a GitHub App, or None if it is unknown."""
     from pistage.master.repositories.forges.github import GitHubApi  # noqa: PLC0415 - imported on first use
 
     assert isinstance(forge.api, GitHubApi)
-    problem = await forge.api.fetch_delivery_problem()
+    if (problem := await forge.api.fetch_delivery_problem()) is None:
+        return None
     hint = problem and "GitHub must reach this URL and trust its certificate; see Advanced in the App's settings"
     return AddedHook(
         url=forge.settings.hook_url,

@@ -283,7 +283,10 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         if sent.poll_s is None and forge.settings.hook_url:
             async with _asking(at_forge):
                 hook = await fetch_app_hook(forge)
-            settings = settings if hook["has_arrived"] else replace(settings, poll_s=_POLL_S)
+            if hook is None:  # GitHub lists no recent delivery, which is no reason for a change
+                settings = replace(settings, poll_s=known.settings.poll_s if known else None)
+            elif not hook["has_arrived"]:
+                settings = replace(settings, poll_s=_POLL_S)
         elif settings.poll_s is None:
             warnings += await self._remove_hook(known) if known is not None and is_move and not known.is_lost else []
             hook = await self._add_with_hook(addition, settings, at_forge, can_test=access.can_test)

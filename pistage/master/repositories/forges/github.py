@@ -146,8 +146,8 @@ class GitHubApi:
             return str((await self._http.fetch(ForgeItem, path, self._credentials.token)).id)
         return await self._app.fetch_group_id(organization, team)
 
-    async def fetch_delivery_problem(self) -> str:
-        """Return why the latest delivery of the App's own webhook failed, or "" if it arrived."""
+    async def fetch_delivery_problem(self) -> str | None:
+        """Return why all recent deliveries of the App's webhook failed, "" if one arrived, or None without any."""
         assert self._app is not None
         return await self._app.fetch_delivery_problem()
 

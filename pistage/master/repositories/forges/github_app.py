@@ -107,12 +107,16 @@ class GitHubApp:
         token = (await self._http.fetch(_Token, where, self._jwt(), scope)).token
         return str((await self._http.fetch(ForgeItem, f"/orgs/{organization}/teams/{team}", token)).id)
 
-    async def fetch_delivery_problem(self) -> str:
-        """Return why the latest delivery of the App's webhook failed, or "". GitHub cannot send it a test."""
-        listed = await self._http.fetch(list[_Delivery], "/app/hook/deliveries", self._jwt())
+    async def fetch_delivery_problem(self) -> str | None:
+        """Return why all recent deliveries of the App's webhook failed, "" if one arrived, or None if there were none.
+
+        GitHub cannot send this webhook a test, and lists only three days of deliveries.
+        """
+        listed = await self._http.fetch(list[_Delivery], "/app/hook/deliveries?per_page=100", self._jwt())
         if (last := max(listed, key=lambda one: (one.delivered_at, one.id), default=None)) is None:
-            return "GitHub lists no recent delivery"
-        return "" if 200 <= last.status_code < 300 else f"the latest delivery has failed: {last.status[:200]!r}"
+            return None
+        has_arrived = any(200 <= one.status_code < 300 for one in listed)
+        return "" if has_arrived else f"every recent delivery has failed: {last.status[:200]!r}"
 
     async def fetch_token(self, path: str, *, is_for_git: bool = False) -> str:
         """Return a token for a repository. With `is_for_git`, the token can only read the repository's contents."""

@@ -71,6 +71,16 @@ async def test_a_repository_is_polled_while_the_apps_deliveries_fail(api, github
     assert (await add_repository(api, PATHS[0]))["poll_s"] is None
 
 
+async def test_neither_one_failed_delivery_nor_a_quiet_weekend_starts_polling(api, github) -> None:
+    await create_app(api, github)
+    await github.add_repository(PATHS[0])
+    await github.tell_app("push", {}, "another-secret")
+    assert (await add_repository(api, PATHS[0]))["poll_s"] is None
+    github.deliveries.clear()
+    await github.add_repository(PATHS[1])
+    assert [(await add_repository(api, path))["poll_s"] for path in PATHS] == [None, None]
+
+
 async def test_the_manifest_callback_works_once_and_only_in_its_browser(api, github) -> None:
     await a_user(api, "ada", is_operator=True)
     own, other = await a_cookie(api, "ada"), await a_cookie(api, "ada")

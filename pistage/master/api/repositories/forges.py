@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from sqlite3 import Row
 from typing import Final
 
@@ -92,27 +92,25 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
         store.refuse_unless_ready(
             versions.PROVIDER_SETUP_SINCE if login and login.groups else versions.REPOSITORIES_SINCE
         )
-        async with store.locks.forges:
+        async with store.locks.forges, AsyncExitStack() as stack:
             await store.refuse_bad_login(project, name, forge.url, login.groups if login else None)
             async with provider_errors_as_conflict():
                 if sent.password:
-                    credentials, login = await self._create_at_gitea(forge, sent)
+                    credentials, login = await self._create_at_gitea(forge, sent, stack)
                 await (api := self.remotes.api_of(forge, credentials)).check()
             dated = await with_expiries(forge, api, credentials, self.replica.now_ms())
             forge = dated if self.replica.command_version >= versions.TOKEN_EXPIRY_SINCE else forge
             if (known := await store.load(project, name)) and (known.kind, known.url) == (forge.kind, forge.url):
                 forge, credentials = await self._with_kept(project, name, known, forge, credentials)
-            ids = await _fetch_organization_ids(api, login.groups if login else (), forge)
+            bound = known if known and known.url == forge.url else forge  # also if the client secret is unreadable
+            ids = await _fetch_organization_ids(api, login.groups if login else (), bound)
             if login and login.groups and not (login.client_id or forge.login) and forge.kind is ForgeKind.GITLAB:
                 login = await self._create_at_gitlab(api, login)
             if login is not None:
                 forge, credentials = with_login(forge, credentials, login, ids)
             is_new = await store.put(request, project, name, forge, credentials)
         warnings = plain_http_warnings(forge.url) + expiry_warnings(name, dated, self.replica.now_ms())
-        if known and known.has_clone_token and not forge.has_clone_token:
-            warnings.append("the clone token was removed, because none was given")
-        if known and known.hook_url and not forge.hook_url:
-            warnings.append("the App's webhook is out of use: repeat `pistage repo add` for each repository")
+        warnings += _replacement_warnings(known, forge, has_created_tokens=bool(sent.password)) if known else []
         warnings += await _group_warnings(api, login.groups if login else ())
         added = AddedForge(name=name, is_new=is_new, warnings=warnings + await _scope_warnings(api, credentials))
         return http.answer(added, status=201 if is_new else 200)
@@ -147,10 +145,13 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
             await self.replica.propose(DeleteForge(project=project, name=name))
         return web.Response(status=204)
 
-    async def _create_at_gitea(self, forge: Forge, sent: ForgeBody) -> tuple[ForgeCredentials, ForgeLoginBody | None]:
+    async def _create_at_gitea(
+        self, forge: Forge, sent: ForgeBody, stack: AsyncExitStack
+    ) -> tuple[ForgeCredentials, ForgeLoginBody | None]:
         from pistage.master.repositories.forges.gitea_account import GiteaAccount  # noqa: PLC0415 - rarely needed
 
         account, login = GiteaAccount(self.remotes.session, forge, sent.username, sent.password), sent.login
+        await stack.enter_async_context(account.undoing_on_error())
         credentials = await account.create_tokens()
         if login and login.groups and not login.client_id:
             client_id, secret = await account.create_application(self.settings.public_url + CALLBACK_PATH)
@@ -207,6 +208,19 @@ async def why_not_followed(snapshot: Snapshot, followed: FollowedPattern) -> str
         if not (user and (user["is_operator"] or user["is_operator_by_group"])):
             return f"{followed.pattern} is paused, because {name} is not a cluster administrator: follow it again"
     return ""
+
+
+def _replacement_warnings(known: Forge, forge: Forge, *, has_created_tokens: bool) -> list[str]:
+    warnings = []
+    if known.has_clone_token and not forge.has_clone_token:
+        warnings.append("the clone token was removed, because none was given")
+    if known.hook_url and not forge.hook_url:
+        warnings.append("the App's webhook is out of use: repeat `pistage repo add` for each repository")
+    if known.login and known.login.groups and not forge.login:
+        warnings.append("the login and its roles were removed, because its client secret is unusable: set it up again")
+    if has_created_tokens:
+        warnings.append("the previous tokens stay valid: delete them at Gitea, under Settings, Applications")
+    return warnings
 
 
 async def _fetch_organization_ids(api: ForgeApi, groups: Iterable[str], known: Forge) -> dict[str, str]:

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import secrets
 from base64 import b64encode
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from typing import Final
 from urllib.parse import quote
 
 import aiohttp
 
 from pistage.core.repositories.settings import Forge
+from pistage.errors import TRANSIENT_CODES, PistageError
 from pistage.master.repositories.forges.common import ForgeUser
-from pistage.master.repositories.forges.http import ForgeHttp, ForgeRefusalError
+from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeRefusalError
 from pistage.master.repositories.forges.interface import ForgeCredentials
 from pistage.validation import Model
 from pistage.value import Hidden
@@ -24,7 +27,7 @@ class _Token(Model):
     sha1: Hidden[str]
 
 
-class _Application(Model):
+class _Application(ForgeItem):
     client_id: str
     client_secret: Hidden[str]
 
@@ -35,6 +38,7 @@ class GiteaAccount:
     def __init__(self, session: aiohttp.ClientSession, forge: Forge, username: str, password: str) -> None:
         headers = {"Authorization": "Basic " + b64encode(f"{username}:{password}".encode()).decode()}
         self._http = ForgeHttp(session, f"{forge.url}/api/v1", forge.authority, headers=headers)
+        self._created: dict[str, str] = {}  # the name of each token and application, by its API path
 
     async def create_tokens(self) -> ForgeCredentials:
         """Create a token for the masters, and a read-only one for checkouts."""
@@ -44,12 +48,31 @@ class GiteaAccount:
             refusal.hint = "check the URL, user name and password; with two-factor authentication, give tokens instead"
             raise
         path, name = f"/users/{quote(login, safe='')}/tokens", f"pistage-{secrets.token_hex(3)}"  # names are unique
-        main = await self._http.fetch(_Token, path, "", {"name": name, "scopes": _SCOPES})
-        clone = await self._http.fetch(_Token, path, "", {"name": f"{name}-clone", "scopes": ["read:repository"]})
-        return ForgeCredentials(token=main.sha1, clone_token=clone.sha1)
+        tokens = []
+        for one, scopes in ((name, _SCOPES), (f"{name}-clone", ("read:repository",))):
+            tokens.append((await self._http.fetch(_Token, path, "", {"name": one, "scopes": scopes})).sha1)
+            self._created[f"{path}/{one}"] = f"the token {one}"
+        return ForgeCredentials(token=tokens[0], clone_token=tokens[1])
 
     async def create_application(self, redirect_uri: str) -> tuple[str, str]:
         """Register an OAuth application, and return its client ID and secret."""
         asked = {"name": "Pistage", "redirect_uris": [redirect_uri], "confidential_client": True}
         made = await self._http.fetch(_Application, "/user/applications/oauth2", "", asked)
+        self._created[f"/user/applications/oauth2/{made.id}"] = "the OAuth application Pistage"
         return made.client_id, made.client_secret
+
+    @asynccontextmanager
+    async def undoing_on_error(self) -> AsyncIterator[None]:
+        """Delete what the block has created if it raises PistageError. The error's hint names whatever remains."""
+        try:
+            yield
+        except PistageError as error:
+            if error.code not in TRANSIENT_CODES:  # otherwise, the cluster may have stored the tokens
+                with suppress(PistageError):
+                    for path in list(self._created):
+                        await self._http.send("DELETE", path, "")
+                        del self._created[path]
+            if self._created:
+                left = f"unless the provider was saved, delete at Gitea: {', '.join(self._created.values())}"
+                error.hint = f"{error.hint}; {left}" if error.hint else left
+            raise

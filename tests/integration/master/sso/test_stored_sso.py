@@ -3,6 +3,8 @@
 import pytest
 from aiohttp import web
 
+from pistage.errors import Code, PistageError
+from pistage.master.repositories.remotes import Remotes
 from tests.support.forges.servers import a_public_master
 from tests.support.master.api.browsers import a_browser
 from tests.support.master.fakes import a_master
@@ -126,3 +128,42 @@ async def test_a_login_that_could_not_work_is_refused(provider, gitea, tmp_path)
         assert "the setting sso" in await refusal(api)
     async with a_master(tmp_path / "master", cluster_key_file=tmp_path / "key") as api:
         assert "public_url" in await refusal(api)
+
+
+async def test_new_tokens_warn_if_the_login_cannot_be_kept(gitea, tmp_path, monkeypatch) -> None:
+    async def unreadable(*_):
+        raise PistageError(Code.CONFLICT, "the cluster key is lost")
+
+    async with a_public_master(tmp_path) as api:
+        await api.call("PUT", FORGE, json=gitea | {"login": LOGIN})
+        monkeypatch.setattr(Remotes, "load_forge", unreadable)
+        (warning,) = (await api.call("PUT", FORGE, json=gitea))[1]["warnings"]
+        assert warning.startswith("the login and its roles were removed")
+
+
+async def test_a_password_leaves_no_token_at_gitea_unmentioned(provider, gitea, tmp_path) -> None:
+    async def create(request):
+        is_token = request.path.endswith("tokens")
+        made.add(path := f"{request.path}/{(await request.json())['name'] if is_token else 3}")
+        provider.answers[path] = delete
+        return web.json_response({"id": 3, "sha1": "made", "client_id": CLIENT_ID, "client_secret": CLIENT_SECRET})
+
+    async def delete(request):
+        if not may_delete:
+            return web.Response(status=500)
+        made.remove(request.path)
+        return web.Response(status=204)
+
+    async def put(group: str):
+        body = gitea | {"token": "", "username": "bot", "password": "a password"}
+        return (await api.call("PUT", FORGE, json=body | {"login": {"groups": {group: "editor"}}}))[1]
+
+    made, may_delete = set(), True
+    provider.answers |= dict.fromkeys(("/api/v1/users/bot/tokens", "/api/v1/user/applications/oauth2"), create)
+    provider.answers |= {"/api/v1/user": answering({"id": 1, "login": "bot"}), "/api/v1/orgs/shpo": answering({}, 404)}
+    async with a_public_master(tmp_path) as api:
+        assert ("organization shpo" in (await put("shpo"))["detail"], made) == (True, set())
+        assert ("stay valid" in str(await put("shop")), len(made)) == (False, 3)
+        assert "the previous tokens stay valid" in str(await put("shop"))
+        may_delete = False
+        assert "delete at Gitea: the token pistage-" in (await put("shpo"))["hint"]

@@ -134,7 +134,14 @@ class PatternFollower(Frozen, kw_only=False):
 
     async def _follow(self, project: str, name: str) -> None:
         forge = await self.setup.remotes.load_forge(project, name)
-        found = [one for one in await forge.api.fetch_repositories() if _pattern_of(forge.settings, one)]
+        listed = await forge.api.fetch_repositories()
+        for followed in forge.settings.followed:
+            if not any(
+                one.owner_id == followed.owner_id and has_same_owner(one.path, followed.pattern) for one in listed
+            ):
+                problem = "its owner was renamed, or has no repository that the credentials can access"
+                log.warning("project=%s provider=%s %s adds nothing: %s", project, name, followed.pattern, problem)
+        found = [one for one in listed if _pattern_of(forge.settings, one)]
         for location, item in (await _compare(self.setup.replica, project, name, found)).items():
             if not item["name"] and (
                 problem := item["problem"] or await problem_of(self._add(project, name, location))

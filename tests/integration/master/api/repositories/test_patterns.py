@@ -137,3 +137,13 @@ async def test_following_needs_the_same_owner_and_a_current_administrator(api, f
     await a_user(api, "grace", is_operator=True)  # another person
     await forge.add_repository("shop/newer")
     assert await after_a_round(api, forge) == ["shop/new"]
+
+
+async def test_a_pattern_whose_owner_was_renamed_is_logged(api, forge, caplog) -> None:
+    await api.call("PUT", f"{FORGE}/followed", json={"forge": "git", "path": "shopping/new*"})
+    await after_a_round(api, forge)
+    assert "adds nothing" not in caplog.text
+    forge.owner_ids["store"] = forge.owner_of(forge.repositories["shopping/prices"])["id"]
+    await forge.rename("shopping/prices", "store/prices")
+    await after_a_round(api, forge)
+    assert "shopping/new* adds nothing: its owner was renamed" in caplog.text

@@ -25,7 +25,7 @@ _User = TypeVar("_User", Step, Service)
 
 
 def settle_optional_secrets(plan: Plan, actions: Actions, report: DocumentReport) -> Plan:
-    """Request the optional secrets that exist for a task's repository, ref and environment, and leave the rest empty."""
+    """Request the optional secrets that exist for a task's repository, ref and environment. Leave the rest empty."""
 
     @cache
     def is_offered(name: str, environment: str | None) -> bool:

@@ -65,7 +65,8 @@ async def test_the_pull_request_of_a_fork_requests_none(tmp_path) -> None:
             watched.tree.git("switch", *(("--detach",) if is_fork else ("-c", "topic")))
             watched.tree.git("update-ref", f"refs/pull/{number}/head", commit := watched.tree.commit())
             watched.forge.open(number, "topic", commit, is_fork=is_fork)
-            [plan] = await watched.look()
-            (task,) = [one for one in plan.tasks if one.services]
-            for user in (*task.steps(), *task.services):
-                assert ([one.name for one in user.secrets], "A" in user.env) == (expected, is_fork)
+            assert len(await watched.look()) == 1
+            (run_id,) = (await watched.rows("SELECT id FROM run ORDER BY rowid"))[-1]
+            tasks = (await watched.api.call("GET", f"/api/v1/runs/{run_id}/plan"))[1]["plan"]["tasks"]
+            for user in (tasks[-1]["body"]["children"][0], tasks[-1]["services"][0]):
+                assert ([one["name"] for one in user["secrets"]], "A" in user["env"]) == (expected, is_fork)

@@ -130,7 +130,10 @@ async def test_every_endpoint_of_a_repository_fits(recorder: Recorder, tmp_path:
 async def test_an_app_from_a_manifest_and_the_lists_of_repositories_fit(recorder: Recorder, tmp_path: Path) -> None:
     kind = recorder.watching(GitHubOrganizations)
     async with a_forge(kind, tmp_path / "forge") as github, a_public_master(tmp_path) as api:
-        await create_app(api, github)
+        await create_app(api, github, groups={"shop": "viewer"})
+        assert await (await api.master.context.remotes.load_forge("default", "git")).api.fetch_group_id(
+            "shop:developers"
+        )
         await api.call("PUT", "/api/v1/forges/token", json=github.body)
         await github.add_repository(PATH)
         for name in ("git", "token"):
@@ -143,7 +146,7 @@ async def test_an_app_from_a_manifest_and_the_lists_of_repositories_fit(recorder
     assert [path for _, path, status in github.requests if status == 403] == []  # the manifest's permissions suffice
     assert {path for _, path in recorder.description.reached} >= {
         *("/app-manifests/{code}/conversions", "/app/installations", "/app/hook/deliveries"),
-        *("/installation/repositories", "/user/repos"),
+        *("/installation/repositories", "/user/repos", "/orgs/{org}/installation", "/orgs/{org}/teams/{team_slug}"),
     }
 
 

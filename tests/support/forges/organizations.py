@@ -93,7 +93,8 @@ class GitHubOrganizations(_Listing, FakeGitHub):
                 return await self._answer_version(request, token, ["app", "installations", "7"])
             case ["orgs", "shop", "teams", "developers"] if self.is_valid(token):
                 assert "members" in self.issued[token]["permissions"]
-                return web.json_response(objects.team(slug="developers", organization=objects.organization()))
+                shop = objects.organization(id=objects.user("shop")["id"], login="shop")
+                return web.json_response(objects.team(slug="developers", name="Developers", organization=shop))
             case ["user", "repos"] if token == TOKEN:
                 return page_of(request, self._repositories(), 30)
             case ["installation", "repositories"] if self.is_valid(token):

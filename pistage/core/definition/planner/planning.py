@@ -206,11 +206,9 @@ def build_plan(
     plan = planner.plan(text, parameters or {}, start_node)
     if planner.lint_report.errors or plan is None:
         raise planner.lint_report.refusal()
-    has_optional = has_optional_secrets(plan)
-    plan = _guarded(planner, plan, actions, has_fingerprints=has_fingerprints)
+    plan = _guarded(planner, unsettled := plan, actions, has_fingerprints=has_fingerprints)
     plan = replace(plan, parameters=planner.parameters) if has_parameters else plan
-    planned = _planned(planner, replace(plan, caption=planner.caption) if has_caption else plan)
-    return replace(planned, has_optional_secrets=has_optional)
+    return _planned(planner, replace(plan, caption=planner.caption) if has_caption else plan, unsettled)
 
 
 def lint_pipeline(
@@ -590,13 +588,14 @@ def _guarded(planner: _Planner, plan: Plan, actions: Actions, *, has_fingerprint
     return plan
 
 
-def _planned(planner: _Planner, plan: Plan) -> PlanningResult:
+def _planned(planner: _Planner, plan: Plan, unsettled: Plan) -> PlanningResult:
     return PlanningResult(
         plan=planner.dated(plan),
         findings=planner.lint_report.warnings,
         secrets=planner.renderer.secrets.values,
         paths={task.name: planner.paths[task.name].patterns for task in plan.tasks if task.name in planner.paths},
         has_external_skips=planner.renderer.skips_by_git,
+        has_optional_secrets=has_optional_secrets(unsettled),
     )
 
 

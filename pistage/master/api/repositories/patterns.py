@@ -139,8 +139,8 @@ class PatternFollower(Frozen, kw_only=False):
             if not any(
                 one.owner_id == followed.owner_id and has_same_owner(one.path, followed.pattern) for one in listed
             ):
-                problem = "its owner was renamed, or has no repository that the credentials can access"
-                log.warning("project=%s provider=%s %s adds nothing: %s", project, name, followed.pattern, problem)
+                reason = "its owner was renamed, or has no repository that the credentials can access"
+                log.warning("project=%s provider=%s %s adds nothing: %s", project, name, followed.pattern, reason)
         found = [one for one in listed if _pattern_of(forge.settings, one)]
         for location, item in (await _compare(self.setup.replica, project, name, found)).items():
             if not item["name"] and (

@@ -24,7 +24,7 @@ const WAYS = {
   password: { label: 'Gitea or Forgejo: create tokens', kind: 'gitea' },
   gitlab: { label: 'GitLab', kind: 'gitlab', host: 'gitlab.com', token: 'scope api, of a Maintainer', clone: 'scope read_repository' },
   github: { label: 'GitHub: use my tokens', kind: 'github', host: 'github.com', token: 'write access to statuses and webhooks', clone: 'read access to Contents' },
-  gitea: { label: 'Gitea or Forgejo: use my tokens', kind: 'gitea', token: 'write:repository, write:issue, read:user', clone: 'read:repository' },
+  gitea: { label: 'Gitea or Forgejo: use my tokens', kind: 'gitea', token: 'write:repository, write:issue, read:user, read:organization', clone: 'read:repository' },
 }
 const SECRET = { type: 'password', autocomplete: 'new-password' }
 

@@ -34,7 +34,7 @@ def settle_optional_secrets(plan: Plan, actions: Actions, report: DocumentReport
             return True
         if plan.git is not None and plan.git.event is GitEvent.LOCAL:
             message = f"this machine has no secret '{name}', so the steps that name it run with an empty value"
-            report.warn(NOT_IN_THE_DOCUMENT, "no-secret", message, "to skip them instead, remove 'optional'")
+            report.warn(NOT_IN_THE_DOCUMENT, "empty-secret", message, "to skip them instead, remove 'optional'")
         return False
 
     def settled(user: _User, environment: str | None) -> _User:

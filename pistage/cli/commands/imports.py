@@ -78,6 +78,8 @@ def import_verb(files: tuple[str, ...], to: Path | None, is_system: bool, fmt: s
             items.append({"source": name, "error": error.message + (f": {error.hint}" if error.hint else "")})
     sources = {Path(item["source"]).name for item in items if "file" in item}
     items = [item for item in items if not item.get("is_only_called") or Path(item["source"]).name not in sources]
+    first = {item.get("file"): item for item in reversed(items)}  # several callers may share a called file
+    items = [item for item in items if "file" not in item or first[item["file"]] is item]
     _mark_ignored([item for item in items if "file" in item])
     _print(items)
     _print_summary(items)
@@ -122,12 +124,13 @@ def _converted(
             why = "is_only_called" if one.is_only_called else "is_dropped"
             items.append({"source": origin, why: True, "remarks": remarks, "secrets": []})
             continue
-        if one.source and ("error" in items[0] or is_written(one)):
+        if one.source and "error" in items[0]:
             continue
         made: dict[str, Any] = {"file": str(target := target_of(one)), "remarks": remarks}
         made |= {key: list(getattr(one, key)) for key in _LEFT}
         line = schema.line.replace(f"={SCHEMA_FILE}", f"=../{SCHEMA_FILE}") if one.source else schema.line
-        problem = _write(target, line + one.text)
+        made |= {"is_kept": True} if one.source and is_written(one) else {}
+        problem = None if "is_kept" in made else _write(target, line + one.text)
         if not problem and not one.source:
             schema.provide_for(target)
         items.append({"source": one.source or origin} | ({"error": problem} if problem else made))
@@ -191,7 +194,11 @@ def _mark_ignored(items: list[dict[str, Any]]) -> None:
 
 def _print(items: list[dict[str, Any]]) -> None:
     for item in items:
-        done = f"wrote {shlex.quote(item['file'])}" if "file" in item else f"dropped {item['source']}"
+        done = (
+            f"{'kept' if item.get('is_kept') else 'wrote'} {shlex.quote(item['file'])}"
+            if "file" in item
+            else f"dropped {item['source']}"
+        )
         if item.get("is_only_called"):
             done = f"skipped {item['source']}: it only runs when it is called, so import a workflow that calls it"
         stdio.print_message(terminal.clean(f"error: {item['error']}" if "error" in item else done))

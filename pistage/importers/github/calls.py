@@ -11,12 +11,11 @@ import posixpath
 import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import partial
 from typing import Final
 
 from pistage.core.definition.planner.calls import exports_of
 from pistage.core.plans.calls import Exports
-from pistage.core.values.nodes import MapNode, Node, ScalarNode
+from pistage.core.values.nodes import MapNode, Node, ScalarNode, text_values
 from pistage.importers.conversion import Conversion, Draft, NotConvertedError, as_mapping, as_text, atom, literal
 from pistage.importers.github.contexts import WORD, WorkflowContexts
 from pistage.importers.github.drafts import UploadedArtifact
@@ -157,9 +156,14 @@ def _pass_inputs(
             yield f"inputs.{name.lower()}", value
             continue
         plain = re.sub(_RESERVED, "_", re.sub(r"\W", "_", name, flags=re.ASCII))
+        while plain in call.draft["inputs"]:
+            plain += "_"
         made: Draft = {"description": about} if about else {}
         made |= {"type": kind} if is_typed else {}
-        call.draft["inputs"][plain] = made | ({} if "${{" in default else {"default": _typed(default, kind)})
+        is_required = "${{" in default or (
+            name.lower() in given and as_text(as_mapping(node).get("required")) == "true"
+        )
+        call.draft["inputs"][plain] = made | ({} if is_required else {"default": _typed(default, kind)})
         if name.lower() in given or "${{" in default:
             call.task["with"][plain] = _typed(scope.template(text), kind)
         typed = {"boolean": planned_condition(f".{plain}"), "number": PlannedTerm(f".{plain}", f".{plain} != 0")}
@@ -180,16 +184,16 @@ def _with_secrets(root: MapNode, job: MapNode) -> MapNode:
     if re.search(r"(?i)\b(?:needs|inputs|matrix|strategy) *[.\[]", " ".join(secrets.values())):
         raise NotConvertedError("its 'secrets' depend on values that the called file cannot read: name each secret")
 
-    def resolve(reference: str, *, has_others: bool = False) -> str | None:
+    if re.search(r"(?i)\bsecrets *(?:\[(?! *'[\w-]+' *\])|\))", repr(text_values(root)).replace("\\'", "'")):
+        raise NotConvertedError("the called workflow computes the name of a secret: write secrets: inherit")
+
+    def resolve(reference: str) -> str | None:
         context, _, name = reference.partition(".")
-        is_passed = context == "secrets" and name != "github_token"
-        return secrets.get(name, None if has_others else "") if is_passed else None
+        return secrets.get(name, "") if context == "secrets" and name != "github_token" else None
 
     jobs: dict[str, Node] = {}
     for name, node in as_mapping(root.get("jobs")).entries.items():
-        # A job with an environment also gets that environment's secrets.
-        has_others = "environment" in as_mapping(node).entries
-        jobs[name] = own = as_mapping(substituted(node, partial(resolve, has_others=has_others), at=None))
+        jobs[name] = own = as_mapping(substituted(node, resolve, at=None))
         if isinstance(own.get("secrets"), ScalarNode):  # it passes on only what it has
             jobs[name] = replace(own, entries=own.entries | {"secrets": node_of(secrets, own)})
     rest = as_mapping(substituted(root, resolve, at=None))

@@ -47,7 +47,7 @@ def _with_new_paths(pattern: str, conversion: Conversion) -> list[str]:
         return [pattern]
     name = re.sub("[.]yml$", ".yaml", found["name"] or "**")
     is_called = "workflow_call" in (conversion.read(pattern.removeprefix("!")) or "")
-    names = [name, *[f"{CALLED}/{name.rpartition('.')[0]}*.yaml"] * is_called]
+    names = [name, *[f"{CALLED}/{name.rpartition('.')[0]}{end}.yaml" for end in ("", "-[0-9]*")] * is_called]
     names += [f"{CALLED}/{name}"] * ("*" in name and "**" not in name)
     return [pattern, *(f"{found['sign']}.pistage/{one}" for one in names)]
 

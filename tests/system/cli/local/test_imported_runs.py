@@ -163,7 +163,7 @@ def test_imported_secrets_are_empty_until_they_are_set(call: Call, tmp_path: Pat
     Path(".github/workflows/ci.yml").write_text(workflow(step))
     Path(".github/workflows/old.yml").write_text("# on: push\n\n#jobs: {}\n")
     assert call("import")[0] == 0
-    assert seen_in(call("run", *HOST)[1]) == ["0 0 set"]
+    assert seen_in(printed := call("run", *HOST)[1]) == ["0 0 set"] and "incomplete" not in printed
     (tmp_path / "value").write_text("twelve-chars")
     assert call("secret", "set", "one", "--file", str(tmp_path / "value"))[0] == 0
     assert seen_in(printed := call("run", *HOST)[1]) == ["12 0 set"]
@@ -194,3 +194,12 @@ def test_imported_uploads_take_the_files_at_their_steps(call: Call) -> None:
     assert call("import")[0] == 0 and "_uploads" not in Path(".pistage/ci.yaml").read_text()
     code, printed = call("run", *HOST)
     assert (code, seen_in(printed)) == (0, ["staging production"]), printed
+
+
+def test_second_import_still_reports_the_todo_of_a_called_file(call: Call) -> None:
+    Path(".github/workflows/x.yml").write_text(workflow("{uses: a/b@v1}", top="on: workflow_call"))
+    Path(".github/workflows/ci.yml").write_text("on: push\njobs: {a: {uses: ./.github/workflows/x.yml}}")
+    for verb in ("wrote", "kept"):
+        code, printed = call("import")
+        assert code == 1 and printed.count(f"{verb} .pistage/lib/x.yaml") == 1, printed
+        Path(".pistage/ci.yaml").unlink()

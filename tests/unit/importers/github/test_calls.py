@@ -44,7 +44,7 @@ def test_callers_that_pass_different_secrets_get_different_files() -> None:
     assert made["lib/x-2"]["tasks"]["x"]["steps"][0]["secrets"] == optional(KEY="key", OTHER="other")
 
 
-def test_secrets_that_were_not_passed_reach_only_a_called_job_with_an_environment() -> None:
+def test_secrets_that_were_not_passed_reach_no_called_job() -> None:
     step = "steps: [{run: x, env: {A: '${{ secrets.a }}', B: '${{ secrets.b }}'}}]"
     files = {
         CALLED: jobs("on: workflow_call", x=step, y=f"environment: e, {step}", z=f"uses: ./{INNER}, secrets: inherit"),
@@ -52,7 +52,7 @@ def test_secrets_that_were_not_passed_reach_only_a_called_job_with_an_environmen
     }
     made = written(jobs(a=f"{CALL}, secrets: {{a: '${{{{ secrets.own }}}}'}}"), files)
     x, y, z = made["lib/x"]["tasks"].values()
-    assert z == {"call": "./y.yaml"} and y["steps"][0]["secrets"] == {"A": "own", "B": "b"}
+    assert z == {"call": "./y.yaml"} and y["steps"][0]["secrets"] == {"A": "own"}
     assert x["steps"][0]["secrets"] == made["lib/y"]["tasks"]["x"]["steps"][0]["secrets"] == optional(A="own")
 
 
@@ -120,3 +120,18 @@ def test_housekeeping_of_a_called_workflow_is_dropped_unless_a_job_needs_the_cal
 def test_workflow_that_only_lints_workflow_files_is_dropped() -> None:
     text = jobs(a="steps: [{uses: actions/checkout@v4}, {uses: raven-actions/actionlint@v2}]")
     assert (converted(text).text, said(text)) == ("", "") and "none of its steps remains" in said(text, "dropped")
+
+
+def test_computed_secret_name_is_a_todo_unless_all_secrets_are_passed() -> None:
+    files = {
+        CALLED: jobs("on: workflow_call", x="""steps: [{run: x, env: {A: "${{ secrets[format('{0}', 'a')] }}"}}]""")
+    }
+    assert "computes the name of a secret" in said(jobs(a=f"{CALL}, secrets: {{a: b}}"), files=files)
+
+
+def test_required_input_can_name_an_environment_and_similar_names_stay_apart() -> None:
+    top = "on: {workflow_call: {inputs: {a-b: {required: true}, a_b: }}}"
+    files = {CALLED: jobs(top, x="environment: '${{ inputs.a-b }}'")}
+    text = jobs(a=f"{CALL}, with: {{a-b: staging, a_b: other}}")
+    assert written(text, files)[""]["tasks"]["a"]["with"] == {"a_b": "staging", "a_b_": "other"}
+    assert not [one for file in all_converted(text, files) for one in file.remarks if one.kind == "todo"]

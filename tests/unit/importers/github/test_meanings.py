@@ -33,7 +33,10 @@ def test_only_a_deployment_needs_its_secrets(job: str, count: int) -> None:
         ("!.github/workflows/docs.yaml", ["!.pistage/docs.yaml"]),
         (".github/workflows/*.yml", [".pistage/*.yaml", ".pistage/lib/*.yaml"]),
         (".github/**", [".pistage/**"]),
-        (".github/workflows/called.yml", [".pistage/called.yaml", ".pistage/lib/called*.yaml"]),
+        (
+            ".github/workflows/called.yml",
+            [".pistage/called.yaml", ".pistage/lib/called.yaml", ".pistage/lib/called-[0-9]*.yaml"],
+        ),
         (".github/dependabot.yml", []),
     ],
 )

@@ -142,4 +142,5 @@ export function focusNext(by, mark = 'a') {
 export const nothingHasRun = () => empty('No runs yet',
   h('p', {}, may('editor') ? 'Start with an example, or write your own pipeline in YAML.'
     : 'Runs appear here when they start.'),
-  link(address('start'), 'Start your first run', { class: 'button main' }))
+  link(address('start'), 'Start your first run', { class: 'button main' }),
+  may('admin') && h('p', {}, 'To check every push, ', link(address('repositories'), 'connect a repository'), '.'))

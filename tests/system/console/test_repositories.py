@@ -67,7 +67,8 @@ async def test_empty_page_guides_to_adding_a_provider_and_a_repository(
     ):
         await forge.add_repository("shop/prices")
         await forge.push("shop/prices", {".pistage/ci.yaml": f"{CI}runn: it\n"})
-        await page.goto("/repositories")
+        await page.goto("/")
+        await page.get_by_role("link", name="connect a repository").click()
         await page.get_by_role("button", name="Add a Git provider").click()
         await page.get_by_label("Type").select_option("GitHub: use my tokens")
         await page.get_by_label("URL").fill(forge.body["url"])

@@ -7,6 +7,7 @@ import { dialog } from '../dialog.js'
 import { h } from '../dom.js'
 import { ask } from '../listed.js'
 import { errorView } from '../notices.js'
+import { badge } from '../pieces.js'
 import { address, link } from '../router.js'
 import { said } from '../said.js'
 import { field, warning, WORDS } from './fields.js'
@@ -15,7 +16,8 @@ import { field, warning, WORDS } from './fields.js'
  * @typedef {import('../listed.js').Frame} Frame
  * @typedef {import('./providers.js').Forge} Forge
  * @typedef {{path: string, name: string?, problem: string}} Available
- * @typedef {{path: string, notes: string[], error?: unknown}} Outcome
+ * @typedef {{url: string, has_arrived: boolean, problem: string, hint: string}} Hook
+ * @typedef {{path: string, notes: string[], failedHook?: Hook, error?: unknown}} Outcome
  */
 
 const AT_ONCE = 3 // browsers open six connections to a host
@@ -103,8 +105,10 @@ async function addAll(frame, paths, body) {
     h('p', { role: 'status' }, `Added ${outcomes.filter(({ error }) => !error).length} of ${paths.length}. `,
       outcomes.length < paths.length ? 'Keep this page open while Pistage tests their webhooks.' : 'From here on, pushes start runs.'),
     h('progress', { max: paths.length, value: outcomes.length, 'aria-label': 'Progress' }),
-    h('ul', { class: 'picked' }, outcomes.map(({ path, notes, error }) => h('li', { key: path },
-      error ? [h('bdi', {}, path), errorView(error)] : [link(address(['repositories', path]), h('bdi', {}, path)), notes.map(warning)]))),
+    h('ul', { class: 'picked' }, outcomes.map(({ path, notes, failedHook, error }) => h('li', { key: path },
+      error ? [h('bdi', {}, path), errorView(error)]
+        : [link(address(['repositories', path]), h('bdi', {}, path)), failedHook && [' ', badge('polled', 'waiting')], notes.map(warning)]))),
+    webhookProblems(outcomes.flatMap(({ failedHook }) => failedHook ?? [])),
   ])
   const waiting = paths.values()
   await Promise.all(Array.from({ length: AT_ONCE }, async () => {
@@ -121,22 +125,36 @@ async function addAll(frame, paths, body) {
  */
 export async function repairWebhook(frame, { name, forge, path }) {
   dialog.open('Repair the webhook', () => h('p', { role: 'status' }, 'Waiting for a test delivery …'))
-  const { notes, error } = await add(frame, name, { forge, path })
-  dialog.open('Repair the webhook', () => (error ? errorView(error) : [h('p', { role: 'status' }, 'The repository is updated.'), notes.map(warning)]))
+  const { notes, failedHook, error } = await add(frame, name, { forge, path })
+  dialog.open('Repair the webhook', () => (error ? errorView(error) : [
+    h('p', { role: 'status' }, failedHook ? 'The webhook is still unconfirmed.' : 'The repository is updated.'),
+    failedHook && webhookProblems([failedHook]),
+    notes.map(warning),
+  ]))
 }
+
+/**
+ * Explain each cause once, since the repositories of a Git provider usually share it.
+ * @param {Hook[]} hooks
+ */
+const webhookProblems = (hooks) => hooks.length > 0 && h('section', { class: 'webhook-problems', 'aria-label': 'Webhook problems' },
+  Array.from(Map.groupBy(hooks, ({ problem, hint }) => hint || problem).values(), ([{ url, problem, hint }, ...others]) => [
+    warning(`Cannot confirm the webhook to ${url}${others.length ? ` (and ${others.length} more)` : ''}: ${problem}`),
+    hint && h('p', { class: 'hint' }, h('bdi', {}, said(hint))),
+  ]),
+  h('p', {}, 'Pistage polls every 30 seconds instead. Once the cause is fixed, select ', h('b', {}, 'Repair webhook'), " on the repository's page."))
 
 /** @param {Frame} frame @param {string} path @param {object} body @returns {Promise<Outcome>} */
 async function add(frame, path, body, waits = 0) {
   try {
-    /** @type {{hook: {url: string, has_arrived: boolean, problem: string, hint: string}?, problem: string, warnings: string[], files: {path: string, findings: {message: string}[]}[]}} */
+    /** @type {{hook: Hook?, problem: string, warnings: string[], files: {path: string, findings: {message: string}[]}[]}} */
     const { hook, problem, warnings, files } = await send('PUT', `/repositories/${encodeURIComponent(path)}`, { path, ...body })
     const notes = [
-      hook && !hook.has_arrived ? `Pistage polls it every 30 seconds until ${hook.url} gets deliveries: ${[hook.problem, hook.hint].filter(Boolean).join('; ')}` : '',
       problem && `Cannot read the repository: ${problem}`,
       ...files.flatMap((file) => file.findings.map(({ message }) => `${file.path}: ${message}`)),
       ...warnings,
     ]
-    return { path, notes: notes.filter(Boolean) }
+    return { path, notes: notes.filter(Boolean), failedHook: hook && !hook.has_arrived ? hook : undefined }
   } catch (/** @type {any} */ error) {
     if (!error.waitS || waits === WAITS_MAX) return { path, notes: [], error }
     frame.say(`Waiting ${Math.ceil(error.waitS)} s for the Git provider's rate limit`)

@@ -32,7 +32,7 @@ async def add_all(page, site) -> None:
     assert await barriers_of(page) == []
     await page.get_by_role("button", name="Add", exact=True).click()
     await expect(page.get_by_role("dialog")).to_contain_text("Added 2 of 2")
-    await expect(page.get_by_role("dialog").get_by_role("list")).not_to_contain_text("!")
+    await expect(page.get_by_role("dialog")).not_to_contain_text("!")
     assert await barriers_of(page) == []
     await page.keyboard.press("Escape")
     commit = await site.push(PATHS[1], {"new": "file"})

@@ -103,3 +103,38 @@ async def test_empty_page_guides_to_adding_a_provider_and_a_repository(
         unposted = page.get_by_text("The comment on pull request 1 for")
         await expect(unposted).to_contain_text("comments need write access to Pull requests")
         assert await barriers_of(page) == []
+
+
+async def test_shared_webhook_problem_is_explained_once(
+    browser: Browser, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def refuse_webhooks(request: web.Request) -> web.Response | None:
+        is_creation = request.method == "POST" and request.path.endswith("/hooks")
+        return refusal(422, "Validation Failed") if is_creation else None
+
+    be_patient(monkeypatch)
+    make_key_file(tmp_path / "key")
+    async with (
+        a_forge(FakeGitHub, tmp_path / "forge") as forge,
+        a_master(tmp_path / "master", cluster_key_file=tmp_path / "key") as api,
+        a_page_of_master(browser, api) as page,
+    ):
+        dialog, paths = page.get_by_role("dialog"), ("shop/prices", "shop/web")
+        for path in paths:
+            await forge.add_repository(path)
+            await forge.push(path, {".pistage/ci.yaml": CI})
+        await api.call("PUT", "/api/v1/forges/git", json=forge.body)
+        forge.interfere = refuse_webhooks
+        await page.goto("/repositories?add=git")
+        for path in paths:
+            await page.get_by_label("Find or type a path").fill(path)
+            await page.get_by_role("checkbox", name=path).check()
+        await page.get_by_role("button", name="Add", exact=True).click()
+        await expect(dialog.get_by_text("polled", exact=True)).to_have_count(2)
+        await expect(dialog.get_by_text("needs permission to manage webhooks")).to_have_count(1)
+        await expect(dialog).to_contain_text("select Repair webhook")
+        assert await barriers_of(page) == []
+
+        await dialog.get_by_role("link", name="shop/web").click()
+        await page.get_by_role("button", name="Repair webhook").click()
+        await expect(dialog.get_by_role("status").first).to_have_text("The webhook is still unconfirmed.")

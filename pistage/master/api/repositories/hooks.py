@@ -16,9 +16,9 @@ from pistage.value import Frozen
 
 _DELIVERY_WAIT_S = 10.0
 _TRUST_HINT: Final = (
-    "the Git provider must trust the masters' certificate: give it their ca.pem, or the output of `pistage "
-    "cluster authority --pem FILE`, where FILE is the cluster key (Gitea reads it from "
-    "SSL_CERT_FILE), or set public_url to a proxy that it trusts"
+    "the Git provider must trust the masters' certificate: give it their ca.pem (Gitea reads it from "
+    "SSL_CERT_FILE), or the output of `pistage cluster authority --pem FILE`, where FILE is the cluster key, "
+    "or set public_url to a proxy that it trusts"
 )
 
 

@@ -98,3 +98,15 @@ async def test_own_paused_run_waits_on_the_home_page(browser: Browser, tmp_path:
         await expect(waiting.get_by_role("link")).to_have_attribute("href", f"/runs/{own.run_id}?task=main")
         await expect(waiting).to_contain_text("paused on failure: main")
         await expect(page.get_by_role("region", name="with the cluster token").get_by_role("row")).to_have_count(2)
+
+
+async def test_branch_and_badge_of_a_pipeline_fit_their_column(browser: Browser, tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api, a_page_of_master(browser, api) as page:
+        await a_repository(api, "shop/price-lists")
+        await a_run_of(api, a_push(repository="shop/price-lists"), pipeline("CI", "approve: true"))
+        await page.goto("/")
+        line = page.locator(".pipelines .parts-of-line")
+        await expect(line).to_contain_text("1 waiting")
+        for width in (800, 1100, 1280):
+            await page.set_viewport_size({"width": width, "height": 800})
+            assert not await line.evaluate("e => [e, ...e.children].some(one => one.scrollWidth > one.clientWidth)")

@@ -51,6 +51,7 @@ async def test_changed_fields_are_shown_as_text_with_both_values(cluster: Served
     await expect(row.locator("dl > div").filter(has_text="cron").locator("dt, del, ins")).to_have_text(
         ["<b>Night.cron", "0 2 1 1 *", "0 4 1 1 *"]
     )
+    assert "monospace" in await row.locator("ins").first.evaluate("e => getComputedStyle(e).fontFamily")
     await expect(row).not_to_contain_text("timezone")
     await expect(row).not_to_contain_text("after.")
     assert await barriers_of(page) == []

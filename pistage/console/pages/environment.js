@@ -9,11 +9,12 @@ import { markOf, peopleOf, runOf, summaryOf, timeOf, versionOf } from '../enviro
 import { askRule } from '../environments/rule.js'
 import { ask } from '../listed.js'
 import { inText } from '../marks.js'
-import { empty, line } from '../pieces.js'
+import { empty } from '../pieces.js'
 import { address, go, link } from '../router.js'
 import { outside } from '../run/git.js'
 import { nameOf } from '../run/name.js'
 import { personOf } from '../run/starter.js'
+import { said } from '../said.js'
 import { facts, table } from '../table.js'
 import { watched } from '../watched.js'
 
@@ -82,7 +83,7 @@ export function open({ path: [, name], query }, frame) {
   /** @param {Deployment} one @param {Deployment?} current */
   const row = (one, current) => h('tr', { key: one.run_id },
     h('td', {}, markOf(one)),
-    h('td', { class: 'name' }, runOf(one), one.reason && line(one.reason)),
+    h('td', { class: 'name' }, runOf(one), one.reason && h('span', { class: 'reason' }, h('bdi', {}, said(one.reason)))),
     [versionOf, peopleOf, timeOf].map((cell) => h('td', {}, cell(one))),
     h('td', {}, may('runner') && one.state === 'succeeded' && !one.is_retirement && one.has_run && one.run_id !== current?.run_id &&
       h('button', { on: { click: () => rollBack(one) } }, `Roll back to #${one.number}`),
@@ -115,7 +116,7 @@ export function open({ path: [, name], query }, frame) {
           ['Who may deploy', ruleOf(rule)],
           ['Approvers', approvers.length > 0 && approvers.map((one) => [h('bdi', { class: 'label' }, one), ' '])],
         ])),
-        h('section', { class: 'heads', 'aria-label': 'History' }, h('h2', {}, 'History'), history.length > 0
+        h('section', { class: 'heads deployments', 'aria-label': 'History' }, h('h2', {}, 'History'), history.length > 0
           ? table(['State', 'Run', 'Commit', 'Deployed by', 'Started', ''], history.map((one) => row(one, current)))
           : empty(null, h('p', {}, 'None.'))),
       ]

@@ -71,6 +71,10 @@ async def test_deployment_can_be_approved_and_rolled_back(
         assert await barriers_of(page) == []
         await dialog.get_by_role("button", name="Roll back").click()
         await expect(card).to_contain_text("Reverts 2 commits")
+        await page.go_back()
+        reason = rows.get_by_text("waits for an approval")
+        assert await reason.evaluate("e => e.closest('.reason').scrollWidth <= e.closest('td').clientWidth")
+        await page.go_forward()
         await ci.on_run("POST", 3, "/approve", task="ship")
         assert await ci.work() == ["ship"]
         await page.goto("/environments/eu%2Fproduction")

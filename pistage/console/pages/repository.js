@@ -50,7 +50,7 @@ export function open({ path: [, name] }, frame) {
 
   const remove = () => confirm(inText`Remove ${name}`,
     'Pushes will start no more runs, and unfinished runs cannot check out or report. Its webhook, settings, schedules and caches are deleted. '
-    + 'Its runs and its code remain. No followed pattern adds it again. If you do, bind its secrets and environments again.',
+    + 'Its runs and its code remain. No followed pattern adds it again. If you add it later, bind its secrets and environments again.',
     'Remove repository', async () => {
       const removed = await frame.act(inText`Removed ${name}`, 'DELETE', path)
       if (removed) showWarnings('The repository is removed', removed.warnings, () => go(address('repositories')))

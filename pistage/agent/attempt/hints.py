@@ -99,7 +99,7 @@ def of_missing_command(step: Step, last_words: str) -> str:
         return "for a Docker client and engine, write `docker: true`"
     if program in _NO_TOOLS or any(package_of(one) == package_of(name) for one, _ in step.tools):
         return ""
-    return f"if conda-forge has {program}, write `{tools_line((*step.tools, (name, '*')))}`"
+    return f"if conda-forge has {program} and the image has glibc, write `{tools_line((*step.tools, (name, '*')))}`"
 
 
 def of_reuse(task: Task, step: Step, last_words: str) -> str:

@@ -143,6 +143,8 @@ def _choose_image(job: JobDraft, runners: list[str], at: SourcePosition) -> None
         is_bare = not job.runs_programs and any("build" in one for one in job.task["steps"])
         is_bare &= all(one.get("name") == "Prepare the next step" for one in job.task["steps"] if "run" in one)
         job.images = {at: job.conversion.image or ("alpine:3" if is_bare else one) for at, one in enumerate(runners)}
+        if job.conversion.image and job.runs_programs:  # another shell would silently skip conditional steps
+            job.task["shell"] = "bash -e"
         if languages:
             job.language = languages.pop(0)
             job.images |= job.toolchains[job.language]

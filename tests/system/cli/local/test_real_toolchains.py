@@ -20,6 +20,7 @@ from tests.support.cli.projects import PROJECTS, Project
 from tests.support.cli.toolchains import TOOLCHAINS
 from tests.support.engine import REAL, REAL_TOOLS, require_engine
 from tests.support.git.server import WorkingTree
+from tests.support.importers.imports import workflow
 
 pytestmark = [
     pytest.mark.real_images,
@@ -144,3 +145,24 @@ def test_an_imported_workflow_passes_until_the_code_is_broken(
     write_pipeline("import", PROJECTS[name], call)
     for is_broken in (False, True):
         run(PROJECTS[name], call, runtime, is_broken=is_broken)
+
+
+@pytest.mark.micromamba
+@pytest.mark.parametrize("runtime", ["docker"], indirect=True)
+def test_an_imported_job_has_the_programs_of_a_runner_beside_its_toolchains(
+    runtime: str, call: Call, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put_micromamba_on_path(monkeypatch)
+    steps = """{uses: actions/checkout@v4},
+      {uses: actions/setup-node@v4, with: {node-version: 22}},
+      {uses: actions/setup-java@v4, with: {java-version: 21, distribution: temurin}},
+      {run: 'yarn -v && npm install -g yarn && node -v | grep ^v22'}, {run: ./gradlew bundle}, {run: make smoke}"""
+    files = {
+        ".github/workflows/ci.yml": workflow(steps),
+        "gradlew": "#!/bin/sh\njavac -version | grep -F ' 21.'",
+        "Makefile": "smoke:\n\tpython -m http.server -b 127.0.0.1 9000 >/dev/null 2>&1 &\n\n"
+        "\ttimeout 60 sh -c 'until nc -z 127.0.0.1 9000; do sleep 1; done'\n",
+    }
+    write_pipeline("import", replace(PROJECTS["c"], files=files), call)
+    code, printed = call("run", "--plain", "--runtime", runtime)
+    assert code == 0, printed

@@ -129,6 +129,7 @@ def test_own_image_gets_only_the_tools_of_set_up_actions(job: str, image: str) -
     (file,) = all_converted(text, {"go.mod": ""}, image)
     (task,) = plan_at(a_commit(file.text)).tasks
     assert [(task.context_of(step).image, step.tools) for step in task.steps()] == [("own", (("node", "20"),))]
+    assert ("shell: bash -e" in file.text) == bool(image)
 
 
 def test_library_that_starts_a_browser_is_reported() -> None:

@@ -16,6 +16,7 @@ case :$PATH: in *":$CONDA_PREFIX/bin:"*) ;; *) export PATH="$CONDA_PREFIX/bin:$P
 for pistage_file in /etc/ssl/certs/ca-certificates.crt /etc/pki/tls/certs/ca-bundle.crt "$1/ca.pem"; do
   [ ! -s "$pistage_file" ] || export SSL_CERT_FILE="${SSL_CERT_FILE:-$pistage_file}"
 done
+[ ! -x "$CONDA_PREFIX/bin/node" ] || export NODE_EXTRA_CA_CERTS="${NODE_EXTRA_CA_CERTS:-$SSL_CERT_FILE}"
 pistage_activate() {
   for pistage_file in "$CONDA_PREFIX"/etc/conda/activate.d/*.sh; do
     [ ! -f "$pistage_file" ] || . "$pistage_file"

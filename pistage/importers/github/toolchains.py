@@ -28,7 +28,7 @@ apt-get install -qq --no-install-recommends bc bind9-dnsutils brotli cmake defau
   ninja-build openssh-client postgresql-client rsync shellcheck sqlite3 time tree unzip wget \\
   yamllint zip zstd $(apt-cache pkgnames pipx) >/dev/null
 localedef -i en_US -f UTF-8 en_US.UTF-8
-npm install --global --silent --prefix /usr/local yarn@1
+npm install --global --loglevel=error --prefix /usr/local yarn@1
 printf '%s\\n' ~/go/bin ~/.cargo/bin ~/.local/bin >>"$GITHUB_PATH"
 """
 #: With upper bounds, the resolver can pair these with an old toolchain that a set-up action asks for.

@@ -161,7 +161,7 @@ CACHE: Final = level_of(
         "The name of a later step in the same container. The cache is saved only when that step has succeeded.",
         schemas.text(),
         default_text="as `save` says",
-        example="install",
+        example="make",
     ),
 )
 #: If `artifacts` has one of these keys next to `paths`, it is a single unnamed artifact in another tool's syntax, not a

@@ -126,7 +126,9 @@ def _save(step: ActionStep) -> str:
     step.ignore("enablecrossosarchive upload-chunk-size")
     step.source("key")
     if (cache := step.job.restored.get(paths := step.source("path"))) is None:
-        step.job.conversion.drop(step.at, f"{step.name} of {shortened(paths)}: the job has no converted cache with these paths")
+        step.job.conversion.drop(
+            step.at, f"{step.name} of {shortened(paths)}: the job has no converted cache with these paths"
+        )
         return ""
     # A step whose script tests the condition succeeds in any case. That is harmless only after a hit.
     condition = as_text(step.at.get("if")) if isinstance(step.at, MapNode) else ""

@@ -118,7 +118,9 @@ class Master(simulated_masters.Master):
         await asyncio.gather(*(trigger.serve() for trigger in self.triggers))
 
     async def plan_unattended(self, submission: Any, project: str) -> tuple[Any, str]:
-        return SimpleNamespace(plan=PLANS[submission.text.split()[1]], secrets={}), submission.text
+        return SimpleNamespace(
+            plan=PLANS[submission.text.split()[1]], secrets={}, has_optional_secrets=False
+        ), submission.text
 
 
 class History(simulated_masters.Group):

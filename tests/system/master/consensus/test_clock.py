@@ -78,7 +78,7 @@ class Master(simulated_masters.Master):
                 await self.clock.until_log_is_wrong()
 
     async def plan_unattended(self, submission: Any, project: str) -> tuple[Any, str]:
-        return SimpleNamespace(plan=a_plan(name="tick"), secrets={}), submission.text
+        return SimpleNamespace(plan=a_plan(name="tick"), secrets={}, has_optional_secrets=False), submission.text
 
     # --- the parts of the replica interface that the clock uses ---
 

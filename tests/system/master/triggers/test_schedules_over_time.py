@@ -64,7 +64,7 @@ class Master(simulated_masters.Master):
         if submission.action is not None:
             return PistageError(Code.NOT_FOUND, "no action 'x'")
         plan = replace(a_plan(name="night"), concurrency=self.group.concurrency)
-        return SimpleNamespace(plan=plan, secrets={}), submission.text
+        return SimpleNamespace(plan=plan, secrets={}, has_optional_secrets=False), submission.text
 
     async def find_action(self, name: str, project: str) -> Any:
         raise PistageError(Code.NOT_FOUND, f"no action {name!r}")

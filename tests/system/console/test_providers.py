@@ -68,6 +68,9 @@ async def test_one_form_gives_gitea_checks_and_a_second_person_a_login(browser, 
         assert await barriers_of(page) == []
         await page.get_by_label("Password").fill(PASSWORD)
         await page.get_by_role("button", name="Connect").click()
+        # The bot is no member of the organization, so it cannot list the teams.
+        await expect(page.get_by_role("dialog", name="Connected git")).to_contain_text("cannot find shop:developers")
+        await page.get_by_role("button", name="Continue").click()
         await page.get_by_role("button", name="Add repositories").click()
         await add_all(page, site)
         tokens = await gitea.call("GET", "/users/bot/tokens")
@@ -114,6 +117,8 @@ async def test_a_github_app_is_created_installed_and_used_in_its_project(browser
         await page.get_by_label("Admins").fill("shop:owners")
         assert await barriers_of(page) == []
         await page.get_by_role("button", name="Save").click()
+        await expect(page.get_by_role("dialog", name="Saved the login")).to_contain_text("cannot find shop:owners")
+        await page.get_by_role("button", name="Continue").click()
         providers = page.get_by_role("region", name="Git providers")
         await expect(providers).to_contain_text("shop logs in as editorshop:owners logs in as admin")
         assert await barriers_of(page) == []

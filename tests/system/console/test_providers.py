@@ -76,7 +76,11 @@ async def test_one_form_gives_gitea_checks_and_a_second_person_a_login(browser, 
         tokens = await gitea.call("GET", "/users/bot/tokens")
         assert [one["scopes"] for one in tokens if one["name"].endswith("-clone")] == [["read:repository"]]
 
-        _, replaced = await api.call("PUT", "/api/v1/forges/git", json=site.body | {"clone_token": site.body["token"]})
+        scopes = ["write:repository", "read:organization"]  # a login confirms the organization's ID
+        token = (await gitea.call("POST", "/users/bot/tokens", {"name": "own", "scopes": scopes}))["sha1"]
+        _, replaced = await api.call(
+            "PUT", "/api/v1/forges/git", json=site.body | {"token": token, "clone_token": token}
+        )
         assert [one.partition(",")[0] for one in replaced["warnings"]] == ["the clone token can write"]
         _, listed = await api.call("GET", "/api/v1/forges/git/repositories?pattern=shop/*")  # without read:user
         assert tuple(one["name"] for one in listed["items"]) == PATHS

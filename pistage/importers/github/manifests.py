@@ -66,9 +66,8 @@ def report_browsers(job: JobDraft, directories: list[str], at: SourcePosition) -
 
 
 def _dependency(job: JobDraft, directories: list[str], libraries: str) -> str:
-    """Say which manifest names one of `libraries`, or return "". Only the languages that the job sets up count."""
-    languages = [one for one in _MANIFESTS if one in job.set_up] or list(_MANIFESTS)
-    names = [name for language in languages for name in _MANIFESTS[language].split()]
+    """Say which manifest of any language names one of `libraries`, or return ""."""
+    names = " ".join(_MANIFESTS.values()).split()
     files = [posixpath.normpath(posixpath.join(directory, name)) for directory in directories for name in names]
     for file in files if job.contexts.has_own_script else ():
         job.conversion.spend(1 + len(text := job.conversion.read(file) or "") // 500)

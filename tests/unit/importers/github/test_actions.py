@@ -116,10 +116,10 @@ def test_job_that_uses_docker_gets_an_engine(script: str, files: dict[str, str],
     assert task_of(f"{CHECKOUT}, {{run: '{script}'}}", {"pom.xml": "", "go.mod": ""} | files).has_docker is expected
 
 
-def test_only_the_dependencies_of_the_languages_that_are_set_up_need_an_engine() -> None:
+def test_testcontainers_get_an_engine_whichever_language_is_set_up() -> None:
     files = {"go.mod": "github.com/testcontainers/testcontainers-go v1"}
     found = [task_of(f"{{uses: actions/setup-{one}@v5}}, {{run: x}}", files).has_docker for one in ("node", "go")]
-    assert found == [False, True]
+    assert found == [True, True]
 
 
 def test_service_with_an_underscore_is_renamed_only_if_no_container_uses_its_name() -> None:

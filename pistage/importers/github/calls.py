@@ -184,7 +184,9 @@ def _with_secrets(root: MapNode, job: MapNode) -> MapNode:
     if re.search(r"(?i)\b(?:needs|inputs|matrix|strategy) *[.\[]", " ".join(secrets.values())):
         raise NotConvertedError("its 'secrets' depend on values that the called file cannot read: name each secret")
 
-    if re.search(r"(?i)\bsecrets *(?:\[(?! *'[\w-]+' *\])|\))", repr(text_values(root)).replace("\\'", "'")):
+    if re.search(
+        r"(?i)\bsecrets\[(?! *'[\w-]+' *\])|tojson\( *secrets *\)", repr(text_values(root)).replace("\\'", "'")
+    ):
         raise NotConvertedError("the called workflow computes the name of a secret: write secrets: inherit")
 
     def resolve(reference: str) -> str | None:

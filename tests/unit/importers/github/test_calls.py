@@ -135,3 +135,8 @@ def test_required_input_can_name_an_environment_and_similar_names_stay_apart() -
     text = jobs(a=f"{CALL}, with: {{a-b: staging, a_b: other}}")
     assert written(text, files)[""]["tasks"]["a"]["with"] == {"a_b": "staging", "a_b_": "other"}
     assert not [one for file in all_converted(text, files) for one in file.remarks if one.kind == "todo"]
+
+
+def test_the_word_secrets_in_a_name_is_no_computed_secret() -> None:
+    files = {CALLED: jobs("on: workflow_call", x="name: Test (no secrets)")}
+    assert said(jobs(a=CALL), files=files) == ""

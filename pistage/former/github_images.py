@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from typing import Final
 
 from pistage.core.values.nodes import shortened
-from pistage.former.github_programs import programs_in
 from pistage.importers.conversion import NotConvertedError
+from pistage.importers.github.programs import programs_in
 from pistage.importers.github.versions import VERSION, newest_in
 
 #: For each language: its default image, and the programs whose use shows that a script needs the language. A task runs

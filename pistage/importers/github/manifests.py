@@ -7,24 +7,9 @@ import re
 from typing import Final
 
 from pistage.core.values.nodes import SourcePosition
-from pistage.importers.conversion import has_command, has_word
 from pistage.importers.github.drafts import JobDraft
+from pistage.importers.github.programs import MANIFESTS, engine_user, manifest_with, programs_in, with_called_files
 
-_FILES_MAX: Final = 500
-#: The dependency files of each language.
-_MANIFESTS: Final = {
-    "java": "pom.xml build.gradle build.gradle.kts gradle/libs.versions.toml settings.gradle settings.gradle.kts",
-    "go": "go.mod",
-    "node": "package.json",
-    "python": "pyproject.toml setup.py setup.cfg tox.ini Pipfile requirements.txt requirements-dev.txt"
-    " requirements-test.txt requirements/dev.txt requirements/test.txt",
-    "rust": "Cargo.toml Cargo.lock",
-    "ruby": "Gemfile",
-    "php": "composer.json",
-    "elixir": "mix.exs",
-    "dotnet": "Directory.Packages.props",
-}
-_MODULE: Final = r"""<module>([\w./-]+)</module>|(?:include[ (]|,)\s*['"]:?([\w:-]+)['"]"""
 CHROME: Final = (
     "curl -fsSLo /tmp/chrome.deb https://dl.google.com/linux/direct/google-chrome-stable_current_amd64.deb\n"
     "apt-get install -y /tmp/chrome.deb"
@@ -48,34 +33,19 @@ def rust_channel(job: JobDraft, default: str) -> str:
 def engine_reason(job: JobDraft, scripts: str, directories: list[str]) -> str:
     """Return why a job needs a Docker engine, or "" if neither its scripts nor its dependencies name one.
 
-    Tests with Testcontainers often skip themselves without an engine, which would be a false success.
+    Called scripts count too, because tests often skip themselves without an engine, which would be a false success.
     """
-    job.conversion.spend(len(scripts) // 20)
-    if has_word(scripts, "docker(?:-compose)?") or has_command(scripts, "kind|k3d|cross"):
-        return "it runs containers"
-    if job.logins and has_command(scripts, "cosign|crane|oras|skopeo"):
+    programs = programs_in(with_called_files(scripts, directories, job.conversion))
+    if job.logins and programs & {"cosign", "crane", "oras", "skopeo"}:
         return "a program reads Docker's login"
-    return _dependency(job, directories, "testcontainers|dockertest|pytest-docker|tox-docker")
+    return engine_user(programs, list(MANIFESTS) if job.contexts.has_own_script else [], directories, job.conversion)
 
 
 def report_browsers(job: JobDraft, directories: list[str], at: SourcePosition) -> None:
     """Say how to install a browser if a manifest names a library that starts one."""
-    if found := _dependency(job, directories, "puppeteer|cypress|selenium|karma-chrome|webdriverio|capybara"):
+    libraries = "puppeteer|cypress|selenium|karma-chrome|webdriverio|capybara"
+    if job.contexts.has_own_script and (
+        found := manifest_with(libraries, list(MANIFESTS), directories, job.conversion)
+    ):
         remedy = "if this task starts one, install Chrome as the import reference shows"
         job.conversion.change(at, f"'runs-on': {found}, but the image has no browser: {remedy}")
-
-
-def _dependency(job: JobDraft, directories: list[str], libraries: str) -> str:
-    """Say which manifest of any language names one of `libraries`, or return ""."""
-    names = " ".join(_MANIFESTS.values()).split()
-    files = [posixpath.normpath(posixpath.join(directory, name)) for directory in directories for name in names]
-    for file in files if job.contexts.has_own_script else ():
-        job.conversion.spend(1 + len(text := job.conversion.read(file) or "") // 500)
-        if library := re.search(rf"(?i)({libraries})(?!.*// indirect)", text):
-            return f"{file} names {library[1]}"
-        if file.endswith("pom.xml") or "settings.gradle" in file:
-            own = ["pom.xml"] if file.endswith("pom.xml") else ["build.gradle", "build.gradle.kts"]
-            modules = ("".join(one).replace(":", "/") for one in re.findall(_MODULE, text))
-            more = [posixpath.join(posixpath.dirname(file), module, name) for module in modules for name in own]
-            files += more[: max(0, _FILES_MAX - len(files))]
-    return ""

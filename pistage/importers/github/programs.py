@@ -1,4 +1,4 @@
-"""How release 0.5.0 found the programs of a GitHub job, in its scripts and in the files that they run."""
+"""Finds out whether a GitHub job needs a Docker engine, from its scripts, the files that they run, and manifests."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _RECIPE_FILES: Final = {
     "task": ("Taskfile.yml", "Taskfile.yaml"),
 }
 #: The dependency files of each language.
-_MANIFESTS: Final = {
+MANIFESTS: Final = {
     "java": "pom.xml build.gradle build.gradle.kts gradle/libs.versions.toml settings.gradle settings.gradle.kts",
     "go": "go.mod",
     "node": "package.json",
@@ -115,11 +115,16 @@ def engine_user(programs: set[str], languages: list[str], directories: list[str]
     """
     if found := programs & {"docker", "docker-compose", "kind", "k3d", "cross"}:
         return f"it runs {min(found)}"
-    names = [name for language in languages for name in _MANIFESTS.get(language, "").split()]
+    return manifest_with("testcontainers|dockertest|pytest-docker|tox-docker", languages, directories, conversion)
+
+
+def manifest_with(libraries: str, languages: list[str], directories: list[str], conversion: Conversion) -> str:
+    """Say which dependency file names a library that matches the regular expression `libraries`, or return ""."""
+    names = [name for language in languages for name in MANIFESTS.get(language, "").split()]
     files = [posixpath.normpath(posixpath.join(directory, name)) for directory in directories for name in names]
     for file in files:
         conversion.spend(1 + len(text := conversion.read(file) or "") // 500)
-        if library := re.search(r"(?i)(testcontainers|dockertest|pytest-docker|tox-docker)(?!.*// indirect)", text):
+        if library := re.search(rf"(?i)({libraries})(?!.*// indirect)", text):
             return f"{file} names {library[1]}"
         if file.endswith("pom.xml") or "settings.gradle" in file:
             own = ["pom.xml"] if file.endswith("pom.xml") else ["build.gradle", "build.gradle.kts"]

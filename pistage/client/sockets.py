@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import io
 import os
+import queue
 import selectors
 import socket
 import ssl
-import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -52,7 +52,7 @@ class SocketNetwork:
         self._used: set[_Connection] = set()
         self._tls: ssl.SSLContext | None = None
         self._cut: BaseException | None = None
-        self._woken = threading.Event()
+        self._woken: queue.SimpleQueue[None] = queue.SimpleQueue()  # Ctrl-C can corrupt the lock of an `Event`
         self._others: list[SocketNetwork] = []
 
     async def send(
@@ -82,7 +82,8 @@ class SocketNetwork:
         with self.explained():
             deadline = time.monotonic() + seconds
             while self._cut is None and (left_s := deadline - time.monotonic()) > 0:
-                self._woken.wait(min(left_s, SIGNAL_POLL_S))
+                with suppress(queue.Empty):
+                    self._woken.get(timeout=min(left_s, SIGNAL_POLL_S))
 
     async def aside(self, work: Callable[..., T], *arguments: Any) -> T:
         """Run the blocking function `work` in the calling thread, and return its result.
@@ -115,7 +116,7 @@ class SocketNetwork:
         next request or sleep.
         """
         self._cut = error
-        self._woken.set()
+        self._woken.put(None)
         for connection in list(self._used):
             connection.wake()
         for other in self._others:

@@ -30,13 +30,35 @@ class WorkerStoppedError(Exception):
     """Raised in a worker thread to stop it, because its results are no longer needed."""
 
 
+class _Results:
+    """A bounded queue that the main thread can read safely although Ctrl-C may interrupt it at any line.
+
+    An interrupted `queue.Queue.get` can release its lock twice, and then raises `RuntimeError`. `SimpleQueue` cannot.
+    """
+
+    def __init__(self) -> None:
+        self._items: queue.SimpleQueue[tuple[Worker, object]] = queue.SimpleQueue()
+        self._free_places: queue.SimpleQueue[None] = queue.SimpleQueue()
+        for _ in range(_TOLD_MAX):
+            self._free_places.put(None)
+
+    def put(self, item: tuple[Worker, object]) -> None:
+        self._free_places.get()
+        self._items.put(item)
+
+    def get(self, timeout: float) -> tuple[Worker, object]:
+        item = self._items.get(timeout=timeout)
+        self._free_places.put(None)
+        return item
+
+
 class Worker:
     """A thread that runs one coroutine with its own client.
 
     `is_over` becomes true once the thread has finished and all its results have been read.
     """
 
-    def __init__(self, told: queue.Queue[tuple[Worker, object]], client: Client, work: Work) -> None:
+    def __init__(self, told: _Results, client: Client, work: Work) -> None:
         self.is_over = False
         self.error: BaseException | None = None
         self._told, self._client, self._work = told, client, work
@@ -75,7 +97,7 @@ class Workers:
 
     def __init__(self, client: Client) -> None:
         self.client = client
-        self._told: queue.Queue[tuple[Worker, object]] = queue.Queue(_TOLD_MAX)
+        self._told = _Results()
         self._workers: list[Worker] = []
 
     def __enter__(self) -> Self:

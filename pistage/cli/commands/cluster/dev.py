@@ -79,7 +79,7 @@ def dev_verb(
     start_logging(verbose, quiet=True)
     home = LocalDataDir(config.settings.data_dir)
     try:
-        open_paths = [str(expand_home(Path(path.strip())).resolve()) for path in bind_paths.split(",") if path.strip()]
+        open_paths = [one for path in bind_paths.split(",") if path.strip() for one in _spellings(path.strip())]
     except ValueError as error:
         raise PistageError(Code.USAGE, f"--bind-paths: {error}") from None
 
@@ -89,6 +89,12 @@ def dev_verb(
     return signals.run(
         _dev(home, config, choose, listen=embedded.dev_address(listen), has_demo=demo, is_left=is_left, is_plain=plain)
     )
+
+
+def _spellings(path: str) -> list[str]:
+    """Return the absolute path without symbolic links, and as typed: on macOS, `/tmp` is a link to `/private/tmp`."""
+    typed = expand_home(Path(path)).absolute()
+    return list(dict.fromkeys(str(one) for one in (typed.resolve(), typed) if ".." not in one.parts))
 
 
 async def _dev(

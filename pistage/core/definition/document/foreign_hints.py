@@ -89,5 +89,5 @@ def hint_for_condition(text: str) -> str:
     if (here := _CONDITIONS.get(word)) is None:
         return ""
     if word == "delayed":
-        return "remove it, and add a first step that waits: run: sleep 600"
+        return "remove it, and delay the task: wait: 10m"
     return f"write 'when: {here}'" if here else WAIT_FOR_APPROVAL

@@ -291,7 +291,7 @@ _TABLE: Final = (
     ("", "concurrency_policy", "write schedule: {cron: '30 2 * * *', overlap: skip}; or overlap: cancel-old"),
     ("schedule", "cron crontab schedules schedule_interval", "for example, write schedule: '30 2 * * *'"),
     ("", "repeat_policy", "there is no equivalent; loop in the script, or repeat the whole run with 'schedule'"),
-    ("", "start_in", "add a first step that waits: run: sleep 600"),
+    ("", "start_in", "in the task, write wait: 10m"),
     ("", "start_date", "a schedule is active from its creation; for earlier dates use pistage schedule backfill"),
     ("", "timezone", "write schedule: {cron: '30 2 * * *', timezone: Europe/Berlin}"),
     ("", "run_once", "write schedule: {cron: '30 2 * * *', once: true}"),

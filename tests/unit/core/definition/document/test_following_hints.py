@@ -217,7 +217,7 @@ CASES = [
     Case("file", "cron crontab schedules schedule_interval", "'30 2 * * *'", "schedule: '30 2 * * *'",
          lambda f: f.schedule.cron == "30 2 * * *"),
     Case("step", "repeatPolicy", "{repeat: true}", "there is no equivalent"),
-    Case("task", "start_in", "10 minutes", "run: sleep 600", lambda f: f.step.script == "sleep 600", "command"),
+    Case("task", "start_in", "10 minutes", "wait: 10m", lambda f: f.task.wait.duration_s == 600),
     Case("file", "start_date", "2026-01-01", "pistage schedule backfill"),
     Case("file", "timezone", "Europe/Berlin", CRON + "timezone: Europe/Berlin}",
          lambda f: f.schedule.timezone == "Europe/Berlin"),
@@ -334,7 +334,7 @@ CASES = [
       for word in ("success", "failure", "always")),
     Case("task", "when", "'never'", "when: false", lambda f: not f.runs()),
     Case("task", "when", "'manual'", "approve: true", lambda f: f.task.approval),
-    Case("task", "when", "'delayed'", "run: sleep 600", lambda f: f.step.script == "sleep 600", "command"),
+    Case("task", "when", "'delayed'", "wait: 10m", lambda f: f.task.wait.duration_s == 600),
     # Steps of one word.
     Case("command", "", "wait", "needs: [build]", lambda f: f.task.needs == ("build",), "task"),
     Case("command", "", "block", "approve: true", lambda f: f.task.approval, "task"),

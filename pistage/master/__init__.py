@@ -13,6 +13,7 @@ offline. The subpackages are layered, so their imports form no cycles:
     agents/        agent sessions, task dispatch, failure detection
     triggers/      schedules, backfills, downstream triggers, webhook deliveries, notifications
     repositories/  Git repositories and Git providers: polling, mirrors, commit statuses
+    splitting/     test splitting
     reuse/         result reuse
     traces/        OpenTelemetry trace export
     files/         artifact and cache storage: blocks, replication, quotas

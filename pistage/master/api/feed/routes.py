@@ -43,7 +43,7 @@ class FeedHandlers(Mutable, kw_only=False):
     `run` has a run as in the list of runs. `changed` and `removed` have the kind and the name or id of any other
     object. `status` names the leader and whether this master may be behind. `reset` means that changes were missed:
     read the state again. To resume, send `Last-Event-ID` or ?after=. Any master responds, even without a leader.
-    ?project= selects the project. Only cluster administrators get events about agents, masters, queues and users,
+    ?project= selects the project. Only cluster administrators get events about agents, masters and queues,
     and anonymous visitors get only runs.""")
     async def events(self, request: web.Request) -> web.StreamResponse:
         feed = self.feed

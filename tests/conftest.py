@@ -58,6 +58,22 @@ def late_connections_are_closed() -> Iterator[None]:
         yield
 
 
+@pytest.fixture(autouse=True, scope="session")
+def leaked_connections_name_their_test() -> Iterator[None]:
+    """Add the test that opened a connection to its `ResourceWarning`, which appears during some later test."""
+    transport = asyncio.selector_events._SelectorTransport
+    set_up, describe = transport.__init__, transport.__repr__
+
+    def set_up_and_tag(self: Any, *arguments: Any, **options: Any) -> None:
+        set_up(self, *arguments, **options)
+        self.origin = f"{type(self.get_protocol()).__name__} of {os.environ.get('PYTEST_CURRENT_TEST')}"
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(transport, "__init__", set_up_and_tag)
+        patch.setattr(transport, "__repr__", lambda self: f"{describe(self)} {getattr(self, 'origin', '')}")
+        yield
+
+
 @pytest.fixture
 def unpatched_accept(monkeypatch: pytest.MonkeyPatch) -> None:
     """Undo `late_connections_are_closed`, to test a server that must close such connections itself."""

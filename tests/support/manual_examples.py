@@ -15,7 +15,8 @@ from tests.support.paths import ROOT
 from tests.support.ports import no_registry
 
 _BLOCK = re.compile(
-    r"(?:<!-- (?P<said>[^\n]*) -->\n)?```(?P<language>\w+)\n(?P<text>.*?)^```$", re.MULTILINE | re.DOTALL
+    r"(?:<!-- (?P<said>[^\n]*) -->\n)?^(?P<indent> *)```(?P<language>\w+)\n(?P<text>.*?)^(?P=indent)```$",
+    re.MULTILINE | re.DOTALL,
 )
 _PICTURE = re.compile(r" *[╭│╰▼✓]")
 _SECTION = re.compile(r"^## (.+)$", re.MULTILINE)
@@ -63,7 +64,7 @@ def examples_of(page: str) -> Iterator[Example]:
         yield Example(
             at=f"{path.name}:{text.count(chr(10), 0, block.start('text'))}",
             language=block["language"],
-            text=block["text"],
+            text=re.sub(f"(?m)^{block['indent']}", "", block["text"]),
             section=["", *_SECTION.findall(text, 0, block.start())][-1],
             said=block["said"] or "",
             printed=behind["text"] if behind is not None and is_printed else "",

@@ -20,11 +20,9 @@ import yaml
 from pistage.agent.health import AGENT_METRICS
 from pistage.cli.root import execute, load_command
 from pistage.config.addresses import DEFAULT_PORT
-from pistage.config.client import ClientConfig
 from pistage.config.layers import load
 from pistage.config.services import AgentConfig, MasterConfig
 from pistage.core import limits
-from pistage.errors import PistageError
 from pistage.master.api.cluster.fleet_metrics import FLEET_METRICS
 from pistage.master.api.routes import declared_routes
 from tests.support.master.fakes import a_master
@@ -105,25 +103,6 @@ def test_nginx_balancer_allows_the_largest_body_of_any_route() -> None:
     largest = re.search(r"client_max_body_size (\d+)m;", (DEPLOY / "nginx-balancer.conf").read_text(encoding="utf-8"))
     sizes = [limits.WEBHOOK_BODY_BYTES_MAX, *(route.body_bytes_max for route in declared_routes())]
     assert largest and int(largest[1]) * limits.MIB > max(sizes)
-
-
-def configurations() -> Iterator[str]:
-    for page in ("operations/deployment", "operations/high-availability", "operations/tls"):
-        text = (ROOT / f"docs/{page}.md").read_text(encoding="utf-8")
-        yield from re.findall(r"^```yaml\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
-
-
-@pytest.mark.parametrize("text", list(configurations()))
-def test_configuration_examples_in_the_manual_are_valid(text: str, tmp_path: Path) -> None:
-    file = tmp_path / "configuration.yaml"
-    file.write_text(text, encoding="utf-8")
-    refusals = []
-    for kind in (MasterConfig, AgentConfig, ClientConfig):
-        try:
-            load(kind, environ={}, file=file)
-        except PistageError as refusal:
-            refusals.append(str(refusal))
-    assert len(refusals) < 3, refusals
 
 
 def names_in(text: str) -> set[str]:

@@ -20,6 +20,7 @@ from pathlib import Path
 import click
 import pytest
 
+from pistage import value
 from pistage.cli.local import embedded
 from pistage.cli.local.home import LocalDataDir
 from pistage.cli.root import cli
@@ -29,32 +30,32 @@ from pistage.core.definition.templates.chats import format_at
 from pistage.core.definition.templates.filters import FILTERS, TESTS
 from pistage.core.definition.templates.template import parse_template, render
 from pistage.core.definition.templates.values import Fuel
+from pistage.core.repositories.commits import PushedChanges
 from pistage.predefined import predefined_actions
 from tests.support.core.definition.commits import a_commit
 from tests.support.engine import require_engine
 from tests.support.manual_examples import Example, Reader, a_free_port, assert_printed, examples_of
-from tests.support.manual_pipelines import ACTIONS, DEFINITIONS, EXAMPLES
+from tests.support.manual_pipelines import ACTIONS, ALL_EXAMPLES, DEFINITIONS, EXAMPLES, OTHER_PIPELINES
 from tests.support.paths import ROOT
 
-#: Examples that are planned, but not run. `changed` would need an earlier commit.
-OF_PATHS = [one for one in examples_of("concepts/path-filters") if "paths:" in one.text]
-COMMANDS = [example for example in EXAMPLES if example.language == "sh"]
+COMMANDS = [example for example in ALL_EXAMPLES if example.language in {"sh", "powershell"}]
 
 
 def action_called(name: str) -> ActionText | None:
     return ActionText(name=name, text=ACTIONS[name], version=1) if name in ACTIONS else None
 
 
-@pytest.mark.parametrize("example", DEFINITIONS + OF_PATHS, ids=lambda example: example.at)
+@pytest.mark.parametrize("example", DEFINITIONS + OTHER_PIPELINES, ids=lambda example: example.at)
 def test_every_example_pipeline_is_planned_without_warnings(example: Example) -> None:
-    commit = a_commit(example.text) if example.is_of_repository else None
+    pushed = PushedChanges(paths=("VERSION", "db/schema.sql"))
+    commit = value.replace(a_commit(example.text), pushed=pushed) if example.is_of_repository else None
     planned = build_plan(example.text, actions=action_called, default_image="alpine:3", commit=commit)
     assert not planned.findings
 
 
 def command_lines(text: str) -> Iterator[list[str]]:
     """Yield the arguments of each `pistage` command in a shell block, without redirections."""
-    for line in text.replace("\\\n", " ").splitlines():
+    for line in text.replace("\\\n", " ").replace(" 2>", " >").splitlines():
         lexer = shlex.shlex(line, posix=True, punctuation_chars="|&;<>")
         lexer.whitespace_split = True
         for command in re.split(r"\0[|&;]+(?:\0|$)", "\0".join(lexer)):
@@ -70,7 +71,10 @@ def test_every_example_command_parses(example: Example, tmp_path: Path, monkeypa
         if one.file:
             Path(one.file).parent.mkdir(exist_ok=True)
             Path(one.file).write_text(one.text, encoding="utf-8")
-    for words in command_lines(example.text):
+    Path("backup").mkdir()
+    Path("key").touch()
+    text = example.text.replace("/srv/backup/pistage", "backup").replace("/etc/pistage/cluster-key", "key")
+    for words in command_lines(text):
         parse(cli, words)
 
 

@@ -103,7 +103,8 @@ def wrong_key(what_needs_it: str, needed: str, present: Iterable[str]) -> Pistag
     return PistageError(
         Code.USAGE,
         f"{what_needs_it} the cluster key {needed}, and cluster_key_file has {' and '.join(present) or 'none'}",
-        hint=f"set it to that key's file; if it is lost, add {needed} to lost_cluster_keys (docs/guides/secrets.md)",
+        hint=f"set it to that key's file; if it is lost, add {needed} to lost_cluster_keys"
+        " (docs/operations/cluster-key.md)",
     )
 
 

@@ -167,4 +167,5 @@ nav:
   - Internals:
       - internals/architecture.md
       - internals/decisions/README.md
+      - internals/performance.md
       - Contributing: project/CONTRIBUTING.md

@@ -40,6 +40,8 @@ _REDIRECT: Final = (
 )
 #: A task is looked for more often than a key or a route that has the same word.
 _BOOSTS: Final = {"start": 2, "guides": 3, "operations": 3, "concepts": 1, "reference": 0.5}
+#: Pages whose headings name most topics, and would outrank the pages about those topics.
+_PAGE_BOOSTS: Final = {"operations/upgrading-older.md": 0.3}
 #: Sections of the navigation that have another name in `llms.txt`. Readers may skip the one named "Optional".
 _LLMS_SECTIONS: Final = {"Internals": "Optional"}
 
@@ -66,7 +68,7 @@ def on_files(files: Files, config: MkDocsConfig) -> None:
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     """Point links at the places of their files in the site, and weigh the page for the search."""
     source, place = Path(str(page.file.abs_src_path)), Path(page.file.src_uri)
-    boost = _BOOSTS.get(place.parts[0])
+    boost = _PAGE_BOOSTS.get(page.file.src_uri, _BOOSTS.get(place.parts[0]))
     page.meta["search"] = {"exclude": True} if boost is None else {"boost": boost}
     return _LINK.sub(
         lambda link: os.path.relpath(_place_of((source.parent / link[0]).resolve()), place.parent), markdown

@@ -17,7 +17,16 @@ theme:
     - {media: "(prefers-color-scheme: dark)", scheme: slate, primary: black}
 
 plugins:
-  - search: {separator: '[\s\-,:;()]+'} # so that "SSO" finds "(SSO)"
+  # The search matches each word of a query as a prefix, and does not apply `pipeline` to it: with the stemmer, "dependencies"
+  # finds nothing, and with the stop word filter, "in" still finds "Install". The separator applies to queries too, so it drops
+  # punctuation, filler words and the "s" of plurals (not of "https"). What it leaves must not match it again in lowercase,
+  # or the opened page highlights spaces instead of words.
+  - search:
+      pipeline: []
+      fields: {title: {boost: 50}}
+      separator: "[\\s\\-,:;()\\[\\]{}\"$/?!=]+|\\.\\B|\\B\\.\
+        |\\b(?:[Aa](?:n|nd|re|s|t)?|[Bb][ey]|[Cc]an|[Dd]o|[Ff]or|[Hh]ow|[Ii][nst]?|[Mm]y|[Nn]ot?|[Oo](?:f|n|r|ut)|[Tt](?:he|o)|[Uu]p|[Ww]ith)\\b\
+        |(?<=[A-Za-z]{3})(?<![Ss])(?<![Tt][Pp])[Ss]\\b"
 
 markdown_extensions:
   - tables

@@ -39,9 +39,9 @@ _REDIRECT: Final = (
     '<!doctype html><title>Moved</title><meta http-equiv="refresh" content="0; url={url}"><a href="{url}">{url}</a>\n'
 )
 #: A task is looked for more often than a key or a route that has the same word.
-_BOOSTS: Final = {"start": 2, "guides": 3, "operations": 3, "concepts": 1, "reference": 0.5}
-#: Pages whose headings name most topics, and would outrank the pages about those topics.
-_PAGE_BOOSTS: Final = {"operations/upgrading-older.md": 0.3}
+_BOOSTS: Final = {"start": 3, "guides": 3, "operations": 3, "concepts": 2, "reference": 1}
+#: Pages whose headings or lists of tests name most topics, and would outrank the pages about those topics.
+_PAGE_BOOSTS: Final = {"operations/upgrading-older.md": 0.3, "concepts/threat-model.md": 0.3}
 #: Sections of the navigation that have another name in `llms.txt`. Readers may skip the one named "Optional".
 _LLMS_SECTIONS: Final = {"Internals": "Optional"}
 

@@ -160,10 +160,11 @@ class ReuseWorld(World):
         await self._deliver_some()
 
     async def lose_main(self) -> None:
-        """Rename the default branch. A new `main` gets its secret, and is replaced between two polls."""
+        """Rename the default branch. A new, protected `main` gets its secret, and is replaced between two polls."""
         self._use_task("of-main")
         if self._forge.default_refs[-1] == MAIN:
             await super().lose_main()
+        self._forge.protected_mains |= {self._forge.deletions, self._forge.deletions + 1}
         await self._play(self.bind, self.push_branch)
         self._forge.delete_main(self._a_developer())
         self._forge.push(self._a_developer(), MAIN, self._task)

@@ -384,7 +384,7 @@ SHOWN_BY = {
     "a-secret-needs-no-deployment": (12, "of-environment"),
     "a-deployment-has-the-subject-of-a-test": (0, "legitimate"),
     "a-secret-follows-an-environment-name": (4, "has-grants"),
-    "a-batch-is-its-last-commit": (1, "named-approver"),
+    "a-batch-is-its-last-commit": (7, "named-approver"),
     "a-token-hides-its-creator": (2, "named-approver"),
     "one-permission-covers-forks": (1, "allows-engine"),
     "layers-belong-to-a-pipeline": (0, "own-layers"),

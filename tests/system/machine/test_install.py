@@ -6,8 +6,7 @@ from pathlib import Path
 import pytest
 import trustme
 
-from tests.support.executable import require_executable
-from tests.support.machine import in_machine
+from tests.support.machine import in_machine, installed_executable
 from tests.support.paths import ROOT
 from tests.support.suite.needs import require
 
@@ -25,14 +24,14 @@ PIPELINE = b"name: Secret\nimage: alpine\npull: never\nsecrets: {KEY: key}\nrun:
 
 @pytest.fixture(autouse=True)
 def clean_machine() -> Iterator[None]:
-    in_machine("cat >/usr/local/bin/pistage; chmod +x /usr/local/bin/pistage", require_executable().read_bytes())
-    yield
-    in_machine("""
-        systemctl stop test-nginx test-master test-agent || true
-        systemctl disable --now pistage-agent pistage-master || true
-        rm -rf /etc/pistage /var/lib/pistage /var/lib/pistage-unpacked /etc/systemd/system/pistage-* /home/dev/data
-        rm -rf /root/.config/pistage; userdel pistage || true
-    """)
+    with installed_executable():
+        yield
+        in_machine("""
+            systemctl stop test-nginx test-master test-agent || true
+            systemctl disable --now pistage-agent pistage-master || true
+            rm -rf /etc/pistage /var/lib/pistage /var/lib/pistage-unpacked /etc/systemd/system/pistage-* /home/dev/data
+            rm -rf /root/.config/pistage; userdel pistage || true
+        """)
 
 
 def test_data_of_dev_is_served_with_a_given_certificate_on_port_443() -> None:

@@ -4,8 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.executable import require_executable
-from tests.support.machine import in_machine
+from tests.support.machine import in_machine, installed_executable
 
 pytestmark = [
     pytest.mark.machine,
@@ -44,8 +43,13 @@ AGENTS = {
 
 
 @pytest.fixture(scope="module")
-def master() -> Iterator[None]:
-    in_machine("cat >/usr/local/bin/pistage; chmod +x /usr/local/bin/pistage", require_executable().read_bytes())
+def executable() -> Iterator[None]:
+    with installed_executable():
+        yield
+
+
+@pytest.fixture(scope="module")
+def master(executable: None) -> Iterator[None]:
     try:
         # Nothing waits between systemctl and the first request.
         in_machine(f"""

@@ -73,7 +73,7 @@ const waitingRow = (run, task, state, why, at) => {
     view: () => h('tr', { key, on: { click: openRun } },
       h('td', { class: 'how' }, stateMark(state)),
       h('td', { class: 'name' },
-        h('div', { class: 'parts-of-line' }, link(address(['runs', run.id], { task }), nameOf(run), { title: textOf(run) }),
+        h('div', { class: 'parts-of-line' }, link(address(['runs', run.id], { task }), h('span', { dir: 'ltr' }, nameOf(run)), { class: 'keeps-end', title: textOf(run) }),
           run.git?.subject && h('bdi', { class: 'subject' }, run.git.subject), untrusted(run)),
         h('span', { class: 'reason cut', title: why }, why)),
       h('td', { class: 'took' }, at)),

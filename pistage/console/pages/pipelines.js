@@ -116,7 +116,7 @@ function row(pipeline, frame) {
   return h('tr', { key: `pipeline ${name}` },
     h('td', { class: 'how' }, link(address(['runs', last.id]), stateMark(shownState(last), wordOfRun(last)), { title: `Open #${last.number}` })),
     h('td', { class: 'name' },
-      h('div', { class: 'parts-of-line' }, link(address(['pipelines', name]), h('bdi', {}, name), { title: name }), branch && h('bdi', { class: 'label' }, branch),
+      h('div', { class: 'parts-of-line' }, link(address(['pipelines', name]), h('bdi', {}, name), { class: 'keeps-end', title: name }), branch && h('bdi', { class: 'label' }, branch),
         waiting > 0 && link(address('runs', { name, waiting: 'true' }), badge(`${waiting} waiting`, 'waiting'), { class: 'to-waiting', title: 'Runs that wait for a person, on any branch' })),
       h('span', { class: 'reason cut' }, `#${last.number}, `, since(last.created_at), activeAt && activeAt > last.created_at && [' · active ', since(activeAt)])),
     h('td', { class: 'history' }, marks(runs.map((run) => ({ ...run, took_s: secondsOf(run) })))),

@@ -25,7 +25,7 @@ export function runRow(run, { hasCommits, isChosen, choose, waiting }) {
     h('td', { class: 'choose' }, choose && may('runner') && h('input', { type: 'checkbox', 'aria-label': `Select ${textOf(run)}`, checked: isChosen, on: { change: ({ target }) => choose(run.id, target.checked) } })),
     h('td', { class: 'how' }, stateMark(shownState(run)), !isOver(run.state) && progress(run.task_counts ?? {})),
     h('td', { class: 'name' },
-      h('div', { class: 'parts-of-line' }, link(address(['runs', run.id]), nameOf(run), { title: textOf(run) }),
+      h('div', { class: 'parts-of-line' }, link(address(['runs', run.id]), h('span', { dir: 'ltr' }, nameOf(run)), { class: 'keeps-end', title: textOf(run) }),
         subject && h('bdi', { class: 'subject', title: subject }, subject), untrusted(run),
         run.debugged && badge('debugged', 'waiting', 'A debug shell was opened in this run')),
       why && line(why)),

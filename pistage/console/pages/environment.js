@@ -85,9 +85,9 @@ export function open({ path: [, name], query }, frame) {
     h('td', {}, markOf(one)),
     h('td', { class: 'name' }, runOf(one), one.reason && h('span', { class: 'reason' }, h('bdi', {}, said(one.reason)))),
     [versionOf, peopleOf, timeOf].map((cell) => h('td', {}, cell(one))),
-    h('td', {}, may('runner') && one.state === 'succeeded' && !one.is_retirement && one.has_run && one.run_id !== current?.run_id &&
+    h('td', {}, h('div', { class: 'actions' }, may('runner') && one.state === 'succeeded' && !one.is_retirement && one.has_run && one.run_id !== current?.run_id &&
       h('button', { on: { click: () => rollBack(one) } }, `Roll back to #${one.number}`),
-    one.state === 'waiting' && mayResume() && h('button', { on: { click: () => resume(one) } }, `Let #${one.number} through`)))
+    one.state === 'waiting' && mayResume() && h('button', { on: { click: () => resume(one) } }, `Let #${one.number} through`))))
 
   return {
     title: name,

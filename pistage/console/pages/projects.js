@@ -60,4 +60,4 @@ const row = ({ name, is_public: isPublic, is_strict: isStrict, quota, used }) =>
     const most = quota[key]
     return h('td', { 'data-name': column }, write(used[key]), most !== null && h('span', { class: 'quiet' }, ` of ${write(most)}`))
   }),
-  h('td', {}, link(address('members', { project: name }), 'Members', { 'aria-label': `Members of ${name}` })))
+  h('td', {}, h('div', { class: 'actions' }, link(address('members', { project: name }), 'Members', { class: 'button', 'aria-label': `Members of ${name}` }))))

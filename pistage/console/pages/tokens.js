@@ -56,7 +56,7 @@ export function open(place, frame) {
     h('td', { 'data-name': 'created' }, since(token.at), h('span', { class: 'reason' }, inParts`by ${personOf(token.owner)}`)),
     h('td', { 'data-name': 'last used' }, token.used_at ? since(token.used_at) : 'never'),
     h('td', { 'data-name': 'expires' }, token.expires_at ? time(token.expires_at) : 'never', token.expires_at && h('span', { class: 'reason' }, ago(token.expires_at))),
-    h('td', {}, h('button', { 'aria-label': inText`Revoke ${token.name || token.id}`, on: { click: () => revoke(token) } }, 'Revoke')))
+    h('td', {}, h('div', { class: 'actions' }, h('button', { 'aria-label': inText`Revoke ${token.name || token.id}`, on: { click: () => revoke(token) } }, 'Revoke'))))
 
   return {
     title: 'My tokens',

@@ -85,7 +85,7 @@ PAGES = {
     "/agents": ("operator", "Runtimes", "Add an agent=operator, Add with labels=operator, Drain=operator"),
     "/masters": ("operator", "up to date", ""),
     "/users": ("operator", "logs in with a password", "Add a user=operator"),
-    "/projects": ("operator", "Storage", "Add a project=operator"),
+    "/projects": ("operator", "Storage", "Add a project=operator, Members=operator"),
 }
 #: Navigates like a link, without reloading the console.
 GO = "to => { history.pushState(null, '', to); dispatchEvent(new PopStateEvent('popstate')) }"

@@ -107,6 +107,6 @@ function rowView(row) {
     cell('address', row.address),
     cell('project', row.project),
     cell('action', row.action),
-    cell('target', h('bdi', {}, row.target), aside(details), changes.length > 0 && h('dl', { class: 'changed' }, changes.map(changeView))),
+    cell('target', row.target ? h('bdi', {}, row.target) : null, aside(details) || null, changes.length > 0 && h('dl', { class: 'changed' }, changes.map(changeView))),
     cell('outcome', row.count > 1 ? `${row.outcome} ${row.count} times` : row.outcome))
 }

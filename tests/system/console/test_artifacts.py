@@ -45,7 +45,9 @@ async def test_run_page_shows_artifacts_and_test_results(cluster: Served, page: 
         await expect(tests).to_contain_text(text)
     await expect(tests.get_by_text("divides <b>").first).to_be_visible()
     await expect(tests.get_by_text("at line 7")).to_be_visible()
-    await expect(tests.get_by_text("expected <i>2</i>")).to_be_visible()
+    await expect(message := tests.get_by_text("expected <i>2</i>")).to_be_visible()
+    await expect(message).to_have_css("font-family", re.compile("monospace"))  # it may contain a diff
+    await expect(message).to_have_css("white-space", "pre-wrap")
     await tests.get_by_text("1 flaky (failed, then passed on retry)").click()
     await expect(tests.get_by_text("fetches").first).to_be_visible()
 

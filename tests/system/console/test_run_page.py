@@ -245,6 +245,9 @@ async def test_timeline_shows_phases_and_the_critical_path(page: Page) -> None:
     )
     await expect(table.locator("td")).to_have_text(["1s", "10s", "5s", "45s", "0.05s", "1m 1s"])
     assert await barriers_of(page) == []
+    await page.set_viewport_size({"width": 390, "height": 800})
+    await expect(table.locator("thead")).to_have_css("position", "static")
+    await expect(table.locator("td").first).to_have_css("display", "table-cell")
 
 
 async def test_graph_has_a_tab_only_if_there_are_dependencies(page: Page) -> None:

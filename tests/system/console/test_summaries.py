@@ -47,6 +47,12 @@ async def test_summaries_are_shown_on_the_card_and_the_run_page_and_load_nothing
     await expect(card).not_to_contain_text("Unrelated")
     assert await barriers_of(page) == []
 
+    await card.get_by_role("button", name="Approve").click()
+    dialog = page.get_by_role("dialog")
+    await expect(dialog.get_by_role("cell", name="12.50")).to_be_visible()
+    assert await dialog.locator(".markdown").evaluate("e => e.offsetWidth === e.closest('form').offsetWidth")
+    await page.keyboard.press("Escape")
+
     await page.get_by_role("link", name="Summary", exact=True).click()
     await expect(page.get_by_text("Unrelated")).to_be_visible()
     shown = page.locator(".markdown").first

@@ -10,8 +10,9 @@ from typing import Final
 
 from pistage.core import limits
 
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # constants from malloc.h
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # constants from malloc.h
 _KEPT_BYTES: Final = 32 * limits.MIB  # the maximum that glibc accepts for both thresholds
+_ARENAS_MAX: Final = 2
 
 
 @contextmanager
@@ -29,12 +30,16 @@ def long_lived() -> Iterator[None]:
 
 
 def keep_freed_memory() -> None:
-    """Let malloc retain up to 32 MiB of freed memory for reuse. Do nothing without glibc.
+    """Let malloc retain up to 32 MiB of freed memory in each of two arenas. Do nothing without glibc.
 
     Log transfer allocates buffers of 256 KiB to 4 MiB. By default, malloc maps and unmaps each buffer of that size, so
     the kernel must create, zero and remove every page. This was measured at a third of the CPU time of log transfer.
+
+    The thresholds apply to each arena, and glibc creates up to eight arenas for each CPU. Without a lower limit, the
+    process would grow whenever one more thread handles a large buffer. Call this before any thread starts.
     """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)  # musl has neither this call nor such a threshold
     if mallopt is not None:
         mallopt(_M_MMAP_THRESHOLD, _KEPT_BYTES)
         mallopt(_M_TRIM_THRESHOLD, _KEPT_BYTES)
+        mallopt(_M_ARENA_MAX, _ARENAS_MAX)

@@ -86,6 +86,7 @@ class DeployingWorld(World):
         await self._push_broken_deployment()
         await self._cancel_rollback_with_the_lock()
         await self._restore_and_force_back()
+        await self._remove_deploying_agent()
 
     def _actions(self) -> dict[Callable[[], object], float]:
         people = self.people
@@ -245,7 +246,7 @@ class DeployingWorld(World):
         if not (agent := self._cut_off):
             self._cut_off = self._rng.choice([one.agent for one in self.truth.executing.values()] or "ab")
             if self._rng.random() < 0.5:
-                self.leader.apply(c.RemoveAgent(agent_id=self._cut_off, is_forced=True))
+                self._try_to_remove(self._cut_off)
             return
         known = {row[0] for row in self.leader.rows(_KNOWN_ATTEMPTS)}
         lost = {key: one for key, one in self.truth.executing.items() if one.agent == agent}
@@ -258,6 +259,17 @@ class DeployingWorld(World):
             self.pauses.pause(lost[attempt_id].environment, PauseKind.LOST)
         self._register(agent)
         self._cut_off = ""
+
+    def _try_to_remove(self, agent: str) -> None:
+        """Remove an agent by force, which must fail while it executes a deployment that the masters know.
+
+        The check cannot wait for a second deployment, because the pause after a lost one usually holds that back.
+        """
+        known = {row[0] for row in self.leader.rows(_KNOWN_ATTEMPTS)}
+        if self.leader.apply(c.RemoveAgent(agent_id=agent, is_forced=True)).error is None:
+            for attempt_id, one in self.truth.executing.items():
+                if one.agent == agent and attempt_id in known:
+                    raise Violation("overlap", f"agent {agent} was removed while it deploys to {one.environment}")
 
     # --- users of Pistage --------------------------------------------------------------------------------------------
 
@@ -465,3 +477,14 @@ class DeployingWorld(World):
         broken = replace(self._good, files=(replace(file, tasks=tasks),))
         self.forge.set_ref(MAIN, self.forge.commit(broken, self.forge.refs[MAIN]))
         await self.come_to_rest()
+
+    async def _remove_deploying_agent(self) -> None:
+        """Try to remove an agent as soon as it executes a deployment."""
+        self._calm_down()
+        await self._push_good()
+        for _ in range(60):
+            await self.work()
+            for attempt in self.truth.executing.values():
+                self.reached["removal while deploying"] += 1
+                self._try_to_remove(attempt.agent)
+                return

@@ -35,8 +35,8 @@ def keep_freed_memory() -> None:
     Log transfer allocates buffers of 256 KiB to 4 MiB. By default, malloc maps and unmaps each buffer of that size, so
     the kernel must create, zero and remove every page. This was measured at a third of the CPU time of log transfer.
 
-    The thresholds apply to each arena, and glibc creates up to eight arenas for each CPU. Without a lower limit, the
-    process would grow whenever one more thread handles a large buffer. Call this before any thread starts.
+    The thresholds apply to each arena, and by default glibc creates up to eight arenas for each CPU. The process would
+    then grow whenever one more thread handles a large buffer. Call this before any thread starts.
     """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)  # musl has neither this call nor such a threshold
     if mallopt is not None:

@@ -14,7 +14,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 #: Names a program to measure instead of the executable, such as .venv/bin/pistage or a wrapper with a profiler.
 PROGRAM_VARIABLE = "BENCH_PROGRAM"
-_RELEASE = "f64ba60a9"
+_RELEASE = "6541a423f"
 
 
 @cache

@@ -18,6 +18,7 @@ VERSIONS = {
     "commands-a0cac2ee": 4,
     "commands-3940e607": 5,
     "commands-f64ba60a9": 6,
+    "commands-6541a423f": 7,
 }
 #: The fields that each version added to commands of earlier versions. Code that proposes such a command must leave them
 #: empty for older masters, or `versions.version_of` must make the command wait until every master is upgraded.

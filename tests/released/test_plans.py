@@ -6,6 +6,7 @@ and of `--with` parameters.
 
 import json
 import re
+from collections.abc import Container
 from pathlib import Path
 from typing import Any
 
@@ -37,9 +38,9 @@ WITH_INPUTS = [record for record in RECORDS if record.stem not in ("plans-fdf35c
 def test_pipeline_files_are_planned_as_in_the_release(record: Path) -> None:
     """The script of a predefined action may be corrected. Its inputs must not change: see the next test."""
     released, made = _released(record, "documents"), plans.documents()
-    assert [name for name in released if _today(name) not in made] == []
+    assert [name for name in released if _today(name, released) not in made] == []
     others = {name: _without_actions(plan) for name, plan in released.items() if not name.startswith("conf/actions/")}
-    now = {name: _without_actions(made[_today(name)]) for name in others}
+    now = {name: _without_actions(made[_today(name, released)]) for name in others}
     assert [name for name, plan in others.items() if not _holds(plan, now[name])] == []
 
 
@@ -64,9 +65,10 @@ def test_parameters_are_rendered_as_in_the_release(record: Path) -> None:
             assert (template, text, made[template][text]) == (template, text, expected)
 
 
-def _today(name: str) -> str:
+def _today(name: str, released: Container[str]) -> str:
+    """Return the current path of a file of the release whose files are `released`."""
     former = name.replace("conf/examples/", "tests/released/examples/")  # the released text of a rewritten example
-    if former != name and (plans.ROOT / former).exists():
+    if former not in released and (plans.ROOT / former).exists():
         return former
     return MOVED.sub("tests/support/seeds/", name)
 

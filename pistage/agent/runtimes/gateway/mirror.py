@@ -49,6 +49,7 @@ _REFUSALS: Final = frozenset({401, 403, 404})
 _ANSWER_S: Final = 20.0  # engines wait 30 s for the headers of a response
 _FAILURES_MAX: Final = 256  # further ones are not recorded
 _REPOSITORIES_MAX: Final = 64  # cached clients with their tokens; the oldest is dropped
+_SIZES_MAX: Final = 4096  # remembered sizes of blobs; a forgotten one costs a request
 
 
 class RegistryMirror:
@@ -74,6 +75,7 @@ class RegistryMirror:
         self._tags = TagResolver(self)
         self._tags.background = store.own.tags.background
         self._repositories: dict[str, ImageRepository] = {}
+        self._sizes: dict[ImageReference, int] = {}  # of the blobs in the manifests that were served
         self._build_logins: Mapping[str, RegistryAuth] = {}
         self._auths: set[RegistryAuth | None] = set()  # a registry may quote them in an error
         #: Why registries did not provide what the engine asked for.
@@ -83,6 +85,7 @@ class RegistryMirror:
         """Set the logins of the running builds, by registry. They apply if a registry refuses the stored login."""
         if logins != self._build_logins:
             self._build_logins, self._repositories = logins, {}
+            self._sizes.clear()  # asking for a size finds the login that works
 
     def final_failures(self) -> dict[ImageReference, RegistryError]:
         """Return `failures` without the repositories that the engine has reached itself.
@@ -105,8 +108,10 @@ class RegistryMirror:
                 return web.json_response(index, content_type=INDEX_TYPE, headers={"Connection": "close"})
             with self._observed(reference := parse_reference(name)):
                 async with asyncio.timeout(self._store.settings.pull_timeout):
-                    answer = self._answer_manifest if kind == "manifests" else self._answer_blob
-                    send = await answer(reference, response)
+                    if kind == "manifests":
+                        send = await self._answer_manifest(reference, response)
+                    else:
+                        send = await self._answer_blob(reference, request, response)
                     await response.prepare(request)
                     if request.method == "GET":
                         await send(partial(_write, response))
@@ -131,26 +136,59 @@ class RegistryMirror:
                 self.failures[reference] = RegistryError(reason, pause_s=error.pause_s, status=error.status)
             raise
 
-    async def _answer_blob(self, reference: ImageReference, response: web.StreamResponse) -> SendBlob:
+    async def _answer_blob(
+        self, reference: ImageReference, request: web.BaseRequest, response: web.StreamResponse
+    ) -> SendBlob:
         if (size := (local := self._local_blobs(reference)).size_of(reference.digest)) is not None:
             response.content_length = size
             return partial(local.copy, reference.digest)
-        if not reference.digest or not (
-            size := await self._ask(reference, ImageRepository.fetch_size, reference.digest)
-        ):
+        # An engine that has a manifest from an earlier attempt asks only for its layers.
+        if reference.digest and not (size := self._sizes.get(reference)):
+            size = await self._ask(reference, ImageRepository.fetch_size, reference.digest)
+        if not size:
             raise RegistryError("its size is unknown")
         repository = await self._repository(reference, reference.digest)
         response.content_length = size
         layer = ImageLayer(digest=reference.digest, size=size, diff_id="")
-
-        async def send(write: WriteChunk) -> None:
+        if request.method == "GET":
             # Verify first: a redirect must not let the engine read a server that only the agent can reach.
-            async with self._store.lock_of(str(reference)):
-                if not repository.has_cached(layer.digest):
-                    await repository.send(layer, _discard)
-            await repository.send(layer, write)
+            await self._download(reference, repository, layer, partial(_send_headers, request, response))
+        return partial(repository.send, layer)
 
-        return send
+    async def _download(
+        self,
+        reference: ImageReference,
+        repository: ImageRepository,
+        layer: ImageLayer,
+        send_headers: Callable[[], Awaitable[None]],
+    ) -> None:
+        """Download a blob into the cache, unless it is there.
+
+        The headers are sent once the registry delivers. Until then, a 404 can still send the engine to the registry.
+        """
+
+        async def note_chunk(_: bytes) -> None:
+            deadline.reschedule(None)
+            await send_headers()
+
+        lock = self._store.lock_of(str(reference))
+        if lock.locked():  # the other download may take longer than the engine waits for headers
+            await send_headers()
+        async with lock:
+            if repository.has_cached(layer.digest):
+                return
+            try:
+                async with asyncio.timeout(_ANSWER_S) as deadline:
+                    await repository.send(layer, note_chunk)
+            except TimeoutError:
+                raise _silence_of(reference) from None
+
+    def _note_sizes(self, reference: ImageReference, manifest: ImageManifest) -> None:
+        """Remember the sizes of a manifest's blobs, which the engine requests next."""
+        if len(self._sizes) > _SIZES_MAX:
+            self._sizes.clear()
+        for blob in filter(None, (manifest.config, *(manifest.layers or ()))):
+            self._sizes[replace(reference, tag="", digest=blob.digest)] = blob.size
 
     async def _answer_manifest(self, reference: ImageReference, response: web.StreamResponse) -> SendBlob:
         name, local = _familiar(reference), self._local_blobs(reference)
@@ -171,6 +209,7 @@ class RegistryMirror:
         manifest = read_document(ImageManifest, "its manifest", content)
         if manifest.manifests is None and manifest.config is None:
             raise RegistryError("it is not a manifest")
+        self._note_sizes(reference, manifest)
         declared = read_document(_Typed, "its manifest", content).media_type
         response.content_type = declared or (MANIFEST_TYPE if manifest.manifests is None else INDEX_TYPE)
         response.content_length = len(content)
@@ -250,7 +289,7 @@ class RegistryMirror:
                 self._auths.add(auth)
                 found = await with_retries(partial(fetch, own, wanted))
         except TimeoutError:
-            raise RegistryError(f"{reference.registry} did not answer in time", pause_s=0) from None
+            raise _silence_of(reference) from None
         self._repositories[_repository_of(reference)] = own
         return found
 
@@ -288,8 +327,15 @@ async def _write(response: web.StreamResponse, chunk: bytes) -> None:
         raise _ClientGoneError from None
 
 
-async def _discard(_: bytes) -> None:
-    pass
+async def _send_headers(request: web.BaseRequest, response: web.StreamResponse) -> None:
+    try:
+        await response.prepare(request)
+    except OSError:
+        raise _ClientGoneError from None
+
+
+def _silence_of(reference: ImageReference) -> RegistryError:
+    return RegistryError(f"{reference.registry} did not answer in time", pause_s=0)
 
 
 class _ClientGoneError(Exception):

@@ -132,15 +132,21 @@ class ImageRepository:
         if self._cache is None or not (size := self._cache.size_of(digest)):
             return 0
         if not self._is_authorized:
-            await self._fetch(f"{kind}/{digest}", _Request(method="HEAD", accepted=f"{_MANIFESTS}, */*"))
+            await self._fetch_length(f"{kind}/{digest}")
         return size
 
     async def fetch_size(self, digest: str) -> int:
         """Fetch the size of a blob whose manifest omits it. Return 0 if the registry does not report it either."""
-        if size := await self._cached_size("blobs", digest):
-            return size
-        length = (await self._fetch(f"blobs/{digest}", _Request(method="HEAD"))).headers.get("Content-Length", "")
-        return int(length) if re.fullmatch(r"[0-9]{1,18}", length) else 0
+        return await self._cached_size("blobs", digest) or await self._fetch_length(f"blobs/{digest}")
+
+    async def _fetch_length(self, path: str) -> int:
+        """Return the length of a blob or manifest without downloading it, or 0 if the registry does not report it.
+
+        Some registries refuse HEAD for blobs, or omit the length. The headers of a GET response then decide.
+        """
+        if (head := await self._find(path)) is not None and head.length:
+            return head.length
+        return (await self._fetch(path, _Request(accepted=f"{_MANIFESTS}, */*", skips_body=True))).length
 
     async def offers(self, layer: ImageLayer) -> bool:
         """Return whether the registry allows this client's credentials to download `layer`.
@@ -335,6 +341,8 @@ class ImageRepository:
             ) as response:
                 if download is not None and response.status in request.successes:
                     await download.take(response)
+                if request.skips_body and response.status in request.successes:
+                    return _Answer(url, response.status, response.headers, {}, b"")
                 # Object stores send a file as it was uploaded, regardless of Accept-Encoding.
                 is_packed, gzip = response.headers.get("Content-Encoding") == "gzip", zlib.decompressobj(wbits=31)
                 async for piece in response.content.iter_any():
@@ -488,6 +496,7 @@ class _Request(Frozen):
     accepted: str = "*/*"
     download: _Download | None = None
     upload: _Upload | None = None
+    skips_body: bool = False  # of a successful response
 
     @property
     def successes(self) -> tuple[int, ...]:
@@ -502,6 +511,12 @@ class _Answer(Frozen, kw_only=False):
     headers: Mapping[str, str]
     challenges: Mapping[str, Mapping[str, str]]
     body: bytes
+
+    @property
+    def length(self) -> int:
+        """Return the Content-Length, or 0 if there is none."""
+        length = self.headers.get("Content-Length", "")
+        return int(length) if re.fullmatch(r"[0-9]{1,18}", length) else 0
 
 
 class _Token(Model):

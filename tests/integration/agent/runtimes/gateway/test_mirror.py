@@ -191,8 +191,9 @@ async def test_a_private_image_needs_a_working_login_even_if_it_is_cached(
         other = await pullers(password, pull="missing")
         assert [await other.layers(name, tag) for tag in ("latest", digest)] == [None, None]
         assert [await other.get(one, f"blobs/{BASE.digest}") for one in (name, public)] == [None, None]
+    registry.asked.clear()
     assert await (await pullers(PASSWORD)).layers(name, digest) == [BASE.blob]
-    assert registry.asked.count(("GET", BASE.digest)) == 1
+    assert ("GET", BASE.digest) not in registry.asked
 
 
 async def test_a_public_mirror_does_not_hide_private_images(pullers: Pullers, registry: FakeRegistry) -> None:
@@ -317,3 +318,29 @@ async def test_a_built_image_gets_no_private_layer_by_naming_it(pullers: Pullers
     name = await built(puller, Layer(TOP.blob, TOP.digest, BASE.diff_id))
     with pytest.raises(ExecutionError, match="could not be pulled"):
         await store.ensure("other", name, None)
+
+
+@pytest.mark.parametrize("head", [401, 405, 200])
+async def test_layers_need_no_head_request(pullers: Pullers, registry: FakeRegistry, head: int) -> None:
+    async def answer(request: web.BaseRequest) -> web.StreamResponse | None:
+        return web.StreamResponse(status=head) if request.method == "HEAD" else None  # it has no Content-Length
+
+    registry.instead |= {BASE.digest: answer, TOP.digest: answer}
+    first, second = registry.push("private/first", [BASE]), registry.push("private/second", [TOP])
+    assert await (await pullers(PASSWORD)).layers(first) == [BASE.blob]
+    assert [method for method, last in registry.asked if last == BASE.digest] == ["GET"]
+    # An engine that has kept the manifests asks only for layers. The first one is cached, and needs a working login.
+    assert await (await pullers(PASSWORD)).get(first, f"blobs/{BASE.digest}") == BASE.blob
+    assert await (await pullers(PASSWORD)).get(second, f"blobs/{TOP.digest}") == TOP.blob
+    assert await (await pullers("wrong")).get(first, f"blobs/{BASE.digest}") is None
+
+
+async def test_a_refused_layer_of_a_served_manifest_is_left_to_the_engine(
+    pullers: Pullers, registry: FakeRegistry
+) -> None:
+    puller, name = await pullers(), registry.push("shop", [BASE, TOP])
+    registry.instead[TOP.digest] = answering(403)
+    assert await puller.layers(name) == [BASE.blob, None]
+    assert [one.status for one in puller.mirror.failures.values()] == [403]
+    del registry.instead[TOP.digest]
+    assert (await puller.layers(name), puller.mirror.failures) == ([BASE.blob, TOP.blob], {})

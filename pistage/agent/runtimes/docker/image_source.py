@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import partial
 from http import HTTPStatus
 from typing import Any, Final, Protocol
 
@@ -29,6 +31,9 @@ from pistage.core.plans.registries import digest_in, with_digest
 _RATE_LIMITED: Final = re.compile(r"too ?many ?requests|\b(?:status|HTTP|code):? 429\b", re.IGNORECASE)
 _REFUSED: Final = re.compile(r"not found|unknown|denied|unauthorized|forbidden|auth credentials", re.IGNORECASE)
 _OF_NEW_IMAGE: Final = frozenset({"Pulling fs layer", "Already exists"})
+#: The status with which an engine announces a download. Any other one may also appear for an unchanged image.
+_DOWNLOAD: Final = "Pulling fs layer"
+_CONFIRMATION_S: Final = 5.0  # how long to wait for a digest after a failed pull
 
 
 class _Images(Protocol):
@@ -88,10 +93,14 @@ class EngineSource:
             if not await self._trace(name, auth, digest, on_answer):
                 return local
             return await self._update(name, auth, with_digest(name, digest), on_answer)
+        return await self._fetch_pin(name, auth, "", on_answer)
+
+    async def _fetch_pin(self, name: str, auth: RegistryAuth | None, known: str, on_moved: Callable[[], None]) -> str:
+        """Ask the registry for the digest of `name` without pulling, and return the name with that digest."""
         if self.is_podman:  # Podman has no API to fetch a digest
             registries = RegistryClient(self._mirrors)
             try:
-                return with_digest(name, await registries.fetch_digest(parse_reference(name), auth, "", on_answer))
+                return with_digest(name, await registries.fetch_digest(parse_reference(name), auth, known, on_moved))
             finally:
                 await registries.close()
         with translated_errors(), _as_registry_error():
@@ -109,9 +118,8 @@ class EngineSource:
             return False
         try:
             with translated_errors(), _as_registry_error():
-                await self._images.engine.pull(
-                    with_digest(name, digest), auth, timeout_s=self._timeout_s, on_line=lambda _: on_answer()
-                )
+                take = partial(_report_download, on_answer)
+                await self._images.engine.pull(with_digest(name, digest), auth, timeout_s=self._timeout_s, on_line=take)
         except RegistryError as error:
             if error.status != HTTPStatus.NOT_FOUND:
                 raise
@@ -125,7 +133,7 @@ class EngineSource:
         progress, statuses = self._images.progress_of(name), set[str]()
 
         def take(line: Mapping[str, Any]) -> None:
-            on_answer()  # the engine sends its first line once it has the manifest
+            _report_download(on_answer, line)
             if (status := str(line.get("status"))) in _OF_NEW_IMAGE and statuses.isdisjoint(_OF_NEW_IMAGE):
                 progress.begin()
             statuses.add(status)
@@ -135,9 +143,17 @@ class EngineSource:
             try:
                 await self._images.engine.pull(name, auth, timeout_s=self._timeout_s, on_line=take)
             except EngineError as error:
-                if statuses:  # the registry responded, so the local copy is known to be outdated
-                    raise failed_pull(name, error.message, auth, is_shortage=is_shortage(error)) from None
-                raise
+                if not statuses:
+                    raise
+                # Progress does not prove that the tag has moved: Docker 29 asks for the signatures of an unchanged
+                # image, and Podman downloads its configuration. The digest decides, if the registry still reports it.
+                is_current = await self._is_current(name, auth, local)
+                if is_current:
+                    progress.is_from_registry = False
+                    return local
+                if is_current is None and _DOWNLOAD not in statuses:
+                    raise
+                raise failed_pull(name, error.message, auth, is_shortage=is_shortage(error)) from None
             if not statuses.isdisjoint(_OF_NEW_IMAGE) and (image := await self._images.engine.image(name)) is not None:
                 if digest_in(local) in _digests_of(image, name):  # Podman reports layers for an unchanged image, too
                     progress.is_from_registry = False
@@ -149,6 +165,16 @@ class EngineSource:
         self._known.put(name, digest)
         return with_digest(name, digest)
 
+    async def _is_current(self, name: str, auth: RegistryAuth | None, local: str) -> bool | None:
+        """Return whether the registry's digest of `name` is one of the local copy's, or None if it reports none."""
+        try:
+            async with asyncio.timeout(_CONFIRMATION_S):
+                pin = await self._fetch_pin(name, auth, digest_in(local), lambda: None)
+        except (RegistryError, TimeoutError):
+            return None
+        image = await self._images.engine.image(local)
+        return image is not None and digest_in(pin) in _digests_of(image, name)
+
 
 @contextmanager
 def _as_registry_error() -> Iterator[None]:
@@ -158,6 +184,12 @@ def _as_registry_error() -> Iterator[None]:
         status = HTTPStatus.NOT_FOUND if _REFUSED.search(error.message) else 0
         is_limited = error.status == HTTPStatus.TOO_MANY_REQUESTS or _RATE_LIMITED.search(error.message)
         raise RegistryError(error.message, status=HTTPStatus.TOO_MANY_REQUESTS if is_limited else status) from None
+
+
+def _report_download(on_download: Callable[[], None], line: Mapping[str, Any]) -> None:
+    """Call `on_download` if a line of a pull announces a download. Until then, the lookup's timeout must apply."""
+    if line.get("status") == _DOWNLOAD:
+        on_download()
 
 
 def _is_alias_of_built(image: Mapping[str, Any], name: str) -> bool:

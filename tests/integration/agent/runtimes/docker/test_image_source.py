@@ -1,17 +1,24 @@
-"""Tests of Docker image pulls against a fake engine: one pull per image, registry logins, and masked credentials."""
+"""Tests of Docker image pulls against a fake engine: one pull per image, logins, and lookups that fail halfway."""
 
 import asyncio
 import base64
+from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages, failed_pull
+from pistage.agent.runtimes.common.registry.tags import ResolvedTag, TagResolver
 from pistage.agent.runtimes.docker.engine.errors import EngineError
+from pistage.agent.runtimes.docker.image_source import EngineSource
+from pistage.agent.runtimes.docker.pulled_images import OwnImages
 from pistage.agent.runtimes.docker.resources import EngineImages
+from pistage.config.services import AgentConfig
 from pistage.core.plans.plan import FailureClass, RegistryAuth
 from pistage.core.plans.secrets import KEPT_PASSWORD
+from pistage.core.runtimes import PullPolicy
 from pistage.errors import Code, PistageError
 from pistage.wire import Assign
 from pistage.wire.secrets import RegistryLogin
@@ -156,3 +163,90 @@ async def test_nothing_is_pulled_for_an_attempt_that_has_already_ended() -> None
     with pytest.raises(ExecutionError) as caught:
         await Masters(PistageError(Code.STALE_FENCE, "it has ended")).images(registry).ensure("ghcr.io/a", None)
     assert (caught.value.failure, registry.pulls) == (FailureClass.LOST, [])
+
+
+# --- lookups that fail after the engine has reported progress ---
+
+NAME = "registry.example.org/shop:1"
+LOCAL, MOVED = (f"sha256:{digit * 64}" for digit in "12")
+BEGUN = ("Pulling from shop",)
+DOWNLOADING = (*BEGUN, "Pulling fs layer")
+
+
+class FailingEngine:
+    """An engine that has `NAME`. A pull reports `statuses`, and then stalls or fails.
+
+    The registry reports `digest` for the tag. If that is empty, the request stalls or fails too.
+    """
+
+    def __init__(self, statuses: Sequence[str], digest: str, *, stalls: bool = False) -> None:
+        self._statuses = statuses
+        self._digest = digest
+        self._stalls = stalls
+
+    async def image(self, _: str) -> dict[str, Any]:
+        return {"Id": "sha256:0", "RepoDigests": [f"registry.example.org/shop@{LOCAL}"]}
+
+    async def pull(self, *_: object, timeout_s: float, on_line: Callable[[Any], None]) -> None:
+        for status in self._statuses:
+            on_line({"status": status, "id": "1"})
+        await self._fail()
+
+    async def fetch_digest(self, *_: object) -> str:
+        if not self._digest:
+            await self._fail()
+        return self._digest
+
+    async def _fail(self) -> None:
+        if self._stalls:
+            await asyncio.Event().wait()
+        raise EngineError(500, "the registry has had enough")
+
+
+async def resolved(engine: Any, home: Path, policy: PullPolicy | None = None) -> tuple[ResolvedTag, float]:
+    """Resolve `NAME`, and return the result with the seconds that it took."""
+
+    async def no_login() -> None:
+        return None
+
+    tags = TagResolver(EngineSource(images(engine), OwnImages(engine, home / "own"), AgentConfig(data_dir=home)))
+    clock = asyncio.get_running_loop().time
+    started_s = clock()
+    async with asyncio.TaskGroup() as tags.background:
+        try:
+            return await tags.resolve(NAME, policy, no_login, looks_up_missing=False), clock() - started_s
+        except ExecutionError as error:
+            failure = error
+    raise failure
+
+
+@pytest.mark.parametrize("stalls", [False, True])
+@pytest.mark.parametrize("statuses", [(), BEGUN, (*BEGUN, "Already exists", "Download complete")])
+async def test_the_local_copy_is_used_if_the_registry_fails_before_a_download(
+    tmp_path: Path, statuses: Sequence[str], stalls: bool
+) -> None:
+    found, waited_s = await resolved(FailingEngine(statuses, "", stalls=stalls), tmp_path)
+    assert found.pin.endswith(LOCAL)
+    assert ("did not answer" if stalls else "had enough") in found.problem
+    assert waited_s < 30  # the lookup itself goes on for that long
+
+
+@pytest.mark.parametrize("policy", [None, PullPolicy.ALWAYS])
+@pytest.mark.parametrize("statuses", [BEGUN, DOWNLOADING])
+async def test_a_failed_pull_does_not_matter_if_the_registry_confirms_the_local_digest(
+    tmp_path: Path, statuses: Sequence[str], policy: PullPolicy | None
+) -> None:
+    found, _ = await resolved(FailingEngine(statuses, LOCAL), tmp_path, policy)
+    assert (found.pin.endswith(LOCAL), found.problem) == (True, "")
+
+
+@pytest.mark.parametrize(
+    ("statuses", "digest", "policy"),
+    [(BEGUN, MOVED, None), (DOWNLOADING, MOVED, None), (DOWNLOADING, "", None), (BEGUN, "", PullPolicy.ALWAYS)],
+)
+async def test_a_failed_pull_fails_the_task_if_the_tag_has_moved_or_the_policy_is_always(
+    tmp_path: Path, statuses: Sequence[str], digest: str, policy: PullPolicy | None
+) -> None:
+    with pytest.raises(ExecutionError, match="had enough") as caught:
+        await resolved(FailingEngine(statuses, digest), tmp_path, policy)
+    assert caught.value.failure is FailureClass.PULL

@@ -55,6 +55,8 @@ set -- --mtu "$mtu" --default-network-opt "bridge=com.docker.network.driver.mtu=
 cd "$data"
 # By default, BuildKit drops the output of a RUN beyond 2 MiB or 200 KiB/s, even in the middle of a secret.
 export BUILDKIT_STEP_LOG_MAX_SIZE=268435456 BUILDKIT_STEP_LOG_MAX_SPEED=268435456
+# Docker 29 refuses clients that Docker 28 served, such as Testcontainers for Java with API 1.32, and `--link` sets no variables.
+export DOCKER_MIN_API_VERSION=1.24 DOCKER_KEEP_DEPRECATED_LEGACY_LINKS_ENV_VARS=1
 
 start() {
   rm -rf empty network plugins swarm volumes "$socket"

@@ -90,6 +90,11 @@ async def test_compose_publishes_ports_and_mounts_the_workspace(master: FakeMast
     assert await printed(master, with_docker(*steps), "2") == "from the workspace\n" * 2
 
 
+async def test_the_engine_accepts_the_api_versions_of_docker_28(master: FakeMaster, agent: AgentService) -> None:
+    ask = "for minor in 24 32 39 40 51; do DOCKER_API_VERSION=1.$minor docker ps -q; done; echo accepted"
+    assert await printed(master, with_docker(script(ask))) == "accepted\n"
+
+
 @nightly
 async def test_services_are_reachable_from_steps_and_their_containers(master: FakeMaster, agent: AgentService) -> None:
     web = Service(

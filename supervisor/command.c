@@ -48,6 +48,23 @@ static _Noreturn void give_up(int cause, int failure, int errors, const char *wh
     leave(cause == ENOENT ? 127 : 126);
 }
 
+/* Move a script from the variable PISTAGE_FD9 to a file in memory, which has no size limit. If that fails, the shell
+ * reads the variable. See pistage/agent/runtimes/common/script_files.py. */
+static void move_script_to_file(void) {
+    static const char name[] = "PISTAGE_FD9=";
+    char **one = environ;
+    while (*one && !begins_with(*one, name)) one++;
+    int file = *one ? create_in_memory() : -1;
+    if (file < 0) return;
+    const char *text = *one + length_of(name);
+    if (write_all(file, text, length_of(text))) {
+        close(file);
+        return;
+    }
+    if (file != SCRIPT_FD) copy_fd(file, SCRIPT_FD), close(file);
+    for (; *one; one++) one[0] = one[1];
+}
+
 /* Start the command in its own session, so that signals to its process group do not reach the supervisor. The
  * command is killed if this process dies. */
 pid_t start(char **words, const char *directory, const char *input, int output, int errors, int failure) {
@@ -66,6 +83,7 @@ pid_t start(char **words, const char *directory, const char *input, int output, 
     copy_fd(errors, 2);
     if (output > 2) close(output);
     if (errors > 2) close(errors);
+    move_script_to_file();
     reset_signal(SIGPIPE);
     unblock_signals();
     give_up(turn_into(words), failure, 2, words[0]);

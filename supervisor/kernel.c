@@ -65,6 +65,7 @@ enum {
     CLOSE = PICK(3, 6, 6, 57, 6, 6),
     DUP3 = PICK(292, 330, 358, 24, 316, 326),
     PIPE2 = PICK(293, 331, 359, 59, 317, 325),
+    MEMFD_CREATE = PICK(319, 356, 385, 279, 360, 350),
     LSEEK = PICK(8, 140, 140, 62, 19, 19), /* _llseek on 32-bit architectures */
     IOCTL = PICK(16, 54, 54, 29, 54, 54),
     FCNTL = PICK(72, 55, 55, 25, 55, 55),
@@ -173,6 +174,7 @@ int create_private(const char *path) {
     return ask(OPENAT, AT_FDCWD, path, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC | O_LARGEFILE, 0600);
 }
 
+int create_in_memory(void) { return ask(MEMFD_CREATE, "step"); }
 long read(int fd, void *bytes, size_t count) { return ask(READ, fd, bytes, count); }
 long write(int fd, const void *bytes, size_t count) { return ask(WRITE, fd, bytes, count); }
 int close(int fd) { return ask(CLOSE, fd); }

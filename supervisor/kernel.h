@@ -55,6 +55,7 @@ extern char **environ;
 /* files */
 int open(const char *path, int flags);                  /* creates files with mode 0644, minus the umask */
 int create_private(const char *path);                   /* a new file with mode 0600; fails if the name exists */
+int create_in_memory(void);                             /* a file without a name, which stays open after exec */
 long read(int fd, void *bytes, size_t count);
 long write(int fd, const void *bytes, size_t count);
 int close(int fd);

@@ -6,6 +6,9 @@
 
 #include "supervisor.h"
 
+#define LEFTOVER_TENTHS 2
+#define FILTER_TENTHS 15
+
 struct process {
     pid_t pid, parent;
     unsigned long long started;
@@ -198,6 +201,33 @@ void kill_tree(const struct tree *tree) {
             if (one->is_meant && one->state != 'Z' && one->state != 'X') are_left |= !kill(one->pid, SIGKILL);
         }
     }
+}
+
+static int reads_pipe(pid_t pid) {
+    char path[64], digits[12];
+    unsigned owner, mode;
+    JOIN(path, "/proc/", digits_of(pid, digits), "/fd/0");
+    return !owner_and_mode(path, &owner, &mode) && (mode & 0170000) == 0010000;
+}
+
+/* Check whether to wait for the processes that a command has left below this one. It exited at `ended_at`.
+ *
+ * A filter such as `tee` reads a pipe, and gets time to pass on the rest. Any other process gets a moment only, in which
+ * a filter that has just been forked connects to its pipe. pistage/agent/runtimes/common/filter_wait.sh has the same
+ * rule. */
+int may_print_more(unsigned ended_at) {
+    static struct list list;
+    struct tree tree = {getpid(), 1, {0, 0}};
+    unsigned waited = tenths_since_boot() - ended_at;
+    pid_t ended;
+    while ((ended = reap(NULL)) > 0);
+    if (ended < 0 || waited > FILTER_TENTHS) return 0;
+    if (waited <= LEFTOVER_TENTHS) return 1;
+    look(&list);
+    mean_below(&list, &tree, tree.root);
+    for (size_t at = 0; at < list.count; at++)
+        if (list.all[at].is_meant && reads_pipe(list.all[at].pid)) return 1;
+    return 0;
 }
 
 /* Check whether a process exists and has not exited. A channel that hangs leaves its children as zombies. */

@@ -1,10 +1,10 @@
 /* run KEY NONCE DIRECTORY INPUT WORD…: run a command in a container that several steps share.
  *
  * Container engines do not store the output of an exec. So each stream is written to a file in the container (the
- * "spool"), and then to the exec's own stream, which the agent reads. When the command has exited and its output up
- * to that point has been consumed, a trailer is written to both streams. It holds the nonce, the exit code, whether
- * an OOM kill occurred in the meantime, whether the summary is blank, and the resource usage. Later output from
- * leftover processes is discarded.
+ * "spool"), and then to the exec's own stream, which the agent reads. When the command has exited, its filters have
+ * had their time (`may_print_more`), and the output up to that point has been consumed, a trailer is written to both
+ * streams. It holds the nonce, the exit code, whether an OOM kill occurred in the meantime, whether the summary is
+ * blank, and the resource usage. Later output from leftover processes is discarded.
  *
  * In a pod, the command is detached: there are no exec streams, and the files are the only copy of the output. So
  * the trailer is written only if the files are complete, and never for a command that exited because its pod ended.
@@ -14,6 +14,7 @@
 #include "supervisor.h"
 
 #define NOT_BEGUN 125
+#define LATE_BYTES_MAX 1048576  /* more than a chain of filters holds in its pipes and buffers */
 
 enum { KILLS_UNKNOWN = 3, HAS_KILLED, HAS_NOT_KILLED };         /* exit codes of `oom` */
 
@@ -26,6 +27,8 @@ struct stream {
 };
 
 static char trailer[128];       /* empty until the command exits */
+static int is_ending;           /* whether the command has exited, and the trailer waits for its filters */
+static size_t late_bytes;       /* output since the command exited */
 static int is_detached;
 static int is_main;             /* whether process 1 holds the pipes, which then never end */
 
@@ -41,6 +44,7 @@ static void take(struct stream *stream) {
     long count = read(stream->from, stream->bytes, most);
     if (count < 0) return;
     if (!count) close_once(&stream->from), stream->left = 0;
+    late_bytes += is_ending ? count : 0;
     stream->left -= *trailer ? count : 0;
     store(stream, count);
 }
@@ -166,16 +170,27 @@ static void serve(struct stream *stream) {
 static int see_through(pid_t command, int signals, const char *nonce, long kills, struct stream streams[2]) {
     struct pollfd waits[3] = {{signals, POLLIN, 0}};
     int status = 0, is_void = 0;
+    unsigned ended_at = 0;
     begin_usage();
     while (is_open(&streams[0], &waits[1]) | is_open(&streams[1], &waits[2])) {
-        if (poll(waits, 3, *trailer ? -1 : watch_usage()) < 0) continue;
+        int events = poll(waits, 3, *trailer ? -1 : is_ending ? FILTER_POLL_MS : watch_usage());
+        if (events < 0) continue;
+        int is_held_up = !events && (streams[0].begin < streams[0].end || streams[1].begin < streams[1].end);
+        /* A slow agent must not use up the time of the filters. */
+        if (is_ending && is_held_up && late_bytes < LATE_BYTES_MAX) ended_at = tenths_since_boot();
         for (int at = 0; at < 2; at++)
             if (waits[1 + at].revents) serve(&streams[at]);
         if (waits[0].revents && has_ended(signals, command, streams, &status)) {
             is_void = is_detached && end_of_pod();
-            if (!is_void) note_end(nonce, code_of(status), kills_for_memory() > kills, streams);
+            is_ending = !is_void;
+            ended_at = tenths_since_boot();
         }
-        if (is_void && streams[0].from < 0 && streams[1].from < 0) break;
+        int are_closed = streams[0].from < 0 && streams[1].from < 0;
+        if (is_ending && (are_closed || !may_print_more(ended_at))) {
+            is_ending = 0;
+            note_end(nonce, code_of(status), kills_for_memory() > kills, streams);
+        }
+        if (is_void && are_closed) break;
     }
     return code_of(status);
 }

@@ -12,6 +12,8 @@
 #define EMPTY HOME "/empty"     /* exists once the pod has ended and no command runs in this container */
 #define AGAIN HOME "/again"     /* exists if this container exited and was restarted */
 #define BEFORE_MAX 2            /* number of helper processes that older agents ran with each command */
+#define SCRIPT_FD 9             /* the descriptor from which a command's shell reads its script */
+#define FILTER_POLL_MS 20       /* the interval between calls of `may_print_more` */
 
 /* text.c */
 size_t length_of(const char *text);
@@ -40,6 +42,7 @@ struct tree {
     pid_t spared[BEFORE_MAX];   /* children of the root that do not belong to the command */
 };
 int is_alive(pid_t pid);
+int may_print_more(unsigned ended_at);
 void stop_tree(const struct tree *tree);
 void kill_tree(const struct tree *tree);
 

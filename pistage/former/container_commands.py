@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from pistage.agent.runtimes.common.containers import secret_paths
 from pistage.agent.runtimes.common.contract import Exit, StepCommand
+from pistage.agent.runtimes.common.script_files import script_variables
 from pistage.agent.runtimes.docker.command import DockerContainer
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.kubernetes.command import PodSupervisor
@@ -43,7 +44,7 @@ class ExecProcess(SupervisedCommand):
 async def launch_exec(
     engine: Engine, container: str, command: StepCommand, words: Sequence[str], *, nonce: str, user: str
 ) -> SupervisorLink:
-    env = {**command.env, **secret_paths(command)}
+    env = {**command.env, **secret_paths(command), **script_variables(command)}
     about = start_arguments(words, env, key=command.key, nonce=nonce, workdir=command.workdir, stdin=command.input)
     return await DockerContainer(engine, container, user).launch(command.key, about, b"", command.launch)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 from typing import Final
 
@@ -15,6 +14,8 @@ pistage_files=$(mktemp -d)
 trap 'rm -rf "$pistage_files"' EXIT
 trap : INT TERM
 """
+# Replaces the script's file with a link to the file in memory from which the wrapper has been read.
+_IN_MEMORY: Final = '[ ! /proc/$$/fd/9 -ef /proc/self/fd/9 ] || ln -s /proc/$$/fd/9 "$pistage_files/script"\n'
 _BEFORE_GITHUB: Final = load_shell_program("attempt/github_before.sh")
 _AFTER_GITHUB: Final = load_shell_program("attempt/github_after.sh")
 _BEFORE: Final = {Compat.GITHUB: _BEFORE_GITHUB, Compat.GITLAB: 'export CI_PROJECT_DIR="$pistage_workspace"\n'}
@@ -22,12 +23,21 @@ _BEFORE: Final = {Compat.GITHUB: _BEFORE_GITHUB, Compat.GITLAB: 'export CI_PROJE
 _OPTIONS_OF_BASH: Final = {Compat.GITHUB: "-e", Compat.GITLAB: "-eo pipefail"}
 
 
-def script_of(step: Step) -> str | None:
-    """Return the `/bin/sh -e` script for the step's `run`, wrapped if the step sets `shell` or `compat`."""
-    if step.script is None or not (step.shell or step.compat):
+def is_wrapped(step: Step) -> bool:
+    """Return whether the step's `run` needs a wrapper."""
+    return bool(step.shell or step.compat)
+
+
+def script_of(step: Step, *, is_in_memory: bool = False) -> str | None:
+    """Return the `/bin/sh -e` script for the step's `run`, wrapped if the step sets `shell` or `compat`.
+
+    The wrapper gives the other shell a temporary file. `is_in_memory` keeps the content of that file off the disk, and
+    needs `StepCommand.reuses_script_file`.
+    """
+    if step.script is None or not is_wrapped(step):
         return step.script
-    end = "END" + "_" * (1 + max(map(len, re.findall(r"END(_*)", step.script)), default=0))
-    script = f"{_BEGIN}cat >\"$pistage_files/script\" <<'{end}'\n{step.script}\n{end}\n"
+    script = _BEGIN + (_IN_MEMORY if is_in_memory else "")
+    script += f"printf '%s\\n' {shlex.quote(step.script)} >\"$pistage_files/script\"\n"
     shell = shlex.join(step.shell)
     if step.compat is not None:
         # The `host` runtime has its workspace at another path.
@@ -38,5 +48,5 @@ def script_of(step: Step) -> str | None:
         )
         script += _BEFORE[step.compat]
         shell = shell or f"$(command -v bash >/dev/null && echo bash {_OPTIONS_OF_BASH[step.compat]} || echo sh -e)"
-    script += f'pistage_code=0\n{shell} "$pistage_files/script" || pistage_code=$?\n'
+    script += f'pistage_code=0\n(exec {shell} "$pistage_files/script" 9<&-) || pistage_code=$?\n'
     return f'{script}{_AFTER_GITHUB if step.compat is Compat.GITHUB else ""}exit "$pistage_code"\n'

@@ -25,7 +25,7 @@ _MISSING = re.compile(
 )
 #: Matches what shells, `env` and make print. Only make's own message may follow.
 _MISSING_COMMAND = re.compile(
-    r"""(?: (?:sh|\d):\ (?:exec:\ )?(?P<shell>[a-z][a-z0-9_+-]{0,40}):\ (?:command\ )?not\ found
+    r"""(?: (?:sh|\d):\ (?:eval:\ )?(?:exec:\ )?(?P<shell>[a-z][a-z0-9_+-]{0,40}):\ (?:command\ )?not\ found
     | (?:env|make(?:\[\d+\])?):\ ['‘]?(?P<other>[a-z][a-z0-9_+-]{0,40})['’]?:\ No\ such\ file\ or\ directory )
     (?:\nmake.*)*\s*\Z""",
     re.VERBOSE,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pistage.agent.attempt import checkout, env_vars
 from pistage.agent.attempt.builds import PreparedBuild, prepare_build
 from pistage.agent.attempt.caches import cache_variables
-from pistage.agent.attempt.compat import script_of
+from pistage.agent.attempt.compat import is_wrapped, script_of
 from pistage.agent.attempt.env_files import ExportedVariables
 from pistage.agent.attempt.holds import AttemptHolds
 from pistage.agent.attempt.secrets import AttemptSecrets
@@ -67,9 +67,11 @@ class StepCommands:
             command = build.command(key, has_secrets=has_secrets, image_owner=self._assign.image_owner)
             return replace(command, is_resumed=step.id in self._progress.resumed, variables_of=variables_of)
         env, files = self._environment_of(step), self._secrets.files(step)
+        is_in_memory = has_secrets and script is None and is_wrapped(step)
         command = StepCommand(
             key=key,
-            script=script if script is not None else script_of(step),
+            script=script if script is not None else script_of(step, is_in_memory=is_in_memory),
+            reuses_script_file=is_in_memory,
             program=None if script is not None else step.program,
             entrypoint=None if script is not None else step.entrypoint,
             command=None if script is not None else step.command,

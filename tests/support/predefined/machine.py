@@ -8,7 +8,6 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from pistage.agent.runtimes.common.contract import script_argv
 from pistage.core.plans.env_vars import environment_of
 from pistage.predefined import predefined_actions
 from tests.support.core.definition.documents import plan_of
@@ -47,7 +46,7 @@ class Machine:
             if step.program is not None:
                 words = [sys.executable, "-I", "-c", step.program.text]
             else:
-                words = ["sh", *script_argv(step.script or "")[1:]]
+                words = ["sh", "-ec", step.script or ""]
             done = self._process(words, environment_of(step))
             ended = Ended(done.returncode, ended.out + done.stdout, ended.err + done.stderr)
             if ended.code:

@@ -73,7 +73,7 @@ async def test_seed_example_runs_unchanged_in_one_container(seeded: Seeded) -> N
         config = container["Config"]
         assert (document, config["Image"]) == (document, images[document])
         assert config["Entrypoint"][0] == "/bin/sh"
-        assert CLONE in [*config["Entrypoint"], *(config["Cmd"] or [])], document
+        assert any(CLONE in variable for variable in config["Env"]), document
         assert config["WorkingDir"] == "/workspace"
         assert watch.execs_of(container) == []
 

@@ -7,10 +7,12 @@ from collections.abc import Iterable, Sequence
 from enum import StrEnum
 from typing import Final
 
-from pistage.agent.runtimes.common.contract import ExecutionError, StepCommand, script_argv
+from pistage.agent.runtimes.common.contract import ExecutionError, StepCommand
+from pistage.agent.runtimes.common.script_files import SCRIPT_ARGV
 from pistage.core.plans.plan import Context, FailureClass, HealthCheck, Service, Task
 from pistage.core.plans.users import is_root
 from pistage.core.values.text import end_of, truncate_end
+from pistage.value import replace
 
 WORKSPACE: Final = "/workspace"
 #: The directory for secret files. It is backed by memory.
@@ -20,6 +22,7 @@ SERVICE_WORKSPACE: Final = "/.workspace"
 #: How much of a failed service's log is quoted in the error.
 LOG_EXCERPT_CHARS: Final = 1_200
 _CHECK_WORDS_CHARS: Final = 500
+_CHECK_VARIABLE: Final = "PISTAGE_CHECK"
 #: An image's own health check runs at least this often, since a task is waiting for it.
 _CHECK_EVERY_S: Final = 2.0
 #: Docker's defaults for images that do not set them.
@@ -42,10 +45,10 @@ def container_argv(command: StepCommand, entrypoint: Sequence[str], default: Seq
     """Return the command line that a container must run for a step's `command`.
 
     `entrypoint` and `default` are the image's ENTRYPOINT and CMD, which `command` may override. Raises ExecutionError
-    if the resulting command line is empty.
+    if the resulting command line is empty. A script also needs its `script_variables`.
     """
     if command.script is not None:
-        return [*command.wrapper, *script_argv(command.script)]
+        return [*command.wrapper, *SCRIPT_ARGV]
     if command.entrypoint is not None:  # as in Docker, overriding the entrypoint discards the image's command
         entrypoint, default = command.entrypoint, ()
     words = [*entrypoint, *(command.command if command.command is not None else default)]
@@ -81,8 +84,18 @@ def own_check(interval_s: float, retries: int) -> HealthCheck:
 
 
 def service_environment(service: Service) -> dict[str, str]:
-    """Return a service's environment variables, without the reserved PISTAGE_* names."""
-    return {name: value for name, value in service.env.items() if not name.startswith("PISTAGE_")}
+    """Return a service's own variables without the reserved PISTAGE_* names, and the command of its health check."""
+    env = {name: value for name, value in service.env.items() if not name.startswith("PISTAGE_")}
+    if service.health is not None and service.health.command:
+        env[_CHECK_VARIABLE] = service.health.command
+    return env
+
+
+def health_check_of(service: Service) -> HealthCheck | None:
+    """Return the pipeline's health check for a service, with a command that does not show in process arguments."""
+    if service.health is None or not service.health.command:
+        return service.health
+    return replace(service.health, command=f'eval "${_CHECK_VARIABLE}"')
 
 
 def service_command(service: Service, index: int = 0) -> StepCommand:

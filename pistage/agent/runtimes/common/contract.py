@@ -33,8 +33,6 @@ STDERR = 2
 SHORTAGE_ERRNOS = frozenset(
     {errno.ENOSPC, errno.EDQUOT, errno.ENOMEM, errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.EIO, errno.EROFS}
 )
-# Size limit of one argument; a character takes up to 4 bytes, so a quarter as many characters are safe.
-_WORD_BYTES_MAX = 120_000
 
 #: Fetches the credentials that the masters store for a registry, on behalf of an attempt. Returns None if they were
 #: deleted, and raises PistageError if access is denied.
@@ -146,19 +144,8 @@ class StepCommand(Frozen, not_compared="launch"):
     variables: Path | None = None  # sandbox only: the directory mounted as PISTAGE_ENV
     summary_of: str = ""  # id of the step whose file is PISTAGE_SUMMARY, or ""
     wrapper: tuple[str, ...] = ()  # supervised containers only: the words that precede the command line
+    reuses_script_file: bool = False  # the script finds its file in memory still open, as descriptor 9
     launch: LaunchGate = field(default_factory=LaunchGate)
-
-
-def script_argv(script: str) -> list[str]:
-    """Return the argv that runs a script with `/bin/sh -e`.
-
-    The kernel limits one argument to less than 128 KiB, so a longer script is passed in chunks that the shell joins.
-    """
-    if len(script.encode()) <= _WORD_BYTES_MAX:
-        return ["/bin/sh", "-ec", script]
-    pieces = [script[at : at + _WORD_BYTES_MAX // 4] for at in range(0, len(script), _WORD_BYTES_MAX // 4)]
-    joined = "".join(f"${{{number}}}" for number in range(1, len(pieces) + 1))
-    return ["/bin/sh", "-ec", f'__script="{joined}"; set --; eval "$__script"', "/bin/sh", *pieces]
 
 
 class Exit(Frozen, not_compared="usage may_have_summary"):

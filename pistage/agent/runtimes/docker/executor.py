@@ -29,12 +29,12 @@ from pistage.agent.runtimes.common.contract import (
     ShellPipes,
     StepCommand,
     no_login,
-    script_argv,
 )
 from pistage.agent.runtimes.common.devices import AttemptGpus
 from pistage.agent.runtimes.common.file_trees import FileTree
 from pistage.agent.runtimes.common.private_engine import BUILDER, ENGINE, engine_of, reaches_engine
 from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
+from pistage.agent.runtimes.common.script_files import as_main_process, is_too_long_for_variable
 from pistage.agent.runtimes.common.step_users import marked_if_private
 from pistage.agent.runtimes.common.volumes import check_workspace_mount, own_volumes
 from pistage.agent.runtimes.docker import policy
@@ -307,6 +307,8 @@ class DockerExecutor:
         image = await self._images.ensure(context.image, context.auth)
         if can_serve_workspace(self._assign.task) or self._needs_wrapper(context, command, image):
             return True
+        if is_too_long_for_variable(command):
+            return True
         runs_as_root = is_root(command.user or (image.get("Config") or {}).get("User"))
         return not (runs_as_root and self._resources.has_init) and not brings_init(command, image)
 
@@ -412,22 +414,20 @@ class DockerExecutor:
             self._made.add(name)
             return await self._found(name, command)
         image = await self._images.ensure(context.image, context.auth)
-        entrypoint, words = command.entrypoint, command.command
         has_init, config = not brings_init(command, image), image.get("Config") or {}
+        main = as_main_process(command)
+        entrypoint, words = main.entrypoint, main.command
         if has_init and self._resources.is_podman:
             # Podman's init exits with 1 if it cannot run the command. The supervisor exits with 127 or 126 instead.
-            argv = container_argv(command, config.get("Entrypoint") or (), config.get("Cmd") or ())
+            argv = container_argv(main, config.get("Entrypoint") or (), config.get("Cmd") or ())
             entrypoint, words = (supervisor.PATH,), ("feed", command.input or "/dev/null", *argv)
-        elif command.script is not None:
-            shell, *rest = script_argv(command.script)
-            entrypoint, words = (shell,), tuple(rest)
         elif command.input:
             entrypoint, words = (supervisor.PATH,), ("feed", command.input, *(entrypoint or ()), *(words or ()))
         spec = policy.ContainerSpec(
             image=context.image,
             entrypoint=entrypoint,
             command=words,
-            env=output_files.with_summary(command, _OWN_SUMMARIES).env,
+            env=output_files.with_summary(main, _OWN_SUMMARIES).env,
             workdir=command.workdir,
             user=command.user or "",
             has_init=has_init,

@@ -13,7 +13,13 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-from pistage.agent.runtimes.common.containers import links_of, own_check, service_environment, service_failure
+from pistage.agent.runtimes.common.containers import (
+    health_check_of,
+    links_of,
+    own_check,
+    service_environment,
+    service_failure,
+)
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
 from pistage.agent.runtimes.docker import policy
@@ -102,7 +108,7 @@ class Services:
         self._launched[name] = time.monotonic()
         service = self._services[name]
         image = await self.fetch_image(service)
-        self._checks[name] = service.health or _check_of(image)
+        self._checks[name] = health_check_of(service) or _check_of(image)
         spec = policy.ContainerSpec(
             image=service.image,
             command=service.command,

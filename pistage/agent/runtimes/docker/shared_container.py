@@ -19,6 +19,7 @@ from pistage.agent.runtimes.common.contract import (
     StepCommand,
     refused,
 )
+from pistage.agent.runtimes.common.script_files import script_variables
 from pistage.agent.runtimes.common.volumes import check_workspace_mount
 from pistage.agent.runtimes.docker import policy
 from pistage.agent.runtimes.docker.command import DockerContainer
@@ -210,7 +211,7 @@ class SharedContainer:
         raise _ContainerStoppedError(FailureClass.LOST, f"the container of context {self._context_id} is {status}")
 
     async def _launch(self, running: SupervisedCommand, command: StepCommand) -> None:
-        env = {**image_home(self._config), **command.env, **secret_paths(command)}
+        env = {**image_home(self._config), **command.env, **secret_paths(command), **script_variables(command)}
         words = container_argv(command, self._config.get("Entrypoint") or (), self._config.get("Cmd") or ())
         files = list(archive_orders(command.archive)) if command.archive else []
         await running.start(

@@ -27,6 +27,7 @@ from pistage.agent.runtimes.common.registry.client import RegistryClient
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
 from pistage.agent.runtimes.common.registry.known_digests import KnownDigests
 from pistage.agent.runtimes.common.registry.tags import TagResolver
+from pistage.agent.runtimes.common.script_files import script_variables
 from pistage.agent.runtimes.common.volumes import own_volumes
 from pistage.agent.runtimes.gateway.attempt import AttemptGateway
 from pistage.agent.runtimes.gateway.store import GatewayStore
@@ -221,7 +222,7 @@ class KubernetesExecutor:
         image = ImageConfiguration(digest="") if is_complete else await self._image(container)
         await running.start(
             container_argv(command, image.entrypoint, image.command),
-            command.env,
+            {**command.env, **script_variables(command)},
             workdir=command.workdir,
             stdin=command.input,
             before=before,

@@ -27,6 +27,7 @@ from pistage.agent.runtimes.common.private_engine import BUILDER, ENGINE, engine
 from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
 from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
 from pistage.agent.runtimes.common.registry.documents import RegistryError
+from pistage.agent.runtimes.common.script_files import script_variables
 from pistage.agent.runtimes.common.step_users import marked_if_private
 from pistage.agent.runtimes.common.volumes import RUN_RESOURCE_PREFIX, declared_name, own_volumes
 from pistage.agent.runtimes.gateway.attempt import AttemptGateway
@@ -146,7 +147,8 @@ class OciExecutor:
         self._containers.note_use(context.id)
         self._commands.append(running)
         command.launch.begin()
-        await running.start(words, command.env, workdir=command.workdir, stdin=command.input, before=before)
+        env = {**command.env, **script_variables(command)}
+        await running.start(words, env, workdir=command.workdir, stdin=command.input, before=before)
         self._notebook.write(_STARTED + command.key, True)
         return running
 

@@ -18,19 +18,19 @@ from pistage.agent.runtimes.common.contract import (
     Exit,
     Sink,
     StepCommand,
-    script_argv,
 )
+from pistage.agent.runtimes.common.script_files import SCRIPT_ARGV
 from pistage.agent.runtimes.process.guarded_child import GuardedProcess
 from pistage.core import limits
 from pistage.core.plans.plan import FailureClass
-from pistage.value import Frozen
+from pistage.value import Frozen, Hidden
 
 _PIPE_BYTES = 64 * limits.KIB  # default capacity of a pipe
 _WIDE_PIPE_BYTES = limits.FRAME_BYTES_MAX  # capacity after a pipe was found half full
 #: A background process left by a command may hold the pipe open forever. Once the command has exited, this much silence
 #: counts as the end of its output.
 _DRAIN_S = 0.25
-_CAUGHT_UP_S = 2.0
+_CAUGHT_UP_S = 1.0
 _LEFT_IN_PIPE_MAX = 4 * limits.MIB  # well above a pipe of the maximum size, and data read ahead
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
@@ -39,13 +39,14 @@ class ProcessSpec(Frozen):
     """The argv, complete environment and working directory of a child process.
 
     `depth` is the command's level in the new process tree. The level is 1 for a plain command, and higher if `argv`
-    starts with a sandbox wrapper (see `GuardedProcess`).
+    starts with a sandbox wrapper (see `GuardedProcess`). `script_file` is the content of the file for `SCRIPT_ARGV`.
     """
 
     argv: Sequence[str]
     env: Mapping[str, str]
     directory: Path
     depth: int = 1
+    script_file: Hidden[str] = ""
 
 
 class ChildProcess:
@@ -60,7 +61,6 @@ class ChildProcess:
         self._flooded: set[int] = set()  # pipes whose further output can only come from a leftover process
         self._is_writing: set[int] = set()
         self._transports: dict[int, asyncio.BaseTransport] = {}
-        self._is_killed = False
 
     @classmethod
     async def launch(cls, launch: ProcessSpec) -> ChildProcess:
@@ -72,6 +72,7 @@ class ChildProcess:
                 env=launch.env,
                 directory=launch.directory,
                 depth=launch.depth,
+                script_file=launch.script_file,
                 stdout=pipes[STDOUT][1],
                 stderr=pipes[STDERR][1],
             )
@@ -123,8 +124,8 @@ class ChildProcess:
         Background processes may hold the pipes open forever. Reading therefore stops when the pipes are closed or
         silent. Each pipe is also read only until more data has arrived than it can have held at the exit.
 
-        After such a flood or a kill, reading also stops once the agent has been caught up with the output for a while.
-        Any later output comes from a leftover process. A write to the sink is never interrupted.
+        Reading also stops once the agent has been caught up with the output for a while. Any later output comes from a
+        leftover process. A write to the sink is never interrupted.
         """
         at_exit, calm_s = dict(self._offsets), 0.0
         while pending := [pump for pump in pumps if not pump.done()]:
@@ -133,7 +134,7 @@ class ChildProcess:
             is_silent = self._bytes_read() == before and not self._is_writing
             calm_s = 0.0 if self._is_writing else calm_s + _DRAIN_S
             self._flooded = {number for number, at in at_exit.items() if self._offsets[number] - at > _LEFT_IN_PIPE_MAX}
-            if is_silent or ((self._is_killed or self._flooded) and calm_s >= _CAUGHT_UP_S):
+            if is_silent or calm_s >= _CAUGHT_UP_S:
                 for pump in pending:
                     pump.cancel()
                 return
@@ -172,7 +173,6 @@ class ChildProcess:
 
         Their output can still be read.
         """
-        self._is_killed = True
         await self._process.kill()
 
     def close(self) -> None:
@@ -190,9 +190,9 @@ def _not_started(launch: ProcessSpec, cause: int) -> ExecutionError:
 
 
 def argv_of(command: StepCommand) -> list[str]:
-    """Return the argv to execute for `command`."""
+    """Return the argv to execute for `command`. A script also needs `ProcessSpec.script_file`."""
     if command.script is not None:
-        return script_argv(command.script)
+        return list(SCRIPT_ARGV)
     words = [*(command.entrypoint or ()), *(command.command or ())]
     # The shell only opens the input file, whose name Pistage chose, and executes the arguments unchanged.
     return ["/bin/sh", "-c", 'exec "$@" <"$0"', command.input, *words] if command.input else words

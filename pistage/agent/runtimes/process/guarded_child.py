@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import socket
 import subprocess
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from pistage.agent.runtimes import supervisor
@@ -23,24 +24,27 @@ class GuardedProcess:
 
     The constructor raises OSError if the working directory does not exist. Other startup failures are returned by
     `started`. `depth` is how many levels below the guard the command is in the process tree: 1, or more if a sandbox
-    wraps it.
+    wraps it. The command can read `script_file` from a file in memory, as descriptor 9.
     """
 
     def __init__(
-        self, argv: Sequence[str], *, env: Mapping[str, str], directory: Path, stdout: int, stderr: int, depth: int = 1
+        self,
+        argv: Sequence[str],
+        *,
+        env: Mapping[str, str],
+        directory: Path,
+        stdout: int,
+        stderr: int,
+        depth: int = 1,
+        script_file: str = "",
     ) -> None:
         self._socket, theirs = socket.socketpair()
         try:
             words = [str(supervisor.of_this_machine()), "guard", str(theirs.fileno()), str(depth), *argv]
-            self._popen = subprocess.Popen(
-                words,
-                stdin=subprocess.DEVNULL,
-                stdout=stdout,
-                stderr=stderr,
-                env=env,
-                cwd=directory,
-                pass_fds=[theirs.fileno()],
-            )
+            with _file_in_memory(script_file) as stdin:
+                self._popen = subprocess.Popen(
+                    words, stdin=stdin, stdout=stdout, stderr=stderr, env=env, cwd=directory, pass_fds=[theirs.fileno()]
+                )
         except BaseException:
             self._socket.close()
             raise
@@ -115,3 +119,15 @@ class GuardedProcess:
             if not future.done():
                 future.set_result(0 if future is self._started else 137)
         self._gone.set_result(None)
+
+
+@contextlib.contextmanager
+def _file_in_memory(text: str) -> Iterator[int]:
+    """Yield the descriptor of a file without a name that holds `text`, or `DEVNULL` if the text is empty."""
+    if not text:
+        yield subprocess.DEVNULL
+        return
+    with os.fdopen(os.memfd_create("step"), "wb") as file:
+        file.write(os.fsencode(text))
+        file.flush()
+        yield file.fileno()

@@ -21,6 +21,7 @@ from pistage.agent.runtimes.common.contract import (
     StepCommand,
     no_login,
 )
+from pistage.agent.runtimes.common.script_files import script_file_of
 from pistage.agent.runtimes.process.child import PATH, ChildProcess, ProcessSpec, argv_of, started_at
 from pistage.agent.runtimes.process.executor import SUMMARIES, ProcessExecutor, ProcessRuntime
 from pistage.agent.runtimes.process.interpreters import Interpreters
@@ -117,7 +118,7 @@ class HostExecutor(ProcessExecutor):
         gpus = self._gpus.environment(await self._gpus.of(context))
         env = {"PATH": _path(), "TMPDIR": str(directory / "tmp")} | inherited | self._with_local_bundle(command.env)
         env |= gpus  # applied last, so that a step cannot select other GPUs
-        return ProcessSpec(argv=argv_of(command), env=env, directory=where)
+        return ProcessSpec(argv=argv_of(command), env=env, directory=where, script_file=script_file_of(command))
 
     def _with_local_bundle(self, env: Mapping[str, str]) -> dict[str, str]:
         """Replace the path that containers have for the CA bundle with the path on this machine."""

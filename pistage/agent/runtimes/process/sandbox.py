@@ -24,6 +24,7 @@ from pistage.agent.runtimes.common.contract import (
     StepCommand,
     no_login,
 )
+from pistage.agent.runtimes.common.script_files import FILTER_WAIT_ARGV, FILTER_WAIT_VARIABLES, script_file_of
 from pistage.agent.runtimes.common.volumes import MissingVolumeError
 from pistage.agent.runtimes.process.child import PATH, ChildProcess, ProcessSpec, argv_of
 from pistage.agent.runtimes.process.executor import SUMMARIES, ProcessExecutor, ProcessResources, ProcessRuntime
@@ -121,8 +122,15 @@ class SandboxExecutor(ProcessExecutor):
         variables = _variables_of(command)
         env = {"PATH": PATH} | {f"V{number}": value for number, value in enumerate(variables.values())}
         words = [supervisor.PATH, "rename", str(len(variables)), *variables, *argv_of(command)]
-        argv = self._wrapper(self._room(directory, context, command), _in_directory(command.workdir, words))
-        return await ChildProcess.launch(ProcessSpec(argv=argv, env=env, directory=directory, depth=_DEPTH))
+        words = [*FILTER_WAIT_ARGV, *_in_directory(command.workdir, words)]
+        spec = ProcessSpec(
+            argv=self._wrapper(self._room(directory, context, command), words),
+            env=env | FILTER_WAIT_VARIABLES,
+            directory=directory,
+            depth=_DEPTH,
+            script_file=script_file_of(command),
+        )
+        return await ChildProcess.launch(spec)
 
     async def launch_shell(self, directory: Path, context: Context, command: StepCommand) -> ShellLauncher:
         """Start the helper process that serves a debug shell, in a new sandbox that has the same files as the step's

@@ -9,7 +9,13 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
 from typing import Final
 
-from pistage.agent.runtimes.common.containers import container_argv, own_check, service_command, service_failure
+from pistage.agent.runtimes.common.containers import (
+    container_argv,
+    health_check_of,
+    own_check,
+    service_command,
+    service_failure,
+)
 from pistage.agent.runtimes.common.contract import (
     AttemptNotes,
     ExecutionError,
@@ -84,8 +90,9 @@ class SupervisedService(ABC):
             self._notebook.write(self._note, True)
 
     async def _wait_until_ready(self, image: ImageConfiguration) -> None:
-        service = self._service
-        check = service.health or (own_check(image.health.interval_s, image.health.retries) if image.health else None)
+        check = health_check_of(self._service)
+        if check is None and image.health:
+            check = own_check(image.health.interval_s, image.health.retries)
         try:
             async with asyncio.timeout(limits.SERVICE_READY_TIMEOUT_S):
                 if check is not None:

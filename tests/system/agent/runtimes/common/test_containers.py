@@ -193,6 +193,14 @@ async def test_service_that_exits_before_it_is_healthy_fails_the_task(master: Fa
     assert master.steps_of(end.attempt_id)["1"].result.state is State.SKIPPED
 
 
+async def test_health_check_does_not_find_itself_among_the_processes(master: FakeMaster) -> None:
+    command = ": crashed-worker; cat /proc/[0-9]*/cmdline 2>/dev/null | grep -q '[c]rashed-worker'"
+    check = HealthCheck(command=command, interval_s=0.1, retries=1)
+    service = Service(name="db", image="busybox", command=("sleep", "1000"), health=check)
+    end = await master.run(task(script("echo never"), services=(service,)))
+    assert end.result.reason == "service db is not healthy"
+
+
 async def test_unread_logs_do_not_block_cancellation(master: FakeMaster) -> None:
     assign = await master.assign(task(script("yes $(printf %01000d 0)")))
     await master.until(lambda: len(master.stdout(assign.attempt_id)) > 100_000)

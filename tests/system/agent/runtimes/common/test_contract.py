@@ -13,13 +13,14 @@ import re
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
+from uuid import uuid4
 
 import pytest
 
 from pistage.agent.service import AgentService
 from pistage.core.commands import Accepted, StepStarted
 from pistage.core.model import State
-from pistage.core.plans.plan import Block, FailureClass, Mount, Parameter, Step, When
+from pistage.core.plans.plan import Block, FailureClass, Mount, Parameter, Step, Task, When
 from pistage.errors import PistageError
 from pistage.value import replace
 from pistage.wire import Cancel, OutputRefused, ShellTerminal
@@ -419,9 +420,43 @@ async def test_child_process_gets_sigterm_and_time_to_clean_up(master: FakeMaste
     assert master.stdout(assign.attempt_id) == b"on\nsaved\n"
 
 
-async def test_background_process_does_not_block_its_step(master: FakeMaster) -> None:
-    end = await master.run(task(script("sleep 60 & echo started"), script("echo next", id="2")))
-    assert (master.stdout(end.attempt_id), master.stdout(end.attempt_id, "2")) == (b"started\n", b"next\n")
+def alone_and_shared(text: str, **fields: object) -> Task:
+    """Build a task that runs a script as step 1, alone in its container, and as steps 2 and 3, which share one."""
+    contexts = {"1": "c1", "2": "c2", "3": "c2"}
+    return task(*(script(text, id=step, context=context, **fields) for step, context in contexts.items()))
+
+
+async def stdouts_of(master: FakeMaster, work: Task) -> list[bytes]:
+    end = await master.run(work)
+    assert end.result.state is State.SUCCEEDED, end.result.reason
+    return [master.stdout(end.attempt_id, step.id) for step in work.steps()]
+
+
+@pytest.mark.parametrize(
+    "daemon",
+    ["sleep 1000", *nightly.only("sleep 1000 | cat", "while :; do echo on >&2; sleep 0.1; done")],
+)
+async def test_background_process_does_not_block_its_step(master: FakeMaster, daemon: str) -> None:
+    assert await stdouts_of(master, alone_and_shared(f"{daemon} & echo started")) == [b"started\n"] * 3
+
+
+async def test_output_of_a_filter_is_kept_after_the_shell_has_exited(master: FakeMaster) -> None:
+    text = "mkfifo pipe; { sleep 0.4; cat; } <pipe & exec >pipe; rm pipe; echo last words"
+    assert await stdouts_of(master, alone_and_shared(text)) == [b"last words\n"] * 3
+
+
+@pytest.mark.parametrize("fields", [{}, {"shell": ("sh", "-e")}], ids=["plain", "shell"])
+async def test_script_is_in_no_arguments_or_variables(master: FakeMaster, fields: dict[str, object]) -> None:
+    # Only the script has the word, and the pattern does not match itself.
+    number = uuid4().hex
+    text = f": word-{number}; {{ cat /proc/[0-9]*/cmdline || :; env; }} | grep -ac '[w]ord-{number}' || :"
+    assert await stdouts_of(master, alone_and_shared(text, **fields)) == [b"0\n"] * 3
+
+
+async def test_script_has_the_arguments_and_descriptors_of_sh_c(master: FakeMaster) -> None:
+    text = """echo "$0 $# '${BASH_SOURCE:-}'"; cat; [ ! -e /proc/$$/fd/9 ]; [ ! -e /proc/$$/fd/3 ]
+    trap '' TERM; kill -TERM -$$; kill -TERM 0; exec 9>&1; echo end >&9"""
+    assert await stdouts_of(master, alone_and_shared(text)) == [b"/bin/sh 0 ''\nend\n"] * 3
 
 
 @pytest.mark.parametrize("is_shared", [False, True], ids=["own", "shared"])

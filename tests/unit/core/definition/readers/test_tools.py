@@ -90,6 +90,8 @@ def test_tools_need_a_current_agent_that_has_containers_or_ignores_images(
     ("printed", "name"),
     [
         ("/bin/sh: 1: npm: not found\n", "node"),
+        ("/bin/sh: 1: eval: npm: not found\n", "node"),
+        ("/bin/sh: eval: line 1: npm: not found\n", "node"),
         ("/tmp/script: line 3: jq: command not found\n", "jq"),
         ("/usr/bin/env: ‘python3’: No such file or directory\n", "python"),
         ("make: cargo: No such file or directory\nmake: *** [Makefile:2: all] Error 127\n", "rust"),

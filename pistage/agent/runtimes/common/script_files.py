@@ -1,0 +1,54 @@
+"""Passes a script to its shell without process arguments, in which `pgrep -f` and `pkill -f` would find it.
+
+The shell gets a file in memory as descriptor 9. See docs/internals/decisions/0015-step-supervisor.md.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pistage.agent.runtimes.common.contract import StepCommand
+from pistage.agent.shell_programs import load_shell_program
+from pistage.core.definition.readers.shells import is_shell
+from pistage.value import replace
+
+#: The supervisor moves this variable to the file. Where no supervisor does that, the shell reads the variable.
+_VARIABLE: Final = "PISTAGE_FD9"
+#: The file only stores the script in $1. A script that ran inside `.` would see $BASH_SOURCE and the file's descriptor.
+SCRIPT_ARGV: Final = ("/bin/sh", "-ec", f'eval "${{{_VARIABLE}-. /proc/self/fd/9}}"; eval "$1"')
+#: These words precede a command whose exit would kill its output filters. They need `FILTER_WAIT_VARIABLES`.
+FILTER_WAIT_ARGV: Final = ("/bin/sh", "-c", 'eval "$PISTAGE_WAIT"', "/bin/sh")
+FILTER_WAIT_VARIABLES: Final = {"PISTAGE_WAIT": load_shell_program("runtimes/common/filter_wait.sh")}
+_VARIABLE_BYTES_MAX: Final = 120_000  # the kernel's limit is 128 KiB
+
+
+def script_file_of(command: StepCommand) -> str:
+    """Return the content of the file from which `SCRIPT_ARGV` reads the command's script, or "" without one."""
+    if command.script is None:
+        return ""
+    # The script starts on the first line, so that the shell reports its line numbers.
+    quoted = f"set --; {command.script}".replace("'", "'\\''")
+    closing = "" if command.reuses_script_file else "exec 9<&-; "
+    return f"unset {_VARIABLE}; {closing}set -- '{quoted}'"
+
+
+def script_variables(command: StepCommand) -> dict[str, str]:
+    """Return the variables that carry the command's script, if it has one, to `SCRIPT_ARGV` in a container."""
+    return {} if command.script is None else {_VARIABLE: script_file_of(command)}
+
+
+def as_main_process(command: StepCommand) -> StepCommand:
+    """Convert a shell script into a plain command that can be a container's main process. Leave others unchanged."""
+    words = (*(command.entrypoint or ()), *(command.command or ()))
+    is_shell_program = bool(command.archive) and is_shell(words[0])
+    if command.script is not None:
+        words = SCRIPT_ARGV
+    elif not is_shell_program:
+        return command  # its image may have no shell
+    env = {**command.env, **script_variables(command), **FILTER_WAIT_VARIABLES}
+    return replace(command, script=None, entrypoint=FILTER_WAIT_ARGV, command=words, env=env)
+
+
+def is_too_long_for_variable(command: StepCommand) -> bool:
+    """Return whether only the supervisor can pass the command's script to its shell."""
+    return any(len(text.encode()) > _VARIABLE_BYTES_MAX for text in script_variables(command).values())

@@ -1,4 +1,4 @@
-"""The Git provider of the recorded data: a fake GitHub with two repositories, restored with its saved state and
+"""The Git provider of the recorded data: a fake GitHub with three repositories, restored with its saved state and
 address.
 """
 
@@ -26,6 +26,8 @@ Result = TypeVar("Result")
 REPOSITORY = "shop/prices"
 #: The repository with previews and comments. It is empty in the records of releases without them.
 WEBSITE = "shop/website"
+#: The repository with a rollback and a draft. It is empty in the records of releases without pauses.
+BILLING = "shop/billing"
 #: The masters have stored the provider's port. No other test uses ports of this loopback address.
 _HOST = "127.0.3.1"
 _PORT_WAIT_S = 300  # another process may have opened the same record
@@ -45,10 +47,12 @@ class RecordedForge:
         self.site = self._wait_for(self._listen(directory, saved["port"]))
         self.kept = self._restore(REPOSITORY, saved)
         self.website = self._restore(WEBSITE, saved.get("website", {}))
+        self.billing = self._restore(BILLING, saved.get("billing", {}))
         self.saved_statuses: dict[str, list[dict[str, Any]]] = saved.get("statuses", {})
 
     def save(self) -> None:
         saved = {"port": URL(self.site.url).port, **_state_of(self.kept), "website": _state_of(self.website)}
+        saved["billing"] = _state_of(self.billing)
         self._file.write_text(json.dumps(saved, indent=1))
 
     def close(self) -> None:
@@ -60,7 +64,7 @@ class RecordedForge:
 
     def deliver_to(self, master_url: str) -> None:
         """Point the webhooks at `master_url`, because masters get a new port at each start."""
-        for hook in (*self.kept.hooks.values(), *self.website.hooks.values()):
+        for hook in (*self.kept.hooks.values(), *self.website.hooks.values(), *self.billing.hooks.values()):
             hook["config"]["url"] = master_url + URL(hook["config"]["url"]).raw_path_qs
 
     def push(self, files: Mapping[str, str], branch: str = "main", *, path: str = REPOSITORY) -> str:
@@ -75,6 +79,12 @@ class RecordedForge:
 
     def close_pull_request(self, number: int, *, path: str) -> None:
         self._wait_for(self.site.set_open(path, number, is_open=False))
+
+    def add_label(self, number: int, name: str, *, path: str) -> None:
+        self._wait_for(self.site.add_label(path, number, name))
+
+    def make_draft(self, number: int, *, path: str) -> None:
+        self._wait_for(self.site.set_draft(path, number, is_draft=True))
 
     def states(self, commit: str) -> dict[str, str]:
         """Return the newest state of each status context that was posted since the provider started."""

@@ -25,7 +25,7 @@ from typing import Any
 if __name__ == "__main__":  # run by its path, from any directory
     sys.path.insert(0, str(Path(__file__).parents[2]))
 
-from tests.released.forge import REPOSITORY, WEBSITE, RecordedForge
+from tests.released.forge import BILLING, REPOSITORY, WEBSITE, RecordedForge
 from tests.support.ports import free_port
 
 TOKEN = "token-of-released-data"
@@ -118,7 +118,40 @@ tasks:
   build: {reuse: {for: forever}, artifacts: {program: out}, run: mkdir out && echo 1 >out/version}
   ship: {needs: build, deploys: staging, files: {in/: build.program}, run: ls -R in}
 """,
+    "calls": """
+name: calls
+image: none
+run_timeout: 1h
+tasks:
+  list: {outputs: {regions: {type: list}}, run: 'echo ''["eu", "us"]'' >"$PISTAGE_OUTPUTS/regions"'}
+  once: {call: Export, with: {region: asia}}
+  each:
+    needs: list
+    call: Export
+    matrix: {region: '{{ .needs.list.outputs.regions }}'}
+    with: {region: '{{ .matrix.region }}'}
+  pause: {wait: 1s}
+  build:
+    matrix: {target: [.NET8, linux]}
+    concurrency: {group: builds, limit: 1}
+    artifacts: {program: {paths: out, step: compile, touch: false}}
+    steps:
+      - name: compile
+        run: mkdir out; echo {{ .matrix.target }} >out/target; ln -s ../sources out/sources
+      - run: rm -r out
+  report:
+    needs: [once, each, pause, build]
+    files: {once/: once.rows, each/: each.rows, built/: build.program}
+    run: cat once/rows.csv each/*/rows.csv built/*/target
+""",
 }
+CALLED = """
+name: Export
+image: none
+with: {region: eu}
+tasks:
+  extract: {artifacts: {rows: rows.csv}, run: echo "a row of $PISTAGE_PARAM_REGION" >rows.csv}
+"""
 SCHEDULED = """
 name: report
 image: none
@@ -188,6 +221,29 @@ tasks:
     "styles/main.css": "p {}\n",
 }
 WEBSITE_ROUTE = "/api/v1/repositories/shop%2Fwebsite"
+#: The first commit of the third repository.
+BILLING_FILES = {
+    ".pistage/release.yaml": """
+name: Release
+on: {push: [main], pull_request: true}
+image: none
+tasks:
+  test: {run: cat version}
+  review:
+    when: .git.event == 'pull_request' and 'slow' in .git.pull_request.labels and .git.pull_request.is_draft
+    run: echo reviewed
+  ship:
+    needs: test
+    when: .git.event == 'push'
+    deploys: production
+    secrets: {KEY: release-key, SPARE: {name: absent, optional: true}}
+    outputs: [environment_url]
+    run: echo "shipped $(cat version)"; echo https://billing.example >"$PISTAGE_OUTPUTS/environment_url"
+""",
+    "version": "0\n",
+}
+BILLING_ROUTE = "/api/v1/repositories/shop%2Fbilling"
+PRODUCTION_ROUTE = "/api/v1/environments/production"
 
 #: Routes whose responses later versions must reproduce. `{run}` is replaced with the id of every run.
 ROUTES = (
@@ -245,6 +301,13 @@ PREVIEW_ROUTES = (
     "/api/v1/schedules/report/runs",
     "/api/v1/environments/staging",
     "/api/v1/environments/review%2F2",
+)
+#: Additional routes of releases that have paused environments, and secrets with a value for each environment.
+PAUSE_ROUTES = (
+    BILLING_ROUTE,
+    f"{BILLING_ROUTE}/heads?kind=pull_request",
+    PRODUCTION_ROUTE,
+    "/api/v1/secrets/release-key?environment=production",
 )
 
 
@@ -386,6 +449,9 @@ def do_some_of_everything(cluster: Cluster) -> None:
     if "/api/v1/environments/{name}/freeze" in routes:
         protect_environment(cluster)
         use_previews(cluster)
+    if "/api/v1/environments/{name}/resume" in routes:
+        use_calls(cluster)
+        roll_back_a_release(cluster)
     if cluster.forge is not None:
         leave_statuses_unposted(cluster, cluster.forge)
     until(lambda: all(run["finished_at"] for run in call("GET", "/api/v1/runs")["items"]))
@@ -486,19 +552,47 @@ def use_previews(cluster: Cluster) -> None:
     forge.push(WEBSITE_FILES, path=WEBSITE)
     cluster.json("PUT", WEBSITE_ROUTE, {"forge": "git", "path": WEBSITE, "comments": True, "reuse_merged": True})
     forge.push({"styles/print.css": "a {}\n"}, path=WEBSITE)
-    wait_for_website_runs(cluster, 1)
+    wait_for_runs(cluster, WEBSITE, 1)
     for branch in ("logo", "footer"):
         forge.open_pull_request(branch, path=WEBSITE)
-    wait_for_website_runs(cluster, 5)
+    wait_for_runs(cluster, WEBSITE, 5)
     until(lambda: len(forge.website.comments) == 2)
     forge.close_pull_request(1, path=WEBSITE)
-    wait_for_website_runs(cluster, 6)
+    wait_for_runs(cluster, WEBSITE, 6)
     until(lambda: cluster.json("GET", WEBSITE_ROUTE)["unposted"] == [])
 
 
-def wait_for_website_runs(cluster: Cluster, count: int) -> None:
-    """Wait until the second repository has exactly `count` runs, which have all succeeded."""
-    route = f"/api/v1/runs?repository={WEBSITE}"
+def use_calls(cluster: Cluster) -> None:
+    """Run calls, a wait and matrix variants, and store a registry login that has a source."""
+    cluster.request("PUT", "/api/v1/actions/Export", CALLED.encode())
+    cluster.reaches(cluster.run("calls"), "succeeded")
+    cluster.json("PUT", "/api/v1/registries/mirror.example/source", {"source": "env:LATER", "username": "ada"})
+
+
+def roll_back_a_release(cluster: Cluster) -> None:
+    """Add a repository with two releases and a labeled draft. A rollback leaves its environment paused."""
+    forge = cluster.forge
+    assert forge is not None
+    forge.push(BILLING_FILES, path=BILLING)
+    cluster.json("PUT", BILLING_ROUTE, {"forge": "git", "path": BILLING})
+    cluster.json("PUT", PRODUCTION_ROUTE, {"repositories": [BILLING]})
+    for name in ("production", "staging"):
+        cluster.json("PUT", "/api/v1/secrets/release-key", {"value": f"{PASSWORD}-{name}", "environments": [name]})
+    for version in (1, 2):
+        forge.push({"version": f"{version}\n"}, path=BILLING)
+        wait_for_runs(cluster, BILLING, version)
+    cluster.json("POST", f"{PRODUCTION_ROUTE}/rollback", {})
+    forge.open_pull_request("discounts", path=BILLING)
+    wait_for_runs(cluster, BILLING, 4)
+    forge.add_label(1, "slow", path=BILLING)
+    forge.make_draft(1, path=BILLING)
+    wait_for_runs(cluster, BILLING, 5)
+    until(lambda: cluster.json("GET", BILLING_ROUTE)["unposted"] == [])
+
+
+def wait_for_runs(cluster: Cluster, repository: str, count: int) -> None:
+    """Wait until a repository has exactly `count` runs, which have all succeeded."""
+    route = f"/api/v1/runs?repository={repository}"
     until(lambda: [run["state"] for run in cluster.json("GET", route)["items"]] == ["succeeded"] * count)
 
 
@@ -515,6 +609,7 @@ def answers(cluster: Cluster) -> dict[str, Any]:
     runs = [run["id"] for run in cluster.json("GET", "/api/v1/runs")["items"]]
     routes = (*ROUTES, *(LATER_ROUTES if cluster.key.exists() else ()), *(TEAM_ROUTES if cluster.forge else ()))
     routes += PREVIEW_ROUTES if cluster.forge and cluster.forge.website.pulls else ()
+    routes += PAUSE_ROUTES if cluster.forge and cluster.forge.billing.pulls else ()
     paths = [path.replace("{run}", run) for path in routes for run in (runs if "{run}" in path else runs[:1])]
     said = {path: cluster.get(path).decode() for path in paths}
     logs = [f"/api/v1/runs/{run}/logs" for run in runs]

@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
-from tests.released.forge import WEBSITE
-from tests.released.record import REPOSITORY_ROUTE, Cluster, answers, until, wait_for_website_runs
+from tests.released.forge import BILLING, WEBSITE
+from tests.released.record import PRODUCTION_ROUTE, REPOSITORY_ROUTE, Cluster, answers, until, wait_for_runs
 from tests.released.record_group import Group
 from tests.support.e2e.upgrade.releases import LAST_RELEASE
 
@@ -216,6 +216,20 @@ def test_recorded_preview_is_retired_when_its_pull_request_is_closed(cluster: Cl
     cluster.start_agent()
     forge.deliver_to(cluster.url)
     forge.close_pull_request(2, path=WEBSITE)
-    wait_for_website_runs(cluster, 7)
+    wait_for_runs(cluster, WEBSITE, 7)
     newest = cluster.json("GET", f"/api/v1/runs?repository={WEBSITE}")["items"][0]
     assert b"down\n" in cluster.get(f"/api/v1/runs/{newest['id']}/logs", Accept="application/octet-stream")
+
+
+def test_recorded_pause_holds_a_deployment_until_it_is_resumed(cluster: Cluster) -> None:
+    if (forge := cluster.forge) is None or not forge.billing.pulls:
+        return  # a release without pauses
+    cluster.start_agent()
+    forge.deliver_to(cluster.url)
+    commit = forge.push({"version": "3\n"}, path=BILLING)
+    until(lambda: cluster.runs_of(commit))
+    route = f"/api/v1/runs/{cluster.runs_of(commit)[0]['id']}"
+    until(lambda: b"paused by a rollback" in cluster.get(route))
+    cluster.json("POST", f"{PRODUCTION_ROUTE}/resume", {})
+    wait_for_runs(cluster, BILLING, 6)
+    assert b"shipped 3\n" in cluster.get(f"{route}/logs", Accept="application/octet-stream")

@@ -13,7 +13,7 @@ import pytest
 from pistage.core.plans.build_storage import OWN_REF
 from pistage.master.state.layout import MasterPath
 from tests.support.e2e.processes import output_of, until
-from tests.support.e2e.upgrade.releases import LAST_RELEASE
+from tests.support.e2e.upgrade.releases import RELEASE_0_5
 from tests.support.placement.clusters import PlacementCluster, a_placement_cluster
 from tests.support.placement.pipelines import SECRETS, a_dockerfile, building, image_of, reading
 from tests.support.program import PISTAGE
@@ -217,7 +217,7 @@ async def test_an_image_survives_a_restore_and_its_layers_are_built_again(cluste
 @nightly
 @pytest.mark.package_index
 async def test_builds_work_at_each_stage_of_an_upgrade(tmp_path: Path) -> None:
-    released = (str(LAST_RELEASE.install(tmp_path)),)
+    released = (str(RELEASE_0_5.install(tmp_path)),)
     async with a_placement_cluster(tmp_path / "cluster", command=released) as cluster:
 
         async def image_on(builder: str, runner: str, **options: Any) -> str:

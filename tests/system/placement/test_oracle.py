@@ -10,7 +10,7 @@ import pytest
 
 from pistage.predefined import predefined_actions
 from tests.support import nightly
-from tests.support.e2e.upgrade.releases import LAST_RELEASE
+from tests.support.e2e.upgrade.releases import RELEASE_0_5
 from tests.support.engine import directory_beside_volumes
 from tests.support.manual_pipelines import ACTIONS, DEFINITIONS
 from tests.support.paths import ROOT
@@ -95,7 +95,7 @@ async def test_the_oracle_finds_that_0_5_0_keeps_an_image_on_one_agent(tmp_path:
         "name": "CI",
         "tasks": {"image": building("FROM alpine:3\nCOPY source /app/"), "smoke": reading("image")},
     }
-    async with both_placements(tmp_path, command=[str(LAST_RELEASE.install(tmp_path))]) as clusters:
+    async with both_placements(tmp_path, command=[str(RELEASE_0_5.install(tmp_path))]) as clusters:
         on_one, on_many = await results_of(clusters, pipeline)
     assert (on_one["task smoke"][0], on_many["task image"][0]) == ("succeeded", "succeeded")
     assert on_many["task smoke"][0] == "failed"

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.e2e.upgrade.deployments import pipeline
-from tests.support.e2e.upgrade.releases import LAST_RELEASE
+from tests.support.e2e.upgrade.releases import RELEASE_0_5
 from tests.support.e2e.upgrade.team import REPOSITORY, an_upgraded_team
 from tests.support.executable import directory_for_programs
 
@@ -14,7 +14,7 @@ from tests.support.executable import directory_for_programs
 @pytest.mark.nightly("tests/unit/core/machine/test_pauses.py")
 async def test_an_upgrade_deploys_nothing_that_was_held_back(tmp_path: Path) -> None:
     with directory_for_programs() as programs:
-        async with an_upgraded_team(tmp_path, LAST_RELEASE.install(programs)) as team:
+        async with an_upgraded_team(tmp_path, RELEASE_0_5.install(programs)) as team:
             await team.add_repository(REPOSITORY, {"README.md": "Prices\n"})
             for name, version in (("production", "good"), ("production", "bad"), ("staging", "first")):
                 await team.ends(await team.push(pipeline(name), version))

@@ -26,7 +26,9 @@ class Release(NamedTuple):
         return directory / ".venv/bin/pistage"
 
 
-LAST_RELEASE = Release("f64ba60a9", "0.5.0")
+LAST_RELEASE = Release("6541a423f", "0.6.0")
+#: The last release with command version 6. It neither pauses environments nor stores images on the masters.
+RELEASE_0_5 = Release("f64ba60a9", "0.5.0")
 #: The last release with command version 5. Its masters and agents hold back the features of 0.5.0.
 RELEASE_0_4 = Release("3940e607", "0.4.0")
 RELEASES = (
@@ -34,5 +36,6 @@ RELEASES = (
     Release("0bcaf88", "0.2.0"),
     Release("a0cac2ee", "0.3.0"),
     RELEASE_0_4,
+    RELEASE_0_5,
     LAST_RELEASE,
 )

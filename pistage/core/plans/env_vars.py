@@ -14,6 +14,7 @@ from pistage.core.plans.plan import Parameter, Step
 #: The prefix of the variables that hold parameters. Pipeline files cannot use it for their own variables.
 PARAMETER_PREFIX: Final = "PISTAGE_PARAM_"
 _POINTER_BYTES = 8  # each string also has a terminating NUL byte
+_VARIABLE_BYTES_MAX = limits.WORD_BYTES_MAX + 1 + _POINTER_BYTES  # the NUL and the pointer count only toward the total
 
 
 def variable_of(name: str) -> str:
@@ -39,8 +40,8 @@ def omitted_parameters(step: Step) -> Sequence[Parameter]:
     These are all that exceed the limit for one variable, and then the longest until the total is small enough.
     """
     sizes = [(_variable_bytes(variable_of(p.name), p.value), p) for p in step.parameters]
-    gone = [parameter for size, parameter in sizes if size > limits.WORD_BYTES_MAX]
-    kept = [one for one in sizes if one[0] <= limits.WORD_BYTES_MAX]
+    gone = [parameter for size, parameter in sizes if size > _VARIABLE_BYTES_MAX]
+    kept = [one for one in sizes if one[0] <= _VARIABLE_BYTES_MAX]
     excess = sum(size for size, _ in kept) + _given_bytes(step) - limits.ARGUMENTS_BYTES_MAX
     if excess > 0:
         for size, parameter in sorted(kept, key=lambda one: (-one[0], one[1].name)):
@@ -59,8 +60,8 @@ def oversized_arguments(step: Step) -> Iterator[str]:
     environment.
     """
     for name, value in step.env.items():
-        if _variable_bytes(name, value) > limits.WORD_BYTES_MAX:
-            most = max(0, limits.WORD_BYTES_MAX - _variable_bytes(name, ""))
+        if _variable_bytes(name, value) > _VARIABLE_BYTES_MAX:
+            most = max(0, _VARIABLE_BYTES_MAX - _variable_bytes(name, ""))
             yield f"the variable {name} has {bytes_of(value)} bytes; a variable with this name can have at most {most}"
     for word in (*(step.entrypoint or ()), *(step.command or ())):
         if bytes_of(word) > limits.WORD_BYTES_MAX:

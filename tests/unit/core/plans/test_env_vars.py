@@ -19,7 +19,7 @@ def step(script: str = "", **values: str) -> Step:
 
 def test_a_parameter_too_long_for_a_variable_is_omitted() -> None:
     room = limits.WORD_BYTES_MAX - len("PISTAGE_PARAM_X=")
-    assert environment_of(step(x="é" * (room // 2 - 9), y="1")).keys() == {"A", "PISTAGE_PARAM_X", "PISTAGE_PARAM_Y"}
+    assert environment_of(step(x="é" * (room // 2), y="1")).keys() == {"A", "PISTAGE_PARAM_X", "PISTAGE_PARAM_Y"}
     assert environment_of(step(x="é" * (room // 2 + 1), y="1")) == {"A": "b", "PISTAGE_PARAM_Y": "1"}
 
 
@@ -45,9 +45,9 @@ def test_step_with_an_oversized_variable_or_argument_is_rejected(body: str, told
 
 def test_the_error_for_a_long_variable_gives_the_largest_accepted_size() -> None:
     text = "name: a\nimage: i\nwith: {note: ''}\nrun: x\nenv: {BIG: '{{ .note }}'}\n"
-    (finding,) = refused(text, parameters={"note": "x" * 131_059})
-    assert "has 131059 bytes; a variable with this name can have at most 131058" in finding["message"]
-    assert planned(text, parameters={"note": "x" * 131_058}).findings == ()
+    (finding,) = refused(text, parameters={"note": "x" * 131_068})
+    assert "has 131068 bytes; a variable with this name can have at most 131067" in finding["message"]
+    assert planned(text, parameters={"note": "x" * 131_067}).findings == ()
 
 
 def test_long_parameter_is_accepted_if_its_variable_is_unused() -> None:

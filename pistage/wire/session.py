@@ -196,6 +196,7 @@ class StoredFiles(Frozen):
     source: str = ""
     job: str = ""  # with `source`, the matrix job that stored the files
     is_counterpart: bool = False  # that job has the matrix values of the receiving job, so its files win
+    alias: str = ""  # a further path of `directory`, with as many levels; see `core.plans.job_directories`
 
 
 class Assign(Tagged, tag="assign"):

@@ -18,6 +18,7 @@ from pistage.agent.attempt.changing_files import store_when_stable
 from pistage.agent.attempt.foreign_mounts import StepMounts
 from pistage.agent.attempt.mounted_trees import MountedTrees
 from pistage.agent.attempt.warnings import AttemptWarnings, abbreviate_names
+from pistage.agent.files.job_links import add_job_links
 from pistage.agent.files.outer_links import inner_target, outer_target, restore_links
 from pistage.agent.files.transfers import FileTransfers
 from pistage.agent.files.unpacked_trees import UnpackedTree
@@ -123,6 +124,7 @@ class WorkspaceFiles:
                 what = f"the files of {files.source or 'an earlier attempt'}"
                 what = f"the files for {files.directory}" if files.directory else what
                 raise ExecutionError(error.failure, f"{what} could not be restored: {error.reason}") from None
+        await add_job_links(links, self._assign.files, tree)
         for reason, paths in (await restore_links(tree, links.values(), is_on_host=is_on_host)).items():
             names = abbreviate_names([display_path(path) for path in paths])
             self._remarks.add(f"links that {reason} were not restored: {names}")

@@ -117,6 +117,7 @@ class TaskInputs(Frozen):
     matrix: Mapping[str, str] = field(default_factory=dict)
     files: str = ""  # digest of the checkout
     artifacts: Mapping[str, str] = field(default_factory=dict)  # keyed by destination directory
+    aliases: tuple[str, ...] = ()  # further paths of these directories
     secrets: Mapping[str, str] = field(default_factory=dict)  # versions, never values
     dates: Mapping[str, str] = field(default_factory=dict)  # the logical date variables
     has_outer_links: bool = False  # the task's artifacts keep them, unlike those that 0.5.0 has stored
@@ -144,6 +145,7 @@ def key_of(inputs: TaskInputs) -> ResultKey:
         *[("the format of artifacts", 2)] * inputs.has_outer_links,
         *((f"the matrix value {name}", value) for name, value in inputs.matrix.items()),
         *((f"the artifact in {place}", digest) for place, digest in inputs.artifacts.items()),
+        *((f"the artifact in {alias}", "a link") for alias in inputs.aliases),
         *((f"the secret {name}", version) for name, version in inputs.secrets.items()),
         *(("the logical date", variable) for variable in inputs.dates.items()),
         # The order determines the IDs of their logs.

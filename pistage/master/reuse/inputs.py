@@ -130,6 +130,7 @@ class KeyMaker:
             matrix=texts_of(loads(due["matrix"] or "{}")),
             files=files.digest,
             artifacts=artifacts,
+            aliases=tuple(one.alias for one in stored if one.alias),
             secrets=secrets,
             dates=self._dates_of(task),
             has_outer_links=bool(task.artifacts),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from sqlite3 import Row
 
 from pistage import wire
@@ -87,7 +87,10 @@ async def _assignment_or_end(snapshot: Snapshot, row: Row, url_of_run: UrlOfRun 
         if assign.task.has_build:
             assign = await _with_build_storage(snapshot, assign, row)
         run_url = url_of_run(row["project"], assign.run_id) if url_of_run and _has(row["info"], Feature.FACTS) else ""
-        return replace(assign, run_url=run_url, files=await files_at_start(snapshot, assign.run_id, assign.task))
+        files = await files_at_start(snapshot, assign.run_id, assign.task)
+        if any(one.alias for one in files) and not _has(row["info"], Feature.JOB_LINKS):
+            files = tuple(_with_aliases_as_copies(files))
+        return replace(assign, run_url=run_url, files=files)
     except (MissingArtifactError, ReservedNameError) as refusal:
         return Result(state=State.FAILED, failure=FailureClass.REFUSED, reason=str(refusal))
     except PistageError as error:  # one unreadable row must not block the other assignments
@@ -95,6 +98,14 @@ async def _assignment_or_end(snapshot: Snapshot, row: Row, url_of_run: UrlOfRun 
         return Result(
             state=State.FAILED, failure=FailureClass.REFUSED, reason=f"the stored task cannot be read: {error}"
         )
+
+
+def _with_aliases_as_copies(files: Sequence[wire.StoredFiles]) -> Iterator[wire.StoredFiles]:
+    """Yield the files for an older agent, which cannot link the directories of matrix jobs."""
+    for one in files:
+        yield replace(one, alias="")
+        if one.alias:
+            yield replace(one, directory=one.alias, alias="")
 
 
 _CACHING_RUN = """

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import posixpath
-import re
 import shlex
 from collections.abc import AsyncIterator, Mapping, Sequence
 from sqlite3 import Row
@@ -19,6 +18,7 @@ from pistage.core.machine.runs.logs import ARE_LOGS_NEEDED
 from pistage.core.model import Feature, State
 from pistage.core.plans.build_storage import LAYERS_KEY
 from pistage.core.plans.git import BRANCHES
+from pistage.core.plans.job_directories import JobAliases, directory_of_leg
 from pistage.core.plans.plan import Task
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Reader, Snapshot
@@ -85,6 +85,7 @@ async def files_at_start(snapshot: Snapshot, run_id: str, task: Task) -> tuple[S
     """
     found: list[StoredFiles] = []
     absent: set[tuple[str, str]] = set()
+    aliases = JobAliases(task)
     for one in task.files:
         sources = await sources_of(snapshot, run_id, one.task, one.artifact)
         absent |= {(source.task, source.artifact) for source in sources if not source.bundle}
@@ -92,9 +93,7 @@ async def files_at_start(snapshot: Snapshot, run_id: str, task: Task) -> tuple[S
             own = await matrix_values_of(snapshot, run_id, task.name) if len(sources) > 1 else {}
             found += _merged(sources, f"{one.task}.{one.artifact}", own)
         else:
-            found += (
-                StoredFiles(directory=_directory(one.directory, it), bundle=it.bundle) for it in sources if it.bundle
-            )
+            found += (_in_directory(one.directory, source, aliases) for source in sources if source.bundle)
     if absent and (gone := absent & await removed_artifacts(snapshot, run_id)):
         raise MissingArtifactError(*min(gone))
     for artifact in task.artifacts:
@@ -121,18 +120,10 @@ def _merged(rows: Sequence[ArtifactSource], source: str, own: Mapping[str, str])
     return sorted((one for one in found if one.bundle), key=lambda one: one.is_counterpart)
 
 
-def _directory(directory: str, source: ArtifactSource) -> str:
-    return posixpath.join(directory, *(directory_of_leg(matrix, job) for matrix, job, _ in source.jobs)) or "."
-
-
-def directory_of_leg(matrix: str, leg: str) -> str:
-    """Return the name of the directory for the files of the matrix job `leg`.
-
-    It is the job's name without the prefix `<matrix>:`, percent-encoded where needed. For example, `test:linux/arm`
-    gives `linux%2Farm`. A leading dot is encoded too, because `*` does not match a hidden directory.
-    """
-    values = leg.removeprefix(f"{matrix}:").replace("%", "%25").replace("/", "%2F")
-    return values.replace(".", "%2E") if values == ".." else re.sub(r"^\.", "%2E", values)
+def _in_directory(directory: str, source: ArtifactSource, aliases: JobAliases) -> StoredFiles:
+    path = posixpath.join(directory, *(directory_of_leg(matrix, job) for matrix, job, _ in source.jobs))
+    alias = posixpath.join(directory, *(aliases.alias_of(matrix, job) for matrix, job, _ in source.jobs))
+    return StoredFiles(directory=path or ".", bundle=source.bundle, alias="" if alias == path else alias)
 
 
 class StoringAttempt(Frozen):

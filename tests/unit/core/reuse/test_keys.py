@@ -154,6 +154,7 @@ INPUTS = TaskInputs(
     matrix={"n": "1"},
     files="f",
     artifacts={"in": "a"},
+    aliases=("in/.a",),
     secrets={"s": "1"},
     dates={"D": "1"},
 )

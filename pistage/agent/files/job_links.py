@@ -1,0 +1,29 @@
+"""Links such as `.NET8 -> %2ENET8`, which give the directory of a matrix job the name that it had up to 0.5.0."""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Iterable, Iterator
+
+from pistage.agent.runtimes.common.file_trees import FileTree
+from pistage.wire import StoredFiles, now_ms
+from pistage.wire.bundles import BundleEntry, FileKind
+
+
+async def add_job_links(links: dict[str, BundleEntry], received: Iterable[StoredFiles], tree: FileTree) -> None:
+    """Add a link for each alias to the `links` to create, unless its path is taken there or in the workspace `tree`."""
+    wanted = {link.path: link for files in received if files.alias for link in _links_to(files)}
+    if not wanted:
+        return
+    taken = {entry.path for entry in await tree.look_at(sorted(filter(str.isprintable, wanted)))}
+    for path in sorted(wanted.keys() - taken):
+        links.setdefault(path, wanted[path])
+
+
+def _links_to(files: StoredFiles) -> Iterator[BundleEntry]:
+    """Yield a link for each level at which the alias differs from the directory. Nested matrices have several."""
+    names = posixpath.normpath(files.directory).split("/")
+    for depth, alias in enumerate(posixpath.normpath(files.alias).split("/")):
+        if alias != names[depth]:
+            path = posixpath.join(*names[:depth], alias)
+            yield BundleEntry(path=path, kind=FileKind.LINK, mode=0o777, mtime_ns=now_ms() * 10**6, target=names[depth])

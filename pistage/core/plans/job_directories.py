@@ -1,0 +1,56 @@
+"""The directories in which a task receives the artifacts of matrix jobs.
+
+Up to 0.5.0, a job such as `.NET8` had a hidden directory. A task that mentions this name gets it as an alias.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from functools import cached_property
+
+from pistage.core.plans.plan import Task
+from pistage.value import Frozen, astuple
+
+
+def directory_of_leg(matrix: str, leg: str) -> str:
+    """Return the name of the directory for the files of the matrix job `leg`.
+
+    It is the job's name without the prefix `<matrix>:`, percent-encoded where needed. For example, `test:linux/arm`
+    gives `linux%2Farm`. A leading dot is encoded too, because `*` does not match a hidden directory.
+    """
+    return re.sub(r"^\.", "%2E", _former_directory_of(matrix, leg))
+
+
+class JobAliases:
+    """Chooses the further names under which one task sees the directories of matrix jobs."""
+
+    def __init__(self, task: Task) -> None:
+        """`task` must have the values of its runtime expressions, and a matrix job must have its own name."""
+        self._task = task
+
+    def alias_of(self, matrix: str, leg: str) -> str:
+        """Return the hidden name of a job's directory if the task's definition contains it, or else the visible one."""
+        former = _former_directory_of(matrix, leg)
+        return former if former.startswith(".") and former in self._text else directory_of_leg(matrix, leg)
+
+    @cached_property
+    def _text(self) -> str:
+        return "\0".join(_strings_in(self._task))
+
+
+def _former_directory_of(matrix: str, leg: str) -> str:
+    values = leg.removeprefix(f"{matrix}:").replace("%", "%25").replace("/", "%2F")
+    return values.replace(".", "%2E") if values in {".", ".."} else values
+
+
+def _strings_in(value: object) -> Iterator[str]:
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, Frozen):
+        yield from _strings_in(astuple(value))
+    elif isinstance(value, Mapping):
+        yield from _strings_in(tuple(value.values()))
+    elif isinstance(value, tuple | list):
+        for item in value:
+            yield from _strings_in(item)

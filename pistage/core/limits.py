@@ -19,7 +19,7 @@ DOCUMENT_NODES_MAX: Final = 40_000  # enough for the maximum of tasks and steps,
 DEP_DEPTH_MAX: Final = 16  # longer chains of actions are unreadable
 PLAN_STEPS_MAX: Final = 10_000  # an action that calls another twice doubles the steps at each level
 PLAN_TASKS_MAX: Final = 2_000
-PLAN_BYTES_MAX: Final = 4 * MIB  # a plan is one entry of the Raft log
+PLAN_BYTES_MAX: Final = 4 * MIB  # without its defaults; a plan is one entry of the Raft log
 SCRIPT_BYTES_MAX: Final = 1 * MIB  # for the code and for standard input; anything larger is data or a project
 SCRIPT_DOCUMENT_BYTES_MAX: Final = 4 * MIB  # a script wrapped in a pipeline file: escaped code and base64 input
 SCRIPT_ARGUMENT_BYTES_MAX: Final = 120_000  # Linux rejects an argument of 128 KiB or more
@@ -67,6 +67,7 @@ LEGS_MAX: Final = 1_000  # jobs per matrix; they are all created by one entry of
 CALLED_REFS_MAX: Final = 10  # refs of other repositories in one run; the file is planned again for each
 PLANNED_ITEMS_MAX: Final = 100  # a call with more items is planned once, and copied during the run
 RUN_PLAN_BYTES_MAX: Final = 32 * MIB  # a plan together with those copies
+JOB_PLANS_CHARS_MAX: Final = 16 * MIB  # the stored variants of all jobs of a matrix
 RUN_TASKS_MAX: Final = 5_000  # tasks per run, including matrix jobs; any change to a run may read all of them
 
 # --- execution -------------------------------------------------------------------------------------------

@@ -6,7 +6,18 @@ from collections.abc import Mapping
 from typing import Any, Final, get_args
 
 from pistage.core import codec
-from pistage.core.commands import AuditEntry, Command
+from pistage.core.commands import (
+    AuditEntry,
+    BeginHeads,
+    Command,
+    DeliverWebhook,
+    FireAfters,
+    FireSchedules,
+    MoveHeads,
+    SubmitRun,
+    SubmitRuns,
+)
+from pistage.core.sparse import to_sparse
 from pistage.errors import Code, PistageError
 from pistage.wire.packing import pack_value, unpack_value
 
@@ -14,6 +25,8 @@ from pistage.wire.packing import pack_value, unpack_value
 #: because msgspec prepares each class on first use and a master uses only a few.
 _COMMANDS: Final[Mapping[str, type[Any]]] = {one.kind: one for one in get_args(Command)}
 _AUDITED: Final = "audited"  # no command has a field of this name
+#: These commands omit their empty fields, which are most of a plan. Other commands are small, and faster to pack whole.
+_WITH_PLANS: Final = (SubmitRun, SubmitRuns, FireSchedules, FireAfters, DeliverWebhook, BeginHeads, MoveHeads)
 
 
 def pack_command(command: Command, audited: AuditEntry | None = None) -> bytes:
@@ -22,7 +35,7 @@ def pack_command(command: Command, audited: AuditEntry | None = None) -> bytes:
     Raise `PistageError` (`invalid`) for values that msgpack cannot represent.
     """
     try:
-        plain = codec.to_plain(Command, command)
+        plain = to_sparse(command) if isinstance(command, _WITH_PLANS) else codec.to_plain(Command, command)
         if audited is not None:
             plain[_AUDITED] = codec.to_plain(AuditEntry, audited)
         return pack_value(plain)

@@ -21,6 +21,7 @@ from pistage.core.plans.plan import Network, Task, Volume
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.plans.splits import Rerun
 from pistage.core.runtimes import PullPolicy
+from pistage.core.sparse import to_sparse
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, Hidden, Tagged, field
 from pistage.wire.codecs import Codec, compress, decompress
@@ -476,6 +477,8 @@ def pack_message(message: ToMaster | ToAgent, log_codec: Codec = Codec.RAW) -> b
     if isinstance(message, OutputFrame):
         header = ("log", message.attempt_id, message.step, message.stream, message.offset, message.at, int(log_codec))
         return pack_with_bytes(header, compress(log_codec, message.data))
+    if isinstance(message, Assign):
+        return pack_value([message.kind, to_sparse(message)])
     return pack_value([message.kind, codec.to_plain(type(message), message)])
 
 

@@ -12,22 +12,24 @@ from scripts.reference.markdown import table
 _LIMITS: Final = {
     "Pipelines": {
         "Pipeline file": "{DOCUMENT_BYTES_MAX}, {DOCUMENT_NODES_MAX} keys and values (a step takes three or more), {DOCUMENT_DEPTH_MAX} levels of nesting",
-        "Pipeline with all its actions": "{PLAN_BYTES_MAX}, {PLAN_TASKS_MAX} tasks, {PLAN_STEPS_MAX} steps, {DEP_DEPTH_MAX} levels of actions",
+        "Pipeline with all its actions": "{PLAN_BYTES_MAX} without defaults, {PLAN_TASKS_MAX} tasks, {PLAN_STEPS_MAX} steps, {DEP_DEPTH_MAX} levels of actions",
         "Name": "{NAME_CHARS_MAX} characters",
         "Parameters": "{PARAMETERS_MAX}",
         "Declared inputs": "{INPUTS_MAX}, with {INPUT_VALUE_BYTES_MAX} for each value and {INPUTS_BYTES_MAX} in total",
         "Template": "{TEMPLATE_BYTES_MAX}, or {TEMPLATE_OUTPUT_BYTES_MAX} when rendered",
         "Environment variable, or argument of `command`": "{WORD_BYTES_MAX}",
         "List of branches, tags or `paths`": "{FILTER_PATTERNS_MAX} patterns of {FILTER_PATTERN_CHARS_MAX} characters",
-        "`paths` or `reuse.paths` with matrix values": "{JOB_PATTERNS_MAX} patterns in all jobs",
+        "`paths` or `reuse.paths` with matrix values": "{JOB_PATTERNS_MAX} patterns in all jobs of a task",
         "Matrix": "{LEGS_MAX} jobs",
         "Services of a task": "{SERVICES_MAX}, each with {SERVICE_PORTS_MAX} ports",
         "`shm_size`": "{SHM_BYTES_MAX}",
-        "Script": "{SCRIPT_BYTES_MAX}, {SCRIPT_REQUIREMENTS_MAX} requirements",
+        "Script of `pistage script`": "{SCRIPT_BYTES_MAX}, {SCRIPT_REQUIREMENTS_MAX} requirements",
         "Errors that `lint` reports": "{FINDINGS_MAX}",
     },
     "Runs": {
         "Tasks and matrix jobs of a run": "{RUN_TASKS_MAX}",
+        "Stored jobs of a matrix with `.matrix` in keys such as `run`": "{JOB_PLANS_CHARS_MAX} characters, or about 30,000 short steps",
+        "Stored tasks of a run whose calls make items during the run": "{RUN_PLAN_BYTES_MAX}, or about 50,000 short steps",
         "Size of a run that [history compaction](../operations/retention.md#history-compaction) accepts": (
             "{COMPACTED_BYTES_MAX} of definitions, outputs, summaries, test reports and events, or about 20,000 steps"
         ),

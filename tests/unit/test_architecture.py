@@ -572,6 +572,7 @@ CACHED_BY_COUNT = {
     "agent/runtimes/supervisor/__init__.py": "CPU architectures",
     "core/cron/zones.py": "existing time zones",
     "core/field_versions.py": "classes",
+    "core/sparse.py": "classes",
     "core/wording.py": "the initials of built-in messages",
     "master/api/logs/formats.py": "timestamps",
     "master/audit/descriptions.py": "classes",

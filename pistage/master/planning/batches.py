@@ -7,12 +7,14 @@ from typing import Any, Final
 
 from pistage import wire
 from pistage.api_types.requests.runs import BatchBody
-from pistage.core import codec, limits
+from pistage.core import limits
 from pistage.core.definition import Finding, PlanningResult
 from pistage.core.definition.inputs import FAULT_CODES
 from pistage.core.definition.templates.parameter_checks import given_value
 from pistage.core.definition.templates.values import TemplateError
 from pistage.core.plans.plan import Plan
+from pistage.core.plans.variants import and_variants
+from pistage.core.sparse import to_sparse
 from pistage.core.values.json_writer import dumps
 from pistage.core.values.nodes import UnreadableError
 from pistage.core.values.parameters import loads
@@ -23,6 +25,7 @@ from pistage.value import Frozen, Hidden
 
 _EXPECTED = 'send {"action": name or "definition": text, "runs": [{"with": {…}}, …]}'
 _RUN_BYTES = 64  # Raft entry bytes per run, for its id and its plan number
+_STEP_ROW_BYTES: Final = 150  # for the defaults in the stored copy of a step; fixed, so that new keys lower no limit
 #: Diagnostics that concern a run's input rather than the pipeline file, mapped to the field of the request.
 _INPUT_FINDINGS: Final[Mapping[str, str]] = {
     "missing-parameter": ".with",
@@ -148,9 +151,10 @@ class _BatchBuilder:
         plan, findings = planned.plan, planned.findings
         self.secrets |= planned.secrets
         self.findings |= dict.fromkeys(findings[: limits.FINDINGS_MAX - len(self.findings)])
-        size = len(wire.pack_value(codec.to_plain(Plan, plan)))
+        size = len(wire.pack_value(to_sparse(plan)))
         self.plans.append(plan)
-        self._sizes.append(size)
+        steps = sum(1 for task in and_variants(plan.tasks) for _ in task.steps())
+        self._sizes.append(size + steps * _STEP_ROW_BYTES)
         self._entry_bytes += size
         return len(self.plans) - 1
 

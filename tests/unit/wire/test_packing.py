@@ -45,7 +45,7 @@ def test_submit_command_unpacks_the_same_wherever_its_plan_key_is() -> None:
         command = SubmitRun(at=n, run_id=str(n), project="p", owner=texts[1], plan=plan, source=texts[1])
         audited = rng.choice([None, AuditEntry(user=texts[1], action="runs.create")])
         plain = codec.to_plain(SubmitRun, command)
-        assert unpack_value(pack_command(command)) == unpack_value(pack_value(plain))
+        assert unpack_entry(pack_command(command)) == (command, None)
         assert unpack_entry(pack_value({"plan": None} | plain)) == (command, None)
         payload = pack_command(command, audited)
         assert unpack_entry(payload) == (command, audited)

@@ -13,13 +13,13 @@ from pistage.core.definition.source.parsing import Definition, StepSource
 from pistage.core.values.nodes import SourcePosition
 from pistage.value import Frozen, Mutable, field
 
-NODES_MAX = 500_000  # keys and values that expansion may visit in all files, counted once per call
+NODES_MAX = 500_000  # values that expansion may visit in all files, counted once per call
 
 
 class ExpansionSize(Frozen, kw_only=False):
     """How large a pipeline file or action becomes once the actions that it calls are inlined.
 
-    `steps` counts the resulting steps, and `nodes` the YAML keys and values to process.
+    `steps` counts the resulting steps, and `nodes` the YAML values to process.
     """
 
     steps: int
@@ -41,7 +41,7 @@ class PlanSizeCounter(Mutable, kw_only=False):
         self._called_tasks += 1 + (sum(group.call is None for group in callee.groups) if callee else 0)
         self._total = ExpansionSize(self._total.steps, self._total.nodes + (callee.node_count if callee else 0))
         if self._called_tasks > limits.PLAN_TASKS_MAX or self._total.nodes > NODES_MAX:
-            message = f"the calls expand to more than {limits.PLAN_TASKS_MAX} tasks or {NODES_MAX} keys and values"
+            message = f"the calls expand to more than {limits.PLAN_TASKS_MAX} tasks or {NODES_MAX} values"
             report.error(at, "plan-too-large", message, "split the work into several runs")
             raise StopError
         if callee is not None:
@@ -55,7 +55,7 @@ class PlanSizeCounter(Mutable, kw_only=False):
             if total.steps > limits.PLAN_STEPS_MAX:
                 message = f"with this step the plan has more than {limits.PLAN_STEPS_MAX} steps"
             elif total.nodes > NODES_MAX:
-                message = f"with this step the called actions expand to more than {NODES_MAX} keys and values"
+                message = f"with this step the called actions expand to more than {NODES_MAX} values"
             else:
                 continue
             definition.report.error(step.node, "plan-too-large", message, "split the work into several runs")

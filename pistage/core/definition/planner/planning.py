@@ -42,7 +42,6 @@ from contextlib import suppress
 from typing import Any, Literal
 
 from pistage.core import limits
-from pistage.core.codec import to_json
 from pistage.core.cron.days import is_latest, logical_time
 from pistage.core.definition.document.declaration import read_keys
 from pistage.core.definition.document.fields import name_field
@@ -95,6 +94,7 @@ from pistage.core.plans.plan import Plan, Task
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.plans.transforms import with_exposed_secrets, without_caches
 from pistage.core.repositories.commits import DIRECTORY, Commit
+from pistage.core.sparse import sparse_size
 from pistage.core.trigger_settings import After
 from pistage.core.values.documents import read_tree
 from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT, MapNode, ScalarNode, SourcePosition, shortened
@@ -532,7 +532,7 @@ class _Planner:
         check_approvals(plan, report, root, are_known=self.knows_approvals)
         check_deployments(plan, report, root)
         self.renderer.scripts.refuse_chosen_images(plan)
-        if len(to_json(Plan, plan).encode()) > limits.PLAN_BYTES_MAX:
+        if sparse_size(plan) > limits.PLAN_BYTES_MAX:
             report.error(
                 root, "plan-too-large", f"the plan is larger than {limits.PLAN_BYTES_MAX} bytes", "split it up"
             )

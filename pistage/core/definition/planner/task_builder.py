@@ -38,7 +38,7 @@ from pistage.core.plans.shared_parameters import SharedParameters, size_of
 from pistage.core.values.nodes import SourcePosition, shortened
 from pistage.value import Mutable, field, replace
 
-_STEP_BYTES = 400  # JSON size of a step, excluding its strings
+_STEP_BYTES = 50  # the least that a step adds to the `sparse_size` of a plan, excluding its strings
 _Constraints = tuple[Constraint | RuntimeConstraint, ...]
 _HINT = "pass it in a file"
 
@@ -57,7 +57,9 @@ class ArgumentSizeChecker(Mutable, kw_only=False):
         An oversized parameter is an error only if the step reads its variable.
         """
         texts = (*step.env.values(), *(step.entrypoint or ()), *(step.command or ()), step.script or "")
-        if self._bytes_in(step.parameters) + sum(map(bytes_of, texts)) <= limits.WORD_BYTES_MAX or step.skip_reason:
+        names_bytes = sum(bytes_of(f"{name}=") for name in step.env)
+        size = self._bytes_in(step.parameters) + names_bytes + sum(map(bytes_of, texts))
+        if size <= limits.WORD_BYTES_MAX or step.skip_reason:
             return
         for excess in oversized_arguments(step):
             report.error(at, "argument-too-long", excess, _HINT)
@@ -76,7 +78,8 @@ class ArgumentSizeChecker(Mutable, kw_only=False):
     def _bytes_in(self, parameters: tuple[Parameter, ...]) -> int:
         known = self._measured.get(id(parameters))
         if known is None:
-            known = self._measured[id(parameters)] = parameters, sum(bytes_of(each.value) for each in parameters)
+            size = sum(bytes_of(f"{variable_of(each.name)}={each.value}") for each in parameters)
+            known = self._measured[id(parameters)] = parameters, size
         return known[1]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from pistage.core import codec, limits
+from pistage.core import limits
 from pistage.core.definition.planner.call_sites import CallSite
 from pistage.core.definition.planner.expansion import Expander
 from pistage.core.definition.readers.matrix import legs_of, names_in_matrix
@@ -16,6 +16,7 @@ from pistage.core.definition.templates.values import Value
 from pistage.core.plans.plan import Task
 from pistage.core.plans.runtime_expressions import LateKind, Matrix
 from pistage.core.plans.variants import variant_key
+from pistage.core.sparse import sparse_size
 from pistage.core.values.json_reader import read_json
 from pistage.core.values.json_writer import dumps
 from pistage.core.values.parameters import loads
@@ -69,7 +70,7 @@ def _variant(expander: Expander, use: CallSite, group: TaskSource, plan: _Planne
         group = replace(group, matrix=read_json(dumps({"include": [row]})))
         use = replace(use, scope=own.bound(use.scope))
     bytes_left, made = expander.budget.bytes, plan(use, group)
-    expander.budget.bytes = bytes_left - len(codec.to_json(Task, made))
+    expander.budget.bytes = bytes_left - sparse_size(made)
     return made
 
 

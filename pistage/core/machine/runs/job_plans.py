@@ -24,7 +24,6 @@ UPDATE task SET spec = ?, demand = COALESCE(?, demand), queue_timeout_ms = ?, cp
   gpus = ?, slot = ?
 WHERE run_id = ? AND position = ?
 """
-_CHARS_MAX: Final = 4 * limits.PLAN_BYTES_MAX  # for all jobs of a matrix
 
 
 def rows_of(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg], first: int) -> list[tuple[object, ...]] | None:
@@ -38,7 +37,7 @@ def rows_of(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg], first: int) ->
     rows, size = list[tuple[object, ...]](), 0
     for position, leg in enumerate(legs, first):
         job = _with_step_names(task_of_job(task, leg.variant), loads(leg.matrix))
-        if (size := size + len(text := codec.to_json(Task, job))) > _CHARS_MAX:
+        if (size := size + len(text := codec.to_json(Task, job))) > limits.JOB_PLANS_CHARS_MAX:
             return None if task.variants else []  # names alone are no reason to fail
         own = demands.demand_of_variant(job, leg.constraints, demands.from_json(demand)) if task.variants else None
         timeout_ms = None if job.queue_timeout_s is None else round(job.queue_timeout_s * 1000)

@@ -5,6 +5,7 @@ actions.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 
 import pytest
 
@@ -18,7 +19,7 @@ from pistage.core.definition.templates.values import Number
 from pistage.core.plans.plan import Plan, Step, Task
 from pistage.errors import Code, PistageError
 from pistage.importers.diagnostics import check_import
-from pistage.predefined import examples
+from pistage.predefined import examples, predefined_actions
 from tests.support.paths import SEEDS
 
 
@@ -72,6 +73,16 @@ def plan_of(
     text: str | bytes, actions: Mapping[str, str] | None = None, parameters: Mapping[str, object] | None = None
 ) -> Plan:
     return planned(text, actions, parameters).plan
+
+
+def shipped_plans() -> list[Plan]:
+    """Return the plans of the examples and seed files that need no parameters."""
+    actions = {**predefined_actions(), **seed_actions()}
+    found = []
+    for text in sound().values():
+        with suppress(PistageError):
+            found.append(plan_of(text, actions))
+    return found
 
 
 def only_task(text: str, actions: Mapping[str, str] | None = None, **parameters: object) -> Task:

@@ -18,6 +18,7 @@ from pistage.cli.arguments.options import client_options, logins_file, user_conf
 from pistage.cli.local.home import POLL_S, LocalDataDir
 from pistage.cli.local.system import refuse_unless_local_runs
 from pistage.cli.process import signals
+from pistage.cli.requested_runtime import check_local_runtime, note_ignored_runtime
 from pistage.cli.screen.approvals import awaited_approvals
 from pistage.cli.screen.stdio import print_message
 from pistage.cli.screen.terminal import one_line
@@ -136,13 +137,14 @@ async def connect(
 
     The following arguments apply to a local cluster. Set `needs_agent` if the command starts runs or waits for
     unfinished runs. Set `may_found` to allow creating a new cluster in an unused data directory. `open_paths` are the
-    directories that steps may mount.
+    directories that steps may mount. `runtime` is that of a new cluster, and is checked against a running one.
     """
     settings = config.settings
     if settings.server:
         async with client_of(
             settings.server, read_token(settings), read_authority(settings), settings.project
         ) as client:
+            note_ignored_runtime(runtime)
             yield Connection(client=client)
         return
     refuse_unless_local_runs(
@@ -174,6 +176,7 @@ async def connect(
                 client = await stack.enter_async_context(client_of((endpoint.url,), token, project=settings.project))
                 connection = Connection(client=client)
                 with _watched_owner(home, endpoint, guest, connection):
+                    await check_local_runtime(client, runtime)
                     yield connection
                 return
         await pause(POLL_S)  # the owner has exited or is exiting: try again

@@ -94,6 +94,7 @@ _CLI_SHARED = {
     "cluster_status",
     "permissive_defaults",
     "references",
+    "requested_runtime",
     "run_follower",
     "simulated_events",
     "working_tree_runs",

@@ -14,7 +14,7 @@ import click
 from pistage.cli import completion, pipeline_files
 from pistage.cli.arguments import options
 from pistage.cli.arguments.parsed import ParsedParamType
-from pistage.cli.connection import Connection, connect
+from pistage.cli.connection import connect
 from pistage.cli.follow_options import FollowOptions, add_follow_options, fresh_option, hold_option, require_detachable
 from pistage.cli.local.home import LocalDataDir
 from pistage.cli.local.system import refuse_unless_local_runs
@@ -181,7 +181,7 @@ async def _run(
     async with connect(
         config, needs_agent=True, may_found=True, runtime=follow.runtime, open_paths=open_paths
     ) as connection:
-        _check_options(connection, follow)
+        require_detachable(connection, follow)
         try:
             with pipeline_files.naming_file_in_errors(target):
                 if connection.is_embedded and not is_now:
@@ -263,7 +263,7 @@ async def _run_tree(top: Path, files: TreeFiles, more: dict[str, Any], follow: F
     async with connect(
         files.config, needs_agent=True, may_found=True, runtime=follow.runtime, open_paths=open_paths
     ) as connection:
-        _check_options(connection, follow)
+        require_detachable(connection, follow)
         open_tree(
             agent_dir := LocalDataDir(files.config.settings.data_dir).agent_dir, top
         )  # this also settles the working tree's name, which `with_name` reads below
@@ -300,14 +300,6 @@ def _check_reproduction(files: TreeFiles, run: Run, only: Sequence[str]) -> int:
         return 0
     stdio.print_message(terminal.one_line(f"not reproduced: {', '.join(skipped)} did not run here"), fg="red")
     return 1
-
-
-def _check_options(connection: Connection, follow: FollowOptions) -> None:
-    require_detachable(connection, follow)
-    if follow.runtime and not connection.is_embedded:
-        stdio.print_message(
-            f"note: --runtime {follow.runtime} is ignored: the running cluster has its own agents", fg="yellow"
-        )
 
 
 def _load_screen() -> None:

@@ -274,6 +274,25 @@ def test_mount_permission_lasts_only_until_dev_stops(shell: Shell) -> None:
         dev.communicate(timeout=240)
 
 
+def test_run_that_asks_for_isolation_is_refused_by_a_local_cluster_on_the_host(shell: Shell) -> None:
+    dev = shell.start("dev", "--runtime", "host", "--listen", "127.0.0.1:0")
+    wait_for(dev, "everything else")
+    file = shell.file("mark.yaml", f"name: Mark\nrun: echo ran >>{shell.home}/mark\n")
+    assert b"--runtime host is ignored" not in shell("run", "--runtime", "host", file).stderr
+    script = shell.file("mark.sh", f"echo ran >>{shell.home}/mark\n")
+    for verb, runtime, target in (("run", "sandbox", file), ("retry", "docker", "Mark#1"), ("script", "oci", script)):
+        assert b"would run the steps on host" in shell(verb, "--runtime", runtime, target, code=2).stderr
+    assert (shell.home / "mark").read_text() == "ran\n"
+
+
+@pytest.mark.sandbox
+def test_isolated_local_cluster_runs_a_pipeline_for_another_runtime_with_a_note(shell: Shell) -> None:
+    dev = shell.start("dev", "--runtime", "sandbox", "--listen", "127.0.0.1:0")
+    wait_for(dev, "everything else")
+    done = shell("run", "--runtime", "docker", shell.file("a.yaml", "name: A\nrun: 'true'\n"))
+    assert b"--runtime docker is ignored" in done.stderr
+
+
 def test_dev_lease_is_long_enough_to_survive_a_suspend(shell: Shell) -> None:
     dev = shell.start("dev", "--runtime", "host", "--listen", "127.0.0.1:0")
     wait_for(dev, "everything else")

@@ -13,10 +13,23 @@ class _Row(Protocol):
     def __getitem__(self, column: str, /) -> Any: ...
 
 
+def first_failed_step_of(task: Task, attempt: _Row, steps: Mapping[str, _Row]) -> Step | None:
+    """Return the step to show for a failed attempt. That is `failed_step_of`, unless another one failed before it.
+
+    A task times out after a step has failed if a background step never ends. The timeout is then only a consequence.
+    """
+    decided = failed_step_of(task, attempt, steps)
+    if decided is None or attempt["failure"] != FailureClass.TIMEOUT:
+        return decided
+    failed = [step for step in _decisive(task.body) if step.id in steps and steps[step.id]["state"] == State.FAILED]
+    return min([decided, *failed], key=lambda step: steps[step.id]["finished_at"])
+
+
 def failed_step_of(task: Task, attempt: _Row, steps: Mapping[str, _Row]) -> Step | None:
     """Return the first step that ended like the failed attempt, or None if the task failed outside its steps.
 
-    A step with `may_fail` counts only if the task's timeout has stopped it.
+    A step with `may_fail` counts only if the task's timeout has stopped it. The state machine stores this step, so the
+    result must not change between releases.
     """
     ended = (State.FAILED, attempt["failure"], attempt["exit_code"])
     times = {

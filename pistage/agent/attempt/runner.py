@@ -523,7 +523,7 @@ class Runner:
         is_late = stop is not None and stop.failure is FailureClass.TIMEOUT
         ended_by_itself = self._steps.was_untouched and (is_ok or self._is_ordered or is_late)
         if stop is not None and not ended_by_itself:
-            return stop.result()
+            return self._steps.after_first_failure(stop.result()) if is_late else stop.result()
         return Result(state=State.SUCCEEDED, exit_code=0) if is_ok else self._steps.first_failure()
 
     def _check_alphabets(self) -> None:

@@ -37,10 +37,12 @@ from pistage.agent.logs.masking import Masks
 from pistage.agent.logs.outbox import Outbox, OutputRefusedError, StreamKey
 from pistage.agent.logs.output_delay import OutputDelay
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, StepCommand
+from pistage.core import limits
 from pistage.core.attempt_events import AttemptEvent, StepFinished
 from pistage.core.model import Result, State
 from pistage.core.plans.env_files import names_mask
 from pistage.core.plans.plan import Block, Context, FailureClass, Node, Step
+from pistage.value import replace
 from pistage.wire import now_ms
 
 # Output waits this long for an `::add-mask::` line in the other stream. It waits longer if the step is known to print
@@ -145,6 +147,14 @@ class StepRunner:
         step, result = self._progress.failures[0]
         label = f"step {step.id}" if step.name in {"", step.id} else f"step {step.id} ({step.name})"
         return results.failed(result.failure or FailureClass.FAILURE, f"{label}: {result.reason}", result.exit_code)
+
+    def after_first_failure(self, timeout: Result) -> Result:
+        """Return the result of the task's `timeout`, whose reason starts with an earlier failure if there is one."""
+        if not self._progress.failures or self._progress.failures[0][1].reason == timeout.reason:
+            return timeout
+        ending = f"; in addition, {timeout.reason}"
+        beginning = self.first_failure().reason[: max(0, limits.REASON_CHARS_MAX - len(ending))]
+        return replace(timeout, reason=beginning + ending) if beginning else timeout
 
     def unlabelled(self, result: Result) -> Result:
         """Return the step's own result if `result` is `first_failure`, or else `result`."""

@@ -193,3 +193,16 @@ tasks:
         run = await site.push({".pistage/lib/check.yaml": "name: Check\ntasks: {test: {retry: 0, run: exit 1}}"})
         failures = [task["failure"] for task in (await run.get("why"))["tasks"] if "failure" in task]
     assert [one["reproduce"][-1].partition(" --only ")[2] for one in failures] == ["each:eu", "once/test"]
+
+
+async def test_step_that_failed_comes_before_the_timeout_of_a_background_step(tmp_path: Path) -> None:
+    steps = "[{run: sleep 600, async: true}, {name: check, run: 'echo the cause; exit 3'}]"
+    pipeline = f"name: CI\non: push\ntasks: {{test: {{retry: 0, timeout: 4s, steps: {steps}}}}}\n"
+    async with a_site(tmp_path, pipeline) as site:
+        run = await site.push({"a": "1"})
+        assert (await failure_of(run))["step_name"] == "check"
+        _, printed = await why(site)
+        assert (
+            "step 2 (check): the command ended with exit code 3; in addition, the task exceeded its timeout" in printed
+        )
+        assert "log of step 2:\n      | the cause" in printed

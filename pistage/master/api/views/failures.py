@@ -13,7 +13,7 @@ from pistage.core import codec
 from pistage.core.access import DEFAULT_PROJECT
 from pistage.core.definition.planner.graph import all_upstream_of
 from pistage.core.definition.readers.captions import supplied_parameters
-from pistage.core.failed_steps import failed_step_of
+from pistage.core.failed_steps import first_failed_step_of
 from pistage.core.model import State
 from pistage.core.plans.calls import calls_around
 from pistage.core.plans.plan import Plan, Task
@@ -54,7 +54,7 @@ async def add_failures(snapshot: Snapshot, head: Row, tasks: Sequence[ExplainedT
         [row] = await task_queries.tasks_to_show(snapshot, head["id"], task["name"])
         spec: Task = codec.from_json(Task, row["spec"])
         attempt = attempts[row["position"]][-1]
-        step = failed_step_of(spec, attempt, steps.get(attempt["id"], {}))
+        step = first_failed_step_of(spec, attempt, steps.get(attempt["id"], {}))
         problems, omitted = await _problems(snapshot, head["id"], task["name"], summaries, baseline)
         declared = row["leg_of"] or task["name"]
         only = declared if spec.split else task["name"]  # without the cluster's timings, a job would get other files

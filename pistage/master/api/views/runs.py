@@ -29,7 +29,7 @@ from pistage.core import codec
 from pistage.core.approvals import ApprovalState
 from pistage.core.definition import Finding as DefinitionFinding
 from pistage.core.definition.readers.captions import supplied_parameters
-from pistage.core.failed_steps import failed_step_of
+from pistage.core.failed_steps import first_failed_step_of
 from pistage.core.model import State, Trigger
 from pistage.core.notices import Notify, redacted_url
 from pistage.core.phases import PhaseInterval
@@ -324,7 +324,7 @@ def _planned_steps(spec: Task) -> list[PlannedStep]:
 
 def _attempt(row: Row, spec: Task, steps: dict[str, Row]) -> Attempt:
     usage = usage_by_step(spec, steps, row["state"])
-    failed = failed_step_of(spec, row, steps) if row["failure"] else None
+    failed = first_failed_step_of(spec, row, steps) if row["failure"] else None
     return {
         "id": row["id"],
         "failed_step": failed.id if failed else None,

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from pistage.api_types.problems import FailedTask, Problem, RunProblems
 from pistage.core import codec, limits
-from pistage.core.failed_steps import failed_step_of
+from pistage.core.failed_steps import first_failed_step_of
 from pistage.core.machine.runs.matrix import ORIGINAL_TASK, SPEC
 from pistage.core.plans.plan import Task
 from pistage.core.reason_sentences import sentence_of
@@ -163,7 +163,9 @@ def _distinct(items: list[tuple[Problem, str]]) -> list[Problem]:
 async def _failed_task(snapshot: Snapshot, run_id: str, row: Row) -> FailedTask:
     attempt, step = await snapshot.row(_FAILED_ATTEMPT, (run_id, row["position"])), None
     if attempt is not None and (spec := codec.from_json_or_none(Task, attempt["spec"])):
-        step = failed_step_of(spec, attempt, {one["id"]: one for one in await snapshot.rows(_STEPS, (attempt["id"],))})
+        step = first_failed_step_of(
+            spec, attempt, {one["id"]: one for one in await snapshot.rows(_STEPS, (attempt["id"],))}
+        )
     return {
         "task": row["name"],
         "attempt": attempt["number"] if attempt else None,

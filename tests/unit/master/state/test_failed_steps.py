@@ -2,7 +2,7 @@
 
 import pytest
 
-from pistage.core.failed_steps import failed_step_of
+from pistage.core.failed_steps import failed_step_of, first_failed_step_of
 from tests.support.core.definition.documents import only_task
 
 TEXT = "name: A\nimage: a\ntasks: {t: [{run: a, may_fail: true}, {run: b}, {run: c, when: always}]}"
@@ -20,7 +20,21 @@ TEXT = "name: A\nimage: a\ntasks: {t: [{run: a, may_fail: true}, {run: b}, {run:
     ],
 )
 def test_the_first_decisive_step_with_the_attempts_failure_is_found(attempt: str, steps: str, expected: str) -> None:
-    rows = {
+    step = failed_step_of(only_task(TEXT), {"failure": attempt, "exit_code": None}, rows_of(steps))
+    assert (step and step.id) == expected
+
+
+@pytest.mark.parametrize(
+    ("steps", "expected"),
+    [("- failure timeout", "2"), ("- timeout failure", "2"), ("failure - timeout", "3"), ("- - failure", None)],
+)
+def test_a_step_that_failed_before_the_timeout_is_shown(steps: str, expected: str) -> None:
+    step = first_failed_step_of(only_task(TEXT), {"failure": "timeout", "exit_code": None}, rows_of(steps))
+    assert (step and step.id) == expected
+
+
+def rows_of(steps: str) -> dict[str, dict[str, object]]:
+    return {
         str(at): {
             "state": "succeeded" if one == "-" else "failed",
             "failure": one,
@@ -29,5 +43,3 @@ def test_the_first_decisive_step_with_the_attempts_failure_is_found(attempt: str
         }
         for at, one in enumerate(steps.split(), 1)
     }
-    step = failed_step_of(only_task(TEXT), {"failure": attempt, "exit_code": None}, rows)
-    assert (step and step.id) == expected

@@ -37,12 +37,16 @@ class CacheRequest(Frozen):
 
     `files_hash` is the hash of the files that the cache depends on, such as a lock file. A cache that was saved with
     the same hash is preferred.
+
+    `skips_concurrent` excludes the caches that other runs have saved since the attempt was assigned. Tools such as
+    Ninja and Sphinx record the time of a build inside their files, and would find that build newer than the checkout.
     """
 
     attempt_id: str
     fence: int
     key: str
     files_hash: str
+    skips_concurrent: bool = False
 
 
 class FoundCache(Frozen):

@@ -26,7 +26,7 @@ from pistage.agent.runtimes.common.contract import ExecutionError, Executor
 from pistage.agent.runtimes.common.file_trees import ContentChunk, FileTree, display_path, fingerprint_of
 from pistage.agent.runtimes.common.linked_paths import LinkedTree, named_by, way_to
 from pistage.background import run_concurrently, run_in_thread
-from pistage.core.attempt_events import AttemptEvent, CacheStored
+from pistage.core.attempt_events import Accepted, AttemptEvent, CacheStored
 from pistage.core.paths.selection import Selection
 from pistage.core.plans.artifacts_and_caches import Cache
 from pistage.core.plans.plan import FailureClass, Step
@@ -34,7 +34,7 @@ from pistage.core.values.sizes import size_text
 from pistage.value import Frozen, replace
 from pistage.wire import Assign, now_ms, pack_value
 from pistage.wire.bundles import BundleEntry, FileKind
-from pistage.wire.stored_files import CacheRequest, UploadRequest
+from pistage.wire.stored_files import CacheRequest, FoundCache, UploadRequest
 
 _NOTE: Final = "cache:"  # journal key prefix: the state of a step's cache before the step ran
 _REPORTS: Final = "cached-reports:"  # journal key prefix: the reports that a step's cache has restored
@@ -99,13 +99,10 @@ class StepCaches:
         try:
             places = await _Places.of(self._entry.assign, step, await self._executor.files_of(step), home)
             before = _Before(f"{places.digest}:{await places.hash_of(step.cache)}")
-            wanted = CacheRequest(**self._about, key=step.cache.key, files_hash=before.files_hash)
-            found = await self._transfers.cache(wanted)
+            found = await self._find(step.cache, before.files_hash, places)
             if found is not None and (found.is_exact or not step.cache.is_exact_only):
                 with suppress(_OtherPathsError):
-                    stored = await self._mount(step, found.bundle, places) or await self._transfers.put(
-                        found.bundle, places, placed=places.located, is_kept=True
-                    )
+                    stored = await self._restore(step, found.bundle, places)
                     if places.is_in_workspace:
                         self._mounted.note_cache(step.cache.key, stored)
                     before = replace(before, stored=stored, is_exact=found.is_exact, seen=places.written)
@@ -117,11 +114,34 @@ class StepCaches:
         if before is not None:  # recorded last, so that an interrupted restore is repeated
             self._note(step, before)
 
-    async def _mount(self, step: Step, bundle: str, places: _Places) -> StoredBundle | None:
+    async def _find(self, cache: Cache, files_hash: str, places: _Places) -> FoundCache | None:
+        """Find the cache to restore. What an earlier step has saved comes first, because it is of this commit."""
+        for saved in reversed(self._saved()):
+            if (saved.key, saved.files_hash) == (cache.key, files_hash):
+                return FoundCache(bundle=saved.bundle, is_exact=True)
+        wanted = CacheRequest(
+            **self._about, key=cache.key, files_hash=files_hash, skips_concurrent=places.reaches_workspace
+        )
+        return await self._transfers.cache(wanted)
+
+    def _saved(self) -> list[CacheStored]:
+        return [event for event in self._entry.events if isinstance(event, CacheStored)]
+
+    async def _restore(self, step: Step, bundle: str, places: _Places) -> StoredBundle:
+        """Mount or copy a cache. Unless this attempt has saved it, its files become older than the attempt."""
+        if any(saved.bundle == bundle for saved in self._saved()):
+            return await self._transfers.put(bundle, places, placed=places.located, is_kept=True)
+        # The checkout and the artifacts arrive after this second has begun.
+        before_s = next(event.at for event in self._entry.events if isinstance(event, Accepted)) // 1000
+        if (mounted := await self._mount(step, bundle, places, before_s)) is not None:
+            return mounted
+        return await self._transfers.put(bundle, places, placed=places.located, is_kept=True, before_s=before_s)
+
+    async def _mount(self, step: Step, bundle: str, places: _Places, before_s: int) -> StoredBundle | None:
         """Try to mount a cache, with the same effect on `places` as writing it. Return None if it must be copied."""
 
         async def unpack(new: UnpackedTree) -> None:
-            await self._transfers.put(bundle, new, placed=places.checked_location, is_kept=True)
+            await self._transfers.put(bundle, new, placed=places.checked_location, is_kept=True, before_s=before_s)
             new.cache_fingerprint = await new.fingerprint(_ALL)
 
         async def before_move(tree: UnpackedTree) -> None:
@@ -132,7 +152,9 @@ class StepCaches:
         if not (places.is_in_workspace and self._mounted.wants_cache(bundle)):
             return None
         files, place = await self._executor.files_of(step), (places.digest, places.located(f"{_HOME}/"))
-        provided = await self._mounted.provide(bundle, place, unpack, files, top=_TOP, before_move=before_move)
+        provided = await self._mounted.provide(
+            bundle, place, unpack, files, top=_TOP, before_s=before_s, before_move=before_move
+        )
         if provided is None:
             return None
         (tree, moves), root = provided, await self._transfers.read_root(bundle, is_kept=True)
@@ -254,6 +276,7 @@ class _Places(LinkedTree):
         left_out = self._mounts.left_out(Selection(map(self._absolute, paths)).starts)
         self.selection = Selection(map(self._absolute, paths), left_out)
         self.is_in_workspace = all(map(_ALL.takes, self.selection.starts))
+        self.reaches_workspace = any(map(_ALL.takes, self.selection.starts))
         self._at_home = Selection(self._absolute(path) for path in paths if path.startswith(f"{_HOME}/"))
         meant = sorted(
             {posixpath.normpath(path if path.startswith(f"{_HOME}/") else self._absolute(path)) for path in paths}

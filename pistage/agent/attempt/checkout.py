@@ -135,7 +135,7 @@ class AttemptCheckout:
             if self._entry.read(_DIGESTS) is None:
                 return ""
             if (known := self._entry.read(f"{_EDITS}{hold}")) is None:
-                # Mtimes are whole seconds, and edits must be newer than build results.
+                # A checkout has the time at the start of its second, and edits must be newer than build results.
                 await asyncio.sleep(1 - time.time() % 1)
                 self._entry.write(f"{_EDITS}{hold}", known := await self._bring_edits(run))
             elif known[0]:

@@ -8,12 +8,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-from collections.abc import Awaitable, Callable, Hashable, Iterator
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
 from pistage.agent.checkout.checkouts import mounted_directories
+from pistage.agent.files.file_times import SECOND_NS
 from pistage.agent.files.outer_links import no_contents
 from pistage.agent.files.overlay import TreeMoves, WorkspaceOverlay, may_mount
 from pistage.agent.files.transfers import FileTransfers, StoredBundle
@@ -101,11 +102,14 @@ class MountedTrees:
         *,
         top: str = "",
         mtime_ns: int | None = None,
+        offsets_ns: Mapping[str, int] | None = None,
+        before_s: int | None = None,
         before_move: Callable[[UnpackedTree], Awaitable[None]] | None = None,
     ) -> tuple[UnpackedTree, TreeMoves] | None:
         """Put a bundle into the workspace as if it were written to `files`. Return None if it must be copied instead.
 
         `place` covers all else on which `unpack` depends. `top` is the path of the workspace in `files`.
+        The times are as for `FileTransfers.put`, except that `unpack` must do the backdating.
         After `before_move`, a failure may leave a part of the bundle in the workspace.
         """
         async with self._turn:
@@ -118,6 +122,8 @@ class MountedTrees:
                 if tree in self._moved:
                     raise UnmountableError("the task has received them before")
                 try:
+                    if before_s is not None and tree.newest_ns // SECOND_NS >= before_s:
+                        raise UnmountableError("they were unpacked for a later task, and are too new for this one")
                     moves = await _plan(overlay, tree, files)
                 except Exception:
                     await self._trees.release_unused(self._entry.attempt_id, tree)
@@ -125,7 +131,7 @@ class MountedTrees:
                 if before_move is not None:
                     await before_move(tree)
                 self._moved.add(tree)
-                await run_in_thread(overlay.move_in, tree, moves, None if root.keeps_times else mtime_ns)
+                await run_in_thread(overlay.move_in, tree, moves, None if root.keeps_times else mtime_ns, offsets_ns)
                 log.info("attempt=%s tree=%s was mounted", self._entry.attempt_id, tree.directory.name)
                 return tree, moves
         return None

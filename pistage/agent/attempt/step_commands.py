@@ -13,6 +13,7 @@ from pistage.agent.attempt.shares import share_variables
 from pistage.agent.attempt.step_defaults import AttemptDefaults
 from pistage.agent.attempt.step_progress import StepProgress
 from pistage.agent.attempt.tools import tools_note
+from pistage.agent.attempt.workspace_files import has_opened_artifacts
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.logs.masking import Masks
 from pistage.agent.runtimes.common.contract import StepCommand
@@ -47,7 +48,7 @@ class StepCommands:
     async def prepare_build(self, step: Step, masks: Masks) -> PreparedBuild:
         """Resolve the options of a `build` step, and fetch its registry logins."""
         env, defaults = self.values_of(step), self._defaults.under({}, {})
-        is_open = checkout.users_in(self._entry) is StepUsers.OTHERS
+        is_open = checkout.users_in(self._entry) is StepUsers.OTHERS or has_opened_artifacts(self._entry)
         return await prepare_build(
             self._assign, step, env, defaults, fetch_login=self._secrets.login, masks=masks, is_open=is_open
         )

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import posixpath
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from itertools import pairwise
 from pathlib import PurePosixPath
@@ -18,6 +18,8 @@ from pistage.agent.attempt.changing_files import store_when_stable
 from pistage.agent.attempt.foreign_mounts import StepMounts
 from pistage.agent.attempt.mounted_trees import MountedTrees
 from pistage.agent.attempt.warnings import AttemptWarnings, abbreviate_names
+from pistage.agent.files.artifact_times import ArtifactLookalikes
+from pistage.agent.files.file_modes import OPEN_DIRECTORY_MODE, closed
 from pistage.agent.files.job_links import add_job_links
 from pistage.agent.files.outer_links import inner_target, outer_target, restore_links
 from pistage.agent.files.transfers import FileTransfers
@@ -27,21 +29,35 @@ from pistage.agent.runtimes.common.containers import WORKSPACE
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
 from pistage.agent.runtimes.common.file_trees import FileTree, display_path
 from pistage.agent.runtimes.common.linked_paths import LinkedTree
-from pistage.agent.runtimes.common.step_users import kinds_of_steps
+from pistage.agent.runtimes.common.step_users import StepUsers, kinds_of_steps, users_of
 from pistage.background import running
 from pistage.core.attempt_events import ArtifactStored, AttemptEvent, StepStarted
 from pistage.core.model import Result, State
 from pistage.core.paths.selection import Selection, root_of
 from pistage.core.plans.artifacts_and_caches import Artifact, KeepWhen
 from pistage.core.plans.plan import FailureClass, When
-from pistage.value import replace
-from pistage.wire import now_ms
+from pistage.value import Frozen, replace
+from pistage.wire import StoredFiles, now_ms
 from pistage.wire.bundles import BundleEntry, FileKind, fit_in_root
 from pistage.wire.job_files import find_conflict
 from pistage.wire.stored_files import UploadRequest
 
 _STORED: Final = "artifact:"  # journal key prefix: an artifact that was stored for good
+_OPENED: Final = "artifacts-opened"  # journal key: whether the restored artifacts are writable by all users
 _LAST_CHECKPOINT_S: Final = 10.0  # minimum time for the final checkpoint of a stopped task
+
+
+def has_opened_artifacts(entry: JournalEntry) -> bool:
+    """Return whether the agent has made an attempt's artifacts writable by all users."""
+    return bool(entry.read(_OPENED))
+
+
+class _Arrival(Frozen):
+    """What all artifacts of an attempt get when they are restored. See `FileTransfers.put`."""
+
+    mtime_ns: int
+    offsets_ns: Mapping[str, int]
+    is_open: bool
 
 
 class WorkspaceFiles:
@@ -105,25 +121,13 @@ class WorkspaceFiles:
             self._assign.files, self._transfers.read_index, self._transfers.requests.get
         ):
             raise ExecutionError(FailureClass.REFUSED, conflict)
-        tree, now_ns = await self._executor.workspace(), time.time_ns()
+        tree = await self._executor.workspace()
+        arrival = await self._prepare_arrival()
         links: dict[str, BundleEntry] = {}
         for files in self._assign.files:
-            try:
-                below = _clean(files.directory) if files.directory else None
-                # Restored artifacts get the current time as their mtime, like a checkout. Otherwise an artifact of a
-                # reused task could seem older than a cached build that was made from other contents. Only the task's
-                # own checkpoint, and an artifact with `touch: false`, keep their original times.
-                is_checkpoint = not (files.directory or files.source)
-                mtime_ns = None if is_checkpoint else now_ns
-                if mounted and mtime_ns and await self._mount(mounted, files.bundle, below, mtime_ns, links):
-                    continue
-                await self._transfers.put(
-                    files.bundle, tree, directory=below, is_kept=not is_checkpoint, mtime_ns=mtime_ns, outer_links=links
-                )
-            except ExecutionError as error:
-                what = f"the files of {files.source or 'an earlier attempt'}"
-                what = f"the files for {files.directory}" if files.directory else what
-                raise ExecutionError(error.failure, f"{what} could not be restored: {error.reason}") from None
+            with _restoring(files):
+                if mounted is None or not await self._mount(mounted, files, arrival, links):
+                    await self._copy(tree, files, arrival, links)
         await add_job_links(links, self._assign.files, tree)
         for reason, paths in (await restore_links(tree, links.values(), is_on_host=is_on_host)).items():
             names = abbreviate_names([display_path(path) for path in paths])
@@ -133,24 +137,63 @@ class WorkspaceFiles:
                 found = await tree.find(Selection(artifact.paths, artifact.exclude))
                 self._sizes[artifact.name] = {entry.path: entry.size for entry in found.entries}
 
+    async def _prepare_arrival(self) -> _Arrival:
+        lookalikes = ArtifactLookalikes(self._transfers)
+        for files in self._assign.files:
+            if not _is_checkpoint(files):
+                with _restoring(files):
+                    await lookalikes.add(files.bundle, _directory_of(files))
+        for files in self._assign.files:
+            with _restoring(files):
+                await lookalikes.compare(files.bundle, _directory_of(files))
+        is_open = await users_of(self._assign.task, self._executor.known_user) is StepUsers.OTHERS
+        if is_open:
+            self._entry.write(_OPENED, True)
+        # Artifacts get the current time, like a checkout. Otherwise an artifact of a reused task could seem older than
+        # a cached build that was made from other contents.
+        return _Arrival(mtime_ns=time.time_ns(), offsets_ns=await lookalikes.time_offsets(), is_open=is_open)
+
+    async def _copy(self, tree: FileTree, files: StoredFiles, arrival: _Arrival, links: dict[str, BundleEntry]) -> None:
+        """Write an artifact into the workspace. The task's own checkpoint keeps its times."""
+        await self._transfers.put(
+            files.bundle,
+            tree,
+            directory=_directory_of(files),
+            is_kept=not _is_checkpoint(files),
+            mtime_ns=None if _is_checkpoint(files) else arrival.mtime_ns,
+            offsets_ns=arrival.offsets_ns,
+            is_open=arrival.is_open,
+            opens_parents=arrival.is_open,
+            outer_links=links,
+        )
+
     async def _mount(
-        self, mounted: MountedTrees, bundle: str, below: str | None, mtime_ns: int, links: dict[str, BundleEntry]
+        self, mounted: MountedTrees, files: StoredFiles, arrival: _Arrival, links: dict[str, BundleEntry]
     ) -> bool:
-        """Try to mount an artifact, with the same effect on the workspace and `links` as `FileTransfers.put`."""
+        """Try to mount an artifact, with the same effect on the workspace and `links` as `_copy`."""
+        bundle = files.bundle
+        below = _directory_of(files)
 
         async def unpack(new: UnpackedTree) -> None:
-            await self._transfers.put(bundle, new, directory=below, is_kept=True, outer_links=new.outer_links)
+            if arrival.is_open:
+                new.implied_mode = OPEN_DIRECTORY_MODE
+            await self._transfers.put(
+                bundle, new, directory=below, is_kept=True, is_open=arrival.is_open, outer_links=new.outer_links
+            )
 
-        if not mounted.wants_artifact(bundle):
+        if _is_checkpoint(files) or not mounted.wants_artifact(bundle):
             return False
         tree = await self._executor.workspace()
-        if (provided := await mounted.provide(bundle, below, unpack, tree, mtime_ns=mtime_ns)) is None:
+        provided = await mounted.provide(
+            bundle, (below, arrival.is_open), unpack, tree, mtime_ns=arrival.mtime_ns, offsets_ns=arrival.offsets_ns
+        )
+        if provided is None:
             return False
         unpacked, root = provided[0], await self._transfers.read_root(bundle, is_kept=True)
         for replaced in await unpacked.look_at(sorted(links.keys() - unpacked.implied)):
             del links[replaced.path]
         for path, link in unpacked.outer_links.items():
-            links[path] = link if root.keeps_times else replace(link, mtime_ns=mtime_ns)
+            links[path] = link if root.keeps_times else replace(link, mtime_ns=arrival.mtime_ns)
         return True
 
     # --- artifacts ------------------------------------------------------------------------------------------
@@ -311,10 +354,12 @@ class WorkspaceFiles:
         top = artifact_root(artifact.paths, found.entries)
         found = replace(found, entries=await self._without_mounts(artifact, tree, found.entries))
         kept, outer, lost = [], [], []
-        # Use only the plan to decide whether the checkout may have been made writable for other users. Whether that
+        # Use only the plan to decide whether the workspace may have been made writable for other users. Whether that
         # really happened depends on which images the agent had.
-        may_be_open = self._assign.task.checkout is not None and len(kinds_of_steps(self._assign.task)) > 1
-        for entry in map(_closed, found.entries) if may_be_open else found.entries:
+        task = self._assign.task
+        has_inputs = task.checkout is not None or bool(self._assign.files)
+        may_be_open = has_inputs and len(kinds_of_steps(task)) > 1
+        for entry in map(closed, found.entries) if may_be_open else found.entries:
             if entry.path == top:
                 continue
             target = inner_target(entry, top, tree.names) if entry.kind is FileKind.LINK else ""
@@ -384,12 +429,23 @@ def artifact_root(patterns: Sequence[str], entries: Sequence[BundleEntry]) -> st
     return posixpath.commonpath(tops)
 
 
-def _closed(entry: BundleEntry) -> BundleEntry:
-    """Return a file's entry without write permission for the group and others, to store in an artifact.
+def _is_checkpoint(files: StoredFiles) -> bool:
+    return not (files.directory or files.source)
 
-    The agent may have added those permissions only to let steps with different users write to the checkout.
-    """
-    return entry if entry.kind is FileKind.LINK else replace(entry, mode=entry.mode & ~0o022)
+
+def _directory_of(files: StoredFiles) -> str | None:
+    return _clean(files.directory) if files.directory else None
+
+
+@contextmanager
+def _restoring(files: StoredFiles) -> Iterator[None]:
+    """Name an artifact in the errors that occur while it is restored."""
+    try:
+        yield
+    except ExecutionError as error:
+        what = f"the files of {files.source or 'an earlier attempt'}"
+        what = f"the files for {files.directory}" if files.directory else what
+        raise ExecutionError(error.failure, f"{what} could not be restored: {error.reason}") from None
 
 
 def _clean(path: str) -> str:

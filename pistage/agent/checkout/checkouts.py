@@ -18,6 +18,7 @@ from pistage.agent.checkout.mirrors import Mirrors
 from pistage.agent.checkout.server_source import FetchAccess, ServerSource
 from pistage.agent.checkout.stored_checkout import StoredCheckout
 from pistage.agent.checkout.working_tree import WorkingTreeSource
+from pistage.agent.files.file_times import checkout_time_ns
 from pistage.agent.runtimes.common.contract import ExecutionError, ProviderOutageError
 from pistage.agent.runtimes.common.file_trees import FileTree
 from pistage.agent.runtimes.common.step_users import StepUsers
@@ -112,12 +113,11 @@ class Checkouts:
             inputs_digest = (
                 await run_in_thread(_digest_of, files) if reuse is not None and git.event is GitEvent.LOCAL else ""
             )
+            is_open, mounted = users is StepUsers.OTHERS, mounted_directories(assign.task)
+            entries = await run_in_thread(partial(files.entries, at_s=0, is_open=is_open, mounted=mounted))
             # Files get the current time, as after a clone, because build tools compare it with the times of cached
             # files.
-            is_open, mounted = users is StepUsers.OTHERS, mounted_directories(assign.task)
-            entries = await run_in_thread(
-                partial(files.entries, at_s=int(time.time()), is_open=is_open, mounted=mounted)
-            )
+            entries = await run_in_thread(files.touched, entries, checkout_time_ns(time.time_ns()))
             own = [one for one in entries if "/.git/" not in f"/{one.path}/"]
             digests = await run_in_thread(files.digests, own) if takes_edits(assign) else {}
             if choose is not None:

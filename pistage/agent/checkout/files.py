@@ -14,6 +14,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final
 
+from pistage.agent.files.file_times import SECOND_NS, lookalikes, time_offsets, touched
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.file_trees import display_path, path_sort_key
 from pistage.background import run_in_thread
@@ -201,10 +202,20 @@ class CheckoutFiles:
         """
         mode = 0o022 if is_open else 0
         return [
-            replace(entry, mode=entry.mode | mode, mtime_ns=at_s * 1_000_000_000)
+            replace(entry, mode=entry.mode | mode, mtime_ns=at_s * SECOND_NS)
             for entry in sorted(self._entries.values(), key=lambda entry: path_sort_key(entry.path))
             if not any(_is_hidden(entry, directory) for directory in mounted)
         ]
+
+    def touched(self, entries: Sequence[BundleEntry], mtime_ns: int) -> list[BundleEntry]:
+        """Give `entries` the time `mtime_ns`, but keep apart files that differ only in content. This call blocks."""
+        groups = lookalikes(entries)
+        digests = {entry.path: self._content_digest(entry.path) for group in groups for entry in group}
+        offsets = time_offsets(groups, digests)
+        return touched(entries, mtime_ns, offsets)
+
+    def _content_digest(self, path: str) -> str:
+        return digest_of_file(0, "", _parts_of(self._contents[path]))
 
     def digests(self, entries: Sequence[BundleEntry]) -> dict[str, str]:
         """Return a digest of each entry's kind, mode and content, keyed by path. This call blocks."""

@@ -13,6 +13,7 @@ from pistage.agent.runtimes.common.containers import WORKSPACE
 from pistage.agent.runtimes.common.file_trees import FileTree
 from pistage.agent.runtimes.common.linked_paths import way_to
 from pistage.core.paths.containment import stays_inside
+from pistage.core.paths.selection import leaves
 from pistage.value import replace
 from pistage.wire.bundles import BundleEntry, FileKind
 
@@ -33,9 +34,13 @@ def inner_target(link: BundleEntry, top: str, names: Sequence[str]) -> str | Non
 
 
 def outer_target(link: BundleEntry, names: Sequence[str]) -> str | None:
-    """Return a link's target as a container needs it, or None if it is relative and leaves the workspace."""
+    """Return a link's target as a container needs it, or None if it is relative and leaves the workspace.
+
+    Where `..` follows a name, only a container can tell where it leads, because that name may be a link too.
+    """
     if not link.target.startswith("/"):
-        return inner_target(link, "", names)
+        reached = posixpath.normpath(posixpath.join(posixpath.dirname(link.path), link.target))
+        return None if leaves(reached) else link.target
     name = max((name for name in names if f"{link.target}/".startswith(f"{name}/")), key=len, default=None)
     return link.target if name is None else WORKSPACE + link.target.removeprefix(name)
 
@@ -45,18 +50,20 @@ async def restore_links(tree: FileTree, links: Collection[BundleEntry], *, is_on
     paths = {link.path for link in links if link.path.isprintable()}  # Docker's API cannot query non-UTF-8 paths
     found = {one.path: one for one in await tree.look_at(sorted({part for path in paths for part in way_to(path)}))}
     directories = {path: one.mode for path, one in found.items() if one.kind is FileKind.DIRECTORY}
-    leaves = (paths | found.keys()) - directories.keys()
+    files = (paths | found.keys()) - directories.keys()
     kept, omitted = [], dict[str, list[str]]()
     for link in links:
         parent = posixpath.dirname(link.path)
         target = inner_target(link, "", (WORKSPACE,)) if is_on_host else outer_target(link, ())
-        if target is None:
+        if target is None and _has_inner_dots(link):
+            reason = "have .. after a name"
+        elif target is None:
             reason = "point outside the workspace"
         elif link.path not in paths:
             reason = "have unprintable names"
         elif link.path in directories:
             reason = "would replace a directory"
-        elif not leaves.isdisjoint(way_to(parent)) or not directories.get(parent, S_IWUSR) & S_IWUSR:
+        elif not files.isdisjoint(way_to(parent)) or not directories.get(parent, S_IWUSR) & S_IWUSR:
             reason = "are below a link, a file or a read-only directory"
         else:
             kept.append(replace(link, target=target))
@@ -65,6 +72,11 @@ async def restore_links(tree: FileTree, links: Collection[BundleEntry], *, is_on
     if kept:
         await tree.write(kept, no_contents())
     return omitted
+
+
+def _has_inner_dots(link: BundleEntry) -> bool:
+    """Return whether a relative link seems to stay in the workspace, although the host cannot be sure of that."""
+    return not link.target.startswith("/") and outer_target(link, ()) is not None
 
 
 async def no_contents() -> AsyncIterator[bytes]:

@@ -10,6 +10,7 @@ import os
 import posixpath
 import stat
 import time
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
@@ -104,13 +105,18 @@ class WorkspaceOverlay:
                     raise UnmountableError("one would replace a link, or a path of another type or owner")
         return moves
 
-    def move_in(self, tree: UnpackedTree, moves: TreeMoves, mtime_ns: int | None) -> None:
-        """Rename a tree into the workspace, which works only once. `mtime_ns` replaces its modification times."""
+    def move_in(
+        self, tree: UnpackedTree, moves: TreeMoves, mtime_ns: int | None, offsets_ns: Mapping[str, int] | None = None
+    ) -> None:
+        """Rename a tree into the workspace, which works only once.
+
+        `mtime_ns` replaces its modification times, and `offsets_ns` adds to that for some paths.
+        """
         source, now_ns = self._root / tree.directory.name, time.time_ns()
         if mtime_ns is not None:
             for parent, inner, files in os.walk(source):
                 for name in (*inner, *files):
-                    os.utime(posixpath.join(parent, name), ns=(mtime_ns, mtime_ns), follow_symlinks=False)
+                    _touch(source, posixpath.join(parent, name), mtime_ns, offsets_ns or {})
         for path in tree.implied:
             os.utime(source / path, ns=(now_ns, now_ns))
         wanted = {path: (source / path).lstat() for path in moves.merged if path not in tree.implied}
@@ -122,6 +128,11 @@ class WorkspaceOverlay:
                 directory, _ = directories.above(f"{path}/.")
                 os.fchmod(directory, stat.S_IMODE(known.st_mode))
                 os.utime(directory, ns=(known.st_mtime_ns, known.st_mtime_ns))
+
+
+def _touch(source: Path, file: str, mtime_ns: int, offsets_ns: Mapping[str, int]) -> None:
+    mtime_ns += offsets_ns.get(file.removeprefix(f"{source}/"), 0)
+    os.utime(file, ns=(mtime_ns, mtime_ns), follow_symlinks=False)
 
 
 def _mount_ids(process: str) -> set[bytes]:

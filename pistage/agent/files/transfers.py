@@ -13,6 +13,8 @@ from typing import Final
 
 from pistage.agent.files.block_cache import LocalBlockCache
 from pistage.agent.files.chunking import block_lengths, index_by_path, lengths_by_path, spans_of
+from pistage.agent.files.file_modes import open_parents, opened
+from pistage.agent.files.file_times import backdated, touched
 from pistage.agent.files.requests import FileRequests
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.disk_caches import DiskCache
@@ -245,6 +247,16 @@ class FileTransfers:
         except PistageError as error:
             raise ExecutionError(FailureClass.FAILURE, error.message) from None
 
+    async def read_placed(
+        self, bundle: str, *, directory: str | None = None, placed: PathMapper | None = None, is_kept: bool = False
+    ) -> tuple[BundleRoot, list[BundleEntry]]:
+        """Return `read_index` with the paths to which `put` would write the files."""
+        root, entries = await self.read_index(bundle, is_kept)
+        if sum(block.length for block in root.contents) != sum(entry.size for entry in entries):
+            raise _damaged()
+        above = root.top if directory is None else directory
+        return root, await run_in_thread(_renamed, entries, (lambda path: f"{above}/{path}") if above else placed)
+
     async def put(
         self,
         bundle: str,
@@ -254,32 +266,45 @@ class FileTransfers:
         placed: PathMapper | None = None,
         is_kept: bool = False,
         mtime_ns: int | None = None,
+        offsets_ns: Mapping[str, int] | None = None,
+        before_s: int | None = None,
+        is_open: bool = False,
+        opens_parents: bool = False,
         outer_links: dict[str, BundleEntry] | None = None,
     ) -> StoredBundle:
         """Download an artifact or a cache from the masters, and write its files into `tree`.
 
         `bundle` is the digest of the artifact or cache. By default the files go to their original paths. Pass
         `directory` to put them under that directory, or the function `placed` to map each path to a new path.
-        `mtime_ns` replaces the stored modification times, unless the artifact has `touch: false`.
+
+        `mtime_ns` replaces the stored modification times, unless the artifact has `touch: false`, and `offsets_ns` adds
+        to it for some paths. `before_s` backdates the files that are not older than that second. With `is_open`, all
+        users can write what all may read, and with `opens_parents` also the directories that are created above it.
 
         Links that point outside the artifact are not created, but added to `outer_links` by path. Links of earlier
         artifacts are removed from there if this one replaces them.
         """
-        root, entries = await self.read_index(bundle, is_kept)
-        if sum(block.length for block in root.contents) != sum(entry.size for entry in entries):
-            raise _damaged()
-        above = root.top if directory is None else directory
-        entries = await run_in_thread(_renamed, entries, (lambda path: f"{above}/{path}") if above else placed)
+        root, entries = await self.read_placed(bundle, directory=directory, placed=placed, is_kept=is_kept)
         if mtime_ns is not None and not root.keeps_times:
-            entries = await run_in_thread(list, (replace(entry, mtime_ns=mtime_ns) for entry in entries))
+            entries = await run_in_thread(touched, entries, mtime_ns, offsets_ns or {})
+        if before_s is not None:
+            entries = await run_in_thread(backdated, entries, before_s)
+        if is_open:
+            entries = await run_in_thread(opened, entries)
+        if opens_parents:
+            entries = await open_parents(tree, entries) + entries
         if root.outer_links or outer_links:
             entries = await run_in_thread(_defer_outer_links, entries, {} if outer_links is None else outer_links)
         with self._kept.pinned(block.name for block in root.contents):
             await self._write(root, entries, tree, is_kept)
         return StoredBundle(name=bundle, files=root.files, size=root.size)
 
+    def could_keep(self, root: BundleRoot) -> bool:
+        """Return whether a bundle fits into the agent's disk cache. Otherwise it would only evict everything else."""
+        return self._kept.could_hold(root.size)
+
     async def _write(self, root: BundleRoot, entries: Sequence[BundleEntry], tree: FileTree, is_kept: bool) -> None:
-        is_kept = is_kept and self._kept.could_hold(root.size)  # otherwise it would only evict everything else
+        is_kept = is_kept and self.could_keep(root)
         # A partial cache is worse than none, and a master may fail at any time, so download everything before writing.
         if is_kept and await self._has_fetched(root.contents):
             await tree.write(entries, self._each_kept(root.contents))
@@ -287,9 +312,11 @@ class FileTransfers:
         async with self._download(root.contents, is_kept) as pieces:
             await tree.write(entries, pieces)
 
-    async def copy_blocks(self, blocks: Sequence[FileBlock], write: Callable[[bytes], Awaitable[None]]) -> None:
+    async def copy_blocks(
+        self, blocks: Sequence[FileBlock], write: Callable[[bytes], Awaitable[None]], *, is_kept: bool = False
+    ) -> None:
         """Download blocks, and pass them to `write` in order."""
-        async with self._download(blocks, is_kept=False) as pieces:
+        async with self._download(blocks, is_kept) as pieces:
             async for piece in pieces:
                 await write(piece)
 

@@ -17,10 +17,10 @@ from typing import Final
 from weakref import WeakValueDictionary
 
 from pistage.agent.disk_space import DiskSpace
+from pistage.agent.files.file_modes import implied_directories
 from pistage.agent.runtimes.common import mounts
 from pistage.agent.runtimes.common.disk_caches import CachedItem, DiskCache
 from pistage.agent.runtimes.common.file_trees import ContentChunk
-from pistage.agent.runtimes.common.linked_paths import way_to
 from pistage.agent.runtimes.process.directory_files import DirectoryTree
 from pistage.agent.runtimes.process.open_directories import MappedDirectory, OpenDirectories
 from pistage.agent.runtimes.process.tree_removal import remove_tree
@@ -49,16 +49,19 @@ class UnpackedTree(DirectoryTree):
         self.directory, self.owner, self.size = directory, owner, size
         self.prefix = f"{top}/" if top else ""
         self.implied: set[str] = set()  # parent directories that have no entry, relative to the workspace
+        self.implied_mode = 0o755
         self.outer_links: dict[str, BundleEntry] = {}  # of an artifact; they are not unpacked
         self.cache_fingerprint = ""
+        self.newest_ns = 0  # the latest modification time of an entry
         self.holders: set[str] = set()  # attempt ids
         self.used_ns = 0
 
     async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]) -> None:
         """Write the files as the supervisor would. Raises UnmountableError before anything is written."""
         entries = await run_in_thread(self._with_parents, entries)
+        self.newest_ns = max((entry.mtime_ns for entry in entries), default=0)
         await super().write(entries, contents)
-        await run_in_thread(self._set_owners_and_link_times, entries)
+        await run_in_thread(self._set_owners, entries)
 
     def _with_parents(self, entries: Sequence[BundleEntry]) -> list[BundleEntry]:
         paths = {one.path.removeprefix(self.prefix) for one in entries if one.path.startswith(self.prefix)}
@@ -68,21 +71,20 @@ class UnpackedTree(DirectoryTree):
             raise UnmountableError(f"a path is longer than {_PATH_BYTES_MAX} bytes")
         if any(one.mode & ~0o777 for one in entries):
             raise UnmountableError("one has a setuid, setgid or sticky bit")
-        parents = {path.rpartition("/")[0] for path in paths} - {""}
-        self.implied = {part for parent in parents for part in way_to(parent)} - paths
+        self.implied = implied_directories(paths)
+        parent = partial(BundleEntry, kind=FileKind.DIRECTORY, mode=self.implied_mode)
         return [
-            *(BundleEntry(path=self.prefix + one, kind=FileKind.DIRECTORY, mode=0o755) for one in sorted(self.implied)),
+            *(parent(path=self.prefix + one) for one in sorted(self.implied)),
             *(one if one.mtime_ns >= 0 else replace(one, mtime_ns=0) for one in entries),
         ]
 
-    def _set_owners_and_link_times(self, entries: Sequence[BundleEntry]) -> None:
-        is_foreign = self.owner != (os.geteuid(), os.getegid())
+    def _set_owners(self, entries: Sequence[BundleEntry]) -> None:
+        if self.owner == (os.geteuid(), os.getegid()):
+            return
         with OpenDirectories(self._places) as directories:
             for entry in entries:
-                if is_foreign or entry.kind is FileKind.LINK:
-                    above, name = directories.above(entry.path)
-                    os.chown(name, *self.owner, dir_fd=above, follow_symlinks=False)
-                    os.utime(name, ns=(entry.mtime_ns, entry.mtime_ns), dir_fd=above, follow_symlinks=False)
+                above, name = directories.above(entry.path)
+                os.chown(name, *self.owner, dir_fd=above, follow_symlinks=False)
 
 
 #: Writes a bundle into an empty tree.

@@ -208,9 +208,7 @@ CARGO: Final = Recipe(
     image="rust:1",
     install=("cargo fetch",),
     install_cache="/usr/local/cargo/registry, /usr/local/cargo/git",
-    # Touch the sources, because Cargo rebuilds by modification time. The cache may hold a build of another commit that
-    # is newer than this checkout.
-    build=("git ls-files -z | xargs -0 touch -ch  # newer than the cache", "cargo test --workspace --no-run"),
+    build=("cargo test --workspace --no-run",),
     build_cache="target",
     locks=("Cargo.lock",),
     test=("cargo test --workspace --no-fail-fast",),

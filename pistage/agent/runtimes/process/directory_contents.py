@@ -164,7 +164,7 @@ class ContentWriter(_OpenFile):
                         if _has_made(name, above, replaces=replaces) or replaces:
                             self._made.append(entry)
                     case FileKind.LINK:
-                        _link(entry.target, name, above, replaces=replaces)
+                        _link(entry, name, above, replaces=replaces)
                     case FileKind.FILE:
                         self._opened = _made(name, above, replaces=replaces)
                         if entry.size:
@@ -198,13 +198,15 @@ def _has_made(name: str, above: int, *, replaces: bool) -> bool:
     return True
 
 
-def _link(target: str, name: str, above: int, *, replaces: bool) -> None:
+def _link(link: BundleEntry, name: str, above: int, *, replaces: bool) -> None:
     try:
-        os.symlink(target, name, dir_fd=above)
+        os.symlink(link.target, name, dir_fd=above)
     except FileExistsError:
-        if replaces:
-            _replace(name, above)
-            os.symlink(target, name, dir_fd=above)
+        if not replaces:
+            return
+        _replace(name, above)
+        os.symlink(link.target, name, dir_fd=above)
+    os.utime(name, ns=(link.mtime_ns, link.mtime_ns), dir_fd=above, follow_symlinks=False)
 
 
 def _made(name: str, above: int, *, replaces: bool) -> int:

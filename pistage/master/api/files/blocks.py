@@ -102,7 +102,8 @@ class AgentFileHandlers(Mutable, kw_only=False):
         async with self.replica.reader.snapshot() as snapshot:
             agent_id = request.get(AGENT)
             attempt = await file_queries.storing_attempt(snapshot, wanted.attempt_id, wanted.fence, agent_id)
-            found = await file_queries.best_cache(snapshot, attempt, wanted.key, wanted.files_hash)
+            older_than = wanted.attempt_id if wanted.skips_concurrent else None
+            found = await file_queries.best_cache(snapshot, attempt, wanted.key, wanted.files_hash, older_than)
             is_tools = wanted.key == TOOLS_KEY and wanted.files_hash.startswith(TOOLS_KEY)
             task = await assignment_queries.task_of_attempt(snapshot, wanted.attempt_id) if is_tools else None
             is_manual = is_tools and await file_queries.is_manual(snapshot, attempt.run_id)

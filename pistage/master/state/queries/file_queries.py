@@ -199,7 +199,9 @@ async def is_manual(snapshot: Snapshot, run_id: str) -> bool:
     return await snapshot.row("SELECT 1 FROM run WHERE id = ? AND git_event = 'manual'", (run_id,)) is not None
 
 
-async def best_cache(snapshot: Snapshot, attempt: StoringAttempt | CacheOwner, key: str, files_hash: str) -> Row | None:
+async def best_cache(
+    snapshot: Snapshot, attempt: StoringAttempt | CacheOwner, key: str, files_hash: str, older_than: str | None = None
+) -> Row | None:
     """Choose the stored cache to restore for an attempt, or return None.
 
     An exact match has the same `files_hash`, the hash of the files that the cache key depends on. The fallback is the
@@ -210,9 +212,13 @@ async def best_cache(snapshot: Snapshot, attempt: StoringAttempt | CacheOwner, k
 
     Caches stored by older agents do not record their paths. They are offered for any paths, and the agent checks
     whether they match.
+
+    `older_than` is the id of an attempt. It excludes the caches that other runs have saved since its assignment.
     """
     whose = (attempt.project, attempt.pipeline, attempt.is_untrusted, attempt.stranger, attempt.action)
-    return await snapshot.row(_BEST_CACHE, (*whose, key, files_hash, attempt.repository_id, attempt.git_ref))
+    return await snapshot.row(
+        _BEST_CACHE, (*whose, key, files_hash, attempt.repository_id, attempt.git_ref, older_than)
+    )
 
 
 _BEST_CACHE: Final = f"""
@@ -222,6 +228,9 @@ WHERE project = ?1 AND pipeline = ?2 AND is_untrusted IN (0, ?3) AND stranger IN
   AND (NOT is_untrusted OR stranger = ?4) AND files_hash NOT GLOB '{LAYERS_KEY}*'
   AND repository_id = ?8 AND git_ref IN (?9, (SELECT '{BRANCHES}' || default_branch FROM repository WHERE id = ?8))
   AND substr(files_hash, 1, instr(files_hash, ':')) IN ('', substr(?7, 1, instr(?7, ':')))
+  AND NOT EXISTS (
+    SELECT 1 FROM attempt WHERE attempt.id = ?10 AND attempt.run_id != cache.run_id AND attempt.assigned_at < cache.at
+  )
 ORDER BY files_hash = ?7 DESC, is_untrusted DESC, git_ref = ?9 DESC, at DESC, files_hash LIMIT 1
 """
 

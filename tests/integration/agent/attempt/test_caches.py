@@ -5,6 +5,7 @@ They use a real agent and a fake master.
 
 import os
 import tempfile
+import time
 from pathlib import Path
 
 import pytest
@@ -154,3 +155,34 @@ async def test_without_fallback_a_misspelled_lock_file_is_noted(master: FakeMast
     cache = Cache(paths=("env",), key="k", files=("lokc",), is_exact_only=True)
     [note] = (await master.run(task(script("echo 1 >env", cache=cache)))).notes
     assert (note.endswith("cache.files matches no file: lokc"), master.files.caches) == (True, {})
+
+
+def times_in(master: FakeMaster, attempt_id: str, step: str = "1") -> list[float]:
+    return [float(word) for word in master.stdout(attempt_id, step).split()]
+
+
+@pytest.mark.parametrize("ahead_s", [0, 3_600])
+async def test_cache_of_another_run_is_older_than_the_task(
+    master: FakeMaster, start_agent: StartAgent, ahead_s: int
+) -> None:
+    await start_agent("host")
+    cache, at_s = Cache(paths=("b",), key="k"), int(time.time()) + ahead_s
+    made = f"mkdir b; touch -d @{at_s + 1} b/object; touch -d @{at_s + 2} b/app; ln -s app b/link; touch -d @5 b/old"
+    await master.run(task(script(made, cache=cache)))
+    for _ in range(2):
+        steps = script("touch source"), script("stat -c %Y b/old b/object b/app b/link b source", id="2", cache=cache)
+        end = await master.run(task(*steps))
+        old, compiled, linked, *others, source = times_in(master, end.attempt_id, "2")
+        assert old == 5 < compiled < linked
+        assert max(linked, *others) < source
+    assert len(master.files.uploads) == 1, "backdating is no change"
+
+
+async def test_later_step_gets_the_cache_that_its_task_has_saved(master: FakeMaster, start_agent: StartAgent) -> None:
+    await start_agent("host")
+    cache = Cache(paths=("app",), key="k")
+    await master.run(task(script("echo 1 >app", cache=cache)))
+    look = "cat app; stat -c %.9Y app"
+    end = await master.run(task(script(f"echo 2 >app; {look}", cache=cache), script(look, id="2", cache=cache)))
+    assert master.stdout(end.attempt_id, "2") == master.stdout(end.attempt_id, "1")
+    assert master.files.calls["find"] == 2, "another run may have replaced the cache on the masters"

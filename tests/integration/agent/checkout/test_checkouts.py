@@ -209,3 +209,15 @@ async def test_names_that_the_agents_file_system_merges_fail_the_checkout(
         await check_out(commit)
     made = await check_out(commit)
     assert (made.read("README"), made.read("readme")) == ("1", "2")
+
+
+async def test_only_files_that_differ_in_content_alone_leave_the_common_time(
+    prices: WorkingTree, check_out: CheckingOut
+) -> None:
+    common = {"configure": "made", "configure.ac": "source", "eu/app.conf": "eu", "copy/app.conf": "eu", "us/a": "1"}
+    commit = prices.commit({**common, "us/app.conf": "us", "uk/app.conf": "uk"})
+    made = await check_out(commit)
+    [common_ns] = {(made.directory / path).stat().st_mtime_ns for path in common}
+    assert len({common_ns, *((made.directory / one / "app.conf").stat().st_mtime_ns for one in ("us", "uk"))}) == 3
+    made.check(commit)
+    assert made.git("diff-index", "--name-only", "HEAD") == ""

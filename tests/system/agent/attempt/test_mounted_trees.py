@@ -4,6 +4,7 @@ import asyncio
 import logging
 import subprocess
 import sys
+import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from random import Random
@@ -24,7 +25,8 @@ from pistage.agent.runtimes.supervisor.file_requests import EndpointTree
 from pistage.core.commands import CacheStored
 from pistage.core.model import State
 from pistage.core.plans.artifacts_and_caches import Artifact, Cache, ReportPaths
-from pistage.core.plans.plan import FailureClass, Step
+from pistage.core.plans.plan import Context, FailureClass, Step
+from pistage.value import replace
 from pistage.wire import StoredFiles
 from tests.support import nightly
 from tests.support.agent.agent_process import AgentProcess, agent_process
@@ -113,6 +115,57 @@ async def test_large_files_are_mounted_with_the_current_time_from_their_second_u
     first, *later = [await jobs.run(script(CHANGE), files=files) for _ in range(3)]
     assert "./m/c/g regular file 644 0:0 now" in first
     assert (later, jobs.counts()) == ([first] * 2, (1, 2))
+
+
+async def test_mounted_files_that_differ_in_content_alone_get_different_times(jobs: Jobs) -> None:
+    text = f"mkdir -p m/a m/b m/c; {LARGE}m/large; echo 1 | tee m/a/f >m/b/f; echo 2 >m/c/f"
+    files, kept = (await jobs.artifact(text, "m", keeps_times=False),), Artifact(name="a", paths=("m/*/f",))
+    for _ in ("copied", "mounted"):
+        end = await jobs.master.run(task(script("true"), artifacts=(kept,), shares_workspace=True), files=files)
+        _, entries = jobs.master.files.read(jobs.master.artifacts_of(end.attempt_id)["a"].bundle)
+        first, copy, other = (entry.mtime_ns for entry in entries)
+        assert first == copy != other
+    assert jobs.counts() == (1, 1)
+
+
+async def test_second_user_can_write_the_public_files_of_an_artifact(jobs: Jobs) -> None:
+    files = (await jobs.artifact(f"{TREE}; echo key >m/key; chmod 600 m/key", "m", directory="in/m"),)
+    write = "cd in/m; mkdir .cache ../new a/new; echo 2 >>a/b/f; stat -c %a key c"
+    steps = script(LIST), script(write, id="2", context="c2", user="1000")
+    contexts = (Context(id="c1", image="busybox"), Context(id="c2", image="busybox"))
+    work = replace(
+        task(*steps, shares_workspace=True), contexts=contexts, artifacts=(Artifact(name="a", paths=("in/m/a",)),)
+    )
+
+    async def listing() -> bytes:
+        end = await jobs.master.run(work, files=files)
+        assert jobs.master.stdout(end.attempt_id, "2") == b"600\n750\n", jobs.master.stderr(end.attempt_id, "2")
+        _, entries = jobs.master.files.read(jobs.master.artifacts_of(end.attempt_id)["a"].bundle)
+        assert {entry.mode for entry in entries} == {0o644, 0o755}, "the next artifact is closed again"
+        return jobs.master.stdout(end.attempt_id)
+
+    mounted = await listing()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(mounted_trees, "may_mount", lambda: False)
+        assert await listing() == mounted
+    assert await jobs.run(script("stat -c %a in in/m in/m/a"), files=files) == ["755", "755", "755", ""]
+    assert jobs.counts() == (2, 2)
+
+
+async def test_mounted_cache_from_a_clock_that_is_ahead_is_older_than_each_task(jobs: Jobs) -> None:
+    cache = Cache(paths=("m",), key="k")
+    await jobs.run(script(f"{TREE}; touch -d '2099-01-01 00:00:00' m/large", cache=cache))
+    look = script("touch source"), script("test source -nt m/large; test m/large -nt m/c/g", id="2", cache=cache)
+    held = replace(look[0], script="touch source; until [ -e go ]; do sleep 0.1; done")
+    earlier = await jobs.master.assign(task(held, look[1], shares_workspace=True))
+    await until(lambda: any(earlier.attempt_id in one.parent.name for one in mounts.below(Path("/"))))
+    source = workspace_of(earlier.attempt_id) / "source"
+    await until(lambda: source.exists() and int(source.stat().st_mtime) + 1 < time.time())
+    for _ in range(2):
+        await jobs.run(*look)
+    source.with_name("go").touch()
+    assert (await jobs.master.finished(earlier)).result.state is State.SUCCEEDED
+    assert jobs.counts() == (1, 2), "the tree is too new for the earlier task, which gets a copy"
 
 
 @pytest.mark.parametrize("seed", range(nightly.seeds(2, 12)))

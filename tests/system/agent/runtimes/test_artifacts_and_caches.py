@@ -153,6 +153,34 @@ async def test_absolute_link_is_restored_except_on_the_host(master: FakeMaster, 
         assert found == (["/bin/sh", "ran"], [])
 
 
+async def test_link_with_dots_after_a_name_is_restored_except_on_the_host(
+    master: FakeMaster, request: pytest.FixtureRequest
+) -> None:
+    app = await artifact_of(master, "app", "mkdir -p r/7; echo 8080 >port; ln -s r/7/../../port link")
+    found = await output_with(master, "readlink app/link && cat app/link; true", app)
+    if request.node.callspec.params["agent"] == "host":
+        assert found == ([], ["links that have .. after a name were not restored: app/link"])
+    else:
+        assert found == (["r/7/../../port", "8080"], [])
+
+
+async def test_artifact_files_that_differ_in_content_alone_get_different_times(master: FakeMaster) -> None:
+    def files(region: str) -> str:
+        large = f"head -c 5000000 /dev/zero >large; printf {region} >>large"
+        return f"{large}; printf {region} >app.conf; printf same >LICENSE; mkdir b; printf B{region[1]} >b/app.conf"
+
+    given = [await artifact_of(master, region, files(region)) for region in ("eu", "us")]
+    copy = StoredFiles(directory="eu2", bundle=given[0].bundle)
+    common = ["eu/app.conf", "eu/large", "eu2/app.conf", "eu2/large", "eu/LICENSE", "us/LICENSE"]
+    paths = [*common, "us/large", "us/app.conf", "eu/b/app.conf", "us/b/app.conf"]
+    stored = await master.run(keeping("true", Artifact(name="a", paths=tuple(paths))), files=(*given, copy))
+    _, entries = master.files.read(master.artifacts_of(stored.attempt_id)["a"].bundle)
+    times = {entry.path: entry.mtime_ns for entry in entries}
+    assert len({times[path] for path in common}) == 1
+    assert times["eu/large"] != times["us/large"]
+    assert len({times[f"{directory}/app.conf"] for directory in ("eu", "us", "eu/b", "us/b")}) == 4
+
+
 async def test_no_artifact_is_unpacked_through_an_outer_link(master: FakeMaster) -> None:
     victim = await artifact_of(master, "victim", "touch own")
     links = await artifact_of(master, "out", "for one in a b; do ln -s ../victim $one; done; ln -s . in")
@@ -353,7 +381,7 @@ async def test_tilde_in_a_cache_path_follows_the_home_variable(
 @pytest.mark.by_day("host")
 async def test_an_unchanged_cache_is_not_stored_again(master: FakeMaster) -> None:
     cache = Cache(paths=("packages",), key="pip", files=("lock",))
-    text = "[ -e packages ] || { mkdir packages; echo 1 >packages/one; }"
+    text = "[ -e packages ] || { mkdir packages; echo 1 >packages/one; touch -t 202001010000 packages/one packages; }"
 
     def steps(lock: str) -> Task:
         return task(script(f"echo {lock} >lock"), script(text, id="2", cache=cache))

@@ -15,7 +15,7 @@ from pistage.core.plans.artifacts_and_caches import Artifact, FilesFrom
 from pistage.core.plans.plan import Task
 from pistage.core.plans.runtime_expressions import Matrix
 from pistage.master.state.queries.assignment_queries import assignments
-from pistage.master.state.queries.file_queries import StoringAttempt, best_cache, directory_of_leg
+from pistage.master.state.queries.file_queries import StoringAttempt, best_cache, directory_of_leg, storing_attempt
 from pistage.master.state.queries.retention_queries import oldest, oldest_runs
 from pistage.wire import StoredFiles
 from tests.support.core.machine.cluster import DONE, FAILED, Cluster
@@ -182,6 +182,27 @@ async def test_untrusted_caches_are_visible_only_to_untrusted_runs(cluster: Clus
 
     assert [await found(one, is_untrusted=False) for one in ("1", "2", "3")] == ["trusted"] * 3
     assert [await found(one, is_untrusted=True) for one in ("1", "2", "3")] == ["trusted", "untrusted", "untrusted"]
+
+
+async def test_attempt_can_skip_the_caches_that_other_runs_saved_since_its_assignment(cluster: Cluster) -> None:
+    cluster.submit(a_plan(a_task("build"), a_task("test")), run_id="r1")
+    cluster.submit(a_plan(a_task("build")), run_id="r2")
+    sibling, _ = await begin(cluster, "build", "r1")
+    own, _ = await begin(cluster, "test", "r1")
+    other, _ = await begin(cluster, "build", "r2")
+    [assigned_at] = cluster.db.execute("SELECT assigned_at FROM attempt WHERE id = ?", (own["attempt_id"],)).fetchone()
+    for key, bundle, later_ms in ((other, "before", 0), (other, "during", 1), (sibling, "sibling", -1)):
+        cluster.report(c.CacheStored(**key, key="k", files_hash=bundle, bundle=bundle, files=1, size=1))
+        cluster.db.execute("UPDATE cache SET at = ? WHERE bundle = ?", (assigned_at + later_ms, bundle))
+
+    async def found(files_hash: str, older_than: str | None) -> str:
+        attempt = await storing_attempt(OneConnection(cluster), own["attempt_id"], own["fence"], None)
+        return (await best_cache(OneConnection(cluster), attempt, "k", files_hash, older_than))["bundle"]
+
+    assert await found("during", None) == "during"
+    assert await found("during", own["attempt_id"]) == "before"
+    cluster.db.execute("UPDATE cache SET at = ? WHERE bundle = 'sibling'", (assigned_at + 2,))
+    assert await found("during", own["attempt_id"]) == "sibling"
 
 
 async def test_retention_spares_a_run_with_an_unexpired_artifact(cluster: Cluster) -> None:

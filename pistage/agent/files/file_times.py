@@ -1,0 +1,85 @@
+"""The modification times that a task's files get, on which build tools base their decisions.
+
+`make` rebuilds a file only if a source is newer, so a cache must be older than the checkout and the artifacts. BuildKit
+skips a file whose name, size and time it has seen, so files that differ only in their contents need different times.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from collections import defaultdict
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from typing import Final
+
+from pistage.agent.runtimes.common.file_trees import path_sort_key
+from pistage.value import replace
+from pistage.wire.bundles import BundleEntry, FileKind
+
+SECOND_NS: Final = 1_000_000_000
+
+
+def checkout_time_ns(now_ns: int) -> int:
+    """Return the time for the files of a checkout, which is within the first millisecond of the current second.
+
+    The clock of a file system can lag behind the agent's, and what a step writes must not seem older than its sources.
+    The fraction keeps apart the checkouts of two commits that start in the same second.
+    """
+    fraction_ns = now_ns % SECOND_NS
+    return now_ns - fraction_ns + fraction_ns // 1_000
+
+
+def lookalikes(entries: Iterable[BundleEntry]) -> list[list[BundleEntry]]:
+    """Return the groups of two or more files that have the same name and size, and may differ in their contents."""
+    groups: defaultdict[tuple[str, int], list[BundleEntry]] = defaultdict(list)
+    for entry in entries:
+        if entry.kind is FileKind.FILE and entry.size:
+            groups[entry.path.rpartition("/")[2], entry.size].append(entry)
+    return [group for group in groups.values() if len(group) > 1]
+
+
+def time_offsets(groups: Iterable[Sequence[BundleEntry]], digests: Mapping[str, Hashable]) -> dict[str, int]:
+    """Return the nanoseconds to add to the times of some `lookalikes`, by path, so that different files get different
+    times. `digests` identifies the contents of each.
+
+    The first file of a group and its copies keep their time. All other files of one directory get the same offset, so
+    that `make` does not regenerate one of them from another, such as `configure` from `configure.ac`.
+    """
+    moved: list[str] = []
+    for group in groups:
+        paths = [entry.path for entry in group]
+        first = min(paths, key=lambda path: _directory_order(posixpath.dirname(path)))
+        moved += [path for path in paths if digests[path] != digests[first]]
+    directories = sorted({posixpath.dirname(path) for path in moved}, key=_directory_order)
+    offsets = {directory: offset for offset, directory in enumerate(directories, start=1)}
+    return {path: offsets[posixpath.dirname(path)] for path in moved}
+
+
+def touched(entries: Iterable[BundleEntry], mtime_ns: int, offsets_ns: Mapping[str, int]) -> list[BundleEntry]:
+    """Return `entries` with the time `mtime_ns`, plus their `time_offsets`."""
+    return [replace(entry, mtime_ns=mtime_ns + offsets_ns.get(entry.path, 0)) for entry in entries]
+
+
+def backdated(entries: Sequence[BundleEntry], before_s: int) -> list[BundleEntry]:
+    """Return `entries` with times before the second `before_s`, in the same order of age.
+
+    Times move by whole seconds, and no further than necessary. Tools that compare only seconds therefore see the same
+    order too, and one file from the distant future does not move the others.
+    """
+    moved_s: dict[int, int] = {}
+    limit_s = before_s
+    for second in sorted({entry.mtime_ns // SECOND_NS for entry in entries}, reverse=True):
+        if second < limit_s:
+            break
+        limit_s -= 1
+        moved_s[second] = second - limit_s
+    if not moved_s:
+        return list(entries)
+    return [
+        replace(entry, mtime_ns=entry.mtime_ns - moved_s.get(entry.mtime_ns // SECOND_NS, 0) * SECOND_NS)
+        for entry in entries
+    ]
+
+
+def _directory_order(directory: str) -> tuple[bool, str]:
+    """Sort Git's own directories last, so that their files move instead of the repository's."""
+    return "/.git/" in f"/{directory}/", path_sort_key(directory)

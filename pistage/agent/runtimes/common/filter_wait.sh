@@ -17,7 +17,7 @@ rounds=0
 while :; do
   rounds_max=0
   for process in /proc/[0-9]*; do
-    case $process in /proc/1 | /proc/$$) continue ;; esac
+    case $process in /proc/1 | "/proc/$$") continue ;; esac
     rounds_max=4
     [ -p "$process/fd/0" ] && rounds_max=30 && break
   done

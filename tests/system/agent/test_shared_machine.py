@@ -65,7 +65,9 @@ async def test_orphaned_container_is_removed_only_after_its_own_cluster_confirms
         await master.until(lambda: bool(master.sockets) and not master.hellos[-1].is_leaving)
         over, live, foreign = assigns = [
             await master.assign(
-                with_contexts(task(script(f"echo on; sleep 900; echo {word}"), shares_workspace=True), mounts=mounts),
+                with_contexts(
+                    task(script(f"sh -c 'echo on; sleep 900; : {word}'"), shares_workspace=True), mounts=mounts
+                ),
                 cluster_id=cluster_id,
                 volumes=(volume("v"),),
             )

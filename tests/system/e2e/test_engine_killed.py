@@ -11,6 +11,7 @@ from typing import Any
 import aiohttp
 import pytest
 
+from pistage.agent.runtimes.common.script_files import SCRIPT_ARGV
 from tests.support.e2e.counting import COUNTING, counted
 from tests.support.e2e.fleets import a_fleet, all_ended, attempts_of, connected, the_engine
 from tests.support.e2e.own_engine import OwnEngine
@@ -128,7 +129,7 @@ def counting(run_ids: Iterable[str]) -> dict[str, Path]:
         if directory.name.isdigit():
             with suppress(OSError):
                 environ = (directory / "environ").read_bytes().split(b"\0")
-                if b"line $i" in (directory / "cmdline").read_bytes():
+                if SCRIPT_ARGV[-1].encode() in (directory / "cmdline").read_bytes():
                     found |= {one: directory for one in run_ids if b"PISTAGE_RUN_ID=" + one.encode() in environ}
     return found
 

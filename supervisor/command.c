@@ -2,6 +2,8 @@
 
 #include "supervisor.h"
 
+#define SIGNAL_MAX 64
+
 /* Exec the program at `path`. Like a shell, run a script without an interpreter line with /bin/sh. Returns the error
  * number on failure. */
 static int become(char *path, char **words) {
@@ -84,7 +86,8 @@ pid_t start(char **words, const char *directory, const char *input, int output, 
     if (output > 2) close(output);
     if (errors > 2) close(errors);
     move_script_to_file();
-    reset_signal(SIGPIPE);
+    /* An ignored signal stays ignored across exec, so a command would inherit it from whatever started the agent. */
+    for (int signal = 1; signal <= SIGNAL_MAX; signal++) reset_signal(signal);
     unblock_signals();
     give_up(turn_into(words), failure, 2, words[0]);
 }

@@ -108,6 +108,7 @@ enum {
     MOUNT = PICK(165, 21, 21, 40, 21, 21),
     MOUNT_SETATTR = 442,
     WAIT4 = PICK(61, 114, 114, 260, 114, 114),
+    PRLIMIT64 = PICK(302, 340, 369, 261, 325, 334),
     GETRUSAGE = PICK(98, 77, 77, 165, 77, 77),
     KILL = PICK(62, 37, 37, 129, 37, 37),
     SETSID = PICK(112, 66, 66, 157, 66, 66),
@@ -133,7 +134,7 @@ enum {
 
 enum { AT_FDCWD = HERE, F_SETFD = 2, F_GETFL = 3, F_SETFL = 4, FD_CLOEXEC = 1, LOCK_EX = 2 };
 enum { AT_EMPTY_PATH = 0x1000, AT_SYMLINK_NOFOLLOW = 0x100, AT_REMOVEDIR = 0x200, STATX_BASIC_STATS = 0x7ff };
-enum { CLOCK_BOOTTIME = 7, RUSAGE_CHILDREN = -1 };
+enum { CLOCK_BOOTTIME = 7, RUSAGE_CHILDREN = -1, RLIMIT_NOFILE = 7, OPEN_FILES_MAX = 1048576 };
 enum { SIGCHLD = 17, SIG_SETMASK = 2, WNOHANG = 1, PR_SET_PDEATHSIG = 1, PR_SET_CHILD_SUBREAPER = 36 };
 enum { PR_SET_DUMPABLE = 4, CLONE_NEWNS = 0x20000, AT_RECURSIVE = 0x8000, MOUNT_ATTR_RDONLY = 1 };
 
@@ -365,6 +366,16 @@ void usage_of_ended(unsigned *hundredths, unsigned *largest_kib) {
 pid_t reap(int *status) { return ask(WAIT4, -1, status, WNOHANG); }
 int kill(pid_t pid, int signal) { return ask(KILL, pid, signal); }
 void new_session(void) { ask(SETSID); }
+
+void raise_open_files(void) {
+    struct {
+        unsigned long long soft, hard;
+    } limit;
+    if (ask(PRLIMIT64, 0, RLIMIT_NOFILE, NULL, &limit)) return;
+    limit.soft = limit.hard < OPEN_FILES_MAX ? limit.hard : OPEN_FILES_MAX;
+    ask(PRLIMIT64, 0, RLIMIT_NOFILE, &limit);
+}
+
 void forbid_tracing(void) { ask(PRCTL, PR_SET_DUMPABLE, 0); }
 void end_with_parent(void) { ask(PRCTL, PR_SET_PDEATHSIG, SIGKILL); }
 void adopt_orphans(void) { ask(PRCTL, PR_SET_CHILD_SUBREAPER, 1); }

@@ -116,6 +116,7 @@ pid_t reap(int *status);                                /* a child that has exit
 void usage_of_ended(unsigned *hundredths, unsigned *largest_kib);
 int kill(pid_t pid, int signal);
 void new_session(void);
+void raise_open_files(void);                            /* sets the soft limit to the hard one, or to 1,048,576 */
 void forbid_tracing(void);                              /* even by the same user; lasts until exec */
 void end_with_parent(void);
 void adopt_orphans(void);                               /* becomes the subreaper of all descendants */

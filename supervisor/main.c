@@ -31,15 +31,25 @@ static int rename_variables(int count, char **words) {
     return cause == ENOENT ? 127 : 126;
 }
 
-/* feed FILE WORD…: exec a command with FILE as its standard input. */
+/* feed FILE WORD…: exec a command with FILE as its standard input, and a high limit of open files. */
 int feed(int count, char **words) {
     if (count < 2) return 2;
     words[count] = NULL;        /* `attend` pads its words with empty strings instead */
+    raise_open_files();
     int from = open(words[0], O_RDONLY);
     if (from > 0) copy_fd(from, 0), close(from);
     int cause = from < 0 ? -from : turn_into(words + 1);
     SAY(2, words[from >= 0], ": ", error_text(cause), "\n");
     return cause == ENOENT ? 127 : 126;
+}
+
+/* fed: print "+" once process 1 has replaced `feed` with its command. If that fails, the container ends first. */
+static int fed(int count, char **words) {
+    (void)count, (void)words;
+    char program[64];
+    while (!read_text("/proc/1/cmdline", program, sizeof program) || is_same(program, HOME "/supervisor")) poll(NULL, 0, 5);
+    SAY(1, "+");
+    return 0;
 }
 
 int main(int count, char **words) {
@@ -51,7 +61,7 @@ int main(int count, char **words) {
         {"list", list}, {"contents", contents}, {"who", who}, {"rename", rename_variables}, {"hold", hold},
         {"attend", attend}, {"keep", keep}, {"launch", launch}, {"shell", shell}, {"forward", forward},
         {"obey", obey}, {"oom", oom}, {"tunnel", tunnel}, {"seed", seed}, {"channel", channel}, {"respond", respond},
-        {"clear", clear},
+        {"clear", clear}, {"fed", fed},
     };
     for (size_t at = 0; count > 1 && at < sizeof verbs / sizeof *verbs; at++)
         if (is_same(words[1], verbs[at].name)) return verbs[at].verb(count - 2, words + 2);

@@ -199,6 +199,7 @@ static int run_with(char **words, struct stream streams[2]) {
     block_signals();
     int signals = open_signals();
     adopt_orphans();
+    raise_open_files();
     long kills = kills_for_memory();    /* before the command starts, because it may be killed at once */
     note_number(words[0], "/pid", getpid());
     if (kills >= 0) note_number(words[0], "/kills", kills);

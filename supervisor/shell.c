@@ -249,6 +249,7 @@ int shell(int count, char **words) {
     block_signals();
     new_session();
     adopt_orphans();
+    raise_open_files();
     int signals = open_signals();
     if (take_order(&length) != 'S') return 2;
     pid_t command = start_command(length);

@@ -94,6 +94,7 @@ SERVICE_LOG_BYTES_MAX: Final = 4 * MIB
 SHM_BYTES_MAX: Final = 256 * GIB
 AMOUNT_MAX: Final = 1 << 53  # largest amount of a resource that JSON and SQLite represent exactly
 PIDS_MAX: Final = 16_384  # a fork bomb in a step must not bring down the machine
+OPEN_FILES_MAX: Final = 1_048_576  # of a process in a container; supervisor/kernel.c has the same number
 REASON_CHARS_MAX: Final = 2_000
 
 # --- HTTP ------------------------------------------------------------------------------------------------

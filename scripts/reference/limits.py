@@ -36,6 +36,7 @@ _LIMITS: Final = {
         "Task timeout": "{TASK_TIMEOUT_MAX_S}",
         "Retries of a task": "{RETRY_MAX}",
         "Processes in a container": "{PIDS_MAX}",
+        "Open files of a process in a container": "{OPEN_FILES_MAX}, or the hard limit of the engine or agent if it is lower",
         "Outputs of a task": "{OUTPUTS_BYTES_MAX}",
         "Runtime expressions of a task": "{LATE_VALUES_BYTES_MAX} of results, from {READ_OUTPUTS_CHARS_MAX} characters of outputs",
         "Artifacts of a task": "{ARTIFACTS_MAX}, with {ARTIFACT_PATTERNS_MAX} paths each",

@@ -119,8 +119,7 @@ async def test_json_pipeline_example_runs_with_its_image_and_network(seeded: See
     done = await run(api, "test.json")
     (container,) = await until(lambda: watch.containers_of(done["id"]))
     assert container["Config"]["Image"] == "java-pipeline:1.0.1"
-    assert container["Config"]["Entrypoint"] == ["/usr/bin/java-pipeline"]
-    assert container["Config"]["Cmd"] == ["--defaults"]
+    assert container["Config"]["Cmd"] == ["feed", "/dev/null", "/usr/bin/java-pipeline", "--defaults"]
     (network,) = await until(lambda: watch.networks_of(done["id"]))
     assert (network["Driver"], network["Name"] != "pipeline_default") == ("bridge", True)
     assert container["HostConfig"]["NetworkMode"] == network["Name"]

@@ -51,6 +51,8 @@ def container_argv(command: StepCommand, entrypoint: Sequence[str], default: Seq
         return [*command.wrapper, *SCRIPT_ARGV]
     if command.entrypoint is not None:  # as in Docker, overriding the entrypoint discards the image's command
         entrypoint, default = command.entrypoint, ()
+    if list(entrypoint) == [""]:  # Docker's way to clear an entrypoint
+        entrypoint = ()
     words = [*entrypoint, *(command.command if command.command is not None else default)]
     if not words:
         raise ExecutionError(FailureClass.FAILURE, "its image has no command: set one")

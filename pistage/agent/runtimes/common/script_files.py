@@ -37,15 +37,19 @@ def script_variables(command: StepCommand) -> dict[str, str]:
     return {} if command.script is None else {_VARIABLE: script_file_of(command)}
 
 
-def as_main_process(command: StepCommand) -> StepCommand:
-    """Convert a shell script into a plain command that can be a container's main process. Leave others unchanged."""
+def as_main_process(command: StepCommand, *, prelude: str = "") -> StepCommand:
+    """Convert a shell script into a plain command that can be a container's main process. Return others unchanged.
+
+    The shell code `prelude` runs first, in the parent of the script's shell.
+    """
     words = (*(command.entrypoint or ()), *(command.command or ()))
     is_shell_program = bool(command.archive) and is_shell(words[0])
     if command.script is not None:
         words = SCRIPT_ARGV
     elif not is_shell_program:
         return command  # its image may have no shell
-    env = {**command.env, **script_variables(command), **FILTER_WAIT_VARIABLES}
+    waiting = {name: prelude + program for name, program in FILTER_WAIT_VARIABLES.items()}
+    env = {**command.env, **script_variables(command), **waiting}
     return replace(command, script=None, entrypoint=FILTER_WAIT_ARGV, command=words, env=env)
 
 

@@ -50,6 +50,7 @@ from pistage.agent.runtimes.docker.image_configuration import ConfiguredImages
 from pistage.agent.runtimes.docker.inits import SYSTEM_INITS, brings_init, is_missing
 from pistage.agent.runtimes.docker.main_process import MainProcess, wait_for_engine
 from pistage.agent.runtimes.docker.networks_and_volumes import is_engine, local_directory
+from pistage.agent.runtimes.docker.open_files import RAISE_IN_SHELL, feed_words, has_failed_to_start
 from pistage.agent.runtimes.docker.private_engine import DockerEngineContainer, socket_mounts
 from pistage.agent.runtimes.docker.pulled_images import IMAGES_LABEL
 from pistage.agent.runtimes.docker.resources import DockerResources
@@ -126,7 +127,7 @@ class DockerExecutor:
             self._engine,
             self._images,
             assign,
-            self._create_service,
+            self._create_main_service,
             network=self._prefix,
             is_podman=resources.is_podman,
         )
@@ -219,6 +220,8 @@ class DockerExecutor:
                 await self._services.launch(name)
                 follow(await self._found(name, command))
                 await self._services.wait_until_ready(name)
+                if not self._services.has_check(name) and await has_failed_to_start(self._engine, name):
+                    await self._services.wait_until_ready(name)  # reports the exit, with the supervisor's message
 
     def _shared_of_service(self, service: Service, key: str) -> SharedContainer:
         return SharedContainer(
@@ -415,14 +418,15 @@ class DockerExecutor:
             return await self._found(name, command)
         image = await self._images.ensure(context.image, context.auth)
         has_init, config = not brings_init(command, image), image.get("Config") or {}
-        main = as_main_process(command)
+        main = as_main_process(command, prelude=RAISE_IN_SHELL)
+        is_shell = main is not command
+        if not self._resources.is_podman:  # as in Docker's API, an empty list selects the image's value
+            main = replace(main, entrypoint=main.entrypoint or None, command=main.command or None)
         entrypoint, words = main.entrypoint, main.command
-        if has_init and self._resources.is_podman:
-            # Podman's init exits with 1 if it cannot run the command. The supervisor exits with 127 or 126 instead.
+        # Podman's init exits with 1 if it cannot run the command. The supervisor exits with 127 or 126 instead.
+        if not is_shell or command.input or (has_init and self._resources.is_podman):
             argv = container_argv(main, config.get("Entrypoint") or (), config.get("Cmd") or ())
-            entrypoint, words = (supervisor.PATH,), ("feed", command.input or "/dev/null", *argv)
-        elif command.input:
-            entrypoint, words = (supervisor.PATH,), ("feed", command.input, *(entrypoint or ()), *(words or ()))
+            entrypoint, words = (supervisor.PATH,), feed_words(argv, command.input or "")
         spec = policy.ContainerSpec(
             image=context.image,
             entrypoint=entrypoint,
@@ -507,6 +511,20 @@ class DockerExecutor:
         """Return the archives that create $PISTAGE_OUTPUTS and $PISTAGE_ENV in a new step container."""
         directories = output_files.directories_of(self._assign.task, context)
         return [output_files.empty_directory(directories)] if directories else []
+
+    async def _create_main_service(self, suffix: str, spec: policy.ContainerSpec) -> str | None:
+        """Create the container of a service that is its main process, and starts through the supervisor's `feed`."""
+        index = int(suffix.removeprefix("s"))
+        service = self._assign.task.services[index]
+        config = (await self._images.ensure(service.image, service.auth)).get("Config") or {}
+        # As in Docker, an empty command selects the image's.
+        command = replace(service_command(service, index), command=service.command or None)
+        argv = container_argv(command, config.get("Entrypoint") or (), config.get("Cmd") or ())
+        spec = replace(spec, entrypoint=(supervisor.PATH,), command=feed_words(argv))
+        container = await self._create_service(suffix, spec)
+        if container is not None:
+            await self._engine.unpack(container, supervisor.archive(self._engine.architecture))
+        return container
 
     async def _create_service(self, suffix: str, spec: policy.ContainerSpec) -> str | None:
         service = self._assign.task.services[int(suffix.removeprefix("s"))]

@@ -33,6 +33,7 @@ from pistage.agent.runtimes.docker.engine.loglines import strip_timestamp
 from pistage.agent.runtimes.docker.engine.process_end import process_end
 from pistage.agent.runtimes.docker.failures import is_removed, removed_externally
 from pistage.agent.runtimes.docker.inits import is_init, parse_init_error
+from pistage.agent.runtimes.docker.open_files import main_program
 from pistage.background import running
 from pistage.core.backoff import BackoffDelay
 from pistage.core.plans.plan import FailureClass
@@ -266,7 +267,7 @@ class MainProcess:
         """
         known = await self._engine.inspect(self.container) or {"HostConfig": {}, "Path": ""}
         has_init = bool(known["HostConfig"].get("Init"))
-        if not has_init and is_init(known["Path"]):
+        if not has_init and is_init(main_program(known)):
             return False
         words = [supervisor.PATH, "tell", name, "init" if has_init else ""]
         try:

@@ -127,6 +127,10 @@ class Services:
             raise ExecutionError(FailureClass.FAILURE, reason) from None
         self._launched[name] = time.monotonic()
 
+    def has_check(self, name: str) -> bool:
+        """Return whether the launched service container `name` has a health check."""
+        return self._checks.get(name) is not None
+
     async def wait_until_ready(self, name: str) -> None:
         """Wait until the service container `name` is ready. Raise `ExecutionError` if it exits or times out."""
         service = self._services[name]

@@ -50,7 +50,6 @@ _READ_ONLY: Final = tuple(f"/proc/{name}" for name in ("bus", "fs", "irq", "sys"
 _RESTRICTIONS: Final = ("maskedPaths", "readonlyPaths", "seccomp")
 _INERT: Final = ("nosuid", "nodev", "noexec")
 _TERMINALS_GROUP: Final = 5
-_FILES_MAX: Final = 1_048_576
 _MEMORY_MIN: Final = 6 * limits.MIB  # the same minimum as in Docker, because runc itself starts within the limit
 _PERIOD_US: Final = 100_000
 _QUOTA_MIN_US: Final = 1_000
@@ -151,7 +150,7 @@ def throttle_counters(root: Path = Path("/")) -> tuple[str, ...]:
 
 def _process(env: Mapping[str, str], host: ContainerHost) -> dict[str, Any]:
     # Without a cgroup, only the NPROC limit stops a fork bomb.
-    most = {"NOFILE": _FILES_MAX} | ({} if host.groups else {"NPROC": limits.PIDS_MAX})
+    most = {"NOFILE": limits.OPEN_FILES_MAX} | ({} if host.groups else {"NPROC": limits.PIDS_MAX})
     return {
         "args": [supervisor.PATH, "keep"],
         "cwd": "/",

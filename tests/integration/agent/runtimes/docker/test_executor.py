@@ -77,7 +77,7 @@ class SlowEngine:
             ended.set()
 
     async def image(self, name: str) -> dict[str, Any]:
-        return {"Id": "sha256:1", "Os": "linux", "Config": {}}
+        return {"Id": "sha256:1", "Os": "linux", "Config": {"Cmd": ["serve"]}}
 
     async def create_network(self, body: Any) -> None:
         await self._held_up("network")

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from pistage.agent.service import AgentService
+from pistage.core import limits
 from pistage.core.model import State
 from pistage.core.plans.plan import (
     Attachment,
@@ -59,6 +60,22 @@ async def test_step_command_overrides_the_image_command(master: FakeMaster, is_s
     assert master.stdout(end.attempt_id) == b"java-pipeline 1.0.1 in /workspace with: --mine\n"
     if is_shared:
         assert master.stdout(end.attempt_id, "2").endswith(b"with: --defaults\n")
+
+
+async def test_steps_and_services_can_open_as_many_files_as_the_hard_limit_allows(master: FakeMaster) -> None:
+    """The engine of `scripts/engine` has the soft limit of Docker 29."""
+    tell = "echo $(ulimit -Sn) $(ulimit -Hn)"
+    serve = ("sh", "-c", f"{tell} >/tmp/index.html; exec httpd -f -h /tmp")
+    steps = (
+        script(tell),
+        Step(id="2", name="2", context="c2", entrypoint=("sh", "-c", tell)),
+        script(tell, id="3", context="c3", user="1000"),
+        script("until wget -qO- web; do sleep 0.1; done", id="4", context="c3"),
+    )
+    end = await master.run(task(*steps, services=(Service(name="web", image="busybox", command=serve),)))
+    for step in steps:
+        soft, hard = map(int, master.stdout(end.attempt_id, step.id).split())
+        assert (step.id, soft) == (step.id, min(hard, limits.OPEN_FILES_MAX))
 
 
 async def test_a_script_does_not_run_through_the_images_entrypoint(master: FakeMaster) -> None:

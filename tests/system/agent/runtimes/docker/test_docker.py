@@ -24,6 +24,7 @@ from pistage.core.plans.plan import (
     Mount,
     Network,
     Resources,
+    Service,
     Task,
     Volume,
 )
@@ -57,6 +58,12 @@ async def test_unavailable_image_is_a_pull_failure(master: FakeMaster) -> None:
     assert (end.result.state, end.result.failure) == (State.FAILED, FailureClass.PULL)
     assert "image 127.0.0.1:1/nothing:here could not be pulled" in end.result.reason
     assert "connection refused" in end.result.reason
+
+
+async def test_a_service_whose_command_is_missing_fails_the_task_before_its_steps(master: FakeMaster) -> None:
+    end = await master.run(task(script("true"), services=(Service(name="db", image="busybox", command=("nothing",)),)))
+    assert (end.result.state, master.heard(StepStarted)) == (State.FAILED, False)
+    assert "nothing: No such file or directory" in end.result.reason
 
 
 # --- limits ----------------------------------------------------------------------------------------------------

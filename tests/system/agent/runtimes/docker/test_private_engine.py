@@ -14,7 +14,7 @@ from pistage.agent.runtimes.common.private_engine import DOCKER_HOST
 from pistage.agent.runtimes.docker.engine.tar_stream import archive_of
 from pistage.agent.service import AgentService
 from pistage.core.attempt_events import StepStarted
-from pistage.core.limits import MIB
+from pistage.core.limits import MIB, OPEN_FILES_MAX
 from pistage.core.model import State
 from pistage.core.plans.builds import ENGINE_IMAGE, Build
 from pistage.core.plans.plan import HealthCheck, Mount, Node, Resources, Service, ServicePort, Step, Task
@@ -90,9 +90,13 @@ async def test_compose_publishes_ports_and_mounts_the_workspace(master: FakeMast
     assert await printed(master, with_docker(*steps), "2") == "from the workspace\n" * 2
 
 
-async def test_the_engine_accepts_the_api_versions_of_docker_28(master: FakeMaster, agent: AgentService) -> None:
-    ask = "for minor in 24 32 39 40 51; do DOCKER_API_VERSION=1.$minor docker ps -q; done; echo accepted"
-    assert await printed(master, with_docker(script(ask))) == "accepted\n"
+async def test_the_engine_has_the_api_versions_and_open_files_of_docker_28(
+    master: FakeMaster, agent: AgentService
+) -> None:
+    ask = "for minor in 24 32 39 40 51; do DOCKER_API_VERSION=1.$minor docker ps -q; done"
+    tell = "docker run box sh -c 'ulimit -Sn; ulimit -Hn'"
+    soft, hard = map(int, (await printed(master, with_docker(script(ask + BOX + tell)))).split())
+    assert soft >= min(hard, OPEN_FILES_MAX) - 1  # Go programs may keep one below the hard limit
 
 
 @nightly

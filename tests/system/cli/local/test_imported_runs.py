@@ -41,7 +41,7 @@ def seen_in(printed: str) -> list[str]:
     return sorted(re.findall(r"(?m)(?:^|\| )saw (.*)", printed))
 
 
-@pytest.mark.parametrize("release", ["", "f64ba60a9"])
+@pytest.mark.parametrize("release", ["", "f64ba60a9", "6541a423f"])
 def test_imported_workflow_behaves_as_on_github(call: Call, release: str) -> None:
     Path(".github/workflows/ci.yml").write_text(GITHUB)
     code, printed = call("import")

@@ -6,7 +6,7 @@ import asyncio
 import posixpath
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from itertools import pairwise
 from pathlib import PurePosixPath
@@ -35,7 +35,7 @@ from pistage.core.attempt_events import ArtifactStored, AttemptEvent, StepStarte
 from pistage.core.model import Result, State
 from pistage.core.paths.selection import Selection, root_of
 from pistage.core.plans.artifacts_and_caches import Artifact, KeepWhen
-from pistage.core.plans.plan import FailureClass, When
+from pistage.core.plans.plan import FailureClass, Step, When
 from pistage.value import Frozen, replace
 from pistage.wire import StoredFiles, now_ms
 from pistage.wire.bundles import BundleEntry, FileKind, fit_in_root
@@ -146,12 +146,24 @@ class WorkspaceFiles:
         for files in self._assign.files:
             with _restoring(files):
                 await lookalikes.compare(files.bundle, _directory_of(files))
-        is_open = await users_of(self._assign.task, self._executor.known_user) is StepUsers.OTHERS
+        is_open = await users_of(self._assign.task, self._fetch_user) is StepUsers.OTHERS
         if is_open:
             self._entry.write(_OPENED, True)
         # Artifacts get the current time, like a checkout. Otherwise an artifact of a reused task could seem older than
         # a cached build that was made from other contents.
         return _Arrival(mtime_ns=time.time_ns(), offsets_ns=await lookalikes.time_offsets(), is_open=is_open)
+
+    async def _fetch_user(self, step: Step) -> str:
+        """Return the user of a step, and pull its image to learn it. An unknown user counts as root.
+
+        Steps pack and publish artifacts, so their modes must not change on a mere suspicion of a second user.
+        """
+        user = await self._executor.known_user(step)
+        if user is None and step.when is not When.FAILURE:
+            with suppress(ExecutionError):  # the step reports it
+                await self._executor.files_of(step)
+                user = await self._executor.known_user(step)
+        return user or "0"
 
     async def _copy(self, tree: FileTree, files: StoredFiles, arrival: _Arrival, links: dict[str, BundleEntry]) -> None:
         """Write an artifact into the workspace. The task's own checkpoint keeps its times."""
@@ -354,11 +366,10 @@ class WorkspaceFiles:
         top = artifact_root(artifact.paths, found.entries)
         found = replace(found, entries=await self._without_mounts(artifact, tree, found.entries))
         kept, outer, lost = [], [], []
-        # Use only the plan to decide whether the workspace may have been made writable for other users. Whether that
+        # Use only the plan to decide whether the checkout may have been made writable for other users. Whether that
         # really happened depends on which images the agent had.
-        task = self._assign.task
-        has_inputs = task.checkout is not None or bool(self._assign.files)
-        may_be_open = has_inputs and len(kinds_of_steps(task)) > 1
+        may_be_open = self._assign.task.checkout is not None and len(kinds_of_steps(self._assign.task)) > 1
+        may_be_open = may_be_open or has_opened_artifacts(self._entry)
         for entry in map(closed, found.entries) if may_be_open else found.entries:
             if entry.path == top:
                 continue

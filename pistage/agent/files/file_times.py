@@ -16,16 +16,17 @@ from pistage.value import replace
 from pistage.wire.bundles import BundleEntry, FileKind
 
 SECOND_NS: Final = 1_000_000_000
+_OFFSET_MAX_NS: Final = 1_000_000  # a checkout has fewer directories
 
 
 def checkout_time_ns(now_ns: int) -> int:
-    """Return the time for the files of a checkout, which is within the first millisecond of the current second.
+    """Return the time for the files of a checkout, which is near the start of the current second.
 
     The clock of a file system can lag behind the agent's, and what a step writes must not seem older than its sources.
     The fraction keeps apart the checkouts of two commits that start in the same second.
     """
     fraction_ns = now_ns % SECOND_NS
-    return now_ns - fraction_ns + fraction_ns // 1_000
+    return now_ns - fraction_ns + _OFFSET_MAX_NS + fraction_ns // 1_000
 
 
 def lookalikes(entries: Iterable[BundleEntry]) -> list[list[BundleEntry]]:
@@ -41,8 +42,8 @@ def time_offsets(groups: Iterable[Sequence[BundleEntry]], digests: Mapping[str, 
     """Return the nanoseconds to add to the times of some `lookalikes`, by path, so that different files get different
     times. `digests` identifies the contents of each.
 
-    The first file of a group and its copies keep their time. All other files of one directory get the same offset, so
-    that `make` does not regenerate one of them from another, such as `configure` from `configure.ac`.
+    The first file of a group and its copies keep their time. The others become newer by one offset for each directory.
+    The sources of Autotools become older instead, or `make` would regenerate the committed files that depend on them.
     """
     moved: list[str] = []
     for group in groups:
@@ -51,7 +52,7 @@ def time_offsets(groups: Iterable[Sequence[BundleEntry]], digests: Mapping[str, 
         moved += [path for path in paths if digests[path] != digests[first]]
     directories = sorted({posixpath.dirname(path) for path in moved}, key=_directory_order)
     offsets = {directory: offset for offset, directory in enumerate(directories, start=1)}
-    return {path: offsets[posixpath.dirname(path)] for path in moved}
+    return {path: offsets[posixpath.dirname(path)] * (-1 if _is_autotools_source(path) else 1) for path in moved}
 
 
 def touched(entries: Iterable[BundleEntry], mtime_ns: int, offsets_ns: Mapping[str, int]) -> list[BundleEntry]:
@@ -78,6 +79,11 @@ def backdated(entries: Sequence[BundleEntry], before_s: int) -> list[BundleEntry
         replace(entry, mtime_ns=entry.mtime_ns - moved_s.get(entry.mtime_ns // SECOND_NS, 0) * SECOND_NS)
         for entry in entries
     ]
+
+
+def _is_autotools_source(path: str) -> bool:
+    name = posixpath.basename(path)
+    return name.endswith((".am", ".ac", ".m4")) and name != "aclocal.m4"
 
 
 def _directory_order(directory: str) -> tuple[bool, str]:

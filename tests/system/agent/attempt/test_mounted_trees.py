@@ -152,6 +152,28 @@ async def test_second_user_can_write_the_public_files_of_an_artifact(jobs: Jobs)
     assert jobs.counts() == (2, 2)
 
 
+@pytest.mark.parametrize(("image", "mode"), [("alpine", b"755\n"), ("nonroot:1", b"777\n")])
+async def test_image_that_is_not_pulled_yet_opens_artifacts_only_for_another_user(
+    jobs: Jobs, monkeypatch: pytest.MonkeyPatch, image: str, mode: bytes
+) -> None:
+    files, pulled = (await jobs.artifact("mkdir m; echo >m/f", "m"),), set()
+    for executor in (DockerExecutor, OciExecutor):
+
+        async def known_user(self: Any, step: Step, known=executor.known_user) -> str | None:
+            return await known(self, step) if step.id in pulled else None
+
+        async def files_of(self: Any, step: Step, tree_of=executor.files_of) -> Any:
+            pulled.add(step.id)
+            return await tree_of(self, step)
+
+        monkeypatch.setattr(executor, "known_user", known_user)
+        monkeypatch.setattr(executor, "files_of", files_of)
+    work = task(script("stat -c %a m"), script("true", id="2", context="c2"), shares_workspace=True)
+    contexts = (Context(id="c1", image="busybox"), Context(id="c2", image=image))
+    end = await jobs.master.run(replace(work, contexts=contexts), files=files)
+    assert (end.result.state, jobs.master.stdout(end.attempt_id)) == (State.SUCCEEDED, mode)
+
+
 async def test_mounted_cache_from_a_clock_that_is_ahead_is_older_than_each_task(jobs: Jobs) -> None:
     cache = Cache(paths=("m",), key="k")
     await jobs.run(script(f"{TREE}; touch -d '2099-01-01 00:00:00' m/large", cache=cache))

@@ -39,6 +39,15 @@ def test_copies_of_a_file_and_the_top_directory_keep_the_common_time() -> None:
     assert [path for path, offset in offsets_of(files).items() if offset] == [".git/config"]
 
 
+@pytest.mark.parametrize(
+    "name", ["Makefile.am", "configure.ac", "libtool.m4", "Makefile.in", "configure", "aclocal.m4"]
+)
+def test_no_generated_file_of_autotools_becomes_older_than_its_sources(name: str) -> None:
+    offsets = offsets_of({f"doc/{name}": "1", f"tests/{name}": "2"})
+    is_generated = name in {"Makefile.in", "configure", "aclocal.m4"}
+    assert list(offsets.values()) == [0, 1 if is_generated else -1]
+
+
 @pytest.mark.parametrize("seed", range(20))
 def test_backdating_keeps_the_order_in_seconds_and_nanoseconds(seed: int) -> None:
     rng = Random(seed)
@@ -56,4 +65,4 @@ def test_backdating_keeps_the_order_in_seconds_and_nanoseconds(seed: int) -> Non
 
 def test_checkouts_of_one_second_get_different_times_at_its_start() -> None:
     first, second = (checkout_time_ns(NOW_S * SECOND_NS + elapsed) for elapsed in (5_000_000, 999_000_000))
-    assert NOW_S * SECOND_NS <= first < second < NOW_S * SECOND_NS + 1_000_000
+    assert NOW_S * SECOND_NS + 1_000_000 <= first < second < NOW_S * SECOND_NS + 2_000_000

@@ -39,7 +39,8 @@ int feed(int count, char **words) {
     int from = open(words[0], O_RDONLY);
     if (from > 0) copy_fd(from, 0), close(from);
     int cause = from < 0 ? -from : turn_into(words + 1);
-    SAY(2, words[from >= 0], ": ", error_text(cause), "\n");
+    if (from < 0) SAY(2, words[0], ": ", error_text(cause), "\n");
+    else SAY(2, "exec ", words[1], " failed: ", error_text(cause), "\n");      /* as Docker's init words it */
     return cause == ENOENT ? 127 : 126;
 }
 

@@ -15,8 +15,8 @@ SYSTEM_INITS: Final = frozenset({"init", "my_init", "s6-svscan", "systemd"})
 _NAMES: Final = SYSTEM_INITS | {"catatonit", "docker-init", "dumb-init", "tini", "tini-static"}
 #: Error message fragments that show that the engine cannot find its init binary.
 _MISSING: Final = ("docker-init", "init binary", "catatonit")
-#: The last stderr line of Docker's init (tini) when it cannot start a program.
-_COMPLAINT: Final = re.compile(rb"\[FATAL tini \(\d+\)\] (exec .+ failed: .+)")
+#: The last stderr line of Docker's init (tini), or of the supervisor's `feed`, when it cannot start a program.
+_COMPLAINT: Final = re.compile(rb"(?:\[FATAL tini \(\d+\)\] )?(exec .+ failed: .+)")
 
 
 def is_init(program: str) -> bool:
@@ -41,6 +41,6 @@ def is_missing(error: EngineError) -> bool:
 
 
 def parse_init_error(line: bytes) -> str | None:
-    """Return why the engine's init could not start the command, or None if the output line has no such error."""
+    """Return why an init or `feed` could not start the command, or None if the output line has no such error."""
     found = _COMPLAINT.fullmatch(line.strip())
     return found[1].decode(errors="replace") if found else None

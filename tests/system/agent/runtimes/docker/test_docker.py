@@ -63,7 +63,7 @@ async def test_unavailable_image_is_a_pull_failure(master: FakeMaster) -> None:
 async def test_a_service_whose_command_is_missing_fails_the_task_before_its_steps(master: FakeMaster) -> None:
     end = await master.run(task(script("true"), services=(Service(name="db", image="busybox", command=("nothing",)),)))
     assert (end.result.state, master.heard(StepStarted)) == (State.FAILED, False)
-    assert "nothing: No such file or directory" in end.result.reason
+    assert "exec nothing failed: No such file or directory" in end.result.reason
 
 
 # --- limits ----------------------------------------------------------------------------------------------------

@@ -108,7 +108,8 @@ async def test_a_user_can_write_a_summary_below_an_init_of_the_image(
     master: FakeMaster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pistage.agent.runtimes.docker.executor.brings_init", lambda *_, **__: True)
-    end = await master.run(task(script('echo "$$ $(id -u)" >>"$PISTAGE_SUMMARY"', user="1001")))
+    words = ("sh", "-c", 'echo "$$ $(id -u)" >>"$PISTAGE_SUMMARY"')
+    end = await master.run(task(Step(id="1", name="1", context="c1", entrypoint=words, user="1001")))
     assert end.summary == WrittenSummary(markdown="1 1001\n")
 
 

@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final
+from typing import IO, Any, Final
 
 IS_LINUX = sys.platform == "linux"
 IS_MACOS = sys.platform == "darwin"
@@ -108,11 +108,19 @@ def private_file(text: str) -> Iterator[str]:
             (path := Path(directory, "file")).write_text(text, encoding="utf-8")
             yield str(path)
         return
-    has_memfd = hasattr(os, "memfd_create")  # missing in conda's builds of Python
-    with os.fdopen(os.memfd_create("pem"), "wb") if has_memfd else tempfile.TemporaryFile(dir="/dev/shm") as file:
+    with open_memory_file("pem") as file:
         file.write(text.encode())
         file.flush()
         yield f"/proc/self/fd/{file.fileno()}"
+
+
+def open_memory_file(name: str) -> IO[bytes]:
+    """Open a new file for writing that is in memory and has no path. This needs Linux."""
+    import tempfile
+
+    if hasattr(os, "memfd_create"):  # missing in conda's builds of Python
+        return os.fdopen(os.memfd_create(name), "wb")
+    return tempfile.TemporaryFile(dir="/dev/shm")
 
 
 def set_tcp_options(connection: Any, **options: int) -> None:

@@ -14,6 +14,7 @@ import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
+from pistage import platforms
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.supervisor.trailer import exit_in
 from pistage.core.usage import StepUsage
@@ -127,7 +128,7 @@ def _file_in_memory(text: str) -> Iterator[int]:
     if not text:
         yield subprocess.DEVNULL
         return
-    with os.fdopen(os.memfd_create("step"), "wb") as file:
+    with platforms.open_memory_file("step") as file:
         file.write(os.fsencode(text))
         file.flush()
         yield file.fileno()

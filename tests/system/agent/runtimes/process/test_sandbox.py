@@ -58,7 +58,7 @@ async def agent(
         ("cat /proc/1/environ | tr '\\0' '\\n' | grep SECRET", b""),
         ("awk 'NR > 2 && !/lo:/' /proc/net/dev | grep .", b""),
         ("grep -v 0000000000000000 /proc/self/status | grep Cap", b""),
-        ("kill -9 $PPID $(($$ + 100000)) 2>/dev/null; ls /proc | grep -c '^[0-9]*$' | grep -v '^[1-9]$'", b""),
+        ("kill -9 1 $(($$ + 100000)) 2>/dev/null; ls /proc | grep -c '^[0-9]*$' | grep -v '^[1-9]$'", b""),
     ],
 )
 async def test_a_sandbox_cannot_reach_the_host(

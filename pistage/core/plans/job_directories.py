@@ -9,7 +9,8 @@ import re
 from collections.abc import Iterator, Mapping
 from functools import cached_property
 
-from pistage.core.plans.plan import Task
+from pistage.core.plans.env_vars import variable_of
+from pistage.core.plans.plan import Parameter, Task
 from pistage.value import Frozen, astuple
 
 
@@ -36,7 +37,11 @@ class JobAliases:
 
     @cached_property
     def _text(self) -> str:
-        return "\0".join(_strings_in(self._task))
+        """Join the task's strings. Every task inherits all parameters, so one counts only if the task names it."""
+        parts = list(_parts_of(self._task))
+        text = "\0".join(part for part in parts if isinstance(part, str))
+        parameters = (part for part in parts if isinstance(part, Parameter))
+        return "\0".join([text, *(one.value for one in parameters if variable_of(one.name) in text)])
 
 
 def _former_directory_of(matrix: str, leg: str) -> str:
@@ -44,13 +49,13 @@ def _former_directory_of(matrix: str, leg: str) -> str:
     return values.replace(".", "%2E") if values in {".", ".."} else values
 
 
-def _strings_in(value: object) -> Iterator[str]:
-    if isinstance(value, str):
+def _parts_of(value: object) -> Iterator[str | Parameter]:
+    if isinstance(value, str | Parameter):
         yield value
     elif isinstance(value, Frozen):
-        yield from _strings_in(astuple(value))
+        yield from _parts_of(astuple(value))
     elif isinstance(value, Mapping):
-        yield from _strings_in(tuple(value.values()))
+        yield from _parts_of(tuple(value.values()))
     elif isinstance(value, tuple | list):
         for item in value:
-            yield from _strings_in(item)
+            yield from _parts_of(item)

@@ -5,6 +5,7 @@ The shell gets a file in memory as descriptor 9. See docs/internals/decisions/00
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from pistage.agent.runtimes.common.contract import StepCommand
@@ -19,6 +20,7 @@ SCRIPT_ARGV: Final = ("/bin/sh", "-ec", f'eval "${{{_VARIABLE}-. /proc/self/fd/9
 #: These words precede a command whose exit would kill its output filters. They need `FILTER_WAIT_VARIABLES`.
 FILTER_WAIT_ARGV: Final = ("/bin/sh", "-c", 'eval "$PISTAGE_WAIT"', "/bin/sh")
 FILTER_WAIT_VARIABLES: Final = {"PISTAGE_WAIT": load_shell_program("runtimes/common/filter_wait.sh")}
+_ERR: Final = re.compile(r"\bERR\b")
 _VARIABLE_BYTES_MAX: Final = 120_000  # the kernel's limit is 128 KiB
 
 
@@ -27,7 +29,9 @@ def script_file_of(command: StepCommand) -> str:
     if command.script is None:
         return ""
     # The script starts on the first line, so that the shell reports its line numbers.
-    quoted = f"set --; {command.script}".replace("'", "'\\''")
+    # BusyBox would run a trap on ERR once more for `eval`, so a script that may set one exits from within.
+    ending = "\n\nexit" if _ERR.search(command.script) else ""
+    quoted = f"set --; {command.script}{ending}".replace("'", "'\\''")
     closing = "" if command.reuses_script_file else "exec 9<&-; "
     return f"unset {_VARIABLE}; {closing}set -- '{quoted}'"
 

@@ -30,10 +30,13 @@ SCRIPTS = (
     "alias greet='echo hello'\ngreet",
     "exec 9>&1; echo a >&9",
     "no-such-command",
+    "trap 'echo ERR; exit 0' ERR; ! echo found",
+    "trap 'echo rollback' ERR; [ -f nothing ] && echo never",
+    "set +e; trap 'echo ERR' ERR; false",
 )
 
 
-@pytest.mark.parametrize("shell", ["sh", "bash"])
+@pytest.mark.parametrize("shell", ["sh", "bash", pytest.param("busybox", marks=pytest.mark.engine)])
 def test_script_in_a_variable_behaves_as_with_option_c(shell: str, tmp_path: Path) -> None:
     def outcome_of(words: tuple[str, ...], env: Mapping[str, str]) -> tuple[int, bytes]:
         done = subprocess.run(

@@ -40,7 +40,7 @@ int feed(int count, char **words) {
     if (from > 0) copy_fd(from, 0), close(from);
     int cause = from < 0 ? -from : turn_into(words + 1);
     if (from < 0) SAY(2, words[0], ": ", error_text(cause), "\n");
-    else SAY(2, "exec ", words[1], " failed: ", error_text(cause), "\n");      /* as Docker's init words it */
+    else SAY(2, "[pistage] exec ", words[1], " failed: ", error_text(cause), "\n");      /* read by docker/inits.py */
     return cause == ENOENT ? 127 : 126;
 }
 

@@ -16,7 +16,7 @@ _NAMES: Final = SYSTEM_INITS | {"catatonit", "docker-init", "dumb-init", "tini",
 #: Error message fragments that show that the engine cannot find its init binary.
 _MISSING: Final = ("docker-init", "init binary", "catatonit")
 #: The last stderr line of Docker's init (tini), or of the supervisor's `feed`, when it cannot start a program.
-_COMPLAINT: Final = re.compile(rb"(?:\[FATAL tini \(\d+\)\] )?(exec .+ failed: .+)")
+_COMPLAINT: Final = re.compile(rb"\[(?:FATAL tini \(\d+\)|pistage)\] (exec .+ failed: .+)")
 
 
 def is_init(program: str) -> bool:

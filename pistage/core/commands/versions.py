@@ -17,7 +17,7 @@ from pistage.core.field_versions import versions_in
 #: The command version of the first release. A cluster stays at this version as long as any of its masters does.
 FIRST: Final = 1
 #: The newest version.
-NEWEST: Final = 7
+NEWEST: Final = 8
 #: From this version on, tasks can wait for approvals.
 APPROVALS_SINCE: Final = 4
 #: From this version on, runs of different external contributors are isolated, as are the caches of registered actions.

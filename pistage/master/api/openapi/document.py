@@ -31,7 +31,10 @@ def openapi(routes: Sequence[Route]) -> dict[str, Any]:
         "openapi": "3.1.0",
         "info": {"title": "Pistage", "version": __version__},
         "paths": paths,
-        "components": {"schemas": components.schemas, "securitySchemes": {"token": token, "session": session}},
+        "components": {
+            "schemas": components.with_unique_titles(),
+            "securitySchemes": {"token": token, "session": session},
+        },
         "security": [{"token": []}, {"session": []}],
     }
 

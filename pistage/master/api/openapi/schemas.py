@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import types
+from collections import Counter
 from typing import Any, Final, Literal, NotRequired, Union, get_args, get_origin, get_type_hints, is_typeddict
 
 from pistage.api_types.definitions import JsonDefinition
@@ -48,6 +49,17 @@ class Components:
             self.schemas[kind.__name__] = {}  # placeholder, because the type may be recursive
             self.schemas[kind.__name__] = self._named(kind)
         return {"$ref": f"{_PLACE}{kind.__name__}"}
+
+    def with_unique_titles(self) -> dict[str, Schema]:
+        """Return `schemas`, in which a nested type is titled with its full name if another type has the same title.
+
+        Generators of API clients name their classes after the titles, and drop a class whose name is taken.
+        """
+        counts = Counter(schema.get("title", name) for name, schema in self.schemas.items())
+        return {
+            name: schema | {"title": name} if counts[schema.get("title", name)] > 1 else schema
+            for name, schema in self.schemas.items()
+        }
 
     def _named(self, kind: Any) -> Schema:
         if kind is JsonDefinition:

@@ -62,11 +62,11 @@ class _Maker:
         if "$ref" not in schema.get("anyOf", [schema])[0]:
             schema["title"] = key.replace("_", " ").title()
         # Omit the default of a nested body. A client that sent it would reset values that it meant to leave unchanged.
-        return (
-            schema
-            if default is NODEFAULT or isinstance(default, Model)
-            else schema | {"default": codec.to_jsonable(hint, default)}
-        )
+        if default is NODEFAULT or isinstance(default, Model):
+            return schema
+        if default == "" and schema.get("minLength"):  # it stands for an absent key, and a client must not send it
+            return schema
+        return schema | {"default": codec.to_jsonable(hint, default)}
 
     def _of(self, hint: Any) -> Schema:  # noqa: PLR0911 - one branch per kind of type
         origin, parts = get_origin(hint), get_args(hint)

@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from jsonschema import Draft202012Validator
+from openapi_spec_validator import validate as validate_openapi
 
 from pistage import wire
 from pistage.core.commands import NoteMoves
@@ -448,5 +449,8 @@ async def test_openapi_schemas_are_valid_json_schemas(tmp_path: Path) -> None:
         _, document = await api.call("GET", "/openapi.json")
     for schema in document["components"]["schemas"].values():
         Draft202012Validator.check_schema(schema)
+    validate_openapi(document)
+    titles = [schema.get("title", name) for name, schema in document["components"]["schemas"].items()]
+    assert len(set(titles)) == len(titles), "generators of clients name their classes after the titles"
     references = set(re.findall(r'"#/components/schemas/([^"]+)"', json.dumps(document)))
     assert references <= document["components"]["schemas"].keys()

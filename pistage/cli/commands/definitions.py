@@ -321,6 +321,10 @@ def _plan_here(body: dict[str, Any], actions: Path | None, commit: Commit | None
 def _described(plan: Mapping[str, Any]) -> Iterator[str]:
     dialect = " (pipeline JSON)" if plan["dialect"] == "pipeline" else ""
     yield terminal.styled(terminal.one_line(plan["name"]), bold=True) + dialect
+    if plan.get("concurrency"):
+        yield f"  {_concurrency_line(plan['concurrency'])}, overflow {plan['concurrency']['overflow']}"
+    if plan.get("run_timeout_s"):
+        yield f"  run_timeout {stdio.duration(plan['run_timeout_s'])}"
     for kind in ("networks", "volumes"):
         for item in plan.get(kind) or []:
             yield f"  {kind[:-1]} {terminal.one_line(item['name'])} ({item['driver']})"
@@ -335,7 +339,9 @@ def _described(plan: Mapping[str, Any]) -> Iterator[str]:
     for indent, task in (one for top in tree.uncalled for one in tree.walk(top["name"])):
         needs = f" after {', '.join(names)}" if (names := tree.needs_of(task)) else ""
         call = task.get("call")
-        needs += f" calls {call['pipeline']}{_terms({'when': task['when']})}" if call else _terms(task)
+        needs += f" calls {call['pipeline']}" if call else ""
+        # `timeout` limits only steps. A wait and an approval have their own lines.
+        needs += _terms(task if task["body"]["children"] or task.get("variants") else {"when": task["when"]})
         skipped = f" — skipped: {task['skip_reason']}" if task.get("skip_reason") else ""
         yield f"{indent}task {terminal.styled(terminal.one_line(task['name'] + needs + skipped), bold=True)}"
         yield from (indent + line for line in _task_lines(task))
@@ -371,6 +377,10 @@ def _value_lines(task: Mapping[str, Any]) -> Iterator[str]:
         yield f"waits up to {stdio.duration(approval['timeout_s'])} for an approval by {by}{message and ': '}{message}"
     if wait := task.get("wait"):
         yield _wait_line(wait)
+    if task.get("concurrency"):
+        yield _concurrency_line(task["concurrency"])
+    if task.get("queue_timeout_s"):
+        yield f"queue_timeout {stdio.duration(task['queue_timeout_s'])}"
     for output in task.get("outputs") or []:
         yield f"output {output['name']}{'' if output['declared'] == '{}' else ' ' + output['declared']}"
     yield from artifacts_and_caches.lines_of_task(task)
@@ -401,6 +411,8 @@ def _step_lines(step: Mapping[str, Any], contexts: Mapping[str, Any], indent: st
     yield indent + terminal.one_line(about)
     for line in _command(step):
         yield f"{indent}     {line}"
+    if tools := step.get("tools"):
+        yield f"{indent}   tools {terminal.one_line(', '.join(f'{name} {version}' for name, version in tools))}"
     for line in artifacts_and_caches.lines_of_step(step):
         yield f"{indent}   {terminal.one_line(line)}"
     for parameter in step.get("parameters") or []:
@@ -451,6 +463,10 @@ def _plain(value: Any) -> Any:
             return value
         case _:
             return str(value)
+
+
+def _concurrency_line(concurrency: Mapping[str, Any]) -> str:
+    return terminal.one_line(f"concurrency {concurrency['group']}, limit {concurrency['limit']}")
 
 
 def _wait_line(wait: Any) -> str:

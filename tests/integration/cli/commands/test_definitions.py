@@ -76,6 +76,19 @@ def test_plan_shows_images_commands_and_where_parameters_came_from(
     assert "repo = git@x:a.git (" in out
 
 
+def test_plan_shows_tools_concurrency_and_the_timeouts_that_apply(
+    here: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (here / "night.yaml").write_text(
+        "name: Night\nimage: a\nconcurrency: night\nrun_timeout: 9h\ntasks:\n  rest: {wait: 4h}\n"
+        "  load: {retry: 0, concurrency: {group: db, limit: 2}, queue_timeout: 5m, tools: {jq: '1.7'}, run: jq}\n"
+    )
+    assert execute(["plan", "night.yaml"]) == 0
+    lines = [line.strip() for line in capsys.readouterr().out.splitlines()]
+    assert lines[1:5] == ["concurrency night, limit 1, overflow queue", "run_timeout 9h00m", "task rest", "waits 4h00m"]
+    assert {"task load (timeout 1h00m)", "concurrency db, limit 2", "queue_timeout 5m00s", "tools jq 1.7"} <= set(lines)
+
+
 def test_with_option_overrides_the_parameter_file(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (here / "with.yaml").write_text("repo: from file\nport: 0755\n")
     argv = ["plan", "actions/clone.yaml", "--with-file", "with.yaml", "-o", "json"]

@@ -119,6 +119,9 @@ def _records(domain: InputDomain, items: list[Value], label: str) -> Value:
     """Validate a list with mappings, which follows the rules of a list in a `matrix`."""
     _converted(domain, list(map(dumps, items)), label)  # checks the length and size
     for number, item in enumerate(items, 1):
+        if isinstance(item, Mapping) and (nulls := [name for name, one in item.items() if one is None]):
+            field = f"the field '{shortened(nulls[0], 40)}' in item {number} of {label}"
+            raise ValueError(f'{field} is null: write a value, such as "", or omit the field')
         if not is_matrix_value(item):
             raise ValueError(f"item {number} of {label} must be {VALUE_KINDS}; names have letters, digits and '_'")
         for one in item.values() if isinstance(item, Mapping) else [item]:

@@ -37,7 +37,8 @@ def test_records_of_an_output_give_the_same_jobs_as_in_the_file() -> None:
 @pytest.mark.parametrize(
     ("declared", "text", "problem"),
     [
-        *((LIST, f"[{one}]", "item 1 of") for one in ("{}", '{"a": [1]}', '{"a": null}', '{"a b": 1}')),
+        *((LIST, f"[{one}]", "item 1 of") for one in ("{}", '{"a": [1]}', '{"a b": 1}')),
+        (LIST, '[{"a": 1}, {"a": 2, "b": null}]', "the field 'b' in item 2 of"),
         ('{"type": "list", "items": "integer"}', '[{"a": 1}]', "must be an integer"),
         pytest.param(LIST, "[" + '{"a": 1},' * 1000 + '{"a": 1}]', "at most 1000 items", id="long"),
     ],

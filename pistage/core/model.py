@@ -108,7 +108,7 @@ class Feature(StrEnum):
     PUSH_KEYS = "push_keys"  # decodes `publish`, also in a skipped step, and masks a login's `from_env`
     VOLUME_CHECKS = "volume_checks"  # checks that the volumes of earlier tasks still exist
     JOB_FILES = "job_files"  # detects conflicts between the files of matrix jobs, and restores outer links
-    JOB_LINKS = "job_links"  # links the hidden name of a matrix job's directory to the visible one
+    RELEASE_0_7 = "release_0_7"  # `StoredFiles.alias` and `is_foreign`, and `Assign.is_probe`
     STEP_ARTIFACTS = "step_artifacts"  # `step` of artifacts and caches
     KEPT_TIMES = "kept_times"  # `touch: false` of artifacts
     ITEM_STORAGE = "item_storage"  # separate volumes and networks for the items that a call makes during the run

@@ -572,6 +572,7 @@ def _planner(
         knows_warnings=lambda: replica.command_version >= versions.WARNINGS_SINCE,
         stores_layers=lambda: replica.command_version >= versions.STORED_IMAGES_SINCE,
         knows_parameters=lambda: replica.command_version >= versions.PLAN_PARAMETERS_SINCE,
+        knows_computed_lists=lambda: replica.command_version >= versions.MATRIX_IDENTITY_SINCE,
         is_strict=lambda project: project in directory.projects and directory.projects[project].is_strict,
     )
 

@@ -197,6 +197,7 @@ class StoredFiles(Frozen):
     source: str = ""
     job: str = ""  # with `source`, the matrix job that stored the files
     is_counterpart: bool = False  # that job has the matrix values of the receiving job, so its files win
+    is_foreign: bool = False  # that job has other values, so only the files that all such jobs have are restored
     alias: str = ""  # a further path of `directory`, with as many levels; see `core.plans.job_directories`
 
 
@@ -240,6 +241,7 @@ class Assign(Tagged, tag="assign"):
     needs_runnable_image: bool = False  # whether such a task starts a container from the output `image`
     stores_checkout_as: str = ""  # the name of the artifact in which to store the checkout, if a rollback may need it
     stored_checkout: str = ""  # the bundle from which a task of a rollback takes its checkout
+    is_probe: bool = False  # the exit code 75 means "not yet", and is no failure
     rerun: Rerun | None = None  # sent only by masters of 0.5.0, and ignored
 
     @property

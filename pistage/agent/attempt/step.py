@@ -148,6 +148,14 @@ class StepRunner:
         label = f"step {step.id}" if step.name in {"", step.id} else f"step {step.id} ({step.name})"
         return results.failed(result.failure or FailureClass.FAILURE, f"{label}: {result.reason}", result.exit_code)
 
+    @property
+    def has_answered_not_yet(self) -> bool:
+        """Return whether the attempt is a probe that will end with "not yet", which is no failure."""
+        if not (self._assign.is_probe and self._progress.failures):
+            return False
+        _, result = self._progress.failures[0]
+        return result.failure is FailureClass.FAILURE and result.exit_code == limits.NOT_YET
+
     def after_first_failure(self, timeout: Result) -> Result:
         """Return the result of the task's `timeout`, whose reason starts with an earlier failure if there is one."""
         if not self._progress.failures or self._progress.failures[0][1].reason == timeout.reason:

@@ -76,6 +76,7 @@ class AttemptWalk:
         reason = self._reason_to_skip(node.when, has_failed=has_failed)
         if (
             reason is not None
+            and self._brake.stop is not None
             and results.unmet_condition_reason(node.when, has_failed=has_failed) is None
             and self._steps.is_due(node)
         ):
@@ -92,6 +93,8 @@ class AttemptWalk:
 
     def _reason_to_skip(self, when: When, *, has_failed: bool) -> str | None:
         stop = self._brake.stop
+        if stop is None and when is When.FAILURE and self._steps.has_answered_not_yet:
+            return 'the probe answered "not yet"'
         if stop is None:
             return results.unmet_condition_reason(when, has_failed=has_failed)
         # After a timeout or a container failure, the attempt has failed even if no step has.

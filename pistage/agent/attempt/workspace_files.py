@@ -19,6 +19,7 @@ from pistage.agent.attempt.foreign_mounts import StepMounts
 from pistage.agent.attempt.mounted_trees import MountedTrees
 from pistage.agent.attempt.warnings import AttemptWarnings, abbreviate_names
 from pistage.agent.files.artifact_times import ArtifactLookalikes
+from pistage.agent.files.common_files import common_paths
 from pistage.agent.files.file_modes import OPEN_DIRECTORY_MODE, closed
 from pistage.agent.files.job_links import add_job_links
 from pistage.agent.files.outer_links import inner_target, outer_target, restore_links
@@ -114,7 +115,8 @@ class WorkspaceFiles:
             has_directory = any(PurePosixPath(one).is_relative_to(directory) for one in there)
             if not has_directory and f"{wanted.task}.{wanted.artifact}" not in sources:
                 where = f"there is no directory {wanted.directory}" if wanted.directory else "files are missing"
-                self._remarks.add(f"{where}: {wanted.task} left no artifact {wanted.artifact}")
+                whose = " for this job" if self._assign.matrix and not wanted.directory else ""
+                self._remarks.add(f"{where}: {wanted.task} left no artifact {wanted.artifact}{whose}")
         if not self._assign.files:
             return
         if conflict := await find_conflict(
@@ -124,9 +126,13 @@ class WorkspaceFiles:
         tree = await self._executor.workspace()
         arrival = await self._prepare_arrival()
         links: dict[str, BundleEntry] = {}
+        first_foreign = {files.source: files for files in reversed(self._assign.files) if files.is_foreign}
         for files in self._assign.files:
             with _restoring(files):
-                if mounted is None or not await self._mount(mounted, files, arrival, links):
+                if files.is_foreign:
+                    if files is first_foreign[files.source]:
+                        await self._copy_common_files(tree, files, arrival, links)
+                elif mounted is None or not await self._mount(mounted, files, arrival, links):
                     await self._copy(tree, files, arrival, links)
         await add_job_links(links, self._assign.files, tree)
         for reason, paths in (await restore_links(tree, links.values(), is_on_host=is_on_host)).items():
@@ -165,13 +171,35 @@ class WorkspaceFiles:
                 user = await self._executor.known_user(step)
         return user or "0"
 
-    async def _copy(self, tree: FileTree, files: StoredFiles, arrival: _Arrival, links: dict[str, BundleEntry]) -> None:
+    async def _copy_common_files(
+        self, tree: FileTree, first: StoredFiles, arrival: _Arrival, links: dict[str, BundleEntry]
+    ) -> None:
+        """Write the files that all jobs with other matrix values have stored. Their contents are known to be equal."""
+        bundles = {files.bundle for files in self._assign.files if files.is_foreign and files.source == first.source}
+        listings = [(await self._transfers.read_placed(bundle, is_kept=True))[1] for bundle in bundles]
+        if paths := common_paths(listings):
+            await self._copy(tree, first, arrival, links, only=paths)
+        if any(entry.path not in paths and entry.kind is not FileKind.DIRECTORY for one in listings for entry in one):
+            self._remarks.add(
+                f"files are missing: no job of {first.source} has this job's matrix values, "
+                "so it gets only the files that all of them have stored"
+            )
+
+    async def _copy(
+        self,
+        tree: FileTree,
+        files: StoredFiles,
+        arrival: _Arrival,
+        links: dict[str, BundleEntry],
+        only: set[str] | None = None,
+    ) -> None:
         """Write an artifact into the workspace. The task's own checkpoint keeps its times."""
         await self._transfers.put(
             files.bundle,
             tree,
             directory=_directory_of(files),
             is_kept=not _is_checkpoint(files),
+            only=only,
             mtime_ns=None if _is_checkpoint(files) else arrival.mtime_ns,
             offsets_ns=arrival.offsets_ns,
             is_open=arrival.is_open,

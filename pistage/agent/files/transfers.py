@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from itertools import accumulate, pairwise
@@ -13,6 +13,7 @@ from typing import Final
 
 from pistage.agent.files.block_cache import LocalBlockCache
 from pistage.agent.files.chunking import block_lengths, index_by_path, lengths_by_path, spans_of
+from pistage.agent.files.common_files import write_only
 from pistage.agent.files.file_modes import open_parents, opened
 from pistage.agent.files.file_times import backdated, touched
 from pistage.agent.files.requests import FileRequests
@@ -265,6 +266,7 @@ class FileTransfers:
         directory: str | None = None,
         placed: PathMapper | None = None,
         is_kept: bool = False,
+        only: Collection[str] | None = None,
         mtime_ns: int | None = None,
         offsets_ns: Mapping[str, int] | None = None,
         before_s: int | None = None,
@@ -276,6 +278,7 @@ class FileTransfers:
 
         `bundle` is the digest of the artifact or cache. By default the files go to their original paths. Pass
         `directory` to put them under that directory, or the function `placed` to map each path to a new path.
+        `only` limits the files to those with these new paths.
 
         `mtime_ns` replaces the stored modification times, unless the artifact has `touch: false`, and `offsets_ns` adds
         to it for some paths. `before_s` backdates the files that are not older than that second. With `is_open`, all
@@ -285,6 +288,8 @@ class FileTransfers:
         artifacts are removed from there if this one replaces them.
         """
         root, entries = await self.read_placed(bundle, directory=directory, placed=placed, is_kept=is_kept)
+        if only is not None:  # the other files stay in the list, because their contents are in the same blocks
+            entries = [entry for entry in entries if entry.path in only or entry.size]
         if mtime_ns is not None and not root.keeps_times:
             entries = await run_in_thread(touched, entries, mtime_ns, offsets_ns or {})
         if before_s is not None:
@@ -292,25 +297,31 @@ class FileTransfers:
         if is_open:
             entries = await run_in_thread(opened, entries)
         if opens_parents:
-            entries = await open_parents(tree, entries) + entries
+            wanted = entries if only is None else [entry for entry in entries if entry.path in only]
+            parents = await open_parents(tree, wanted)
+            only = only and {*only, *(entry.path for entry in parents)}
+            entries = parents + entries
         if root.outer_links or outer_links:
             entries = await run_in_thread(_defer_outer_links, entries, {} if outer_links is None else outer_links)
         with self._kept.pinned(block.name for block in root.contents):
-            await self._write(root, entries, tree, is_kept)
+            write = tree.write if only is None else partial(write_only, tree, only)
+            await self._write(root, partial(write, entries), is_kept)
         return StoredBundle(name=bundle, files=root.files, size=root.size)
 
     def could_keep(self, root: BundleRoot) -> bool:
         """Return whether a bundle fits into the agent's disk cache. Otherwise it would only evict everything else."""
         return self._kept.could_hold(root.size)
 
-    async def _write(self, root: BundleRoot, entries: Sequence[BundleEntry], tree: FileTree, is_kept: bool) -> None:
+    async def _write(
+        self, root: BundleRoot, write: Callable[[AsyncIterator[bytes]], Awaitable[None]], is_kept: bool
+    ) -> None:
         is_kept = is_kept and self.could_keep(root)
         # A partial cache is worse than none, and a master may fail at any time, so download everything before writing.
         if is_kept and await self._has_fetched(root.contents):
-            await tree.write(entries, self._each_kept(root.contents))
+            await write(self._each_kept(root.contents))
             return
         async with self._download(root.contents, is_kept) as pieces:
-            await tree.write(entries, pieces)
+            await write(pieces)
 
     async def copy_blocks(
         self, blocks: Sequence[FileBlock], write: Callable[[bytes], Awaitable[None]], *, is_kept: bool = False

@@ -172,6 +172,7 @@ class Resolution(Frozen):
     - `skip_reason` or `failure` is set instead if the task is to be skipped or to fail.
     - `legs` lists the matrix jobs to create, if the task is a matrix.
     - `partitions` has the job number of each file if the task has `split` and `reuse`, by a digest of those files.
+    - `notes` are added to the run.
     """
 
     run_id: str
@@ -182,6 +183,7 @@ class Resolution(Frozen):
     failure: str | None = None
     legs: tuple[Leg, ...] = ()
     partitions: Annotated[Mapping[str, tuple[int, ...]], Since(6)] = field(default_factory=dict)
+    notes: Annotated[tuple[str, ...], Since(8)] = ()
 
 
 class ResolveTasks(Tagged, tag="resolve_tasks", since=2):

@@ -115,6 +115,9 @@ PAUSES_SINCE: Final = 7
 LOGIN_SOURCES_SINCE: Final = 7
 #: From this version on, agents report missing volumes, cleanup tasks run without them, and drains have phases.
 VOLUME_CHECKS_SINCE: Final = 7
+#: From this version on, a plan marks the matrix lists that a parameter has reduced to one value, and merged items of a
+#: matrix cause a note.
+MATRIX_IDENTITY_SINCE: Final = 8
 #: A matrix job can have a plan of its own: a variant, or step names with its values.
 JOB_PLANS_SINCE: Final = 7
 #: From this version on, a schedule that keeps skipping notifies those who follow failures.

@@ -10,8 +10,9 @@ the call declares. The state machine follows only the edges between the members 
 from __future__ import annotations
 
 from collections.abc import Collection, Container, Iterator, Mapping
-from typing import TypeVar
+from typing import Annotated, TypeVar
 
+from pistage.core.field_versions import Since
 from pistage.value import Frozen, field
 
 K = TypeVar("K")
@@ -30,6 +31,7 @@ class Call(Frozen):
     has_paths: bool = False  # the members have the `paths` of the call, and are skipped only together
     outputs: Exports = field(default_factory=dict)
     artifacts: Exports = field(default_factory=dict)
+    computed: Annotated[tuple[str, ...], Since(8)] = ()  # with `has_items`; see `Matrix.computed`
 
 
 def member_name(call: str | None, name: str) -> str:

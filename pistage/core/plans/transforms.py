@@ -201,6 +201,17 @@ def without_publish_steps(task: Task) -> Task:
     return replace(task, body=pruned(task.body), contexts=contexts) if unused and contexts else task
 
 
+def without_computed_lists(plan: Plan) -> Plan:
+    """Return the plan without `Matrix.computed` and `Call.computed`, for masters that do not know them."""
+
+    def unmarked(task: Task) -> Task:
+        matrix = task.matrix and replace(task.matrix, computed=())
+        return replace(task, matrix=matrix, call=task.call and replace(task.call, computed=()))
+
+    has_marks = any(part.computed for task in plan.tasks for part in (task.matrix, task.call) if part)
+    return with_each_task(plan, unmarked) if has_marks else plan
+
+
 def without_caches(plan: Plan) -> Plan:
     """Return the plan with caches removed, so that its steps neither restore nor save one. Tools are only restored."""
 

@@ -274,10 +274,12 @@ class Planner:
         knows_warnings: Callable[[], bool] = lambda: True,  # False while a master is too old for warnings
         stores_layers: Callable[[], bool] = lambda: True,
         knows_parameters: Callable[[], bool] = lambda: True,  # False while a master is too old for `Plan.parameters`
+        knows_computed_lists: Callable[[], bool] = lambda: True,  # the same for `Matrix.computed`
         is_strict: Callable[[str], bool] = lambda _: False,  # whether a project is strict
     ) -> None:
         self._is_strict, self._knows_warnings, self._stores_layers = is_strict, knows_warnings, stores_layers
         self._knows_parameters = knows_parameters
+        self._knows_computed_lists = knows_computed_lists
         self._takes_working_trees, self._knows_captions = takes_working_trees, knows_captions
         self._given, self._knows_approvals, self._knows_fingerprints = given, knows_approvals, knows_fingerprints
         self._languages, self._default_image, self._may_share = languages, default_image, may_share
@@ -370,6 +372,7 @@ class Planner:
             scheduled=submission.scheduled,
             upstream=submission.upstream,
             has_parameters=self._knows_parameters(),
+            marks_computed_lists=self._knows_computed_lists(),
             now_ms=now_ms(),
             rejects_unknown_keys=is_strict,
             check_import=check_import,
@@ -484,6 +487,7 @@ class Planner:
                 parse=self._tree_of,
                 may_share=self._may_share(),
                 has_parameters=self._knows_parameters(),
+                marks_computed_lists=self._knows_computed_lists(),
                 has_caption=self._knows_captions(),
                 now_ms=now_ms(),
                 names_secrets=not is_of_runner,

@@ -14,7 +14,7 @@ from sqlite3 import Row
 from typing import Any, Final, NamedTuple
 
 from pistage.core import codec, limits
-from pistage.core.commands import Leg, Resolution, ResolveTasks
+from pistage.core.commands import Leg, Resolution, ResolveTasks, versions
 from pistage.core.definition.planner.runtime_expressions import (
     EndedLeg,
     NeededTask,
@@ -33,7 +33,7 @@ from pistage.master.consensus.replica import Replica
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import task_queries
 from pistage.master.state.queries.repositories import change_queries
-from pistage.value import Frozen
+from pistage.value import Frozen, replace
 
 log = logging.getLogger(__name__)
 
@@ -105,8 +105,13 @@ class RuntimeExpressionResolver:
             await self._replica.propose(ResolveTasks(resolutions=decided))
         if due:
             for resolutions in await self._on_thread(_resolve, due):
-                await self._replica.propose(ResolveTasks(resolutions=resolutions))
+                await self._replica.propose(ResolveTasks(resolutions=tuple(map(self._for_masters, resolutions))))
         return bool(due or decided)
+
+    def _for_masters(self, resolution: Resolution) -> Resolution:
+        if resolution.notes and self._replica.command_version < versions.MATRIX_IDENTITY_SINCE:
+            return replace(resolution, notes=())
+        return resolution
 
     async def _decide_unchanged(self, snapshot: Snapshot) -> tuple[Resolution, ...]:
         """Skip or fail the tasks that `changed` skips, as far as the earlier runs that they wait for have a result."""
@@ -211,6 +216,7 @@ def resolution_of(due: DueTask) -> Resolution:
         constraints=made.constraints,
         skip_reason=made.skip_reason,
         legs=tuple(map(_leg, made.legs or ())),
+        notes=made.notes,
     )
 
 

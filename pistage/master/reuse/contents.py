@@ -146,7 +146,8 @@ class ContentDigests:
         for one in stored:  # several artifacts may share one directory
             # A bundle's names are relative to its top directory, which is where the files go if they keep their paths.
             top = ascii((await self._bundles.root(one.bundle)).top) if one.source else ""
-            found[one.directory] = found.get(one.directory, "") + top + await self.of_bundle(one.bundle)
+            part = "only common files of " if one.is_foreign else ""
+            found[one.directory] = found.get(one.directory, "") + part + top + await self.of_bundle(one.bundle)
         return found
 
     async def refuse_unless_whole(self, bundles: Iterable[str]) -> None:

@@ -17,12 +17,13 @@ from pistage.core.definition.planner.joined_pipelines import JoinedPipelines
 from pistage.core.definition.planner.pipeline_json import plan_pipeline
 from pistage.core.definition.planner.plan_size import PlanSizeCounter
 from pistage.core.definition.readers.conditions import ConditionResult, decide_when
-from pistage.core.definition.readers.matrix import LegValues, legs_of
+from pistage.core.definition.readers.matrix import LegValues, legs_of, merged_items, names_in_matrix
 from pistage.core.definition.repository.filters import NameFilter
 from pistage.core.definition.repository.remote_files import is_commit_id
 from pistage.core.definition.source.parsing import Definition, TaskSource
 from pistage.core.definition.templates.runtime_expressions import MATRIX, RuntimeNames, RuntimeString
 from pistage.core.definition.templates.scope import Scope
+from pistage.core.definition.templates.template import is_template
 from pistage.core.paths.matrix_values import pattern_for_job
 from pistage.core.paths.patterns import PathPatternError
 from pistage.core.plans.called_tasks import TEMPLATE_LABEL, written_in
@@ -32,7 +33,7 @@ from pistage.core.plans.resolved_tasks import texts_of
 from pistage.core.plans.runtime_expressions import LateKind, LateValue
 from pistage.core.plans.variants import and_variants
 from pistage.core.values.json_writer import dumps
-from pistage.core.values.nodes import MapNode, shortened
+from pistage.core.values.nodes import MapNode, ScalarNode, shortened, walk_nodes
 from pistage.core.values.parameters import loads
 from pistage.value import Frozen, replace
 
@@ -68,7 +69,10 @@ class CallPlanner(Frozen, kw_only=False):
             use = use.skipped(self._verdict(use, group).skip_reason)
         matrix, lists = matrix_of(group, use.scope, report, renderer)
         legs, count = legs_of(matrix, {}) if matrix and not lists else ([], 0)
+        self._check_values_are_passed(use, group)
         if not lists and count <= limits.PLANNED_ITEMS_MAX:
+            for message in merged_items(matrix, {}) if matrix and legs else ():
+                report.warn(group.node, "merged-items", message, "add a field that tells them apart, such as an id")
             members = self._items(use, group, inner, legs)
             task = replace(members[0], late=(), skip_reason=_common_skip(members, inner.name))
         else:
@@ -77,7 +81,9 @@ class CallPlanner(Frozen, kw_only=False):
             late = (replace(one, text=written_in(use.call.name, one.text)) for one in (*lists, *_conditions(verdict)))
             task = replace(members[0], matrix=matrix, late=tuple(late), when=verdict.when or members[0].when)
         assert task.call is not None, "an item is a call"
-        call = replace(task.call, has_items=True, values="", has_paths=False)
+        call = replace(
+            task.call, has_items=True, values="", has_paths=False, computed=matrix.computed if matrix else ()
+        )
         task = replace(
             task,
             name=inner.name,
@@ -88,6 +94,17 @@ class CallPlanner(Frozen, kw_only=False):
             is_template=use.call.is_template,
         )
         return [task, *(replace(one, when=When.SUCCESS) if one.called_by == task.name else one for one in members)]
+
+    def _check_values_are_passed(self, use: CallSite, group: TaskSource) -> None:
+        """Warn about a matrix whose items would all be equal, because a called pipeline does not see `.matrix`."""
+        assert group.call is not None and group.matrix is not None, "the task is a call with a matrix"
+        nodes = walk_nodes(group.call.with_) if group.call.with_ else ()
+        templates = [one.text for one in nodes if isinstance(one, ScalarNode) and is_template(one.text)]
+        names = sorted(names_in_matrix(group.matrix))
+        if names and not any(MATRIX in self.expander.renderer.names_in(text) for text in templates):
+            message = "this call passes no value of its matrix, so all of its items do the same"
+            passed = ", ".join(f"{name}: '{{{{ .matrix.{name} }}}}'" for name in names)
+            use.definition.report.warn(group.matrix, "unused-matrix", message, f"add with: {{{passed}}}")
 
     def _items(self, use: CallSite, group: TaskSource, inner: EnclosingCall, legs: Sequence[LegValues]) -> list[Task]:
         """Plan each item with `.matrix` as a parameter, which is as trusted as the text that its values come from."""

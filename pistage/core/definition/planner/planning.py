@@ -22,6 +22,7 @@ Compatibility with older masters:
 
 - `may_share`: store shared parameters once per task. Without it, every released version can read the plan.
 - `has_caption`: add the run's caption, which needs masters of version 5.
+- `marks_computed_lists`: keep `Matrix.computed`, which needs masters of version 8.
 - `has_parameters`: add the parameters that downstream runs read, which needs masters of version 7.
 - `knows_approvals`: every master supports approvals. Otherwise an approval is an error.
 - `may_refuse_tasks`: every master can fail a single task. Otherwise a `todo` is an error.
@@ -92,7 +93,7 @@ from pistage.core.plans.git import GitEvent
 from pistage.core.plans.languages import DEFAULTS, Language
 from pistage.core.plans.plan import Plan, Task
 from pistage.core.plans.scheduled_time import ScheduledTime
-from pistage.core.plans.transforms import with_exposed_secrets, without_caches
+from pistage.core.plans.transforms import with_exposed_secrets, without_caches, without_computed_lists
 from pistage.core.repositories.commits import DIRECTORY, Commit
 from pistage.core.sparse import sparse_size
 from pistage.core.trigger_settings import After
@@ -170,6 +171,7 @@ def build_plan(
     has_fingerprints: bool = False,
     has_caption: bool = False,
     has_parameters: bool = False,
+    marks_computed_lists: bool = False,
     upstream: Mapping[str, Value] | None = None,
     foreign: Collection[str] = (),
     parse: TreeReader = read_tree,
@@ -180,11 +182,10 @@ def build_plan(
 ) -> PlanningResult:
     """Plan a pipeline file. Raise PistageError `invalid`, with all diagnostics in its details, if it has errors.
 
-    The module docstring describes the options for the run, strictness, older masters and secrets.
-
-    With a `commit`, `text` is its file `commit.git.file`, and probable mistakes are always errors. The plan gets the
-    Git context and its tasks get a checkout. The event is not matched against `on`. Set `has_fingerprints` so that
-    `with_skips` can apply the file's path filters later.
+    The module docstring describes the options for the run, strictness, older masters and secrets. With a `commit`,
+    `text` is its file `commit.git.file`, and probable mistakes are always errors. The plan gets the Git context and its
+    tasks get a checkout. The event is not matched against `on`. Set `has_fingerprints` so that `with_skips` can apply
+    the file's path filters later.
     """
     is_stored = (is_stored or is_unattended) and commit is None
     lint_report = LintReport(is_stored=is_stored, homes=HOMES, rejects_unknown_keys=rejects_unknown_keys)
@@ -195,9 +196,8 @@ def build_plan(
     planner.knows_approvals, planner.library.commit = knows_approvals, commit
     planner.foreign, planner.library.parse = frozenset(foreign), parse
     planner.renderer.time, planner.now_ms = scheduled, 0 if scheduled else now_ms
-    is_manual = (
-        commit.git.as_seen.event is GitEvent.MANUAL if commit else not (is_unattended or keeps_parameters or scheduled)
-    )
+    is_triggered = is_unattended or keeps_parameters or scheduled
+    is_manual = commit.git.as_seen.event is GitEvent.MANUAL if commit else not is_triggered
     planner.check_import, planner.renderer.is_manual = check_import, is_manual
     planner.renderer.is_latest = scheduled is None or is_latest(scheduled, now_ms)
     planner.renderer.upstream = None if upstream is None else upstream_parameter(upstream)
@@ -208,6 +208,7 @@ def build_plan(
         raise planner.lint_report.refusal()
     plan = _guarded(planner, unsettled := plan, actions, has_fingerprints=has_fingerprints)
     plan = replace(plan, parameters=planner.parameters) if has_parameters else plan
+    plan = plan if marks_computed_lists else without_computed_lists(plan)
     return _planned(planner, replace(plan, caption=planner.caption) if has_caption else plan, unsettled)
 
 

@@ -12,11 +12,17 @@ from pistage.core.definition.document.units import constraint_of, constraints_in
 from pistage.core.definition.planner.awaited_runs import awaited_runs_in
 from pistage.core.definition.readers.artifacts_and_caches import cache_key_problem
 from pistage.core.definition.readers.images import can_be_image
-from pistage.core.definition.readers.matrix import JobRecord, is_valid_matrix_list, legs_of, problem_of_labels
+from pistage.core.definition.readers.matrix import (
+    JobRecord,
+    is_valid_matrix_list,
+    legs_of,
+    merged_items,
+    problem_of_labels,
+)
 from pistage.core.definition.readers.outputs import with_defaults
 from pistage.core.definition.readers.runtime_expressions import RuntimeEvaluator
 from pistage.core.definition.repository.filters import NameFilter
-from pistage.core.definition.templates.runtime_expressions import MATRIX, paths_read_by
+from pistage.core.definition.templates.runtime_expressions import MATRIX, NEEDS, paths_read_by
 from pistage.core.definition.templates.values import Fuel, TemplateError, Value, is_truthy, json_of, text_of
 from pistage.core.demand import constraint_text, contradiction_in
 from pistage.core.model import State
@@ -74,6 +80,7 @@ class ResolvedTask(Frozen):
     constraints: tuple[Constraint, ...] = ()
     skip_reason: str | None = None
     legs: tuple[ResolvedLeg, ...] | None = None  # the matrix jobs, if the task has a matrix
+    notes: tuple[str, ...] = ()
 
 
 class ResolvedLeg(Frozen):
@@ -139,7 +146,9 @@ def _with_legs(task: Task, matrix: Matrix, evaluation: RuntimeEvaluator, needed:
     of_all_legs = [one for one in task.late if not one.at and one.kind is LateKind.WHEN and not _reads_matrix(one)]
     if reason := _reasons_to_skip(of_all_legs, {}, evaluation, needed).get(""):
         return ResolvedTask(skip_reason=reason)
-    lists = {one.name: _list(one, evaluation, needed) for one in task.late if one.kind is LateKind.MATRIX}
+    lists, skipped = _lists_of(task, evaluation, needed)
+    if skipped is not None:
+        return ResolvedTask(skip_reason=f"its matrix needs an output of '{skipped}', which was skipped")
     legs, count = legs_of(matrix, lists)
     if count > limits.LEGS_MAX:
         raise ResolutionError(f"its matrix has {count} jobs; the limit is {limits.LEGS_MAX}")
@@ -176,7 +185,24 @@ def _with_legs(task: Task, matrix: Matrix, evaluation: RuntimeEvaluator, needed:
     reasons = [leg.task.skip_reason for leg in made]
     if None not in reasons:
         return ResolvedTask(skip_reason=reasons[0])
-    return ResolvedTask(legs=tuple(made))
+    return ResolvedTask(legs=tuple(made), notes=tuple(merged_items(matrix, lists)))
+
+
+def _lists_of(
+    task: Task, evaluation: RuntimeEvaluator, needed: Sequence[NeededTask]
+) -> tuple[dict[str, Sequence[Value]], str | None]:
+    """Evaluate the lists of a matrix. Also return the name of a task if a list is missing because it was skipped."""
+    lists = {}
+    for one in task.late:
+        if one.kind is not LateKind.MATRIX:
+            continue
+        try:
+            lists[one.name] = _list(one, evaluation, needed)
+        except ResolutionError:
+            if (skipped := _skipped_source(one, needed)) is None:
+                raise
+            return lists, skipped
+    return lists, None
 
 
 def _list(one: LateValue, evaluation: RuntimeEvaluator, needed: Sequence[NeededTask]) -> Sequence[Value]:
@@ -186,6 +212,24 @@ def _list(one: LateValue, evaluation: RuntimeEvaluator, needed: Sequence[NeededT
     raise ResolutionError(
         f"{shortened(one.text.template)} is not a list of single values or records, as a matrix requires"
     )
+
+
+def _skipped_source(one: LateValue, needed: Sequence[NeededTask]) -> str | None:
+    """Return a skipped task whose outputs a template reads, unless it also reads a task that did not succeed."""
+    tasks = {task.name: task for task in needed}
+    paths = [path for path in paths_read_by(one.text) if path[0] == NEEDS and path[1:] and path[1] in tasks]
+    sources = [_source_of(tasks[path[1]], path[3] if path[3:] else "") for path in paths]
+    others = {source.name: source.state for source in sources if source.state is not State.SUCCEEDED}
+    return min(others) if set(others.values()) == {State.SKIPPED} else None
+
+
+def _source_of(task: NeededTask, output: str) -> NeededTask:
+    """Return the task that writes an output of `task`. For a call that succeeded, that is one of its members."""
+    if task.call is None or task.state is not State.SUCCEEDED or output not in task.call.outputs:
+        return task
+    name, inner = task.call.outputs[output]
+    member = next((one for one in task.members if one.name == member_name(task.name, name)), None)
+    return task if member is None else _source_of(member, inner)
 
 
 def _reads_matrix(one: LateValue) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import product
 from math import prod
@@ -109,6 +110,7 @@ class MatrixReader(Frozen, kw_only=False):
             return None, ()
         lists: dict[str, str] = {}
         late: list[LateValue] = []
+        computed: list[str] = []
         for name, item in mapping.entries.items():
             if name in (_INCLUDE, _EXCLUDE) or not self._is_name(mapping.keys[name], name):
                 continue
@@ -120,6 +122,8 @@ class MatrixReader(Frozen, kw_only=False):
                 lists[name] = str(value)
             elif self._is_list(item, name, value):
                 lists[name] = dumps(value)
+                if not isinstance(item, ListNode) and _has_one_value(value):
+                    computed.append(name)
         if len(lists) > _LISTS_MAX:
             self.report.error(mapping, "matrix-too-large", f"a matrix has at most {_LISTS_MAX} lists", "split it up")
         if len(names_in_matrix(mapping)) > _NAMES_MAX:
@@ -135,7 +139,8 @@ class MatrixReader(Frozen, kw_only=False):
         if not lists and not any(row.keys() - {_MAY_FAIL} for row in include):
             hint = "for example, write python: ['3.12', '3.13']"
             self.report.error(mapping, "empty", "the matrix has no list", hint)
-        return Matrix(lists=tuple(lists.items()), include=dumps(include), exclude=dumps(exclude)), tuple(late)
+        matrix = Matrix(lists=tuple(lists.items()), include=dumps(include), exclude=dumps(exclude))
+        return replace(matrix, computed=tuple(computed)), tuple(late)
 
     def _value(self, node: Node) -> tuple[Value, bool]:
         value, is_known = self.renderer.value(node, self.scope, self.report, SpecialValues.LATE)
@@ -203,6 +208,10 @@ class MatrixReader(Frozen, kw_only=False):
                     )
             rows.append({**made, _MAY_FAIL: True} if may_fail else made)
         return rows
+
+
+def _has_one_value(items: Any) -> bool:
+    return len({_key({"": item}) for item in items}) == 1
 
 
 def _literal_names(matrix: MapNode) -> frozenset[str]:
@@ -330,6 +339,18 @@ def _combinations_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tup
             found.append(row)
     legs = [LegValues(values={name: one.get(name, "") for name in names}, may_fail=_MAY_FAIL in one) for one in found]
     return legs, len(legs)
+
+
+def merged_items(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> Iterator[str]:
+    """Describe each list of a matrix in which equal items become one job. `late` is as for `legs_of`."""
+    for name, text in matrix.lists:
+        items = late[name] if name in late else loads(text)
+        counts = Counter(_key({name: item}) for item in items)
+        if len(counts) < len(items):
+            repeated = next(item for item in items if counts[_key({name: item})] > 1)
+            example = shortened(LegValues(values={name: repeated}).label, 40)
+            amount = f"its {len(items)} items count as {len(counts)}"
+            yield f"equal items of the matrix list '{name}', such as '{example}', were merged: {amount}"
 
 
 def problem_of_labels(labels: Sequence[str], legs: Sequence[LegValues]) -> str | None:

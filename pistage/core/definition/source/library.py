@@ -322,6 +322,13 @@ class Library(Mutable, kw_only=False):
         if name == self.root_name and not self.is_of_repository:
             self._refuse_cycle(dep, report, (name, *chain, name))
             return
+        if names_a_file(name) and self.is_strict:
+            message = (
+                f"'{shortened(name)}' is a file, which only a pipeline in the {DIRECTORY}/ of a repository can call"
+            )
+            hint = f"move both files to {DIRECTORY}/ in a Git repository, or register it with pistage action put FILE"
+            report.error(dep, "unknown-action", message, hint)
+            return
         via = f" (needed by {_chained(chain)})" if chain else ""
         near = suggest_action(self.actions, name) if len(self.missing) <= _COMPARED_MAX else None
         known = hint_for_action(name) or (self.actions.advice if isinstance(self.actions, Catalogue) else "")

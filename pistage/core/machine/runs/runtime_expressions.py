@@ -13,7 +13,7 @@ from pistage.core import codec
 from pistage.core import commands as c
 from pistage.core.machine import deployments
 from pistage.core.machine.outcome import TaskKey, Transaction
-from pistage.core.machine.runs import approval_requests, call_items, matrix, splits, states
+from pistage.core.machine.runs import approval_requests, attempts, call_items, matrix, splits, states
 from pistage.core.model import State
 from pistage.core.plans.plan import Constraint, Task
 from pistage.core.plans.runtime_expressions import LateKind
@@ -42,6 +42,7 @@ def resolve(tx: Transaction, command: c.ResolveTasks) -> dict[str, object]:
             continue
         key = TaskKey(one.run_id, one.position, row[0])
         tx.db.execute("UPDATE task SET late_state = 'known' WHERE run_id = ? AND position = ?", key.id)
+        attempts.add_notes(tx, one.run_id, tuple(f"{key.name}: {note}" for note in one.notes))
         splits.note_partitions(tx, one.run_id, one.partitions)
         failure = (call_items if row[5] else matrix).make(tx, key, one.legs) if one.legs else one.failure
         if failure is not None:

@@ -88,8 +88,8 @@ async def _assignment_or_end(snapshot: Snapshot, row: Row, url_of_run: UrlOfRun 
             assign = await _with_build_storage(snapshot, assign, row)
         run_url = url_of_run(row["project"], assign.run_id) if url_of_run and _has(row["info"], Feature.FACTS) else ""
         files = await files_at_start(snapshot, assign.run_id, assign.task)
-        if any(one.alias for one in files) and not _has(row["info"], Feature.JOB_LINKS):
-            files = tuple(_with_aliases_as_copies(files))
+        if any(one.alias or one.is_foreign for one in files) and not _has(row["info"], Feature.RELEASE_0_7):
+            files = tuple(_for_older_agent(files))
         return replace(assign, run_url=run_url, files=files)
     except (MissingArtifactError, ReservedNameError) as refusal:
         return Result(state=State.FAILED, failure=FailureClass.REFUSED, reason=str(refusal))
@@ -100,10 +100,10 @@ async def _assignment_or_end(snapshot: Snapshot, row: Row, url_of_run: UrlOfRun 
         )
 
 
-def _with_aliases_as_copies(files: Sequence[wire.StoredFiles]) -> Iterator[wire.StoredFiles]:
-    """Yield the files for an older agent, which cannot link the directories of matrix jobs."""
+def _for_older_agent(files: Sequence[wire.StoredFiles]) -> Iterator[wire.StoredFiles]:
+    """Yield the files for an older agent, which can neither link directories nor restore a part of an artifact."""
     for one in files:
-        yield replace(one, alias="")
+        yield replace(one, alias="", is_foreign=False)
         if one.alias:
             yield replace(one, directory=one.alias, alias="")
 
@@ -223,8 +223,9 @@ def _assignment(row: Row) -> wire.Assign:
         task = replace(task, constraints=demands.from_json(row["demand"]).constraints)
     if row["decided_by"] is not None:
         task = as_approved(task, variables_of(row["decided_by"], json.loads(row["inputs"])))
+    is_probe = task.wait is not None and bool(task.wait.every_s)
     if task.wait is not None:  # older agents reject the field, and a probe's "not yet" is no failure to pause on
-        task = replace(task, wait=None, hold_s=0 if task.wait.every_s else task.hold_s)
+        task = replace(task, wait=None, hold_s=0 if is_probe else task.hold_s)
     if task.hold_s and row["is_never_held"]:
         task = replace(task, hold_s=0)
     if row["is_untrusted"]:
@@ -257,6 +258,7 @@ def _assignment(row: Row) -> wire.Assign:
         records_images=bool(row["has_digests"] and _has(row["info"], Feature.TAGS)),
         is_trusted=not row["is_untrusted"] and _has(row["info"], Feature.TRUST),
         image_owner=_image_owner(row, task),
+        is_probe=is_probe and _has(row["info"], Feature.RELEASE_0_7),
     )
 
 

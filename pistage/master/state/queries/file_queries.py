@@ -22,8 +22,9 @@ from pistage.core.plans.job_directories import JobAliases, directory_of_leg
 from pistage.core.plans.plan import Task
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Reader, Snapshot
-from pistage.master.state.queries.artifact_sources import ArtifactSource, matrix_values_of, sources_of
+from pistage.master.state.queries.artifact_sources import ArtifactSource, sources_of
 from pistage.master.state.queries.history_queries import reads_details
+from pistage.master.state.queries.job_artifacts import merged_files
 from pistage.value import Frozen, asdict
 from pistage.wire import StoredFiles
 
@@ -90,8 +91,7 @@ async def files_at_start(snapshot: Snapshot, run_id: str, task: Task) -> tuple[S
         sources = await sources_of(snapshot, run_id, one.task, one.artifact)
         absent |= {(source.task, source.artifact) for source in sources if not source.bundle}
         if one.keeps_paths:
-            own = await matrix_values_of(snapshot, run_id, task.name) if len(sources) > 1 else {}
-            found += _merged(sources, f"{one.task}.{one.artifact}", own)
+            found += await merged_files(snapshot, run_id, task.name, sources, f"{one.task}.{one.artifact}")
         else:
             found += (_in_directory(one.directory, source, aliases) for source in sources if source.bundle)
     if absent and (gone := absent & await removed_artifacts(snapshot, run_id)):
@@ -101,23 +101,6 @@ async def files_at_start(snapshot: Snapshot, run_id: str, task: Task) -> tuple[S
             bundle = await snapshot.value(_RESUMED, (run_id, task.name, artifact.name, _TRIES_MAX))
             found += [] if bundle is None else [StoredFiles(directory="", bundle=str(bundle))]
     return tuple(found)
-
-
-def _merged(rows: Sequence[ArtifactSource], source: str, own: Mapping[str, str]) -> list[StoredFiles]:
-    """Return the bundles of an artifact that keeps its paths, for a task with the matrix values `own`.
-
-    Counterparts agree with `own` in every variable that both matrices have. They come last, so that their files win.
-    If they have stored nothing, the result is empty: the files of another job must not take their place.
-    """
-    found = []
-    for row in rows:
-        values = row.values if own else {}
-        is_equal = {values[name] == own[name] for name in values.keys() & own.keys()} == {True}
-        job = row.task if len(rows) > 1 else ""
-        found.append(StoredFiles(directory="", bundle=row.bundle, source=source, job=job, is_counterpart=is_equal))
-    if {one.bundle for one in found if one.is_counterpart} == {""}:
-        return []
-    return sorted((one for one in found if one.bundle), key=lambda one: one.is_counterpart)
 
 
 def _in_directory(directory: str, source: ArtifactSource, aliases: JobAliases) -> StoredFiles:

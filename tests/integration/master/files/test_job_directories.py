@@ -66,7 +66,7 @@ async def test_files_of_either_release_find_their_directories(tmp_path: Path, te
 
 
 async def test_an_older_agent_gets_a_copy_instead_of_a_link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(description.PROGRAMS, Feature.JOB_LINKS, "no-such-program")
+    monkeypatch.setitem(description.PROGRAMS, Feature.RELEASE_0_7, "no-such-program")
     async with a_cluster(tmp_path) as api:
         ended = await run(api, DOTTED_JOBS)
     assert [name for name, task in ended.tasks.items() if task["state"] != "succeeded"] == ["linked"]

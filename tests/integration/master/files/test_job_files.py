@@ -64,7 +64,7 @@ async def test_a_conflict_fails_the_task(cluster: Cluster) -> None:
     [
         ({"other": b"us"}, "", ["eu", "us"]),
         ({"other": b"us", "rows": b"eu"}, "", ["eu", "us"]),
-        ({"rows": b"us"}, "matrix: {region: [eu]}", ["us", "eu"]),
+        ({"rows": b"us"}, "matrix: {region: [eu]}", ["eu"]),
     ],
 )
 async def test_files_without_a_conflict_arrive_in_the_released_form(cluster: Cluster, of_us, keys, order) -> None:

@@ -67,7 +67,36 @@ LISTED = "l: {run: x, outputs: {all: {type: list}}}, c: {needs: l, call: Lib, ma
     ],
 )
 def test_a_call_that_cannot_keep_its_meaning_is_refused(tasks: str, callee: str, message: str) -> None:
-    assert message in str(refused(root(tasks), {"Lib": callee})[0].values()).replace("\\'", "'")
+    first = next(one for one in refused(root(tasks), {"Lib": callee}) if one["severity"] == "error")
+    assert message in str(first.values()).replace("\\'", "'")
+
+
+@pytest.mark.parametrize("values", ["[eu, us]", "'{{ .needs.l.outputs.all }}'"])
+def test_matrix_that_passes_no_value_to_its_items_gets_a_warning_whose_hint_works(values: str) -> None:
+    text = root("l: {run: x, outputs: {all: {type: list}}}, c: {needs: l, call: Lib, matrix: {n: %s}, %s}")
+    callee = {"Lib": LIB.replace("'make {{ .n }}'", "'make $PISTAGE_PARAM_N'")}
+    for given in ("", "with: {n: matrix}"):
+        [warning] = planned(text % (values, given), callee).findings
+        assert (warning.code, warning.hint) == ("unused-matrix", "add with: {n: '{{ .matrix.n }}'}")
+    assert not planned(text % (values, warning.hint.removeprefix("add ")), callee).findings
+
+
+def test_equal_items_that_are_written_in_the_file_get_a_warning() -> None:
+    text = root("c: {call: Lib, matrix: {n: [eu, us, eu]}, with: {n: '{{ .matrix.n }}'}}")
+    assert ["its 3 items count as 2" in one.message for one in planned(text, {"Lib": LIB}).findings] == [True]
+
+
+def test_only_masters_that_know_computed_lists_get_them() -> None:
+    text = root("c: {call: Lib, matrix: {n: '{{ .all }}'}, with: {n: '{{ .matrix.n }}'}}", "name: R\nwith: {all: [eu]}")
+    plans = [
+        build_plan(text, actions=library({"Lib": LIB}), marks_computed_lists=knows).plan for knows in (True, False)
+    ]
+    assert [plan.task_of("c").call.computed for plan in plans] == [("n",), ()]
+
+
+def test_file_outside_a_repository_cannot_be_called() -> None:
+    [error] = refused(root("c: {call: ./lib/c.yaml}"), {})
+    assert "is a file, which only a pipeline in the .pistage/ of a repository can call" in error["message"]
 
 
 def test_calls_that_double_at_each_level_are_refused() -> None:

@@ -113,7 +113,7 @@ async def test_matrix_artifacts_get_one_directory_per_job(cluster: Cluster) -> N
     )
 
 
-async def test_files_of_the_job_with_equal_values_come_last(cluster: Cluster) -> None:
+async def test_job_gets_only_the_files_of_the_job_with_equal_values(cluster: Cluster) -> None:
     matrix, files = Matrix(lists=()), (FilesFrom(directory="", task="a", artifact="rows", keeps_paths=True),)
     cluster.submit(
         a_plan(replace(a_task("a"), matrix=matrix), replace(a_task("b", needs=("a",)), matrix=matrix, files=files))
@@ -130,7 +130,7 @@ async def test_files_of_the_job_with_equal_values_come_last(cluster: Cluster) ->
         end(cluster, (await begin(cluster, f"a:{label}"))[0], ("rows", label))
     expand(1, eu='{"r": "eu", "db": "x"}', other='{"db": "eu"}')
     given = [(one.bundle, one.job, one.is_counterpart) for one in (await begin(cluster, "b:eu"))[1]]
-    assert given == [("us", "a:us", False), ("eu", "a:eu", True)]
+    assert given == [("eu", "a:eu", True)]
     assert not any(one.is_counterpart for one in (await begin(cluster, "b:other"))[1])
 
 

@@ -169,6 +169,16 @@ class TaskPhase(TypedDict, total=False):
     step: NotRequired[str]  # the id of the step
 
 
+class AwaitedRun(TypedDict):
+    """A run that a task's `wait` accepted."""
+
+    id: str
+    pipeline: str
+    number: int | None  # None if the run was removed
+    date: str | None  # its logical date; None if the run was removed
+    is_replaced: bool  # its scheduled time has a newer run, or a running backfill has still to run that time
+
+
 class Task(TypedDict, total=False):
     """A task of a run, with its state, attempts and outputs."""
 
@@ -203,12 +213,15 @@ class Task(TypedDict, total=False):
     may_fail: bool  # a failure of this task does not fail the run
     approval: Approval | None  # set once approval is requested; the task is pending until the decision
     tests: TestCounts | None  # test results from the last attempt's reports
+    awaited_runs: list[AwaitedRun]  # set once a wait for runs has ended
+    awaited_runs_left_out: int  # how many more there are; request this task alone for them
 
 
 class RetryPreview(TypedDict):
-    """What a partial retry would run besides the requested tasks and their dependents."""
+    """What a retry would run besides the requested tasks and their dependents, and what is newer than its plan."""
 
-    also_repeated: list[str]  # succeeded tasks whose volumes, networks, artifacts or deployments must be recreated
+    also_repeated: list[str]  # succeeded tasks whose volumes, networks, artifacts, deployments or waits are outdated
+    warnings: list[Finding]  # a newer run for the same scheduled time, and newer versions of actions
 
 
 class RunHead(RunCaption, total=False):

@@ -49,7 +49,7 @@ class Backfill(_Range, total=False):
     reason: str
     total: int
     succeeded: int
-    failed: int  # includes lost and cancelled runs
+    failed: int  # includes lost and cancelled runs, but no time that a later run has fixed
     running: list[str]  # ids of its runs that are unfinished or have unfinished downstream runs
     last: str | None  # scheduled time of its latest run, in the schedule's time zone
     times: NotRequired[list[str]]  # for a dry run, the occurrences that would run

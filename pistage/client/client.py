@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from pistage.api_types.cluster import Agent, AgentToken, FleetDemand, LoginLink, Queue
     from pistage.api_types.common import Page
     from pistage.api_types.problems import RunProblems
-    from pistage.api_types.runs import Retention, Run, Why
+    from pistage.api_types.runs import Retention, RetryPreview, Run, Why
     from pistage.client.artifacts import SavedArtifact
     from pistage.client.logs import Output
     from pistage.client.values import Chunk, Event, Gap, Line, Pattern, Selection, Triggers
@@ -212,7 +212,17 @@ class Client(
 
     async def preview_retry(self, run: str, *, start: str | None = None) -> list[str]:
         """Return the succeeded tasks that a retry of the failed tasks, or from `start`, would also repeat."""
-        return list((await self._get(f"{_run_path(run)}/retry", {"from": start} if start else {}))["also_repeated"])
+        return list((await self.fetch_retry_preview(run, is_failed_only=True, start=start))["also_repeated"])
+
+    async def fetch_retry_preview(
+        self, run: str, *, is_failed_only: bool = False, start: str | None = None
+    ) -> RetryPreview:
+        """Return the `warnings` of a retry, and the succeeded tasks that it would repeat unasked (`also_repeated`).
+
+        The arguments are those of `retry_run`.
+        """
+        query = {"from": start} if start else {} if is_failed_only else {"all": "1"}
+        return cast("RetryPreview", await self._get(f"{_run_path(run)}/retry", query))
 
     async def resume_task(
         self, run: str, task: str, *, step: str | None = None, is_failed: bool = False, request_key: str | None = None

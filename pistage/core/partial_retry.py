@@ -31,6 +31,7 @@ class RetryCandidate(Frozen):
     is_skip_planned: bool = False  # skipped during planning: the task never runs, and no task waits for it
     lacks_files_of: tuple[str, ...] = ()  # tasks whose artifacts this task needs, but which have been removed
     is_replaced: bool = False  # the task deployed, and a newer deployment to that environment has started since
+    has_replaced_runs: bool = False  # the task waited for runs that have been replaced since, or are about to be
 
 
 def kept_when_retrying_failed(tasks: Sequence[RetryCandidate]) -> tuple[str, ...]:
@@ -122,7 +123,7 @@ def _with_parts(tasks: Sequence[RetryCandidate], start: str) -> list[str]:
 
 
 def _without(tasks: Sequence[RetryCandidate], begun: Sequence[str]) -> tuple[str, ...]:
-    again = _run_again(tasks, begun)
+    again = _run_again(tasks, [*begun, *(task.name for task in tasks if task.has_replaced_runs)])
     while replaced := _replaced_before(tasks, again):
         again = _run_again(tasks, [*again, *replaced])
     return tuple(task.name for task in tasks if task.state is State.SUCCEEDED and task.name not in again)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Sequence
+from types import SimpleNamespace
 from typing import Any, Final
 
 from pistage.core import limits
@@ -51,7 +52,7 @@ SENTENCES: Final[Wordings] = {
     ReasonCode.WAITS_FOR_PROBE: lambda r: (
         f"waits for its probe: attempt {r.attempts} exited with 75; repeats every {r.every_s:g} s until {r.until}"
     ),
-    ReasonCode.RUN_MISSING: lambda r: f"{r.pipeline} of {r.time} ({'no run' if r.state == 'missing' else r.state})",
+    ReasonCode.RUN_MISSING: lambda r: f"{r.pipeline} of {r.time} ({_gap_text(r)})",
     ReasonCode.RUNS_TIMEOUT: lambda r: f"timed out waiting for {', '.join(r.causes)}",
     ReasonCode.PROBE_TIMEOUT: lambda r: (
         f"timed out waiting for its probe to succeed, after attempt {r.attempts}"
@@ -113,3 +114,11 @@ def cause_of(stored: str) -> dict[str, Any] | None:
     """Return the code and the fields of a stored reason, or None if it is empty."""
     reason = Reason.load(stored)
     return (reason_in(stored) if reason.code is ReasonCode.TEXT else reason).as_json(displayed) if stored else None
+
+
+def _gap_text(gap: SimpleNamespace) -> str:
+    """Describe the state of a time that a task waits for, with the command that runs it if nothing else will."""
+    state: str = {"missing": "no run", "backfilling": "a backfill has still to run it"}.get(gap.state, gap.state)
+    if not hasattr(gap, "schedule"):
+        return state
+    return f"{state}; run it with `pistage schedule run {shlex.quote(gap.schedule)} --at {gap.time}`"

@@ -84,6 +84,12 @@ export function open(place, frame) {
     const ids = picked(false)
     confirm('Cancel runs', `Selected runs still in progress: ${ids.length}.`, `Cancel ${ids.length}`, () => each('Cancelled', 'cancel', ids))
   }
+  const retry = () => {
+    const ids = picked(true)
+    import('../run/retries.js')
+      .then(({ confirmRetries }) => confirmRetries(ids, runs, () => each('Retried', 'retry', ids)))
+      .catch(frame.fail)
+  }
 
   const choose = (id, isChosen) => {
     chosen[isChosen ? 'add' : 'delete'](id)
@@ -118,7 +124,7 @@ export function open(place, frame) {
         isNothing && nothingHasRun(),
         chosen.size > 0 && may('runner') && h('p', { class: 'selection' }, `${chosen.size} selected`,
           h('button', { disabled: !picked(false).length, on: { click: cancel } }, 'Cancel'),
-          h('button', { disabled: !picked(true).length, on: { click: () => each('Retried', 'retry', picked(true)) } }, 'Retry')),
+          h('button', { disabled: !picked(true).length, on: { click: retry } }, 'Retry')),
         isKnown && shown.length === 0 && !isNothing && empty('No matching runs', h('p', {}, link(address('runs'), 'Clear filters', { class: 'button' }))),
         shown.length > 0 && table(COLUMNS.filter((name) => hasCommits || name !== 'Commit'), shown.slice(0, isWhole ? shown.length : innerHeight / ROW_MIN).map((run) => runRow(run, {
           hasCommits, isChosen: chosen.has(run.id), choose, waiting: reasons.of(run),

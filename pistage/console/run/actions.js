@@ -1,7 +1,6 @@
 // What can be done with a run: retry, cancel, priority, pin.
 
 import { may } from '../access.js'
-import { get } from '../api.js'
 import { confirm, dialog } from '../dialog.js'
 import { h } from '../dom.js'
 import { inText } from '../marks.js'
@@ -10,8 +9,7 @@ import { addressAgain } from '../start/manual.js'
 import { isOver } from '../states.js'
 import { failures } from './choice.js'
 import { textOf } from './name.js'
-
-const NAMED_MAX = 10
+import { confirmRetry } from './retries.js'
 
 // `changed(run)` takes the run that an action answers with.
 export function actionsOf(frame, changed) {
@@ -29,12 +27,7 @@ export function actionsOf(frame, changed) {
         const next = await act(`Retrying ${textOf(run)}`, `/runs/${run.id}/retry`, body)
         if (next) go(address(['runs', next.id]))
       }
-      const preview = body ? await get(`/runs/${run.id}/retry`, { from: body.from }).catch((error) => { frame.fail(error) }) : { also_repeated: [] }
-      if (!preview) return
-      const names = preview.also_repeated
-      if (!names.length) return start()
-      const listed = names.slice(0, NAMED_MAX).map((name) => inText`${name}`).join(', ') + (names.length > NAMED_MAX ? ` and ${names.length - NAMED_MAX} more` : '')
-      confirm(`Retry ${textOf(run)}`, `${listed} had succeeded and will run again. Volumes, networks, deleted artifacts and replaced deployments are recreated for the tasks that use them.`, 'Retry these too', start)
+      await confirmRetry(run, body, start).catch((error) => { frame.fail(error) })
     },
     cancel(run) {
       confirm(`Cancel ${textOf(run)}`, 'Running steps are stopped. Cleanup steps still run.', 'Cancel run',

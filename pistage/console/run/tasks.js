@@ -9,6 +9,7 @@ import { hasFailed, isOver, stateIcon, stateMark, wordOf } from '../states.js'
 import { facts } from '../table.js'
 import { duration, taken, time } from '../time.js'
 import { decisionOf } from './approvals.js'
+import { awaitedView } from './awaited.js'
 import { selectionOf } from './choice.js'
 import { tasksWithin } from './groups.js'
 import { endedHold, HOLD_S, holdView } from './holds.js'
@@ -40,6 +41,7 @@ export function panel({ run, task, attempt, step, why, frame, actions, hrefOf, a
       lines.map((line) => h('p', {}, h('bdi', {}, line))),
       task.tests?.failed > 0 && h('p', {}, link(hrefOf({ task: task.name, view: 'problems' }), `${task.tests.failed} ${task.tests.failed === 1 ? 'test' : 'tests'} failed`))),
     originView(task),
+    awaitedView(task),
     decision && h('div', { key: 'decision', class: 'callout', tabindex: 0 }, decision),
     hasOutput ? output() : h('div', { key: 'related', class: 'related' }, facts([planned(task), ...related])))
 }

@@ -9,7 +9,7 @@ from pistage.core.access import KnownBy
 from pistage.core.commands.holds import ResumeTask
 from pistage.core.commands.reuse import DecideReuse
 from pistage.core.field_versions import Since
-from pistage.core.plans.plan import Constraint, Plan
+from pistage.core.plans.plan import Constraint, Plan, PlanWarning
 from pistage.value import Frozen, Tagged, field
 
 
@@ -99,6 +99,7 @@ class RetryRun(Tagged, tag="retry_run"):
     - `rolls_back` names an environment, and makes the new run a rollback of it. The original run must have deployed
       there.
     - `reruns_failed` is set only by masters of 0.5.0, whose jobs with `split` could run only their failed files.
+    - `warnings` say what is newer than the retry. Each replaces the original run's warnings with the same code.
     """
 
     at: int = 0
@@ -109,6 +110,7 @@ class RetryRun(Tagged, tag="retry_run"):
     hold_s: Annotated[int, Since(4)] = 0
     rolls_back: Annotated[str, Since(5)] = ""
     reruns_failed: Annotated[bool, Since(6)] = False
+    warnings: Annotated[tuple[PlanWarning, ...], Since(8)] = ()
     request_key: str | None = None
     request_sha256: str = ""
     known_by: KnownBy = ()

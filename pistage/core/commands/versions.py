@@ -128,6 +128,8 @@ PROVIDER_WAITS_SINCE: Final = 7
 PULL_REQUEST_EDITS_SINCE: Final = 7
 #: From this version on, a Git provider can have a login, one webhook for all repositories, and followed patterns.
 PROVIDER_SETUP_SINCE: Final = 7
+#: From this version on, a wait records all runs that it accepted and is woken by backfills, and retries store warnings.
+ACCEPTED_RUNS_SINCE: Final = 8
 #: The version that introduced each command type, for types added after the first version.
 SINCE: Final[dict[type, int]] = {one: one.first_version for one in get_args(Command) if one.first_version > FIRST}
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from pistage.core.field_versions import Since
 from pistage.value import Frozen, Tagged
 
 
@@ -12,6 +15,7 @@ class AwaitedRuns(Frozen):
     schedules: tuple[str, ...] = ()  # the ids of the schedules whose runs matter; empty if any may
     values: str = ""  # the JSON of `.needs.TASK.runs`, if nothing is missing
     failure: str = ""  # why the task cannot wait for them
+    reruns: Annotated[tuple[tuple[str, str], ...], Since(8)] = ()  # a pipeline, and the schedule to run for its gap
 
 
 class DueWait(Frozen):

@@ -5,21 +5,31 @@ from __future__ import annotations
 from datetime import date, datetime, timedelta
 from itertools import islice
 
+from pistage.core.cron.days import FIRST_DAY
 from pistage.core.cron.timeline import Recurrence
 from pistage.core.plans.scheduled_time import ScheduledTime
 
 
-def awaited_span(upstream: Recurrence, time: ScheduledTime) -> tuple[int, int, bool]:
-    """Return the interval (after, until] with the upstream's times that a run needs, and whether it has whole dates.
+def awaited_span(upstream: Recurrence, time: ScheduledTime, named_date: str = "") -> tuple[int, int, bool]:
+    """Return the interval (after, until] with the upstream's times that a run needs, and whether dates identify them.
 
     An upstream with several times a day must cover the run's interval. Any other is matched by date, so that it may
-    run before or after the waiting run, and in another time zone.
+    run before or after the waiting run, and in another time zone. With `named_date`, every upstream must cover whole
+    dates: as many as the run covers, ending with that one.
     """
-    at, last = round(datetime.fromisoformat(time.at).timestamp() * 1000), date.fromisoformat(time.date)
+    at = round(datetime.fromisoformat(time.at).timestamp() * 1000)
+    last = date.fromisoformat(time.date)
     first = min(last, date.fromisoformat(time.previous[:10]) + timedelta(days=1)) if time.previous else last
+    if named_date:
+        shift = date.fromisoformat(named_date) - last
+        first = max(first + shift, FIRST_DAY)
+        last += shift
     after, until = upstream.bounds(first, last)
     days = [upstream.date_of(one) for one in islice(upstream.times(after, until + 8 * 86_400_000), 3)]
-    if len(set(days)) < len(days):
+    has_several_a_day = len(set(days)) < len(days)
+    if has_several_a_day and not named_date:
         return time.since if time.previous else at, at, False
     # A clock change can delay a date's time until the following midnight.
-    return after + (upstream.date_of(after + 1) < first), until - (upstream.date_of(until) > last), True
+    after += upstream.date_of(after + 1) < first
+    until -= upstream.date_of(until) > last
+    return after, until, not has_several_a_day

@@ -79,6 +79,11 @@ class Backfill(Frozen):
     def is_over(self) -> bool:
         return self.state is not BackfillState.RUNNING and not self.running
 
+    def will_run(self, state: TimeState, nominal: int) -> bool:
+        """Return whether the backfill has still to run the time `nominal`, whose latest result is `state`."""
+        is_ahead = self.state is BackfillState.RUNNING and self.cursor < nominal <= self.until
+        return is_ahead and self.chooses(state, nominal)
+
     def resumed(self) -> Backfill:
         """Return a new backfill that resumes this one: it covers the same dates, but skips the scheduled times that
         this one has completed.

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from pistage.core.field_versions import Since
 from pistage.value import Frozen
 
 
@@ -16,3 +19,4 @@ class Wait(Frozen):
     every_s: float = 0.0
     until: int | None = None
     duration_s: float = 0.0
+    date: Annotated[str, Since(8)] = ""  # the date of `runs`, if the task names one

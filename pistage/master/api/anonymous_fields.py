@@ -64,7 +64,9 @@ _HOLD: Final = _only("number step held_at until failure exit_code outcome by end
 _TASK: Final = _only(
     f"""name state kept_from cleanup_until queue_timeout_s on_partition retry_limits hold_s is_placeable needs {_TIMES}
     outputs has_more_outputs leg_of called_by matrix may_fail tests""",
-    _REASON | {"cause": None, "cancel_reason": None, "waiting": "", "background_steps": [], "call": None},
+    _REASON
+    | {"cause": None, "cancel_reason": None, "waiting": "", "background_steps": [], "call": None}
+    | {"awaited_runs": [], "awaited_runs_left_out": 0},
     reuse=_only("is_hit saved_s", _REASON),
     phases=_only("name duration_s step"),
     steps=_steps,

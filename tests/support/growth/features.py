@@ -69,6 +69,11 @@ _APPROVED = "name: Approved\nimage: none\napprove: {message: Go?, inputs: {ticke
 _GREET = "name: Greet\nimage: none\nrun: echo hello\n"
 _REPORT = "name: Report\nimage: none\nschedule: '0 3 1 1 *'\nrun: echo report\n"
 _FOLLOWS = "name: Follows\nimage: none\nafter: [Report]\nrun: echo follows\n"
+_WAITS = """
+name: Waits
+schedule: {cron: '0 4 1 1 *', enabled: false}
+tasks: {inputs: {wait: {runs: [Follows], timeout: 1h}}}
+"""
 
 
 @dataclass
@@ -174,16 +179,18 @@ async def _wait_for_people(api: Api) -> None:
 
 
 async def _use_triggers(api: Api) -> None:
-    """Start runs from a webhook, a backfill and an `after` trigger."""
+    """Start runs from a webhook, a backfill and an `after` trigger, and wait for the last one."""
     secret = (await _call(api, "PUT", "webhooks/greet", json={"action": "Greet"}))["secret"]
     signature = "sha256=" + hmac.new(secret.encode(), b"{}", hashlib.sha256).hexdigest()
     status, answer = await api.call("POST", "/hooks/greet", data=b"{}", headers={"X-Hub-Signature-256": signature})
     assert status < 300, answer
-    for text in (_REPORT, _FOLLOWS):
+    for text in (_REPORT, _FOLLOWS, _WAITS):
         await _call(api, "POST", "runs", data=text)
     await _call(api, "POST", "schedules/Report/backfill", json={"from": "2024-01-01", "to": "2024-01-01"})
     for name in ("Greet", "Follows"):
         await until(lambda name=name: _call(api, "GET", f"runs?name={name}"), _WAIT_S, is_there=_has_items)
+    waiting_run = await _call(api, "POST", "schedules/Waits/run", json={"at": "2024-01-01"})
+    await _ends(api, waiting_run["id"], "succeeded")
     # No schedule may fire while a test runs, whatever the date.
     await _call(api, "POST", "schedules/Report/pause")
     await _call(api, "PUT", "schedules/later", json={"action": "Greet", "schedule": {"cron": "0 0 3 1 1 ? 2150"}})

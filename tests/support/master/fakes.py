@@ -116,6 +116,13 @@ class FakeAgent:
                 self._kept.append(message)
         return message
 
+    async def receive_sent(self, kind: type[Any]) -> list[Any]:
+        """Return the messages of this type that the master has sent so far, without waiting for one."""
+        await self.report()
+        found = [one for one in self._kept if isinstance(one, kind)]
+        self._kept = [one for one in self._kept if not isinstance(one, kind)]
+        return found
+
     async def beat(self, every_s: float) -> None:
         """Send heartbeats until cancelled."""
         while True:

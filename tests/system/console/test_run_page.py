@@ -108,6 +108,31 @@ async def test_retry_asks_before_it_repeats_other_tasks(cluster: Served, page: P
     await expect(page.get_by_role("heading", level=1)).to_contain_text("Release#2")
 
 
+async def test_a_wait_names_its_runs_and_a_retry_of_a_replaced_run_asks(cluster: Served, page: Page) -> None:
+    schedule = "schedule: {cron: '0 2 * * *', enabled: false}"
+    await cluster.client.submit({"definition": f"name: Orders\n{schedule}\ntasks: {{export: {{wait: 0s}}}}"})
+    await cluster.client.submit(
+        {"definition": f"name: Revenue\n{schedule}\ntasks: {{w: {{wait: {{runs: Orders, timeout: 1h}}}}}}"}
+    )
+    runs = []
+    for name in ("Orders", "Revenue", "Orders"):
+        runs.append(await cluster.client.run_schedule(name, at="2025-03-01"))
+        await cluster.client.wait_for_run(runs[-1]["id"], timeout_s=60)
+    await page.goto(f"/runs/{runs[1]['id']}?task=w")
+    await expect(page.get_by_text("The wait accepted")).to_contain_text("Orders#1 of 2025-03-01 (replaced)")
+    await page.get_by_role("link", name="Orders#1").click()
+    await expect(page.get_by_role("heading", level=1)).to_contain_text("Orders#1")
+    await page.get_by_role("button", name="Retry all").click()
+    await expect(page.get_by_role("dialog")).to_contain_text("Orders#2 is a newer run")
+    await page.get_by_role("button", name="Retry anyway").click()
+    await expect(page.get_by_role("heading", level=1)).to_contain_text("Orders#3")
+
+    await page.goto("/runs")
+    await page.get_by_role("row").filter(has_text=re.compile(r"Orders\s*#2")).get_by_role("checkbox").check()
+    await page.get_by_role("button", name="Retry", exact=True).click()
+    await expect(page.get_by_role("dialog")).to_contain_text("Orders#3 is a newer run")
+
+
 async def test_failed_task_can_be_found_and_retried_by_keyboard(cluster: Served, page: Page) -> None:
     run = await cluster.ended(RELEASE)
     await page.goto(f"/runs/{run['id']}?task=build")

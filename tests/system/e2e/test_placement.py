@@ -169,4 +169,7 @@ async def test_removed_volume_fails_the_run_but_not_its_cleanup(tmp_path: Path) 
         (run,) = await all_ended(api, [run["id"]])
         assert [one["state"] for one in run["tasks"]] == ["succeeded", "failed", "succeeded"]
         assert run["tasks"][1]["cause"] == {"code": "volume_removed", "volume": "data"}
-        assert await api.call("GET", f"/api/v1/runs/{run['id']}/retry") == (200, {"also_repeated": ["up"]})
+        assert await api.call("GET", f"/api/v1/runs/{run['id']}/retry") == (
+            200,
+            {"also_repeated": ["up"], "warnings": []},
+        )

@@ -19,6 +19,7 @@ from pistage.cli.connection import call_cluster, connected
 from pistage.cli.screen import captions, commits, findings, holds, phases, stdio, terminal
 from pistage.cli.screen.approvals import approval_lines, awaited_approvals
 from pistage.cli.screen.artifacts_and_caches import lines_of_report, lines_of_split
+from pistage.cli.screen.awaited_runs import awaited_run_lines
 from pistage.cli.screen.problems import problem_lines
 from pistage.cli.screen.progress import (
     FINISHED_STATES,
@@ -435,6 +436,7 @@ def _task_lines(task: Task, after: Sequence[str], title: str) -> Iterator[str]:
         # Anonymous visitors are not given the reason.
         yield f"    not reused: {terminal.one_line(reuse['reason'])}".removesuffix(": ")
     yield from (f"    {line}" for line in approval_lines(task.get("approval")))
+    yield from (f"    {line}" for line in awaited_run_lines(task))
     for attempt in attempts:
         if len(attempts) > 1:
             where = f"    attempt {attempt['number']} on {attempt.get('agent_name') or attempt.get('agent_id')}"

@@ -11,18 +11,24 @@ from pistage.cli.arguments import options
 from pistage.cli.connection import connect
 from pistage.cli.follow_options import add_follow_options, hold_option, require_detachable
 from pistage.cli.process import signals
-from pistage.cli.screen import stdio, terminal
+from pistage.cli.screen import findings, stdio, terminal
 from pistage.cli.screen.task_tree import TaskTree
 from pistage.errors import TRANSIENT_CODES, Code, PistageError
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from pistage.api_types.common import Finding
     from pistage.cli.follow_options import FollowOptions
     from pistage.client import Client, Run
     from pistage.config.client import ClientConfig
     from pistage.config.layers import Config
 
 _NAMED_MAX = 5
-_WHY_AGAIN = "volumes, networks, deleted artifacts and replaced deployments are recreated for the tasks that use them"
+_WHY_AGAIN = (
+    "volumes, networks, deleted artifacts and replaced deployments are recreated for the tasks that use them, "
+    "and a wait whose runs have been replaced is repeated with its dependents"
+)
 
 
 @click.command(
@@ -35,7 +41,7 @@ _WHY_AGAIN = "volumes, networks, deleted artifacts and replaced deployments are 
 @click.argument("run", shell_complete=completion.complete_run)
 @click.option("--failed", "is_failed_only", is_flag=True, help="Rerun only unsuccessful tasks and their dependents.")
 @click.option("--from", "start", metavar="TASK", help="Rerun this task, its dependents and all unsuccessful tasks.")
-@click.option("--yes", "-y", "is_sure", is_flag=True, help="Do not ask if other tasks must run again too.")
+@click.option("--yes", "-y", "is_sure", is_flag=True, help="Do not ask about further tasks, newer runs or actions.")
 @hold_option
 @add_follow_options
 @stdio.result_option
@@ -74,11 +80,16 @@ async def _retry(
     async with connect(config, needs_agent=True, runtime=follow.runtime) as connection:
         require_detachable(connection, follow)
         old = await references.with_run(connection.client.fetch_run, name)
-        if (is_failed_only or start is not None) and (again := await _also_repeated(connection.client, old, start)):
-            stdio.print_message(f"{again} had succeeded and will run again: {_WHY_AGAIN}")
-            if not is_sure and terminal.is_interactive() and not terminal.confirms("Continue?"):
-                raise PistageError(Code.USAGE, "nothing was retried", hint="confirm with --yes")
+        previewed = await _preview(connection.client, old, is_failed_only=is_failed_only, start=start)
+        for line in previewed:
+            stdio.print_message(line)
+        must_ask = bool(previewed) and not is_sure and terminal.is_interactive()
+        if must_ask and not terminal.confirms("Continue?"):
+            raise PistageError(Code.USAGE, "nothing was retried", hint="confirm with --yes")
         run = await connection.client.retry_run(old["id"], is_failed_only=is_failed_only, start=start, hold_s=hold_s)
+        for line in _warning_lines(run.get("warnings") or [], old):
+            if line not in previewed:  # something changed while the user was asked
+                stdio.print_message(line)
         stdio.print_message(f"{references.title_of(run)} retries {references.title_of(old)}{_kept(run)}")
         from pistage.cli.foreground import follow_or_detach
 
@@ -91,13 +102,21 @@ def _kept(run: Run) -> str:
     return f": {count} of {len(tasks)} tasks are kept" if count else ""
 
 
-async def _also_repeated(client: Client, run: Run, start: str | None) -> str:
-    """Format the names of the succeeded tasks that a partial retry repeats unasked."""
+async def _preview(client: Client, run: Run, *, is_failed_only: bool, start: str | None) -> list[str]:
+    """Return the lines that a user must confirm before a retry."""
     try:
-        names = await client.preview_retry(run["id"], start=start)
+        preview = await client.fetch_retry_preview(run["id"], is_failed_only=is_failed_only, start=start)
     except PistageError as error:
         if error.code in TRANSIENT_CODES:
             raise
-        return ""  # an older master has no preview, and the retry itself reports any other refusal
-    more = len(names) - _NAMED_MAX
-    return ", ".join(map(repr, names[:_NAMED_MAX])) + (f" and {more} more" if more > 0 else "")
+        return []  # an older master has no preview, and the retry itself reports any other refusal
+    lines = _warning_lines(preview.get("warnings") or [], run)
+    if names := preview["also_repeated"]:
+        more = len(names) - _NAMED_MAX
+        again = ", ".join(map(repr, names[:_NAMED_MAX])) + (f" and {more} more" if more > 0 else "")
+        lines.append(f"{again} had succeeded and will run again: {_WHY_AGAIN}")
+    return lines
+
+
+def _warning_lines(warnings: Sequence[Finding], run: Run) -> list[str]:
+    return [findings.line(warning, references.title_of(run)) for warning in warnings]

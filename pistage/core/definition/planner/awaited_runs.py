@@ -13,6 +13,8 @@ from pistage.core.definition.templates.values import TemplateError, Value
 from pistage.core.values.json_writer import dumps
 from pistage.core.values.parameters import loads
 
+#: The key under which each pipeline's entry lists all runs that the wait accepted. Templates do not see it.
+ACCEPTED: Final = "accepted"
 _TOO_LARGE: Final = "the outputs are too large for 'wait'; pass files instead"
 
 
@@ -30,6 +32,7 @@ def awaited_runs_in(stored: str) -> Value:
     """Decode the runs by pipeline. Each has `run` and `tasks`, which is a string if it only gives a reason."""
     runs = loads(stored)
     for pipeline, run in runs.items():
+        run.pop(ACCEPTED, None)
         if isinstance(tasks := run["tasks"], str):
             run["tasks"] = _UnavailableOutputs(f"the tasks of {pipeline!r} cannot be read: {tasks}")
             continue

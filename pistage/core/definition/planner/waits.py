@@ -5,10 +5,12 @@ from __future__ import annotations
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.planner.expansion import Expander
 from pistage.core.definition.readers.waits import has_key, wait_field
+from pistage.core.definition.source.library import Library
 from pistage.core.definition.source.parsing import TaskSource
-from pistage.core.definition.templates.schedule_values import SAMPLE_TIME
+from pistage.core.definition.templates.schedule_values import SAMPLE_TIME, days_added_in, name_alone_in
 from pistage.core.definition.templates.scope import Scope
 from pistage.core.plans.plan import Task
+from pistage.core.values.nodes import MapNode
 from pistage.value import replace
 
 
@@ -21,6 +23,8 @@ def with_wait(task: Task, group: TaskSource, scope: Scope, expander: Expander, r
     rendered = renderer.node(node, scope, report)
     wait = None if rendered is None else wait_field(report, rendered, renderer.time or SAMPLE_TIME)
     wait = wait and replace(wait, siblings=tuple(filter(expander.library.is_scheduled, wait.runs)))
+    if wait and group.when is None and isinstance(node, MapNode):
+        _check_own_time(node, wait.runs, expander.library, report)
     if task.deploys is not None:
         message = "a task with 'wait' cannot deploy, because it would lock its environment while it waits"
         report.error(node, "bad-wait", message, "move 'wait' to a task of its own, and list that in 'needs'")
@@ -36,3 +40,13 @@ def with_wait(task: Task, group: TaskSource, scope: Scope, expander: Expander, r
                 group.node, "no-effect", f"a task without steps cannot have '{key}'", "remove it, or add a step"
             )
     return replace(task, wait=wait, checkout=None, has_docker=False, constraints=())
+
+
+def _check_own_time(node: MapNode, pipelines: tuple[str, ...], library: Library, report: DocumentReport) -> None:
+    """Report a scheduled pipeline that waits for itself on every date. The leader fails the remaining cases."""
+    date = node.get("date")
+    is_not_earlier = date is None or (name_alone_in(date) == "date" and days_added_in(date) >= 0)
+    if library.root_name in pipelines and is_not_earlier and library.has_root_schedule():
+        message = f"{library.root_name!r} cannot wait for its own time or a later one"
+        hint = "to wait for the previous day, write date: '{{ .schedule.date - 1 }}'"
+        report.slip(node, "bad-wait", message, hint, effect="; the task will fail")

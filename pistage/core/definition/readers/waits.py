@@ -7,6 +7,8 @@ from datetime import UTC, datetime, time, timedelta
 from typing import Final
 
 from pistage.core import limits
+from pistage.core.cron.days import FIRST_DAY, parse_iso_date
+from pistage.core.cron.expressions import YEAR_LAST
 from pistage.core.cron.zones import first_instant_at, zone_named
 from pistage.core.definition.document import schemas
 from pistage.core.definition.document.declaration import KeySpec, Schema, level_of
@@ -26,6 +28,12 @@ WAIT: Final = level_of(
         "Scheduled pipelines that must succeed for this run's logical date.",
         schemas.one_or_many(schemas.text(), limits.WAIT_PIPELINES_MAX),
         example=["Orders", "Customers"],
+    ),
+    KeySpec(
+        "date",
+        "The date for which `runs` must succeed, instead of this run's logical date.",
+        schemas.text(),
+        example="{{ .schedule.date - 1 }}",
     ),
     KeySpec("until", "A time of day, or a date with a time.", schemas.text(), example="06:00"),
     KeySpec("every", "Run the task again after this delay if it exits with code 75.", _DURATION, example="5m"),
@@ -53,6 +61,8 @@ def wait_field(report: DocumentReport, node: Node, logical: ScheduledTime) -> Wa
         hint = "chain several waits with 'needs'" if kinds else "for a plain delay, write wait: 10m"
         report.error(node, "bad-wait", "'wait' takes exactly one of 'runs', 'until' and 'every'", hint)
         return None
+    if has_key(node, "date") and kinds != ["runs"]:
+        report.error(node.keys["date"], "bad-wait", f"wait.date has no effect with '{kinds[0]}'", "remove it")
     if kinds == ["until"]:
         return _for_time(report, node, logical)
     if not has_key(node, "timeout"):
@@ -62,7 +72,20 @@ def wait_field(report: DocumentReport, node: Node, logical: ScheduledTime) -> Wa
     if timeout_s and every_s and not 1 < timeout_s / every_s <= limits.WAIT_PROBES_MAX:
         message = f"wait.timeout must be longer than wait.every, and at most {limits.WAIT_PROBES_MAX} times as long"
         report.error(node, "bad-wait", message, "change one of them")
-    return Wait(runs=runs, every_s=every_s or 0.0, duration_s=timeout_s) if timeout_s and (runs or every_s) else None
+    date = _date(report, node.get("date"))
+    if not timeout_s or not (runs or every_s):
+        return None
+    return Wait(runs=runs, every_s=every_s or 0.0, duration_s=timeout_s, date=date)
+
+
+def _date(report: DocumentReport, node: Node | None) -> str:
+    def parse(text: str) -> str | None:
+        day = parse_iso_date(text)
+        return text if day is not None and FIRST_DAY.year <= day.year <= YEAR_LAST else None
+
+    expected = f"a date from {FIRST_DAY.year} to {YEAR_LAST}"
+    sample = "'{{ .schedule.date - 1 }}'"
+    return measure_field(report, node, "wait.date", parse, expected=expected, sample=sample) or ""
 
 
 def _seconds(report: DocumentReport, node: Node | None, label: str, least: int = 1) -> float | None:

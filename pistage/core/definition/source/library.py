@@ -227,6 +227,11 @@ class Library(Mutable, kw_only=False):
             name if self.commit is None or (chain and not self.is_file(chain[-1])) else run_name(self.commit.git, name)
         )
 
+    def has_root_schedule(self) -> bool:
+        """Return whether the root file has a schedule."""
+        document = read_document(self.root_text, LintReport(), parse=self.parse)
+        return document is not None and document.root.get("schedule") is not None
+
     def is_scheduled(self, name: str) -> bool:
         """Return whether a pipeline file of the commit has this `name` and a schedule."""
         if self.commit is None:

@@ -59,7 +59,7 @@ def _advance(tx: Transaction, due: DueWait, now: int) -> bool:
 
 
 def _apply_runs(tx: Transaction, key: TaskKey, runs: AwaitedRuns, until: int, now: int) -> None:
-    causes = [ReasonCode.RUN_MISSING.of(pipeline=name, time=time, state=state) for name, time, state in runs.missing]
+    causes = _causes(runs)
     if runs.failure:
         _fail(tx, key, State.PENDING, ReasonCode.REFUSED.of(message=runs.failure))
     elif not causes:
@@ -70,6 +70,14 @@ def _apply_runs(tx: Transaction, key: TaskKey, runs: AwaitedRuns, until: int, no
     else:
         tx.db.execute(_WATCH, (codec.canonical_json(runs.schedules), *key.id))
         waits.explain(tx, key, ReasonCode.WAITS_FOR_RUNS.of(causes=causes, until=waits.time_text(until)))
+
+
+def _causes(runs: AwaitedRuns) -> list[Reason]:
+    reruns = {name: {"schedule": schedule} for name, schedule in runs.reruns}
+    return [
+        ReasonCode.RUN_MISSING.of(pipeline=name, time=time, state=state, **reruns.get(name, {}))
+        for name, time, state in runs.missing
+    ]
 
 
 def _release(tx: Transaction, key: TaskKey, *, due_at: int | None) -> None:

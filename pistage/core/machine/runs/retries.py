@@ -148,6 +148,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     if command.reruns_failed:
         splits.copy_reruns(tx, command.run_id, command.retry_of)
     _set_hold(tx, command)
+    _add_warnings(tx, command)
     debug_marks.copy_to_retry(tx, command)
     approval_requests.note_retry(tx, command)
     tx.record(command.run_id, "run_submitted", name=name, number=number, owner=command.owner, retry_of=command.retry_of)
@@ -236,6 +237,17 @@ def _set_hold(tx: Transaction, command: c.RetryRun) -> None:
         planned = "" if task is None else codec.to_json(Task, replace(task, hold_s=command.hold_s))
         wanted = demands.to_json(demands.with_hold(demands.from_json(demand), is_held=bool(command.hold_s)))
         tx.db.execute(_SET_HOLD, (planned, wanted, command.run_id, position))
+
+
+def _add_warnings(tx: Transaction, command: c.RetryRun) -> None:
+    if not command.warnings:
+        return
+    (head,) = tx.db.execute("SELECT plan FROM run WHERE id = ?", (command.run_id,)).fetchone()
+    plan: Plan = codec.from_json(Plan, head)
+    codes = {one.code for one in command.warnings}
+    inherited = [one for one in plan.warnings if one.code not in codes]
+    plan = replace(plan, warnings=(*command.warnings, *inherited))
+    tx.db.execute("UPDATE run SET plan = ? WHERE id = ?", (codec.to_json(Plan, plan), command.run_id))
 
 
 def _split_again(tx: Transaction, command: c.RetryRun) -> list[int]:

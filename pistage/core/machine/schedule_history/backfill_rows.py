@@ -10,6 +10,7 @@ from pistage.core.commands import versions
 from pistage.core.cron.backfills import Backfill, BackfillState
 from pistage.core.machine import meta
 from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.schedule_history import waiting_tasks
 from pistage.value import replace
 
 BACKFILL: Final = "SELECT spec, owner FROM backfill WHERE schedule_id = ?"
@@ -21,7 +22,7 @@ def has_intervals(db: sqlite3.Connection) -> bool:
 
     That history stores the time interval and the downstream runs of each occurrence, and outlives a removed schedule.
     """
-    return int(meta.get(db, "command_version") or 1) >= versions.INTERVALS_SINCE
+    return _command_version(db) >= versions.INTERVALS_SINCE
 
 
 def backfill_in(spec: str, owner: str) -> Backfill | None:
@@ -48,6 +49,8 @@ def save(tx: Transaction, record: Backfill) -> None:
         record = replace(record, state=BackfillState.FINISHED, total=record.started)
     tx.db.execute(_PUT, (record.schedule_id, record.owner, record.has_room, codec.to_json(Backfill, record)))
     tx.schedules.append(record.schedule_id)
+    if _command_version(tx.db) >= versions.ACCEPTED_RUNS_SINCE:  # waits depend on the dates that it has still to run
+        waiting_tasks.wake(tx, record.schedule_id)
 
 
 def stop(tx: Transaction, schedule_id: str, reason: str) -> None:
@@ -57,3 +60,7 @@ def stop(tx: Transaction, schedule_id: str, reason: str) -> None:
     """
     if (record := load(tx.db, schedule_id)) is not None and record.state is BackfillState.RUNNING:
         save(tx, replace(record, state=BackfillState.STOPPED, reason=reason))
+
+
+def _command_version(db: sqlite3.Connection) -> int:
+    return int(meta.get(db, "command_version") or 1)

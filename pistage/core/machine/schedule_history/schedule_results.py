@@ -11,7 +11,7 @@ from typing import Final
 from pistage.core import codec, limits
 from pistage.core.cron.backfills import BackfillState, TimeState
 from pistage.core.machine.outcome import Transaction
-from pistage.core.machine.schedule_history import backfill_rows, schedule_followers
+from pistage.core.machine.schedule_history import backfill_rows, schedule_followers, waiting_tasks
 from pistage.core.model import State
 from pistage.core.plans.plan import Plan
 from pistage.core.plans.scheduled_time import ScheduledTime
@@ -49,11 +49,6 @@ UPDATE time_result SET (cron, timezone) = (
 _PLANNED: Final = """
 SELECT time_result.schedule_id, time_result.nominal, json_extract(plan, '$.scheduled')
 FROM time_result CROSS JOIN run ON run.id = run_id WHERE json_valid(plan) ORDER BY 1, 2
-"""
-_WAKE: Final = """
-UPDATE task INDEXED BY task_waiting SET wait_due_at = 0, wait_version = wait_version + 1
-WHERE wait_due_at IS NOT NULL AND finished_at IS NULL AND (instr(wait_schedules, ?1) OR wait_schedules = '[]'
-  AND (SELECT project FROM run WHERE id = run_id) = (SELECT project FROM schedule WHERE id = ?1))
 """
 _ADOPT: Final = (
     f"""
@@ -137,18 +132,13 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
     if not time.schedule_id or time.nominal is None:
         return
     key = (time.schedule_id, time.nominal)
-    _wake_waits(tx, time.schedule_id)
+    waiting_tasks.wake(tx, time.schedule_id)
     if tx.db.execute(_REPLACE, (run_id, TimeState.RUNNING, *key)).rowcount:
         schedule_followers.clear(tx, key)
     else:
         _insert(tx, run_id, key)
     if backfill_rows.has_intervals(tx.db):
         _set_interval(tx, key, time)
-
-
-def _wake_waits(tx: Transaction, schedule_id: str) -> None:
-    """Make the leader check the tasks that wait for runs of a schedule."""
-    tx.has_due_waits |= tx.db.execute(_WAKE, (schedule_id,)).rowcount > 0
 
 
 def _insert(tx: Transaction, run_id: str, key: schedule_followers.TimeKey) -> None:
@@ -193,7 +183,7 @@ def run_ended(tx: Transaction, run_id: str, state: State, afters: Sequence[tuple
             if schedule_id:
                 _count_in_backfill(tx, schedule_id, run_id, state)
         return
-    _wake_waits(tx, found[0][0])
+    waiting_tasks.wake(tx, found[0][0])
     if found[1] != TimeState.RUNNING:
         key, result = found
         ((scheduled_run,),) = tx.db.execute(_SET_STATE, (result, *key)).fetchall()

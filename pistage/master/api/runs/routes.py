@@ -55,10 +55,11 @@ from pistage.master.api.run_warnings import (
     without_missing_secrets,
 )
 from pistage.master.api.runs.lists import last_runs, list_runs, run_filter_in
+from pistage.master.api.runs.retry_checks import load_run_to_retry, retry_warnings, stored_retry_warnings
 from pistage.master.api.runs.scripts import parse_script, script_finding_view, without_lines
 from pistage.master.api.triggers.setup import may_have_triggers, set_up_triggers
 from pistage.master.api.views import runs
-from pistage.master.api.views.runs import plan_view
+from pistage.master.api.views.runs import plan_view, plan_warning_view
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning import scheduled
 from pistage.master.planning.manual_runs import manual_submission, with_actor
@@ -323,13 +324,16 @@ class RunHandlers(Mutable, kw_only=False):
         answers={201: Run, 200: Run},
     )
     @summary("""Retry a finished run: all tasks, the failed ones with {"failed": true}, or a task and those after it
-    with {"from": task}. With "hold_s", which needs an editor, a failed step pauses for that many seconds.""")
+    with {"from": task}. With "hold_s", which needs an editor, a failed step pauses for that many seconds. The
+    "warnings" name a newer run for the same scheduled time, and newer versions of actions.""")
     async def retry(self, request: web.Request) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot)
         sent = await self._read_request(request, kind=f"retry\0{run_id}\0".encode())
         if (earlier := await self._earlier_runs(sent)) is not None:
-            return await self._answer_run(earlier[0][0], [], status=200)
+            async with self.replica.reader.snapshot() as snapshot:
+                stored = await stored_retry_warnings(snapshot, earlier[0][0])
+            return await self._answer_run(earlier[0][0], [plan_warning_view(one) for one in stored], status=200)
         self.refuse_unless_space()
         wanted = parse_retry(sent.body)
         if wanted.hold_s and not self.callers.may(request, Permission.EDITOR):
@@ -341,28 +345,38 @@ class RunHandlers(Mutable, kw_only=False):
                 wanted,
                 keeps_failures=self.replica.command_version >= versions.ENVIRONMENT_RULES_SINCE,
             )
+            warnings = await retry_warnings(snapshot, run_id)
         command = RetryRun(
             run_id=wire.new_id(),
             retry_of=run_id,
             owner=sent.owner,
             known_by=sent.known_by,
             kept=kept,
+            warnings=warnings if self.replica.command_version >= versions.ACCEPTED_RUNS_SINCE else (),
             hold_s=wanted.hold_s,
             request_key=sent.key,
             request_sha256=sent.sha256,
         )
         outcome = await self.replica.propose(command)
-        return await self._answer_run(str(outcome.value["run_id"]), [], status=201 if outcome.value["is_new"] else 200)
+        shown = [plan_warning_view(one) for one in warnings]
+        status = 201 if outcome.value["is_new"] else 200
+        return await self._answer_run(str(outcome.value["run_id"]), shown, status=status)
 
-    @Route("GET", "/api/v1/runs/{id}/retry", Permission.VIEWER, By.READ, query="from", answers={200: RetryPreview})
-    @summary("List the succeeded tasks that a retry of the failed tasks, or one with ?from=, would also repeat.")
+    @Route("GET", "/api/v1/runs/{id}/retry", Permission.VIEWER, By.READ, query="from all", answers={200: RetryPreview})
+    @summary("""Preview a retry of the failed tasks, one with ?from=, or with ?all=1 one of all tasks: its warnings, and
+    the succeeded tasks that a partial retry would also repeat.""")
     async def preview_retry(self, request: web.Request) -> web.Response:
         start = request.query.get("from")
+        is_partial = not http.is_set(request, "all")
+        if start is not None and not is_partial:
+            raise PistageError(Code.INVALID, "expected either all or from, not both", hint="omit one of them")
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot)
-            kept = await tasks_to_keep(snapshot, run_id, RetryBody(failed=True, start=start), keeps_failures=True)
+            kept = await tasks_to_keep(snapshot, run_id, RetryBody(failed=is_partial, start=start), keeps_failures=True)
             ended = await run_queries.run_to_retry(snapshot, run_id)
-        return http.answer({"also_repeated": also_repeated(ended.tasks, kept, start)})
+            warnings = [plan_warning_view(one) for one in await retry_warnings(snapshot, run_id)]
+        repeated = also_repeated(ended.tasks, kept, start) if is_partial else []
+        return http.answer({"also_repeated": repeated, "warnings": warnings})
 
     async def _read_request(self, request: web.Request, *, kind: bytes = b"") -> _RunRequest:
         project = self.callers.project_of(request)
@@ -538,7 +552,7 @@ async def tasks_to_keep(
 
     Raises PistageError if the run has not finished, or if there is nothing to run again.
     """
-    ended = await run_queries.run_to_retry(snapshot, run_id)
+    ended = await load_run_to_retry(snapshot, run_id)
     if not State(ended.state).is_terminal:
         raise PistageError(
             Code.CONFLICT,

@@ -115,7 +115,7 @@ class BackfillHandlers(ClientHandlers, kw_only=False):
 
     async def _answer(self, schedule_id: str, *, status: int) -> web.Response:
         async with self.replica.reader.single() as snapshot:
-            record = await schedule_queries.backfill_of(snapshot, schedule_id)
+            record = await schedule_queries.backfill_progress(snapshot, schedule_id)
         if record is None:
             raise PistageError(Code.NOT_FOUND, "the schedule was removed just now")
         return http.answer(backfill_view(record), status=status)

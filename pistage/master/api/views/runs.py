@@ -44,6 +44,7 @@ from pistage.core.usage import StepLoad, StepUsage, usage_hint
 from pistage.core.wording import displayed
 from pistage.master.api import anonymous_fields
 from pistage.master.api.views.approver_warnings import IN_PIPELINE, unknown_approvers
+from pistage.master.api.views.awaited_runs import add_awaited_runs
 from pistage.master.api.views.background_steps import background_steps
 from pistage.master.api.views.git import git_view
 from pistage.master.planning.planner import finding_view
@@ -159,6 +160,8 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
     notices = await notices_of(snapshot, run_id) if approvals or State(row["state"]).is_terminal else []
     may_ask = task_name is not None or any(one["is_late"] for one in rows)  # a task with `approve` is a late task
     warnings = await warnings_of(snapshot, row) if may_ask else warnings_view(row)
+    if any(one["has_awaited_runs"] for one in rows):
+        warnings += map(plan_warning_view, await add_awaited_runs(snapshot, row, tasks))
     body = Run(tasks=tasks, notices=notices, warnings=warnings, applied_index=row["applied_index"])
     if called := {pin["name"]: pin["commit"] for pin in json.loads(row["pins"]) if pin.get("commit")}:
         body["called_commits"] = called
@@ -176,7 +179,11 @@ async def warnings_of(snapshot: Snapshot, head: Row) -> list[Finding]:
 def warnings_view(head: Row) -> list[Finding]:
     """Convert the stored warnings of a run to diagnostics."""
     stored = (codec.from_plain(PlanWarning, one) for one in json.loads(head["warnings"]))
-    return [finding_view(DefinitionFinding(severity="warning", **asdict(one))) for one in stored]
+    return [plan_warning_view(one) for one in stored]
+
+
+def plan_warning_view(warning: PlanWarning) -> Finding:
+    return finding_view(DefinitionFinding(severity="warning", **asdict(warning)))
 
 
 def _former_caption(tasks: Sequence[Row]) -> Caption | None:
@@ -297,6 +304,8 @@ def _task(
         "call": spec.call.pipeline if spec.call else None,
         "matrix": json.loads(row["matrix"] or (spec.call.values if spec.call else "") or "{}"),
         "may_fail": bool(row["may_fail"]),
+        "awaited_runs": [],
+        "awaited_runs_left_out": 0,
     }
 
 

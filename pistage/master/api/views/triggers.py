@@ -66,7 +66,7 @@ async def schedule_view(snapshot: Snapshot, row: Row, *, count: int = 1) -> Sche
     schedule: Schedule = codec.from_json(Schedule, row["spec"])
     last = await schedule_queries.fires(snapshot, row["id"], 1)
     since = max(row["decided_until"], wire.now_ms() - 1)
-    backfill = await schedule_queries.backfill_of(snapshot, row["id"])
+    backfill = await schedule_queries.backfill_progress(snapshot, row["id"])
     limit, window_ms = schedule.catch_up_bounds
     stopped = await dependent_queries.stop_reason_of_schedule(snapshot, row)
     return {

@@ -6,13 +6,14 @@ import asyncio
 import json
 import logging
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from datetime import date
+from datetime import date, timedelta
 from sqlite3 import Row
 from typing import Any, Final
 
 from pistage.core import codec
 from pistage.core.cron import Schedule
 from pistage.core.cron.backfills import Backfill, TimeState
+from pistage.core.cron.days import FIRST_DAY
 from pistage.core.cron.timeline import BEGINNING, DRIFT_MS, END, Period, Recurrence, Timeline, inferred_period
 from pistage.core.machine.schedule_history.backfill_rows import BACKFILL, backfill_in
 from pistage.core.repositories.commits import Commit, StoredCommit
@@ -183,6 +184,17 @@ async def backfill_of(snapshot: Snapshot, schedule_id: str) -> Backfill | None:
     return None if row is None else backfill_in(*row)
 
 
+async def backfill_progress(snapshot: Snapshot, schedule_id: str) -> Backfill | None:
+    """Return a schedule's latest backfill for display. A failed time that a later run has fixed counts as succeeded."""
+    record = await backfill_of(snapshot, schedule_id)
+    if record is None or not record.failed:
+        return record
+    start_ms = (date.fromisoformat(record.first_day) - FIRST_DAY) // timedelta(milliseconds=1)
+    asked = (schedule_id, start_ms - DRIFT_MS, record.cursor, record.first_day, json.dumps(record.running))
+    unfixed = await snapshot.value(_UNFIXED, asked)
+    return record if unfixed is None else replace(record, failed=min(record.failed, unfixed))
+
+
 async def due_backfills(snapshot: Snapshot) -> list[DueBackfill]:
     """Return the backfills for which the leader should start another run."""
     return [
@@ -247,6 +259,12 @@ SELECT retimed_at, forgotten_until, nominal, since, day, cron, timezone, run_id,
   AND nominal <= COALESCE((SELECT MIN(nominal) FROM time_result WHERE schedule_id = ?1 AND nominal > ?3), ?3)
   ORDER BY nominal LIMIT ?4)
 WHERE id = ?1
+"""
+# There is no row if some results of the range have expired.
+_UNFIXED: Final = """
+SELECT (SELECT COUNT(*) FROM time_result WHERE schedule_id = ?1 AND nominal > ?2 AND nominal <= ?3
+        AND COALESCE(day, ?4) >= ?4 AND state != 'succeeded' AND run_id NOT IN (SELECT value FROM json_each(?5)))
+FROM schedule WHERE id = ?1 AND forgotten_until <= MAX(?2, 0)
 """
 _DUE_BACKFILLS: Final = """
 SELECT backfill.spec, backfill.owner, project, name, fence, schedule.spec

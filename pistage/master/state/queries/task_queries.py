@@ -39,7 +39,7 @@ SELECT task.run_id, task.position, name, state, reason, needs, queue_timeout_ms,
   CASE WHEN LENGTH(task_values.outputs) <= ?3 THEN task_values.outputs END AS outputs,
   LENGTH(task_values.outputs) > ?3 AS has_more_outputs, task_values.matrix, may_fail,
   legs_max IS NOT NULL AND late_state IS 'known' AND task.reason = '' AS is_split, late_state IS NOT NULL AS is_late,
-  {MATRIX_NAME} AS leg_of, {CALL_NAME} AS called_by
+  {MATRIX_NAME} AS leg_of, {CALL_NAME} AS called_by, task_values.awaited IS NOT NULL AS has_awaited_runs
 FROM task LEFT JOIN task_values ON task_values.run_id = task.run_id AND task_values.position = task.position
 WHERE task.run_id = ?1 AND name = COALESCE(?2, name) ORDER BY task.position
 """

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import json
+from collections.abc import Collection
 from sqlite3 import Row
 from typing import Final
 
+from pistage.core.machine.runs.matrix import ORIGINAL_TASK
 from pistage.core.machine.runs.waits import RUN_DEADLINES, WAIT
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.history_queries import reads_details
 
 _PATHS_MAX: Final = 200
+_SCHEDULED: Final = "IIF(json_valid(plan), json_extract(plan, '$.scheduled'), NULL)"
+_SCHEDULE_COLUMNS: Final = "id, name, spec, is_enabled, decided_until"
 _WAITING: Final = "wait_due_at IS NOT NULL AND task.finished_at IS NULL"
 _NEXT_DUE_AT: Final = f"""
 SELECT MIN(at) FROM (SELECT MIN(wait_due_at) AS at FROM task WHERE {_WAITING}
@@ -17,15 +23,15 @@ SELECT MIN(at) FROM (SELECT MIN(wait_due_at) AS at FROM task WHERE {_WAITING}
 """
 _DUE: Final = f"""
 SELECT run_id, position, wait_version, {WAIT} AS wait, project, is_untrusted, repository,
-  IIF(json_valid(plan), json_extract(plan, '$.scheduled'), NULL) AS scheduled
+  {_SCHEDULED} AS scheduled
 FROM task CROSS JOIN run ON run.id = run_id WHERE {_WAITING} AND wait_due_at <= ? ORDER BY wait_due_at LIMIT ?
 """
 _REPOSITORY: Final = """
 SELECT id, default_branch FROM repository WHERE project = ?1 AND instr(?2, name || '/') = 1
 ORDER BY length(name) DESC LIMIT 1
 """
-_OF_FILE: Final = """
-SELECT id, spec, is_enabled FROM schedule WHERE repository_id = ?3 AND (name = ?2 OR file = (
+_OF_FILE: Final = f"""
+SELECT {_SCHEDULE_COLUMNS} FROM schedule WHERE repository_id = ?3 AND (name = ?2 OR file = (
   SELECT git_file FROM run WHERE project = ?1 AND name = ?2 AND git_ref = 'refs/heads/' || ?4 AND repository_id = ?3
   ORDER BY id DESC LIMIT 1))
 """
@@ -33,9 +39,9 @@ _UPSTREAMS: Final = """
 SELECT after_rule.id, pipeline FROM after_rule JOIN after_pipeline ON after_id = after_rule.id
 WHERE after_rule.project = ? AND definition = ? ORDER BY pipeline
 """
-_OF_PIPELINE: Final = """
-SELECT id, spec, is_enabled FROM schedule WHERE project = ?1 AND definition = ?2
-UNION SELECT id, spec, is_enabled FROM schedule WHERE project = ?1 AND name = ?2
+_OF_PIPELINE: Final = f"""
+SELECT {_SCHEDULE_COLUMNS} FROM schedule WHERE project = ?1 AND definition = ?2
+UNION SELECT {_SCHEDULE_COLUMNS} FROM schedule WHERE project = ?1 AND name = ?2
   AND NOT EXISTS (SELECT 1 FROM schedule WHERE project = ?1 AND definition = ?2)
 """
 # The state in `time_result` includes the downstream runs, which may be the ones that wait.
@@ -44,6 +50,27 @@ SELECT result.nominal, COALESCE(own.state, result.state), COALESCE(own.run_id, r
 LEFT JOIN time_follower AS own ON (own.schedule_id, own.nominal, own.path) = (?1, result.nominal, ?2)
 WHERE result.schedule_id = ?1 AND result.nominal BETWEEN ?3 AND ?4 AND (?2 = '' OR own.path IS NOT NULL)
 AND NOT EXISTS (SELECT 1 FROM run WHERE id = COALESCE(own.run_id, result.run_id) AND is_untrusted)
+"""
+_CURRENT_RUNS: Final = """
+SELECT result.nominal, result.state, IIF(?2 = '', result.run_id, own.run_id) AS run_id FROM time_result AS result
+LEFT JOIN time_follower AS own ON (own.schedule_id, own.nominal, own.path) = (?1, result.nominal, ?2)
+WHERE result.schedule_id = ?1 AND result.nominal BETWEEN ?3 AND ?4
+"""
+_PLACE: Final = """
+SELECT schedule_id, nominal, path FROM time_follower WHERE run_id = ?1
+UNION ALL SELECT schedule_id, nominal, '' FROM time_result WHERE run_id = ?1
+"""
+_ENDED: Final = f"""
+SELECT task.name, task.run_id, {WAIT} AS wait, project, repository, {_SCHEDULED} AS scheduled,
+  (SELECT json_group_object(key, json_remove(value, '$.tasks')) FROM json_each(awaited)) AS awaited,
+  COALESCE((SELECT COALESCE(original.started_at, original.finished_at) FROM task AS original
+            WHERE (original.run_id, original.position) = {ORIGINAL_TASK}), task.finished_at) AS ended_at
+FROM task CROSS JOIN task_values USING (run_id, position) CROSS JOIN run ON run.id = task.run_id
+WHERE task.run_id = ? AND task_values.awaited IS NOT NULL ORDER BY task.position
+"""
+_RUNS: Final = f"""
+SELECT run.id, number, created_at, {_SCHEDULED} AS scheduled FROM json_each(?) AS asked
+CROSS JOIN run ON run.id = asked.value
 """
 
 
@@ -80,3 +107,24 @@ async def own_results(
 ) -> dict[int, tuple[str, str]]:
     """Map a schedule's times from `first` to `last` to the state and the id of the trusted run at `path`."""
     return {row[0]: (row[1], row[2]) for row in await snapshot.rows(_RESULTS, (schedule_id, path, first, last))}
+
+
+async def current_runs(snapshot: Snapshot, schedule_id: str, path: str, first: int, last: int) -> dict[int, Row]:
+    """Map a schedule's times from `first` to `last` to their overall `state` and the `run_id` at `path`, if any."""
+    return {row["nominal"]: row for row in await snapshot.rows(_CURRENT_RUNS, (schedule_id, path, first, last))}
+
+
+async def place_of(snapshot: Snapshot, run_id: str) -> Row | None:
+    """Return the `schedule_id`, `nominal` and `path` of the result that a run provides, or None."""
+    return await snapshot.row(_PLACE, (run_id,))
+
+
+@reads_details
+async def ended_waits(snapshot: Snapshot, run_id: str) -> list[Row]:
+    """Return the tasks of a run that have accepted other runs. `awaited` lacks the tasks of those runs."""
+    return await snapshot.rows(_ENDED, (run_id,))
+
+
+async def runs_by_id(snapshot: Snapshot, run_ids: Collection[str]) -> dict[str, Row]:
+    """Return the `number`, `created_at` and `scheduled` of each of these runs that still exists."""
+    return {row["id"]: row for row in await snapshot.rows(_RUNS, (json.dumps(sorted(run_ids)),))}

@@ -63,7 +63,7 @@ class SteeredMaster(FakeMaster):
             case "GET", ["runs", "01hq", "why"]:
                 return web.json_response(self.run() | {"tasks": self.told, "more": 0})
             case "GET", ["runs", "01hq", "retry"]:
-                return web.json_response({"also_repeated": ["test:b"]})
+                return web.json_response({"also_repeated": [] if "all" in request.query else ["test:b"]})
             case "POST", ["runs", "01hq", "retry"]:
                 self.requests.append(("POST", path, body))
                 kept = {"name": "z", "state": "succeeded", "kept_from": "old", "attempts": []}

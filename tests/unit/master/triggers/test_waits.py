@@ -15,6 +15,7 @@ from pistage.core.machine.cluster import restores
 from pistage.core.model import Result
 from pistage.core.retention import Drop
 from pistage.core.trigger_settings import After, AfterRule
+from pistage.errors import PistageError
 from pistage.master.planning.runtime_expressions import RuntimeExpressionResolver
 from pistage.master.state.queries.assignment_queries import assignments
 from pistage.master.state.queries.wait_queries import schedules_of
@@ -93,6 +94,49 @@ async def test_exactly_the_runs_of_the_interval_are_awaited(
         assert (await leader.begin(ORDERS, own))[0] == "pending"
         leader.orders(last)
         assert (await leader.after(0), leader.awaited) == (("succeeded", ""), {"Orders": needed[-1]})
+
+
+@pytest.mark.parametrize(
+    ("upstream", "timezone", "own", "shift", "needed"),
+    [
+        ("0 23 * * *", "UTC", "0 3 * * *", "- 1", ["08T23:00"]),
+        ("0 5 * * *", "UTC", "0 3 * * *", "+ 1", ["10T05:00"]),
+        ("0 1 * * *", "Asia/Tokyo", "0 3 * * *", "- 1", ["07T16:00"]),
+        ("30 2 * * *", "America/New_York", "0 3 * * *", "- 1", ["08T07:00"]),  # the clocks skip 02:30
+        ("0 0,12 * * *", "America/New_York", "0 3 * * *", "- 1", ["08T05:00", "08T16:00"]),
+        ("0 0,23 * * *", "UTC", "0 * * * *", "- 1", ["08T00:00", "08T23:00"]),
+        ("0 23 * * *", "UTC", "0 3 * * 1-5", "- 1", ["06T23:00", "07T23:00", "08T23:00"]),
+        ("0 3 * * 1", "UTC", "0 3 * * 1", "- 1", ["02T03:00"]),
+        ("0 5 * * 5", "UTC", "0 3 * * *", "- 2", ["06T05:00"]),
+    ],
+)
+async def test_exactly_the_runs_of_the_named_date_are_awaited(
+    upstream: str, timezone: str, own: str, shift: str, needed: list[str]
+) -> None:
+    tasks = ORDERS.replace("timeout", f"date: '{{{{ .schedule.date {shift} }}}}', timeout")
+    for last in needed:
+        leader = Leader(upstream, timezone)
+        for at in sorted({*needed} - {last}):
+            leader.orders(at)
+        assert (await leader.begin(tasks, own))[0] == "pending"
+        leader.orders(last)
+        assert (await leader.after(0), leader.awaited) == (("succeeded", ""), {"Orders": needed[-1]})
+
+
+@pytest.mark.parametrize(
+    ("wait", "message"),
+    [
+        ("runs: A, timeout: 1h, date: yesterday", "a date from 1970"),
+        ("runs: A, timeout: 1h, date: 2026-02-30", "a date from 1970"),
+        ("runs: A, timeout: 1h, date: 0001-01-01", "a date from 1970"),
+        ("runs: A, timeout: 1h, date: ''", "a date from 1970"),
+        ("runs: A, timeout: 1h, date: '{{ .schedule.at }}'", "a date from 1970"),
+        ("until: '06:00', date: 2026-03-01", "no effect with 'until'"),
+    ],
+)
+async def test_an_unusable_date_is_refused(wait: str, message: str) -> None:
+    with pytest.raises(PistageError, match=message):
+        await Leader().begin(f"w: {{wait: {{{wait}}}}}")
 
 
 async def test_the_timeout_fails_the_run_and_names_what_is_missing() -> None:

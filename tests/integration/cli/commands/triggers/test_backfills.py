@@ -6,6 +6,9 @@ started them, such as a backfill.
 
 import json
 
+import pytest
+
+from pistage.cli.screen import terminal
 from pistage.core.plans.git import GitEvent
 from tests.support.cli.served_master import Served, Verb, served, verb  # noqa: F401 - fixtures
 
@@ -43,6 +46,31 @@ def test_a_backfill_is_previewed_followed_shown_and_cancelled(served: Served, ve
     run = json.loads(verb("cron run Orders --at 2025-03-01 --with skip=false --json").out)
     assert (run["state"], run["started_by"]["nominal"]) == ("queued", "2025-03-01T01:30:00.000Z")
     assert "by hand, as a backfill of schedule Orders" in verb("show Orders#1").out
+
+
+def test_show_names_awaited_runs_and_retry_asks_after_a_correction(
+    served: Served,  # noqa: F811
+    verb: Verb,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    revenue = (
+        ORDERS.replace("Orders", "Revenue").partition("uses")[0] + "uses: {w: {wait: {runs: Orders, timeout: 1h}}}"
+    )
+    for text in (ORDERS, revenue):
+        served.do(served.api.call("POST", "/api/v1/runs", data=text))
+    for name in ("Orders", "Revenue", "Orders"):
+        run = json.loads(verb(f"schedule run {name} --at 2025-03-01 --json").out)
+        served.do(served.api.ended(run["id"]))
+    shown = verb("show Revenue#1").out
+    assert "accepted Orders#1 of 2025-03-01 (replaced)" in shown
+    assert "pistage retry 'Revenue#1' --from w" in shown
+
+    code, _, err = verb("retry Orders#1 --detach")
+    assert (code, err.count("warning: Orders#2 is a newer run")) == (0, 1)
+    monkeypatch.setattr(terminal, "is_interactive", lambda: True)
+    monkeypatch.setattr(terminal, "confirms", lambda _: False)
+    assert "nothing was retried" in verb("retry Orders#1 --detach").err
+    assert [verb(f"retry {words} --detach").code for words in ("Orders#1 --yes", "Revenue#1")] == [0, 0]
 
 
 def test_ps_filters_by_every_event(verb: Verb) -> None:  # noqa: F811

@@ -40,6 +40,7 @@ BESIDE: dict[str, dict[str, Any]] = {
     "uses": {"tasks": ABSENT},
     **{f"wait.{name}": {"timeout": "4h"} for name in ("runs", "every")},
     "wait.timeout": {"runs": "Orders"},
+    "wait.date": {"runs": "Orders", "timeout": "4h"},
     "title": {"with": {"version": "1"}},
     "split": {
         "reports": {"junit": "junit.xml"},

@@ -1,0 +1,51 @@
+"""Finds what has been replaced since a run: the inputs of its waits, the result of its date, and its actions."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pistage.core import codec
+from pistage.core.plans.plan import PlanWarning
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries import retry_queries, run_queries
+from pistage.master.state.queries.run_queries import RunToRetry
+from pistage.master.triggers.accepted_runs import load_ended_waits
+from pistage.value import replace
+
+_NEWER_RUN: Final = "newer-run"
+_NEWER_ACTION: Final = "newer-action"
+_NAMED_MAX: Final = 5
+
+
+async def load_run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
+    """Load a run's tasks, and mark the waits whose runs have been replaced. A rollback keeps its inputs."""
+    ended = await run_queries.run_to_retry(snapshot, run_id)
+    if ended.rollback_task:
+        return ended
+    outdated = {name for name, wait in (await load_ended_waits(snapshot, run_id)).items() if wait.replaced}
+    return replace(ended, tasks=tuple(replace(task, has_replaced_runs=task.name in outdated) for task in ended.tasks))
+
+
+async def retry_warnings(snapshot: Snapshot, run_id: str) -> tuple[PlanWarning, ...]:
+    """Return the warnings for a retry of a run."""
+    # A retry has replaced the newer run of its date, but retrying it again still uses the older plan.
+    warnings = [one for one in await stored_retry_warnings(snapshot, run_id) if one.code == _NEWER_RUN]
+    if newer := await retry_queries.newer_run(snapshot, run_id):
+        title = newer["run_id"] if newer["name"] is None else f"{newer['name']}#{newer['number']}"
+        message = f"{title} is a newer run for the same scheduled time, and this retry uses an older plan and results"
+        hint = "for the current pipeline, use `pistage schedule run NAME --at DATE`"
+        warnings = [PlanWarning(code=_NEWER_RUN, message=message, hint=hint)]
+    if actions := await retry_queries.newer_actions(snapshot, run_id):
+        named = ", ".join(f"{name!r} (version {version})" for name, version in actions[:_NAMED_MAX])
+        more = f" and {len(actions) - _NAMED_MAX} more" if len(actions) > _NAMED_MAX else ""
+        subject = "an action that has a newer version" if len(actions) == 1 else "actions that have newer versions"
+        message = f"this retry uses the old code of {subject}: {named}{more}"
+        warnings.append(PlanWarning(code=_NEWER_ACTION, message=message, hint="start a new run to use the new code"))
+    return tuple(warnings)
+
+
+async def stored_retry_warnings(snapshot: Snapshot, run_id: str) -> list[PlanWarning]:
+    """Return the warnings that a retry was created with."""
+    head = await run_queries.head(snapshot, run_id)
+    stored: tuple[PlanWarning, ...] = codec.from_json(tuple[PlanWarning, ...], head["warnings"])
+    return [one for one in stored if one.code in {_NEWER_RUN, _NEWER_ACTION}]

@@ -1,0 +1,59 @@
+"""Queries for what is newer than a run: a later run for its scheduled time, and later versions of its actions."""
+
+from __future__ import annotations
+
+from sqlite3 import Row
+from typing import Final
+
+from pistage.master.state.database import Snapshot
+
+# A downstream run has no schedule of its own, so this follows retries and `after` triggers back to a run with one.
+_SCHEDULED_ORIGIN: Final = """
+WITH RECURSIVE chain (id) AS (
+  SELECT ?1 UNION SELECT json_extract(started_by, '$.run_id') FROM chain CROSS JOIN run USING (id)
+  WHERE json_extract(plan, '$.scheduled.schedule_id') = '')
+SELECT id, json_extract(plan, '$.scheduled.schedule_id') AS schedule_id,
+  json_extract(plan, '$.scheduled.nominal') AS nominal
+FROM chain CROSS JOIN run USING (id) WHERE json_extract(plan, '$.scheduled.schedule_id') != ''
+UNION ALL SELECT id, schedule_id, nominal FROM run
+WHERE id = ?1 AND schedule_id IS NOT NULL AND json_extract(plan, '$.scheduled') IS NULL
+"""
+_LATEST: Final = """
+SELECT run_id, name, number FROM time_result LEFT JOIN run ON run.id = run_id
+WHERE time_result.schedule_id = ? AND time_result.nominal = ?
+"""
+_LATEST_DOWNSTREAM: Final = """
+SELECT run_id, name, number FROM time_follower CROSS JOIN run ON run.id = run_id
+WHERE time_follower.schedule_id = ?1 AND time_follower.nominal = ?2 AND path != ''
+AND name = (SELECT name FROM run WHERE id = ?3) ORDER BY run_id = ?3 DESC, run_id DESC LIMIT 1
+"""
+# `identity` is the hash of the action that the run itself is made from. The actions that it calls are pinned.
+_NEWER_ACTIONS: Final = """
+WITH used (name, sha256) AS (
+  SELECT name, identity FROM run WHERE id = ?1 AND repository_id IS NULL AND identity IS NOT NULL
+  UNION SELECT json_extract(value, '$.name'), json_extract(value, '$.sha256') FROM run, json_each(plan, '$.pins')
+  WHERE run.id = ?1 AND json_extract(value, '$.sha256') != '')
+SELECT used.name, action.version FROM used CROSS JOIN run CROSS JOIN action
+WHERE run.id = ?1 AND (action.project, action.name) = (run.project, used.name) AND action.sha256 != used.sha256
+AND action.version = (SELECT MAX(version) FROM action WHERE project = run.project AND name = used.name)
+ORDER BY used.name
+"""
+
+
+async def newer_run(snapshot: Snapshot, run_id: str) -> Row | None:
+    """Return the `run_id`, `name` and `number` of the run that has replaced a run as the result of its time, or None.
+
+    The name of a removed run is None. A downstream run is also replaced by a newer run of its schedule.
+    """
+    if (origin := await snapshot.row(_SCHEDULED_ORIGIN, (run_id,))) is None:
+        return None
+    time = (origin["schedule_id"], origin["nominal"])
+    if origin["id"] != run_id and (latest := await snapshot.row(_LATEST_DOWNSTREAM, (*time, run_id))):
+        return None if latest["run_id"] == run_id else latest
+    latest = await snapshot.row(_LATEST, time)
+    return None if latest is None or latest["run_id"] == origin["id"] else latest
+
+
+async def newer_actions(snapshot: Snapshot, run_id: str) -> list[Row]:
+    """Return the `name` and the latest `version` of each action whose text has changed since a run was planned."""
+    return await snapshot.rows(_NEWER_ACTIONS, (run_id,))

@@ -1,0 +1,121 @@
+"""Finds the scheduled times of a pipeline that a task with `wait.runs` needs, each with its current result."""
+
+from __future__ import annotations
+
+from itertools import islice
+from sqlite3 import Row
+from typing import NamedTuple
+
+from pistage.core import codec, limits
+from pistage.core.cron import days
+from pistage.core.cron.awaited_periods import awaited_span
+from pistage.core.cron.backfills import TimeState
+from pistage.core.cron.schedules import Schedule
+from pistage.core.cron.timeline import Recurrence
+from pistage.core.plans.scheduled_time import ScheduledTime
+from pistage.core.plans.waits import Wait
+from pistage.errors import Code, PistageError
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries import schedule_queries, wait_queries
+
+
+class AwaitedTime(NamedTuple):
+    """A scheduled time of an awaited pipeline, with the result of its latest run."""
+
+    nominal: int
+    label: str
+    schedule_id: str
+    path: str  # the `after` triggers between the schedule and the pipeline
+    state: str = TimeState.MISSING
+    run_id: str = ""
+    is_running: bool = False  # the scheduled run or a downstream run is unfinished
+    is_ahead_of_backfill: bool = False  # a running backfill has still to run it
+
+
+class AwaitedPipeline(NamedTuple):
+    """The times of a pipeline that a task needs, in order, and the rows of the pipeline's schedules by id."""
+
+    times: list[AwaitedTime]
+    schedules: dict[str, Row]
+
+
+async def load_awaited_pipeline(snapshot: Snapshot, run: Row, wait: Wait, name: str) -> AwaitedPipeline:
+    """Load what `wait` needs of the pipeline `name`. `run` has the waiting run's `project`, `repository`, `scheduled`.
+
+    Raise CronError or PistageError `invalid` if the task cannot wait for it.
+    """
+    time: ScheduledTime = codec.from_json(ScheduledTime, run["scheduled"] or "")
+    rows = await _schedules_of(snapshot, run, name, is_sibling=name in wait.siblings)
+    upstreams = []
+    for row, path in rows:
+        schedule: Schedule = codec.from_json(Schedule, row["spec"])
+        span = awaited_span(Recurrence(schedule.cron, schedule.timezone), time, wait.date)
+        upstreams.append(_Upstream(row["id"], path, schedule, *span))
+    times = await _needed(snapshot, upstreams) or [AwaitedTime(0, wait.date or time.date, "", "")]
+    return AwaitedPipeline(times, {row["id"]: row for row, _ in rows})
+
+
+class _Upstream(NamedTuple):
+    """A schedule that starts an awaited pipeline, and the interval of its times that a task needs."""
+
+    id: str
+    path: str
+    schedule: Schedule
+    after: int
+    until: int
+    is_by_date: bool
+
+    @property
+    def recurrence(self) -> Recurrence:
+        return Recurrence(self.schedule.cron, self.schedule.timezone)
+
+
+async def _schedules_of(snapshot: Snapshot, run: Row, name: str, *, is_sibling: bool) -> list[tuple[Row, str]]:
+    rows = await wait_queries.schedules_of(snapshot, run["project"], name)
+    if run["repository"]:
+        own = await wait_queries.schedules_of(snapshot, run["project"], full_name := f"{run['repository']}/{name}")
+        if rows is not None and (own or is_sibling):
+            problem = f"both the project and this repository schedule a pipeline {name!r}"
+            raise PistageError(Code.INVALID, f"{problem}; write {full_name!r}, or rename one of them")
+        rows = own if rows is None else rows
+    if rows is None:
+        hint = "see `pistage schedule ls`, or start after this task with --from"
+        raise PistageError(Code.INVALID, f"it waits for {name!r}, which no schedule of this project starts; {hint}")
+    return [one for one in rows if one[0]["is_enabled"]] or rows
+
+
+async def _needed(snapshot: Snapshot, upstreams: list[_Upstream]) -> list[AwaitedTime]:
+    """Return a pipeline's occurrences in the awaited interval, in order. If it has none, return the latest before."""
+    if found := [one for upstream in upstreams for one in await _occurrences(snapshot, upstream)]:
+        return sorted(found)
+    for upstream in upstreams:
+        if last := upstream.recurrence.last_time(0, upstream.until):
+            found += await _occurrences(snapshot, upstream._replace(after=last - 1, until=last))
+    return sorted(found)[-1:]
+
+
+async def _occurrences(snapshot: Snapshot, upstream: _Upstream) -> list[AwaitedTime]:
+    first, last = upstream.recurrence.date_of(upstream.after + 1), upstream.recurrence.date_of(upstream.until)
+    timeline = await schedule_queries.load_dates(snapshot, upstream.id, upstream.schedule, first, last)
+    bounds = {} if upstream.is_by_date else {"after": upstream.after, "until": upstream.until}
+    if not (periods := list(islice(timeline.periods(first, last, **bounds), limits.AWAITED_RUNS_MAX + 1))):
+        return []
+    if len(periods) > limits.AWAITED_RUNS_MAX:
+        message = f"it would wait for more than {limits.AWAITED_RUNS_MAX} runs of one schedule; run it more often"
+        raise PistageError(Code.INVALID, message)
+    results = await wait_queries.own_results(
+        snapshot, upstream.id, upstream.path, periods[0].nominal, periods[-1].nominal
+    )
+    backfill = await schedule_queries.backfill_of(snapshot, upstream.id)
+    return [
+        AwaitedTime(
+            one.nominal,
+            str(one.day) if upstream.is_by_date else days.local_time(one.nominal, upstream.schedule.timezone),
+            upstream.id,
+            upstream.path,
+            *results.get(one.nominal, (TimeState.MISSING, "")),
+            is_running=one.state is TimeState.RUNNING,
+            is_ahead_of_backfill=backfill is not None and backfill.will_run(one.state, one.nominal),
+        )
+        for one in periods
+    ]

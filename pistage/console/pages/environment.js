@@ -33,6 +33,7 @@ import { watched } from '../watched.js'
  * @property {Deployment?} current
  * @property {Deployment?} last_success
  * @property {Deployment?} rollback_to
+ * @property {Deployment[]} [rollback_choices]
  * @property {Deployment[]} history
  */
 
@@ -49,7 +50,7 @@ export function open({ path: [, name], query }, frame) {
    */
   const rollBack = (target) => confirm(inText`Roll back ${name}`,
     ['Deploy ', nameOf(target), ' ', versionOf(target), ' again, with the artifacts of that run. If the task requires approval, it must be approved again.',
-      ' Other deployments then wait until the environment is resumed.'],
+      ' Newer deployments then wait until the environment is resumed.'],
     'Roll back', async () => {
       const run = await frame.act(inText`Rolling back ${name}`, 'POST', `${path}/rollback`, { to: target.run_id }, selector)
       if (run) go(address(['runs', run.id], { task: target.task }))
@@ -96,6 +97,7 @@ export function open({ path: [, name], query }, frame) {
       if (known.isGone) return [h('h1', {}, 'Environment not found'), h('p', {}, link(address('environments'), 'All environments'))]
       if (!known.value) return h('p', { class: 'quiet' }, 'Loading …')
       const { scope, url, rule, approved_by: approvers = [], freeze, is_retired: isRetired, current, last_success: success, rollback_to: previous, history } = known.value
+      const choices = known.value.rollback_choices?.filter((one) => one.has_run) ?? []
       const pauses = known.value.pauses?.filter(({ kind }) => kind !== 'freeze') ?? []
       return [
         h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name)), h('div', { class: 'actions' },
@@ -103,7 +105,8 @@ export function open({ path: [, name], query }, frame) {
           may('admin') && h('button', { on: { click: freeze ? unfreeze : askFreeze } }, freeze ? 'Unfreeze' : 'Freeze'),
           pauses.length > 0 && mayResume() && h('button', { on: { click: () => resume() } }, 'Resume'),
           may('runner') && name.startsWith('review/') && current && !isRetired && h('button', { on: { click: stop } }, 'Stop'),
-          may('runner') && previous?.has_run && h('button', { on: { click: () => rollBack(previous) } }, 'Roll back'))),
+          may('runner') && previous?.has_run && h('button', { on: { click: () => rollBack(previous) } }, 'Roll back'),
+          may('runner') && choices.map((one) => h('button', { on: { click: () => rollBack(one) } }, 'Roll back ', h('bdi', {}, `${one.name}/${one.task}`))))),
         h('section', { class: 'sheet', 'aria-label': 'Current deployment' }, facts([
           ['Frozen', freeze && [h('bdi', {}, freeze.reason), ' (', h('bdi', {}, personOf(freeze.by)), ')']],
           ['Paused', pauses.length > 0 && h('bdi', {}, pauses.map(({ reason }) => reason).join('; '))],

@@ -111,6 +111,10 @@ TOKEN_EXPIRY_SINCE: Final = 7
 REASON_CODES_SINCE: Final = 7
 #: From this version on, rollbacks and lost deployments pause environments, and a rollback is a run of its own.
 PAUSES_SINCE: Final = 7
+#: From this version on, a test keeps its deployment's lock during a `wait`, and `run_timeout` spares deployments.
+TEST_WAITS_SINCE: Final = 8
+#: From this version on, a deployment that a pause has held back can be retried, and its commit status always ends.
+HELD_DEPLOYMENTS_SINCE: Final = 8
 #: From this version on, a registry login can have an external source.
 LOGIN_SOURCES_SINCE: Final = 7
 #: From this version on, agents report missing volumes, cleanup tasks run without them, and drains have phases.

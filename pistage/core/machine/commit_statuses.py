@@ -18,6 +18,7 @@ from pistage.core.machine.deployments.conditions import PAUSES, WAITING
 from pistage.core.machine.environment_approvers import IS_GATED
 from pistage.core.machine.history import details
 from pistage.core.machine.masters import command_version
+from pistage.core.machine.meta import COMMAND_VERSION
 from pistage.core.machine.outcome import Transaction
 from pistage.core.model import State
 from pistage.core.plans.git import BRANCHES, GitEvent, GitFacts, PullRequest
@@ -30,6 +31,10 @@ from pistage.core.wording import UNCHANGED_IN_TEXT
 #: SQL expression: whether the ref of a `commit_status` row still points to that row's commit.
 IS_AT_HEAD: Final = """EXISTS (SELECT 1 FROM head WHERE (head.repository_id, head.ref, head.commit_id)
   = (commit_status.repository_id, commit_status.ref, commit_status.commit_id))"""
+#: SQL expression: the value of `posted` that has every status posted again. The lines after the first describe
+#: deployments, and stay so that pending ones are ended. The question mark makes them differ from any real status.
+UNPOSTED: Final = f"""IIF({COMMAND_VERSION} < {versions.HELD_DEPLOYMENTS_SINCE}, '',
+  replace(substr(posted, instr(posted || char(10), char(10))), ': Pistage', ': ?Pistage'))"""
 #: SQL expression: whether `paths` has skipped `task`.
 IS_UNCHANGED: Final = f"""IIF(json_valid(substr(task.reason, 2)),
   json_extract(substr(task.reason, 2), '$.code') IS '{ReasonCode.UNCHANGED}', {UNCHANGED_IN_TEXT})"""
@@ -47,7 +52,10 @@ SELECT task.name, task.state, task.reason, task.needs, task.may_fail OR task.cal
   deployment.state IS 'superseded', task.legs_max IS NOT NULL AND EXISTS (
     SELECT 1 FROM task AS leg WHERE leg.run_id = task.run_id AND leg.leg_of = task.position
     AND (leg.state = 'cancelled' OR leg.state IN ('failed', 'lost') AND leg.may_fail IS NULL)),
-  IIF(deployment.state IN {WAITING}, {PAUSES}, '')
+  IIF(deployment.state IN {WAITING}, {PAUSES}, ''),
+  deployment.state IS 'superseded' AND {COMMAND_VERSION} >= {versions.HELD_DEPLOYMENTS_SINCE},
+  task.is_skip_planned OR task.run_when = 'failure',
+  (SELECT name FROM task AS call WHERE call.run_id = task.run_id AND call.position = task.call_of)
 FROM task LEFT JOIN deployment USING (run_id, position) LEFT JOIN approval USING (run_id, position)
 WHERE task.run_id = ? AND task.leg_of IS NULL ORDER BY task.position
 """
@@ -64,12 +72,13 @@ _HEAD: Final = "SELECT 1 FROM head WHERE repository_id = ? AND ref = ?"
 _ROLLBACK: Final = "SELECT 1 FROM deployment WHERE run_id = ? AND is_rollback"
 # A retry takes over the status only if the pull request's base branch is unchanged. It has the Git context of the
 # original run, so it proves nothing about a new base.
-_CLAIM: Final = """
+_CLAIM: Final = f"""
 INSERT INTO commit_status (repository_id, commit_id, context, ref, event, base, source_ref, run_id, rank, is_final,
                            posted, problem)
 VALUES (:repository_id, :commit, :context, :ref, :event, :base, :source_ref, :run_id, :rank, 0, '', '')
 ON CONFLICT (repository_id, commit_id, context, ref, event) DO UPDATE
-SET base = :base, source_ref = :source_ref, run_id = :run_id, rank = :rank, is_final = 0, posted = '', problem = ''
+SET base = :base, source_ref = :source_ref, run_id = :run_id, rank = :rank, is_final = 0, problem = '',
+  posted = {UNPOSTED}
 WHERE NOT :is_retry OR base = :base
 """
 _OF_STATUS: Final = "repository_id = :repository_id AND commit_id = :commit AND context = :context"
@@ -88,7 +97,7 @@ _RECORD: Final = "UPDATE commit_status SET posted = COALESCE(?, posted), problem
 _HAS_RUN: Final = "EXISTS (SELECT 1 FROM run WHERE run.id = run_id)"
 _LEFT: Final = "repository_id = ? AND commit_id = ? AND ref = ?"
 _POST_AGAIN: Final = f"""
-UPDATE commit_status SET is_final = 0, posted = '' WHERE {_LEFT}
+UPDATE commit_status SET is_final = 0, posted = {UNPOSTED} WHERE {_LEFT}
 AND EXISTS (SELECT 1 FROM run WHERE run.id = run_id AND state != 'succeeded')
 AND EXISTS (SELECT 1 FROM commit_status AS other WHERE other.run_id != commit_status.run_id AND
   (other.repository_id, other.commit_id, other.context)

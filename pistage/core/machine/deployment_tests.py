@@ -1,7 +1,8 @@
 """Ties the tests of a deployment to that deployment, so that they cannot pass against a later one.
 
-While a test is queued or running, its deployment keeps the environment's lock. A test that waits for something else,
-such as an approval, does not block the environment. It is superseded when the next deployment takes the lock.
+A test that has begun keeps its deployment's lock, also during its `wait`. A test that has not begun, because it waits
+for a person or for another task, does not block the environment. It is superseded when the next deployment takes the
+lock.
 """
 
 from __future__ import annotations
@@ -10,7 +11,9 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
+from pistage.core.commands import versions
 from pistage.core.machine.environment_scopes import HERE, EnvironmentKey, is_scoped
+from pistage.core.machine.meta import COMMAND_VERSION
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.plans.calls import tasks_within
 from pistage.core.plans.dependents import all_needs_of, dependents_of
@@ -24,15 +27,18 @@ ALREADY_REPLACED: Final = "superseded: the deployment that this task tests has b
 IS_TEST: Final = """
 task.run_id = deployment.run_id AND instr(deployment.tests, ',' || COALESCE(task.leg_of, task.position) || ',')
 """
-#: SQL expression: whether the tests of `deployment` hold the lock. The tests of a run that has not started do not,
-#: because that run may be waiting for the run that wants the lock.
+_IS_IN_WAIT: Final = f"""
+task.state = 'pending' AND task.wait_until IS NOT NULL AND {COMMAND_VERSION} >= {versions.TEST_WAITS_SINCE}
+"""
+#: SQL expression: whether the tests of `deployment` hold the lock. The queued tests of a run that has not started do
+#: not, because that run may be waiting for the run that wants the lock. A `wait` has a deadline.
 IS_BEING_TESTED: Final = f"""
 (deployment.tests IS NOT NULL AND EXISTS (
   SELECT 1 FROM run AS tester JOIN task ON task.run_id = tester.id
-  WHERE tester.id = deployment.run_id AND tester.state = 'running'
+  WHERE tester.id = deployment.run_id AND tester.finished_at IS NULL AND ({_IS_IN_WAIT} OR tester.state = 'running'
   AND (task.state IN ('queued', 'running') OR task.state = 'pending' AND ('due' IN (late_state, reuse_state)
     OR task.call_of IS NOT NULL AND EXISTS (SELECT 1 FROM task AS call INDEXED BY task_due
-      WHERE call.run_id = tester.id AND late_state = 'due' AND call.state = 'pending' AND call.call_kind NOT NULL)))
+      WHERE call.run_id = tester.id AND late_state = 'due' AND call.state = 'pending' AND call.call_kind NOT NULL))))
   AND {IS_TEST}))
 """
 _TASKS: Final = """

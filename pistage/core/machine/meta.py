@@ -19,6 +19,8 @@ BACKUP_AT: Final = "backup_at"
 TRACED_UNTIL: Final = "traced_until"
 #: Runs with a lower id contain no plaintext registry passwords.
 REDACTED_BEFORE: Final = "redacted_before"
+#: SQL expression: the cluster's command version.
+COMMAND_VERSION: Final = "COALESCE((SELECT CAST(value AS INTEGER) FROM meta WHERE key = 'command_version'), 1)"
 
 
 class Position(Frozen):

@@ -1,8 +1,10 @@
-"""Computes the commit status of a run whose deployment is gated by a manual approval.
+"""Computes the commit status of a run whose deployment is gated by a manual approval, or was superseded.
 
 A deployment for which approval has been requested is called a gate. As long as a gate and the tasks that depend on it
 have not run, the commit status ignores them, so a commit can pass without being deployed. If one of them fails, or is
 cancelled after it started, the status shows that result.
+
+A superseded deployment that is no gate is ignored too, but only if that has left no other task unrun.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from typing import Final, NamedTuple
 
 from pistage.core.approvals import ApprovalState
 from pistage.core.model import State
+from pistage.core.plans.calls import calls_around, tasks_within
 from pistage.core.plans.dependents import dependents_of
 from pistage.core.reasons import Reason, ReasonCode
 
@@ -39,6 +42,9 @@ class CheckedTask(NamedTuple):
     is_superseded: bool = False
     has_bad_leg: bool = False  # a matrix that cannot succeed because of one of its jobs
     pauses: str = ""  # the kinds of pauses that hold the deployment back, separated by spaces
+    is_replaced: bool = False  # like `is_superseded`, once all masters ignore such a deployment without approval
+    is_optional: bool = False  # its own condition skips it, or it has `when: failure`
+    caller: str | None = None  # the call that contains it
 
     @property
     def has_failed(self) -> bool:
@@ -71,6 +77,8 @@ def check_without_gates(tasks: Sequence[CheckedTask], failed_before: Collection[
     behind, called_off = _behind_gates(tasks)
     unrun = behind & {task.name for task in tasks if not (State(task.state).is_terminal or task.has_bad_leg)}
     unrun |= {task.name for task in tasks if task.name in called_off and task.is_cancelled_unrun}
+    replaced = _replaced_alone(tasks)
+    unrun |= replaced
     counted = [task for task in tasks if task.name not in unrun or _is_among(task, failed_before)]
     if not all(State(task.state).is_terminal for task in counted):
         return None
@@ -85,6 +93,7 @@ def check_without_gates(tasks: Sequence[CheckedTask], failed_before: Collection[
     has_proof = any(
         task.state == State.SUCCEEDED or task.has_passed_before for task in tasks if task.name not in behind
     )
+    has_proof = has_proof or unrun == replaced  # nothing is left that could have run
     return (State.SUCCEEDED, "") if has_proof and len(counted) < len(tasks) else None
 
 
@@ -118,6 +127,19 @@ def _behind_gates(tasks: Sequence[CheckedTask]) -> tuple[set[str], set[str]]:
     behind = gates | dependents_of(gates, needs)
     called_off = {task.name for task in tasks if task.name in behind and task.is_called_off}
     return behind, called_off | dependents_of(called_off, needs)
+
+
+def _replaced_alone(tasks: Sequence[CheckedTask]) -> set[str]:
+    """Return the superseded deployments and the calls around them, or nothing if they have left another task unrun."""
+    if not (replaced := {task.name for task in tasks if task.is_replaced and task.is_cancelled_unrun}):
+        return set()
+    callers = {task.name: task.caller for task in tasks}
+    optional = {task.name for task in tasks if task.is_optional}
+    skipped = {task.name for task in tasks if task.state == State.SKIPPED} - optional - tasks_within(optional, callers)
+    if skipped & dependents_of(replaced, {task.name: json.loads(task.needs) for task in tasks}):
+        return set()
+    calls = {call for name in replaced for call in calls_around(name, callers)}
+    return replaced | {task.name for task in tasks if task.name in calls and task.state == State.CANCELLED}
 
 
 def _is_among(task: CheckedTask, names: Collection[str]) -> bool:

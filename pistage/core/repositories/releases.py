@@ -53,37 +53,49 @@ def since_retirement(history: Sequence[OrderedDeployment]) -> tuple[OrderedDeplo
 
 
 def rolled_back(history: Sequence[OrderedDeployment]) -> dict[int, OrderedDeployment]:
-    """Map each release that was rolled back, and has not been deployed since, to its last deployment.
+    """Map each release that was rolled back or reverted, and has not been deployed since, to its last deployment.
 
     `history` lists the started deployments, latest first. A rollback rejects the releases that its task deployed after
     the rollback's target. If there are none, it rejects those of other tasks, since the task may have been renamed.
+
+    Any other return to an earlier release rejects those in between. The return to a rejected release spares the
+    releases from before it, so that undoing a revert does not reject what the revert had restored.
     """
     found: dict[int, OrderedDeployment] = {}
     ordinary: list[OrderedDeployment] = []
     for one in reversed(history):
-        found.pop(one.release, None)
+        was_rejected = found.pop(one.release, None) is not None
+        target = max((index for index, old in enumerate(ordinary) if old.release == one.release), default=-1)
         if one.is_rollback:
-            target = max((index for index, old in enumerate(ordinary) if old.release == one.release), default=-1)
             later = ordinary[target + 1 :] if target >= 0 else [old for old in ordinary if old.age > one.release]
             found |= {old.release: old for old in [old for old in later if old.has_task_of(one)] or later}
-        else:
-            ordinary.append(one)
+            continue
+        if target >= 0:
+            spared = {old.release for old in ordinary[:target] if was_rejected}
+            found |= {old.release: old for old in ordinary[target + 1 :] if old.release not in spared}
+        ordinary.append(one)
     return found
 
 
 def previous_release(history: Sequence[OrderedDeployment]) -> OrderedDeployment | None:
     """Return the deployment that a rollback repeats by default, or None.
 
-    That is the last good release that differs from the current one and was not rolled back. For example, after
-    the releases A, B and C, one rollback restores B and a second one restores A. A rollback that did not succeed is
-    repeated. Releases of the current task are preferred, because another task may deploy another part.
+    That is the last good release that differs from the current one and was neither rolled back nor reverted. For
+    example, after the releases A, B and C, one rollback restores B and a second one restores A. A rollback or revert
+    that did not succeed is repeated.
+
+    `history` must have the deployments of one part of the environment. Releases of the current task are preferred to
+    those that the part had under an earlier name.
     """
     if not (history := since_retirement(history)):
         return None
     current, successes = history[0], [one for one in history if one.has_succeeded]
     if current.is_rollback and not current.has_succeeded:
         return next((one for one in successes if one.release == current.release), None)
-    excluded = {current.release, *rolled_back(history)}
+    excluded = set(rolled_back(history))
+    is_revert = bool(excluded - rolled_back(history[1:]).keys())
+    if current.has_succeeded or not is_revert:
+        excluded.add(current.release)
     good = (one for one in successes if not one.is_untested)
     earlier = [one for one in good if one.release not in excluded and one.is_protected >= current.is_protected]
     of_other_commits = (one for one in earlier if not one.commit or one.commit != current.commit)

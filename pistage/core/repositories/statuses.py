@@ -103,22 +103,27 @@ class RunStatusInputs(Frozen):
         Others get no status, since most commits are never deployed everywhere.
         """
         return {
-            task.environment: replace(
-                self,
-                # A matrix task stays pending while its jobs run.
-                state=State.RUNNING if task.state == State.PENDING and task.has_run else State(task.state),
-                reason=task.reason,
-                waits_for_approval=task.approval == ApprovalState.WAITING,
-                pauses=tuple(task.pauses.split()),
-                success="was deployed",
-                may_fail=task.may_fail,
-                failed_tests=0,
-                warnings=0,
-            )
+            task.environment: self.of_deployment(task)
             for task in tasks
             if task.environment and task.state != State.SKIPPED
             if task.approval or task.pauses or task.has_begun or task.has_failed or task.state == State.SUCCEEDED
         }
+
+    def of_deployment(self, task: CheckedTask) -> RunStatusInputs:
+        """Return the details for the commit status of one deployment. A skipped deployment counts as cancelled."""
+        state = State.CANCELLED if task.state == State.SKIPPED else State(task.state)
+        return replace(
+            self,
+            # A matrix task stays pending while its jobs run.
+            state=State.RUNNING if state is State.PENDING and task.has_run else state,
+            reason=task.reason,
+            waits_for_approval=task.approval == ApprovalState.WAITING,
+            pauses=tuple(task.pauses.split()),
+            success="was deployed",
+            may_fail=task.may_fail,
+            failed_tests=0,
+            warnings=0,
+        )
 
 
 class RefStatusInputs(Frozen):

@@ -191,7 +191,8 @@ async def _may_precede_unknown(case: DeploymentCase, rivals: Sequence[OrderedDep
     the ancestor has passed this same check.
     """
     own, known = case.own, [one for one in rivals if one.begun_at >= case.known_since]
-    if not (case.known_since and case.begun) or any(one.is_rollback for one in (own, *known)):
+    follows_rollback = any(one.is_rollback and one.age <= own.age for one in (own, *known))
+    if not (case.known_since and case.begun) or follows_rollback:
         return False
     try:
         if await ancestry.committed_at(own.commit) > case.known_since:
@@ -215,16 +216,19 @@ async def _superseded_by(
     newer deployment by another task, which may have deployed another part.
 
     `rivals` are the environment's other deployments, latest start first. "Newer" is not transitive, so all of them are
-    checked, back to the task's last rollback.
+    checked, back to the task's last rollback before this run. A later rollback supersedes only what it has replaced.
     """
     own, doubt, question = case.own, "", ""
     # Set once this commit is found to descend from a commit that its task has deployed. That commit was not an ancestor
     # of the deployments before it, so this commit cannot be one either.
     is_ahead = False
-    for rival in rivals:
+    for at, rival in enumerate(rivals):
         is_same_task, is_later, why = rival.has_task_of(own), rival.age > own.age, ""
-        if is_by_time := is_later and (own.is_rollback or rival.is_rollback):
+        is_later_rollback = rival.is_rollback and is_later
+        if is_by_time := _is_overruled(case, rival, rivals[at + 1 :]):
             why = f"{rival.title}, {'a rollback that was' if rival.is_rollback else 'which was'} started later"
+        elif is_later_rollback:
+            is_ahead = False  # the deployments before a rollback may be newer than those after it
         elif not own.is_rollback and (is_later or rival.is_rollback or not is_ahead):
             try:
                 order = await _order_of(case, rival, ancestry, is_ahead=is_ahead)
@@ -244,9 +248,27 @@ async def _superseded_by(
             question = (
                 f"Another task, {rival.task!r}, has deployed there in {why}. Approve if this deploys another part."
             )
-        if rival.is_rollback and is_same_task and not own.is_rollback:
+        if rival.is_rollback and is_same_task and not (own.is_rollback or is_later_rollback):
             break
     return replace(verdict, doubt=doubt, question=question)
+
+
+def _is_overruled(case: DeploymentCase, rival: OrderedDeployment, before: Sequence[OrderedDeployment]) -> bool:
+    """Return whether `rival` is a person's later decision against a deployment, whatever the order of their commits.
+
+    `before` lists the deployments that began before `rival`. A rollback yields to later runs, and to what a person has
+    let through its pause. It overrules the earlier runs that repeat a deployment or a commit from before it.
+    """
+    own, is_later = case.own, rival.age > case.own.age
+    if not case.has_pauses:  # nothing else would hold an earlier run back
+        return is_later and (own.is_rollback or rival.is_rollback)
+    if own.is_rollback:
+        return is_later or (not rival.is_rollback and rival.begun_at > case.asked_at)
+    if not (is_later and rival.is_rollback):
+        return False
+    has_begun = any(one.age == own.age for one in before)
+    commits = {one.commit for one in (rival, *before) if one.commit and one.has_task_of(own)}
+    return has_begun or (rival.has_task_of(own) and own.commit in commits)
 
 
 async def _order_of(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections import defaultdict
 from collections.abc import Callable
 from typing import Final
@@ -33,6 +34,8 @@ from pistage.value import Frozen, replace
 log = logging.getLogger(__name__)
 
 _UNDER_WAY: Final = (StatusState.PENDING, StatusState.RUNNING)
+# A line of `posted` for a deployment's status that is not final. Its group is the environment.
+_OPEN_DEPLOYMENT: Final = re.compile(rf"\n(?:{'|'.join(_UNDER_WAY)}) .* {deployment_context('', '([^ ]+)')}")
 
 
 class _Due(Frozen, kw_only=False):
@@ -172,23 +175,33 @@ class StatusPoster:
         """Build one commit status for each environment to which a pipeline deploys a commit.
 
         Each status describes the newest run that deploys to the environment. `check` is the pipeline's own commit
-        status.
+        status. A status that was posted as pending is kept up to date until it is final.
 
         On GitLab (`has_pipelines`), any status other than success blocks the commit's GitLab pipeline. There, only
         successful deployments are reported, and failed ones whose failure also fails `check`.
         """
-        found = {}
+        found: dict[str, tuple[StatusState, str, str]] = {}
+        for part in (one for one in parts if not one.is_final):
+            for environment in _OPEN_DEPLOYMENT.findall(part.posted):
+                standing = part.all_deployments.get(environment)
+                text = state_and_description(standing) if standing else (StatusState.CANCELLED, "was not deployed")
+                found[environment] = (*text, part.run_id)
         for part in parts:
             for environment, standing in part.deployments.items():
                 state, description = state_and_description(standing)
                 is_shared = state is StatusState.SUCCESS or (state is StatusState.FAILURE and not standing.may_fail)
                 if is_shared or not has_pipelines:
-                    context, url = (
-                        deployment_context(check.context, environment),
-                        self._url_of(repository.project, part.run_id),
-                    )
-                    found[environment] = replace(check, context=context, state=state, description=description, url=url)
-        return list(found.values())
+                    found[environment] = (state, description, part.run_id)
+        return [
+            replace(
+                check,
+                context=deployment_context(check.context, environment),
+                state=state,
+                description=description,
+                url=self._url_of(repository.project, run_id),
+            )
+            for environment, (state, description, run_id) in found.items()
+        ]
 
     async def _has_pipelines(self, repository: StoredRepository) -> bool:
         async with self._replica.reader.single() as snapshot:
@@ -215,6 +228,7 @@ class StatusPoster:
                     raise refusal
                 if _must_announce_last(checks) and one is checks[0]:
                     await self._send(repository, replace(checks[-1].status, state=StatusState.PENDING))
+                await self._record_intent(one)
                 for status in one.untold:
                     await self._send(repository, status)
             except PistageError as error:
@@ -230,6 +244,15 @@ class StatusPoster:
     async def _send(self, repository: StoredRepository, status: CommitStatus) -> None:
         if (at_forge := await self._remotes.at_forge(repository)) is not None:
             await at_forge.post_status(status)
+
+    async def _record_intent(self, due: _Due) -> None:
+        """Record which deployments are about to get a pending status, so that the next leader can end it."""
+        opening = [one for one in due.untold if one is not due.status and one.state in _UNDER_WAY]
+        for part in (one for one in due.parts if not one.is_final):
+            known = {deployment_context(due.status.context, name) for name in _OPEN_DEPLOYMENT.findall(part.posted)}
+            if lines := "".join(f"\n{one.state} ? {one.context}" for one in opening if one.context not in known):
+                intent = RecordStatus(run_id=part.run_id, posted=part.posted + lines, problem=part.problem)
+                await self._replica.propose(intent)
 
     async def _record(self, due: _Due) -> None:
         for one in due.parts:

@@ -72,7 +72,8 @@ async def show_environment(client: Client, *, name: str, fmt: str, repository: s
         terminal.echo(terminal.one_line(f"frozen by {freeze['by']}: {freeze['reason']}"))
     for pause in (one for one in shown.get("pauses", ()) if one["kind"] != PauseKind.FREEZE):
         terminal.echo(terminal.one_line(pause["reason"]))
-    for label, one in (("current", shown["current"]), ("a rollback deploys", shown["rollback_to"])):
+    targets: list[tuple[str, Any]] = [("a rollback can deploy", one) for one in shown.get("rollback_choices", ())]
+    for label, one in (("current", shown["current"]), *(targets or [("a rollback deploys", shown["rollback_to"])])):
         about = f"{_run_of(one)}, {_state_of(one)}, commit {_commit_of(one)}" if one else "nothing"
         terminal.echo(terminal.one_line(f"{label}: {about}"))
     terminal.echo("")
@@ -214,14 +215,14 @@ async def resume_environment(
     "rollback",
     help="""Pause an environment, deploy the last different good release again, and follow the new run.
 
-    A second rollback goes further back. Approvals and the rules of secrets apply. Exit codes: 0 succeeded, 1 failed,
-    3 cancelled.
+    A second rollback goes further back. If several repositories or tasks deploy there, name one with --repo or --to.
+    Approvals and the rules of secrets apply. Exit codes: 0 succeeded, 1 failed, 3 cancelled.
     """,
 )
 @click.argument("name")
 @click.option("--to", metavar="RUN", help="Deploy this run instead of the previous release.")
 @click.option("--cancel-running", is_flag=True, help="Cancel a running deployment instead of waiting for it.")
-@_repository_option
+@click.option("--repo", "repository", default="", metavar="NAME", help="The repository whose deployment to roll back.")
 @add_follow_options
 @stdio.result_option
 @options.client_options

@@ -12,7 +12,7 @@ from typing import Final
 from pistage.core import codec
 from pistage.core.commands import CancelRun, DropOutput
 from pistage.core.machine import deployments, meta
-from pistage.core.machine.commit_statuses import IS_AT_HEAD
+from pistage.core.machine.commit_statuses import IS_AT_HEAD, UNPOSTED
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.placement import one_task_agents
 from pistage.core.machine.runs import attempts, cancellation, logs, matrix, stored_bytes
@@ -44,7 +44,7 @@ SELECT DISTINCT run_id FROM kept_task WHERE kept_from IN (SELECT value FROM json
 """
 # Posts the commit statuses of current refs again, because a retry that the restore lost may have left one pending. Tags
 # are excluded: there may be thousands, and their statuses block no merge.
-_POST_AGAIN: Final = f"UPDATE commit_status SET is_final = 0, posted = '' WHERE event != 'tag' AND {IS_AT_HEAD}"
+_POST_AGAIN: Final = f"UPDATE commit_status SET is_final = 0, posted = {UNPOSTED} WHERE event != 'tag' AND {IS_AT_HEAD}"
 
 
 class RestoreMark(Frozen):

@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from pistage.core.access import UserKind
+from pistage.core.commands import versions
 from pistage.core.machine.environment_scopes import OF_DEPLOYMENT
+from pistage.core.machine.meta import COMMAND_VERSION
 
 #: SQL list of the states in which a deployment waits only for its environment or for approvals.
 WAITING: Final = "('due', 'confirming', 'asking', 'queued')"
@@ -29,10 +31,12 @@ COALESCE((SELECT IIF(NOT is_known AND NOT instr(allowed, 'restore'), 'restore ',
   || IIF(rollback_run != '' AND NOT is_rollback AND NOT instr(allowed, 'rollback'), 'rollback ', '')
   || IIF(lost_run != '' AND NOT instr(allowed, 'lost'), 'lost ', '') FROM environment WHERE {OF_DEPLOYMENT}), '')
 """
-#: SQL expression: whether a person has started `run`, or retried this very `deployment` of it.
+#: SQL expression: whether a person has started `run`, or retried this very `deployment` of it. A deployment that
+#: ended before it was ready has the state `skipped`, so the retry of a failed test does not count.
 IS_BY_PERSON: Final = f"""
 ((json_extract(run.started_by, '$.kind') = 'api' OR run.git_event IS 'manual' OR EXISTS (
     SELECT 1 FROM deployment AS earlier WHERE earlier.run_id = run.retry_of AND earlier.position = deployment.position
-    AND (earlier.begun IS NOT NULL OR +earlier.state = 'superseded')))
+    AND (earlier.begun IS NOT NULL OR +earlier.state = 'superseded'
+      OR +earlier.state = 'cancelled' AND {COMMAND_VERSION} >= {versions.HELD_DEPLOYMENTS_SINCE})))
   AND NOT EXISTS (SELECT 1 FROM user WHERE user.name = run.owner AND kind = '{UserKind.SERVICE}'))
 """

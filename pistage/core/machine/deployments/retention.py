@@ -6,9 +6,11 @@ from collections.abc import Sequence
 from typing import Final
 
 from pistage.core import limits
+from pistage.core.commands import versions
 from pistage.core.machine import environment_scopes
 from pistage.core.machine.deployments.conditions import LAST_STARTED
 from pistage.core.machine.environment_scopes import HERE
+from pistage.core.machine.meta import COMMAND_VERSION
 from pistage.core.machine.outcome import Transaction
 
 # A preview deployment cannot be rolled back once its branch is deleted.
@@ -35,7 +37,8 @@ SELECT last FROM (
   SELECT MAX(begun) AS last, ROW_NUMBER() OVER (PARTITION BY pipeline, task ORDER BY MAX(begun) DESC) AS rank
   FROM deployment WHERE {HERE} AND (is_kept OR begun = ?4) AND NOT is_untested AND NOT EXISTS (
     SELECT 1 FROM deployment AS next WHERE (next.project, next.environment, next.scope) = (?1, ?2, ?3)
-    AND next.begun = deployment.begun + 1 AND next.is_rollback)
+    AND next.begun = deployment.begun + 1 AND next.is_rollback
+    AND (next.pipeline = deployment.pipeline OR {COMMAND_VERSION} < {versions.HELD_DEPLOYMENTS_SINCE}))
   GROUP BY pipeline, task, release)
 WHERE rank <= 3 ORDER BY last DESC LIMIT {4 * limits.RELEASES_KEPT}
 """

@@ -11,9 +11,11 @@ from typing import Final, NamedTuple
 
 from pistage.core import commands as c
 from pistage.core import limits
+from pistage.core.commands import versions
 from pistage.core.machine import deployment_tests, deployments, notices
 from pistage.core.machine.deployments import LAST_STARTED, pauses
 from pistage.core.machine.environment_scopes import HERE, NAMED, EnvironmentKey, has_pauses, is_scoped
+from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.repositories import environment_settings
 from pistage.core.machine.repositories.environment_settings import HAS_NO_RUN, IS_PAUSED
@@ -147,7 +149,8 @@ def _apply(tx: Transaction, verdict: c.DeploymentVerdict) -> None:
         reason = ReasonCode.DEPLOYMENT_SUPERSEDED.of(**about, message=message)
         _stop(tx, own.key, DeploymentState.SUPERSEDED, reason)
     elif last is not None and _blocks_rollback(tx, last, own):
-        reason = last.reason(ReasonCode.ROLLBACK_FIRST, retry=own.run_id if own.age > last.age else None)
+        may_follow = own.age > last.age or command_version(tx.db) >= versions.HELD_DEPLOYMENTS_SINCE
+        reason = last.reason(ReasonCode.ROLLBACK_FIRST, retry=own.run_id if may_follow else None)
         _stop(tx, own.key, DeploymentState.SUPERSEDED, reason)
     elif verdict.problem:
         tx.db.execute(_SET, (own.state, True, verdict.problem, *own.key.id))

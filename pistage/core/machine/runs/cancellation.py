@@ -75,11 +75,22 @@ def cancel(tx: Transaction, command: c.CancelRun) -> dict[str, object]:
 
 
 def cancel_outdated(tx: Transaction, run_id: str, reason: Reason | str) -> None:
-    """Cancel a run because a newer one replaces it. Rollbacks, running deployments and their tests finish."""
+    """Cancel a run without a person's request. Rollbacks, running deployments and their tests finish."""
     if spared := deployments.uninterruptible_tasks(tx, run_id):
         _cancel_tasks(tx, run_id, reason, spared, is_final=False)
     else:
         cancel_now(tx, run_id, reason)
+
+
+def cancel_overdue(tx: Transaction, run_id: str, reason: Reason) -> None:
+    """Cancel a run that has exceeded its `run_timeout`, except the tasks that `cancel_outdated` spares."""
+    if command_version(tx.db) < versions.TEST_WAITS_SINCE:
+        cancel_now(tx, run_id, reason)
+        return
+    # A `cancel_reason` of the run would also stop the spared tasks.
+    tx.db.execute("UPDATE run SET reason = ? WHERE id = ?", (stored_reason(tx, reason), run_id))
+    tx.runs[run_id] = None
+    cancel_outdated(tx, run_id, reason)
 
 
 def cancel_now(

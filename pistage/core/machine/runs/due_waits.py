@@ -30,7 +30,7 @@ def advance(tx: Transaction, command: c.AdvanceWaits) -> dict[str, object]:
     """Advance the listed tasks, except those that have finished or are not due any more. Cancel overdue runs."""
     overdue = tx.db.execute(_OVERDUE_RUNS, (command.read_at, limits.WAITS_AT_ONCE)).fetchall()
     for run_id, started_at, deadline in overdue:
-        cancellation.cancel_now(tx, run_id, ReasonCode.RUN_DEADLINE.of(timeout_s=(deadline - started_at) / 1000))
+        cancellation.cancel_overdue(tx, run_id, ReasonCode.RUN_DEADLINE.of(timeout_s=(deadline - started_at) / 1000))
     for run_id in dict.fromkeys([one.run_id for one in command.waits if _advance(tx, one, command.read_at)]):
         states.settle(tx, run_id, [one.position for one in command.waits if one.run_id == run_id])
     return {}

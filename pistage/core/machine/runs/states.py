@@ -323,6 +323,8 @@ def _settle_run(tx: Transaction, run_id: str, states: Collection[State]) -> None
     new = run_state(old, states)
     if new is old or old.is_terminal:  # a late command may name a run that has failed without a failed task
         return
+    if new is State.CANCELLED and not cancel_reason:  # a `run_timeout` that spared a deployment has left its reason
+        (cancel_reason,) = tx.db.execute("SELECT NULLIF(reason, '') FROM run WHERE id = ?", (run_id,)).fetchone()
     if new is State.SUCCEEDED and must_run_steps and (reason := empty_runs.find_reason(tx.db, run_id)):
         move_run(tx, run_id, old, State.FAILED, reason=reason)
     elif cancel_reason and (reason := loaded_reason(tx.db, cancel_reason)).code is ReasonCode.RUN_DEADLINE:

@@ -23,11 +23,12 @@ from pistage.core.reasons import Reason, ReasonCode
 WAIT: Final = f"""IIF(instr({SPEC}, '"wait":{{') AND json_valid({SPEC}), json_extract({SPEC}, '$.wait'), NULL)"""
 #: SQL expression for queries on `run`: whether its plan has a `run_timeout`.
 HAS_DEADLINE: Final = "IIF(json_valid(plan), json_extract(plan, '$.run_timeout_s'), NULL) NOT NULL"
-#: Selects the running runs that have a `run_timeout`, each with its `deadline`.
+#: Selects the running runs that have a `run_timeout`, each with its `deadline`. A running run has a `reason` only if
+#: the timeout has spared its deployment.
 RUN_DEADLINES: Final = f"""
 SELECT id, started_at, started_at + CAST(1000 * json_extract(plan, '$.run_timeout_s') AS INTEGER) AS deadline
 FROM run INDEXED BY run_by_deadline
-WHERE state = 'running' AND cancel_reason IS NULL AND {HAS_DEADLINE}
+WHERE state = 'running' AND cancel_reason IS NULL AND {HAS_DEADLINE} AND reason = ''
 """
 _BEGIN: Final = """
 UPDATE task SET wait_since = ?, wait_until = ?, wait_due_at = ?, wait_schedules = ?, wait_version = 0

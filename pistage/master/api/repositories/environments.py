@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import shlex
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from sqlite3 import Row
@@ -27,10 +28,18 @@ from pistage.core.commands import (
     versions,
 )
 from pistage.core.definition.document.findings import Finding
+from pistage.core.machine.environment_scopes import EnvironmentKey
 from pistage.core.model import State
 from pistage.core.partial_retry import kept_when_rolling_back
 from pistage.core.reason_sentences import paused_text
-from pistage.core.repositories.environments import ENVIRONMENT_NAMES, EnvironmentRule, PauseKind, is_environment_name
+from pistage.core.repositories.environments import (
+    ENVIRONMENT_NAMES,
+    SHARED,
+    SUBMITTED,
+    EnvironmentRule,
+    PauseKind,
+    is_environment_name,
+)
 from pistage.core.repositories.ref_rules import REF_PATTERNS, is_ref_pattern
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, PageOf, Route, summary
@@ -44,7 +53,7 @@ from pistage.master.planning.planner import finding_view
 from pistage.master.repositories.watcher import Watcher
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import run_queries
-from pistage.master.state.queries.repositories import deployment_queries, environment_queries
+from pistage.master.state.queries.repositories import deployment_queries, environment_queries, rollback_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
 
@@ -236,7 +245,8 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         answers={201: Run, 200: Run},
     )
     @summary("""Pause the environment, and deploy the last different good release, or the one of the run {"to"}.
-    409 if its artifacts are gone, or while another rollback is unfinished.""")
+    ?repository= also selects whose release. 409 if several repositories or tasks could be meant, if the artifacts are
+    gone, or while another rollback is unfinished.""")
     async def roll_back(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         owner, key = self.callers.owner_of(request), idempotency_key(request)
@@ -284,22 +294,23 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
             run_id = await self.callers.run_of(request, snapshot, task=task or None)
             if (own := await environment_queries.of_task(snapshot, run_id, task)) is None:
                 raise PistageError(Code.NOT_FOUND, f"no task {task[:200]!r} of this run deploys", hint="give ?task=")
-            current = await environment_queries.current(
-                snapshot, self.callers.project_of(request), own["environment"], own["scope"]
-            )
+            key = EnvironmentKey(self.callers.project_of(request), own["environment"], own["scope"])
+            current = await environment_queries.current(snapshot, *key)
+            history = await deployment_queries.load_history(snapshot, key)
+            since = next((one.commit for one in history if one.repository == own["repository"]), None)
             repository = await deployment_queries.repository_of(snapshot, own["repository_id"])
         found, dropped, problem = [], [], "the run does not belong to a repository"
         if own["is_retirement"]:
             problem = ""
         elif repository is not None:
-            since = current["commit_id"] if current and current["repository"] == own["repository"] else None
-            span = (own["commit_id"], since) if own["is_rollback"] and since else (since, own["commit_id"])
+            commit: str = own["commit_id"]
+            span = (commit, since) if own["is_rollback"] and since else (since, commit)
             try:
                 async with asyncio.timeout(_COMMITS_S):
-                    history = self.watcher.history_of(repository)
-                    found, problem = await history.log(*span, _COMMITS_MAX + 1), ""
+                    commits = self.watcher.history_of(repository)
+                    found, problem = await commits.log(*span, _COMMITS_MAX + 1), ""
                     if since and not own["is_rollback"]:
-                        dropped = await history.log(own["commit_id"], since, _COMMITS_MAX)
+                        dropped = await commits.log(own["commit_id"], since, _COMMITS_MAX)
             except (PistageError, TimeoutError) as error:
                 problem = f"the repository cannot be read: {str(error) or 'timed out'}"
         changes = DeploymentChanges(
@@ -345,18 +356,21 @@ async def _target_of(snapshot: Snapshot, project: str, name: str, repository: st
     rule = codec.from_json(EnvironmentRule, environment["rule"])
     hint = "pistage environment show lists the successful deployments; select one with --to"
     if run is None:
-        target = await environment_queries.previous_success(snapshot, project, name, environment["scope"])
+        target = await _default_target(snapshot, EnvironmentKey(project, name, environment["scope"]), repository)
     else:
         run_id = await run_queries.resolve_run(snapshot, run, project)
         target = await environment_queries.success_of(snapshot, name, run_id)
     if target is None or target["scope"] != environment["scope"]:
+        of_repository = f" of {repository[:200]}" * (repository not in {SHARED, environment["scope"]})
         message = (
-            f"{name!r} has no earlier successful deployment of another release whose tests have passed"
+            f"{name!r} has no earlier successful deployment of another release{of_repository} whose tests have passed"
             if run is None
             else f"{run[:200]} has no successful deployment to {name!r}"
         )
         raise PistageError(Code.CONFLICT, message, hint=hint)
     title = f"{target['pipeline']}#{target['number']}"
+    if repository not in {SHARED, SUBMITTED, target["repository"]}:
+        raise PistageError(Code.CONFLICT, f"{title} is not a run of {repository[:200]}", hint=hint)
     if not target["has_run"]:
         raise PistageError(
             Code.CONFLICT, f"the previous successful deployment is in run {title}, which was removed", hint=hint
@@ -369,3 +383,24 @@ async def _target_of(snapshot: Snapshot, project: str, name: str, repository: st
         message = f"{title} may no longer deploy to {name!r}, which is for {allowed}"
         raise PistageError(Code.CONFLICT, message, hint=f"{hint}, or allow its ref with pistage environment set")
     return target
+
+
+async def _default_target(snapshot: Snapshot, key: EnvironmentKey, repository: str) -> Row | None:
+    """Return the previous release of the only part that a request can mean. Raises PistageError if it has several."""
+    parts = await rollback_queries.load_parts(snapshot, key, repository)
+    if len(parts) < 2:
+        return await environment_queries.target_of(snapshot, key.name, parts[0]) if parts else None
+    counts, choices = Counter(part.latest.repository for part in parts), []
+    for part in parts:
+        owner = part.latest.repository
+        words = ["pistage", "environment", "rollback", key.name, *(["--repo", owner] if owner else [])]
+        task = f"task {part.latest.task!r} of {owner or ''}{part.latest.file}"
+        if owner and counts[owner] == 1:
+            choices.append(f"for {owner}: `{shlex.join(words)}`")
+        elif target := await environment_queries.target_of(snapshot, key.name, part):
+            words += ["--to", f"{target['pipeline']}#{target['number']}"]
+            choices.append(f"for {task}: `{shlex.join(words)}`")
+        else:
+            choices.append(f"{task} has no earlier good release")
+    message = f"several {'repositories' if len(counts) > 1 else 'tasks'} deploy to {key.name!r}; name one to roll back"
+    raise PistageError(Code.CONFLICT, message, hint="; ".join(choices))

@@ -13,6 +13,7 @@ from pistage import wire
 from pistage.core import limits
 from pistage.core.repositories.settings import ForgeKind
 from pistage.core.repositories.statuses import StatusState
+from pistage.errors import Code, PistageError
 from pistage.master.secrets.cluster_key import make_key_file
 from tests.support.chaos.cluster import until
 from tests.support.git.commit_statuses import Checked, a_checked
@@ -339,3 +340,71 @@ async def test_no_matrix_job_deploys_unless_each_gets_its_own_secret(tmp_path: P
         assert await ci.work() == (["test"] if missing else ["ship:eu", "ship:us", "smoke", "test"])
         for region in missing:
             assert f"key-{region}" in (await ci.on_run("GET", 1))["reason"]
+
+
+async def freeze(ci: Checked) -> None:
+    production = "/api/v1/environments/production"
+    assert (await ci.watched.api.call("PUT", production, json={"repositories": ["shop/prices"]}))[0] == 200
+    assert (await ci.watched.api.call("PUT", production + "/freeze", json={"reason": "Sale"}))[0] == 200
+
+
+async def push_two_and_resume(ci: Checked) -> None:
+    """Let two commits wait in a freeze, and deploy the newer one."""
+    await freeze(ci)
+    for number in (1, 2):
+        await ci.push({"a": str(number)})
+        await becomes(ci, f"pending #{number} is waiting: the environment is paused", DEPLOY)
+    await ci.watched.api.call("POST", "/api/v1/environments/production/resume")
+    await ci.work()
+
+
+@pytest.mark.parametrize(
+    ("tasks", "check"),
+    [
+        ("test: {run: x}\n  ship: {needs: test, deploys: production, run: x}", "success"),
+        ("ship: {deploys: production, run: x}", "success"),
+        ("c: {call: Ship}", "success"),
+        ("ship: {deploys: production, run: x}\n  undo: {needs: ship, when: failure, run: x}", "success"),
+        ("ship: {deploys: production, run: x}\n  tell: {needs: ship, when: always, run: x}", "success"),
+        ("ship: {deploys: production, run: x}\n  never: {needs: ship, when: .git.tag, run: x}", "success"),
+        ("ship: {deploys: production, run: x}\n  smoke: {needs: ship, run: x}", "cancelled"),
+        ("ship: {deploys: production, run: x}\n  next: {needs: ship, deploys: next, run: x}", "cancelled"),
+        ("c: {call: Ship}\n  smoke: {needs: c, run: x}", "cancelled"),
+    ],
+)
+async def test_a_superseded_commit_is_green_unless_a_task_was_left_unrun(
+    tmp_path: Path, tasks: str, check: str
+) -> None:
+    async with a_checked(tmp_path, f"on: push\nimage: alpine\ntasks:\n  {tasks}\n") as ci:
+        called = "name: Ship\nimage: alpine\ntasks: {ship: {deploys: production, run: x}}"
+        await ci.watched.api.call("PUT", "/api/v1/actions/Ship", data=called)
+        await push_two_and_resume(ci)
+        assert (await ci.status("HEAD~")).startswith(check)
+        assert (await ci.status("HEAD~", DEPLOY)).startswith("cancelled #1 was cancelled: superseded")
+        assert (await ci.on_run("GET", 1))["is_undeployed"] == (check == "success")
+
+
+async def test_the_retry_of_a_replaced_commit_is_green_unless_its_deployment_had_failed(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, "on: push\nimage: alpine\ntasks: {ship: {deploys: production, run: x}}") as ci:
+        for number, fails in enumerate((["ship"], [], [])):
+            await ci.push({"a": str(number)}, fails=fails)
+        for number, commit, state in ((1, "HEAD~2", "cancelled #4"), (2, "HEAD~", "success #5")):
+            await ci.on_run("POST", number, "/retry")
+            assert await ci.work() == []
+            assert (await ci.status(commit)).startswith(state)
+
+
+@pytest.mark.parametrize("is_retried", [False, True])
+async def test_the_status_of_a_paused_deployment_ends_with_its_run(tmp_path: Path, is_retried: bool) -> None:
+    async with a_checked(tmp_path, SHIP.replace("approve: true, ", "")) as ci:
+        await freeze(ci)
+        await ci.push({"a": "1"})
+        await becomes(ci, "pending #1 is waiting", DEPLOY)
+        ci.watched.forge.error = PistageError(Code.UNAVAILABLE, "the provider is down")
+        await ci.on_run("POST", 1, "/cancel")
+        if is_retried:  # before the end of the first run is posted
+            await ci.on_run("POST", 1, "/retry")
+            await run_next(ci, "test", exit_code=1)
+        ci.watched.forge.error = None
+        await ci.watched.look()
+        await becomes(ci, f"cancelled #{1 + is_retried}", DEPLOY)

@@ -52,10 +52,20 @@ class Graph:
         """Report the changed files as unknown."""
 
     def is_older(self, one: OrderedDeployment, other: OrderedDeployment) -> bool:
-        if one.is_rollback or (other.is_rollback and other.age > one.age):
+        if one.is_rollback:
             return one.age < other.age
         before, after = one.commit in self.reaches[other.commit], other.commit in self.reaches[one.commit]
         return before if before != after else one.age < other.age
+
+    def is_superseded(self, one: OrderedDeployment, begun: list[OrderedDeployment]) -> bool:
+        """Compare with the deployments since the last earlier rollback. A later one rejects the commits before it."""
+        if one.is_rollback:
+            return any(self.is_older(one, other) for other in begun)
+        first = max((at for at, other in enumerate(begun) if other.is_rollback and other.age < one.age), default=0)
+        later = [at for at, other in enumerate(begun) if other.is_rollback and other.age > one.age]
+        if later and any(other.commit == one.commit for other in begun[: later[-1] + 1]):
+            return True
+        return any(self.is_older(one, other) for at, other in enumerate(begun) if at >= first and at not in later)
 
 
 def a_graph(rng: Random, count: int) -> Graph:
@@ -69,15 +79,27 @@ def a_graph(rng: Random, count: int) -> Graph:
 async def test_superseding_matches_the_pairwise_model() -> None:
     for seed in range(300):
         rng = Random(seed)
-        graph, begun, since = a_graph(rng, 8), [], []
+        graph, begun = a_graph(rng, 8), []
         for age in sorted(range(20), key=lambda age: age + 8 * rng.random()):
             commit, is_rollback = rng.choice(list(graph.reaches)), rng.random() < 0.1
             own = replace(ON_MAIN.own, age=age, commit=commit, is_rollback=is_rollback, is_protected=True)
             verdict = await verdict_of(replace(ON_MAIN, own=own, begun=tuple(reversed(begun))), graph)
-            assert bool(verdict.superseded) == any(graph.is_older(own, other) for other in since), seed
+            assert bool(verdict.superseded) == graph.is_superseded(own, begun), seed
             if not verdict.superseded:
                 begun.append(own)
-                since = [own] if is_rollback else [*since, own]
+
+
+async def test_a_rollback_supersedes_only_what_it_replaces_and_older_commits() -> None:
+    graph = Graph({str(last): set(map(str, range(last + 1))) for last in range(4)})
+    good, bad = (replace(ON_MAIN.own, age=10 * n, commit=str(n), is_protected=True) for n in (1, 2))
+    case = replace(ON_MAIN, default_head="3", begun=(replace(good, age=40, is_rollback=True), bad, good))
+
+    async def superseded(**changes: bool) -> str:
+        owns = [replace(good, age=30, commit=commit) for commit in "0123"]
+        verdicts = [await verdict_of(replace(case, own=own, **changes), graph) for own in owns]
+        return "".join(own.commit for own, verdict in zip(owns, verdicts, strict=True) if verdict.superseded)
+
+    assert (await superseded(), await superseded(has_pauses=False)) == ("012", "0123")
 
 
 async def test_push_queries_git_once_for_any_history_length() -> None:
@@ -131,7 +153,10 @@ async def test_another_task_never_supersedes_without_asking() -> None:
 
     web = replace(own, age=2, task="web")
     assert await outcome(web) == (False, False)
-    assert await outcome(replace(web, commit="2")) == await outcome(replace(web, is_rollback=True)) == (False, True)
+    assert await outcome(replace(web, is_rollback=True)) == (False, False)  # its pause holds the deployment
+    assert (
+        await outcome(replace(web, commit="2")) == await outcome(replace(web, is_rollback=True), own) == (False, True)
+    )
     assert await outcome(replace(web, commit="0", age=0), replace(own, commit="2", age=0)) == (True, False)
 
 

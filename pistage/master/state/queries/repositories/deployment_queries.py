@@ -6,6 +6,7 @@ from sqlite3 import Row
 from typing import Final
 
 from pistage.core import codec, limits
+from pistage.core.commands import versions
 from pistage.core.machine import meta
 from pistage.core.machine.deployment_tests import IS_BEING_TESTED
 from pistage.core.machine.deployments.conditions import IS_BY_PERSON, PAUSES
@@ -47,7 +48,8 @@ release, contents, watched_contents, deployment.state, run_id, position, is_reti
 _NEXT_FIRST: Final = "is_rollback DESC, MAX(age) OVER (PARTITION BY pipeline, task), age DESC"
 _CASES: Final = f"""
 SELECT {_ORDERED}, problem, deployment.repository_id, run.is_untrusted, run.git_event,
-  {IS_BY_PERSON} AS is_by_person,
+  {IS_BY_PERSON} AS is_by_person, {meta.COMMAND_VERSION} >= {versions.PAUSES_SINCE} AS has_pauses,
+  (SELECT created_at FROM deployment AS first WHERE first.id <= deployment.age ORDER BY id DESC LIMIT 1) AS asked_at,
   (SELECT commit_id FROM head WHERE (repository_id, ref) = (deployment.repository_id, deployment.ref)) AS head
 FROM deployment JOIN run ON run.id = run_id WHERE deployment.id IN (
   SELECT id FROM deployment WHERE is_stale AND {HERE}
@@ -131,6 +133,8 @@ class DeploymentCase(Frozen):
     is_by_person: bool = False  # a person started the run, or retried this very deployment
     used_by: str = ""  # for the retirement by a closed pull request: who else still uses the environment
     head: str | None = None  # the latest commit of `ref`
+    has_pauses: bool = True  # every master pauses an environment after a rollback
+    asked_at: int = 0  # when the first run in its chain of retries was created; an earlier time if that run is removed
 
 
 async def due_environments(snapshot: Snapshot) -> list[EnvironmentKey]:
@@ -185,6 +189,8 @@ async def due_cases(snapshot: Snapshot, project: str, name: str, scope: str | No
             scope=key.scope,
             is_by_person=bool(row["is_by_person"]),
             head=row["head"],
+            has_pauses=bool(row["has_pauses"]),
+            asked_at=row["asked_at"] or 0,
         )
         if case.own.is_retirement and row["git_event"] == GitEvent.PULL_REQUEST_CLOSED:
             case = replace(case, used_by=await _other_user(snapshot, case))

@@ -10,14 +10,13 @@ from pistage.core import codec, limits
 from pistage.core.access import UserKind
 from pistage.core.machine.deployments import WAITING
 from pistage.core.machine.deployments.conditions import PAUSES
-from pistage.core.machine.deployments.results import HAS_STARTED
-from pistage.core.machine.environment_scopes import HERE, NAMED, OF_DEPLOYMENT, SCOPES
+from pistage.core.machine.environment_scopes import HERE, NAMED, OF_DEPLOYMENT, SCOPES, EnvironmentKey
 from pistage.core.reason_sentences import cause_of, sentence_of
 from pistage.core.repositories.environments import EnvironmentRule, PauseKind, select_scope
-from pistage.core.repositories.releases import previous_release
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
-from pistage.master.state.queries.repositories.deployment_queries import key_in, load_history
+from pistage.master.state.queries.repositories.deployment_queries import key_in
+from pistage.master.state.queries.repositories.rollback_queries import EnvironmentPart, load_parts
 from pistage.master.state.timestamps import rfc3339
 
 _SELECT: Final = f"""
@@ -80,12 +79,14 @@ async def success_of(snapshot: Snapshot, name: str, run_id: str) -> Row | None:
 
 
 async def previous_success(snapshot: Snapshot, project: str, name: str, scope: str | None = None) -> Row | None:
-    """Return the deployment that a rollback of an environment repeats by default, or None. See `previous_release`."""
-    history = await load_history(snapshot, key := await key_in(snapshot, project, name, scope))
-    holder = await snapshot.row(f"SELECT run_id, position FROM deployment WHERE {HERE} AND state = 'running'", key)
-    is_idle = holder is not None and not await (await snapshot.of_runs([holder[0]])).row(HAS_STARTED, tuple(holder))
-    target = previous_release(history[is_idle:])  # what has started no step has not replaced the current release
-    return None if target is None else await success_of(snapshot, name, target.run_id)
+    """Return the deployment that a rollback repeats by default. Return None if there is none, or several parts."""
+    parts = await load_parts(snapshot, await key_in(snapshot, project, name, scope))
+    return await target_of(snapshot, name, parts[0]) if len(parts) == 1 else None
+
+
+async def target_of(snapshot: Snapshot, name: str, part: EnvironmentPart) -> Row | None:
+    """Return the deployment that the rollback of one part of an environment repeats, or None."""
+    return None if part.target is None else await success_of(snapshot, name, part.target.run_id)
 
 
 async def environment_view(snapshot: Snapshot, row: Row) -> Environment:
@@ -137,10 +138,13 @@ async def held_deployment(snapshot: Snapshot, name: str, run_id: str) -> tuple[s
 async def shown(snapshot: Snapshot, project: str, name: str, repository: str = "") -> ShownEnvironment:
     """Return an environment with its deployment history in JSON form. Raises the same errors as `named`."""
     row = await named(snapshot, project, name, repository)
+    parts = await load_parts(snapshot, EnvironmentKey(project, name, row["scope"]), repository)
+    targets = [_view(found) for part in parts if (found := await target_of(snapshot, name, part))]
     return {
         **await environment_view(snapshot, row),
         "history": [_view(one) for one in await snapshot.rows(_HISTORY, (project, name, row["scope"]))],
-        "rollback_to": optional_view(await previous_success(snapshot, project, name, row["scope"])),
+        "rollback_to": targets[0] if targets and len(parts) == 1 else None,
+        "rollback_choices": targets if len(parts) > 1 else [],
         "warnings": [],
     }
 

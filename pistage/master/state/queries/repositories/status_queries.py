@@ -57,6 +57,8 @@ class OpenStatus(Frozen):
     is_of_fork: bool = False
     is_covered: bool = False
     deployments: Mapping[str, RunStatusInputs] = field(default_factory=dict)  # by environment
+    #: Like `deployments`, with those that have no status of their own unless one has been posted already.
+    all_deployments: Mapping[str, RunStatusInputs] = field(default_factory=dict)
 
     @property
     def has_ended(self) -> bool:
@@ -121,7 +123,10 @@ async def _with_deployments(snapshot: Snapshot, row: Row, status: OpenStatus) ->
     if status.run is None or not tasks:
         return status
     return replace(
-        status, run=status.run.without_gates(tasks, failed_before), deployments=status.run.of_deployments(tasks)
+        status,
+        run=status.run.without_gates(tasks, failed_before),
+        deployments=status.run.of_deployments(tasks),
+        all_deployments={task.environment: status.run.of_deployment(task) for task in tasks if task.environment},
     )
 
 

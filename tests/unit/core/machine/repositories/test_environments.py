@@ -145,14 +145,14 @@ async def test_a_partial_retry_does_not_rely_on_a_deployment_that_was_replaced(s
     assert await kept() == ()
 
 
-async def test_repeated_rollbacks_go_further_back_and_supersede_earlier_runs(shop: DeployingCluster) -> None:
+async def test_repeated_rollbacks_go_further_back_and_supersede_what_they_replace(shop: DeployingCluster) -> None:
     for run_id in ("r1", "r2", "r3"):
         await start(shop, run_id)
         await finish(shop, run_id)
     await start(shop, "r4", ship(approval=Approval()))
     assert await roll_back(shop, "r5") == "r2"
     await finish(shop, "r5", result=FAILED)
-    assert "a rollback that was started later" in reason(shop, "r4")
+    assert shop.states("r4") == {"ship": "pending"}
     assert await roll_back(shop, "r6") == "r2"
     await finish(shop, "r6")
     assert await roll_back(shop, "r7") == "r1"

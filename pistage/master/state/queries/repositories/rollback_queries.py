@@ -1,0 +1,131 @@
+"""Finds the parts of an environment that a rollback could mean, and the release to which each would return.
+
+A part is what one task of one repository deploys. A task that was renamed or removed is no part of its own.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from sqlite3 import Row
+from typing import Final
+
+from pistage.core import codec
+from pistage.core.machine.deployments.results import HAS_STARTED
+from pistage.core.machine.environment_scopes import HERE, NAMED, EnvironmentKey
+from pistage.core.plans.git import BRANCHES, GitEvent
+from pistage.core.repositories.environments import SHARED, SUBMITTED, EnvironmentRule
+from pistage.core.repositories.releases import OrderedDeployment, previous_release, since_retirement
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.repositories.deployment_queries import load_history
+from pistage.value import Frozen
+
+_HOLDER: Final = f"SELECT run_id, position FROM deployment WHERE {HERE} AND state = 'running'"
+_ENVIRONMENT: Final = f"SELECT rule, home_id FROM environment WHERE {NAMED}"
+_IS_CONNECTED: Final = "SELECT 1 FROM repository WHERE project = ? AND name = ?"
+_RUN: Final = "SELECT id, project, name, repository, repository_id, git_ref, git_file, git_event FROM run WHERE id = ?"
+_FILES: Final = f"""
+SELECT files FROM repository JOIN head ON head.repository_id = repository.id AND ref = '{BRANCHES}' || default_branch
+WHERE repository.project = ? AND repository.name = ? AND files IS NOT NULL
+"""
+_LATEST_OF_FILE: Final = """
+SELECT id, name, git_event FROM run INDEXED BY run_by_file
+WHERE project = ? AND repository = ? AND git_ref = ? AND git_file = ? AND retry_of IS NULL ORDER BY id DESC LIMIT 1
+"""
+_LATEST_OF_NAME: Final = """
+SELECT id, name, git_event FROM run INDEXED BY run_by_name
+WHERE project = ? AND name = ? AND retry_of IS NULL ORDER BY id DESC LIMIT 1
+"""
+_TASKS: Final = """
+SELECT name, environment FROM task LEFT JOIN deployment USING (run_id, position) WHERE run_id = ? AND leg_of IS NULL
+"""
+
+
+class EnvironmentPart(Frozen):
+    """The `latest` deployment of a part, and the `target` that its rollback repeats, if there is one."""
+
+    latest: OrderedDeployment
+    target: OrderedDeployment | None
+
+
+async def load_parts(snapshot: Snapshot, key: EnvironmentKey, repository: str = "") -> list[EnvironmentPart]:
+    """Load the current parts of an environment, or those of one `repository`. The last deployed comes first."""
+    history = await _started_history(snapshot, key)
+    is_named = repository not in {SHARED, SUBMITTED}
+    parts = []
+    for name in [repository] if is_named else await _current_repositories(snapshot, key, history):
+        own = [one for one in history if one.repository == name]
+        tasks = await _current_tasks(snapshot, key, own)
+        for latest in tasks:
+            of_part = [one for one in own if len(tasks) == 1 or one.has_task_of(latest)]
+            parts.append(EnvironmentPart(latest=latest, target=previous_release(of_part)))
+    return parts
+
+
+async def _started_history(snapshot: Snapshot, key: EnvironmentKey) -> Sequence[OrderedDeployment]:
+    """Load the history without a holder of the lock that has started no step, and so has replaced nothing."""
+    history, holder = await load_history(snapshot, key), await snapshot.row(_HOLDER, key)
+    is_idle = holder is not None and not await (await snapshot.of_runs([holder[0]])).row(HAS_STARTED, tuple(holder))
+    return since_retirement(history[is_idle:])
+
+
+async def _current_repositories(
+    snapshot: Snapshot, key: EnvironmentKey, history: Sequence[OrderedDeployment]
+) -> list[str | None]:
+    """Return the repository that deployed last, and the others that still may. None stands for submitted files."""
+    names = list(dict.fromkeys(one.repository for one in history))
+    text, home_id = await snapshot.row(_ENVIRONMENT, key) or ("{}", None)
+    rule: EnvironmentRule = codec.from_json(EnvironmentRule, text)
+    current = names[:1]
+    for name in names[1:]:
+        if name is None:
+            may_deploy = not rule.repositories and home_id is None
+        else:
+            is_allowed = name in rule.repositories if rule.repositories else key.scope in {SHARED, name}
+            may_deploy = is_allowed and await snapshot.row(_IS_CONNECTED, (key.project, name)) is not None
+        if may_deploy:
+            current.append(name)
+    return current
+
+
+async def _current_tasks(
+    snapshot: Snapshot, key: EnvironmentKey, history: Sequence[OrderedDeployment]
+) -> list[OrderedDeployment]:
+    """Return the latest deployment of the task that deployed last, and of each other task that still deploys there.
+
+    `history` has the deployments of one repository. A rollback may repeat a task that has been renamed since, so
+    rollbacks do not make a task current.
+    """
+    latest: dict[tuple[str, str], OrderedDeployment] = {}
+    for one in [one for one in history if not one.is_rollback] or history:
+        latest.setdefault((one.file, one.task), one)
+    if len(latest) < 2:
+        return list(latest.values())
+    current: list[OrderedDeployment] = []
+    newest_runs: dict[str, Row] = {}  # by file, since each tag keeps the tasks that the file had then
+    for one in latest.values():
+        run = await snapshot.row(_RUN, (one.run_id,))
+        newest = run and newest_runs.setdefault(run["git_file"] or run["name"], run)
+        if not current or (run and newest and await _still_deploys(snapshot, key, run["name"], one.task, newest)):
+            current.append(one)
+    return current
+
+
+async def _still_deploys(snapshot: Snapshot, key: EnvironmentKey, pipeline: str, task: str, run: Row) -> bool:
+    """Return whether the latest version of the file that `run` ran has a task that may deploy to the environment."""
+    if run["repository"] is None:
+        latest = await snapshot.row(_LATEST_OF_NAME, (key.project, pipeline)) or run
+    else:
+        files = await snapshot.row(_FILES, (key.project, run["repository"]))
+        if files is not None and run["git_file"] not in json.loads(files[0]):
+            return False
+        about = (key.project, run["repository"], run["git_ref"], run["git_file"])
+        latest = await snapshot.row(_LATEST_OF_FILE, about) or run
+    rows = await (await snapshot.of_runs([latest["id"]])).rows(_TASKS, (latest["id"],))
+    environments = {row["name"]: row["environment"] for row in rows}
+    if not environments:  # the file was refused, which says nothing about its tasks
+        return True
+    if latest["name"] != pipeline or task not in environments:
+        return False
+    has_parameters = latest["git_event"] in {None, GitEvent.MANUAL}  # which may have chosen another environment
+    return has_parameters or environments[task] in {None, key.name}

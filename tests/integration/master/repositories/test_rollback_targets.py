@@ -1,0 +1,126 @@
+"""Tests of what a rollback restores if several repositories or tasks deploy to an environment, or after a revert."""
+
+import re
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from pistage import wire
+from pistage.core import commands as c
+from pistage.core import limits
+from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.core.repositories.settings import Repository
+from pistage.wire.git import GitRemote
+from tests.support.git.commit_statuses import Checked, a_checked
+from tests.support.git.watched import FILE
+from tests.support.master.users import propose
+
+SHIP = "on: {push: main}\nimage: alpine\ntasks:\n  ship: {deploys: production, run: ./deploy}\n"
+WEB = ".pistage/web.yaml"
+PRODUCTION = "/api/v1/environments/production"
+
+
+@pytest.fixture(autouse=True)
+def _no_wait_for_the_pusher(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "PUSHER_WAIT_MS", 0)
+
+
+async def roll_back(ci: Checked, repository: str = "", to: str | None = None) -> str:
+    """Request a rollback, and return the run that it repeats, or the refusal."""
+    status, answer = await ci.watched.api.call(
+        "POST", f"{PRODUCTION}/rollback?repository={repository}", json={"to": to}
+    )
+    if status != 201:
+        assert status == 409
+        return f"{answer['detail']} ({answer['hint']})"
+    await ci.work()
+    _, target = await ci.watched.api.call("GET", f"/api/v1/runs/{answer['retry_of']}")
+    return f"{target['name']}#{target['number']}"
+
+
+async def shown(ci: Checked) -> Any:
+    return (await ci.watched.api.call("GET", PRODUCTION))[1]
+
+
+def commands_in(refusal: str) -> list[str]:
+    return sorted(re.findall("`pistage environment rollback production (.*?)`", refusal))
+
+
+async def share_with_orders(ci: Checked) -> Checked:
+    """Connect `shop/orders`, let it share production, and return `ci` for that repository."""
+    watched, url = ci.watched, f"{ci.watched.server.url}/orders"
+    (tree := watched.server.repository("orders")).commit({FILE: SHIP})
+
+    async def remote_of(repository: StoredRepository) -> GitRemote:
+        return GitRemote(url=repository.settings.url)
+
+    watched.api.master.context.remotes.remote_of = remote_of
+    about = {"project": "default", "owner": "cluster", "id": wire.new_id()}
+    added = await propose(watched.api, c.PutRepository(**about, name="shop/orders", repository=Repository(url=url)))
+    orders = Checked(replace(watched, tree=tree, id=added["id"]), ci.agent)
+    await orders.watched.look()
+    await watched.api.call("PUT", PRODUCTION, json={"repositories": ["shop/prices", "shop/orders"]})
+    return orders
+
+
+async def test_a_rollback_restores_the_named_repository(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP) as prices:
+        orders = await share_with_orders(prices)
+        for number, one in enumerate((prices, prices, orders, prices, orders)):
+            assert await one.push({"v": str(number)}) == ["ship"]
+        assert commands_in(await roll_back(prices)) == ["--repo shop/orders", "--repo shop/prices"]
+        assert "is not a run of shop/prices" in await roll_back(prices, "shop/prices", to="shop/orders/ci#1")
+        assert "release of shop/other" in await roll_back(prices, "shop/other")
+        before = await shown(prices)
+        assert (before["pauses"], before["rollback_to"], len(before["rollback_choices"])) == ([], None, 2)
+        restored = [await roll_back(prices, f"shop/{name}") for name in ("prices", "orders", "prices")]
+        assert restored == ["shop/prices/ci#2", "shop/orders/ci#1", "shop/prices/ci#1"]
+        assert "has no earlier" in await roll_back(prices, "shop/orders")
+
+
+async def test_a_repository_that_may_no_longer_deploy_is_not_current(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP) as prices:
+        orders = await share_with_orders(prices)
+        for number, one in enumerate((prices, orders, prices)):
+            await one.push({"v": str(number)})
+        await prices.watched.api.call("PUT", PRODUCTION, json={"repositories": ["shop/prices"]})
+        assert await roll_back(prices) == "shop/prices/ci#1"
+
+
+async def test_a_rollback_does_not_choose_between_two_tasks(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP) as ci:
+        for version in "12":
+            assert await ci.push({WEB: SHIP, "v": version}) == ["ship", "ship"]
+        for repository in ("", "shop/prices"):
+            assert commands_in(await roll_back(ci, repository)) == [
+                f"--repo shop/prices --to 'shop/prices/{name}#1'" for name in ("ci", "web")
+            ]
+        assert await roll_back(ci, "shop/prices", to="shop/prices/web#1") == "shop/prices/web#1"
+        assert "task 'ship' of shop/prices/web has no earlier good release" in await roll_back(ci)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {FILE: SHIP.replace("ship:", "deploy:")},
+        {FILE: "name: Other\n" + SHIP},
+        {FILE: None, WEB: SHIP},
+        {FILE: SHIP.replace("production", "production/api"), WEB: SHIP},
+    ],
+    ids=["task", "pipeline", "file", "environment"],
+)
+async def test_a_task_that_no_longer_deploys_there_is_no_choice(tmp_path: Path, change: dict[str, str | None]) -> None:
+    async with a_checked(tmp_path, SHIP) as ci:
+        await ci.push({"v": "1"})
+        await ci.push(change)
+        assert await roll_back(ci) == "shop/prices/ci#1"
+
+
+async def test_a_rollback_does_not_return_to_a_reverted_release(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP) as ci:
+        for version in ("one", "two", "bad", "two"):
+            await ci.push({"v": version})
+        assert await roll_back(ci) == "shop/prices/ci#1"
+        assert await roll_back(ci, to="shop/prices/ci#3") == "shop/prices/ci#3"

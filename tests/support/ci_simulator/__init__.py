@@ -23,6 +23,8 @@ commit's files (`contents`), so the `oracle` knows the correct result without as
     gate       no commit stays green after a task behind an approval has failed
     live       once the system is idle, no run waits and the last approved push or rollback is deployed
 
+`--incidents` corrects mistakes in an environment of two repositories, and checks the outcome; see `incidents`.
+
 `--reuse` (`reusing_world`) adds the real reuse decisions, with fakes for blocks, Git listings and images (`stores`).
 Outputs and artifacts are also functions of the commit (`builds`). `results` then checks:
 

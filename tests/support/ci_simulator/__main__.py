@@ -13,6 +13,7 @@ from tests.support.scheduler_simulator.mutants import print_table
 
 _MODES = {
     "deploys": "deployments",
+    "incidents": "corrections in an environment of two repositories",
     "drafts": "edited pull requests",
     "reuse": "reused results",
     "pipelines": "generated pipelines",

@@ -108,6 +108,7 @@ class DeployingWorld(World):
 
     def _note_command(self, command: c.Command) -> None:
         self.pauses.note_command(command)
+        self.truth.has_pauses = command_version(self.leader.db) >= versions.PAUSES_SINCE
         for run in self.truth.note_command(command):
             self._newest[run.ref, run.commit, run.event] = run.id
         if isinstance(command, c.DecideDeployments):

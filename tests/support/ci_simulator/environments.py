@@ -26,6 +26,7 @@ class RunModel:
     rolls_back: str = ""
     is_of_main: bool = False  # certainly of `main`; for a tag this is known only at deployment
     first_head: int = 0  # index in `heads` when the run was created
+    replaced: tuple[RunModel, ...] = ()  # for a rollback that has started: the known deployments before it
 
     def __str__(self) -> str:
         return f"{'the rollback to ' * bool(self.rolls_back)}{self.commit[:7]} of {self.ref} (age {self.age})"
@@ -50,6 +51,7 @@ class EnvironmentOracle:
         self.history: dict[str, tuple[RunModel, ...]] = {}
         self.deployed: dict[str, tuple[RunModel, ...]] = {}
         self.heads = [forge.refs[MAIN]]  # tips of `main`, as reported to the masters
+        self.has_pauses = True  # without them, a rollback supersedes every earlier run
 
     def note_command(self, command: c.Command) -> list[RunModel]:
         """Record a command, and return the runs that it requests."""
@@ -84,6 +86,8 @@ class EnvironmentOracle:
         self._count(run, name)
         if run.rolls_back != name and run.ref.startswith(TAGS):
             run = replace(run, is_of_main=all(self._is_on_main(run)) or any(one.is_of_main for one in history))
+        if run.rolls_back == name:
+            run = replace(run, replaced=history)
         self.executing[attempt_id], self.current[name] = attempt, run
         self.history[name] = (run,) if run.rolls_back == name else (*history, run)
         self.deployed[name] = (run,) if run.rolls_back == name else (*self.deployed.get(name, ()), run)
@@ -104,8 +108,13 @@ class EnvironmentOracle:
         """Compare two runs in the order that docs/guides/deployments.md defines."""
         if not self._has_rule and not other.is_of_main and any(self._is_on_main(run)):
             return False
-        if run.rolls_back == name or (other.rolls_back == name and run.age < other.age):
+        if run.rolls_back == name:
             return run.age < other.age
+        if other.rolls_back == name and run.age < other.age:
+            # The rollback rejects the commits that were deployed before it, whichever run has them.
+            replaced = (replace(one, age=other.age) if one.commit == run.commit else one for one in other.replaced)
+            is_replaced = any(self._is_older(run, one, name) for one in replaced)
+            return is_replaced or run.commit == other.commit or not self.has_pauses
         if run.commit != other.commit and run.commit in self._forge.ancestors_of(other.commit):
             return True
         return run.age < other.age and other.commit not in self._forge.ancestors_of(run.commit)[1:]

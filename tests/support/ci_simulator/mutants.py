@@ -161,7 +161,13 @@ _OF_DEPLOYMENTS = (
     _mutant("no-lock", "deployments run side by side", _LOCKS, "last.state == DeploymentState.RUNNING:", "False:"),
     _mutant("time-alone-orders", "a newer run deploys an ancestor", _ORDER, "git = ancestry if", "git = None if"),
     _mutant("ancestry-alone-orders", "a commit replaces its amendment", _ORDER, "if rival.age > own.age:", "if False:"),
-    _mutant("only-the-last-counts", "an ancestor follows a force push", _ORDER, "in enumerate(rivals):", "in enumerate(rivals[:1]):"),
+    _mutant(
+        "only-the-last-counts",
+        "an ancestor follows a force push",
+        _ORDER,
+        "in enumerate(rivals):",
+        "in enumerate(rivals[:1]):",
+    ),
     _mutant(
         "a-retry-is-young",
         "a retry has a new age",

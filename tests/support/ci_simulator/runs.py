@@ -18,6 +18,7 @@ from tests.support.ci_simulator.generated.previewing_world import PreviewingWorl
 from tests.support.ci_simulator.generated.releasing_world import ReleasingWorld
 from tests.support.ci_simulator.generated.splitting_world import SplittingWorld
 from tests.support.ci_simulator.generated.world import GeneratingWorld
+from tests.support.ci_simulator.incidents.world import IncidentWorld
 from tests.support.ci_simulator.reusing_world import ReusingWorld
 from tests.support.ci_simulator.world import World
 from tests.support.raft_simulator.violation import Violation
@@ -26,6 +27,7 @@ EVENTS = 250  # per seed
 _WORLDS = {
     "": World,
     "deploys": DeployingWorld,
+    "incidents": IncidentWorld,
     "drafts": DraftingWorld,
     "reuse": ReusingWorld,
     "pipelines": GeneratingWorld,

@@ -21,6 +21,8 @@ from tests.support.ci_simulator.stores import SimBlocks
 class SimAttempt:
     """Replaces `StepRunner`. The step with the id `flaky` fails whatever its inputs are."""
 
+    has_answered_not_yet = False  # no generated task is a probe
+
     def __init__(self, assign: wire.Assign, commit: Mapping[str, str], blocks: SimBlocks, flaky: str = "") -> None:
         self._assign, self._flaky, task = assign, flaky, assign.task
         is_selected = expression_of_list(task.reuse.paths if task.reuse else ("**",)).fullmatch

@@ -110,6 +110,7 @@ class Stage:
         if is_rollback:
             anew |= {"is_rollback": True, "starters": who.with_creator, "helpers": set(), "is_of_webhook": False}
             anew["created_at"] = self.now
+            anew["holders_before"] = len(run.environment.holders)
             anew["was_approved"] = any(run.was_approved or one.by not in run.starters for one in run.decisions)
             run.environment.let_through = set()
         self.runs[run_id] = replace(run, id=run_id, owner=who, **anew)

@@ -254,6 +254,7 @@ class Run:
     decisions: list[Decision] = field(default_factory=list)
     manual: ManualStart | None = None
     is_rollback: bool = False
+    holders_before: int = 0  # for a rollback: how many deployments had taken the lock when it was requested
     was_ready: bool = False  # its deployment has waited only for the environment
     was_approved: bool = False  # a second person has approved the deployment that this rollback repeats
     codes: tuple[Code, ...] = ()  # the steps at planning time

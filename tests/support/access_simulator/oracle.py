@@ -125,10 +125,14 @@ class Oracle:
         if not any(self._may_supersede(one, run) for one in rivals):
             raise Violation("no-effect", f"nothing newer has started a step there, yet a deployment was {reason}")
         self.reached["superseded"] += 1
+        if run.push:  # the deployment is the run's only task, so the check has nothing else to wait for
+            self.passed.add((run.push.commit, run.manual is not None))
 
     def _may_supersede(self, rival: Run, run: Run) -> bool:
         if rival.is_rollback or rival.created_at >= run.created_at:
             return True
+        if run.is_rollback and rival in run.environment.holders[run.holders_before :]:
+            return True  # a person has let it through the rollback's pause
         forge = self.forge.by_path[rival.repository]
         return bool(run.push and rival.push and run.push.commit in forge.ancestors_of(rival.push.commit))
 
@@ -154,7 +158,7 @@ class Oracle:
 
     def check_statuses(self) -> None:
         if unproven := self.forge.green_commits() - self.passed:
-            raise Violation("passed", f"{min(unproven)} is green, and no task of it has succeeded")
+            raise Violation("passed", f"{min(unproven)} is green, and no task of it has succeeded or been superseded")
 
     def check_secrets(self, task: Execution, given: Mapping[str, str] | str) -> None:
         """Check the master's response to a secrets request: `given` is the values by name, or the reason for the

@@ -112,7 +112,9 @@ class DeployingWorld(World):
         for run in self.truth.note_command(command):
             self._newest[run.ref, run.commit, run.event] = run.id
         if isinstance(command, c.DecideDeployments):
-            for *_, state, had_lock in (new := {*map(tuple, self.leader.rows(_ENDS))} - self._ends):
+            for run_id, task, state, had_lock in (new := {*map(tuple, self.leader.rows(_ENDS))} - self._ends):
+                if state == "superseded":
+                    self.oracle.superseded.add((self.truth.runs[run_id].commit, task))
                 self.reached[state + " with the lock" * had_lock] += 1
             self._ends |= new
 

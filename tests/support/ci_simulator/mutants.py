@@ -624,10 +624,57 @@ _OF_PREVIEWS = (
         "if False:",
     ),
 )
+_OF_INCIDENTS = (
+    _mutant(
+        "a-rollback-has-no-repository",
+        "the rollback of one repository restores another",
+        "master.state.queries.repositories.rollback_queries",
+        "if one.repository == name]",
+        "]",
+    ),
+    _mutant(
+        "a-revert-is-a-release",
+        "a rollback deploys the commit that was reverted",
+        "core.repositories.releases",
+        "        if target >= 0:\n",
+        "        if False:\n",
+    ),
+    _mutant("a-rollback-discards", "a rollback supersedes the fix", _ORDER, "if not case.has_pauses:", "if True:"),
+    _mutant(
+        "a-wait-frees-the-lock",
+        "the next deployment cancels a soak",
+        "core.machine.deployment_tests",
+        "task.wait_until IS NOT NULL",
+        "0",
+    ),
+    _mutant(
+        "a-timeout-stops-all",
+        "run_timeout stops a deployment halfway",
+        "core.machine.runs.due_waits",
+        "cancel_overdue",
+        "cancel_now",
+    ),
+    _mutant(
+        "a-paused-status-stays",
+        "the status of a deployment that never left its pause stays pending",
+        _POSTER,
+        "for environment in _OPEN_DEPLOYMENT.findall(part.posted):",
+        "for environment in ():",
+    ),
+    _mutant("superseded-is-red", "a commit is red because it was not deployed", _GATES, "unrun |= replaced", "pass"),
+    _mutant(
+        "an-unrun-test-is-green",
+        "a superseded commit is green without the test of its deployment",
+        _GATES,
+        "if skipped & dependents_of(",
+        "if False and dependents_of(",
+    ),
+)
 MUTANTS = (*_OF_VERDICTS, *_OF_DEPLOYMENTS, *_OF_REUSE, *_OF_PIPELINES, *_OF_RELEASES, *_OF_SPLITS, *_OF_PREVIEWS)
+MUTANTS += _OF_INCIDENTS
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
 _BY_MODE = {"deploys": _OF_DEPLOYMENTS, "reuse": _OF_REUSE, "pipelines": _OF_PIPELINES, "releases": _OF_RELEASES}
-_BY_MODE |= {"splits": _OF_SPLITS, "previews": _OF_PREVIEWS}
+_BY_MODE |= {"splits": _OF_SPLITS, "previews": _OF_PREVIEWS, "incidents": _OF_INCIDENTS}
 #: The mode of each mutant that needs deployments, reuse or generated pipelines.
 MODES = {mutant.name: mode for mode, chosen in _BY_MODE.items() for mutant in chosen}
 #: Seeds that detected mutants which the first few seeds miss. They are tried first, but go stale as the code changes.

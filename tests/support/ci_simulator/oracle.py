@@ -38,6 +38,7 @@ class Oracle:
         self._untouched = self._heads = self._heads_at_forge()  # refs that predate Pistage need no run
         self._first = self._untouched_in_backup = frozenset(self._heads)
         self.told: set[HeadModel] = set()
+        self.superseded: set[tuple[str, str]] = set()  # deployments that a check may ignore, by commit and task
         self._passed: set[object] = set()
         self._asked: Counter[object] = Counter()
         self._started: defaultdict[object, set[str]] = defaultdict(set)
@@ -139,6 +140,8 @@ class Oracle:
 
     def _unproven(self, head: HeadModel, file: FileModel) -> str:
         for task in (task for task in file.tasks if task.applies(head.occasion) and not file.is_behind_gate(task.name)):
+            if (head.commit, task.name) in self.superseded:
+                continue
             if not all(self._proof(head.commit, file, task, leg) in self._passed for leg in task.legs):
                 return task.name
         return ""

@@ -64,6 +64,9 @@ DEPLOYED_BY_32 = {
     "rollback at rest": 10,
     "failure behind a gate": 3,
 }
+INCIDENT_SEEDS = nightly.seeds(1, 20)
+#: The minimum counts for 50 seeds with incidents.
+CORRECTED_BY_50 = {}
 REUSING_SEEDS = nightly.seeds(2, 10)
 #: The minimum counts for 60 seeds with reuse.
 REUSED_BY_60 = {
@@ -166,6 +169,13 @@ def test_deployments_never_go_backwards_or_overlap() -> None:
 
 
 @pytest.mark.timeout(nightly.seeds(900, 3_600))
+def test_after_corrections_the_newest_good_commit_is_deployed_and_every_status_ends() -> None:
+    report = runs.run(range(INCIDENT_SEEDS), mode="incidents")
+    assert report.failures == []
+    assert nightly.idle(report.reached, CORRECTED_BY_50, INCIDENT_SEEDS / 50) == {}
+
+
+@pytest.mark.timeout(nightly.seeds(900, 3_600))
 def test_a_run_with_reuse_equals_a_fresh_run() -> None:
     report = runs.run(range(REUSING_SEEDS), mode="reuse")
     assert report.failures == []
@@ -232,7 +242,7 @@ def test_simulated_file_listing_matches_git(tmp_path: Path) -> None:
     assert forge.list_files(commit) == subprocess.run(command, env=ENVIRONMENT, capture_output=True, check=True).stdout
 
 
-@pytest.mark.parametrize("mode", ["", *nightly.only("deploys", "reuse", "pipelines", "releases", "splits", "previews")])
+@pytest.mark.parametrize("mode", ["", *nightly.only("deploys", "incidents", "reuse", "pipelines", "releases", "splits", "previews")])
 def test_same_seed_produces_the_same_history(mode: str) -> None:
     assert runs.run([1], events=100, mode=mode) == runs.run([1], events=100, mode=mode)
 

@@ -170,6 +170,7 @@ class PipelineOracle(Oracle):
         for forced in ({}, *(run.forced for run in self.runs.values() if run.commit == head.commit)):
             excused = frozenset(one for one in forced.items() if request.pipeline.task_of(one[0]).may_fail)
             failures = [one for one in interpret(request, forced=excused).failures if not file.is_behind_gate(one)]
+            failures = [one for one in failures if (head.commit, one.partition(":")[0]) not in self.superseded]
             if not failures:
                 return ""
         return failures[0]

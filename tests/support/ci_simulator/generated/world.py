@@ -143,6 +143,7 @@ class GeneratingWorld(World):
             if (run_id, task) not in self._superseded:
                 self._superseded.add((run_id, task))
                 run = self.oracle.runs[run_id]
+                self.oracle.superseded.add((run.commit, task))
                 model, was_ready = run.request.pipeline.task_of(task), (run_id, task) in self._ready
                 self.oracle.releases.check_superseded(run, model, Reason.load(reason), was_ready=was_ready)
         self._ready = {*map(tuple, self.leader.rows("SELECT run_id, task FROM deployment WHERE state = 'queued'"))}

@@ -66,7 +66,16 @@ DEPLOYED_BY_32 = {
 }
 INCIDENT_SEEDS = nightly.seeds(1, 20)
 #: The minimum counts for 50 seeds with incidents.
-CORRECTED_BY_50 = {}
+CORRECTED_BY_50 = {
+    "deployment": 450,
+    "fix after a later rollback": 30,
+    "green without its deployment": 200,
+    "leader died": 50,
+    "newest deployed": 300,
+    "rollback": 100,
+    "rollback after a revert": 25,
+    "test passed": 250,
+}
 REUSING_SEEDS = nightly.seeds(2, 10)
 #: The minimum counts for 60 seeds with reuse.
 REUSED_BY_60 = {
@@ -242,7 +251,9 @@ def test_simulated_file_listing_matches_git(tmp_path: Path) -> None:
     assert forge.list_files(commit) == subprocess.run(command, env=ENVIRONMENT, capture_output=True, check=True).stdout
 
 
-@pytest.mark.parametrize("mode", ["", *nightly.only("deploys", "incidents", "reuse", "pipelines", "releases", "splits", "previews")])
+@pytest.mark.parametrize(
+    "mode", ["", *nightly.only("deploys", "incidents", "reuse", "pipelines", "releases", "splits", "previews")]
+)
 def test_same_seed_produces_the_same_history(mode: str) -> None:
     assert runs.run([1], events=100, mode=mode) == runs.run([1], events=100, mode=mode)
 

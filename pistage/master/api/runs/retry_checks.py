@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import Final
 
 from pistage.core import codec
@@ -33,7 +34,8 @@ async def retry_warnings(snapshot: Snapshot, run_id: str) -> tuple[PlanWarning, 
     if newer := await retry_queries.newer_run(snapshot, run_id):
         title = newer["run_id"] if newer["name"] is None else f"{newer['name']}#{newer['number']}"
         message = f"{title} is a newer run for the same scheduled time, and this retry uses an older plan and results"
-        hint = "for the current pipeline, use `pistage schedule run NAME --at DATE`"
+        command = f"pistage schedule run {shlex.quote(newer['schedule'] or 'NAME')} --at {newer['at'] or 'DATE'}"
+        hint = f"to run the current pipeline, use `{command}`"
         warnings = [PlanWarning(code=_NEWER_RUN, message=message, hint=hint)]
     if actions := await retry_queries.newer_actions(snapshot, run_id):
         named = ", ".join(f"{name!r} (version {version})" for name, version in actions[:_NAMED_MAX])

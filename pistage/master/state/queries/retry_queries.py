@@ -18,12 +18,15 @@ FROM chain CROSS JOIN run USING (id) WHERE json_extract(plan, '$.scheduled.sched
 UNION ALL SELECT id, schedule_id, nominal FROM run
 WHERE id = ?1 AND schedule_id IS NOT NULL AND json_extract(plan, '$.scheduled') IS NULL
 """
-_LATEST: Final = """
-SELECT run_id, name, number FROM time_result LEFT JOIN run ON run.id = run_id
-WHERE time_result.schedule_id = ? AND time_result.nominal = ?
+_COLUMNS: Final = """
+run_id, name, number, json_extract(plan, '$.scheduled.at') AS at, (SELECT name FROM schedule WHERE id = ?1) AS schedule
 """
-_LATEST_DOWNSTREAM: Final = """
-SELECT run_id, name, number FROM time_follower CROSS JOIN run ON run.id = run_id
+_LATEST: Final = f"""
+SELECT {_COLUMNS} FROM time_result LEFT JOIN run ON run.id = run_id
+WHERE time_result.schedule_id = ?1 AND time_result.nominal = ?2
+"""
+_LATEST_DOWNSTREAM: Final = f"""
+SELECT {_COLUMNS} FROM time_follower CROSS JOIN run ON run.id = run_id
 WHERE time_follower.schedule_id = ?1 AND time_follower.nominal = ?2 AND path != ''
 AND name = (SELECT name FROM run WHERE id = ?3) ORDER BY run_id = ?3 DESC, run_id DESC LIMIT 1
 """
@@ -41,9 +44,10 @@ ORDER BY used.name
 
 
 async def newer_run(snapshot: Snapshot, run_id: str) -> Row | None:
-    """Return the `run_id`, `name` and `number` of the run that has replaced a run as the result of its time, or None.
+    """Return the run that has replaced a run as the result of its scheduled time, or None.
 
-    The name of a removed run is None. A downstream run is also replaced by a newer run of its schedule.
+    The row has `run_id`, `name`, `number`, the time `at` and the name of the `schedule`. What was removed is None. A
+    downstream run is also replaced by a newer run of its schedule.
     """
     if (origin := await snapshot.row(_SCHEDULED_ORIGIN, (run_id,))) is None:
         return None

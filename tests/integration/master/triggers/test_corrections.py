@@ -194,6 +194,10 @@ async def test_a_retry_warns_of_a_newer_run_for_its_date_and_passes_the_warning_
     await team.work(1)
     _, again = await retry(team.api, answers[0]["id"], {"failed": True})
     assert codes_of(again) == codes_of(await team.api.run(again["id"])) == ["newer-run"]
+    await team.work(0)
+    name, _, at = again["warnings"][0]["hint"].rstrip("`").split()[-3:]
+    fresh = await team.call("POST", f"schedules/{name}/run", json={"at": at})
+    assert (fresh["scheduled_at"], fresh["warnings"]) == (again["scheduled_at"], [])
 
 
 async def test_a_retry_of_a_downstream_run_warns_once_its_date_has_run_again(team: Team) -> None:

@@ -89,6 +89,10 @@ CACHE_BESIDE_STEPS = re.compile(
 )
 #: Query parameters are optional, so there may be more of them.
 QUERY_OF_A_PATH = re.compile(r"\.paths\.[^.]+\.parameters$")
+#: Defaults that broke their own schema, which validators reject.
+INVALID_DEFAULTS = re.compile(r"schemas\.ManualRunBody\.properties\.(branch|tag|commit)\.default$")
+#: Types that shared a title with another one, so that generators of clients dropped them. They have their full name.
+SHARED_TITLES = re.compile(r"schemas\.(\w+\.(?:Task|Step|Artifact|Approval|ForgeLoginBody|Role))\.title$")
 MAY_GROW = (FIELDS_OF_ANSWERS, QUERY_OF_A_PATH, CHOICES, COMMANDS_OF_A_STEP)
 
 
@@ -128,7 +132,12 @@ def missing(old: Any, new: Any, where: str = "") -> list[str]:
             return [line for n in range(len(old)) for line in missing(old[n], new[n], f"{where}[{n}]")]
         case _:
             is_reworded = REWORDED.search(where) and isinstance(new, str) and new not in {"", "nothing"}
-            return [] if old == new or is_reworded else [f"{where}: was {old!r}, is {new!r}"]
+            return [] if old == new or is_reworded or _is_corrected(new, where) else [f"{where}: was {old!r}, is {new!r}"]
+
+
+def _is_corrected(new: Any, where: str) -> bool:
+    shared = SHARED_TITLES.search(where)
+    return new == shared[1] if shared else bool(INVALID_DEFAULTS.search(where)) and new == "nothing"
 
 
 def with_task_inline(text: str) -> str:

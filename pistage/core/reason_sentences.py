@@ -118,7 +118,12 @@ def cause_of(stored: str) -> dict[str, Any] | None:
 
 def _gap_text(gap: SimpleNamespace) -> str:
     """Describe the state of a time that a task waits for, with the command that runs it if nothing else will."""
-    state: str = {"missing": "no run", "backfilling": "a backfill has still to run it"}.get(gap.state, gap.state)
+    texts = {
+        "missing": "no run",
+        "backfilling": "a backfill has still to run it",
+        "backfill_stopped": "a backfill stopped before it; use `pistage schedule backfill` with --resume or --cancel",
+    }
+    state: str = texts.get(gap.state, gap.state)
     if not hasattr(gap, "schedule"):
         return state
     return f"{state}; run it with `pistage schedule run {shlex.quote(gap.schedule)} --at {gap.time}`"

@@ -132,7 +132,9 @@ def missing(old: Any, new: Any, where: str = "") -> list[str]:
             return [line for n in range(len(old)) for line in missing(old[n], new[n], f"{where}[{n}]")]
         case _:
             is_reworded = REWORDED.search(where) and isinstance(new, str) and new not in {"", "nothing"}
-            return [] if old == new or is_reworded or _is_corrected(new, where) else [f"{where}: was {old!r}, is {new!r}"]
+            return (
+                [] if old == new or is_reworded or _is_corrected(new, where) else [f"{where}: was {old!r}, is {new!r}"]
+            )
 
 
 def _is_corrected(new: Any, where: str) -> bool:

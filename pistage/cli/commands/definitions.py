@@ -473,5 +473,6 @@ def _wait_line(wait: Any) -> str:
     if wait["until"] is not None:
         return f"waits until {datetime.fromtimestamp(wait['until'] // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
     awaited = f"its probe, every {stdio.duration(wait['every_s'])}" if wait["every_s"] else ", ".join(wait["runs"])
+    awaited += f" of {wait['date']}" if wait.get("date") else ""
     duration = stdio.duration(wait["duration_s"])
     return f"waits up to {duration} for {awaited}" if awaited else f"waits {duration}"

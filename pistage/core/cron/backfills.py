@@ -80,9 +80,12 @@ class Backfill(Frozen):
         return self.state is not BackfillState.RUNNING and not self.running
 
     def will_run(self, state: TimeState, nominal: int) -> bool:
-        """Return whether the backfill has still to run the time `nominal`, whose latest result is `state`."""
-        is_ahead = self.state is BackfillState.RUNNING and self.cursor < nominal <= self.until
-        return is_ahead and self.chooses(state, nominal)
+        """Return whether the backfill has still to run the time `nominal`, whose latest result is `state`.
+
+        A stopped backfill is meant to be resumed, so it counts until a person cancels it.
+        """
+        is_open = self.state in {BackfillState.RUNNING, BackfillState.STOPPED}
+        return is_open and self.cursor < nominal <= self.until and self.chooses(state, nominal)
 
     def resumed(self) -> Backfill:
         """Return a new backfill that resumes this one: it covers the same dates, but skips the scheduled times that

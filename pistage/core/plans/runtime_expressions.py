@@ -120,7 +120,7 @@ class Matrix(Frozen):
     fail_fast: bool = False
     only: Annotated[tuple[str, ...], Since(5)] = ()  # in a partial run, the labels of the matrix jobs to create
     split_jobs: Annotated[int, Since(6)] = 0  # with `split`, each combination becomes this many jobs
-    computed: Annotated[tuple[str, ...], Since(8)] = ()  # the lists of one value that a template has computed
+    computed: Annotated[tuple[str, ...], Since(8)] = ()  # lists that a template or `exclude` may cut to one value
 
 
 def has_newer_type(declared: str) -> bool:

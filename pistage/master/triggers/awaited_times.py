@@ -9,7 +9,7 @@ from typing import NamedTuple
 from pistage.core import codec, limits
 from pistage.core.cron import days
 from pistage.core.cron.awaited_periods import awaited_span
-from pistage.core.cron.backfills import TimeState
+from pistage.core.cron.backfills import BackfillState, TimeState
 from pistage.core.cron.schedules import Schedule
 from pistage.core.cron.timeline import Recurrence
 from pistage.core.plans.scheduled_time import ScheduledTime
@@ -29,7 +29,8 @@ class AwaitedTime(NamedTuple):
     state: str = TimeState.MISSING
     run_id: str = ""
     is_running: bool = False  # the scheduled run or a downstream run is unfinished
-    is_ahead_of_backfill: bool = False  # a running backfill has still to run it
+    is_ahead_of_backfill: bool = False  # a running or stopped backfill has still to run it
+    is_backfill_stopped: bool = False
 
 
 class AwaitedPipeline(NamedTuple):
@@ -116,6 +117,7 @@ async def _occurrences(snapshot: Snapshot, upstream: _Upstream) -> list[AwaitedT
             *results.get(one.nominal, (TimeState.MISSING, "")),
             is_running=one.state is TimeState.RUNNING,
             is_ahead_of_backfill=backfill is not None and backfill.will_run(one.state, one.nominal),
+            is_backfill_stopped=backfill is not None and backfill.state is BackfillState.STOPPED,
         )
         for one in periods
     ]

@@ -25,6 +25,7 @@ from pistage.master.triggers.accepted_runs import stored_times
 from pistage.master.triggers.awaited_times import AwaitedPipeline, AwaitedTime, load_awaited_pipeline
 
 _BACKFILLING: Final = "backfilling"
+_BACKFILL_STOPPED: Final = "backfill_stopped"
 _BATCH_CHARS_MAX: Final = 2 * limits.MIB  # a batch ends once its values exceed this, so that it fits a Raft entry
 _OnThread = Callable[..., Awaitable[Any]]
 
@@ -125,7 +126,9 @@ def _refuse_own_time(name: str, times: list[AwaitedTime], own: Row | None) -> No
 def _state_of(time: AwaitedTime, own: Row | None) -> str:
     # A backfill repeats a time only after its downstream runs have ended, so those must not wait for the backfill.
     is_own = own is not None and (own["schedule_id"], own["nominal"]) == (time.schedule_id, time.nominal)
-    return _BACKFILLING if time.is_ahead_of_backfill and not is_own else str(time.state)
+    if not time.is_ahead_of_backfill or is_own:
+        return str(time.state)
+    return _BACKFILL_STOPPED if time.is_backfill_stopped else _BACKFILLING
 
 
 def _needs_person(gap: AwaitedTime, schedule: Row, now: int) -> bool:

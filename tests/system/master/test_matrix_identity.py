@@ -44,7 +44,7 @@ async def loaded(api: Api, extract: str, regions: str = "[us]") -> tuple[list[st
 
 
 async def test_job_gets_no_file_from_the_only_producer_unless_the_file_lists_it(api: Api) -> None:
-    for values in ("'{{ .needs.changed.outputs.regions }}'", "'{{ .regions }}'"):
+    for values in ("'{{ .needs.changed.outputs.regions }}'", "'{{ .regions }}'", "[eu, us], exclude: [{region: eu}]"):
         seen, ended = await loaded(api, producer(values, OWN))
         assert (seen, ended.shown["notes"][-1]) == (
             [],
@@ -72,6 +72,12 @@ async def test_job_gets_only_the_files_of_its_counterpart_or_else_those_that_all
     assert (await loaded(api, producer("[us, asia]", "echo $R >out/$R")))[0] == []
     failed = await run(api, LOAD.format(extract=producer("[us, asia]", OWN), regions="[]"))
     assert "have different contents at out/rows" in failed.tasks["load:eu"]["reason"]
+
+
+async def test_job_without_a_counterpart_gets_the_file_of_all_jobs_of_its_system(api: Api) -> None:
+    extract = producer("[eu, us], python: [a, b]", "echo $R >out/wheel-$R")
+    text = LOAD.format(extract=extract, regions="[]").replace("{region: [eu]}", "{region: [eu], python: [c]}")
+    assert await (await run(api, text)).file("load:eu,c/seen/seen") == "eu\n"
 
 
 async def test_merged_items_cause_a_note_and_the_list_of_a_skipped_task_skips_its_matrix(api: Api) -> None:

@@ -122,7 +122,7 @@ class MatrixReader(Frozen, kw_only=False):
                 lists[name] = str(value)
             elif self._is_list(item, name, value):
                 lists[name] = dumps(value)
-                if not isinstance(item, ListNode) and _has_one_value(value):
+                if _may_shrink_to_one(item, value, has_exclude=mapping.get(_EXCLUDE) is not None):
                     computed.append(name)
         if len(lists) > _LISTS_MAX:
             self.report.error(mapping, "matrix-too-large", f"a matrix has at most {_LISTS_MAX} lists", "split it up")
@@ -210,8 +210,10 @@ class MatrixReader(Frozen, kw_only=False):
         return rows
 
 
-def _has_one_value(items: Any) -> bool:
-    return len({_key({"": item}) for item in items}) == 1
+def _may_shrink_to_one(written: Node, items: Any, *, has_exclude: bool) -> bool:
+    """Return whether all jobs may have one value of a list, although the file does not list just that value."""
+    has_one_value = len({_key({"": item}) for item in items}) == 1
+    return not isinstance(written, ListNode) if has_one_value else has_exclude
 
 
 def _literal_names(matrix: MapNode) -> frozenset[str]:

@@ -10,8 +10,10 @@ from typing import Final
 from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.access import Role
+from pistage.core.commands import versions
 from pistage.core.cron.backfills import Backfill, BackfillState
 from pistage.core.machine.access import owners
+from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs import cancellation, initiators
 from pistage.core.machine.runs.submissions import Draft, Origin, make_runs
@@ -48,7 +50,8 @@ def cancel(tx: Transaction, command: c.CancelBackfill) -> dict[str, object]:
     record = backfill_rows.load(tx.db, command.schedule_id)
     if record is None:
         raise PistageError(Code.NOT_FOUND, "the schedule has had no backfill", hint="see pistage schedule show")
-    if not record.is_over:
+    holds_waits = record.state is BackfillState.STOPPED and command_version(tx.db) >= versions.ACCEPTED_RUNS_SINCE
+    if holds_waits or not record.is_over:
         reason = f"{command.owner} cancelled the backfill"
         backfill_rows.save(tx, replace(record, state=BackfillState.CANCELLED, reason=reason))
         for scheduled_run in record.running:

@@ -216,6 +216,8 @@ ORDER BY asked.key
 def _assignment(row: Row) -> wire.Assign:
     head, task = _plan_from(row["plan"]), with_runtime_values(_task_from(row["spec"]), json.loads(row["late"] or "[]"))
     task = replace(task, called_by=None, item=task.item if task.has_storage else 0)  # older agents know neither
+    if task.matrix is not None and task.matrix.computed:  # only the leader reads it
+        task = replace(task, matrix=replace(task.matrix, computed=()))
     if row["has_walls"]:
         head, task = with_external_names(head, task, row["project"])
     # Send the resolved agent labels, because the agent may use them to select a Kubernetes pod template.

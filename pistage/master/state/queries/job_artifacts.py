@@ -32,7 +32,7 @@ async def merged_files(
     related = [one for one in sources if not _differs(one.values, own, identifying)] if identifying else sources
     if related:
         return _with_counterparts_last(related, artifact, own, is_of_several=len(sources) > 1)
-    stored = [one for one in sources if one.bundle]
+    stored = [one for one in _nearest(sources, own, identifying) if one.bundle]
     if len(stored) < 2:
         return []
     return [
@@ -55,7 +55,7 @@ async def _identifying_variables(
 
 
 async def _computed_variables(snapshot: Snapshot, run_id: str, source: ArtifactSource) -> set[str]:
-    """Return the variables of a job whose whole list came from a parameter or an output."""
+    """Return the variables of a job whose values a parameter, an output or `exclude` has chosen."""
     found: set[str] = set()
     for matrix, _, values in source.jobs:
         task: Task = codec.from_json(Task, await snapshot.value(_SPEC, (run_id, matrix)))
@@ -64,6 +64,13 @@ async def _computed_variables(snapshot: Snapshot, run_id: str, source: ArtifactS
         names.update(task.call.computed if task.call else ())
         found.update(texts_of({name: value for name, value in loads(values).items() if name in names}))
     return found
+
+
+def _nearest(sources: Sequence[ArtifactSource], own: Mapping[str, str], names: set[str]) -> Sequence[ArtifactSource]:
+    """Keep the jobs that agree with `own` in each variable in which some job does, such as those of the same system."""
+    for name in sorted(names):
+        sources = [one for one in sources if not _differs(one.values, own, {name})] or sources
+    return sources
 
 
 def _differs(values: Mapping[str, str], own: Mapping[str, str], names: set[str]) -> bool:

@@ -73,6 +73,12 @@ async def test_files_without_a_conflict_arrive_in_the_released_form(cluster: Clu
     assert [(regions[one.bundle], one.job, one.is_counterpart) for one in files] == [(one, "", False) for one in order]
 
 
+async def test_older_agent_gets_no_field_that_only_the_leader_reads(cluster: Cluster) -> None:
+    await cluster[0].submit("name: A\nimage: a\nwith: {all: [eu]}\ntasks: {t: {matrix: {r: '{{ .all }}'}, run: x}}")
+    matrix = (await cluster[1].receive(wire.Assign)).task.matrix
+    assert matrix is None or matrix.computed == ()
+
+
 async def test_too_many_files_need_an_upgraded_agent(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "COMPARED_FILES_MAX", 1)
     run_id, _ = await extract(cluster, {"other": b"us"})

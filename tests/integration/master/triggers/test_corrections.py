@@ -139,6 +139,17 @@ async def test_a_wait_holds_for_the_remaining_dates_of_a_backfill_until_it_is_ca
     assert (await team.first_task(week))["state"] == "succeeded"
 
 
+async def test_a_stopped_backfill_holds_a_wait_until_it_is_cancelled(team: Team) -> None:
+    await team.failed_week()
+    await team.backfill("Orders", 3, 5, stop_on_failure=True)
+    await team.work(1)
+    assert (await team.progress("Orders"))[0] == "stopped"
+    week = await team.run_at("Weekly", 6)
+    assert "Orders of 2025-03-04 (a backfill stopped before it; use" in (await team.first_task(week))["reason"]
+    await team.call("DELETE", "schedules/Orders/backfill")
+    assert (await team.first_task(week))["state"] == "succeeded"
+
+
 async def test_dates_that_a_backfill_skips_do_not_hold_a_wait(team: Team) -> None:
     week = await team.failed_week()
     await team.backfill("Orders", 3, 7, only="missing")

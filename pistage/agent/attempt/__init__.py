@@ -1,6 +1,6 @@
 """Executes one attempt of a task: runs its steps, sends their logs and reports the results.
 
-`runner` drives the attempt. It fetches `secrets`, prepares the workspace (`checkout`, `workspace_files`), starts
+`runner` drives the attempt. It fetches `secrets`, prepares the workspace (`checkout`, `received_files`), starts
 `services`, and walks the `step_tree`. `cancellation` interrupts the work, while `holds` and `shells` support debugging.
 Finally `outputs` and `report_files` collect the results, and every event passes through `masked_events`. Progress is
 journaled, so a restarted agent can resume the attempt.

@@ -8,12 +8,12 @@ from pistage.agent.attempt.caches import cache_variables
 from pistage.agent.attempt.compat import is_wrapped, script_of
 from pistage.agent.attempt.env_files import ExportedVariables
 from pistage.agent.attempt.holds import AttemptHolds
+from pistage.agent.attempt.received_files import has_opened_artifacts
 from pistage.agent.attempt.secrets import AttemptSecrets
 from pistage.agent.attempt.shares import share_variables
 from pistage.agent.attempt.step_defaults import AttemptDefaults
 from pistage.agent.attempt.step_progress import StepProgress
 from pistage.agent.attempt.tools import tools_note
-from pistage.agent.attempt.workspace_files import has_opened_artifacts
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.logs.masking import Masks
 from pistage.agent.runtimes.common.contract import StepCommand

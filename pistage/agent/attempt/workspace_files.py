@@ -1,15 +1,13 @@
-"""Transfers workspace files for an attempt: restores its input files, and stores its artifacts and checkpoints."""
+"""Stores the artifacts and checkpoints of an attempt, and lets `received_files` restore those that it starts with."""
 
 from __future__ import annotations
 
 import asyncio
 import posixpath
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from itertools import pairwise
-from pathlib import PurePosixPath
 from typing import Any, Final
 
 from pistage.agent.attempt import results
@@ -17,48 +15,30 @@ from pistage.agent.attempt.cancellation import Cases, StopController, StoppedErr
 from pistage.agent.attempt.changing_files import store_when_stable
 from pistage.agent.attempt.foreign_mounts import StepMounts
 from pistage.agent.attempt.mounted_trees import MountedTrees
+from pistage.agent.attempt.received_files import ReceivedFiles, has_opened_artifacts
 from pistage.agent.attempt.warnings import AttemptWarnings, abbreviate_names
-from pistage.agent.files.artifact_times import ArtifactLookalikes
-from pistage.agent.files.common_files import common_paths
-from pistage.agent.files.file_modes import OPEN_DIRECTORY_MODE, closed
-from pistage.agent.files.job_links import add_job_links
-from pistage.agent.files.outer_links import inner_target, outer_target, restore_links
+from pistage.agent.files.file_modes import closed
+from pistage.agent.files.outer_links import inner_target, outer_target
 from pistage.agent.files.transfers import FileTransfers
-from pistage.agent.files.unpacked_trees import UnpackedTree
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.containers import WORKSPACE
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
 from pistage.agent.runtimes.common.file_trees import FileTree, display_path
 from pistage.agent.runtimes.common.linked_paths import LinkedTree
-from pistage.agent.runtimes.common.step_users import StepUsers, kinds_of_steps, users_of
+from pistage.agent.runtimes.common.step_users import kinds_of_steps
 from pistage.background import running
 from pistage.core.attempt_events import ArtifactStored, AttemptEvent, StepStarted
 from pistage.core.model import Result, State
 from pistage.core.paths.selection import Selection, root_of
 from pistage.core.plans.artifacts_and_caches import Artifact, KeepWhen
-from pistage.core.plans.plan import FailureClass, Step, When
-from pistage.value import Frozen, replace
-from pistage.wire import StoredFiles, now_ms
+from pistage.core.plans.plan import FailureClass, When
+from pistage.value import replace
+from pistage.wire import now_ms
 from pistage.wire.bundles import BundleEntry, FileKind, fit_in_root
-from pistage.wire.job_files import find_conflict
 from pistage.wire.stored_files import UploadRequest
 
 _STORED: Final = "artifact:"  # journal key prefix: an artifact that was stored for good
-_OPENED: Final = "artifacts-opened"  # journal key: whether the restored artifacts are writable by all users
 _LAST_CHECKPOINT_S: Final = 10.0  # minimum time for the final checkpoint of a stopped task
-
-
-def has_opened_artifacts(entry: JournalEntry) -> bool:
-    """Return whether the agent has made an attempt's artifacts writable by all users."""
-    return bool(entry.read(_OPENED))
-
-
-class _Arrival(Frozen):
-    """What all artifacts of an attempt get when they are restored. See `FileTransfers.put`."""
-
-    mtime_ns: int
-    offsets_ns: Mapping[str, int]
-    is_open: bool
 
 
 class WorkspaceFiles:
@@ -107,134 +87,13 @@ class WorkspaceFiles:
 
         Call this before the first step. Raises ExecutionError on failure.
         """
-        there = {posixpath.normpath(files.directory) for files in self._assign.files if files.directory}
-        sources = {files.source for files in self._assign.files}
-        for wanted in self._assign.task.files:
-            directory = posixpath.normpath(wanted.directory)
-            # Warn unless an artifact is restored into this directory, or into a matrix job's subdirectory of it.
-            has_directory = any(PurePosixPath(one).is_relative_to(directory) for one in there)
-            if not has_directory and f"{wanted.task}.{wanted.artifact}" not in sources:
-                where = f"there is no directory {wanted.directory}" if wanted.directory else "files are missing"
-                whose = " for this job" if self._assign.matrix and not wanted.directory else ""
-                self._remarks.add(f"{where}: {wanted.task} left no artifact {wanted.artifact}{whose}")
-        if not self._assign.files:
-            return
-        if conflict := await find_conflict(
-            self._assign.files, self._transfers.read_index, self._transfers.requests.get
-        ):
-            raise ExecutionError(FailureClass.REFUSED, conflict)
-        tree = await self._executor.workspace()
-        arrival = await self._prepare_arrival()
-        links: dict[str, BundleEntry] = {}
-        first_foreign = {files.source: files for files in reversed(self._assign.files) if files.is_foreign}
-        for files in self._assign.files:
-            with _restoring(files):
-                if files.is_foreign:
-                    if files is first_foreign[files.source]:
-                        await self._copy_common_files(tree, files, arrival, links)
-                elif mounted is None or not await self._mount(mounted, files, arrival, links):
-                    await self._copy(tree, files, arrival, links)
-        await add_job_links(links, self._assign.files, tree)
-        for reason, paths in (await restore_links(tree, links.values(), is_on_host=is_on_host)).items():
-            names = abbreviate_names([display_path(path) for path in paths])
-            self._remarks.add(f"links that {reason} were not restored: {names}")
-        for artifact in self._assign.task.artifacts:
+        received = ReceivedFiles(self._entry, self._executor, self._transfers, self._remarks)
+        await received.restore(is_on_host=is_on_host, mounted=mounted)
+        for artifact in self._assign.task.artifacts if self._assign.files else ():
             if artifact.is_resumed and artifact.every_s is not None:
+                tree = await self._executor.workspace()
                 found = await tree.find(Selection(artifact.paths, artifact.exclude))
                 self._sizes[artifact.name] = {entry.path: entry.size for entry in found.entries}
-
-    async def _prepare_arrival(self) -> _Arrival:
-        lookalikes = ArtifactLookalikes(self._transfers)
-        for files in self._assign.files:
-            if not _is_checkpoint(files):
-                with _restoring(files):
-                    await lookalikes.add(files.bundle, _directory_of(files))
-        for files in self._assign.files:
-            with _restoring(files):
-                await lookalikes.compare(files.bundle, _directory_of(files))
-        is_open = await users_of(self._assign.task, self._fetch_user) is StepUsers.OTHERS
-        if is_open:
-            self._entry.write(_OPENED, True)
-        # Artifacts get the current time, like a checkout. Otherwise an artifact of a reused task could seem older than
-        # a cached build that was made from other contents.
-        return _Arrival(mtime_ns=time.time_ns(), offsets_ns=await lookalikes.time_offsets(), is_open=is_open)
-
-    async def _fetch_user(self, step: Step) -> str:
-        """Return the user of a step, and pull its image to learn it. An unknown user counts as root.
-
-        Steps pack and publish artifacts, so their modes must not change on a mere suspicion of a second user.
-        """
-        user = await self._executor.known_user(step)
-        if user is None and step.when is not When.FAILURE:
-            with suppress(ExecutionError):  # the step reports it
-                await self._executor.files_of(step)
-                user = await self._executor.known_user(step)
-        return user or "0"
-
-    async def _copy_common_files(
-        self, tree: FileTree, first: StoredFiles, arrival: _Arrival, links: dict[str, BundleEntry]
-    ) -> None:
-        """Write the files that all jobs with other matrix values have stored. Their contents are known to be equal."""
-        bundles = {files.bundle for files in self._assign.files if files.is_foreign and files.source == first.source}
-        listings = [(await self._transfers.read_placed(bundle, is_kept=True))[1] for bundle in bundles]
-        if paths := common_paths(listings):
-            await self._copy(tree, first, arrival, links, only=paths)
-        if any(entry.path not in paths and entry.kind is not FileKind.DIRECTORY for one in listings for entry in one):
-            self._remarks.add(
-                f"files are missing: no job of {first.source} has this job's matrix values, "
-                "so it gets only the files that all of them have stored"
-            )
-
-    async def _copy(
-        self,
-        tree: FileTree,
-        files: StoredFiles,
-        arrival: _Arrival,
-        links: dict[str, BundleEntry],
-        only: set[str] | None = None,
-    ) -> None:
-        """Write an artifact into the workspace. The task's own checkpoint keeps its times."""
-        await self._transfers.put(
-            files.bundle,
-            tree,
-            directory=_directory_of(files),
-            is_kept=not _is_checkpoint(files),
-            only=only,
-            mtime_ns=None if _is_checkpoint(files) else arrival.mtime_ns,
-            offsets_ns=arrival.offsets_ns,
-            is_open=arrival.is_open,
-            opens_parents=arrival.is_open,
-            outer_links=links,
-        )
-
-    async def _mount(
-        self, mounted: MountedTrees, files: StoredFiles, arrival: _Arrival, links: dict[str, BundleEntry]
-    ) -> bool:
-        """Try to mount an artifact, with the same effect on the workspace and `links` as `_copy`."""
-        bundle = files.bundle
-        below = _directory_of(files)
-
-        async def unpack(new: UnpackedTree) -> None:
-            if arrival.is_open:
-                new.implied_mode = OPEN_DIRECTORY_MODE
-            await self._transfers.put(
-                bundle, new, directory=below, is_kept=True, is_open=arrival.is_open, outer_links=new.outer_links
-            )
-
-        if _is_checkpoint(files) or not mounted.wants_artifact(bundle):
-            return False
-        tree = await self._executor.workspace()
-        provided = await mounted.provide(
-            bundle, (below, arrival.is_open), unpack, tree, mtime_ns=arrival.mtime_ns, offsets_ns=arrival.offsets_ns
-        )
-        if provided is None:
-            return False
-        unpacked, root = provided[0], await self._transfers.read_root(bundle, is_kept=True)
-        for replaced in await unpacked.look_at(sorted(links.keys() - unpacked.implied)):
-            del links[replaced.path]
-        for path, link in unpacked.outer_links.items():
-            links[path] = link if root.keeps_times else replace(link, mtime_ns=arrival.mtime_ns)
-        return True
 
     # --- artifacts ------------------------------------------------------------------------------------------
 
@@ -466,25 +325,6 @@ def artifact_root(patterns: Sequence[str], entries: Sequence[BundleEntry]) -> st
         root = root_of(pattern)
         tops.append(root if root != pattern or root in directories else posixpath.dirname(root))
     return posixpath.commonpath(tops)
-
-
-def _is_checkpoint(files: StoredFiles) -> bool:
-    return not (files.directory or files.source)
-
-
-def _directory_of(files: StoredFiles) -> str | None:
-    return _clean(files.directory) if files.directory else None
-
-
-@contextmanager
-def _restoring(files: StoredFiles) -> Iterator[None]:
-    """Name an artifact in the errors that occur while it is restored."""
-    try:
-        yield
-    except ExecutionError as error:
-        what = f"the files of {files.source or 'an earlier attempt'}"
-        what = f"the files for {files.directory}" if files.directory else what
-        raise ExecutionError(error.failure, f"{what} could not be restored: {error.reason}") from None
 
 
 def _clean(path: str) -> str:

@@ -103,7 +103,12 @@ class Deployer:
             verdict = replace(verdict, question=f"It would replace the rollback {rollback}. {verdict.question}".strip())
         if self._replica.command_version < versions.ENVIRONMENT_RULES_SINCE:  # older masters only ask an admin
             return replace(verdict, doubt=verdict.doubt or verdict.question, question="")
-        return await self._with_release(verdict, case)
+        verdict = await self._with_release(verdict, case)
+        if verdict.contents and any(one.is_rollback and one.age > case.own.age for one in case.begun):
+            # That rollback may have replaced the release, which was unknown until now.
+            identified = replace(case, own=replace(case.own, contents=verdict.contents))
+            return replace(await self._verdict_of(identified, ancestry), contents=verdict.contents)
+        return verdict
 
     async def _with_release(self, verdict: DeploymentVerdict, case: DeploymentCase) -> DeploymentVerdict:
         """Identify a deployment's release if that is still unknown. A rollback has the release that it repeats."""

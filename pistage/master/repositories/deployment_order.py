@@ -240,7 +240,7 @@ async def _superseded_by(
             is_ahead = is_ahead or (order > 0 and is_same_task)
             why = f"{rival.title}, which is newer" if order < 0 else ""
         if why and is_same_task:
-            hint = "" if is_by_time else "; use pistage environment rollback to go back"
+            hint = _return_hint(case, rival, rivals) if is_by_time else "; use pistage environment rollback to go back"
             return replace(
                 verdict, superseded=f"superseded in {case.environment!r} by {why}{hint}", superseded_by=rival.run_id
             )
@@ -253,11 +253,23 @@ async def _superseded_by(
     return replace(verdict, doubt=doubt, question=question)
 
 
+def _return_hint(case: DeploymentCase, rival: OrderedDeployment, rivals: Sequence[OrderedDeployment]) -> str:
+    """Say how to deploy a run again that had succeeded before the rollback `rival` replaced it, or return ""."""
+    own = case.own
+    success = next((one for one in rivals if one.age == own.age and one.has_succeeded), None)
+    if success is None or own.is_rollback or not rival.is_rollback:
+        return ""
+    repository = ["--repo", own.repository] if own.repository else []
+    command = shlex.join(["pistage", "environment", "rollback", case.environment, *repository, "--to", success.run_id])
+    return f"; to deploy it again, use `{command}`"
+
+
 def _is_overruled(case: DeploymentCase, rival: OrderedDeployment, before: Sequence[OrderedDeployment]) -> bool:
     """Return whether `rival` is a person's later decision against a deployment, whatever the order of their commits.
 
     `before` lists the deployments that began before `rival`. A rollback yields to later runs, and to what a person has
-    let through its pause. It overrules the earlier runs that repeat a deployment or a commit from before it.
+    let through its pause. It overrules the earlier runs that repeat a deployment or a commit from before it, or
+    the release that it has replaced.
     """
     own, is_later = case.own, rival.age > case.own.age
     if not case.has_pauses:  # nothing else would hold an earlier run back
@@ -268,7 +280,9 @@ def _is_overruled(case: DeploymentCase, rival: OrderedDeployment, before: Sequen
         return False
     has_begun = any(one.age == own.age for one in before)
     commits = {one.commit for one in (rival, *before) if one.commit and one.has_task_of(own)}
-    return has_begun or (rival.has_task_of(own) and own.commit in commits)
+    replaced = next((one.contents for one in before if one.has_task_of(own)), "")
+    is_replaced_release = own.contents == replaced and replaced not in {"", rival.contents}
+    return has_begun or (rival.has_task_of(own) and (own.commit in commits or is_replaced_release))
 
 
 async def _order_of(

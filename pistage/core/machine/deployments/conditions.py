@@ -31,12 +31,19 @@ COALESCE((SELECT IIF(NOT is_known AND NOT instr(allowed, 'restore'), 'restore ',
   || IIF(rollback_run != '' AND NOT is_rollback AND NOT instr(allowed, 'rollback'), 'rollback ', '')
   || IIF(lost_run != '' AND NOT instr(allowed, 'lost'), 'lost ', '') FROM environment WHERE {OF_DEPLOYMENT}), '')
 """
+_IS_BEFORE_ROLLBACK: Final = """
+EXISTS (SELECT 1 FROM deployment AS back WHERE back.project = earlier.project AND back.environment = earlier.environment
+        AND back.scope = earlier.scope AND back.id > earlier.id AND back.is_rollback
+        AND back.created_at > earlier.finished_at)
+"""
 #: SQL expression: whether a person has started `run`, or retried this very `deployment` of it. A deployment that
-#: ended before it was ready has the state `skipped`, so the retry of a failed test does not count.
+#: ended before it was ready has the state `skipped`, so the retry of a failed test does not count. Nor does a
+#: deployment that was cancelled before the latest rollback, since it has never waited in that pause.
 IS_BY_PERSON: Final = f"""
 ((json_extract(run.started_by, '$.kind') = 'api' OR run.git_event IS 'manual' OR EXISTS (
     SELECT 1 FROM deployment AS earlier WHERE earlier.run_id = run.retry_of AND earlier.position = deployment.position
     AND (earlier.begun IS NOT NULL OR +earlier.state = 'superseded'
-      OR +earlier.state = 'cancelled' AND {COMMAND_VERSION} >= {versions.HELD_DEPLOYMENTS_SINCE})))
+      OR +earlier.state = 'cancelled' AND {COMMAND_VERSION} >= {versions.HELD_DEPLOYMENTS_SINCE}
+        AND NOT {_IS_BEFORE_ROLLBACK})))
   AND NOT EXISTS (SELECT 1 FROM user WHERE user.name = run.owner AND kind = '{UserKind.SERVICE}'))
 """

@@ -5,8 +5,11 @@ from __future__ import annotations
 import json
 from typing import Final
 
+from pistage.core.approvals import ApprovalState
+from pistage.core.commands import versions
 from pistage.core.machine import deployment_tests, environment_scopes
 from pistage.core.machine.deployments.conditions import WAITING
+from pistage.core.machine.meta import COMMAND_VERSION
 from pistage.core.machine.outcome import Transaction
 from pistage.errors import Code, PistageError
 
@@ -15,9 +18,11 @@ SELECT position, tests FROM deployment WHERE run_id = ?1
 AND ({deployment_tests.IS_BEING_TESTED} OR state = 'running'
   AND EXISTS (SELECT 1 FROM task WHERE run_id = ?1 AND deployment.position IN (position, leg_of) AND attempts > 0))
 """
-_UNFINISHED_TASKS: Final = """
-SELECT position, COALESCE(leg_of, position), instr(spec, '"approval":{') FROM task
-WHERE run_id = ? AND finished_at IS NULL ORDER BY position
+_UNFINISHED_TASKS: Final = f"""
+SELECT position, COALESCE(leg_of, position), instr(spec, '"approval":{{') AND NOT EXISTS (
+  SELECT 1 FROM approval WHERE (approval.run_id, approval.position) = (task.run_id, task.position)
+  AND approval.state = '{ApprovalState.APPROVED}' AND {COMMAND_VERSION} >= {versions.TEST_WAITS_SINCE})
+FROM task WHERE run_id = ? AND finished_at IS NULL ORDER BY position
 """
 _IS_ROLLING_BACK: Final = f"""
 SELECT 1 FROM deployment WHERE run_id = ? AND is_rollback AND (+state IN {WAITING} OR +state IN ('planned', 'running'))
@@ -32,7 +37,7 @@ WHERE attempt.id IN (SELECT value FROM json_each(?)) ORDER BY deployment.id LIMI
 def uninterruptible_tasks(tx: Transaction, run_id: str) -> set[int]:
     """Return the positions of the tasks that only a person may cancel.
 
-    These are the tasks of a rollback, and the running deployments with their tests, unless a test needs an approval.
+    These are the tasks of a rollback, and the running deployments with their tests, unless a test lacks its approval.
     """
     if not environment_scopes.is_scoped(tx.db):
         return set()

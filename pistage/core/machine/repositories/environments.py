@@ -41,7 +41,7 @@ WAITS_FOR_SLOT: Final = f"""
 _SELECT: Final = """
 SELECT run_id, position, task, deployment.project, environment, scope, deployment.state, age, confirmed_fence,
   pipeline || '#' || deployment.number || COALESCE(' (commit ' || substr(commit_id, 1, 7) || ')', ''), run.state,
-  is_rollback, tests
+  is_rollback, tests, deployment.repository_id
 FROM deployment LEFT JOIN run ON run.id = run_id
 """
 _STALE_OR_QUEUED: Final = f"{_SELECT} WHERE run_id = ? AND position = ? AND (is_stale OR deployment.state = 'queued')"
@@ -92,6 +92,7 @@ class _Deployment(NamedTuple):
     run_state: str | None
     is_rollback: bool
     tests: str | None
+    repository_id: str | None
 
     @property
     def key(self) -> TaskKey:
@@ -231,8 +232,13 @@ def _advance(
 
 
 def _cancel_tests(tx: Transaction, rollback: _Deployment) -> None:
-    """Cancel the tests that hold the lock, so that a rollback waits only until they have stopped."""
+    """Cancel the tests that hold the lock, so that a rollback waits only until they have stopped.
+
+    The tests of another repository finish, because nobody has asked to roll that back.
+    """
     for tested in [_Deployment(*row) for row in tx.db.execute(_TESTED, rollback.place).fetchall()]:
+        if tested.repository_id != rollback.repository_id and command_version(tx.db) >= versions.TEST_WAITS_SINCE:
+            continue
         positions = {one.position for one in deployment_tests.unfinished(tx, tested.key)}
         cancellation.cancel_some(tx, tested.run_id, positions, rollback.reason(ReasonCode.TEST_SUPERSEDED))
 

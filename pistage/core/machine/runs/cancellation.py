@@ -75,8 +75,14 @@ def cancel(tx: Transaction, command: c.CancelRun) -> dict[str, object]:
 
 
 def cancel_outdated(tx: Transaction, run_id: str, reason: Reason | str) -> None:
-    """Cancel a run without a person's request. Rollbacks, running deployments and their tests finish."""
+    """Cancel a run without a person's request. Rollbacks, running deployments and their tests finish.
+
+    The cleanup tasks of such a run get no deadline, because its expiry would cancel the whole run.
+    """
     if spared := deployments.uninterruptible_tasks(tx, run_id):
+        if command_version(tx.db) >= versions.TEST_WAITS_SINCE:
+            cleaning = _cleanup_tasks(tx, run_id, spared)
+            spared |= {position for position, name, *_ in tx.db.execute(_OPEN_TASKS, (run_id,)) if name in cleaning}
         _cancel_tasks(tx, run_id, reason, spared, is_final=False)
     else:
         cancel_now(tx, run_id, reason)

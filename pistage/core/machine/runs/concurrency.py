@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 
+from pistage.core.commands import versions
+from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs import cancellation
 from pistage.core.plans.plan import Concurrency, Overflow
@@ -22,6 +24,11 @@ SELECT COUNT(*), TOTAL(created_at > (SELECT MIN(started_at) FROM run WHERE {_COU
 FROM run WHERE {_COUNTS} AND is_delayed AND idle_since IS NULL
 """
 _MARK = f"UPDATE run SET is_delayed = ?2 WHERE {_COUNTS} AND is_delayed != ?2"
+# A retry's deployments have the age of the first run in its chain. Without any, the retried run ?3 gives the order.
+_DEPLOYING_LATER = f"""
+SELECT id FROM run WHERE {_COUNTS} AND EXISTS (SELECT 1 FROM deployment WHERE run_id = run.id AND COALESCE(
+  age > (SELECT MAX(age) FROM deployment WHERE run_id = ?2), run.rowid > (SELECT rowid FROM run WHERE id = ?3)))
+"""
 #: Limits the cancellations per command, since each may skip thousands of tasks while all masters wait. The next
 #: submission cancels the rest.
 _CANCELS_MAX = 100
@@ -54,13 +61,19 @@ def refuse_if_full(tx: Transaction, project: str, asked: Sequence[Concurrency | 
 
 
 def cancel_excess(
-    tx: Transaction, project: str, made: Iterable[Concurrency | None], newest: str, ref: str | None = None
+    tx: Transaction,
+    project: str,
+    made: Iterable[Concurrency | None],
+    newest: str,
+    ref: str | None = None,
+    *,
+    spared: Container[str] = (),
 ) -> None:
     """Cancel the oldest runs in each concurrency group that has `overflow: cancel-old` and exceeds its limit.
 
     `made` holds the concurrency settings of the runs that were just created. `newest` is the name of the newest run,
     for use in the cancellation reason. If that run belongs to a repository, only runs of the Git ref `ref` are counted
-    and cancelled, and the new run waits for the runs of other refs.
+    and cancelled, and the new run waits for the runs of other refs. It also waits for the runs in `spared`.
 
     Call this function for every new run, because it also marks the runs that have to wait behind a backfill.
     """
@@ -71,7 +84,16 @@ def cancel_excess(
         rows = tx.db.execute(_ACTIVE, (stored_group(project, concurrency),)).fetchall()
         active = [run_id for run_id, _, _, its_ref in rows if ref in {None, its_ref}]
         for run_id in active[: min(_CANCELS_MAX, max(0, len(active) - concurrency.limit))]:
-            cancellation.cancel_outdated(tx, run_id, ReasonCode.SUPERSEDED.of(run=newest, group=concurrency.group))
+            if run_id not in spared:
+                cancellation.cancel_outdated(tx, run_id, ReasonCode.SUPERSEDED.of(run=newest, group=concurrency.group))
+
+
+def newer_deploying_runs(tx: Transaction, retry_id: str, retried_id: str) -> set[str]:
+    """Return the active runs in the group of a retry that deploy, and are newer than its original."""
+    (group,) = tx.db.execute("SELECT concurrency FROM run WHERE id = ?", (retry_id,)).fetchone()
+    if group is None or command_version(tx.db) < versions.HELD_DEPLOYMENTS_SINCE:
+        return set()
+    return {run_id for (run_id,) in tx.db.execute(_DEPLOYING_LATER, (group, retry_id, retried_id))}
 
 
 def _queue_behind_backfill(tx: Transaction, project: str, concurrency: Concurrency) -> bool:

@@ -159,8 +159,9 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     _copy_deployments(tx, command, plan)
     copy_checkouts(tx, command)
     states.settle(tx, command.run_id)
+    newer = concurrency.newer_deploying_runs(tx, command.run_id, command.retry_of)  # one of them may have the fix
     concurrency.cancel_excess(
-        tx, origin.group_space, [plan.concurrency], f"{name}#{number}", ref_of(plan, repository_id)
+        tx, origin.group_space, [plan.concurrency], f"{name}#{number}", ref_of(plan, repository_id), spared=newer
     )
     store_idempotent_result(tx, command, [(command.run_id, number)])
     return {"run_id": command.run_id, "number": number, "is_new": True}

@@ -13,6 +13,7 @@ from pistage.core import limits
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.repositories.settings import Repository
 from pistage.wire.git import GitRemote
+from tests.support.chaos.cluster import until
 from tests.support.git.commit_statuses import Checked, a_checked
 from tests.support.git.watched import FILE
 from tests.support.master.users import propose
@@ -124,3 +125,51 @@ async def test_a_rollback_does_not_return_to_a_reverted_release(tmp_path: Path) 
             await ci.push({"v": version})
         assert await roll_back(ci) == "shop/prices/ci#1"
         assert await roll_back(ci, to="shop/prices/ci#3") == "shop/prices/ci#3"
+
+
+async def state_of(ci: Checked, repository: str, task: str) -> str:
+    """Return the state of a task in the latest run of a repository."""
+    sql = f"SELECT task.state FROM task JOIN run ON id = run_id WHERE repository = '{repository}'"
+    return str((await ci.watched.rows(f"{sql} AND task.name = '{task}' ORDER BY run.rowid"))[-1][0])
+
+
+async def test_a_rollback_waits_for_the_test_of_another_repository(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP) as prices:
+        orders = await share_with_orders(prices)
+        for version in "12":
+            await prices.push({"v": version})
+        orders.watched.tree.commit({FILE: SHIP + "  soak: {needs: ship, wait: 20s}\n"})
+        await orders.watched.look()
+        await prices.agent.accept(assign := await prices.agent.receive(wire.Assign))
+        await prices.agent.finish(assign)
+        await prices.agent.send(wire.AgentHeartbeat(number=0))
+        await until(lambda: state_of(prices, "shop/orders", "ship"), 10, is_there="succeeded".__eq__)
+        assert await roll_back(prices, "shop/prices") == "shop/prices/ci#1"
+        assert await state_of(prices, "shop/orders", "soak") == "succeeded"
+        assert await state_of(prices, "shop/prices", "ship") == "succeeded"
+
+
+@pytest.mark.parametrize("is_ready_first", [False, True])
+@pytest.mark.parametrize(("version", "state"), [("bad", "cancelled"), ("good", "succeeded"), ("fix", "succeeded")])
+async def test_a_rollback_supersedes_an_earlier_run_of_the_replaced_release(
+    tmp_path: Path, version: str, state: str, is_ready_first: bool
+) -> None:
+    text = SHIP.replace("{deploys", "{needs: test, deploys") + "  test: {run: x}\n"
+    async with a_checked(tmp_path, text) as ci:
+        for one in ("good", "bad"):
+            await ci.push({"v": one})
+        ci.watched.tree.commit({"v": version})
+        await ci.watched.look()
+        await ci.agent.accept(test := await ci.agent.receive(wire.Assign))
+        assert (await ci.watched.api.call("POST", f"{PRODUCTION}/rollback"))[0] == 201
+        await ci.agent.accept(back := await ci.agent.receive(wire.Assign))
+        await ci.agent.finish(back)
+        if is_ready_first:
+            await ci.agent.finish(test)
+            await ci.work()
+        assert (await ci.watched.api.call("POST", f"{PRODUCTION}/resume"))[0] == 200
+        if not is_ready_first:
+            await ci.agent.finish(test)
+        await ci.agent.send(wire.AgentHeartbeat(number=0))
+        await ci.work()
+        assert (await ci.on_run("GET", 3))["state"] == state

@@ -52,10 +52,10 @@ class IncidentOracle:
             raise Violation("reverted", f"a rollback from {current} chooses {target}")
         self._reached["rollback after a revert"] += not current.is_rollback and self._is_repeated(current)
 
-    def note_rollback(self) -> None:
-        """Record that a rollback may cancel the tests in production."""
+    def note_rollback(self, repository: str) -> None:
+        """Record that a rollback may cancel the tests of its repository in production."""
         for (_, task), run in self.testing.items():
-            run.is_cancelled |= TESTS[task] == DEPLOYS["ship"]
+            run.is_cancelled |= TESTS[task] == DEPLOYS["ship"] and run.repository == repository
 
     def check_start(self, run: IncidentRun, task: str) -> None:
         """Check the first step of a deployment."""

@@ -48,7 +48,7 @@ _STATE = "SELECT state FROM task WHERE run_id = ? AND name = ? AND finished_at N
 _REQUESTS = (
     "SELECT run_id, task FROM approval JOIN run ON id = run_id WHERE approval.state = 'waiting' ORDER BY run.rowid"
 )
-_ROLLING_BACK = "SELECT 1 FROM deployment WHERE is_rollback AND finished_at IS NULL"
+_ROLLING_BACK = "SELECT repository FROM deployment WHERE is_rollback AND finished_at IS NULL"
 
 
 class IncidentWorld:
@@ -114,8 +114,8 @@ class IncidentWorld:
             if isinstance(command, c.RetryRun):
                 runs[run_id].is_rollback = bool(command.rolls_back) or runs[retry_of].is_rollback
                 runs[run_id].passed = set(command.kept)
-        if self.leader.rows(_ROLLING_BACK):
-            self.oracle.note_rollback()
+        for (name,) in self.leader.rows(_ROLLING_BACK):
+            self.oracle.note_rollback(name)
         for (run_id, task), run in list(self.oracle.testing.items()):
             for (state,) in self.leader.rows(_STATE, run_id, task):
                 run.passed |= {task} if state == State.SUCCEEDED else set()

@@ -13,11 +13,11 @@ from pistage.core.machine.outcome import CancelAttempt
 from pistage.core.machine.runs.probes import NOT_YET
 from pistage.core.model import Result, State
 from pistage.core.plans.approvals import Approval
-from pistage.core.plans.plan import FailureClass, Task
+from pistage.core.plans.plan import Concurrency, FailureClass, Overflow, Task, When
 from pistage.core.plans.runtime_expressions import Matrix
 from pistage.core.plans.waits import Wait
 from pistage.core.repositories.environments import PauseKind
-from pistage.master.state.queries import wait_queries
+from pistage.master.state.queries import attempt_queries, wait_queries
 from tests.support.core.machine.cluster import DONE, FAILED
 from tests.support.core.machine.deployments import (
     DeployingCluster,
@@ -107,6 +107,7 @@ async def test_a_retry_does_not_bring_back_what_a_rollback_has_replaced(shops: S
     await finish(shop, "back")
     await order(shop, c.RetryRun(run_id="again", retry_of="bad", owner="o"))
     assert "a rollback that was started later" in reason(shop, "again")
+    assert "`pistage environment rollback production --to bad`" in reason(shop, "again")
 
 
 @pytest.mark.parametrize("has_step", [False, True])
@@ -237,3 +238,59 @@ async def test_a_person_can_cancel_what_run_timeout_has_spared(shops: Shops) -> 
     await overdue_while_deploying(shop := shops())
     effects = (await shop.propose(c.CancelRun(run_id="r1", owner="o", reason="enough"))).effects
     assert [one.attempt_id for one in effects if isinstance(one, CancelAttempt)] == ["t"]
+
+
+@pytest.mark.parametrize("need", ["promote", "ship"])
+async def test_no_cleanup_deadline_stops_what_run_timeout_has_spared(shops: Shops, need: str) -> None:
+    others = (ship("promote", "next", needs=("smoke",)), after("notify", need, when=When.ALWAYS))
+    fence, _ = await overdue_while_deploying(shop := shops(), *others)
+    async with shop.snapshot() as snapshot:
+        assert await attempt_queries.overdue_cleanups(snapshot, shop.now + 86_400_000) == []
+    shop.finish("t", fence, DONE)
+    for task in ("smoke", "notify"):
+        await finish(shop, "r1", task)
+    assert shop.states() == {"ship": "succeeded", "smoke": "succeeded", "promote": "cancelled", "notify": "succeeded"}
+
+
+@pytest.mark.parametrize(("is_approved", "state"), [(True, "queued"), (False, "cancelled")])
+async def test_run_timeout_spares_a_test_once_it_is_approved(shops: Shops, is_approved: bool, state: str) -> None:
+    shop = shops()
+    shop.submit(replace(a_plan(ship(), after("smoke", "ship", approval=Approval())), run_timeout_s=10), "r1")
+    await shop.lead()
+    await finish(shop, "r1")
+    if is_approved:
+        await decide(shop, "r1", task="smoke")
+    await pass_time(shop, 10)
+    assert shop.states()["smoke"] == state
+
+
+@pytest.mark.parametrize(
+    ("version", "task", "state"), [(8, ship(), "queued"), (7, ship(), "cancelled"), (8, after("ship"), "cancelled")]
+)
+async def test_a_retry_cancels_no_newer_run_that_deploys(shops: Shops, version: int, task: Task, state: str) -> None:
+    shop, group = shops(version), Concurrency(group="g", overflow=Overflow.CANCEL_OLD)
+    plan = replace(a_plan(task), concurrency=group)
+    shop.submit(plan, "old")
+    await shop.lead()
+    await finish(shop, "old")
+    shop.submit(plan, "fix")
+    await shop.lead()
+    for run_id, retried in (("again", "old"), ("once more", "again")):
+        await order(shop, c.RetryRun(run_id=run_id, retry_of=retried, owner="o"))
+        assert shop.states("fix")["ship"] == state
+        await order(shop, c.CancelRun(run_id=run_id, owner="o", reason="by mistake"))
+
+
+async def test_a_retry_waits_in_a_pause_that_began_after_the_cancellation(shops: Shops) -> None:
+    shop = shops()
+    for run_id in ("good", "bad"):
+        await start(shop, run_id)
+        await finish(shop, run_id)
+    await start(shop, "next", ship(approval=Approval()))
+    await order(shop, c.CancelRun(run_id="next", owner="o", reason="not now"))
+    shop.now += 1
+    await roll_back(shop, "back")
+    await finish(shop, "back")
+    await order(shop, c.RetryRun(run_id="again", retry_of="next", owner="o"))
+    await decide(shop, "again")
+    assert "resume production --only again" in reason(shop, "again")

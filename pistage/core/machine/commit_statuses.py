@@ -55,7 +55,8 @@ SELECT task.name, task.state, task.reason, task.needs, task.may_fail OR task.cal
   IIF(deployment.state IN {WAITING}, {PAUSES}, ''),
   deployment.state IS 'superseded' AND {COMMAND_VERSION} >= {versions.HELD_DEPLOYMENTS_SINCE},
   task.is_skip_planned OR task.run_when = 'failure',
-  (SELECT name FROM task AS call WHERE call.run_id = task.run_id AND call.position = task.call_of)
+  (SELECT name FROM task AS call WHERE call.run_id = task.run_id AND call.position = task.call_of),
+  IIF(task.is_skip_planned, NULL, task.run_when)
 FROM task LEFT JOIN deployment USING (run_id, position) LEFT JOIN approval USING (run_id, position)
 WHERE task.run_id = ? AND task.leg_of IS NULL ORDER BY task.position
 """

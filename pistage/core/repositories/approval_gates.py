@@ -17,6 +17,7 @@ from pistage.core.approvals import ApprovalState
 from pistage.core.model import State
 from pistage.core.plans.calls import calls_around, tasks_within
 from pistage.core.plans.dependents import dependents_of
+from pistage.core.plans.plan import When
 from pistage.core.reasons import Reason, ReasonCode
 
 #: A wildcard in `run.failed_before`: any task may have failed, for example in a run that was removed.
@@ -45,6 +46,7 @@ class CheckedTask(NamedTuple):
     is_replaced: bool = False  # like `is_superseded`, once all masters ignore such a deployment without approval
     is_optional: bool = False  # its own condition skips it, or it has `when: failure`
     caller: str | None = None  # the call that contains it
+    when: str | None = None  # the keyword of its `when`, or None if its own condition skips it
 
     @property
     def has_failed(self) -> bool:
@@ -134,12 +136,23 @@ def _replaced_alone(tasks: Sequence[CheckedTask]) -> set[str]:
     if not (replaced := {task.name for task in tasks if task.is_replaced and task.is_cancelled_unrun}):
         return set()
     callers = {task.name: task.caller for task in tasks}
-    optional = {task.name for task in tasks if task.is_optional}
+    optional = {task.name for task in tasks if task.is_optional} | _only_after_failure(tasks)
     skipped = {task.name for task in tasks if task.state == State.SKIPPED} - optional - tasks_within(optional, callers)
     if skipped & dependents_of(replaced, {task.name: json.loads(task.needs) for task in tasks}):
         return set()
     calls = {call for name in replaced for call in calls_around(name, callers)}
     return replaced | {task.name for task in tasks if task.name in calls and task.state == State.CANCELLED}
+
+
+def _only_after_failure(tasks: Sequence[CheckedTask]) -> set[str]:
+    """Return the skipped tasks that need the success of a skipped task with `when: failure`, directly or indirectly."""
+    skipped = {task.name: task for task in tasks if task.state == State.SKIPPED}
+    needs = {
+        name: [need for need in json.loads(task.needs) if need in skipped and skipped[need].caller == task.caller]
+        for name, task in skipped.items()
+        if task.when == When.SUCCESS
+    }
+    return dependents_of([name for name, task in skipped.items() if task.when == When.FAILURE], needs)
 
 
 def _is_among(task: CheckedTask, names: Collection[str]) -> bool:

@@ -27,6 +27,7 @@ tasks:
   ship: {needs: test, deploys: production, approve: true, run: ship}
   smoke: {needs: ship, run: smoke}
 """
+UNDONE = "ship: {deploys: production, run: x}\n  undo: {needs: ship, when: failure, run: x}"
 DEPLOY = "Deploy to production: Pistage/ci"
 GREEN = "success #{} succeeded, not counting its deployment"
 
@@ -370,6 +371,11 @@ async def push_two_and_resume(ci: Checked) -> None:
         ("ship: {deploys: production, run: x}\n  smoke: {needs: ship, run: x}", "cancelled"),
         ("ship: {deploys: production, run: x}\n  next: {needs: ship, deploys: next, run: x}", "cancelled"),
         ("c: {call: Ship}\n  smoke: {needs: c, run: x}", "cancelled"),
+        (f"{UNDONE}\n  page: {{needs: undo, run: x}}\n  log: {{needs: [ship, page], run: x}}", "success"),
+        (
+            f"{UNDONE}\n  tidy: {{needs: undo, when: always, run: x}}\n  log: {{needs: [ship, tidy], run: x}}",
+            "cancelled",
+        ),
     ],
 )
 async def test_a_superseded_commit_is_green_unless_a_task_was_left_unrun(
@@ -408,3 +414,14 @@ async def test_the_status_of_a_paused_deployment_ends_with_its_run(tmp_path: Pat
         ci.watched.forge.error = None
         await ci.watched.look()
         await becomes(ci, f"cancelled #{1 + is_retried}", DEPLOY)
+
+
+async def test_a_task_behind_a_false_condition_counts_as_left_unrun(tmp_path: Path) -> None:
+    tasks = (
+        "ship: {deploys: production, run: x}, tag: {needs: ship, when: .git.tag, run: x}, tell: {needs: tag, run: x}"
+    )
+    async with a_checked(tmp_path, f"on: push\nimage: alpine\ntasks: {{{tasks}}}\n") as ci:
+        assert [await ci.push({"a": one}) for one in "12"] == [["ship", "tell"]] * 2
+        await ci.on_run("POST", 1, "/retry")
+        assert await ci.work() == []
+        assert (await ci.status("HEAD~")).startswith("cancelled")

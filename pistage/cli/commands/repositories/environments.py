@@ -17,6 +17,7 @@ from pistage.cli.process import signals
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.client import Client, all_items
 from pistage.core.repositories.environments import SHARED, SUBMITTED, EnvironmentRule, PauseKind
+from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
     from pistage.cli.follow_options import FollowOptions
@@ -221,7 +222,9 @@ async def resume_environment(
 )
 @click.argument("name")
 @click.option("--to", metavar="RUN", help="Deploy this run instead of the previous release.")
-@click.option("--cancel-running", is_flag=True, help="Cancel a running deployment instead of waiting for it.")
+@click.option(
+    "--cancel-running", is_flag=True, help="Cancel the repository's running deployment instead of waiting for it."
+)
 @click.option("--repo", "repository", default="", metavar="NAME", help="The repository whose deployment to roll back.")
 @add_follow_options
 @stdio.result_option
@@ -252,20 +255,39 @@ async def _roll_back(
         require_detachable(connection, follow)
         client = connection.client
         target = None if to is None else await references.with_run(client.fetch_run, to)
+        if target is None and not cancel_running:
+            _confirm_replacing(await client.fetch_environment(name, repository=repository))
         run = await client.roll_back(name, to=None if target is None else target["id"], repository=repository)
         target = target or await client.fetch_run(str(run["retry_of"]))
         stdio.print_message(
             terminal.one_line(f"{references.title_of(run)} rolls {name} back to {references.title_of(target)}")
         )
         shown = await client.fetch_environment(name, repository=repository)
-        await _clear_the_way(client, shown, run["id"], cancel_running=cancel_running)
+        await _clear_the_way(client, shown, run, cancel_running=cancel_running)
         from pistage.cli.foreground import follow_or_detach
 
         return await follow_or_detach(connection, run, follow)
 
 
-async def _clear_the_way(client: Client, shown: Any, run_id: str, *, cancel_running: bool) -> None:
-    """Say what a new rollback waits for and what it holds back, and cancel a running deployment if asked to."""
+def _confirm_replacing(shown: Any) -> None:
+    """Warn that a rollback would replace a running deployment, which may be the fix, and ask on a terminal."""
+    current, target = shown["current"], shown.get("rollback_to")
+    if not (current and target) or current["state"] != "running" or current["is_rollback"]:
+        return
+    if current["repository"] != target["repository"]:
+        return
+    warning = (
+        f"{_run_of(current)} is still deploying, and the rollback would then replace it with {_run_of(target)}; "
+        f"if {_run_of(target)} is the bad release, let that deployment finish, or choose another release with --to"
+    )
+    stdio.print_message(terminal.one_line(warning), fg="yellow")
+    if terminal.is_interactive() and not terminal.confirms("Continue?"):
+        raise PistageError(Code.CONFLICT, "nothing was rolled back", hint="pistage environment show lists the releases")
+
+
+async def _clear_the_way(client: Client, shown: Any, run: Any, *, cancel_running: bool) -> None:
+    """Say what a new rollback waits for and holds back, and cancel its repository's running deployment if asked to."""
+    run_id = run["id"]
     scope = ["--repo", shown["scope"]] if shown.get("scope") not in {None, SHARED, SUBMITTED} else []
     resume, lines = shlex.join(["pistage", "environment", "resume", shown["name"], *scope]), []
     for pause in shown.get("pauses", ()):
@@ -274,9 +296,11 @@ async def _clear_the_way(client: Client, shown: Any, run_id: str, *, cancel_runn
         elif pause["kind"] == PauseKind.LOST:
             lines.append(f"it is {pause['reason']}; once that has stopped, confirm with `{resume} --only {run_id}`")
     if (current := shown["current"]) and current["state"] == "running" and current["run_id"] != run_id:
-        if cancel_running:
+        repository = (run.get("git") or {}).get("repository") or None
+        cancels = cancel_running and current["repository"] == repository
+        if cancels:
             await client.cancel_run(current["run_id"], task=current["task"])
-        remedy = "cancelling it" if cancel_running else f"wait, or stop it with `pistage cancel {current['run_id']}`"
+        remedy = "cancelling it" if cancels else f"wait, or stop it with `pistage cancel {current['run_id']}`"
         lines.append(f"{_run_of(current)} is still deploying; {remedy}")
     for line in lines:
         stdio.print_message(with_project(terminal.one_line(line)), fg="yellow")

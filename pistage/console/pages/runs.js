@@ -84,12 +84,7 @@ export function open(place, frame) {
     const ids = picked(false)
     confirm('Cancel runs', `Selected runs still in progress: ${ids.length}.`, `Cancel ${ids.length}`, () => each('Cancelled', 'cancel', ids))
   }
-  const retry = () => {
-    const ids = picked(true)
-    import('../run/retries.js')
-      .then(({ confirmRetries }) => confirmRetries(ids, runs, () => each('Retried', 'retry', ids)))
-      .catch(frame.fail)
-  }
+  const retry = () => import('../run/retries.js').then((one) => one.confirmRetries(picked(true), runs, each)).catch(frame.fail)
 
   const choose = (id, isChosen) => {
     chosen[isChosen ? 'add' : 'delete'](id)

@@ -32,9 +32,11 @@ export async function confirmRetry(run, body, start) {
 
 /**
  * Like `confirmRetry`, for all tasks of several runs.
- * @param {string[]} ids @param {Map<string, Run>} known @param {() => unknown} start
+ * @param {string[]} ids @param {Map<string, Run>} known
+ * @param {(done: string, verb: string, ids: string[]) => unknown} each Sends one request for each run.
  */
-export async function confirmRetries(ids, known, start) {
+export async function confirmRetries(ids, known, each) {
+  const start = () => each('Retried', 'retry', ids)
   const runs = ids.flatMap((id) => known.get(id) ?? [])
   const previews = await Promise.all(runs.map((run) => previewOf(run, undefined)))
   const lines = runs.flatMap((run, at) => warningsOf(previews[at]).map((line) => `${textOf(run)}: ${line}`))

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from pistage.core import limits
-from pistage.core.definition import lint, script_document
+from pistage.core.definition import lint_pipeline, script_document
 from pistage.core.definition.planner.planning import build_plan
 from pistage.core.plans.plan import Plan
 from pistage.core.sparse import sparse_size
@@ -249,7 +249,7 @@ def test_a_limit_of_a_repository_file_holds_as_stated(
 ) -> None:
     def errors_at(size: int) -> list[str]:
         text = json.dumps(json.loads(pipeline_of(size).text) | {"on": "push"})
-        return [one.message for one in lint(text, actions=None).findings if one.severity == "error"]
+        return [one.message for one in lint_pipeline(text, actions=None).findings if one.severity == "error"]
 
     assert errors_at(stated) == []
     assert [message in error for error in errors_at(stated + 1)] == [True]
@@ -273,4 +273,4 @@ def test_a_script_and_its_input_have_a_mebibyte_each(character: str) -> None:
 @pytest.mark.parametrize(("faults", "reported"), [(99, 99), (100, 100), (101, 100)])
 def test_lint_reports_a_hundred_errors(faults: int, reported: int) -> None:
     text = text_of(tasks={name: {"run": "x", "timeout": "never ever"} for name in names(faults)})
-    assert sum("never ever" in finding.message for finding in lint(text, actions=None).findings) == reported
+    assert sum("never ever" in finding.message for finding in lint_pipeline(text, actions=None).findings) == reported

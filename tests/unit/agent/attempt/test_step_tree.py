@@ -29,6 +29,8 @@ def block(*children: Node, when: When = When.SUCCESS, is_async: bool = False, ma
 class Steps:
     """A fake step runner. A step succeeds immediately unless the test supplies a coroutine for it."""
 
+    has_answered_not_yet = False
+
     def __init__(self, brake: StopController, **does: Callable[[], Awaitable[bool]]) -> None:
         self.ran: list[str] = []
         self.skipped: dict[str, str] = {}

@@ -27,6 +27,7 @@ EXEMPT = {
         deployment.due_cases deployment.due_environments deployment.jobs_of environment.current
         environment.environment_view environment.of_task environment.shown environment.success_of
         attempt.plans_of_jobs artifact_sources.sources_of artifact_sources.matrix_values_of
+        file.best_cache job_artifacts._computed_variables
         file.files_at_start image.images_of_run image.dependents assignment._used_volumes agent.has_due_drains
         file.storing_attempt file.storing_since file.unstored hold.orders_for
         invitation.is_revoked_with_work placement.agents_to_retire placement.fits_other_agent placement.has_unplaced

@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from pistage.core.definition.readers.shells import is_shell
+from pistage.core.plans.shells import is_shell
 from pistage.core.values.nodes import SourcePosition, shortened
 from pistage.importers.conversion import SECRET_LIKE, Conversion, Draft, escaped
 from pistage.value import Frozen

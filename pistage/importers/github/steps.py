@@ -9,9 +9,9 @@ from contextlib import suppress
 from typing import Final
 
 from pistage.core.definition.document.foreign_hints import hint_for_action
-from pistage.core.definition.readers.shells import is_shell
 from pistage.core.plans.compat import is_set_by
 from pistage.core.plans.plan import Compat
+from pistage.core.plans.shells import is_shell
 from pistage.core.values.nodes import MapNode, Node, shortened, text_values
 from pistage.importers.conversion import (
     Draft,

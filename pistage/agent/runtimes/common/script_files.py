@@ -10,7 +10,7 @@ from typing import Final
 
 from pistage.agent.runtimes.common.contract import StepCommand
 from pistage.agent.shell_programs import load_shell_program
-from pistage.core.definition.readers.shells import is_shell
+from pistage.core.plans.shells import is_shell
 from pistage.value import replace
 
 #: The supervisor moves this variable to the file. Where no supervisor does that, the shell reads the variable.

@@ -2,18 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from pistage.core.definition.document.fields import choice_field
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.plans.plan import Compat
+from pistage.core.plans.shells import SHELL_OPTIONS, is_shell
 from pistage.core.values.nodes import MapNode, Node, ScalarNode
 from pistage.value import Frozen
-
-#: The default options of each shell. Values in `run` are quoted and checked only for these shells.
-_OPTIONS: Final = {"bash": ("-eo", "pipefail"), "zsh": ("-eo", "pipefail")} | dict.fromkeys(
-    ("sh", "ash", "dash", "ksh"), ("-e",)
-)
 
 
 class ShellSetting(Frozen):
@@ -37,17 +31,12 @@ def read_shell_setting(node: MapNode, report: DocumentReport) -> ShellSetting:
     return ShellSetting(shell=_shell_field(report, node.get("shell")), compat=compat)
 
 
-def is_shell(program: str) -> bool:
-    """Return whether `program` is a shell that the `shell` key supports."""
-    return program.rpartition("/")[2] in _OPTIONS
-
-
 def _shell_field(report: DocumentReport, node: Node | None) -> tuple[str, ...]:
     if node is None:
         return ()
     words = node.text.removesuffix(" {0}").split() if isinstance(node, ScalarNode) else []
     if not words or not is_shell(words[0]) or any(word.startswith("{") or word == "-c" for word in words):
-        message = f"'shell' must be one of {', '.join(_OPTIONS)}, with or without options"
+        message = f"'shell' must be one of {', '.join(SHELL_OPTIONS)}, with or without options"
         report.slip(node, "bad-shell", message, "for another language write the code as 'script', with 'language'")
         return ()
-    return (*words, *(_OPTIONS[words[0].rpartition("/")[2]] if len(words) == 1 else ()))
+    return (*words, *(SHELL_OPTIONS[words[0].rpartition("/")[2]] if len(words) == 1 else ()))

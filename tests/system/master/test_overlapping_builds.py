@@ -61,4 +61,6 @@ async def test_each_push_tests_its_own_program(tmp_path: Path, build: str) -> No
         runs = [Ended(watched.api, one) for one in await asyncio.gather(*(watched.api.ended(id) for (id,) in rows))]
         assert {run.shown["git"]["commit"]: await run.file("test/said/said") for run in runs} == expected
         assert len(await watched.rows("SELECT DISTINCT agent_id FROM attempt")) == 2
-        assert await watched.rows("SELECT 1 FROM step WHERE note LIKE '%cache objects: hit%'")
+        alone = await site.push({source: text % PUSHES, "delay": "0"})  # all earlier runs may have skipped the cache
+        assert await alone.file("test/said/said") == f"{PUSHES}\n"
+        assert alone.tasks["test"]["attempts"][0]["steps"][1]["note"].startswith("cache objects: hit")

@@ -1,0 +1,1 @@
+-- Migrates from schema 12. Each statement must end with a semicolon at the end of a line.

@@ -171,6 +171,7 @@ nav:
       - reference/environments.md
       - reference/waits.md
       - reference/reasons.md
+      - reference/remedies.md
       - reference/glossary.md
       - Changelog: project/CHANGELOG.md
   - Internals:

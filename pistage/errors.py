@@ -6,6 +6,8 @@ import re
 from collections.abc import Iterable
 from enum import StrEnum
 
+from pistage.remedies import Remedy
+
 
 class Code(StrEnum):
     """The category of an error. The same codes are used in Python, in JSON responses and on the command line."""
@@ -61,7 +63,7 @@ class PistageError(Exception):
     """An error that the caller can act on: it states what was expected, what was found, and what to do.
 
     `message` is one sentence. The optional `hint` suggests the next step. `details` holds JSON values, such as a list
-    of diagnostics, that are included in the HTTP response.
+    of diagnostics, that are included in the HTTP response. A `remedy` supplies the hint, and joins the details as data.
     """
 
     def __init__(
@@ -71,12 +73,16 @@ class PistageError(Exception):
         *,
         hint: str | None = None,
         details: dict[str, object] | None = None,
+        remedy: Remedy | None = None,
     ) -> None:
         super().__init__(message)
         self.code = Code(code)
         self.message = message
         self.hint = hint
         self.details = details or {}
+        if remedy is not None:
+            self.hint = hint or remedy.hint
+            self.details = self.details | {"remedy": remedy.as_json()}
 
     def __str__(self) -> str:
         return f"{self.message} ({self.hint})" if self.hint else self.message

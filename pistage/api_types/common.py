@@ -14,6 +14,7 @@ class Problem(TypedDict, total=False):
     code: str
     detail: str
     hint: NotRequired[str]
+    remedy: NotRequired[dict[str, Any]]  # the hint as a `code` with fields
     findings: NotRequired[list[Finding]]
     used_by: NotRequired[list[Dependent]]
 

@@ -6,9 +6,9 @@ const BASE = `${base}/api/v1`
 
 // What the API answers instead of a value: says what happened and what to do.
 export class Problem extends Error {
-  constructor({ code = 'internal', status = 0, detail = '', hint = '', findings = [], changes = [], wait_s: waitS = 0 }) {
+  constructor({ code = 'internal', status = 0, detail = '', hint = '', remedy, findings = [], changes = [], wait_s: waitS = 0 }) {
     super(detail || code)
-    Object.assign(this, { code, status, detail: detail || code, hint, findings, changes, waitS })
+    Object.assign(this, { code, status, detail: detail || code, hint, remedy, findings, changes, waitS })
   }
 }
 
@@ -92,8 +92,8 @@ export async function get(path, query, { signal } = {}) {
 }
 
 // Change something. `body` is sent as JSON, a text as it is. What makes a run makes no second one with the same `key`.
-export async function send(method, path, body, query, { signal, type, key = randomKey() } = {}) {
-  const headers = { Accept: 'application/json' }
+export async function send(method, path, body, query, { signal, type, condition, key = randomKey() } = {}) {
+  const headers = { Accept: 'application/json', ...condition }
   if (method === 'POST' && /^\/(runs|scripts|lint|plan)(\/|$)|^\/schedules\/[^/]+\/(run|backfill)$|^\/repositories\/[^/]+\/runs$/.test(path)) headers['Idempotency-Key'] = key
   if (method === 'PUT' && /^\/users\/[^/]+$/.test(path)) headers['Idempotency-Key'] = key
   if (body !== undefined) headers['Content-Type'] = type ?? (typeof body === 'string' ? 'application/yaml' : 'application/json')

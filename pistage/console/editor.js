@@ -2,7 +2,7 @@
 
 import { h } from './dom.js'
 import { apart, canTurn } from './marks.js'
-import { advice, plain as plainly, said } from './said.js'
+import { plain as plainly, said } from './said.js'
 import { tokensOf } from './syntax.js'
 
 const INDENT = '  '
@@ -148,5 +148,5 @@ export function findingList(findings, id) {
   return h('ul', { class: 'findings' }, findings.map((one) => h('li', {},
     h('span', { class: isError(one) ? 'is-failed' : 'is-waiting' }, isError(one) ? '✗ error' : '! warning'), ' ',
     one.line && id ? h('button', { type: 'button', class: 'as-link', on: { click: () => showLine(id, one.line, one.column ?? 1) } }, `line ${one.line}`) : null,
-    ' ', h('bdi', {}, said(one.message)), advice(one.hint) && h('span', { class: 'hint' }, ' – ', advice(one.hint)))))
+    ' ', h('bdi', {}, said(one.message)), one.hint && h('span', { class: 'hint' }, ' – ', said(one.hint)))))
 }

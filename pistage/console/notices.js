@@ -1,7 +1,7 @@
 // Messages of the page: what was done, and what went wrong with what to do about it.
 
 import { h } from './dom.js'
-import { advice, said as shown } from './said.js'
+import { said as shown } from './said.js'
 
 const SHOWN_MS = 5000
 
@@ -34,10 +34,16 @@ export const notices = {
     h('div', { role: 'alert' }, error && errorView(error, () => { error = null; changed() }))),
 }
 
+// Few errors have a remedy, so its module is loaded on first use.
+let remedyView = (_, hint) => {
+  import('./remedies.js').then((loaded) => { remedyView = loaded.remedyView; changed() }, console.error)
+  return shown(hint)
+}
+
 // An error as the API explains it, with every finding.
 export function errorView(problem, close) {
   return h('div', { class: 'notice is-error' },
-    h('div', {}, (problem.findings?.length ? problem.findings : [problem]).map(({ message, hint }) =>
-      [h('p', {}, shown(message)), advice(hint) && h('p', { class: 'hint' }, advice(hint))])),
+    h('div', {}, (problem.findings?.length ? problem.findings : [problem]).map(({ message, hint, remedy }) =>
+      [h('p', {}, shown(message)), hint && h('p', { class: 'hint' }, remedy ? remedyView(remedy, hint) : shown(hint))])),
     close && h('button', { class: 'plain', 'aria-label': 'Close', on: { click: close } }, '×'))
 }

@@ -26,6 +26,7 @@ TEST_FILES = sorted(TESTS.rglob("*.py"))
 MAY_IMPORT: dict[str, set[str]] = {
     "errors": set(),
     "value": set(),
+    "remedies": set(),
     "platforms": set(),
     "validation": set(),
     "core": {"errors"},
@@ -236,7 +237,7 @@ def test_packages_import_only_what_the_table_allows() -> None:
         f"{name_of(file)}:{line} imports {other}"
         for file in FILES
         for other, line in rooms_imported(file)
-        if other not in MAY_IMPORT[room_of(file)] | {room_of(file), "value", "platforms"}
+        if other not in MAY_IMPORT[room_of(file)] | {room_of(file), "value", "platforms", "remedies"}
     )
 
 
@@ -268,6 +269,7 @@ def test_import_table_matches_the_documentation() -> None:
                 "raft",
                 "former",
                 "value",
+                "remedies",
                 "platforms",
                 "validation",
                 "cli",

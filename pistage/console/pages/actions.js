@@ -10,7 +10,7 @@ import { finder } from '../finder.js'
 import { fieldsOf } from '../form.js'
 import { apart, inText } from '../marks.js'
 import { empty } from '../pieces.js'
-import { withCode } from '../said.js'
+import { said } from '../said.js'
 import { address, go, goWith, link } from '../router.js'
 import { personOf } from '../run/starter.js'
 import { facts, table } from '../table.js'
@@ -48,7 +48,7 @@ function list(frame) {
         known.isKnown && shown.length === 0 && empty('No matching actions'),
         shown.length > 0 && table(['Action', 'Version', 'Updated', ''],
           shown.map((action) => h('tr', { key: action.name },
-            h('td', { class: 'name' }, link(address(['actions', action.name]), h('bdi', {}, action.name)), h('span', { class: 'reason cut', title: action.about?.replaceAll('`', '') }, withCode(action.about ?? ''))),
+            h('td', { class: 'name' }, link(address(['actions', action.name]), h('bdi', {}, action.name)), h('span', { class: 'reason cut', title: action.about?.replaceAll('`', '') }, said(action.about ?? ''))),
             h('td', {}, action.is_predefined ? 'built-in' : `version ${action.version}`, action.is_accepted === false && h('span', { class: 'reason' }, 'not accepted')),
             h('td', {}, since(action.updated_at), action.owner && h('span', { class: 'reason' }, inText`by ${personOf(action.owner)}`)),
             h('td', {}, mayStart(action) && h('div', { class: 'actions' },
@@ -111,7 +111,7 @@ function one(name, query, frame) {
           link(address(['actions', name], { edit: 1, version: shown === newest ? null : shown.version }), 'Edit', { class: 'button' }),
           may('admin') && shown === newest && newest.is_accepted === false && h('button', { on: { click: () => accept(newest) } }, 'Accept'),
           may('editor') && !newest.is_predefined && h('button', { on: { click: () => remove().catch(frame.fail) } }, 'Delete'))),
-        schema?.description && h('p', {}, withCode(schema.description)),
+        schema?.description && h('p', {}, said(schema.description)),
         h('div', { class: 'columns' },
           editor({ id: 'action-text', label: 'Action source', text: shown.text }),
           h('div', { class: 'beside sheet' }, facts([

@@ -4,7 +4,7 @@
 import { send } from '../api.js'
 import { dialog } from '../dialog.js'
 import { h } from '../dom.js'
-import { advice, said } from '../said.js'
+import { said } from '../said.js'
 
 const TYPING_MS = 300
 const SELECTIONS = [['missing', 'Times that have not run'], ['failed', 'Times that failed'], ['', 'All times, even those that succeeded']]
@@ -39,7 +39,7 @@ export function openBackfill(frame, path, zone) {
   }
   const summary = () => {
     const { times, problem, isCounting } = preview
-    if (problem) return h('span', { class: 'is-failed' }, said(problem.message), h('span', { class: 'reason' }, advice(problem.hint)))
+    if (problem) return h('span', { class: 'is-failed' }, said(problem.message), h('span', { class: 'reason' }, said(problem.hint ?? '')))
     if (!times) return isCounting ? 'Checking …' : 'Choose both dates to see how many runs would start.'
     const [first, last] = [times[0], times.at(-1)].map((time) => time?.slice(0, 19).replace('T', ' '))
     return times.length ? `${runsOf(times)} would start, for ${first}${times.length > 1 ? ` to ${last}` : ''}.` : 'No times in this range match.'

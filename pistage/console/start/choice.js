@@ -4,7 +4,7 @@ import { may, mayStart } from '../access.js'
 import { get, send } from '../api.js'
 import { h } from '../dom.js'
 import { finder } from '../finder.js'
-import { withCode } from '../said.js'
+import { said } from '../said.js'
 import { address, go, link } from '../router.js'
 import { watched } from '../watched.js'
 import { addressOfText } from './draft.js'
@@ -43,7 +43,7 @@ export function choice(frame) {
   const exampleList = ({ examples, isNew }) => may('editor') && h('section', { key: 'examples', 'aria-label': 'Examples' },
     h('h2', {}, isNew ? 'Try an example' : 'Examples'),
     h('ul', { class: 'examples' }, examples.map((one) => h('li', { class: 'sheet', key: one.name },
-      h('h3', {}, titleOf(one)), h('p', {}, withCode(one.about)),
+      h('h3', {}, titleOf(one)), h('p', {}, said(one.about)),
       h('p', { class: 'actions' },
         h('button', { class: [isNew && one.name === 'demo' && 'main'], disabled: busy !== '', 'aria-label': `Start ${titleOf(one)}`, on: { click: () => begin(one) } }, busy === one.name ? 'Starting …' : 'Start'),
         link(address('start', { example: one.name }), 'View and edit', { class: 'button', 'aria-label': `View and edit ${titleOf(one)}` }))))))
@@ -55,7 +55,7 @@ export function choice(frame) {
     return h('section', { key: 'actions', 'aria-label': 'Actions' }, h('h2', {}, 'Actions'),
       find.view(), h('p', { role: 'status', class: 'quiet' }, found.length < actions.length && `${found.length} of ${actions.length}`),
       h('ul', { class: 'choices' }, found.map((one) => h('li', { key: one.name },
-        link(address('start', { action: one.name }), [h('strong', {}, h('bdi', {}, one.name)), h('span', { class: 'quiet cut' }, withCode(one.about))])))))
+        link(address('start', { action: one.name }), [h('strong', {}, h('bdi', {}, one.name)), h('span', { class: 'quiet cut' }, said(one.about))])))))
   }
 
   const openFile = async ({ target }) => { if (target.files[0]) go(addressOfText(await target.files[0].text())) }

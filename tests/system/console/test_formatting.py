@@ -27,18 +27,11 @@ CALL = """async ([module, name, values]) => {
 }"""
 DURATIONS = {0: "0s", 420: "0.42s", 2_640: "2.6s", 9_960: "10s", 49_600: "50s", 59_600: "1m", 75_000: "1m 15s"}
 DURATIONS |= {7_500_000: "2h 5m", 90 * 86_400_000: "90d", 97_200_000: "1d 3h"}
-REASONS = {
+MESSAGES = {
     "set `retry: 0`; or don't": "set retry: 0; or don't",
-    "it is for Deploy alone (`pistage secret set KEY --action …` changes that)": "it is for Deploy alone",
-    "no agent (`pistage agent token` adds one; its log says why)": "no agent (its log says why)",
-    "2 of 2 runs (an operator changes that: `pistage project set a`)": "2 of 2 runs (an operator changes that)",
-    "this line of `pistage agent token` was used": "this line of pistage agent token was used",
-    "step 1 (pistage run --help): pip install --user failed": "step 1 (pistage run --help): pip install --user failed",
-}
-HINTS = {
-    "log in again; `pistage open` creates a login link": "log in again",
-    "pistage webhook ls lists them": "",
-    "remove these first, or remove it all the same with --force": "remove these first",
+    "none (`pistage agent token` adds one; see its log)": "none (pistage agent token adds one; see its log)",
+    "remove these first, or remove it with --force": "remove these first, or remove it with --force",
+    "an odd ` stays": "an odd ` stays",
 }
 LINES = {
     "name: Build # it": [("key", "name"), ("comment", "# it")],
@@ -72,15 +65,11 @@ async def test_durations_and_times_are_formatted(page: Page) -> None:
     assert await call(page, "time.js", "time", ["2020-01-02T03:04:05Z"]) == ["2020-01-02 08:34:05 UTC+5:30"]
 
 
-async def test_server_messages_are_shown_without_backticks_and_cli_hints(page: Page) -> None:
-    for name, texts in (("said", REASONS), ("plain", REASONS), ("advice", HINTS)):
-        assert await call(page, "said.js", name, texts) == list(texts.values())
-    pieces = ("a", " ", "; ", ": ", ". ", ", or ", " (", ")", "<b>", "\n", "`b: c`")
-    harmless = mixes(*pieces)
-    assert await call(page, "said.js", "said", harmless) == [text.replace("`", "") for text in harmless]
-    for shown in await call(page, "said.js", "said", [f"first; {text}" for text in mixes(*pieces, "`pistage ps`")]):
-        assert shown.startswith("first")
-        assert "pistage" not in shown
+async def test_server_messages_are_shown_whole_without_backticks(page: Page) -> None:
+    mixed = mixes("a", " ", "; ", ": ", ". ", ", or ", " (", ")", "<b>", "\n", "`b: c`", "`pistage ps`", " --force")
+    for name in ("said", "plain"):
+        assert await call(page, "said.js", name, MESSAGES) == list(MESSAGES.values())
+        assert await call(page, "said.js", name, mixed) == [text.replace("`", "") for text in mixed]
 
 
 async def test_highlighting_marks_tokens_without_changing_the_text(page: Page) -> None:

@@ -1,0 +1,32 @@
+// @ts-check
+// Shows a remedy of the server as a link or a button. `pistage/remedies.py` declares the codes, and words them for terminals.
+
+import { address, link, mayOpen } from './router.js'
+import { said } from './said.js'
+
+/**
+ * @typedef {{code: string, [field: string]: any}} Remedy
+ * @typedef {(remedy: Remedy) => unknown} RemedyView Returns nodes, or null to show the remedy's hint.
+ */
+
+/** @type {Record<string, RemedyView>} */
+const VIEWS = {
+  add_agent: () => linkOrAsk(address('agents'), 'Add an agent', 'Ask a cluster administrator to add an agent.'),
+}
+
+/**
+ * Render what the user can do. A hint without a remedy, or with a code that this console does not know, is shown whole.
+ * @param {Remedy | null | undefined} remedy @param {string | null | undefined} hint
+ */
+export function remedyView(remedy, hint) {
+  const view = remedy && Object.hasOwn(VIEWS, remedy.code) ? VIEWS[remedy.code](remedy) : null
+  return view ?? (hint ? said(hint) : null)
+}
+
+/**
+ * Link to a page, or say whom to ask if the user may not open it.
+ * @param {string} to @param {string} label @param {string} otherwise
+ */
+function linkOrAsk(to, label, otherwise) {
+  return mayOpen(to) ? link(to, label, {}) : otherwise
+}

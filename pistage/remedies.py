@@ -1,0 +1,46 @@
+"""Remedies: what a user can do about an error or a reason, as a code with fields.
+
+The command line prints a remedy's hint, which names a command. The console shows a link or a button for the code
+instead (`pistage/console/remedies.js`). docs/reference/remedies.md lists the codes and their fields.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from enum import StrEnum, auto
+from types import SimpleNamespace
+from typing import Any, Final
+
+
+class RemedyCode(StrEnum):
+    """The kinds of remedies."""
+
+    ADD_AGENT = auto()
+
+    def of(self, **fields: object) -> Remedy:
+        """Return a remedy with this code. The fields take JSON values."""
+        return Remedy(self, fields)
+
+
+@dataclass(frozen=True, slots=True)  # client commands do not import msgspec
+class Remedy:
+    """A code with its fields."""
+
+    code: RemedyCode
+    fields: Mapping[str, Any]
+
+    @property
+    def hint(self) -> str:
+        """Return the sentence for a terminal, and for clients that do not know the code."""
+        return _HINTS[self.code](SimpleNamespace(**self.fields))
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the fields and `code` as one JSON object."""
+        return {"code": self.code.value, **self.fields}
+
+
+#: The hint of each code. A field inside a command must go through `shlex.quote`.
+_HINTS: Final[Mapping[RemedyCode, Callable[[SimpleNamespace], str]]] = {
+    RemedyCode.ADD_AGENT: lambda _: "`pistage agent token` prints the command that adds an agent",
+}

@@ -34,6 +34,7 @@ ADDED[7] |= {"children[step].tools", "tasks.keeps_cached_tools"}
 ADDED[7] |= {"pull_request.is_draft", "pull_request.labels", "pull_request.base_commit"}
 ADDED[7] |= {"moves.edited_from", "heads.edited_from"}
 ADDED[7] |= {"verdicts.superseded_by"}
+ADDED[8] |= {"identify_repository.organization_id"}
 ADDED[7] |= {"identify_repository.path", "repository.former_urls"}
 ADDED[7] |= {"forge.install_url", "forge.hook_url", "forge.login", "forge.followed", "forge.removed_ids"}
 ADDED[7] |= {"forge.token_expires_at", "forge.clone_token_expires_at"}

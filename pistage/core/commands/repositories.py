@@ -196,6 +196,8 @@ class IdentifyRepository(Tagged, tag="identify_repository", since=5):
     The first recorded id is never replaced. In the result, `standing` indicates whether the URL still leads to the
     original repository. `forge_id` is the provider's id, or "" if refs are changing but the provider reports no id.
     `path` is set if that id has moved. The repository follows it, unless the path has another owner.
+    `organization_id` is the provider's id of the organization that controls the repository, or "" if there is none.
+    None leaves it unchanged.
 
     `fence` identifies the version of the repository's record that the leader read. The command is rejected if the
     record has changed since.
@@ -206,6 +208,7 @@ class IdentifyRepository(Tagged, tag="identify_repository", since=5):
     fence: int
     forge_id: str
     path: Annotated[str, Since(7)] = ""
+    organization_id: Annotated[str | None, Since(8)] = None
 
 
 class NotePushes(Tagged, tag="note_pushes", since=5):

@@ -134,6 +134,8 @@ PULL_REQUEST_EDITS_SINCE: Final = 7
 PROVIDER_SETUP_SINCE: Final = 7
 #: From this version on, a wait records all runs that it accepted and is woken by backfills, and retries store warnings.
 ACCEPTED_RUNS_SINCE: Final = 8
+#: From this version on, a repository records its organization, and outlasts the lapse of its owner's role.
+ORGANIZATIONS_SINCE: Final = 8
 #: The version that introduced each command type, for types added after the first version.
 SINCE: Final[dict[type, int]] = {one: one.first_version for one in get_args(Command) if one.first_version > FIRST}
 

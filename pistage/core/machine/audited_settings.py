@@ -46,7 +46,7 @@ SHOWN: Final = {
     "branch_suspension": "reason renewed_at",
     "repository": """id owner forge_id spec.url spec.forge spec.path spec.poll_s spec.forks spec.untrusted_branches
         spec.untrusted_authors spec.token_write spec.token_branches spec.token_tags
-        spec.reuses_merged spec.has_comments spec.waives_second_approval spec.authority standing""",
+        spec.reuses_merged spec.has_comments spec.waives_second_approval spec.authority standing organization_id""",
     "agent": "name is_draining info.labels info.runtimes info.refuses_untrusted info.refuses",
     "agent_projects": "projects",
     "agent_invitation": "agents_max ends_at name labels projects once",

@@ -13,7 +13,7 @@ from pistage.core import commands as c
 from pistage.core.access import RESERVED_NAMES, Account, Role
 from pistage.core.commands import versions
 from pistage.core.machine import notices
-from pistage.core.machine.access import accounts, group_expiry, owners, rows
+from pistage.core.machine.access import accounts, group_expiry, organizations, owners, rows
 from pistage.core.machine.access.owners import Dependent, DependentKind
 from pistage.core.machine.audited_settings import detail_of
 from pistage.core.machine.changed_subjects import Subject
@@ -50,12 +50,18 @@ def apply_with_offboarding(
     if not before or command_version(tx.db) < versions.OFFBOARDING_SINCE:
         return carry_out(tx, command)
     found = {one.name: tx.db.execute(owners.DEPENDENTS, (one.name, tx.at)).fetchall() for one in before}
+    kept = {one.name: organizations.kept_ids(tx.db, one.name) for one in before}
     value = carry_out(tx, command)
     heir = command.heir if isinstance(command, c.RemoveUser | c.RemoveMember) else ""
     every: list[Dependent] = []
     for account in before:
         after = rows.account_of(tx.db, account.name)
-        lost = owners.stopped_dependents(found[account.name], account, after)
+        if after is not None and _is_demotion(command, after, found[account.name], kept[account.name]):
+            organizations.note_demotion(tx.db, account.name)
+        still_kept = organizations.kept_ids(tx.db, account.name)
+        lost = owners.stopped_dependents(
+            found[account.name], account, after, kept_before=kept[account.name], kept_after=still_kept
+        )
         if heir:
             _refuse_unfit(tx, heir, account.name, lost)
         every += lost
@@ -87,6 +93,17 @@ def _revoke_left_behind(tx: Transaction) -> None:
         if not owners.has_role(tx, maker, project, Role.ADMIN):
             rows.remove_tokens(tx, "id = ?", (token_id,))
             tx.decide("tokens.remove", project, token_id, user=user, reason=f"its maker {maker} has lost their role")
+
+
+def _is_demotion(command: c.Command, after: Account, found: Iterable[Sequence[Any]], kept: set[str]) -> bool:
+    """Return whether an admin's command leaves a user without the editor role for a repository that would outlast it.
+
+    The role may have lapsed already, so that the command does not lower it any further.
+    """
+    projects = {one.project for one in map(Dependent.of, found) if one.id in kept and not one.is_allowed_to(after)}
+    if isinstance(command, c.PutMember | c.RemoveMember):
+        return command.project in projects
+    return isinstance(command, c.SetOperator) and bool(projects)
 
 
 def _note_lapse(tx: Transaction, before: Account, after: Account, lost: list[Dependent]) -> None:

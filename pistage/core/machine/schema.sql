@@ -28,7 +28,8 @@ CREATE TABLE user (
   owner TEXT NOT NULL, -- who added the user
   at INTEGER NOT NULL,
   groups TEXT NOT NULL, -- JSON list, as of the last single sign-on login
-  groups_at INTEGER -- time of that login; NULL if it was before command version 5
+  groups_at INTEGER, -- time of that login; NULL if it was before command version 5
+  is_demoted INTEGER NOT NULL DEFAULT 0 -- 1: since that login, an admin took a role that a repository relied on
 );
 CREATE UNIQUE INDEX user_by_subject ON user (subject) WHERE subject IS NOT NULL;
 
@@ -927,6 +928,7 @@ CREATE TABLE repository (
   status_scope TEXT NOT NULL DEFAULT '', -- added to its status names if another repository had the URL first
   forge_id TEXT NOT NULL DEFAULT '', -- its id at the Git provider; '' until the provider reports it
   standing TEXT NOT NULL DEFAULT 'same', -- whether the URL still has that id: same, unconfirmed or replaced
+  organization_id TEXT NOT NULL DEFAULT '', -- the provider's id of its organization; '' for a mirror, or if unknown
   spec TEXT NOT NULL -- JSON of the Repository
 );
 CREATE UNIQUE INDEX repository_by_name ON repository (project, name);

@@ -116,7 +116,7 @@ class RepositoryPoller:
         self._sight = sight if is_read else None
         asked = sight.at_forge if self._parts.replica.command_version >= versions.PUSHES_SINCE else None
         pulls = (hash(sight.pull_requests), self._knows_edits)
-        saw = (repository.fence, hashlib.sha256(sight.listing).digest(), pulls, asked is None)
+        saw = (repository.fence, hashlib.sha256(sight.listing).digest(), pulls, self._parts.replica.command_version)
         has_moved, doubt = False, None
         is_in_place = repository.standing is RepositoryStanding.SAME and not Requester.current().is_redirected
         if saw != self._compared or not is_in_place:

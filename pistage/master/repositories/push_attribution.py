@@ -62,9 +62,14 @@ class PushTracker:
         if repository.forge_id in {"", found.id}:
             await self._note_move(repository, found)
         is_same = (found.id, RepositoryStanding.SAME) == (repository.forge_id, repository.standing)
+        knows_organizations = self._replica.command_version >= versions.ORGANIZATIONS_SINCE
+        organization_id = found.organization_id if knows_organizations else None
+        is_current = is_same and organization_id in {None, repository.organization_id}
         # The `repository` record may be older than these two flags, so check them too.
-        if not is_same or self.is_replaced or self._is_doubted:
-            command = IdentifyRepository(repository_id=repository.id, fence=repository.fence, forge_id=found.id)
+        if not is_current or self.is_replaced or self._is_doubted:
+            command = IdentifyRepository(
+                repository_id=repository.id, fence=repository.fence, forge_id=found.id, organization_id=organization_id
+            )
             self.is_replaced = (await self._replica.propose(command)).value["standing"] != RepositoryStanding.SAME
             self._is_doubted = False
         if self.is_replaced:

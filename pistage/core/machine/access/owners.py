@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from enum import StrEnum, auto
 from typing import Any, Final
 
 from pistage.core import codec
 from pistage.core.access import Account, Role
-from pistage.core.machine.access import rows
+from pistage.core.machine.access import organizations, rows
 from pistage.core.machine.outcome import Transaction
 from pistage.core.plans.secrets import SecretRule
 from pistage.core.repositories.environments import EnvironmentRule
@@ -144,17 +144,28 @@ class Dependent(Frozen, kw_only=False):
         return _rank_of(account, self.project) >= _RANKS[self.needs]
 
 
-def stopped_dependents(found: Iterable[Sequence[Any]], before: Account, after: Account | None) -> list[Dependent]:
+def stopped_dependents(
+    found: Iterable[Sequence[Any]],
+    before: Account,
+    after: Account | None,
+    *,
+    kept_before: Container[str] = (),
+    kept_after: Container[str] = (),
+) -> list[Dependent]:
     """Return a user's schedules, webhooks and other objects that stop working when the user loses a role.
 
     `found` lists the candidate objects, as rows of the `DEPENDENTS` query. `before` is the user's current account.
-    `after` is the account with the reduced roles, or None if the user is removed.
+    `after` is the account with the reduced roles, or None if the user is removed. `kept_before` and `kept_after` hold
+    the ids that need no role, as `organizations.kept_ids` returns them.
     """
+    candidates = [Dependent.of(row) for row in found]
+    if after is None:
+        return candidates
     return [
         one
-        for one in map(Dependent.of, found)
-        if after is None
-        or (not one.is_allowed_to(after) and _rank_of(after, one.project) < _rank_of(before, one.project))
+        for one in candidates
+        if not one.is_allowed_to(after) and one.id not in kept_after
+        if one.id in kept_before or _rank_of(after, one.project) < _rank_of(before, one.project)
     ]
 
 
@@ -169,8 +180,18 @@ def stop_message(kind: DependentKind, name: str, maker: str, *, is_removed: bool
 
 def stop_reason(tx: Transaction, project: str, maker: str, kind: DependentKind, name: str) -> str:
     """Return the reason why a trigger or notification channel may not act on its creator's behalf, or "" if it may."""
-    leaver = first_without_role(tx, (maker, *known_by_of(tx, project, kind, name)), project, Role.EDITOR)
+    leaver = first_to_stop(tx, project, maker, kind, name)
     return leaver and stop_message(kind, name, leaver, is_removed=rows.account_of(tx.db, leaver) is None)
+
+
+def first_to_stop(tx: Transaction, project: str, maker: str, kind: DependentKind, name: str) -> str:
+    """Return the first owner of a trigger or notification channel whose missing role stops it, or "" if it may act."""
+    for owner in (maker, *known_by_of(tx, project, kind, name)):
+        if has_role(tx, owner, project, Role.EDITOR):
+            continue
+        if kind is not DependentKind.REPOSITORY or not organizations.is_kept(tx.db, owner, project, name):
+            return owner
+    return ""
 
 
 def known_by_of(tx: Transaction, project: str, kind: DependentKind, name: str) -> tuple[str, ...]:

@@ -38,7 +38,7 @@ def sync(tx: Transaction, command: c.SyncSsoUser) -> dict[str, object]:
     row = tx.db.execute("SELECT name FROM user WHERE subject = ?", (command.subject,)).fetchone()
     name = _add(tx, command) if row is None else str(row[0])
     if command_version(tx.db) >= versions.LINKED_ACCOUNTS_SINCE:
-        tx.db.execute("UPDATE user SET groups_at = ? WHERE name = ?", (tx.at, name))
+        tx.db.execute("UPDATE user SET groups_at = ?, is_demoted = 0 WHERE name = ?", (tx.at, name))
     accounts.set_groups(tx, name, groups=command.groups, roles=command.roles, is_operator=command.is_operator)
     issuer, _, sub = command.subject.partition(" ")
     for login in command.logins:

@@ -25,6 +25,7 @@ from pistage.value import replace
 _CLOCKS_DIFFER_MS: Final = 10_000  # maximum clock skew between a Git provider and the leader
 _REPORTS_DIFFER_MS: Final = 600_000  # maximum time between a push's webhook and its entry in the provider's history
 _IDENTIFY: Final = "UPDATE repository SET forge_id = ?, standing = ? WHERE id = ?"
+_NOTE_ORGANIZATION: Final = "UPDATE repository SET organization_id = ? WHERE id = ?"
 _FORGE_URL: Final = "SELECT json_extract(spec, '$.url') FROM forge WHERE project = ? AND name = ?"
 _RENAME: Final = "UPDATE repository SET spec = ?, fence = ? WHERE id = ?"
 _FORMER_URLS_KEPT: Final = 5
@@ -165,6 +166,8 @@ def _identify(tx: Transaction, repository: StoredRepository, command: c.Identify
     if (repository.standing, standing) == (RepositoryStanding.UNCONFIRMED, RepositoryStanding.SAME):
         suspensions.await_moves_again(tx, repository.id)
     tx.db.execute(_IDENTIFY, (repository.forge_id or command.forge_id, standing, repository.id))
+    if standing is RepositoryStanding.SAME and command.organization_id is not None:
+        tx.db.execute(_NOTE_ORGANIZATION, (command.organization_id, repository.id))
     return standing
 
 

@@ -14,7 +14,7 @@ from pistage.value import Frozen
 #: The columns for `StoredRepository.of`.
 COLUMNS: Final = (
     "id, project, name, owner, fence, default_branch, has_heads, problem, is_lost, is_restored, status_scope, "
-    "forge_id, standing, spec"
+    "forge_id, standing, organization_id, spec"
 )
 
 
@@ -44,6 +44,7 @@ class StoredRepository(Frozen):
     status_scope: str = ""
     forge_id: str = ""
     standing: RepositoryStanding = RepositoryStanding.SAME
+    organization_id: str = ""
 
     @staticmethod
     def of(row: tuple[object, ...]) -> StoredRepository:

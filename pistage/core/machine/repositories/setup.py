@@ -160,6 +160,8 @@ def _put_repository(tx: Transaction, command: c.PutRepository) -> dict[str, obje
     repository_id = command.id if known is None else known[0]
     if command.forge_id or command.is_move:
         tx.db.execute(_IDENTIFY, (command.forge_id, repository_id))
+    if command.is_move:
+        tx.db.execute("UPDATE repository SET organization_id = '' WHERE id = ?", (repository_id,))
     if known is not None:
         schedules.hand_over(tx, repository_id, command.owner)
         commit_statuses.try_again(tx, repository_id)

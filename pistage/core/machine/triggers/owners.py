@@ -1,6 +1,7 @@
 """Checks that a trigger may still act on behalf of its creator.
 
-A trigger stops running pipelines once its creator is not an editor of the project.
+A trigger stops running pipelines once its creator is not an editor of the project. The exception is an
+organization's repository, which outlasts a role that has merely lapsed.
 """
 
 from __future__ import annotations
@@ -29,8 +30,11 @@ def refusal_of(tx: Transaction, project: str, maker: str, trigger: tuple[Depende
 
     `trigger` is its kind and name. The creators of the API token that set it up must be editors too.
     """
-    others = () if trigger is None else owners.known_by_of(tx, project, *trigger)
-    if not (maker := owners.first_without_role(tx, (maker, *others), project, Role.EDITOR)):
+    if trigger is None:
+        maker = owners.first_without_role(tx, (maker,), project, Role.EDITOR)
+    else:
+        maker = owners.first_to_stop(tx, project, maker, *trigger)
+    if not maker:
         return ""
     is_removed = rows.account_of(tx.db, maker) is None
     if trigger is not None and command_version(tx.db) >= versions.OFFBOARDING_SINCE:

@@ -148,8 +148,9 @@ class SsoHandlers(Mutable, kw_only=False):
             command = replace(command, logins=())
         if user.why_no_groups:
             self._refuse_if_groups_matter(provider, name, user)
-        # Anyone may have an account at the provider, so write to the Raft log only for users who have or gain a role.
-        if command.roles or command.is_operator or self._has_role(name):
+        # Anyone may have an account at the provider, so write to the Raft log only for users who have or gain a role,
+        # or whose stored groups must be corrected, because repositories rely on them after the role has lapsed.
+        if command.roles or command.is_operator or self._has_role(name) or self._has_groups(name):
             if not command.name:
                 raise _no_name(user)
             name = str((await self.replica.propose(command)).value["name"])
@@ -180,6 +181,10 @@ class SsoHandlers(Mutable, kw_only=False):
             raise PistageError(Code.UNAVAILABLE, f"your groups are unknown: {user.why_no_groups}", hint=hint)
         if account is not None:
             log.warning("the groups of %s are unknown: %s", name, user.why_no_groups)
+
+    def _has_groups(self, name: str) -> bool:
+        account = self.directory.accounts.get(name)
+        return account is not None and bool(account.groups)
 
     def _has_role(self, name: str) -> bool:
         account = self.directory.accounts.get(name)

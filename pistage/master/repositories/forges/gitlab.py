@@ -13,6 +13,7 @@ from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS, PullRequest
 from pistage.core.repositories.pushes import Push
 from pistage.core.repositories.settings import Forge
 from pistage.core.repositories.statuses import CommitStatus, StatusState
+from pistage.errors import Code, PistageError
 from pistage.master.repositories.forges.common import (
     ForgeUser,
     RestRepository,
@@ -30,7 +31,7 @@ from pistage.master.repositories.forges.interface import (
 )
 from pistage.master.repositories.forges.locations import fetch_locations
 from pistage.validation import Model
-from pistage.value import Hidden
+from pistage.value import Hidden, replace
 
 _STATES: Final = {
     StatusState.PENDING: "pending",
@@ -170,6 +171,20 @@ class _Repository(RestRepository):
 
     def commit_url(self, commit: str) -> str:
         return f"{self.url}/-/commit/{commit}"
+
+    async def fetch_location(self, forge_id: str = "") -> ForgeLocation:
+        found = await super().fetch_location(forge_id)
+        if not found.organization_id or found.path.count("/") < 2:
+            return found
+        # A project names only its own subgroup.
+        path = f"/groups/{quote(found.path.partition('/')[0], safe='')}?with_projects=false"
+        try:
+            group = await self._http.fetch(ForgeItem, path, self._credentials.token)
+        except PistageError as error:
+            if error.code is Code.UNAVAILABLE:
+                raise
+            return replace(found, organization_id="")
+        return replace(found, organization_id=str(group.id))
 
     async def fetch_access(self) -> ForgeAccess:
         about = await self._fetch_about()

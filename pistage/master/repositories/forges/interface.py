@@ -56,6 +56,9 @@ class ForgeLocation(Frozen):
     path: str = ""  # "" if the provider does not report it
     is_marked_for_deletion: bool = False
     owner_id: str = ""
+    #: The ID of the account or top-level group that decides who can push. It is "" for a mirror, whose commits come
+    #: from elsewhere, and if the provider does not report it.
+    organization_id: str = ""
 
 
 class OpenPullRequest(Frozen):

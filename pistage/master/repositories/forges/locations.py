@@ -26,11 +26,13 @@ class LocatedRepository(ForgeItem):
     @property
     def location(self) -> ForgeLocation:
         owner = self.namespace or self.owner
+        owner_id = str(owner.id) if owner else ""
         return ForgeLocation(
             id=str(self.id),
             path=self.path,
             is_marked_for_deletion=bool(self.marked_for_deletion_on or self.marked_for_deletion_at),
-            owner_id=str(owner.id) if owner else "",
+            owner_id=owner_id,
+            organization_id="" if self.mirror else owner_id,
         )
 
 

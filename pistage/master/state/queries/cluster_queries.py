@@ -64,9 +64,9 @@ async def backup_at(snapshot: Snapshot) -> int:
 async def failing_repositories(snapshot: Snapshot) -> list[tuple[str, str, str]]:
     """Return the project, name and kind of fault of each repository whose pushes cannot start runs."""
     found = []
-    stops: dict[tuple[str, str, str | None], str] = {}
-    for project, name, owner, known_by, has_problem in await snapshot.rows(_REPOSITORIES):
-        if (key := (project, owner, known_by)) not in stops:
+    stops: dict[tuple[str, str, str | None, str], str] = {}
+    for project, name, owner, known_by, organization, has_problem in await snapshot.rows(_REPOSITORIES):
+        if (key := (project, owner, known_by, organization)) not in stops:
             stops[key] = await stop_reason(snapshot, DependentKind.REPOSITORY, project, name, owner)
         if stops[key] or has_problem:
             found.append((project, name, "stopped" if stops[key] else "unreadable"))
@@ -86,7 +86,10 @@ async def reservations(snapshot: Snapshot) -> list[Row]:
     return await snapshot.rows(_RESERVATIONS)
 
 
-_REPOSITORIES: Final = "SELECT project, name, owner, known_by, problem != '' FROM repository ORDER BY project, name"
+_REPOSITORIES: Final = """
+SELECT project, name, owner, known_by, IIF(organization_id = '', '', id), problem != '' FROM repository
+ORDER BY project, name
+"""
 _OFFERS: Final = f"""
 SELECT id, is_draining, slots, cpus_milli, memory_bytes, projects, {ONCE} AS once,
   CASE WHEN json_valid(info) THEN json_extract(info, '$.labels') END AS labels

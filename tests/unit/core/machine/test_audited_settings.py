@@ -59,7 +59,7 @@ SECRET = {
 #: Columns that identify a row, record its history, or do not affect permissions.
 IN_ANY_TABLE = "project name at created_at fence"
 OTHER = {
-    "user": "owner groups_at",
+    "user": "owner groups_at is_demoted",
     "linked_account": "user provider",
     "member": "user is_by_group owner",
     "token": "made_at used_at",

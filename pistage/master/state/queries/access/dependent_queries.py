@@ -6,7 +6,7 @@ import json
 from sqlite3 import Row
 from typing import Final
 
-from pistage.core.machine.access import owners
+from pistage.core.machine.access import organizations, owners
 from pistage.core.machine.access.owners import DependentKind
 from pistage.core.wording import displayed
 from pistage.master.state.database import Snapshot
@@ -38,6 +38,8 @@ async def stop_reason(snapshot: Snapshot, kind: DependentKind, project: str, nam
     known_by = await snapshot.value(owners.KNOWN_BY[kind], (project, name)) if kind in owners.KNOWN_BY else None
     for maker in (*makers, *json.loads(known_by or "[]")):
         ((was_user, is_editor),) = await snapshot.rows(_STANDING, (maker, project))
+        if is_editor == 0 and await _is_kept(snapshot, kind, maker, project, name):
+            continue
         if is_editor == 0 or (is_editor is None and was_user):
             return displayed(owners.stop_message(kind, name, maker, is_removed=is_editor is None))
     return ""
@@ -60,3 +62,9 @@ async def tokens_of_others(snapshot: Snapshot, maker: str) -> dict[str, Row]:
     """
     sql = f"SELECT id, user, project, role, ends_at, name, scope FROM token WHERE {owners.HAS_SEEN.format('token')}"
     return {row["id"]: row for row in await snapshot.rows(f"{sql} AND user != ?1", (maker,))}
+
+
+async def _is_kept(snapshot: Snapshot, kind: DependentKind, maker: str, project: str, name: str) -> bool:
+    if kind is not DependentKind.REPOSITORY:
+        return False
+    return await snapshot.row(organizations.IS_KEPT, (maker, project, name)) is not None

@@ -1,0 +1,55 @@
+"""Finds the repositories that belong to an organization, and so keep running when their owner's role lapses.
+
+A role from a group lapses because the cluster cannot know whether the user is still in the group. An organization's
+repository does not need that answer, because the organization decides who can push to it. Everything is derived from
+current settings, so a removal, a demotion or a change of the login's groups needs no cleanup here.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from typing import Final
+
+#: SQL: the repositories that do not need the role of the user ?1. The login names the organization, under the name and
+#: ID that the repository has at the same server, and the user's groups at their last login grant the editor role.
+KEPT: Final = """
+SELECT repository.id FROM user
+CROSS JOIN forge AS login_forge
+CROSS JOIN repository ON repository.project = login_forge.project
+CROSS JOIN forge ON (forge.project, forge.name) = (repository.project, repository.forge)
+WHERE user.name = ?1 AND NOT user.is_demoted AND repository.organization_id != ''
+  AND repository.standing IN ('same', 'unconfirmed')
+  AND json_extract(forge.spec, '$.url') = json_extract(login_forge.spec, '$.url')
+  AND INSTR(REPLACE(user.subject, '/ ', ' '), json_extract(login_forge.spec, '$.url') || ' ') = 1
+  AND EXISTS (
+    SELECT 1 FROM json_each(login_forge.spec, '$.login.organization_ids') AS organization
+    WHERE organization.value = repository.organization_id
+      AND INSTR(LOWER(json_extract(repository.spec, '$.path')), organization.key || '/') = 1)
+  AND EXISTS (
+    SELECT 1 FROM json_each(login_forge.spec, '$.login.groups') AS granted
+    WHERE granted.value IN ('editor', 'admin') AND granted.key IN (SELECT LOWER(value) FROM json_each(user.groups)))
+"""
+#: Selects a row if the repository ?3 of the project ?2 does not need the role of the user ?1.
+IS_KEPT: Final = f"{KEPT} AND repository.project = ?2 AND repository.name = ?3"
+#: Selects the ids of `KEPT`, and of the unfinished runs that their events and schedules have started.
+KEPT_WITH_RUNS: Final = f"""
+WITH kept AS ({KEPT})
+SELECT id FROM kept
+UNION ALL SELECT id FROM run WHERE state IN ('pending', 'queued', 'running') AND +repository_id IN kept
+  AND IIF(json_valid(started_by), json_extract(started_by, '$.kind') IN ('repository', 'schedule'), 0)
+"""
+
+
+def is_kept(db: sqlite3.Connection, user: str, project: str, repository: str) -> bool:
+    """Return whether a repository keeps running although `user`, who added it, has lost a role from a group."""
+    return db.execute(IS_KEPT, (user, project, repository)).fetchone() is not None
+
+
+def kept_ids(db: sqlite3.Connection, user: str) -> set[str]:
+    """Return the ids of the repositories and runs that outlast the lapse of a user's roles."""
+    return {one for (one,) in db.execute(KEPT_WITH_RUNS, (user,))}
+
+
+def note_demotion(db: sqlite3.Connection, user: str) -> None:
+    """Record that an admin has lowered a user's role. No repository runs for that user until their next login."""
+    db.execute("UPDATE user SET is_demoted = 1 WHERE name = ?", (user,))

@@ -95,7 +95,7 @@ export async function get(path, query, { signal } = {}) {
 export async function send(method, path, body, query, { signal, type, condition, key = randomKey() } = {}) {
   const headers = { Accept: 'application/json', ...condition }
   if (method === 'POST' && /^\/(runs|scripts|lint|plan)(\/|$)|^\/schedules\/[^/]+\/(run|backfill)$|^\/repositories\/[^/]+\/runs$/.test(path)) headers['Idempotency-Key'] = key
-  if (method === 'PUT' && /^\/users\/[^/]+$/.test(path)) headers['Idempotency-Key'] = key
+  if (condition) headers['Idempotency-Key'] = key
   if (body !== undefined) headers['Content-Type'] = type ?? (typeof body === 'string' ? 'application/yaml' : 'application/json')
   const text = body === undefined || typeof body === 'string' ? body : JSON.stringify(body)
   return ask(path, query, { method, headers, body: text, signal, take: valueOf })

@@ -11,7 +11,7 @@ import { watched } from './watched.js'
  * @property {() => void} draw
  * @property {(text: string) => void} say
  * @property {(error: any) => void} miss Reports a failed read request.
- * @property {(said: string, method: string, path: string, body?: object, query?: object) => Promise<any>} act Resolves to null after an error.
+ * @property {(said: string, method: string, path: string, body?: object, query?: object, options?: object) => Promise<any>} act Resolves to null after an error.
  */
 
 const PAGE = 100

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from functools import cache, partial
 from operator import ne
-from typing import Any
+from typing import Annotated, Any
 
 from pistage.value import Frozen, default_of, fields
 
@@ -23,6 +23,11 @@ class Since(Frozen, kw_only=False):
 
     version: int
     is_new: Callable[[Any], bool] | None = None
+
+
+#: A field of a command that creates or replaces: unless it is empty, the command is refused instead of replacing.
+#: Only a retry of the same request has the same key.
+CreateKey = Annotated[str, Since(8)]
 
 
 def versions_in(value: object) -> Iterator[int]:

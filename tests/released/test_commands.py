@@ -45,6 +45,8 @@ ADDED[7] |= {"tasks.call", "tasks.called_by", "tasks.is_template", "tasks.item"}
 ADDED[7] |= {"pins.commit", "pins.is_fixed", "plan.has_private_files", "plans.has_private_files"}
 ADDED[7] |= {"text.call", "text.reads_item"}
 ADDED[8] |= {"matrix.computed", "call.computed", "resolutions.notes"}
+ADDED[8] |= {f"put_{kind}.create_key" for kind in ("action", "environment", "member", "project", "queue")}
+ADDED[8] |= {f"put_{kind}.create_key" for kind in ("receiver", "retention", "schedules", "webhook")}
 ADDED[6] = {
     "tasks.refusal",
     *("decisions.files_key", "decisions.patterns", "decisions.failure"),

@@ -1,6 +1,7 @@
 // Write or change the text of an action, and register it.
 
 import { send } from '../api.js'
+import { createIf } from '../create.js'
 import { h, inParts } from '../dom.js'
 import { editor, editorHint, findingList } from '../editor.js'
 import { kept } from '../kept.js'
@@ -29,7 +30,8 @@ export function writing(frame, action, first) {
   const register = async () => {
     await checked.now() // its name says where it goes
     const { name } = checked.found ?? {}
-    const made = await send('PUT', `/actions/${encodeURIComponent(name ?? action?.name ?? 'nameless')}`, text)
+    const target = name ?? action?.name ?? 'nameless'
+    const made = await send('PUT', `/actions/${encodeURIComponent(target)}`, text, {}, createIf(target !== action?.name))
     frame.say(made.is_new ? inText`Registered ${name}, version ${made.version}` : 'No changes')
     return address(['actions', name])
   }

@@ -2,6 +2,7 @@
 // The dialog that sets the rule of an environment, as `pistage environment set` does.
 
 import { get } from '../api.js'
+import { createIf } from '../create.js'
 import { dialog } from '../dialog.js'
 import { h } from '../dom.js'
 import { ask } from '../listed.js'
@@ -28,7 +29,7 @@ export function askRule(frame, known) {
   ask(known ? inText`Rule of ${known.name}` : 'Set a rule', () => [
     !known && h('label', {}, 'Environment', h('input', { name: 'environment', required: true, placeholder: 'such as production' })),
     h('p', { class: 'hint' }, 'Name who may deploy and approve, one per line. ',
-      known ? 'Empty all fields to remove the rule.' : 'This replaces an existing rule.'),
+      known && 'Empty all fields to remove the rule.'),
     LISTS.map(([name, label, placeholder]) => h('label', {}, label,
       h('textarea', { name, rows: 2, placeholder, spellcheck: 'false', required: !known && name === 'repositories', value: values[name]?.join('\n') ?? '' }))),
     h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'shared', checked: wasShared }), 'Shared in the project (always, with several repositories)'),
@@ -44,7 +45,7 @@ export function askRule(frame, known) {
       if (other.scope === rule.repositories[0]) return frame.miss(new Error(inText`${other.scope} has its own ${name}: edit the rule there`))
     }
     const saved = await frame.act(inText`Saved the rule of ${name}`, 'PUT', `/environments/${encodeURIComponent(name)}`,
-      { ...rule, shared: isShared === wasShared ? null : isShared }, selector)
+      { ...rule, shared: isShared === wasShared ? null : isShared }, selector, createIf(!known))
     if (!saved) return
     dialog.close()
     showWarnings('The rule is saved', saved.warnings?.map((/** @type {{message: string}} */ one) => one.message), () => {

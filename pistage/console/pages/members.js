@@ -3,6 +3,7 @@
 
 import { ROLES, may, me } from '../access.js'
 import { askToRemove } from '../departure.js'
+import { createIf } from '../create.js'
 import { h, inParts } from '../dom.js'
 import { ask, listed } from '../listed.js'
 import { inText } from '../marks.js'
@@ -27,9 +28,9 @@ const pathOf = (/** @type {string} */ name) => `/members/${encodeURIComponent(na
 export function open(place, frame) {
   const members = listed(frame, '/members')
   const shown = project() ?? 'default'
-  /** @param {string} said @param {string} method @param {string} name @param {object} [body] @param {object} [query] */
-  const change = async (said, method, name, body, query) => {
-    const answer = await members.change(said, method, pathOf(name), body, query)
+  /** @param {string} said @param {string} method @param {string} name @param {object} [body] @param {object} [query] @param {object} [options] */
+  const change = async (said, method, name, body, query, options) => {
+    const answer = await members.change(said, method, pathOf(name), body, query, options)
     if (answer && name === me()?.owner) check()
     return answer
   }
@@ -40,7 +41,7 @@ export function open(place, frame) {
     h('fieldset', { class: 'fields' }, h('legend', {}, 'Role'), ROLES.map((role) => h('label', { class: 'check' },
       h('input', { type: 'radio', name: 'role', value: role, checked: role === (member?.role ?? 'viewer') }),
       h('span', {}, role, h('span', { class: 'reason' }, DOES[role]))))),
-  ], 'Save', ({ user, role }) => change(inText`${user} has the ${role} role in ${shown}`, 'PUT', user, { role }))
+  ], 'Save', ({ user, role }) => change(inText`${user} has the ${role} role in ${shown}`, 'PUT', user, { role }, {}, createIf(!member)))
 
   /** @param {Member} member */
   const remove = ({ name }) => askToRemove(frame,

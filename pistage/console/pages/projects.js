@@ -1,6 +1,7 @@
 // @ts-check
 // The list of projects, for cluster administrators: each project's usage and quota, and a form to add a project.
 
+import { CREATE_ONLY } from '../create.js'
 import { h } from '../dom.js'
 import { ask, listed } from '../listed.js'
 import { inText } from '../marks.js'
@@ -22,18 +23,10 @@ export function open(place, frame) {
   /** @param {Record<string, string>} typed */
   const add = async ({ project, strict, visible }) => {
     const settings = { is_strict: Boolean(strict), is_public: Boolean(visible) }
-    return projects.change(inText`Added ${project}`, 'PUT', `/projects/${encodeURIComponent(project)}`, settings)
-  }
-  /**
-   * Reject a name that is taken, because the PUT request would modify the existing project.
-   * @param {Event & {target: HTMLInputElement}} event
-   */
-  const refuseTaken = ({ target }) => {
-    const isTaken = projects.items()?.some((/** @type {Project} */ one) => one.name === target.value.trim())
-    target.setCustomValidity(isTaken ? 'A project with this name already exists.' : '')
+    return projects.change(inText`Added ${project}`, 'PUT', `/projects/${encodeURIComponent(project)}`, settings, {}, CREATE_ONLY)
   }
   const askAdd = () => ask('Add a project', () => [
-    h('label', {}, 'Name', h('input', { name: 'project', required: true, spellcheck: 'false', autocapitalize: 'off', on: { input: refuseTaken } })),
+    h('label', {}, 'Name', h('input', { name: 'project', required: true, spellcheck: 'false', autocapitalize: 'off' })),
     h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'strict', checked: true }), 'Strict (recommended)'),
     h('p', { class: 'hint' }, 'A repository gets only the secrets that list it, and agents never get a Git provider’s token.'),
     h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'visible' }), 'Public: anyone can view its runs'),

@@ -2,6 +2,7 @@
 
 import { isOperator, may } from '../access.js'
 import { get } from '../api.js'
+import { createIf } from '../create.js'
 import { dialog } from '../dialog.js'
 import { h } from '../dom.js'
 import { inText } from '../marks.js'
@@ -17,8 +18,8 @@ const DAY_S = 86_400
 export function open(place, frame) {
   const queues = watched(frame, (signal) => get('/queues', {}, { signal }), ['queue', 'run'])
   const kept = watched(frame, (signal) => get('/retention', {}, { signal }), ['retention'])
-  const save = async (method, path, body, said) => {
-    if (!await frame.act(said, method, path, body)) return
+  const save = async (method, path, body, said, options) => {
+    if (!await frame.act(said, method, path, body, {}, options)) return
     dialog.close()
     queues.refresh()
     kept.refresh()
@@ -61,7 +62,7 @@ function editQueue(queue, save) {
     event.preventDefault()
     const form = new FormData(event.target)
     const body = { priority: Number(form.get('priority')), limit: form.get('limit') ? Number(form.get('limit')) : null, placing: form.get('placing') }
-    save('PUT', `/queues/${encodeURIComponent(form.get('name').trim())}`, body, inText`Saved ${form.get('name')}`)
+    save('PUT', `/queues/${encodeURIComponent(form.get('name').trim())}`, body, inText`Saved ${form.get('name')}`, createIf(!queue.name))
   }
   dialog.open(queue.name ? `Queue ${queue.name}` : 'Add a queue', () => h('form', { class: 'fields', on: { submit } },
     h('label', {}, 'Name', h('input', { name: 'name', required: true, value: queue.name, readonly: Boolean(queue.name) })),
@@ -94,7 +95,7 @@ function editRetention(one, save) {
       age_s: number(form, 'age', DAY_S), runs_max: number(form, 'runs'), bytes_max: number(form, 'size', 2 ** 20),
       history_age_s: number(form, 'history', DAY_S), history_runs_max: number(form, 'historyRuns'),
     }
-    save('PUT', `/retention/${encodeURIComponent(form.get('name').trim())}`, body, 'Saved')
+    save('PUT', `/retention/${encodeURIComponent(form.get('name').trim())}`, body, 'Saved', createIf(!one.name))
   }
   const field = (name, text, value) => h('label', {}, text, h('input', { name, type: 'number', min: 0, step: 'any', value: value ?? '', placeholder: 'no limit' }))
   dialog.open(one.name === '*' ? 'Default retention' : `Retention for ${one.name || 'a pipeline'}`, () => h('form', { class: 'fields', on: { submit } },

@@ -2,6 +2,7 @@
 
 import { may } from '../access.js'
 import { get } from '../api.js'
+import { CREATE_ONLY } from '../create.js'
 import { confirm, dialog } from '../dialog.js'
 import { h } from '../dom.js'
 import { apart, inText } from '../marks.js'
@@ -24,8 +25,8 @@ function list(frame) {
     afters: watched(frame, (signal) => get('/afters', {}, { signal }), ['after']),
     notices: watched(frame, (signal) => get('/notices', {}, { signal }), ['notice']),
   }
-  const change = async (method, path, body, said) => {
-    const answer = await frame.act(said, method, path, body)
+  const change = async (method, path, body, said, options) => {
+    const answer = await frame.act(said, method, path, body, {}, options)
     if (answer) {
       dialog.close()
       for (const source of Object.values(sources)) source.refresh()
@@ -92,7 +93,7 @@ function addReceiver(change) {
   const submit = (event) => {
     event.preventDefault()
     const form = new FormData(event.target)
-    change('PUT', `/notices/${encodeURIComponent(form.get('name').trim())}`, { url: form.get('url'), on: form.getAll('on'), ...(form.get('format') && { format: form.get('format') }), ...(form.has('untrusted') && { allows_untrusted: true }) }, 'Saved')
+    change('PUT', `/notices/${encodeURIComponent(form.get('name').trim())}`, { url: form.get('url'), on: form.getAll('on'), ...(form.get('format') && { format: form.get('format') }), ...(form.has('untrusted') && { allows_untrusted: true }) }, 'Saved', CREATE_ONLY)
   }
   dialog.open('Add a notification channel', () => h('form', { class: 'fields', on: { submit } },
     h('label', {}, 'Name', h('input', { name: 'name', required: true })),

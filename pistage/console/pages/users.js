@@ -3,6 +3,7 @@
 
 import { me } from '../access.js'
 import { askToRemove } from '../departure.js'
+import { CREATE_ONLY } from '../create.js'
 import { confirm, dialog } from '../dialog.js'
 import { h, inParts } from '../dom.js'
 import { ask, listed } from '../listed.js'
@@ -42,7 +43,7 @@ export function open(place, frame) {
   }
   /** @param {Record<string, string>} typed */
   const add = async ({ user, kind, operator }) => {
-    const made = await users.change(inText`Added ${user}`, 'PUT', pathOf(user), { kind, is_operator: Boolean(operator) })
+    const made = await users.change(inText`Added ${user}`, 'PUT', pathOf(user), { kind, is_operator: Boolean(operator) }, {}, CREATE_ONLY)
     if (made && kind === 'local') await invite(made.name)
   }
   const askAdd = () => ask('Add a user', () => [

@@ -1,6 +1,7 @@
 // Create or change a schedule of an action, or of a definition that it keeps.
 
 import { get, send } from '../api.js'
+import { createIf } from '../create.js'
 import { h } from '../dom.js'
 import { editor, editorHint, findingList } from '../editor.js'
 import { inputForm, fieldsOf, valuesToSend } from '../form.js'
@@ -87,7 +88,7 @@ export function scheduleForm(frame, { schedule = null, source = null, action = n
     const said = { cron: values.cron, timezone: values.timezone, catch_up: caught, jitter: values.jitter || '0s', once: values.isOnce, with: sent }
     // A definition with a concurrency group refuses `overlap`, so it is sent only if somebody chose it.
     if (values.overlap !== usualOverlap(values.mode) && !(values.overlap === 'skip' && checked.plan?.concurrency)) said.overlap = values.overlap
-    await send('PUT', `/schedules/${encodeURIComponent(values.name)}`, { ...what, schedule: said })
+    await send('PUT', `/schedules/${encodeURIComponent(values.name)}`, { ...what, schedule: said }, {}, createIf(!schedule))
     frame.say(inText`Saved ${values.name}`)
     return address(['schedules', values.name])
   }

@@ -1,7 +1,8 @@
 // @ts-check
 // The form for adding or editing a webhook. Each field is named after its key in the API request.
 
-import { Problem, get, randomKey, send } from '../api.js'
+import { get, randomKey, send } from '../api.js'
+import { createIf } from '../create.js'
 import { h } from '../dom.js'
 import { editor, editorHint, findingList } from '../editor.js'
 import { kept } from '../kept.js'
@@ -42,10 +43,9 @@ export function webhookForm(frame, before, onSaved) {
   const save = async () => {
     const name = before?.webhook.name ?? texts.name.trim()
     const body = bodyOf(texts, before)
-    if (!before) await refuseIfTaken(name)
     // Generate the secret in the browser, so that a lost response cannot lose it.
     const made = (before && !before.webhook.stopped) || secret ? null : randomKey() + randomKey()
-    const { warnings } = await send('PUT', pathOf(name), { ...body, secret: made ?? (secret || null) })
+    const { warnings } = await send('PUT', pathOf(name), { ...body, secret: made ?? (secret || null) }, {}, createIf(!before))
     onSaved({ name, secret: made, warnings })
     frame.say(inText`Saved ${name}`)
     return address(['triggers', name])
@@ -66,15 +66,6 @@ export function webhookForm(frame, before, onSaved) {
         { value: secret, on: { input: (/** @type {Typed} */ { target }) => { secret = target.value } } }),
       h('div', { role: 'alert' }, saved.problem()), saved.buttons()),
   }
-}
-
-/**
- * Reject a name that is taken, because the PUT request would replace the existing webhook and its secret.
- * @param {string} name
- */
-async function refuseIfTaken(name) {
-  const known = await get(pathOf(name)).catch((error) => { if (error.code !== 'not_found') throw error })
-  if (known) throw new Problem({ code: 'conflict', detail: `webhook ${name} already exists`, hint: 'choose another name, or edit the existing webhook' })
 }
 
 /** @typedef {{target: HTMLInputElement}} Typed */

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 from pistage.core.access import Role, TokenScope, UserKind
-from pistage.core.field_versions import Since
+from pistage.core.field_versions import CreateKey, Since
 from pistage.value import Hidden, Tagged
 
 
@@ -49,6 +49,7 @@ class PutMember(Tagged, tag="put_member", since=4):
     user: str
     role: Role
     owner: str
+    create_key: CreateKey = ""
 
 
 class RemoveMember(Tagged, tag="remove_member", since=4):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from pistage.core.field_versions import Since
+from pistage.core.field_versions import CreateKey, Since
 from pistage.value import Tagged
 
 
@@ -27,6 +27,7 @@ class PutAction(Tagged, tag="put_action"):
     )
     sha256: str
     needs_acceptance: Annotated[bool, Since(5)] = False
+    create_key: CreateKey = ""
 
 
 class AcceptAction(Tagged, tag="accept_action", since=5):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from pistage.core.field_versions import Since
+from pistage.core.field_versions import CreateKey, Since
 from pistage.core.repositories.environments import EnvironmentRule, PauseKind
 from pistage.value import Frozen, Tagged
 
@@ -24,6 +24,7 @@ class PutEnvironment(Tagged, tag="put_environment", since=5):
     rule: EnvironmentRule
     repository: Annotated[str, Since(6)] = ""
     is_shared: Annotated[bool | None, Since(6)] = None
+    create_key: CreateKey = ""
 
 
 class DeleteEnvironment(Tagged, tag="delete_environment", since=5):

@@ -7,7 +7,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from pistage.core.access import KnownBy
-from pistage.core.field_versions import Since
+from pistage.core.field_versions import CreateKey, Since
 from pistage.core.model import Instant
 from pistage.core.notices import NoticeState, Receiver
 from pistage.core.plans.secrets import DataKey, SealedSecret
@@ -28,6 +28,7 @@ class PutReceiver(Tagged, tag="put_receiver"):
     sealed: Annotated[SealedSecret | None, Since(2)] = None
     new_key: DataKey | None = None
     known_by: KnownBy = ()
+    create_key: CreateKey = ""
 
 
 class DeleteReceiver(Tagged, tag="delete_receiver"):

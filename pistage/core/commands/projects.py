@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from pistage.core.field_versions import Since
+from pistage.core.field_versions import CreateKey, Since
 from pistage.core.quotas import Quota
 from pistage.value import Tagged, field
 
@@ -19,6 +19,7 @@ class PutProject(Tagged, tag="put_project", since=4):
     quota: Quota = field(default_factory=Quota)
     owner: str
     is_strict: Annotated[bool, Since(5)] = False
+    create_key: CreateKey = ""
 
 
 class RemoveProject(Tagged, tag="remove_project", since=4):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 from pistage.core.changes import QueueSettings
-from pistage.core.field_versions import Since
+from pistage.core.field_versions import CreateKey, Since
 from pistage.value import Tagged
 
 
@@ -17,6 +17,7 @@ class PutQueue(Tagged, tag="put_queue"):
     allows_untrusted: Annotated[bool | None, Since(5)] = (
         None  # whether untrusted runs may use the queue; None leaves the setting unchanged (off for a new queue)
     )
+    create_key: CreateKey = ""
 
 
 class DeleteQueue(Tagged, tag="delete_queue"):

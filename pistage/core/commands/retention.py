@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pistage.core.field_versions import CreateKey
 from pistage.core.retention import Drop, Retention
 from pistage.value import Tagged
 
@@ -22,6 +23,7 @@ class PutRetention(Tagged, tag="put_retention"):
     project: str
     name: str
     retention: Retention
+    create_key: CreateKey = ""
 
 
 class DeleteRetention(Tagged, tag="delete_retention"):

@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 from pistage.core.access import KnownBy
 from pistage.core.cron.backfills import Backfill
 from pistage.core.cron.schedules import Schedule
-from pistage.core.field_versions import Since
+from pistage.core.field_versions import CreateKey, Since
 from pistage.core.notices import Notify
 from pistage.core.plans.plan import Plan
 from pistage.core.plans.scheduled_time import ScheduledTime
@@ -41,6 +41,7 @@ class PutSchedules(Tagged, tag="put_schedules"):
     action: str | None = None
     start_node: str | None = None
     known_by: KnownBy = ()
+    create_key: CreateKey = ""
 
 
 class DeleteSchedule(Tagged, tag="delete_schedule"):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 from pistage.core.access import KnownBy
-from pistage.core.field_versions import Since
+from pistage.core.field_versions import CreateKey, Since
 from pistage.core.plans.plan import Plan
 from pistage.core.plans.secrets import DataKey, SealedSecret
 from pistage.core.trigger_settings import AfterRule, Webhook
@@ -35,6 +35,7 @@ class PutWebhook(Tagged, tag="put_webhook"):
     new_key: DataKey | None = None
     # Users other than the owner who have seen the new secret, or created the API token that the owner used.
     known_by: Annotated[tuple[str, ...], Since(5)] = ()
+    create_key: CreateKey = ""
 
 
 class DeleteWebhook(Tagged, tag="delete_webhook"):

@@ -10,6 +10,7 @@ from pistage.core.commands import ScheduleCommand, TurnBack, versions
 from pistage.core.machine import (
     actions,
     audit,
+    create_only,
     masters,
     notices,
     offboarding,
@@ -57,6 +58,7 @@ def apply(db: sqlite3.Connection, index: int, command: c.Command, audited: c.Aud
     db.execute("SAVEPOINT command")
     try:
         projects.refuse_if_removed(tx, command)
+        create_only.refuse_if_taken(tx, command)
         compaction.unpack_for(tx, command)
         before = None if audited is None else audit.settings_before(tx, command)
         value = offboarding.apply_with_offboarding(tx, command, _carry_out)

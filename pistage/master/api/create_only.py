@@ -2,9 +2,20 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from aiohttp import hdrs, web
 
+from pistage import wire
+from pistage.core.machine.create_only import already_exists
 from pistage.errors import Code, PistageError
+from pistage.master.api.idempotency import digest_of_request
+from pistage.master.consensus.replica import Replica
+from pistage.master.web.http import Handler
+
+__all__ = ["already_exists", "create_key_of", "is_create_only", "with_leader_check"]
+
+_SINCE: Final = 8  # the first command version whose masters know the condition
 
 
 def is_create_only(request: web.Request) -> bool:
@@ -17,10 +28,21 @@ def is_create_only(request: web.Request) -> bool:
     return True
 
 
-def already_exists(noun: str, name: str) -> PistageError:
-    """Return the refusal of a create-only request, such as "the queue 'gpu' already exists"."""
-    return PistageError(
-        Code.CONFLICT,
-        f"the {noun} {name!r} already exists, and was not changed",
-        hint=f"choose another name, or edit that {noun}",
-    )
+def create_key_of(request: web.Request) -> str:
+    """Return the `create_key` of the request's Raft command, which is empty unless the request is create-only."""
+    if not is_create_only(request):
+        return ""
+    return digest_of_request(request, request.path_qs) or wire.new_id()
+
+
+def with_leader_check(replica: Replica, handler: Handler) -> Handler:
+    """Wrap a PUT handler so that a create-only request is not forwarded to an older leader, which would replace."""
+
+    async def answer(request: web.Request) -> web.StreamResponse:
+        may_be_ignored = replica.command_version < _SINCE and not replica.is_leading
+        if may_be_ignored and is_create_only(request):
+            message = "not every master supports this operation yet"
+            raise PistageError(Code.UNAVAILABLE, message, hint="upgrade the others first")
+        return await handler(request)
+
+    return answer

@@ -37,6 +37,7 @@ from pistage.master.api.cluster.queues import QueueHandlers
 from pistage.master.api.cluster.routes import ClusterHandlers
 from pistage.master.api.cluster.snapshot_download import SnapshotHandlers
 from pistage.master.api.context import ApiContext
+from pistage.master.api.create_only import with_leader_check
 from pistage.master.api.declaration import By, routes_in, summary
 from pistage.master.api.feed.routes import FeedHandlers
 from pistage.master.api.files.artifacts import ArtifactHandlers
@@ -171,6 +172,8 @@ def _handler_of(route: declaration.Route, owner: object, context: ApiContext) ->
     if route.permission is Permission.VISITOR:
         handler = with_allow_list(route.template, handler, context.callers)
     answer = _answered_by(route, _confirmed(handler), context.masters)
+    if route.method == "PUT" and route.by is By.LEADER:
+        answer = with_leader_check(context.replica, answer)
     if (before := route.before) is None:
         return with_query_check(route, answer)
 

@@ -95,7 +95,7 @@ async def test_editing_a_webhook_preserves_untouched_settings(browser: Browser, 
         await page.get_by_label("Action", exact=True).select_option(index=1)
         await page.get_by_label("Untrusted runs").select_option("none")
         await page.get_by_role("button", name="Save").click()
-        await expect(page.get_by_role("main")).to_contain_text("webhook forge already exists")
+        await expect(page.get_by_role("main")).to_contain_text("the webhook 'forge' already exists")
 
         await page.goto("/triggers/forge?edit=1")
         await page.get_by_label("Secret").fill("b" * 16)

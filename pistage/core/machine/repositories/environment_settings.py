@@ -8,6 +8,7 @@ from typing import Final
 from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.machine import environment_scopes, meta
+from pistage.core.machine.create_only import already_exists, begin_creation
 from pistage.core.machine.deployment_tests import IS_BEING_TESTED
 from pistage.core.machine.deployments import WAITING, pauses
 from pistage.core.machine.environment_scopes import HERE, NAMED, EnvironmentKey
@@ -48,6 +49,8 @@ def put(tx: Transaction, command: c.PutEnvironment) -> dict[str, object]:
         raise PistageError(Code.CONFLICT, refusal)
     stored, created_index = tx.db.execute(f"SELECT rule, created_index FROM environment WHERE {NAMED}", key).fetchone()
     old = codec.from_json(EnvironmentRule, stored)  # masters of different releases have stored different defaults
+    if begin_creation(tx, command.create_key) and old.repositories:
+        raise already_exists("rule of the environment", command.name)
     # Cloud providers may trust the subject that the tokens had before environments had their own. An environment of
     # that time therefore keeps the old subject until it gets approvers.
     is_own = bool(created_index or rule.approved_by or old.owns_subject)

@@ -14,6 +14,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
 from pistage.master.access.token_rules import refuse_foreign_service
 from pistage.master.api.access.offboarding import DependentTransfer, dependents_response
+from pistage.master.api.create_only import create_key_of
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import paginated_response
@@ -56,7 +57,10 @@ class MemberHandlers(ClientHandlers, kw_only=False):
         if self.directory is not None:
             await self.directory.until_current()
             refuse_foreign_service(self.directory.accounts, name, project, self.callers.caller_of(request))
-        await self.replica.propose(PutMember(project=project, user=name, role=Role(sent.role), owner=owner))
+        command = PutMember(
+            project=project, user=name, role=Role(sent.role), owner=owner, create_key=create_key_of(request)
+        )
+        await self.replica.propose(command)
         async with self.replica.reader.single() as snapshot:
             if (row := await account_queries.member(snapshot, project, name)) is None:
                 raise PistageError(Code.CONFLICT, f"{name} was removed meanwhile", hint="try again")

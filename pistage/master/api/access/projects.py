@@ -17,6 +17,7 @@ from pistage.core.quotas import Quota
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
 from pistage.master.access.permissive_defaults import load_open_defaults, load_warnings
+from pistage.master.api.create_only import already_exists, create_key_of, is_create_only
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import page
@@ -68,6 +69,8 @@ class ProjectHandlers(ClientHandlers, kw_only=False):
         is_new = name not in self.directory.projects
         if is_new:
             check_project_name(name)
+        elif is_create_only(request) and (name == DEFAULT_PROJECT or name in self.settings.projects):
+            raise already_exists("project", name)  # these projects need no row in the state
         async with self.replica.reader.single() as snapshot:
             known = (await project_queries.settings_of(snapshot, [name]))[name]
         given = sent.model_dump(exclude_unset=True)
@@ -78,6 +81,7 @@ class ProjectHandlers(ClientHandlers, kw_only=False):
             is_strict=given.get("is_strict", known.is_strict),
             uses_shared_agents=given.get("uses_shared_agents", known.uses_shared_agents),
             quota=replace(known.quota, **given.get("quota", {})),
+            create_key=create_key_of(request),
         )
         await self.replica.propose(command)
         async with self.replica.reader.snapshot() as snapshot:

@@ -13,6 +13,7 @@ from pistage.core.changes import QueueSettings
 from pistage.core.commands import DeleteQueue, PutQueue
 from pistage.core.limits import PRIORITY_MAX
 from pistage.errors import Code, PistageError
+from pistage.master.api.create_only import create_key_of
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import page
@@ -57,7 +58,8 @@ class QueueHandlers(ClientHandlers, kw_only=False):
         )
         sent = await bodies.read(request, QueueBody, expected=expected)
         queue = QueueSettings(name=name, priority=sent.priority, limit=sent.limit, placing=sent.placing)
-        await self.replica.propose(PutQueue(queue=queue, allows_untrusted=sent.allows_untrusted))
+        command = PutQueue(queue=queue, allows_untrusted=sent.allows_untrusted, create_key=create_key_of(request))
+        await self.replica.propose(command)
         return await self._answer(name)
 
     @Route("DELETE", "/api/v1/queues/{name}", Permission.OPERATOR, By.LEADER, answers={204: None})

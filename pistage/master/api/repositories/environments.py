@@ -42,6 +42,7 @@ from pistage.core.repositories.environments import (
 )
 from pistage.core.repositories.ref_rules import REF_PATTERNS, is_ref_pattern
 from pistage.errors import Code, PistageError
+from pistage.master.api.create_only import create_key_of
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers, run_response
 from pistage.master.api.idempotency import idempotency_key
@@ -135,7 +136,14 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         if sent.shared is False and len({*rule.repositories, repository} - {""}) != 1:
             message = "an environment that is not shared belongs to exactly one repository"
             raise PistageError(Code.INVALID, message, hint="name it with --repo")
-        command = PutEnvironment(project=project, name=name, rule=rule, repository=repository, is_shared=sent.shared)
+        command = PutEnvironment(
+            project=project,
+            name=name,
+            rule=rule,
+            repository=repository,
+            is_shared=sent.shared,
+            create_key=create_key_of(request),
+        )
         replaced = (await self.replica.propose(command)).value.get("replaced", "{}")
         weakenings = codec.from_json(EnvironmentRule, str(replaced)).weakenings(rule)
         return await self._answer(request, repository or next(iter(rule.repositories), ""), rule, weakenings)

@@ -30,6 +30,7 @@ from pistage.core.definition import ActionText, file_description
 from pistage.core.definition.keys.json_schema import definition_schema
 from pistage.errors import Code, PistageError
 from pistage.master.api import dependents
+from pistage.master.api.create_only import create_key_of
 from pistage.master.api.declaration import DEFINITION, JSON, YAML, By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.run_warnings import missing_among, missing_secrets, without_missing_secrets
@@ -101,6 +102,7 @@ class ActionHandlers(ClientHandlers, kw_only=False):
                 sha256=_sha256(text),
                 allows_untrusted=http.is_set(request, "untrusted") if "untrusted" in request.query else None,
                 needs_acceptance=not is_admin and self.replica.command_version >= versions.GUARDED_CODE_SINCE,
+                create_key=create_key_of(request),
             )
         )
         answered = {"name": name, "version": outcome.value["version"], "is_new": outcome.value["is_new"]}

@@ -14,6 +14,7 @@ from pistage.core.retention import ALL_PIPELINES, Drop, RetainedTotals
 from pistage.core.wording import displayed
 from pistage.errors import Code, PistageError
 from pistage.master.agents.cleanup import Cleanup
+from pistage.master.api.create_only import create_key_of
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers, run_response
 from pistage.master.api.pagination import page
@@ -65,7 +66,9 @@ class RetentionHandlers(ClientHandlers, kw_only=False):
         sent = await bodies.read(request, RetentionBody, expected=_EXPECTED)
         async with self.replica.reader.snapshot() as snapshot:
             known = (await retention_queries.retention_settings(snapshot)).of((project, name))
-        command = PutRetention(project=project, name=name, retention=sent.bounds(known))
+        command = PutRetention(
+            project=project, name=name, retention=sent.bounds(known), create_key=create_key_of(request)
+        )
         await self.replica.propose(command)
         self.retention.wake()
         self.cleanup.wake()

@@ -32,6 +32,7 @@ from pistage.core.notices import (
 )
 from pistage.errors import Code, PistageError
 from pistage.master.api import dependents
+from pistage.master.api.create_only import create_key_of
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import page
@@ -92,6 +93,7 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
             known_by=self.callers.known_by_of(request, self.replica.command_version),
             name=name,
             receiver=receiver,
+            create_key=create_key_of(request),
         )
         await self.credentials.put_receiver(command)
         async with self.replica.reader.snapshot() as snapshot:

@@ -18,6 +18,7 @@ from pistage.core.definition import Finding, parse_schedule
 from pistage.core.definition.document.names import problem_of_name
 from pistage.core.definition.readers.schedules import DROPS_TIMES, ODD_STEP, dropped_times
 from pistage.errors import Code, PistageError
+from pistage.master.api.create_only import create_key_of
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import limit_in, paginated_response
@@ -172,6 +173,7 @@ class ScheduleHandlers(ClientHandlers, kw_only=False):
             source=await self.given_values.take_passwords(sent.definition or "", project, owner),
             action=sent.action,
             start_node=sent.start_node,
+            create_key=create_key_of(request),
         )
         changes = await load_trigger_changes(self.replica, command, None)
         await self.replica.propose(command)

@@ -30,6 +30,7 @@ from pistage.core.triggers.webhooks import parse_webhook
 from pistage.core.values.json_writer import dumps
 from pistage.core.values.parameters import from_stored, to_stored
 from pistage.errors import Code, PistageError
+from pistage.master.api.create_only import create_key_of
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import paginated_response
@@ -130,6 +131,7 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
             secret_if_new=secret_if_new,
             source=source,
             action=sent.action,
+            create_key=create_key_of(request),
         )
         is_new = bool((await self.credentials.put_webhook(command)).value["is_new"])
         made: WebhookAnswer = {"secret": secret_if_new} if is_renewed or (is_new and sent.secret is None) else {}

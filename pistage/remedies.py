@@ -17,6 +17,7 @@ class RemedyCode(StrEnum):
     """The kinds of remedies."""
 
     ADD_AGENT = auto()
+    ENABLE_SETTING = auto()
 
     def of(self, **fields: object) -> Remedy:
         """Return a remedy with this code. The fields take JSON values."""
@@ -43,4 +44,9 @@ class Remedy:
 #: The hint of each code. A field inside a command must go through `shlex.quote`.
 _HINTS: Final[Mapping[RemedyCode, Callable[[SimpleNamespace], str]]] = {
     RemedyCode.ADD_AGENT: lambda _: "`pistage agent token` prints the command that adds an agent",
+    RemedyCode.ENABLE_SETTING: lambda r: (
+        f"on the agent {r.agent}, add the line `{r.setting}: true` to {r.file}, and restart the agent"
+        if r.file
+        else f"restart the agent {r.agent} with `--{r.setting.replace('_', '-')}`"
+    ),
 }

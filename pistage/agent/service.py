@@ -97,9 +97,15 @@ class AgentService:
     """
 
     def __init__(
-        self, settings: AgentConfig, *, token: str | None, on_registered: Callable[[], None] = lambda: None
+        self,
+        settings: AgentConfig,
+        *,
+        token: str | None,
+        on_registered: Callable[[], None] = lambda: None,
+        config_file: str = "",
     ) -> None:
         self._settings = settings
+        self._config_file = config_file
         self._name = settings.name or platform.node() or "agent"
         self._incarnation = new_id()
         self._id = ""
@@ -366,7 +372,9 @@ class AgentService:
             for assign in self._held()
         )
         refusal = self._admission.refusal_for_hello()
-        return Hello(info=info, held=tuple(held), is_leaving=bool(refusal), refusal=refusal)
+        return Hello(
+            info=info, held=tuple(held), is_leaving=bool(refusal), refusal=refusal, config_file=self._config_file
+        )
 
     def _held(self) -> list[Assign]:
         return [one.assign for one in (*self._entries.values(), *self._pending)]

@@ -33,6 +33,13 @@ class Turn(TypedDict, total=False):
     behind: str | None
 
 
+class Advice(TypedDict):
+    """What to do, as a sentence and as a `code` with fields."""
+
+    hint: str
+    remedy: dict[str, Any]
+
+
 class Waiting(TypedDict, total=False):
     """The reasons why a queued task has not started yet."""
 
@@ -44,6 +51,7 @@ class Waiting(TypedDict, total=False):
     agents: list[AgentRefusal]  # agents that accept tasks of this project
     other_agents: NotRequired[str]  # why the other agents do not accept them
     brief: str
+    remedies: NotRequired[list[Advice]]  # what would let an agent take the task
 
 
 class Running(TypedDict, total=False):

@@ -12,6 +12,7 @@ import { said } from './said.js'
 /** @type {Record<string, RemedyView>} */
 const VIEWS = {
   add_agent: () => linkOrAsk(address('agents'), 'Add an agent', 'Ask a cluster administrator to add an agent.'),
+  enable_setting: () => null, // only the agent's machine can grant a permission, and the hint names the line and the file
 }
 
 /**

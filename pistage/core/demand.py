@@ -374,6 +374,20 @@ def missing_features(demand: Demand, info: AgentInfo) -> Iterator[Feature]:
             yield _IF_UNTRUSTED[feature]
 
 
+def settings_to_enable(demand: Demand, info: AgentInfo) -> tuple[str, ...]:
+    """Return the permissions that alone keep an agent from running a task, or nothing if there is another obstacle.
+
+    An untrusted run gets none, because its author must not be able to prompt an operator to widen its rights.
+    """
+    if demand.is_untrusted or Feature.TRUST not in info.features:
+        return ()
+    missing = [feature for feature in missing_features(demand, info) if feature in PERMISSIONS]
+    permitted = replace(info, features=(*info.features, *missing))
+    if any(mismatches(demand, permitted)):
+        return ()
+    return tuple(PERMISSIONS[feature] for feature in missing)
+
+
 def _lack_of(feature: Feature, info: AgentInfo) -> str:
     if feature in PERMISSIONS and Feature.TRUST in info.features:  # the agent is recent enough to have the setting
         return f"does not allow {_FEATURES[feature]} ({PERMISSIONS[feature]})"

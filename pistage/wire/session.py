@@ -59,6 +59,7 @@ class Hello(Tagged, tag="hello"):
     held: tuple[HeldAttempt, ...] = ()
     is_leaving: bool = False  # whether it is draining: it finishes its work and accepts no more
     refusal: str = ""  # why it accepts no work
+    config_file: str = ""  # the file in which an operator can change its permissions, if there is one
 
 
 class AgentHeartbeat(Tagged, tag="heartbeat"):

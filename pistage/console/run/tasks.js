@@ -4,6 +4,7 @@ import { may } from '../access.js'
 import { dialog } from '../dialog.js'
 import { h } from '../dom.js'
 import { titleOf } from '../log/step.js'
+import { remedyView } from '../remedies.js'
 import { address, link } from '../router.js'
 import { hasFailed, isOver, stateIcon, stateMark, wordOf } from '../states.js'
 import { facts } from '../table.js'
@@ -39,6 +40,7 @@ export function panel({ run, task, attempt, step, why, frame, actions, hrefOf, a
     approval,
     lines.length > 0 && h('div', { key: 'why', class: ['callout', 'why', hasFailed(task.state) && 'is-failure'], tabindex: 0 },
       lines.map((line) => h('p', {}, h('bdi', {}, line))),
+      why?.waiting?.remedies?.map(({ remedy, hint }) => h('p', { class: 'hint' }, remedyView(remedy, hint))),
       task.tests?.failed > 0 && h('p', {}, link(hrefOf({ task: task.name, view: 'problems' }), `${task.tests.failed} ${task.tests.failed === 1 ? 'test' : 'tests'} failed`))),
     originView(task),
     awaitedView(task),

@@ -33,6 +33,7 @@ class Obstacles(Frozen):
     agent: str
     reasons: tuple[str, ...]
     is_own: bool = False  # the agent is dedicated to the task's project
+    settings_to_enable: tuple[str, ...] = ()  # the agent's permissions, if nothing else is missing
 
 
 class QueuePosition(Frozen):
@@ -126,8 +127,14 @@ class Explainer:
         found, is_placeable = [], False
         agents = filter(shape.project.may_use, self._view.fleet.agents.values())
         for agent in sorted(agents, key=lambda agent: (agent.info.name, agent.info.id)):
-            reasons, is_own = tuple(self._reasons(shape, agent, task)), agent.projects is not None
-            found.append(Obstacles(agent_id=agent.info.id, agent=agent.info.name, reasons=reasons, is_own=is_own))
+            obstacles = Obstacles(
+                agent_id=agent.info.id,
+                agent=agent.info.name,
+                reasons=tuple(self._reasons(shape, agent, task)),
+                is_own=agent.projects is not None,
+                settings_to_enable=demands.settings_to_enable(shape.demand, agent.info),
+            )
+            found.append(obstacles)
             is_placeable |= agent.is_up and shape.suits(agent)
         return tuple(found), is_placeable
 

@@ -172,6 +172,11 @@ class Sessions:
             return "not connected"
         return (session.refusal or "it accepts no new tasks") if session.is_leaving else ""
 
+    def config_file_of(self, agent_id: str) -> str:
+        """Return the path of a connected agent's configuration file, or "" if it is not known."""
+        session = self._sessions.get(agent_id)
+        return "" if session is None else session.config_file
+
     def silent_s(self, agent_id: str) -> float:
         """Return how many seconds an agent has been silent.
 
@@ -268,6 +273,7 @@ class Sessions:
         session = AgentSession(info.id, info.name, epoch, info.incarnation, socket, asyncio.Queue(_OUTGOING_MAX))
         session.is_leaving, session.refusal = message.is_leaving, shortened(message.refusal, _REFUSAL_CHARS)
         session.file_check = None if Feature.JOB_FILES in message.info.features else self._file_check
+        session.config_file = shortened(message.config_file, _REFUSAL_CHARS)
         session.is_ephemeral = info.is_ephemeral
         session.is_understated, session.invited = is_understated, invited_in(request)
         session.lease_s, session.is_early = max(self._lease_s, info.lease_s), is_early

@@ -174,9 +174,10 @@ async def an_agent(
     *,
     incarnation: str = "i1",
     held: tuple[wire.HeldAttempt, ...] = (),
+    config_file: str = "",
     **about: Any,
 ) -> AsyncIterator[tuple[FakeAgent, wire.Welcome]]:
     async with api.session.ws_connect(api.url + "/agent/v1/session", max_msg_size=8 << 20) as socket:
         agent = FakeAgent(socket, agent_id or wire.new_id())
-        await agent.send(wire.Hello(info=an_info(agent.id, incarnation, **about), held=held))
+        await agent.send(wire.Hello(info=an_info(agent.id, incarnation, **about), held=held, config_file=config_file))
         yield agent, await agent.receive(wire.Welcome)

@@ -55,7 +55,10 @@ def serve_verb(role: str, config_file: Path | None, flags: Mapping[str, object],
         # steps run in pods, so they do not inherit the raised limit.
         if isinstance(settings, MasterConfig) or settings.runtime == "kubernetes":
             allow_many_open_files(MASTER_OPEN_FILES)
-        asyncio.run(serve_master(settings) if isinstance(settings, MasterConfig) else serve_agent(settings))
+        if isinstance(settings, MasterConfig):
+            asyncio.run(serve_master(settings))
+        else:
+            asyncio.run(serve_agent(settings, _file_of_permissions(config_file, flags)))
     except (Exception, KeyboardInterrupt) as error:
         if (settings.log_format if settings else peek("log_format", flags=flags, file=config_file)) != "json":
             raise
@@ -73,6 +76,15 @@ def _load_settings(role: str, file: Path | None, flags: Mapping[str, object]) ->
     if role == "master":
         return load(MasterConfig, flags=flags, file=file).settings
     return load(AgentConfig, flags=flags, file=file).settings
+
+
+def _file_of_permissions(file: Path | None, flags: Mapping[str, object]) -> str:
+    """Return the agent's configuration file, or "" if a flag or a variable would override a permission in it."""
+    if file is None:
+        return ""
+    origins = load(AgentConfig, flags=flags, file=file).origins
+    is_overridden = any(origins[key] not in {"default", f"file {file}"} for key in ("allow_build", "allow_docker"))
+    return "" if is_overridden else str(file.absolute())
 
 
 def _log_last_error(error: BaseException) -> int:
@@ -102,7 +114,7 @@ async def serve_master(settings: MasterConfig) -> None:
         await asyncio.Event().wait()
 
 
-async def serve_agent(settings: AgentConfig) -> None:
+async def serve_agent(settings: AgentConfig, config_file: str = "") -> None:
     """Run an agent until it is signalled. SIGTERM lets its tasks finish; SIGINT or a second signal stops it at once."""
     readiness = ReadinessNotifier()
     with long_lived():
@@ -120,7 +132,7 @@ async def serve_agent(settings: AgentConfig) -> None:
         loop = asyncio.get_running_loop()
         loop.call_later(AGENT_READY_S, readiness.report)
         settings, token = await join_cluster(settings, read_token(settings))
-        agent = AgentService(settings, token=token, on_registered=readiness.report)
+        agent = AgentService(settings, token=token, on_registered=readiness.report, config_file=config_file)
         if health:
             health.agent = agent
         loop.add_signal_handler(signal.SIGTERM, agent.request_leave)

@@ -222,6 +222,8 @@ def _ways(task: Any) -> Iterator[str]:
         yield (not waiting["holds"] and waiting.get("brief")) or "no agent has registered"
     if waiting["agents"] and not waiting["is_placeable"]:
         yield "no existing agent can ever run this task"
+    if waiting["agents"]:  # without any, the first line has the same advice
+        yield from (one["hint"] for one in waiting.get("remedies", ()))
 
 
 def _history(task: Any) -> Iterator[str]:

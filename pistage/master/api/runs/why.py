@@ -35,6 +35,7 @@ from pistage.master.state.queries.problem_queries import contradictions
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
+from pistage.remedies import Remedy, RemedyCode
 from pistage.value import Frozen, replace
 
 _TASKS_MAX: Final = 100  # each task lists every agent; ?task= shows an omitted task
@@ -87,7 +88,7 @@ class WhyHandlers(ClientHandlers, kw_only=False):
             "reuse": facts.reuses.get(row["position"]),
             "retry_limits": json.loads(row["retry_limits"] or "{}"),
             "needs": [{"task": need, "state": facts.states[need]} for need in needs],
-            "waiting": None if explanation is None else _waiting(row, explanation),
+            "waiting": None if explanation is None else _waiting(row, explanation, self.sessions),
             "approval": approval,
             "running": self._running(attempts[-1], in_background) if is_assigned else None,
             "holds": hold_queries.held_now(facts.holds.get(attempts[-1]["id"], [])) if attempts else [],
@@ -181,7 +182,7 @@ def _relevance(task: Row) -> tuple[bool, ...]:
     return task["state"] != State.FAILED, task["state"] == State.SUCCEEDED, task["reuse_state"] == "hit"
 
 
-def _waiting(row: Row, explanation: Explanation) -> Waiting:
+def _waiting(row: Row, explanation: Explanation, sessions: Sessions) -> Waiting:
     timeout_ms, turn = row["queue_timeout_ms"], explanation.turn
     if Reason.load(row["reason"]).code is ReasonCode.WAITS_FOR_PROVIDER:
         explanation = replace(explanation, holds=(sentence_of(row["reason"]), *explanation.holds))
@@ -197,7 +198,22 @@ def _waiting(row: Row, explanation: Explanation) -> Waiting:
         ],
         "other_agents": explanation.other_agents,
         "brief": explanation.brief,
+        "remedies": [{"hint": one.hint, "remedy": one.as_json()} for one in _remedies_of(explanation, sessions)],
     }
+
+
+def _remedies_of(explanation: Explanation, sessions: Sessions) -> list[Remedy]:
+    """Return what an operator can do for a task that no agent can take. One agent's settings are enough."""
+    if explanation.is_placeable:
+        return []
+    if not explanation.agents and not explanation.other_agents:
+        return [RemedyCode.ADD_AGENT.of()]
+    candidates = [one for one in explanation.agents if one.settings_to_enable and sessions.is_connected(one.agent_id)]
+    if not candidates:
+        return []
+    agent = candidates[0]
+    file = sessions.config_file_of(agent.agent_id)
+    return [RemedyCode.ENABLE_SETTING.of(agent=agent.agent, setting=one, file=file) for one in agent.settings_to_enable]
 
 
 def _attempt(row: Row, retry: Mapping[str, Any]) -> ExplainedAttempt:

@@ -82,6 +82,15 @@ def test_administrator_logs_in_and_a_repetition_changes_nothing(machine, options
     assert "has retired the cluster token" in capsys.readouterr().err
 
 
+def test_installation_says_whether_image_builds_are_allowed(machine, options, capsys) -> None:
+    file = machine.config_dir / "agent.yaml"
+    install(machine, options, is_dry=False)
+    assert f"add the line `allow_build: true` to {file}" in capsys.readouterr().err
+    file.write_text(file.read_text() + "allow_build: true\n")
+    install(machine, options, is_dry=False)
+    assert "image builds are allowed" in capsys.readouterr().err
+
+
 def test_data_of_dev_survives_an_interruption_at_each_step(machine, options, tmp_path, capsys) -> None:
     (file := tmp_path / "secret.yaml").write_text(PIPELINE)
     (value := tmp_path / "value").write_text("kept")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
+from pathlib import Path
 
 from pistage.cli.commands.cluster.install import first_use
 from pistage.cli.commands.cluster.install.configuration import missing_files
@@ -11,6 +12,8 @@ from pistage.cli.commands.cluster.install.dev_data import has_taken_over, pendin
 from pistage.cli.commands.cluster.install.machine import USER, InstallStep, LocalMachine, has_files
 from pistage.cli.commands.cluster.install.options import PROXIED_PORT, InstallOptions
 from pistage.cli.screen import stdio, terminal
+from pistage.config.layers import load
+from pistage.config.services import AgentConfig
 from pistage.errors import Code, PistageError
 from pistage.value import replace
 
@@ -74,7 +77,17 @@ def _print_next(machine: LocalMachine, options: InstallOptions) -> None:
     elif options.tls_cert is None:
         stdio.print_message(f"browsers and Git providers must trust the CA in {machine.config_dir / 'ca.pem'}")
     stdio.print_message(f"back up {machine.key_file}: without it the secrets of the cluster are lost")
+    stdio.print_message(_about_builds(machine.config_dir / "agent.yaml"))
     if options.dev_dir and options.dev_dir.joinpath("cluster-key").exists():
         stdio.print_message(f"once you have seen your runs, delete {options.dev_dir}: it has that key too", fg="yellow")
     if not machine.call("git", "version")[0]:
         stdio.print_message("install Git and restart both services before you add a repository", fg="yellow")
+
+
+def _about_builds(file: Path) -> str:
+    if load(AgentConfig, environ={}, file=file).settings.allow_build:
+        return f"image builds are allowed by `allow_build: true` in {file}"
+    return (
+        "image builds are not allowed, because they need a privileged container; to allow them, add the line "
+        f"`allow_build: true` to {file}, and restart the agent"
+    )

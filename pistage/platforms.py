@@ -26,6 +26,8 @@ O_BINARY: Final[int] = getattr(os, "O_BINARY", 0)
 O_NOFOLLOW: Final[int] = getattr(os, "O_NOFOLLOW", 0)
 #: The longest time that one wait may block, because Ctrl-C interrupts neither sockets nor locks on Windows.
 SIGNAL_POLL_S: Final = 0.25
+#: Has 1 if AppArmor restricts unprivileged user namespaces. Only Ubuntu's kernels have this file.
+APPARMOR_USERNS_SETTING = Path("/proc/sys/kernel/apparmor_restrict_unprivileged_userns")
 #: What a file name must not contain on Windows: a device name such as NUL.txt, a trailing dot or space, separators,
 #: wildcards, control characters, and bytes that are not UTF-8.
 _INVALID_ON_WINDOWS: Final = (

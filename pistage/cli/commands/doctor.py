@@ -156,6 +156,7 @@ async def _runtimes(directory: Path, images: Sequence[str]) -> AsyncIterator[Che
 
     Images are checked with the runtime that a run would use.
     """
+    from pistage.agent.runtimes.common import apparmor
     from pistage.agent.runtimes.oci.cgroups import would_move_processes
     from pistage.agent.runtimes.oci.tools import find_programs
 
@@ -180,11 +181,12 @@ async def _runtimes(directory: Path, images: Sequence[str]) -> AsyncIterator[Che
             yield Check(name="oci lacks", verdict="note", text=lack)
     else:
         hint = "containers without an engine need the packages runc, iproute2 and slirp4netns; a user also needs uidmap"
+        hint = "; ".join(filter(None, (apparmor.restriction_hint(), hint)))
         yield Check(name="oci", verdict=missing, text=oci.reason, hint=hint)
     if sandbox.is_usable:
         yield Check(name="sandbox", verdict="fine", text=f"available, using {sandbox.reason}")
     else:
-        hint = "install bubblewrap, and allow unprivileged user namespaces"
+        hint = sandbox.hint or "install bubblewrap, and allow unprivileged user namespaces"
         yield Check(name="sandbox", verdict=missing, text=sandbox.reason, hint=hint)
     for image in images:
         if may_use_oci and not engine.is_usable:

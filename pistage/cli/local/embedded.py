@@ -273,7 +273,7 @@ async def _chosen(
     raise PistageError(
         Code.UNAVAILABLE,
         f"no runtime is available: no containers ({why}) and no sandbox ({sandbox.reason})",
-        hint="start a Docker engine, or install runc or bubblewrap; `pistage doctor` shows details",
+        hint=sandbox.hint or "start a Docker engine, or install runc or bubblewrap; `pistage doctor` shows details",
     )
 
 

@@ -107,12 +107,13 @@ def probe_oci_mounts(settings: AgentConfig, paths: Sequence[str]) -> Probe:
 
 async def probe_oci_for_runs(settings: AgentConfig, image: str, memory: Path) -> Probe:
     """Check that containers can run here and that `image` is available. The result is cached in the file `memory`."""
+    from pistage.agent.runtimes.common import apparmor
     from pistage.agent.runtimes.oci.tools import find_programs
     from pistage.wire.clock import boot_id
 
     if not (programs := find_programs()):
         return Probe(is_usable=False, reason="neither runc nor crun is installed")
-    facts = (boot_id(), os.geteuid(), programs, image, settings.model_dump_json())
+    facts = (boot_id(), os.geteuid(), programs, image, settings.model_dump_json(), apparmor.restriction_hint())
     key = hashlib.sha256(repr(facts).encode()).hexdigest()
     with contextlib.suppress(OSError, ValueError, TypeError, KeyError):
         known = json.loads(memory.read_bytes())  # noqa: ASYNC240 - nothing else runs yet

@@ -90,6 +90,7 @@ async def probe_image(image: str, address: str = "") -> Probe:
 
 async def probe_sandbox() -> Probe:
     """Check that the sandbox works by creating one in a temporary directory and removing it."""
+    from pistage.agent.runtimes.common import apparmor
     from pistage.agent.runtimes.process.namespaces import bubblewrapped
     from pistage.agent.runtimes.process.sandbox import find_wrapper
 
@@ -102,5 +103,5 @@ async def probe_sandbox() -> Probe:
     except OSError as error:
         return Probe(is_usable=False, reason=f"{error.strerror}; set TMPDIR to a writable directory")
     except PistageError as error:
-        return Probe(is_usable=False, reason=error.message)
+        return Probe(is_usable=False, reason=error.message, hint=apparmor.restriction_hint())
     return Probe(is_usable=True, reason="bubblewrap" if wrapper is bubblewrapped else "unshare")

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from pistage.agent.runtimes.common import apparmor
 from pistage.agent.runtimes.oci.namespace_holders import NamespaceHolder, holder_command
 from pistage.agent.runtimes.oci.tools import ToolError, call_tool, find_tool
 from pistage.background import run_in_thread
@@ -180,8 +181,8 @@ async def _new_namespace(file: Path) -> tuple[NamespaceHolder, str]:
         raise PistageError(
             Code.USAGE,
             f"this user cannot create a user namespace ({error})",
-            hint="allow it (the sysctls user.max_user_namespaces and, on Ubuntu, "
-            "kernel.apparmor_restrict_unprivileged_userns), or run the agent as root",
+            hint=apparmor.restriction_hint()
+            or "allow it (the sysctl user.max_user_namespaces), or run the agent as root",
         ) from None
 
 

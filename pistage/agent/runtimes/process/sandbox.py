@@ -13,7 +13,7 @@ from pathlib import Path
 
 from pistage.agent.gpus import Gpu, GpuPool
 from pistage.agent.runtimes import supervisor
-from pistage.agent.runtimes.common import output_files
+from pistage.agent.runtimes.common import apparmor, output_files
 from pistage.agent.runtimes.common.contract import (
     CA_BUNDLE,
     SETS_BIND_PATHS,
@@ -238,7 +238,8 @@ async def find_wrapper(root: Path) -> Wrapper:
     raise PistageError(
         Code.USAGE,
         f"no sandbox can be created here: {'; '.join(complaints)}",
-        hint="install bubblewrap, or allow unprivileged user namespaces, or use a Docker engine",
+        hint=apparmor.restriction_hint()
+        or "install bubblewrap, or allow unprivileged user namespaces, or use a Docker engine",
     )
 
 

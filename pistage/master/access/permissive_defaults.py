@@ -13,7 +13,7 @@ from sqlite3 import Row
 from pistage.api_types.projects import OpenDefault
 from pistage.core import codec
 from pistage.core.approvals import names_one_user
-from pistage.core.definition.document.findings import IGNORED_KEY_CODES
+from pistage.core.definition.document.findings import GITHUB_EXPRESSION, IGNORED_KEY_CODES
 from pistage.core.demand import is_met
 from pistage.core.model import AgentInfo, Feature
 from pistage.core.plans.secrets import SecretRule, name_of_value
@@ -77,6 +77,10 @@ def _of_approvals(rules: Sequence[Row], repositories: Sequence[Row]) -> Iterator
 
 def _of_files(rows: Sequence[Row]) -> Iterator[OpenDefault]:
     for repository, file, warnings in rows:
+        if any(one["code"] == GITHUB_EXPRESSION for one in json.loads(warnings)):
+            effect = "its runs fail until you correct the expressions that `pistage lint` lists"
+            risk = "${{ … }} gives a wrong string"
+            yield OpenDefault(kind="file", name=f"{repository}/{file}", risk=risk, effect=effect)
         if any(one["code"] in IGNORED_KEY_CODES and not one.get("action") for one in json.loads(warnings)):
             effect = "its runs fail until you correct the unknown keys that `pistage lint` lists"
             yield OpenDefault(kind="file", name=f"{repository}/{file}", risk="unknown keys are ignored", effect=effect)

@@ -14,6 +14,7 @@ from typing import TypeVar
 from pistage.core import limits
 from pistage.core.definition.document.declaration import NOTE, Level
 from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.document.foreign_hints import hint_for_value
 from pistage.core.definition.document.misplaced_work import MISPLACED_EVENT, check_values, find_work, has_events
 from pistage.core.definition.document.names import HINT, problem_of_name, with_plain_spaces
 from pistage.core.definition.document.units import split_command_line
@@ -57,7 +58,8 @@ def describe_node(node: Node) -> str:
 
 
 def wrong_kind(report: DocumentReport, node: Node, label: str, expected: str, hint: str) -> None:
-    """Report that the value of `label` has the wrong type."""
+    """Report that the value of `label` has the wrong type. A value in another tool's form gets its own hint."""
+    hint = hint_for_value(label, node) or hint
     report.error(node, "wrong-kind", f"{label} must be {expected}, not {describe_node(node)}", hint)
 
 

@@ -19,6 +19,8 @@ from pistage.value import Frozen, asdict, replace
 PORTING_FINDINGS_MAX = 20 * limits.FINDINGS_MAX  # a file written for another tool has a diagnostic on nearly every line
 #: The codes of diagnostics about ignored keys.
 IGNORED_KEY_CODES = frozenset({"unknown-key", "misplaced-key", "misplaced-event"})
+#: The code of a diagnostic about a `${{ … }}` that gives a wrong string.
+GITHUB_EXPRESSION = "github-expression"
 
 
 class Finding(Frozen):
@@ -86,7 +88,8 @@ class LintReport:
 
     - `is_stored`: the server already stores the file, so probable mistakes are only warnings. An earlier version may
       have accepted them.
-    - `rejects_unknown_keys`: every ignored key counts as a probable mistake, as in a strict project.
+    - `rejects_unknown_keys`: every ignored key, and every `${{ … }}` that gives a wrong string, counts as a probable
+      mistake, as in a strict project.
     - `homes`: where each key is valid (file, task or step). If omitted, a misplaced key is reported as unknown.
     """
 
@@ -185,10 +188,12 @@ class DocumentReport:
     def warn(self, at: SourcePosition, code: str, message: str, hint: str | None = None) -> None:
         """Report a warning: a problem in a pipeline file that does not prevent a run.
 
-        As an exception, a warning about an ignored key is reported as an error if the project has strict mode turned
-        on.
+        In a strict project, an ignored key and a `${{ … }}` that gives a wrong string are reported as errors.
         """
-        if code in IGNORED_KEY_CODES and self.lint_report.rejects_unknown_keys and not self.forgives_slips:
+        is_strict = self.lint_report.rejects_unknown_keys and not self.forgives_slips
+        if is_strict and code == GITHUB_EXPRESSION:
+            self._add("error", at, code, message, hint)
+        elif is_strict and code in IGNORED_KEY_CODES:
             message = f"{message.removesuffix(' and is ignored')}; a strict project allows no ignored keys"
             self._add("error", at, code, message, hint)
         else:

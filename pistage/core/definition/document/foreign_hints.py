@@ -6,6 +6,7 @@ import re
 from typing import Final
 
 from pistage.core.plans.plan import When
+from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, shortened
 
 IN_REPOSITORY: Final = (
     "put the file in .pistage/; test it there with pistage run, and use pistage repo add to run it on pushes"
@@ -91,3 +92,34 @@ def hint_for_condition(text: str) -> str:
     if word == "delayed":
         return "remove it, and delay the task: wait: 10m"
     return f"write 'when: {here}'" if here else WAIT_FOR_APPROVAL
+
+
+# --- values of other tools -----------------------------------------------------------------------------------
+
+_FOR_OUTPUT: Final = 'write outputs: [version], and in a step: echo 1.2 >"$PISTAGE_OUTPUTS/version"'
+_FOR_EVENT: Final = "write a condition, such as when: .git.event == 'push' and .git.branch == 'main'"
+#: Each row has a pattern for a label, a key that another tool has in the value, and a hint. In the hint, `<value>` is
+#: that key's value, and `<name>` is the last word of the label.
+_MAPPINGS: Final = (
+    ("the variable .*", "from_secret", "move it from 'env' to secrets: {<name>: <value>}"),
+    ("image", "name", "write image: <value>"),
+    ("needs", "job", "write needs: [<value>]; to get its artifacts, add 'files'"),
+    (r"cache\.key", "files", "write cache: {paths: [/root/.npm], key: npm, files: [package-lock.json]}"),
+    ("when", "status", "write when: failure, or when: always"),
+    ("when", "event", _FOR_EVENT),
+    ("when", "branch", _FOR_EVENT),
+)
+
+
+def hint_for_value(label: str, node: Node) -> str | None:
+    """Return a hint if a value of the wrong type has the form that another tool uses for the key `label`."""
+    if isinstance(node, ScalarNode):
+        return _FOR_OUTPUT if label.startswith("outputs.") and "${{" in node.text else None
+    first = node.items[0] if isinstance(node, ListNode) and node.items else node
+    entries = first.entries if isinstance(first, MapNode) else {}
+    for pattern, key, hint in _MAPPINGS:
+        if key in entries and re.fullmatch(pattern, label):
+            value = entries[key]
+            text = shortened(value.text, 60) if isinstance(value, ScalarNode) else "…"
+            return hint.replace("<name>", label.rpartition(" ")[2]).replace("<value>", text)
+    return None

@@ -121,6 +121,11 @@ def _report_nested(
 ) -> None:
     message = f"'{shortened(key.text)}' is inside '{parent}', so it is only a name there"
     hint = "indent it less" + ("; if the name is intended, put it in quotes" if parent in _FREE_NAMES else "")
+    if parent == "artifacts" and key.text in {"when", "paths"}:
+        hint = (
+            "an artifact's options go under its name: artifacts: {report: {paths: report.html, when: always}};"
+            f" for the task's own '{key.text}', move it out of 'artifacts'"
+        )
     if is_error:
         report.slip(key, code, message, hint, effect="")
     else:

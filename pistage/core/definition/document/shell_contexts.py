@@ -113,6 +113,12 @@ class ShellReader:
         self._read(offset)
         return self._at == offset and not self._open and not self._command
 
+    def expands_at(self, offset: int) -> bool:
+        """Return whether the shell certainly expands a `$` at `offset`: it is neither escaped nor in single quotes."""
+        self._read(offset)
+        opener = self._open[-1][0] if self._open else ""
+        return self._at == offset and opener not in {"'", "$'"}
+
     def _is_piped_into_shell(self, offset: int) -> bool:
         """Return whether the current command prints its arguments and may be piped into a shell after `offset`."""
         if not _PRINTS.match(self._command):

@@ -12,8 +12,9 @@ from itertools import islice
 from typing import Final
 
 from pistage.core.definition.document.declaration import NOTE
-from pistage.core.definition.document.findings import PORTING_FINDINGS_MAX, DocumentReport
+from pistage.core.definition.document.findings import GITHUB_EXPRESSION, PORTING_FINDINGS_MAX, DocumentReport
 from pistage.core.definition.document.foreign_expressions import EXPRESSION, translated
+from pistage.core.definition.document.shell_contexts import ShellReader
 from pistage.core.definition.other_tools.documents import OtherTool
 from pistage.core.definition.other_tools.variables import hint_for_variable, variable_for
 from pistage.core.definition.templates.template import is_template
@@ -35,6 +36,7 @@ class _Use(Enum):
     SCRIPT = auto()  # a shell or an interpreter reads it
     LITERAL = auto()  # passed on without expansion
     NAME = auto()
+    INPUT = auto()  # a template whose result is data for a program, so only `${{ … }}` is suspicious in it
     UNREAD = auto()  # a note, or a condition, which has its own checks
 
 
@@ -51,7 +53,8 @@ _USES: Final = {
             " directory image user volumes params stdout stderr",
         ),
         (_Use.NAME, "name run-name"),
-        (_Use.UNREAD, "description when if rules only except workflow inputs stdin"),
+        (_Use.UNREAD, "description when if rules only except workflow inputs"),
+        (_Use.INPUT, "stdin"),
         (_Use.OTHER, "with matrix outputs secrets notify schedule"),
     )
     for key in keys.split()
@@ -80,6 +83,12 @@ _SIGNS: Final = (
         "a value for another task is one of its 'outputs', and one for a later step a file in $PISTAGE_ENV",
     ),
 )
+#: Matches a context or function of GitHub Actions, or a Git value, which is never an amount of money.
+_OF_GITHUB: Final = re.compile(
+    r"(?<![\w.\]])(?:(?:github|gitea|forgejo|env|vars|secrets|inputs|matrix|needs|steps|jobs?|runner|strategy|\.git)[.\[]"
+    r"|(?i:hashFiles|toJSON|fromJSON)\()"
+)
+_FOREIGN_NAME: Final = "foreign-name"
 _ESCAPED: Final = re.compile(r"\$\$(?:\{\w+\}|[A-Z][A-Z0-9_]+\b|\()")
 _OF_BASH: Final = re.compile(
     r"\[\[ |(?:^|[;&] *)source |\bpipefail\b|<<<|&>|\w=\(|\$\{\w+(?::\d|/|,,|\^\^|\[)", re.MULTILINE
@@ -109,19 +118,38 @@ def check_texts(root: MapNode, report: DocumentReport, tool: OtherTool | None = 
     """Report strings in a file that rely on another CI tool's variable expansion, such as `${NAME}`.
 
     If the file was written for the CI tool `tool`, definite problems are errors and guesses are warnings. If `tool` is
-    None, the file is a Pistage pipeline file, and all problems are warnings.
+    None, the file is a Pistage pipeline file, and all problems are warnings, except as `check_expressions` describes.
     """
-    place = _Place(tool=tool, has_templates=not root.entries.keys() & {"pipelineTasks", "pipeline"}, matrix=frozenset())
+    place = _top_of(root, tool)
     if tool is not None:
         place = replace(place, variables=_all_variables_in(root), matrix=_matrix_names_in(root))
+    else:
+        check_expressions(root, report)
     for node, is_sure, (message, hint) in islice(_findings(root, place), PORTING_FINDINGS_MAX):
-        (report.error if tool is not None and is_sure else report.warn)(node, "foreign-name", message, hint)
+        (report.error if tool is not None and is_sure else report.warn)(node, _FOREIGN_NAME, message, hint)
+
+
+def check_expressions(root: MapNode, report: DocumentReport) -> None:
+    """Report each `${{ … }}` of a pipeline file that gives a wrong string, which a strict project rejects.
+
+    The string is wrong if the expression is GitHub's, or if the shell reads the `$` and the value as a variable.
+    Otherwise the `$` may be intended, as in `'${{ .price }}'`.
+    """
+    for node, place in _texts_in(root, _top_of(root, None)):
+        text = _RAW.sub("", node.text)
+        for written, source in _wrong_expressions(text, place).items():
+            for message, hint in _explained(written, source, text, place):
+                report.warn(node, GITHUB_EXPRESSION, message, hint)
+
+
+def _top_of(root: MapNode, tool: OtherTool | None) -> _Place:
+    return _Place(tool=tool, has_templates=not root.entries.keys() & {"pipelineTasks", "pipeline"}, matrix=frozenset())
 
 
 def _findings(root: MapNode, top: _Place) -> Iterator[tuple[ScalarNode, bool, tuple[str, str]]]:
     for node, place in _texts_in(root, top):
         text = node.text if top.tool is not None else _RAW.sub("", node.text)
-        for check in (_expressions, _variables, _references, _signs, _guesses):
+        for check in () if place.use is _Use.INPUT else (_expressions, _variables, _references, _signs, _guesses):
             yield from ((node, check is not _guesses, found) for found in check(text, place))
 
 
@@ -180,23 +208,44 @@ def _assigned_in(text: str) -> set[str]:
     return {first or second for first, second in _ASSIGNED.findall(text)}
 
 
+def _wrong_expressions(text: str, place: _Place) -> dict[str, str]:
+    """Return the source of each `${{ … }}` that gives a wrong string, by how it is written."""
+    shell = ShellReader(text)
+    wrong = {}
+    for found in islice(EXPRESSION.finditer(text), PORTING_FINDINGS_MAX):
+        is_expanded = place.section == "run" and shell.expands_at(found.start())
+        if is_expanded or _OF_GITHUB.search(re.sub(r"'[^']*'", "", found[1])):
+            wrong[found[0]] = found[1].strip()
+    return wrong
+
+
 def _expressions(text: str, place: _Place) -> Iterator[tuple[str, str]]:
+    reported = _wrong_expressions(text, place) if place.tool is None else {}
     for written, source in {found[0]: found[1].strip() for found in EXPRESSION.finditer(text)}.items():
-        here = translated(source)
-        message = f"'{shortened(written)}' is how GitHub Actions writes a value: here the '$' stays in the string"
-        secret = re.fullmatch(r"secrets\.([\w-]+)", source) if written == text else None
-        if place.use is _Use.NAME:
-            yield message, "write a plain name: names cannot be templates, and a matrix job's name includes its values"
-        elif secret and place.section in {"env", "settings"}:
-            yield message, _for_secret(place, secret[1])
-        elif here.text is not None:
-            yield message, "; ".join((_how_to_write(here.text, place), *here.notes))
-        elif here.notes or place.tool is not None:
-            yield message, "; ".join(here.notes) or "rewrite it as a template, {{ … }}, or compute it in the script"
-        elif place.section != "script":  # in `script`, braces belong to the script's own language
-            yield message, "remove the '$'; if it is intended, write {{ '$' }} for it"
-        elif re.fullmatch(r"\.?\w+", source):
-            yield message, f"'script' has no templates: read the variable {variable_of(source.lstrip('.'))}"
+        if written not in reported:
+            yield from _explained(written, source, text, place)
+
+
+def _explained(written: str, source: str, text: str, place: _Place) -> Iterator[tuple[str, str]]:
+    """Yield the message and the hint for one `${{ … }}` in `text`, unless it belongs to the language of a script."""
+    here = translated(source)
+    message = f"'{shortened(written)}' is how GitHub Actions writes a value: here the '$' stays in the string"
+    secret = re.fullmatch(r"secrets\.([\w-]+)", source) if written == text else None
+    if place.use is _Use.NAME:
+        yield message, "write a plain name: names cannot be templates, and a matrix job's name includes its values"
+    elif secret and place.section in {"env", "settings"}:
+        yield message, _for_secret(place, secret[1])
+    elif place.section == "script" and place.tool is None and _OF_GITHUB.search(source):
+        way = _how_to_write(here.text, place) if here.text is not None else "; ".join(here.notes) or "read a variable"
+        yield message, f"{way}; if the text is intended, join it from two strings"
+    elif here.text is not None:
+        yield message, "; ".join((_how_to_write(here.text, place), *here.notes))
+    elif here.notes or place.tool is not None:
+        yield message, "; ".join(here.notes) or "rewrite it as a template, {{ … }}, or compute it in the script"
+    elif place.section != "script":  # in `script`, braces belong to the script's own language
+        yield message, "remove the '$'; if it is intended, write {{ '$' }} for it"
+    elif re.fullmatch(r"\.?\w+", source):
+        yield message, f"'script' has no templates: read the variable {variable_of(source.lstrip('.'))}"
 
 
 def _for_secret(place: _Place, name: str) -> str:

@@ -28,13 +28,18 @@ _LISTED_TASKS: Final = "write tasks: {build: {run: make}}; in pipeline JSON the 
 
 
 def ported_draft(
-    root: MapNode, tool: OtherTool, report: DocumentReport, check_import: ImportCheck = suggest_import
+    root: MapNode,
+    tool: OtherTool,
+    report: DocumentReport,
+    check_import: ImportCheck = suggest_import,
+    *,
+    default_name: str | None = None,
 ) -> MapNode:
     """Report what must change to port another CI tool's file to Pistage, and return the file with those changes
     applied.
 
     For GitHub Actions and GitLab, which `pistage import` converts, `check_import` reports instead, and the returned
-    mapping is empty.
+    mapping is empty. `default_name` is the name that a repository's file gets from its path.
     """
     if tool in {OtherTool.GITHUB, OtherTool.GITLAB}:
         check_import(root, tool, report)
@@ -43,11 +48,13 @@ def ported_draft(
     if tool is OtherTool.DAGU and root.get("retry") is None:
         at = root.keys[work_key_of(root) or next(iter(root.entries))]
         report.warn(at, "no-retry", "Pistage retries a failed task once by default", "write retry: 0 in the pipeline")
-    check_texts(root, report, tool)
+    has_own_texts = tool is OtherTool.UNKNOWN and "on" in root.entries  # only its layout is another tool's
+    check_texts(root, report, None if has_own_texts else tool)
     draft = _with_texts_of_here(_PORTS.get(tool, _ported_work)(root, report))
     assert isinstance(draft, MapNode), "a mapping stays one"
     if draft.get("name") is None:
-        report.error(root, "no-name", "there is no 'name'", "start with 'name: …'")
+        if default_name is None:
+            report.error(root, "no-name", "there is no 'name'", "start with 'name: …'")
         return with_entries(draft, {"name": text_node(root, "draft")})
     return draft
 

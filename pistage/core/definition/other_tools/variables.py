@@ -59,7 +59,7 @@ _OTHERS: Final = (
     (
         "GITHUB_OUTPUT",
         "declare it in 'outputs' of the task, and write echo 1.2 >\"$PISTAGE_OUTPUTS/version\"; for a later step of"
-        ' the same group write echo 1.2 >"$PISTAGE_ENV/VERSION"',
+        ' the same task write echo 1.2 >"$PISTAGE_ENV/VERSION"',
     ),
     ("GITHUB_ENV", 'write a file for each variable: echo 1.2 >"$PISTAGE_ENV/VERSION"'),
     ("GITHUB_PATH", 'write echo "/the/directory:$PATH" >"$PISTAGE_ENV/PATH"'),

@@ -57,7 +57,8 @@ def _steps(key: ForeignKey) -> Entries:
     if "true" in (text_at(key.owner, "skip_clone"), text_at(key.owner, "clone", "disable")):
         hint = "write checkout: false and workspace: shared"
         key.report.error(key.at, "own-workspace", "the original steps share a workspace that starts empty", hint)
-    ask_for_events(key.at, "Woodpecker and Drone", "push: true, tag: true, pull_request: true", key.report)
+    if "on" not in key.owner.entries:
+        ask_for_events(key.at, "Woodpecker and Drone", "push: true, tag: true, pull_request: true", key.report)
     is_named = isinstance(key.value, MapNode)
     written = key.value.entries.values() if isinstance(key.value, MapNode) else items_of(key.value)
     steps = list_node(key.value, [_step(one, key.report) for one in written])

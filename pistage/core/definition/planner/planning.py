@@ -58,6 +58,7 @@ from pistage.core.definition.document.tasks_key import tasks_key_of
 from pistage.core.definition.keys.levels import HOMES, OF_PLAN
 from pistage.core.definition.other_tools.documents import ImportCheck, OtherTool, suggest_import, tool_of
 from pistage.core.definition.other_tools.interpolation import check_texts
+from pistage.core.definition.other_tools.layout import with_tasks_key
 from pistage.core.definition.planner.agent_expression_checks import check_agent_expressions, check_agent_labels
 from pistage.core.definition.planner.approvals import check_approvals, check_deployments, check_start
 from pistage.core.definition.planner.graph import colocation_groups, upstream_of, with_needs_past_skipped
@@ -350,7 +351,7 @@ class _Planner:
             if self.document is None:
                 return None
             report = self.lint_report.for_document()
-            root = self.document.root
+            root = with_tasks_key(self.document.root, report, is_of_commit=self.library.commit is not None)
             self._note_name(root)
             self.library.root_text = text
             if foreign := {one: tool for one in (root, *self.document.others) if (tool := tool_of(one)) is not None}:
@@ -390,10 +391,10 @@ class _Planner:
         self.lint_report.findings_max = PORTING_FINDINGS_MAX
         try:
             for root, tool in documents.items():
-                draft = ported_draft(root, tool, report, self.check_import)
+                draft = ported_draft(root, tool, report, self.check_import, default_name=self.name)
                 if not draft.entries:
                     continue
-                if tool.is_of_repository:
+                if tool.is_of_repository or self.library.commit is not None or "on" in root.entries:
                     self.library.is_of_repository, self.renderer.git = True, git_parameter(None)
                 _plan_fields(draft.without("notify"), report, "pistages")  # other tools have a `notify` of their own
                 parts = self._parts_of_pistages(draft, report, Scope())

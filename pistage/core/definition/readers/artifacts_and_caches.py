@@ -166,6 +166,7 @@ CACHE: Final = level_of(
 )
 #: If `artifacts` has one of these keys next to `paths`, it is a single unnamed artifact in another tool's syntax, not a
 #: mapping of artifact names.
+_RETENTION_KEYS: Final = frozenset({"retention-days", "expire_in"})
 _OF_ONE_ARTIFACT: Final = (ARTIFACT.keys | {"expire_in", "name", "untracked", "expose_as"}) - {"paths", "touch", "step"}
 
 
@@ -322,6 +323,9 @@ class FilesReader(Frozen, kw_only=False):
             self.report.slip(mapping, "unnamed-artifact", message, hint, effect="; each is treated as an artifact")
             if not self.report.forgives_slips:
                 return ()
+        elif mapping is not None and {"name", "path"} <= mapping.entries.keys():
+            message = "this declares artifacts that are called 'name' and 'path'"
+            self.report.warn(mapping, "unnamed-artifact", message, "write artifacts: {NAME: PATH}, as in {dist: dist/}")
         for name, at, item in _entries_of(mapping):
             same = _as_file_name(name)
             if same in found:
@@ -330,6 +334,12 @@ class FilesReader(Frozen, kw_only=False):
             elif name == "touch" and isinstance(item, ScalarNode) and item.kind is ScalarKind.BOOLEAN:
                 hint = "write artifacts: {modules: {paths: node_modules, touch: false}}"
                 self.report.error(at, "unnamed-artifact", "'touch' is an option of one artifact", hint)
+            elif name == "reports" and isinstance(item, MapNode) and item.get("paths") is None:
+                hint = "move it out of 'artifacts': reports: {junit: junit.xml}"
+                self.report.error(at, "misplaced-key", "'reports' is a key of the task", hint)
+            elif name in _RETENTION_KEYS and isinstance(item, ScalarNode) and item.kind is not ScalarKind.TEXT:
+                hint = "write artifacts: {dist: {paths: dist/, keep: 7d}}"
+                self.report.error(at, "unnamed-artifact", f"'{name}' is called 'keep', an option of one artifact", hint)
             elif _is_artifact_name(self.report, at, name):
                 found[same] = self._artifact(with_plain_spaces(name), at, item, late)
         if len(found) > limits.ARTIFACTS_MAX and mapping is not None:

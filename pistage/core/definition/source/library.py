@@ -13,6 +13,7 @@ from pistage.core.definition.document.tasks_key import tasks_key_of
 from pistage.core.definition.document.unknown_keys import UNSUPPORTED_KEYS, explain_unknown_key
 from pistage.core.definition.keys.levels import DEFINITION, HOMES, LEAF
 from pistage.core.definition.other_tools.documents import note_resource
+from pistage.core.definition.other_tools.interpolation import check_expressions
 from pistage.core.definition.readers.builds import looks_like_build, names_tags
 from pistage.core.definition.repository.files import dep_for, name_by_file, names_a_file, path_of, run_name
 from pistage.core.definition.repository.remote_files import CalledCommit, CalledCommits, RemoteFile, is_commit_id
@@ -301,6 +302,8 @@ class Library(Mutable, kw_only=False):
         if document is None:
             return None
         inside = self.lint_report.for_document(name)
+        if file:
+            check_expressions(document.root, inside)
         dialect = dialect_of(document.root, inside)
         if dialect == "pipeline":
             return unparsed_json(name, document.root, inside)

@@ -114,7 +114,8 @@ def test_template_name_of_another_tool_gets_its_equivalent(text: str, hint: str)
     text = f"name: a\nimage: alpine\nrun: x\n{text}\n"
     assert hint in " ".join(findings_in(text).values())
     (warned,) = lint_pipeline(text, actions=None).findings
-    assert (warned.severity, warned.code) == ("warning", "foreign-name") and hint in str(warned.hint)
+    code = "github-expression" if "${{" in text else "foreign-name"
+    assert (warned.severity, warned.code) == ("warning", code) and hint in str(warned.hint)
 
 
 def test_file_type_detection_takes_linear_time() -> None:

@@ -179,7 +179,7 @@ def test_expression_without_an_equivalent_is_not_translated(expression: str) -> 
 )
 def test_syntax_that_another_tool_would_expand_gets_a_warning(keys: str, expected: str) -> None:
     text = f"{{name: a, with: {{who: b}}, uses: {{env: {{matrix: {{v: [1]}}, {keys}}}}}}}"
-    named = [one for one in findings(text) if one.code == "foreign-name"]
+    named = [one for one in findings(text) if one.code in {"foreign-name", "github-expression"}]
     assert [(one.severity, expected in f"{one.message} {one.hint}") for one in named] == [("warning", True)] * bool(
         expected
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from pistage.core.values.nodes import MapNode, Node, shortened
@@ -10,6 +11,21 @@ from pistage.importers.conversion import Conversion, Draft, as_text
 #: The secret that `secrets.GITHUB_TOKEN` and `github.token` become at first. GitHub reserves its name.
 TOKEN: Final = "github-token"
 _OF_OTHER_APIS: Final = frozenset({"id-token", "attestations", "artifact-metadata", "models", "repository-projects"})
+_PACKAGE_HOSTS: Final = re.compile(r"\.pkg\.github\.com|docker login[^\n]{0,200}ghcr\.io")
+#: The files in which package managers name their registries.
+_REGISTRY_FILES: Final = (
+    ".npmrc",
+    ".yarnrc.yml",
+    "package.json",
+    "pom.xml",
+    "build.gradle",
+    "build.gradle.kts",
+    "settings.gradle",
+    "settings.gradle.kts",
+    "Gemfile",
+    "nuget.config",
+    "NuGet.Config",
+)
 
 
 def request_tokens(task: Draft, permissions: Node | None, at: Node, conversion: Conversion) -> None:
@@ -37,3 +53,18 @@ def request_tokens(task: Draft, permissions: Node | None, at: Node, conversion: 
                 " pistage repo add REPOSITORY --token-write PERMISSION; forks cannot run such a step, and a local"
                 " run skips it",
             )
+    has_token = any("provider_token" in one for one in (task, *task["steps"]))
+    if has_token and ("packages" in granted or _names_github_packages(task, conversion)):
+        scope = "write" if granted.get("packages") == "write" else "read"
+        conversion.change(
+            at,
+            "GitHub Packages accepts no token of a GitHub App: where a step uses it, replace 'provider_token' with"
+            f" a secret that holds a personal access token with {scope}:packages",
+        )
+
+
+def _names_github_packages(task: Draft, conversion: Conversion) -> bool:
+    """Return whether the task or a package manager's configuration names a registry of GitHub Packages."""
+    texts = [repr(task), *(conversion.read(name) or "" for name in _REGISTRY_FILES)]
+    conversion.spend(sum(map(len, texts)) // 500)
+    return any(map(_PACKAGE_HOSTS.search, texts))

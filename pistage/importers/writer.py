@@ -14,16 +14,16 @@ from pistage.value import Frozen
 #: The draft key that holds the original source of a `todo`. It is written as a comment.
 ORIGINAL: Final = "#"
 _ORDER: Final = """name description todo # on schedule inputs dep call with concurrency needs when changed paths deploys
-    approve may_fail matrix fail_fast max_parallel agent image tools pull docker compat shell checkout workspace timeout
-    retry services workdir env secrets provider_token files cache build run steps x- tasks outputs artifacts reports
-    """.split()  # noqa: SIM905 - as a list it would fill a screen
+    approve may_fail matrix fail_fast max_parallel agent image user tools pull docker compat shell checkout workspace
+    timeout retry services workdir env secrets provider_token files cache build run steps x- tasks outputs artifacts
+    reports""".split()  # noqa: SIM905 - as a list it would fill a screen
 _WIDTH: Final = 100
 _PLAIN: Final = re.compile(r"(?:[^\W\d]|[./]\w|\./|~/)[^\n]*(?<![\s:])")
 _OF_OLD_YAML: Final = re.compile(r"y|n|yes|no|on|off", re.IGNORECASE)  # editors treat these as booleans
 
 
 class Anchored(Frozen, kw_only=False):
-    """A value that several tasks share. The draft's key `x-NAME` defines the YAML anchor; tasks use an alias."""
+    """A step that several tasks share. The draft's key `x-NAME` defines a YAML anchor; equal steps become aliases."""
 
     name: str
     value: Any
@@ -37,18 +37,24 @@ def yaml_of(draft: Draft, comments: list[str]) -> str:
         name = next(name for name in ("todo", *(f"{one}-todo" for one in tasks)) if name not in tasks)
         tasks = {one: task | {"needs": task.get("needs") or [name]} for one, task in tasks.items()}
         tasks, draft = {name: {"todo": draft["todo"]}} | tasks, draft | {"todo": None, "run": ""}
-    tasks = {name: _ordered(_with_steps(task)) for name, task in tasks.items()}
+    anchors = [one for one in draft.values() if isinstance(one, Anchored)]
+    tasks = {name: _ordered(_with_steps(task, anchors)) for name, task in tasks.items()}
     lines = (*map(_comment, comments), *_block(_ordered(draft | {"tasks": tasks})))
     return "".join(f"{line}\n" for line in lines)
 
 
-def _with_steps(task: Draft) -> Draft:
+def _with_steps(task: Draft, anchors: list[Anchored]) -> Draft:
     """Prepare an imported task for writing as YAML.
 
     If it has a `todo` note about something that was not converted, the note becomes its first step.
     """
     todos = [{"todo": task["todo"], ORIGINAL: task.get(ORIGINAL)}] if "todo" in task else []
-    return task | {"todo": None, ORIGINAL: None, "steps": [_ordered(one) for one in (*todos, *task.get("steps", ()))]}
+    steps = [_written_step(one, anchors) for one in (*todos, *task.get("steps", ()))]
+    return task | {"todo": None, ORIGINAL: None, "steps": steps}
+
+
+def _written_step(step: Draft, anchors: list[Anchored]) -> Draft | Anchored:
+    return next((one for one in anchors if one.value == step), None) or _ordered(step)
 
 
 def _ordered(draft: Draft) -> Draft:

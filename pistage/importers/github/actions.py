@@ -275,7 +275,7 @@ def _php(step: ActionStep) -> str:
     if strange:
         raise NotConvertedError(f"write the command that installs {shortened(strange[0])}")
     extensions = php_extensions([one for one in names if one not in off])
-    lines = [f"install-php-extensions {extensions}"] if extensions else []
+    lines = [f"sudo install-php-extensions {extensions}"] if extensions else []
     if (preset := step.text("ini-file")) in {"development", "production"}:
         lines.append(f'cp "$PHP_INI_DIR/php.ini-{preset}" "$PHP_INI_DIR/php.ini"')
     settings = [*step.lines("ini-values", ",\n"), *(["xdebug.mode=coverage"] if "xdebug" in names else [])]

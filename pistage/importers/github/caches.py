@@ -30,7 +30,7 @@ _CACHES: Final = {
     "uv": ("~/.cache/uv", "uv.lock pyproject.toml"),
     "npm": ("~/.npm/_cacache", "**/package-lock.json"),
     "pnpm": ("~/.pnpm-store", "**/pnpm-lock.yaml"),
-    "yarn": ("/usr/local/share/.cache/yarn ~/.yarn/berry/cache", "**/yarn.lock"),
+    "yarn": ("~/.cache/yarn /usr/local/share/.cache/yarn ~/.yarn/berry/cache", "**/yarn.lock"),
     "maven": ("~/.m2/repository", "**/pom.xml"),
     "gradle": ("~/.gradle/caches ~/.gradle/wrapper", "**/*.gradle*"),
     "bundler": ("/usr/local/bundle", "Gemfile.lock"),

@@ -12,7 +12,7 @@ from pistage.importers.github.programs import MANIFESTS, engine_user, manifest_w
 
 CHROME: Final = (
     "curl -fsSLo /tmp/chrome.deb https://dl.google.com/linux/direct/google-chrome-stable_current_amd64.deb\n"
-    "apt-get install -y /tmp/chrome.deb"
+    "sudo apt-get install -y /tmp/chrome.deb"
 )
 
 

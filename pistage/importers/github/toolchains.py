@@ -16,21 +16,8 @@ from pistage.importers.github.artifacts import DOWNLOADS
 from pistage.importers.github.docker import LOGIN, add_engine, remove_contexts
 from pistage.importers.github.drafts import JobDraft
 from pistage.importers.github.manifests import engine_reason, has_file, report_browsers, rust_channel
-from pistage.importers.writer import Anchored
+from pistage.importers.github.runner import RUNNER_USER, runner_steps
 
-SET_UP_NAME: Final = "Install the runner's programs"
-#: Debian and Ubuntu have these packages under the same names, except that Debian 11 lacks pipx.
-_SET_UP: Final = """\
-[[ $PATH = */pistage/tools-* ]] || exit 0  # without a container, use the programs of the machine
-apt-get update -qq
-apt-get install -qq --no-install-recommends bc bind9-dnsutils brotli cmake default-mysql-client \\
-  g++ git git-lfs iproute2 iputils-ping jq locales lsb-release lsof make net-tools netcat-openbsd \\
-  ninja-build openssh-client postgresql-client rsync shellcheck sqlite3 time tree unzip wget \\
-  yamllint zip zstd $(apt-cache pkgnames pipx) >/dev/null
-localedef -i en_US -f UTF-8 en_US.UTF-8
-npm install --global --loglevel=error --prefix /usr/local yarn@1
-printf '%s\\n' ~/go/bin ~/.cargo/bin ~/.local/bin >>"$GITHUB_PATH"
-"""
 #: With upper bounds, the resolver can pair these with an old toolchain that a set-up action asks for.
 _DEFAULT_TOOLS: Final = {"node": "<23", "python": "<3.13", "gh": "*", "go-yq": "*"}
 #: Programs of a runner that a task may lack, by the tool or the Debian package that has them.
@@ -51,7 +38,7 @@ _PHP_EXTENSIONS: Final = """\
 curl -fsSLo /usr/local/bin/install-php-extensions \\
   https://github.com/mlocati/docker-php-extension-installer/releases/latest/download/install-php-extensions
 chmod +x /usr/local/bin/install-php-extensions
-install-php-extensions @composer {}
+sudo install-php-extensions @composer {}
 echo memory_limit=-1 >"$PHP_INI_DIR/conf.d/runner.ini"
 echo COMPOSER_ALLOW_SUPERUSER=1 >>"$GITHUB_ENV\""""
 _IN_PHP_IMAGE: Final = re.compile(
@@ -80,8 +67,9 @@ def finish_task(job: JobDraft, runners: list[str], node: MapNode) -> None:
     directories = list(dict.fromkeys(["", *workdirs]))[:10]
     add_engine(job, engine_reason(job, scripts, directories), at)
     is_runner = job.runs_programs and job.language != "container" and not job.conversion.image
-    first: list[Draft] = [{"name": SET_UP_NAME, "run": _SET_UP}] if is_runner else []
+    first = runner_steps() if is_runner else []
     if is_runner:
+        task["user"] = RUNNER_USER
         _add_defaults(job, scripts, directories)
         _report_missing(job, scripts, at)
         report_browsers(job, directories, at)
@@ -96,14 +84,7 @@ def finish_task(job: JobDraft, runners: list[str], node: MapNode) -> None:
         task["tools"] = {name: _version(job, versions) for name, versions in job.tools.items()}
     if any("dep" in one for one in task["steps"]) and not job.has_checkout:
         task["workspace"] = "shared"
-    _leave_actions(job, image, at)
-
-
-def share_set_up(draft: Draft) -> None:
-    """State the script that installs the runner's programs once, as a YAML anchor."""
-    steps = [step for task in draft.get("tasks", {}).values() for step in task.get("steps", ())]
-    for step in (one for one in steps if one.get("run") == _SET_UP):
-        draft["x-runner"] = step["run"] = Anchored("runner", _SET_UP)
+    _leave_actions(job, image, at, is_runner=is_runner)
 
 
 def _add_defaults(job: JobDraft, scripts: str, directories: list[str]) -> None:
@@ -152,7 +133,8 @@ def _choose_image(job: JobDraft, runners: list[str], at: SourcePosition) -> None
         message = f"{name} needs its official image, but this job has another: set an 'image' that has both"
         job.conversion.todo(job.task, at, f"'runs-on': {message}")
     if job.runs_programs and job.language != "container":
-        job.conversion.change(at, "'runs-on': steps run as root in an image, which has fewer programs than a runner")
+        user = " as the image's user" if job.conversion.image else ""
+        job.conversion.change(at, f"'runs-on': steps run{user} in an image, which has fewer programs than a runner")
 
 
 def _preparation(job: JobDraft, at: SourcePosition) -> list[str]:
@@ -184,7 +166,7 @@ def _report_missing(job: JobDraft, scripts: str, at: SourcePosition) -> None:
     present = [name for language in job.toolchains for name in _IN_IMAGES.get(language, "").split()]
     remedies = {
         **{name: f"add `{tool}: '*'` to 'tools'" for name, tool in _IN_TOOLS.items() if tool not in job.tools},
-        **{name: f"add the step `apt-get install {package}`" for name, package in _IN_PACKAGES.items()},
+        **{name: f"add the step `sudo apt-get install {package}`" for name, package in _IN_PACKAGES.items()},
         **dict.fromkeys(_ELSEWHERE, "add a step that installs it"),
     }
     words = set(re.findall(r"[\w-]+", scripts))
@@ -195,13 +177,17 @@ def _report_missing(job: JobDraft, scripts: str, at: SourcePosition) -> None:
             )
 
 
-def _leave_actions(job: JobDraft, image: str, at: SourcePosition) -> None:
-    """Name the image of each script that follows a predefined action, in whose container it would otherwise run."""
+def _leave_actions(job: JobDraft, image: str, at: SourcePosition, *, is_runner: bool) -> None:
+    """Start a new container for a script that follows a predefined action, or it would run in the action's."""
+    steps: list[Draft] = []
     is_after_action = False
     for step in job.task["steps"]:
+        added = [step]
         if is_after_action and "run" in step:
-            step["image"] = image
-            job.conversion.change(
-                at, "the steps after a release run in a new container, with only the workspace and tools"
-            )
+            added = [*runner_steps(), step] if is_runner else added
+            added[0]["image"] = image
+            message = "the steps after a release run in a new container, which keeps only the workspace"
+            job.conversion.change(at, message)
+        steps += added
         is_after_action = "dep" in step or (is_after_action and "run" not in step)
+    job.task["steps"][:] = steps

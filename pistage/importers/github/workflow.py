@@ -15,9 +15,9 @@ from pistage.importers.github.expressions import IS_QUEUED, ExpressionScope, Kno
 from pistage.importers.github.housekeeping import without_housekeeping
 from pistage.importers.github.jobs import WorkflowJobs, defaults_in, drop_concurrency, set_variables
 from pistage.importers.github.results import JobCondition, task_reference
+from pistage.importers.github.runner import share_set_up
 from pistage.importers.github.secrets import make_secrets_optional, needs_its_secrets, note_shared_secrets
 from pistage.importers.github.tokens import TOKEN
-from pistage.importers.github.toolchains import share_set_up
 from pistage.value import replace
 
 

@@ -13,12 +13,14 @@ from pistage.core.plans.variants import task_of_job
 from pistage.core.repositories.commits import Commit
 from pistage.core.values.parameters import loads
 from pistage.importers.crontab import CronMachine
-from pistage.importers.github.toolchains import SET_UP_NAME
+from pistage.importers.github.runner import SET_UP_NAME, START_NAME
 from pistage.importers.importing import ImportedFile, import_foreign_file
 from pistage.value import replace
 from tests.support.core.definition.commits import a_commit, plan_at
 from tests.support.core.machine.cluster import Cluster
 from tests.support.importers.github_runs import run_plan
+
+RUNNER_STEPS = (START_NAME, SET_UP_NAME)
 
 
 def all_converted(text: str, files: Mapping[str, str] | None = None, image: str = "") -> list[ImportedFile]:
@@ -71,7 +73,7 @@ def started(text: str, failing: str = "", files: dict[str, str] | None = None, *
 def what_runs(text: str, files: Mapping[str, str] | None = None, **facts: Any) -> dict[str, list[Step]]:
     """Return the steps that are not skipped, by task or matrix job. Each step's `context` is its image.
 
-    The step that installs the runner's programs is left out.
+    The steps that set up the runner are left out.
     """
     pipeline = converted(text, files).text
     assert lint_pipeline(pipeline, actions=None).errors == (), pipeline
@@ -84,6 +86,6 @@ def what_runs(text: str, files: Mapping[str, str] | None = None, **facts: Any) -
         for name, matrix, own, variant in legs or [("", "{}", made, None)]:
             leg = with_runtime_values(task_of_job(task, variant), own.values)
             env = {matrix_variable_of(key): value for key, value in texts_of(loads(matrix)).items()}
-            steps = (step for step in leg.steps() if step.skip_reason is None and step.name != SET_UP_NAME)
+            steps = (step for step in leg.steps() if step.skip_reason is None and step.name not in RUNNER_STEPS)
             found[task.name + name] = [replace(s, env={**s.env, **env}, context=leg.context_of(s).image) for s in steps]
     return found

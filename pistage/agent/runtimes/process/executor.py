@@ -38,7 +38,7 @@ from pistage.config.local_mounts import opened_paths
 from pistage.config.services import AgentConfig
 from pistage.core import ids
 from pistage.core.plans.env_files import ENV
-from pistage.core.plans.plan import Context, FailureClass, Step
+from pistage.core.plans.plan import Compat, Context, FailureClass, Step
 from pistage.value import Frozen
 from pistage.wire import Assign
 
@@ -210,6 +210,13 @@ class ProcessExecutor(ABC):
         reason = next((reason for is_asked, reason in self.refusals() if is_asked), None) or self._image_refusal()
         if reason is not None:
             raise ExecutionError(FailureClass.REFUSED, reason)
+
+    def _needs_user(self) -> bool:
+        """Return whether a step must run as its `user`. That of an imported GitHub job is ignored with its image."""
+        named = [step for step in self._assign.task.steps() if step.user]
+        if self._resources.ignores_images:
+            return any(step.compat is not Compat.GITHUB for step in named)
+        return bool(named)
 
     def _image_refusal(self) -> str | None:
         task = self._assign.task

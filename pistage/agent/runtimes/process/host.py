@@ -156,10 +156,7 @@ class HostExecutor(ProcessExecutor):
             any(context.mounts for context in contexts),
             "volumes need containers: a plain process has none",
         )
-        yield (
-            any(step.user for step in task.steps()),
-            "plain processes run as the agent's user: `user` needs containers",
-        )
+        yield self._needs_user(), "plain processes run as the agent's user: `user` needs containers"
 
 
 def _path() -> str:

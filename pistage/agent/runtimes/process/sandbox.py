@@ -209,7 +209,7 @@ class SandboxExecutor(ProcessExecutor):
             yield not is_open, f"{mount.source} may not be mounted in a sandbox: {remedy}"
         yield any(volume.is_external for volume in self._assign.volumes), "external volumes need containers"
         yield any(context.resources.gpus for context in contexts), "a sandbox cannot use GPUs"
-        yield any(step.user for step in task.steps()), "a sandbox has one user only: `user` needs containers"
+        yield self._needs_user(), "a sandbox has one user only: `user` needs containers"
 
 
 def _variables_of(command: StepCommand) -> dict[str, str]:

@@ -8,9 +8,8 @@ from pistage.core.definition import lint_pipeline
 from pistage.core.plans.builds import BuildValue
 from pistage.core.plans.plan import Step, Task
 from pistage.importers.github.commands import COMMAND_ACTIONS
-from pistage.importers.github.toolchains import SET_UP_NAME
 from tests.support.core.definition.commits import a_commit, of_pull_request, plan_at
-from tests.support.importers.imports import converted, said, what_runs, workflow
+from tests.support.importers.imports import RUNNER_STEPS, converted, said, what_runs, workflow
 from tests.support.paths import ROOT
 
 RELEASE = {"Publish Release": (ROOT / "conf/actions/publish-release.yaml").read_text()}
@@ -26,7 +25,7 @@ def task_of(steps: str, files: dict[str, str] | None = None, job: str = "", **fa
 
 
 def own_steps(task: Task) -> list[Step]:
-    return [step for step in task.steps() if step.name != SET_UP_NAME]
+    return [step for step in task.steps() if step.name not in RUNNER_STEPS]
 
 
 def build(inputs: str, more: str = "") -> str:
@@ -223,7 +222,7 @@ def test_login_stays_for_a_program_that_reads_it() -> None:
 @pytest.mark.parametrize("following", [f"{LOGIN}, {build('tags: a')}, {{run: x}}", "{run: x, working-directory: web}"])
 def test_cache_does_not_depend_on_the_next_step(following: str) -> None:
     task = task_of(f"{{uses: actions/cache@v4, with: {{path: a, key: k}}}}, {following}")
-    assert [(step.cache.paths, step.workdir) for step in task.steps() if step.cache] == [(("a",), "/workspace")]
+    assert [(step.cache.paths, step.workdir) for step in own_steps(task) if step.cache] == [(("a",), "/workspace")]
 
 
 def test_files_of_an_earlier_job_never_come_from_the_cache_of_another_commit() -> None:
@@ -235,7 +234,7 @@ def test_files_of_an_earlier_job_never_come_from_the_cache_of_another_commit() -
 def test_each_cache_spans_the_task() -> None:
     steps = "{uses: actions/setup-go@v5}, {uses: actions/setup-node@v4, with: {cache: pnpm}}, {run: x}, {run: y}"
     task = task_of(steps)
-    cached = [step for step in task.steps() if step.cache is not None]
+    cached = [step for step in own_steps(task) if step.cache is not None]
     assert [(step.cache.key, step.cache.spans_task) for step in cached if step.cache] == [
         ("go-a", True),
         ("pnpm", True),
@@ -255,7 +254,7 @@ def test_cache_is_saved_at_the_step_of_its_save_action() -> None:
 
 def test_npm_cache_omits_the_logs_that_change_in_every_run() -> None:
     task = task_of("{uses: actions/setup-node@v4, with: {cache: npm}}, {run: x}")
-    assert [step.cache.paths for step in task.steps() if step.cache] == [("~/.npm/_cacache",)]
+    assert [step.cache.paths for step in own_steps(task) if step.cache] == [("~/.npm/_cacache",)]
 
 
 def test_cache_is_restored_even_if_the_next_script_is_skipped() -> None:

@@ -2,7 +2,8 @@
 
 import pytest
 
-from pistage.importers.github.toolchains import SET_UP_NAME
+from pistage.importers.github.runner import RUNNER_USER, SET_UP_NAME, START_NAME
+from pistage.predefined import predefined_actions
 from tests.support.core.definition.commits import a_commit, plan_at
 from tests.support.importers.imports import all_converted, converted, said, what_runs, workflow
 
@@ -118,9 +119,31 @@ def test_go_matrix_keeps_its_versions_and_downloads_others_only_if_the_action_di
 
 def test_two_jobs_share_one_list_of_programs() -> None:
     text = converted(workflow() + "  b: {runs-on: ubuntu-latest, steps: [{run: y}]}\n").text
-    firsts = [task.first_step() for task in plan_at(a_commit(text)).tasks]
+    seconds = [list(task.steps())[1] for task in plan_at(a_commit(text)).tasks]
     assert text.count("netcat-openbsd") == 1
-    assert [(one.name, "netcat-openbsd" in one.script) for one in firsts] == [(SET_UP_NAME, True)] * 2
+    assert [(one.name, "netcat-openbsd" in one.script) for one in seconds] == [(SET_UP_NAME, True)] * 2
+
+
+def test_only_the_installation_runs_as_root() -> None:
+    (task,) = plan_at(a_commit(converted(workflow()).text)).tasks
+    users = [(step.name, step.user) for step in task.steps()]
+    assert users == [(START_NAME, RUNNER_USER), (SET_UP_NAME, "root"), ("x", RUNNER_USER)]
+    assert not task.needs_engine
+
+
+def test_programs_are_cached_for_one_image_before_any_step_of_the_job_runs() -> None:
+    (task,) = plan_at(a_commit(converted(workflow()).text)).tasks
+    (cache,) = [step.cache for step in task.steps() if step.cache]
+    assert cache.is_exact_only and "/var/lib/dpkg/status" in cache.files
+    assert not cache.spans_task and not cache.saving_step
+
+
+def test_container_after_a_release_is_set_up_again() -> None:
+    text = converted(workflow("{run: x}, {uses: softprops/action-gh-release@v2}, {run: y}, {run: z}")).text
+    (task,) = plan_at(a_commit(text), actions=predefined_actions()).tasks
+    last = list(task.steps())[-4:]
+    assert [step.name for step in last] == [START_NAME, SET_UP_NAME, "y", "z"]
+    assert len({step.context for step in last}) == 1 and task.context_of(last[0]).image == RUNNER
 
 
 @pytest.mark.parametrize(("job", "image"), [("container: own,", ""), ("", "own")])
@@ -130,6 +153,7 @@ def test_own_image_gets_only_the_tools_of_set_up_actions(job: str, image: str) -
     (task,) = plan_at(a_commit(file.text)).tasks
     assert [(task.context_of(step).image, step.tools) for step in task.steps()] == [("own", (("node", "20"),))]
     assert ("shell: bash -e" in file.text) == bool(image)
+    assert [step.user for step in task.steps()] == [None]
 
 
 def test_library_that_starts_a_browser_is_reported() -> None:

@@ -15,7 +15,7 @@ from pistage.agent.runtimes.process.namespaces import SandboxMounts, Wrapper, bu
 from pistage.agent.runtimes.process.sandbox import find_wrapper, wrapper_problem
 from pistage.agent.service import AgentService
 from pistage.core.model import State
-from pistage.core.plans.plan import FailureClass, Mount, Resources, Service, Step, Volume
+from pistage.core.plans.plan import Compat, FailureClass, Mount, Resources, Service, Step, Volume
 from pistage.errors import PistageError
 from pistage.wire import Cancel, Release, ShellTerminal, new_id
 from tests.support.agent.fake_master import FakeMaster, script, task
@@ -222,6 +222,16 @@ async def test_unsupported_features_are_rejected_by_name(
     end = await master.run(with_contexts(task(script("true"), **changes), **context))
     assert end.result.failure is FailureClass.REFUSED
     assert word in end.result.reason
+
+
+async def test_user_is_rejected_unless_it_is_that_of_an_imported_job(
+    master: FakeMaster, start_agent: StartAgent
+) -> None:
+    await start_agent("sandbox")
+    refused = await master.run(task(script("true", user="1001")))
+    assert refused.result.failure is FailureClass.REFUSED and "`user` needs containers" in refused.result.reason
+    imported = await master.run(task(script("true", user="1001", compat=Compat.GITHUB)))
+    assert imported.result.state is State.SUCCEEDED, imported.result.reason
 
 
 async def test_image_is_rejected_unless_images_are_ignored(master: FakeMaster, start_agent: StartAgent) -> None:

@@ -6,19 +6,20 @@ from typing import Annotated
 
 from pistage.core.access import KnownBy
 from pistage.core.cron.schedules import Schedule
-from pistage.core.field_versions import Since
+from pistage.core.field_versions import CreateKey, Since
 from pistage.core.plans.secrets import DataKey, SealedSecret
 from pistage.core.repositories.commits import StoredCommit
 from pistage.core.repositories.pushes import Push, RefSpan
 from pistage.core.repositories.ref_updates import HeadMove
-from pistage.core.repositories.settings import Forge, Repository
+from pistage.core.repositories.settings import Forge, HookState, Repository
 from pistage.value import Frozen, Tagged
 
 
 class PutForge(Tagged, tag="put_forge", since=4):
     """Create or update a Git provider.
 
-    If `sealed` is None, its stored credentials are unchanged. The result contains `is_new`.
+    If `sealed` is None, its stored credentials are unchanged. The result contains `is_new`. With `is_move`, a new URL
+    leads to the same server, so the provider's repositories and its users' accounts follow it.
     """
 
     at: int = 0
@@ -28,6 +29,8 @@ class PutForge(Tagged, tag="put_forge", since=4):
     forge: Forge
     sealed: SealedSecret | None = None
     new_key: DataKey | None = None
+    is_move: Annotated[bool, Since(8)] = False
+    create_key: CreateKey = ""
 
 
 class DeleteForge(Tagged, tag="delete_forge", since=4):
@@ -49,6 +52,25 @@ class NoteTokenExpiry(Tagged, tag="note_token_expiry", since=7):
     clone_token_expires_at: int
 
 
+class NotePublicUrl(Tagged, tag="note_public_url", since=8):
+    """Record the masters' address that a Git provider was given, unless it is known."""
+
+    at: int = 0
+    project: str
+    name: str
+    public_url: str
+
+
+class NoteWebhook(Tagged, tag="note_webhook", since=8):
+    """Record the state of a repository's webhook, or without `repository_id` of all webhooks of the provider."""
+
+    at: int = 0
+    project: str
+    forge: str
+    repository_id: str = ""
+    state: HookState
+
+
 class PutRepository(Tagged, tag="put_repository", since=4):
     """Create or update a repository. If `sealed` is None, its stored credentials are unchanged.
 
@@ -67,6 +89,22 @@ class PutRepository(Tagged, tag="put_repository", since=4):
     is_move: Annotated[bool, Since(5)] = False
     forge_id: Annotated[str, Since(5)] = ""
     known_by: KnownBy = ()
+    create_key: CreateKey = ""
+
+
+class ChangeRepository(Tagged, tag="change_repository", since=8):
+    """Change a repository's settings, but neither its address nor its owner. Rejected unless `fence` is current.
+
+    The stored credentials are unchanged if `sealed` is None, and so is the webhook's state if `repository` has none.
+    """
+
+    at: int = 0
+    project: str
+    name: str
+    fence: int
+    repository: Repository
+    sealed: SealedSecret | None = None
+    new_key: DataKey | None = None
 
 
 class DeleteRepository(Tagged, tag="delete_repository", since=4):
@@ -250,6 +288,7 @@ class RenewBranch(Tagged, tag="renew_branch", since=6):
 
 
 IdentityCommand = IdentifyRepository | NotePushes | NoteMoves | NoteProtection | RenewBranch
-SetupCommand = PutForge | DeleteForge | NoteTokenExpiry | PutRepository | DeleteRepository
+ForgeCommand = PutForge | DeleteForge | NoteTokenExpiry | NotePublicUrl | NoteWebhook
+SetupCommand = ForgeCommand | PutRepository | ChangeRepository | DeleteRepository
 HeadCommand = MoveHeads | BeginHeads | NoteRepository
 RepositoryCommand = SetupCommand | HeadCommand | IdentityCommand | FollowSchedules | RecordStatus | RecordComment

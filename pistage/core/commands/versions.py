@@ -132,6 +132,8 @@ PROVIDER_WAITS_SINCE: Final = 7
 PULL_REQUEST_EDITS_SINCE: Final = 7
 #: From this version on, a Git provider can have a login, one webhook for all repositories, and followed patterns.
 PROVIDER_SETUP_SINCE: Final = 7
+#: From this version on, webhooks have a state, a repository's settings can change alone, and a Git provider can move.
+RECONNECTS_SINCE: Final = 8
 #: From this version on, a wait records all runs that it accepted and is woken by backfills, and retries store warnings.
 ACCEPTED_RUNS_SINCE: Final = 8
 #: From this version on, a repository records its organization, and outlasts the lapse of its owner's role.

@@ -95,7 +95,7 @@ _ROWS: Final[dict[tuple[type, ...], tuple[str, ...]]] = {
     (c.PutReceiver, c.DeleteReceiver): (f"receiver {_NAMED}",),
     (c.PutEnvironment, c.DeleteEnvironment, c.FreezeEnvironment, c.ResumeEnvironment): (f"environment {_NAMED}",),
     (c.PutForge, c.DeleteForge): (f"forge {_NAMED}",),
-    (c.PutRepository, c.DeleteRepository): (f"repository {_NAMED}",),
+    (c.PutRepository, c.ChangeRepository, c.DeleteRepository): (f"repository {_NAMED}",),
     (c.RegisterAgent,): ("agent WHERE id = {info.id}",),
     (c.SetAgentDrain, c.RemoveAgent): ("agent WHERE id = {agent_id}",),
     (c.AssignAgent,): ("agent_projects WHERE agent_id = {agent_id}",),

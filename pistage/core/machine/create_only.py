@@ -13,9 +13,11 @@ from pistage.errors import Code, PistageError
 _FIND: Final = {
     "action": "SELECT 1 FROM action WHERE project = ? AND name = ?",
     "channel": "SELECT 1 FROM receiver WHERE project = ? AND name = ?",
+    "Git provider": "SELECT 1 FROM forge WHERE project = ? AND name = ?",
     "member": "SELECT 1 FROM member WHERE project = ? AND user = ? AND NOT is_by_group",
     "project": "SELECT 1 FROM project WHERE name = ?",
     "queue": "SELECT 1 FROM queue WHERE name = ?",
+    "repository": "SELECT 1 FROM repository WHERE project = ? AND name = ?",
     "retention policy": "SELECT 1 FROM retention WHERE project = ? AND name = ?",
     "schedule": "SELECT 1 FROM schedule WHERE project = ? AND name = ?",
     "webhook": "SELECT 1 FROM webhook WHERE project = ? AND name = ?",
@@ -68,6 +70,10 @@ def _created_by(command: c.Command) -> list[tuple[str, ...]]:
             created.append(("action", command.project, command.name))
         case c.PutReceiver():
             created.append(("channel", command.project, command.name))
+        case c.PutForge():
+            created.append(("Git provider", command.project, command.name))
+        case c.PutRepository():
+            created.append(("repository", command.project, command.name))
         case c.PutMember():
             created.append(("member", command.project, command.user))
         case c.PutProject():

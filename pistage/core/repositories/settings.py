@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import Annotated
+from typing import Annotated, Final
 
 from pistage.core.access import Role
 from pistage.core.field_versions import Since
 from pistage.value import Frozen, field
+
+FORMER_URLS_KEPT: Final = 5
 
 
 class ForgeKind(StrEnum):
@@ -51,6 +53,17 @@ class Forge(Frozen):
     login: Annotated[ForgeLogin | None, Since(7)] = None
     followed: Annotated[tuple[FollowedPattern, ...], Since(7)] = ()
     removed_ids: Annotated[tuple[str, ...], Since(7)] = ()  # IDs, or else paths, that `followed` must not add again
+    public_url: Annotated[str, Since(8)] = ""  # the masters' address that the provider was given; "" if unknown
+    is_hook_confirmed: Annotated[bool, Since(8)] = False  # the webhook at `hook_url` delivers
+
+
+class HookState(StrEnum):
+    """What the masters know of a repository's webhook. They poll the repository unless it is confirmed."""
+
+    UNCONFIRMED = "unconfirmed"  # no signed delivery has arrived
+    CONFIRMED = "confirmed"
+    MISSED = "missed"  # a poll has found a push that no delivery announced
+    DUE = "due"  # the provider was reconnected, and the leader has yet to create the webhook again
 
 
 class ForkRule(StrEnum):
@@ -70,7 +83,7 @@ class Repository(Frozen):
     url: str
     forge: str = ""
     path: str = ""
-    poll_s: float | None = None  # None if a webhook reports changes; both are used if no test delivery arrived
+    poll_s: float | None = None  # None if a webhook is to report changes; `poll_interval_s` gives the actual one
     forks: ForkRule = ForkRule.APPROVE
     hook_id: str = ""  # the webhook's ID at the Git provider
     authority: str = ""  # CA certificate as PEM, for a repository without a Git provider
@@ -83,3 +96,4 @@ class Repository(Frozen):
     has_comments: Annotated[bool, Since(6)] = False  # each pull request gets one comment with its results
     waives_second_approval: Annotated[bool, Since(7)] = False  # for an unknown starter, unless the project is strict
     former_urls: Annotated[tuple[str, ...], Since(7)] = ()  # from before renames, for submodules that still name them
+    hook_state: Annotated[HookState | None, Since(8)] = None  # read it with `hook_state_of`

@@ -18,7 +18,7 @@ from pistage.core.plans.git import BRANCHES
 from pistage.core.repositories.addresses import has_same_owner
 from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.core.repositories.ref_rules import ref_text
-from pistage.core.repositories.settings import Repository
+from pistage.core.repositories.settings import FORMER_URLS_KEPT, Repository
 from pistage.errors import Code, PistageError
 from pistage.value import replace
 
@@ -28,7 +28,6 @@ _IDENTIFY: Final = "UPDATE repository SET forge_id = ?, standing = ? WHERE id = 
 _NOTE_ORGANIZATION: Final = "UPDATE repository SET organization_id = ? WHERE id = ?"
 _FORGE_URL: Final = "SELECT json_extract(spec, '$.url') FROM forge WHERE project = ? AND name = ?"
 _RENAME: Final = "UPDATE repository SET spec = ?, fence = ? WHERE id = ?"
-_FORMER_URLS_KEPT: Final = 5
 _ADD: Final = """
 INSERT OR IGNORE INTO push (repository_id, ref, commit_id, former_id, account, is_author, at)
 VALUES (?, ?, ?, ?, ?, ?, ?)
@@ -175,7 +174,7 @@ def _rename(tx: Transaction, repository: StoredRepository, path: str) -> None:
     """Give a repository its new path at the Git provider. It keeps its name, to which its rights are bound."""
     old = repository.settings
     (forge_url,) = tx.db.execute(_FORGE_URL, (repository.project, old.forge)).fetchone()
-    former_urls = (old.url, *old.former_urls)[:_FORMER_URLS_KEPT]
+    former_urls = (old.url, *old.former_urls)[:FORMER_URLS_KEPT]
     new = replace(old, path=path, url=f"{forge_url}/{path}.git", former_urls=former_urls)
     tx.db.execute(_RENAME, (codec.to_json(Repository, new), tx.index, repository.id))
     status_scopes.assign(tx.db, repository.id)

@@ -13,7 +13,7 @@ from pistage.core.machine.access.rows import known_by_column
 from pistage.core.machine.changed_subjects import Subject
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
-from pistage.core.machine.repositories import file_schedules
+from pistage.core.machine.repositories import file_schedules, forge_moves, hook_states
 from pistage.core.machine.runs import artifacts_and_caches
 from pistage.core.machine.shared_limits import SharedLimit
 from pistage.core.machine.triggers import schedules
@@ -43,6 +43,8 @@ VALUES (:id, :project, :name, :forge, :owner, :fence, :at, :at, '', 0, '', :spec
 ON CONFLICT (project, name) DO UPDATE SET forge = :forge, owner = :owner, fence = :fence, at = :at, spec = :spec,
   known_by = :known_by
 """
+_AT_FENCE: Final = "SELECT id, owner, spec FROM repository WHERE project = ? AND name = ? AND fence = ?"
+_CHANGE_REPOSITORY: Final = "UPDATE repository SET spec = ?, fence = ?, at = ? WHERE id = ?"
 _IDENTIFY: Final = "UPDATE repository SET forge_id = ?, standing = 'same' WHERE id = ?"
 _ROWS_OF_REPOSITORY: Final = (
     "DELETE FROM push WHERE repository_id = ?",
@@ -64,16 +66,28 @@ _LIMIT: Final = SharedLimit(rows="repository", things="repositories", verb="repo
 def carry_out(tx: Transaction, command: c.SetupCommand) -> dict[str, object]:
     """Create, update or delete a Git provider or a repository."""
     match command:
+        case c.PutRepository():
+            return _put_repository(tx, command)
+        case c.ChangeRepository():
+            return _change_repository(tx, command)
+        case c.DeleteRepository():
+            return delete_repository(tx, command)
+        case _:
+            return _carry_out_for_forge(tx, command)
+
+
+def _carry_out_for_forge(tx: Transaction, command: c.ForgeCommand) -> dict[str, object]:
+    match command:
         case c.PutForge():
             return _put_forge(tx, command)
         case c.DeleteForge():
             return delete_forge(tx, command)
         case c.NoteTokenExpiry():
             return _note_expiry(tx, command)
-        case c.PutRepository():
-            return _put_repository(tx, command)
-        case c.DeleteRepository():
-            return delete_repository(tx, command)
+        case c.NotePublicUrl():
+            return _note_public_url(tx, command)
+        case c.NoteWebhook():
+            return hook_states.note(tx, command)
         case _:
             assert_never(command)
 
@@ -84,13 +98,16 @@ def _put_forge(tx: Transaction, command: c.PutForge) -> dict[str, object]:
     is_new = known is None
     if known is not None:
         before = codec.from_json(Forge, known[0])
-        if (before.kind, before.url) != (command.forge.kind, command.forge.url):
+        is_same_server = before.url == command.forge.url or command.is_move
+        if before.kind != command.forge.kind or not is_same_server:
             # Git would send the new credentials to the old URL.
             _refuse_with_repositories(tx, *key, "its kind and its address cannot change: ")
         else:  # a repository may have been removed since the leader read the settings
             command = replace(command, forge=replace(command.forge, removed_ids=before.removed_ids))
-        if not (command.forge.login and command.forge.login.groups) or before.url != command.forge.url:
+        if not (command.forge.login and command.forge.login.groups) or not is_same_server:
             _end_group_roles(tx, before)
+        if is_same_server and before.url != command.forge.url:
+            forge_moves.move(tx, command, before)
     (count,) = tx.db.execute("SELECT COUNT(*) FROM forge WHERE project = ?", (command.project,)).fetchone()
     if is_new and count >= limits.FORGES_MAX:
         message = f"there are {count} forges; a project has at most {limits.FORGES_MAX}"
@@ -117,6 +134,18 @@ def _note_expiry(tx: Transaction, command: c.NoteTokenExpiry) -> dict[str, objec
             clone_token_expires_at=command.clone_token_expires_at,
         )
         tx.db.execute(_UPDATE_FORGE, (codec.to_json(Forge, forge), *key))
+        tx.subjects.append(Subject("forge", *key))
+    return {}
+
+
+def _note_public_url(tx: Transaction, command: c.NotePublicUrl) -> dict[str, object]:
+    key = (command.project, command.name)
+    known = tx.db.execute("SELECT spec FROM forge WHERE project = ? AND name = ?", key).fetchone()
+    if known is None:
+        return {}
+    forge = codec.from_json(Forge, known[0])
+    if not forge.public_url:
+        tx.db.execute(_UPDATE_FORGE, (codec.to_json(Forge, replace(forge, public_url=command.public_url)), *key))
         tx.subjects.append(Subject("forge", *key))
     return {}
 
@@ -170,6 +199,23 @@ def _put_repository(tx: Transaction, command: c.PutRepository) -> dict[str, obje
         status_scopes.assign(tx.db, repository_id)
     tx.subjects.append(Subject("repository", project, name))
     return {"id": repository_id, "is_new": known is None}
+
+
+def _change_repository(tx: Transaction, command: c.ChangeRepository) -> dict[str, object]:
+    key = (command.project, command.name)
+    known = tx.db.execute(_AT_FENCE, (*key, command.fence)).fetchone()
+    if known is None:
+        raise PistageError(Code.CONFLICT, f"the repository {command.name!r} was changed just now", hint="try again")
+    repository_id, owner, spec = known
+    before = codec.from_json(Repository, spec)
+    refuse_other_address(command.name, before, command.repository)
+    if command.sealed is not None:
+        secrets.put(tx, command.sealed, SecretRule(), owner, command.new_key)
+    settings = replace(command.repository, hook_state=command.repository.hook_state or before.hook_state)
+    tx.db.execute(_CHANGE_REPOSITORY, (codec.to_json(Repository, settings), tx.index, tx.at, repository_id))
+    commit_statuses.try_again(tx, repository_id)
+    tx.subjects.append(Subject("repository", *key))
+    return {}
 
 
 def refuse_other_address(name: str, known: Repository, new: Repository) -> None:

@@ -31,6 +31,7 @@ OTHER_COMMANDS = """
     AdvanceDrains AdvanceWaits
     LoseAgent PauseLosses RefreshCredentials NameAgent AdoptAdmissions RemoveArtifacts UseCaches RemoveCaches
     DecideDeployments RecordTraced ClearNoticeFailure RecordComment NoteProtection NoteTokenExpiry
+    NoteWebhook NotePublicUrl
     IdentifyRepository NotePushes NoteMoves SealAnew KeepGiven ForgetGiven ReplaceTexts ForgetLog RecordRedacted
 """
 OTHER_TABLES = """
@@ -70,9 +71,11 @@ OTHER = {
     "webhook": "id",
     "after_rule": "id definition",
     "receiver": "spec.kept_as spec.format",
-    "forge": "owner spec.token_expires_at spec.clone_token_expires_at spec.install_url spec.hook_url spec.removed_ids",
+    "forge": """owner spec.token_expires_at spec.clone_token_expires_at spec.install_url spec.hook_url spec.removed_ids
+        spec.public_url spec.is_hook_confirmed""",
     "environment": "is_known home_id scope created_index frozen_by rule.owns_subject",
     "repository": """forge default_branch has_heads problem is_lost is_restored status_scope spec.hook_id
+        spec.hook_state
         spec.former_urls""",
     "suspension": "secret repository_id branch",
     "branch_suspension": "repository_id branch former_id commit_id trusted_until is_named",

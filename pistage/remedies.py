@@ -6,6 +6,7 @@ instead (`pistage/console/remedies.js`). docs/reference/remedies.md lists the co
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum, auto
@@ -18,6 +19,8 @@ class RemedyCode(StrEnum):
 
     ADD_AGENT = auto()
     ENABLE_SETTING = auto()
+    TAKE_OVER = auto()
+    SET_UP_AGAIN = auto()
 
     def of(self, **fields: object) -> Remedy:
         """Return a remedy with this code. The fields take JSON values."""
@@ -48,5 +51,13 @@ _HINTS: Final[Mapping[RemedyCode, Callable[[SimpleNamespace], str]]] = {
         f"on the agent {r.agent}, add the line `{r.setting}: true` to {r.file}, and restart the agent"
         if r.file
         else f"restart the agent {r.agent} with `--{r.setting.replace('_', '-')}`"
+    ),
+    RemedyCode.TAKE_OVER: lambda r: (
+        f"an admin can take it over: `pistage member take-over {r.kind} {shlex.quote(r.name)}`"
+    ),
+    RemedyCode.SET_UP_AGAIN: lambda r: (
+        "an admin can replace it with a token of their own making: see `pistage token create --help`"
+        if r.kind == "token"
+        else f"an editor can set it up again: `pistage notification add {shlex.quote(r.name)} URL`"
     ),
 }

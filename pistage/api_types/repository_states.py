@@ -6,6 +6,7 @@ from typing import Any, NotRequired, TypedDict
 
 from pistage.api_types.runs import RunGit, RunHead, ShownPullRequest
 from pistage.api_types.secrets import SuspendedBinding, SuspendedBranch
+from pistage.api_types.stops import OwnedStop
 
 
 class BranchBadge(TypedDict, total=False):
@@ -97,6 +98,7 @@ class RepositoryState(TypedDict, total=False):
     owner: str
     # Why the repository is stopped (its owner lost access), and how to take it over; "" if it is not stopped.
     stopped: str
+    stop: OwnedStop | None  # set if it has stopped, or will stop when its owner's role lapses
     created_at: str
     default_branch: str
     was_read: bool  # the repository was read successfully at least once

@@ -6,6 +6,7 @@ from typing import Any, NotRequired, TypedDict
 
 from pistage.api_types.common import Finding
 from pistage.api_types.runs import RunReference
+from pistage.api_types.stops import OwnedStop
 
 #: `with` is a Python keyword, so a `TypedDict` with this key cannot be declared as a class.
 _With = TypedDict("_With", {"with": dict[str, Any]}, total=False)
@@ -116,6 +117,7 @@ class Schedule(_With, total=False):
     owner: str
     # Why the schedule is stopped (its owner lost access), and how to take it over; "" if it is not stopped.
     stopped: str
+    stop: OwnedStop | None  # set if it has stopped, or will stop when its owner's role lapses
     cron: str
     timezone: str
     overlap: str
@@ -159,6 +161,7 @@ class Webhook(_With, total=False):
     action: str | None
     owner: str
     stopped: str  # why the webhook is stopped (its owner lost access), and how to take it over; "" if it is not stopped
+    stop: OwnedStop | None  # set if it has stopped, or will stop when its owner's role lapses
     inputs: dict[str, str]
     when: dict[str, list[Any]]
     untrusted: bool | dict[str, list[Any]]
@@ -233,6 +236,7 @@ class FollowingDefinition(_After, total=False):
     project: str
     owner: str
     stopped: str  # why the rule is stopped (its owner lost access), and how to take it over; "" if it is not stopped
+    stop: OwnedStop | None  # set if it has stopped, or will stop when its owner's role lapses
     latest: list[FollowedRun]
     created_at: str
     changed_at: str
@@ -261,6 +265,7 @@ class Receiver(TypedDict, total=False):
     allows_untrusted: bool  # pipeline files of external contributors may use this channel
     owner: str
     stopped: str  # why the channel is stopped (its owner lost access), and how to take it over; "" if it is not stopped
+    stop: OwnedStop | None  # set if it has stopped, or will stop when its owner's role lapses
     changed_at: str
     warnings: NotRequired[list[Finding]]  # warnings about the template, returned when the channel is set
 

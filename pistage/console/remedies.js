@@ -1,8 +1,10 @@
 // @ts-check
 // Shows a remedy of the server as a link or a button. `pistage/remedies.py` declares the codes, and words them for terminals.
 
+import { may } from './access.js'
 import { address, link, mayOpen } from './router.js'
 import { said } from './said.js'
+import { takeoverButton } from './takeover.js'
 
 /**
  * @typedef {{code: string, [field: string]: any}} Remedy
@@ -13,6 +15,10 @@ import { said } from './said.js'
 const VIEWS = {
   add_agent: () => linkOrAsk(address('agents'), 'Add an agent', 'Ask a cluster administrator to add an agent.'),
   enable_setting: () => null, // only the agent's machine can grant a permission, and the hint names the line and the file
+  take_over: ({ kind, name }) => (may('admin') ? takeoverButton(kind, name) : 'Ask a project admin to take it over.'),
+  set_up_again: ({ kind }) => (kind === 'token'
+    ? linkOrAsk(address('tokens'), 'Create a new token', 'Ask a project admin to create a new token.')
+    : 'An editor can add a channel with the same name on the Triggers page.'),
 }
 
 /**

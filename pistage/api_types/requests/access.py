@@ -63,3 +63,9 @@ class MemberBody(Body):
     """The role to give a member of a project."""
 
     role: RoleName
+
+
+class TakeoverBody(Body):
+    """The kind of resource that an admin takes over."""
+
+    kind: Literal["repository", "schedule", "after", "webhook"]

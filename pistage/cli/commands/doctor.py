@@ -8,6 +8,7 @@ import platform
 import shutil
 import sys
 from collections.abc import AsyncIterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
@@ -15,11 +16,13 @@ import click
 
 from pistage import platforms
 from pistage.cli.arguments import options
+from pistage.cli.arguments.suggested_commands import with_project
 from pistage.cli.local import oci_probes, probes
 from pistage.cli.local.home import LocalDataDir
 from pistage.cli.local.system import START_MACOS_ENGINE, refuse_unless_local_runs
 from pistage.cli.permissive_defaults import HOW_TO_CLOSE, fetch_strictness, risks_in
 from pistage.cli.screen import stdio, terminal
+from pistage.cli.screen.stops import stop_subject, stop_text
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
 from pistage.errors import Code, PistageError
@@ -265,6 +268,7 @@ async def _caller(client: Client, chosen: str | None) -> list[Check]:
         checks = [Check(name="user", verdict="fine", text=text)]
         strictness = await fetch_strictness(client, project)
         checks += [Check(name="rights", verdict="note", text=one) for one in strictness.get("warnings", ())]
+        checks += await _stops(client, project)
         if risks := risks_in(strictness):
             text = f"project {project} is not strict; {'; '.join(risks)}"
             checks.append(Check(name="strict", verdict="note", text=text, hint=HOW_TO_CLOSE))
@@ -272,4 +276,25 @@ async def _caller(client: Client, chosen: str | None) -> list[Check]:
     hint = f"set --project or PISTAGE_PROJECT to one of {', '.join(seen)}" if seen else "ask an admin for a role"
     return [
         Check(name="user", verdict="bad", text=f"{text}; no access to the configured project {project!r}", hint=hint)
+    ]
+
+
+async def _stops(client: Client, project: str) -> list[Check]:
+    """Report what has stopped because its owner lost their role, and what will stop when a role lapses."""
+    from pistage.client import all_items
+
+    try:
+        stops = await all_items(partial(client.fetch_stops, project))
+    except PistageError as error:
+        if error.code not in {Code.NOT_FOUND, Code.FORBIDDEN}:  # older masters, or a visitor
+            raise
+        return []
+    return [
+        Check(
+            name="owner",
+            verdict="note" if stop["stops_at"] else "bad",
+            text=f"{stop_subject(stop)} {stop_text(stop)}",
+            hint=with_project(stop["hint"]),
+        )
+        for stop in stops
     ]

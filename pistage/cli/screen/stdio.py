@@ -13,6 +13,7 @@ import click
 
 from pistage.cli.arguments.suggested_commands import with_project
 from pistage.cli.screen import terminal
+from pistage.cli.screen.stops import stop_text
 from pistage.core.values.sizes import size_text
 
 Item = Mapping[str, Any]
@@ -76,16 +77,15 @@ def print_items(items: Sequence[Item], columns: Mapping[str, Cell], *, fmt: str,
 
     `columns` maps each table heading to a function that formats a cell. `name` is the field that `-o name` prints.
 
-    An object that has stopped working has an explanation in its `stopped` field. The explanation is printed below the
-    table, because it may suggest a command that a cell would truncate.
+    An object that has stopped, or will stop, has an explanation in its `stop` field. The explanation is printed below
+    the table, because it suggests a command that a cell would truncate.
     """
     match fmt:
         case "table":
             rows = [[cell(item) for cell in columns.values()] for item in items]
             print_table(list(columns), rows)
-            for item in (one for one in items if one.get("stopped")):
-                stopped = with_project(f"{item[name]} has stopped: {item['stopped']}")
-                terminal.echo(terminal.styled(terminal.one_line(stopped), fg="red"))
+            for item in items:
+                _print_stop(item, name)
         case "name":
             for item in items:
                 terminal.echo(terminal.one_line(str(item[name])))
@@ -185,6 +185,17 @@ def print_removed(name: str, users: Sequence[Mapping[str, Any]]) -> None:
     print_message(f"{name}: removed")
     for user in users:
         print_message(f"it was used by {user['kind']} {user['name']}", fg="yellow")
+
+
+def _print_stop(item: Item, name: str) -> None:
+    if stop := item.get("stop"):
+        text = f"{stop_text(stop)}; {stop['hint']}"
+    elif item.get("stopped"):  # from an older master
+        text = f"has stopped: {item['stopped']}"
+    else:
+        return
+    line = terminal.one_line(with_project(f"{item[name]} {text}"))
+    terminal.echo(terminal.styled(line, fg="red" if item.get("stopped") else "yellow"))
 
 
 def _coloured(cell: str) -> str:

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from pistage.api_types.access import NewToken, ProjectMember, User, UserDependent
     from pistage.api_types.cluster import BrowserSession, LoginLink
     from pistage.api_types.common import Page
+    from pistage.api_types.stops import Takeover
 
 
 class AccountCalls(Calls):
@@ -170,6 +171,18 @@ class AccountCalls(Calls):
         Such objects include schedules. The result lists the transferred objects, as in `transfer_user`.
         """
         return await self._transfer(f"/members/{quoted(name)}", heir)
+
+    async def fetch_stops(
+        self, project: str | None = None, *, limit: int | None = None, cursor: str | None = None
+    ) -> Page:
+        """Fetch a page of what has stopped because its owner lost their role, or stops when that role lapses."""
+        given = {"project": project, "limit": limit, "cursor": cursor}
+        parameters = {name: str(value) for name, value in given.items() if value is not None}
+        return cast("Page", await self._get("/stops", parameters))
+
+    async def take_over(self, kind: str, name: str) -> Takeover:
+        """Become the owner of a `repository`, `schedule`, `after` rule or `webhook`, which gets a new secret."""
+        return cast("Takeover", await self._post(f"/takeovers/{quoted(name)}", {"kind": kind}))
 
     async def _transfer(self, path: str, heir: str) -> list[UserDependent]:
         request = Request(method="DELETE", path=API + path, parameters={"transfer_to": heir})

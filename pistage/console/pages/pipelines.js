@@ -15,6 +15,7 @@ import { address, goWith, here, link } from '../router.js'
 import { waitingRuns } from '../runs/count.js'
 import { settings } from '../settings.js'
 import { shownState, stateMark } from '../states.js'
+import { watchStops } from '../stops.js'
 import { table } from '../table.js'
 import { since } from '../time.js'
 import { watched } from '../watched.js'
@@ -47,6 +48,7 @@ export function open(place, frame) {
     frame.draw()
     known.refresh()
   })
+  const stops = watchStops(frame)
   const steady = steadyLayout(frame)
   const find = finder('Find a pipeline')
   const showMore = () => {
@@ -66,6 +68,7 @@ export function open(place, frame) {
     },
     close() {
       stop()
+      stops.close()
       known.close()
     },
     view() {
@@ -77,6 +80,7 @@ export function open(place, frame) {
           !isNothing && h('div', { class: 'actions' },
             (waiting() || waitingRuns.count()) && h('button', { key: 'waiting', 'aria-pressed': Boolean(waiting()), on: { click: () => goWith({ waiting: waiting() ? null : 'true' }) } }, 'Waiting for a person'),
             find.view(), may('runner') && link(address('start'), 'Start a run', { class: 'button main' }))),
+        stops.view(),
         home && (isNothing ? nothingHasRun() : sections.length === 0 ? empty('No matching pipelines') : steady(sections, home.query)),
         home?.next && h('p', { class: 'quiet' }, count < COUNT_MAX ? h('button', { on: { click: showMore } }, 'Show more') : 'More pipelines exist. Search by name to find them.'),
       ]

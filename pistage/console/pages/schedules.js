@@ -10,7 +10,8 @@ import { inText } from '../marks.js'
 import { empty, line } from '../pieces.js'
 import { address, go, link } from '../router.js'
 import { nameOf } from '../run/name.js'
-import { personOf, stopped } from '../run/starter.js'
+import { personOf } from '../run/starter.js'
+import { stopped } from '../stops.js'
 import { plain } from '../said.js'
 import { openBackfill } from '../schedules/backfill.js'
 import { dayGrid } from '../schedules/days.js'
@@ -53,7 +54,7 @@ function list(frame) {
           items.map((schedule) => h('tr', { key: schedule.id },
             h('td', { class: 'name' }, link(address(['schedules', schedule.name]), h('bdi', {}, schedule.name)), h('span', { class: 'reason cut' }, whatRuns(schedule))),
             h('td', {}, h('code', {}, schedule.cron), h('span', { class: 'reason' }, schedule.timezone)),
-            h('td', { 'data-name': 'next run' }, stopped(schedule) || (schedule.is_enabled ? nextOf(schedule) : pausedMark())),
+            h('td', { 'data-name': 'next run' }, !schedule.stopped && (schedule.is_enabled ? nextOf(schedule) : pausedMark()), stopped(schedule)),
             h('td', { 'data-name': schedule.last && 'last run' }, schedule.last && [outcome(schedule.last), h('span', { class: 'reason' }, since(schedule.last.nominal))]),
             h('td', { 'data-name': 'owner' }, personOf(schedule.owner))))),
         next && h('p', {}, h('button', { on: { click: () => { count += PAGE; known.refresh() } } }, 'Show more')),

@@ -1,6 +1,5 @@
 // Who or what began a run, in words.
 
-import { h } from '../dom.js'
 import { apart, inText } from '../marks.js'
 
 const TRIGGERS = { api: 'a backfill of', schedule: 'schedule', webhook: 'webhook', run: 'upstream run', repository: 'repository' }
@@ -10,8 +9,6 @@ const EVENTS = { push: 'a push', tag: 'a tag', pull_request: 'a pull request', p
 // The API calls all who have the cluster's token "cluster", and "local" where none is needed. They have no name.
 const isNamed = (owner) => Boolean(owner) && !['cluster', 'local'].includes(owner)
 export const personOf = (owner) => (isNamed(owner) ? owner : IDENTITIES[owner] ?? 'a user')
-// Why a trigger or a receiver does not act for its owner, and what takes it over.
-export const stopped = (one) => Boolean(one.stopped) && h('p', { class: 'is-failed' }, 'Stopped: ', h('bdi', {}, one.stopped))
 
 // Who or what began a run: "ada", "the schedule nightly, for ada", "ada, as a retry of #3".
 export function startedBy({ started_by: by, owner, retry_of_number: retried, git }) {

@@ -188,6 +188,7 @@ from pistage.core.commands.secrets import (
     TextOf,
 )
 from pistage.core.commands.sso import SyncSsoUser
+from pistage.core.commands.takeovers import TakeOver
 from pistage.core.commands.triggers import (
     AfterCommand,
     AfterFire,
@@ -208,6 +209,7 @@ Command = (
     MasterCommand
     | AccountCommand
     | PersonCommand
+    | TakeOver
     | LoginCommand
     | ProjectCommand
     | ActionCommand

@@ -19,6 +19,7 @@ from pistage.core.machine import (
     reuse_decisions,
     secrets,
     source_redaction,
+    takeovers,
 )
 from pistage.core.machine.access import accounts, user_identities
 from pistage.core.machine.changed_subjects import subjects_of
@@ -203,6 +204,7 @@ def _carry_out_other(  # noqa: PLR0911, PLR0912 - one branch per command group
     | c.FileCommand
     | c.DecideReuse
     | c.AdvanceWaits
+    | c.TakeOver
     | c.SecretCommand
     | c.AdmissionCommand,
 ) -> dict[str, object]:
@@ -215,6 +217,8 @@ def _carry_out_other(  # noqa: PLR0911, PLR0912 - one branch per command group
     if isinstance(command, c.RepositoryCommand):
         return repositories.carry_out(tx, command)
     match command:
+        case c.TakeOver():
+            return takeovers.take_over(tx, command)
         case c.PutReceiver() | c.DeleteReceiver() | c.RecordTry() | c.RecordTraced() | c.ClearNoticeFailure():
             return notices.carry_out(tx, command)
         case c.LogIn() | c.MakeLoginLink() | c.UseLoginLink() | c.RefreshLogins() | c.LogOut() | c.SetPassword():

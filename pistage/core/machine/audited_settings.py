@@ -96,6 +96,11 @@ _ROWS: Final[dict[tuple[type, ...], tuple[str, ...]]] = {
     (c.PutEnvironment, c.DeleteEnvironment, c.FreezeEnvironment, c.ResumeEnvironment): (f"environment {_NAMED}",),
     (c.PutForge, c.DeleteForge): (f"forge {_NAMED}",),
     (c.PutRepository, c.ChangeRepository, c.DeleteRepository): (f"repository {_NAMED}",),
+    (c.TakeOver,): (
+        f"repository {_NAMED} AND {{owned_kind}} = 'repository'",
+        f"schedule {_NAMED} AND {{owned_kind}} = 'schedule'",
+        "after_rule WHERE project = {project} AND definition = {name} AND {owned_kind} = 'after'",
+    ),
     (c.RegisterAgent,): ("agent WHERE id = {info.id}",),
     (c.SetAgentDrain, c.RemoveAgent): ("agent WHERE id = {agent_id}",),
     (c.AssignAgent,): ("agent_projects WHERE agent_id = {agent_id}",),

@@ -12,15 +12,13 @@ from typing import Any, Final
 from pistage.core import commands as c
 from pistage.core.access import RESERVED_NAMES, Account, Role
 from pistage.core.commands import versions
-from pistage.core.machine import notices
+from pistage.core.machine import notices, takeovers
 from pistage.core.machine.access import accounts, group_expiry, organizations, owners, rows
 from pistage.core.machine.access.owners import Dependent, DependentKind
 from pistage.core.machine.audited_settings import detail_of
-from pistage.core.machine.changed_subjects import Subject
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs import cancellation
-from pistage.core.machine.triggers import schedules
 from pistage.errors import Code, PistageError
 from pistage.value import astuple
 
@@ -126,6 +124,8 @@ def _refuse_for_leaver(tx: Transaction, command: c.Command) -> None:
             sender, is_refused = command.owner, _lacks(tx, command.owner, command.project, Role.RUNNER)
         case c.CreateToken() if command.owner != command.user:
             sender, is_refused = command.owner, _lacks(tx, command.owner, command.project or "", Role.ADMIN)
+        case c.TakeOver():
+            sender, is_refused = command.owner, _lacks(tx, command.owner, command.project, Role.ADMIN)
         case c.MakeLoginLink() if command.inviter:
             sender, is_refused = command.inviter, _lacks(tx, command.inviter, "", Role.ADMIN)
         case c.RetryRun() if run := tx.db.execute(_RETRIED, (command.retry_of,)).fetchone():
@@ -191,19 +191,8 @@ def _end(tx: Transaction, one: Dependent, reason: str) -> None:
 
 
 def _hand_over(tx: Transaction, one: Dependent, heir: str, reason: str) -> None:
-    match one.kind:
-        case DependentKind.REPOSITORY:
-            tx.db.execute("UPDATE repository SET owner = ?, known_by = NULL WHERE id = ?", (heir, one.id))
-            schedules.hand_over(tx, one.id, heir)
-            tx.subjects.append(Subject("repository", one.project, one.name))
-        case DependentKind.SCHEDULE:
-            schedules.hand_over_one(tx, one.id, heir)
-            tx.subjects.append(Subject("schedule", one.project, one.name))
-        case DependentKind.AFTER:
-            tx.db.execute("UPDATE after_rule SET owner = ?, known_by = NULL WHERE id = ?", (heir, one.id))
-            tx.subjects.append(Subject("after", one.project, one.name))
-        case DependentKind.RUN:
-            pass  # the run continues, because the trigger that created it is transferred
-        case _:
-            # The object is stopped; it works again only with a new credential, which the leader creates.
-            _end(tx, one, reason)
+    if one.kind in takeovers.KINDS:
+        takeovers.hand_over(tx, one.kind, one.project, one.name, heir)
+    elif one.kind is not DependentKind.RUN:  # a run continues, because the trigger that created it is transferred
+        # The object is stopped; it works again only with a new credential, which the leader creates.
+        _end(tx, one, reason)

@@ -24,6 +24,7 @@ from pistage.master.api.access.projects import ProjectHandlers
 from pistage.master.api.access.registries import RegistryHandlers
 from pistage.master.api.access.secrets import AgentSecretHandlers, IssuerHandlers, SecretHandlers
 from pistage.master.api.access.sso import SsoHandlers
+from pistage.master.api.access.stops import StopHandlers
 from pistage.master.api.access.terminal_logins import TerminalLoginHandlers
 from pistage.master.api.access.tokens import TokenHandlers
 from pistage.master.api.access.users import UserHandlers
@@ -122,7 +123,7 @@ ROUTE_CLASSES: Final[dict[str, tuple[type, ...]]] = {
     "Notifications": (NoticeHandlers,),
     "Projects": (ProjectHandlers,),
     "Secrets and identity": (SecretHandlers, AgentSecretHandlers, RegistryHandlers, CheckoutHandlers, IssuerHandlers),
-    "Users, members and tokens": (UserHandlers, MemberHandlers, TokenHandlers),
+    "Users, members and tokens": (UserHandlers, MemberHandlers, StopHandlers, TokenHandlers),
     "Audit": (AuditHandlers,),
     "Queues and retention": (QueueHandlers, RetentionHandlers),
     "Agents and masters": (

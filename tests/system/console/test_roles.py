@@ -265,7 +265,7 @@ async def test_removing_a_user_offers_to_transfer_their_triggers(cluster: Served
     await expect(page.locator(".once")).to_have_count(1)
 
     await page.goto("/triggers")
-    await expect(page.get_by_role("row").filter(has_text="of-eve")).to_contain_text("pistage webhook add of-eve")
+    await expect(page.get_by_role("row").filter(has_text="of-eve")).to_contain_text("Stopped: it was set up by eve")
     await expect(page.get_by_role("row").filter(has_text="of-ada")).not_to_contain_text("Stopped")
 
 

@@ -1,4 +1,4 @@
-"""The `member add|ls|rm` commands, which manage the roles of users in a project."""
+"""The `member add|ls|rm|take-over` commands, which manage the roles of users in a project."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from pistage.cli.arguments import options
 from pistage.cli.arguments.command_group import CommandGroup
 from pistage.cli.commands.access.offboarding import offboarding_command
 from pistage.cli.commands.access.requests import ROLE_CHOICE, call_with_accounts
-from pistage.cli.screen import stdio
+from pistage.cli.screen import stdio, terminal
+from pistage.cli.screen.stops import stop_subject, stop_text
 from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
@@ -81,3 +82,26 @@ async def remove_members(client: Client, name: str, heir: str | None) -> Sequenc
     else:
         stdio.print_message(f"{name}: removed from the project")
     return []
+
+
+@member_verb.command(
+    "take-over",
+    help="""Become the owner of a repository or trigger, so that it depends on your role.
+
+    This resumes what has stopped because its owner lost their role. Review its pipeline first, and who can push to a
+    repository. A webhook gets a new secret, which is printed once. Needs the admin role.
+    """,
+)
+@click.argument("kind", type=click.Choice(["repository", "schedule", "after", "webhook"]))
+@click.argument("name")
+@stdio.result_option
+@options.client_options
+def take_over(*, kind: str, name: str, config: Config[ClientConfig], fmt: str = "table") -> None:
+    taken = call_with_accounts(config, lambda client: client.take_over(kind, name))
+    stdio.print_message(f"{stop_subject(taken)} is owned by {taken['owner']}")
+    if stop := taken["stop"]:
+        stdio.print_message(f"it {stop_text(stop)}", fg="yellow")
+    if "secret" in taken:
+        stdio.print_message("it has a new secret, which is not shown again:")
+    secret = terminal.one_line(taken["secret"]) if "secret" in taken else None
+    stdio.print_result(taken, fmt=fmt, text=secret)

@@ -11,6 +11,7 @@ from pistage.cli import completion, references
 from pistage.cli.arguments.suggested_commands import with_project
 from pistage.cli.connection import connected
 from pistage.cli.screen import commits, stdio, terminal
+from pistage.cli.screen.stops import stop_text
 from pistage.client import Client, all_items
 from pistage.core.repositories.ref_rules import refs_text
 
@@ -71,6 +72,8 @@ def _described(repository: Mapping[str, Any], server: str) -> Iterator[str]:
     if problem := _problem_of(repository):
         yield terminal.styled(f"  problem  {line(problem)}", fg="red")
     yield from (terminal.styled(f"  warning  {line(one)}", fg="yellow") for one in repository.get("warnings", ()))
+    if (stop := repository.get("stop")) and stop["stops_at"]:
+        yield terminal.styled(line(f"  warning  it {stop_text(stop)}; {stop['hint']}"), fg="yellow")
     for label, text, is_given_up in _unposted(repository):
         yield terminal.styled(f"  {label:<9}{line(text)}", fg="red" if is_given_up else "yellow")
     for branch in repository.get("suspended_branches", ()):
@@ -97,7 +100,9 @@ def _described(repository: Mapping[str, Any], server: str) -> Iterator[str]:
 
 
 def _problem_of(repository: Any) -> str:
-    if repository.get("stopped"):
+    if (stop := repository.get("stop")) and stop["stops_at"] is None:
+        return f"stopped: {stop['message']}; {stop['hint']}"
+    if repository.get("stopped"):  # from an older master
         return f"stopped: {repository['stopped']}"
     return str(repository["problem"] or ("" if repository["was_read"] else "not read yet"))
 

@@ -57,6 +57,23 @@ async def dependents_response(replica: Replica, before: Account, after: Account 
     return http.answer(UserDependents(items=items))
 
 
+async def renew_webhook(credentials: Credentials, row: Row, owner: str, known_by: tuple[str, ...]) -> str:
+    """Give a webhook a new owner and a new secret, and return that secret."""
+    secret = secrets.token_urlsafe(_SECRET_BYTES)
+    kept = {key: row[key] for key in ("project", "name", "source", "action")}
+    command = c.PutWebhook(
+        **kept,
+        id=wire.new_id(),
+        owner=owner,
+        webhook=codec.from_json(Webhook, row["spec"]),
+        secret=secret,
+        secret_if_new="",
+        known_by=known_by,
+    )
+    await credentials.put_webhook(command)
+    return secret
+
+
 class DependentTransfer(Frozen, kw_only=False):
     """Handles a request that removes a user or a role and transfers the dependent resources to another user."""
 
@@ -113,19 +130,7 @@ class DependentTransfer(Frozen, kw_only=False):
             row = await webhook_queries.webhook_with_id(snapshot, one.id)
         if row is None:
             return {"problem": "it was removed just now"}
-        secret = secrets.token_urlsafe(_SECRET_BYTES)
-        kept = {key: row[key] for key in ("project", "name", "source", "action")}
-        command = c.PutWebhook(
-            **kept,
-            id=wire.new_id(),
-            owner=heir,
-            webhook=codec.from_json(Webhook, row["spec"]),
-            secret=secret,
-            secret_if_new="",
-            known_by=known_by,
-        )
-        await self.credentials.put_webhook(command)
-        return {"secret": secret}
+        return {"secret": await renew_webhook(self.credentials, row, heir, known_by)}
 
     async def _renew_token(self, former: Row | None, heir: str, known_by: tuple[str, ...]) -> UserDependent:
         if former is None:

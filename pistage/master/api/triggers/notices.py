@@ -37,6 +37,7 @@ from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import page
 from pistage.master.api.views import runs
+from pistage.master.api.views.stops import load_stop
 from pistage.master.planning.planner import finding_view
 from pistage.master.secrets.credentials import Credentials
 from pistage.master.state.database import Snapshot
@@ -200,5 +201,6 @@ async def _view(snapshot: Snapshot, row: Row) -> ReceiverAnswer:
         "allows_untrusted": receiver.allows_untrusted,
         "owner": row["owner"],
         "stopped": await _stop_reason(snapshot, row),
+        "stop": await load_stop(snapshot, DependentKind.RECEIVER, row["project"], row["name"]),
         "changed_at": rfc3339(row["at"]),
     }

@@ -35,6 +35,7 @@ from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import paginated_response
 from pistage.master.api.run_warnings import missing_among, missing_receivers
+from pistage.master.api.views.stops import load_stop
 from pistage.master.api.views.triggers import run_reference
 from pistage.master.planning.planner import Planner, Submission, finding_view
 from pistage.master.secrets.credentials import Credentials
@@ -252,6 +253,7 @@ async def _view(snapshot: Snapshot, row: Row) -> WebhookAnswer:
         "action": row["action"],
         "owner": row["owner"],
         "stopped": await _stop_reason(snapshot, row),
+        "stop": await load_stop(snapshot, DependentKind.WEBHOOK, row["project"], row["name"]),
         "inputs": dict(webhook.inputs),
         "with": dict(webhook.parameters),
         "when": _conditions(webhook.when),

@@ -30,6 +30,7 @@ from pistage.core.repositories.statuses import in_scope
 from pistage.core.wording import displayed
 from pistage.master.api.views.git import pull_request_view, web_url
 from pistage.master.api.views.runs import runs_of
+from pistage.master.api.views.stops import load_stop
 from pistage.master.repositories.forge_monitor import expiry_warnings
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.access import dependent_queries
@@ -83,6 +84,7 @@ class RepositoryView(Frozen, kw_only=False):
             "stopped": await dependent_queries.stop_reason(
                 self.snapshot, DependentKind.REPOSITORY, row["project"], row["name"], row["owner"]
             ),
+            "stop": await load_stop(self.snapshot, DependentKind.REPOSITORY, row["project"], row["name"]),
             "created_at": rfc3339(row["created_at"]),
             "default_branch": row["default_branch"],
             "was_read": bool(row["has_heads"]),

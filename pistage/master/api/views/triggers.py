@@ -20,6 +20,7 @@ from pistage.core.machine.access.owners import DependentKind
 from pistage.core.trigger_settings import After, AfterRule
 from pistage.core.wording import displayed
 from pistage.errors import Code, PistageError
+from pistage.master.api.views.stops import load_stop
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning.scheduled import last_past_time
 from pistage.master.state.database import Snapshot
@@ -69,6 +70,7 @@ async def schedule_view(snapshot: Snapshot, row: Row, *, count: int = 1) -> Sche
     backfill = await schedule_queries.backfill_progress(snapshot, row["id"])
     limit, window_ms = schedule.catch_up_bounds
     stopped = await dependent_queries.stop_reason_of_schedule(snapshot, row)
+    owned_kind = DependentKind.REPOSITORY if row["repository"] else DependentKind.SCHEDULE
     return {
         "id": row["id"],
         "name": row["name"],
@@ -82,6 +84,7 @@ async def schedule_view(snapshot: Snapshot, row: Row, *, count: int = 1) -> Sche
         "start_node": row["start_node"],
         "owner": row["owner"],
         "stopped": stopped,
+        "stop": await load_stop(snapshot, owned_kind, row["project"], row["repository"] or row["name"]),
         "cron": schedule.cron,
         "timezone": schedule.timezone,
         "overlap": schedule.overlap,
@@ -180,6 +183,7 @@ async def rule_view(snapshot: Snapshot, row: Row, count: int = 1) -> FollowingDe
         "stopped": await dependent_queries.stop_reason(
             snapshot, DependentKind.AFTER, row["project"], row["definition"], row["owner"]
         ),
+        "stop": await load_stop(snapshot, DependentKind.AFTER, row["project"], row["definition"]),
         "after": [_after(after) for after in rule.afters],
         "with": dict(rule.parameters),
         "latest": [_latest(one) for one in await after_queries.followed_runs(snapshot, row["id"], count)],

@@ -259,7 +259,11 @@ def test_user_removal_lists_or_transfers_dependent_triggers(served: Served, verb
     assert (moved.code, moved.out.split()[:3], len(moved.out.split())) == (0, ["webhook", "default", "of-ada"], 4)
     assert verb(f"{noun} rm eve").code == 0  # there is no prompt without a terminal
     *_, note = verb("webhook ls").out.splitlines()
-    assert note.startswith("of-eve has stopped") and note.endswith("pistage webhook add of-eve FILE")
+    assert note.startswith("of-eve has stopped") and note.endswith("`pistage member take-over webhook of-eve`")
+    assert "bad   owner: the webhook of-eve has stopped" in verb("doctor").out
+    taken = verb("member take-over webhook of-eve")
+    assert (taken.code, len(taken.out.split()), "new secret" in taken.err) == (0, 1, True)
+    assert "stopped" not in verb("webhook ls").out
 
 
 @pytest.mark.parametrize(("typed", "options", "left"), [("n\n", "", "ada\n"), ("y\n", "", ""), ("", "--yes", "")])

@@ -297,9 +297,11 @@ async def set_what_starts_and_tells(api: CheckedApi, receiver: str) -> None:
     await ask(api, "POST", "/api/v1/runs", data=AGAIN)
     schedule = {"action": "Hello", "schedule": {"cron": "* * * * *", "with": {}}}
     await ask(api, "PUT", "/api/v1/schedules/night", json=schedule)
+    await ask(api, "POST", "/api/v1/takeovers/night", json={"kind": "schedule"})
     for path in (
         "schedules",
         "schedules/night",
+        "stops",
         "schedules/night/fires",
         "schedules/night/source",
         "afters",

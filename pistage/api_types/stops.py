@@ -1,0 +1,27 @@
+"""API types for what stops with its owner's role."""
+
+from __future__ import annotations
+
+from typing import Any, NotRequired, TypedDict
+
+
+class OwnedStop(TypedDict, total=False):
+    """A resource that has stopped because a user lost their role, or that will stop when the user's role lapses."""
+
+    kind: str  # repository, schedule, webhook, after, receiver or token; the schedules in files name their repository
+    name: str
+    user: str
+    stops_at: str | None  # the time of the lapse, which each login of the user postpones; null if it has stopped
+    message: str
+    hint: str
+    remedy: dict[str, Any]
+
+
+class Takeover(TypedDict, total=False):
+    """A resource that the caller has just taken over."""
+
+    kind: str
+    name: str
+    owner: str
+    stop: OwnedStop | None  # set if the new owner's role lapses too
+    secret: NotRequired[str]  # a webhook's new secret; no other response contains it

@@ -1,0 +1,70 @@
+// @ts-check
+// Shows what has stopped because its owner lost their role, and what will stop when a role lapses.
+
+import { may, me } from './access.js'
+import { get } from './api.js'
+import { h } from './dom.js'
+import { remedyView } from './remedies.js'
+import { address, link } from './router.js'
+import { time } from './time.js'
+import { watched } from './watched.js'
+
+/**
+ * @typedef {object} Stop
+ * @property {string} kind @property {string} name @property {string} user @property {string?} stops_at
+ * @property {string} message @property {string} hint @property {import('./remedies.js').Remedy} remedy
+ */
+
+const SHOWN = 10
+/** @type {Record<string, {noun: string, page: (name: string) => string | string[]}>} */
+const KINDS = {
+  repository: { noun: 'Repository', page: (name) => ['repositories', name] },
+  schedule: { noun: 'Schedule', page: (name) => ['schedules', name] },
+  webhook: { noun: 'Webhook', page: (name) => ['triggers', name] },
+  after: { noun: 'Downstream trigger', page: () => 'triggers' },
+  receiver: { noun: 'Notification channel', page: () => 'triggers' },
+  token: { noun: 'Token', page: () => 'tokens' },
+}
+
+/**
+ * Render the stop of a repository, trigger or notification channel. Older masters send only the text `stopped`.
+ * @param {{stop?: Stop?, stopped?: string}} one
+ */
+export function stopped({ stop, stopped: reason }) {
+  if (stop) return h('p', { key: 'stop' }, stopView(stop))
+  return Boolean(reason) && h('p', { key: 'stop', class: 'is-failed' }, 'Stopped: ', h('bdi', {}, reason))
+}
+
+/**
+ * Keep the list of all stops that admins see on the home page.
+ * @param {import('./listed.js').Frame} frame
+ */
+export function watchStops(frame) {
+  /** @param {AbortSignal} signal */
+  const load = async (signal) => (may('admin') ? get('/stops', { limit: SHOWN }, { signal }) : null)
+  /** @type {{value: {items: Stop[], next: string?}?, close: () => void}} */
+  const known = watched(frame, load, ['repository', 'schedule', 'webhook', 'after', 'notice'])
+  const view = () => Boolean(known.value?.items.length) && h('section', { key: 'stops', 'aria-label': 'Needs a new owner' },
+    h('div', { class: 'title' }, h('h2', {}, 'Needs a new owner')),
+    known.value?.items.map(stopLine),
+    known.value?.next && h('p', { class: 'quiet' }, 'The pages of repositories, schedules and triggers show more.'))
+  return { view, close: known.close }
+}
+
+/** @param {Stop} stop */
+function stopLine(stop) {
+  const { noun, page } = KINDS[stop.kind] ?? { noun: stop.kind, page: () => '' }
+  return h('p', { key: `${stop.kind} ${stop.name}` }, `${noun} `, link(address(page(stop.name)), h('bdi', {}, stop.name), {}), '. ', stopView(stop))
+}
+
+/** @param {Stop} stop */
+function stopView(stop) {
+  const isUpcoming = stop.stops_at !== null
+  const when = isUpcoming ? ['Stops at ', time(stop.stops_at, {})] : 'Stopped'
+  // The owner would take it over with the same role that lapses.
+  const isOwn = isUpcoming && stop.user === me()?.owner
+  return [
+    h('span', { class: isUpcoming ? 'is-waiting' : 'is-failed' }, when, ': ', h('bdi', {}, stop.message), '.'), ' ',
+    isOwn ? 'Log in every week, or ask an admin whose role was assigned by hand to become its owner.' : remedyView(stop.remedy, stop.hint),
+  ]
+}

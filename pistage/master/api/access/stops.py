@@ -1,0 +1,76 @@
+"""API routes that list what stops with its owner's role, and let an admin take it over."""
+
+from __future__ import annotations
+
+from aiohttp import web
+
+from pistage.api_types.requests.access import TakeoverBody
+from pistage.api_types.stops import OwnedStop, Takeover
+from pistage.core.access import Role
+from pistage.core.commands import TakeOver
+from pistage.core.machine.access.owners import DependentKind
+from pistage.errors import Code, PistageError
+from pistage.master.api.access.offboarding import renew_webhook
+from pistage.master.api.declaration import By, PageOf, Route, summary
+from pistage.master.api.handlers import ClientHandlers
+from pistage.master.api.pagination import limit_in, page
+from pistage.master.api.views.stops import load_stop, stop_view
+from pistage.master.secrets.credentials import Credentials
+from pistage.master.state.queries import webhook_queries
+from pistage.master.state.queries.access.stop_queries import OwnerStop, StopFinder
+from pistage.master.web import bodies, http
+from pistage.master.web.permissions import Permission
+
+
+class StopHandlers(ClientHandlers, kw_only=False):
+    """The routes /api/v1/stops and /api/v1/takeovers."""
+
+    credentials: Credentials
+
+    @Route("GET", "/api/v1/stops", Permission.VIEWER, By.READ, query="limit cursor", answers={200: PageOf(OwnedStop)})
+    @summary("""List the repositories, triggers and notification channels that have stopped because their owner lost
+    their role, or that stop when that role lapses. Admins also see the tokens of service accounts;
+    ?limit= &cursor=.""")
+    async def list(self, request: web.Request) -> web.Response:
+        project = self.callers.project_of(request)
+        caller = self.callers.caller_of(request)
+        limit = limit_in(request)
+        async with self.replica.reader.snapshot() as snapshot:
+            finder = StopFinder(snapshot, project)
+            found = await finder.of_triggers()
+            if caller.role_in(project) is Role.ADMIN:
+                found += await finder.of_service_tokens(self.replica.now_ms(), is_for_operator=caller.is_operator)
+            rest = sorted((one for one in found if _cursor_of(one) > request.query.get("cursor", "")), key=_cursor_of)
+            cursor = _cursor_of(rest[limit - 1]) if len(rest) > limit else None
+            return await page(snapshot, [stop_view(one) for one in rest[:limit]], cursor)
+
+    @Route("POST", "/api/v1/takeovers/{name}", Permission.ADMIN, By.LEADER, body=TakeoverBody, answers={200: Takeover})
+    @summary("""Become the owner of a resource whose {"kind"} is repository, schedule, after or webhook, and resume it
+    if it has stopped. A webhook gets a new secret, which only this response contains.""")
+    async def take_over(self, request: web.Request) -> web.Response:
+        sent = await bodies.read(request, TakeoverBody, expected='{"kind": "repository"}')
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
+        owner = self.callers.owner_of(request)
+        known_by = self.callers.known_by_of(request, self.replica.command_version)
+        taken: Takeover = {"kind": sent.kind, "name": name, "owner": owner}
+        if sent.kind == "webhook":
+            taken["secret"] = await self._take_webhook(project, name, owner, known_by)
+        else:
+            await self.replica.propose(
+                TakeOver(project=project, owner=owner, owned_kind=sent.kind, name=name, known_by=known_by)
+            )
+        async with self.replica.reader.snapshot() as snapshot:
+            taken["stop"] = await load_stop(snapshot, DependentKind(sent.kind), project, name)
+        return http.answer(taken, headers={"Cache-Control": "no-store"})
+
+    async def _take_webhook(self, project: str, name: str, owner: str, known_by: tuple[str, ...]) -> str:
+        async with self.replica.reader.single() as snapshot:
+            row = await webhook_queries.webhook(snapshot, project, name)
+        if row is None:
+            raise PistageError(Code.NOT_FOUND, f"no webhook {name[:100]!r}", hint="`pistage webhook ls` lists them")
+        return await renew_webhook(self.credentials, row, owner, known_by)
+
+
+def _cursor_of(stop: OwnerStop) -> str:
+    return f"{stop.kind} {stop.name}"

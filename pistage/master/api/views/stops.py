@@ -1,0 +1,39 @@
+"""Converts the stop of a repository, trigger or token to its API form, with a message and a remedy."""
+
+from __future__ import annotations
+
+from pistage.api_types.stops import OwnedStop
+from pistage.core.machine.access.owners import DependentKind
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.access.stop_queries import OwnerStop, StopFinder
+from pistage.master.state.timestamps import rfc3339
+from pistage.remedies import RemedyCode
+
+
+async def load_stop(snapshot: Snapshot, kind: DependentKind, project: str, name: str) -> OwnedStop | None:
+    """Return the field `stop` of a repository, trigger or notification channel."""
+    stop = await StopFinder(snapshot, project).of_one(kind, name)
+    return None if stop is None else stop_view(stop)
+
+
+def stop_view(stop: OwnerStop) -> OwnedStop:
+    """Convert a stop to its API form."""
+    # The former owner may control a channel's URL, and knows a token.
+    is_replaced = stop.kind in {DependentKind.RECEIVER, DependentKind.TOKEN}
+    code = RemedyCode.SET_UP_AGAIN if is_replaced else RemedyCode.TAKE_OVER
+    remedy = code.of(kind=stop.kind.value, name=stop.name)
+    return {
+        "kind": stop.kind.value,
+        "name": stop.name,
+        "user": stop.user,
+        "stops_at": None if stop.at is None else rfc3339(stop.at),
+        "message": f"it was set up by {stop.user}, {_why(stop)}",
+        "hint": remedy.hint,
+        "remedy": remedy.as_json(),
+    }
+
+
+def _why(stop: OwnerStop) -> str:
+    if stop.at is not None:
+        return "whose role lapses then unless they log in again"
+    return "who was removed" if stop.is_removed else "who is no longer an editor of the project"

@@ -1,0 +1,107 @@
+"""Finds what has stopped because its owner lost their role, and what will stop when a role from a group lapses."""
+
+from __future__ import annotations
+
+from sqlite3 import Row
+from typing import Final
+
+from pistage.core.machine.access import organizations, owners
+from pistage.core.machine.access.owners import DependentKind
+from pistage.core.machine.access.rows import GROUPS_UNTIL, credential_holders
+from pistage.master.state.database import Snapshot
+from pistage.value import Frozen
+
+#: The roles of the user ?1 in the project ?2: whether one suffices, and whether one that suffices never lapses. The
+#: roles ?3 and ?4 suffice. A name that never belonged to a user, as that of the cluster token, has no row.
+_STANDING: Final = f"""
+SELECT 0 AS is_removed, {GROUPS_UNTIL} AS lapses_at,
+  is_operator OR is_operator_by_group OR EXISTS (
+    SELECT 1 FROM member WHERE member.user = ?1 AND project = ?2 AND role IN (?3, ?4)) AS has_role,
+  is_operator OR (is_operator_by_group AND NOT EXISTS (SELECT 1 FROM project WHERE is_strict)) OR EXISTS (
+    SELECT 1 FROM member WHERE member.user = ?1 AND project = ?2 AND role IN (?3, ?4)
+    AND NOT (is_by_group AND project IN (SELECT name FROM project WHERE is_strict))) AS is_lasting
+FROM user WHERE name = ?1
+UNION ALL SELECT 1, NULL, 0, 0 FROM former_user WHERE name = ?1 AND NOT EXISTS (SELECT 1 FROM user WHERE name = ?1)
+"""
+_SUFFICIENT: Final = {"editor": ("editor", "admin"), "admin": ("admin", ""), owners.OPERATOR: ("", "")}
+_OWNED: Final = """
+SELECT 'repository' AS kind, name, owner, known_by FROM repository WHERE project = ?1
+UNION ALL SELECT 'schedule', name, owner, known_by FROM schedule WHERE project = ?1 AND repository_id IS NULL
+UNION ALL SELECT 'webhook', name, owner, known_by FROM webhook WHERE project = ?1
+UNION ALL SELECT 'after', definition, owner, known_by FROM after_rule WHERE project = ?1
+UNION ALL SELECT 'receiver', name, owner, known_by FROM receiver WHERE project = ?1
+"""
+_ONE_OWNED: Final = f"SELECT kind, name, owner, known_by FROM ({_OWNED}) WHERE kind = ?2 AND name = ?3"
+#: The tokens of service accounts that work in the project ?1 at the time ?2, and the role that their creators need.
+_SERVICE_TOKENS: Final = f"""
+SELECT id, user, token.owner, known_by, ends_at,
+  IIF(project IS NOT NULL AND NOT is_operator, 'admin', '{owners.OPERATOR}') AS needs
+FROM token JOIN user ON user.name = token.user
+WHERE kind = 'service' AND COALESCE(project, ?1) = ?1 AND ends_at > ?2
+"""
+
+
+class OwnerStop(Frozen):
+    """An object that stops at the time `at` for want of the role of `user`. `at` is None if it has stopped."""
+
+    kind: DependentKind
+    name: str
+    user: str
+    at: int | None
+    is_removed: bool = False
+
+
+class StopFinder:
+    """Finds the stops in one project and snapshot. It reads the roles of each owner once."""
+
+    def __init__(self, snapshot: Snapshot, project: str) -> None:
+        self._snapshot = snapshot
+        self._project = project
+        self._standings: dict[tuple[str, str], Row | None] = {}
+
+    async def of_one(self, kind: DependentKind, name: str) -> OwnerStop | None:
+        """Return the stop of a repository, trigger or notification channel, or None if no role will stop it."""
+        row = await self._snapshot.row(_ONE_OWNED, (self._project, kind.value, name))
+        return None if row is None else await self._of_owned(row)
+
+    async def of_triggers(self) -> list[OwnerStop]:
+        """Return the stops of all repositories, triggers and notification channels."""
+        found = [await self._of_owned(row) for row in await self._snapshot.rows(_OWNED, (self._project,))]
+        return [one for one in found if one is not None]
+
+    async def of_service_tokens(self, now: int, *, is_for_operator: bool) -> list[OwnerStop]:
+        """Return the stops of the service accounts' tokens that a lapse would revoke before they expire."""
+        found = []
+        for row in await self._snapshot.rows(_SERVICE_TOKENS, (self._project, now)):
+            if row["needs"] == owners.OPERATOR and not is_for_operator:
+                continue
+            creators = [one for one in credential_holders(row["owner"], row["known_by"]) if one != row["user"]]
+            stop = await self._earliest(DependentKind.TOKEN, f"{row['id']} of {row['user']}", creators, row["needs"])
+            if stop is not None and stop.at is not None and stop.at < row["ends_at"]:
+                found.append(stop)
+        return found
+
+    async def _of_owned(self, row: Row) -> OwnerStop | None:
+        holders = credential_holders(row["owner"], row["known_by"])
+        return await self._earliest(DependentKind(row["kind"]), row["name"], holders, "editor")
+
+    async def _earliest(self, kind: DependentKind, name: str, holders: list[str], needs: str) -> OwnerStop | None:
+        stops = []
+        for user in holders:
+            standing = await self._standing(user, needs)
+            if standing is None or standing["is_lasting"] or await self._is_kept(kind, name, user):
+                continue
+            at = standing["lapses_at"] if standing["has_role"] else None
+            stops.append(OwnerStop(kind=kind, name=name, user=user, at=at, is_removed=bool(standing["is_removed"])))
+        return min(stops, key=lambda one: one.at or 0, default=None)
+
+    async def _standing(self, user: str, needs: str) -> Row | None:
+        key = (user, needs)
+        if key not in self._standings:
+            self._standings[key] = await self._snapshot.row(_STANDING, (user, self._project, *_SUFFICIENT[needs]))
+        return self._standings[key]
+
+    async def _is_kept(self, kind: DependentKind, name: str, user: str) -> bool:
+        if kind is not DependentKind.REPOSITORY:
+            return False
+        return await self._snapshot.row(organizations.IS_KEPT, (user, self._project, name)) is not None

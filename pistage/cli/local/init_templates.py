@@ -51,9 +51,9 @@ _ROWS: Final[tuple[_Row, ...]] = (
     ("node", "package-lock.json", "", recipes.node),
     ("node", "package.json", "", recipes.node),
     ("go", "go.mod", "", recipes.go),
-    ("rust", "Cargo.toml", "", recipes.CARGO),
-    ("java", "gradlew", "", recipes.GRADLE),
-    ("java", "pom.xml", "", recipes.MAVEN),
+    ("rust", "Cargo.toml", "", recipes.cargo),
+    ("java", "gradlew", "", recipes.gradle),
+    ("java", "pom.xml", "", recipes.maven),
     ("ruby", "Gemfile", "", recipes.bundler),
     ("php", "composer.json", "", recipes.composer),
 )

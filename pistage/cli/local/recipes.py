@@ -10,6 +10,7 @@ from typing import Final
 
 from pistage.cli.local.python_dependencies import Read, declared_for_tests, parse_or_none, table_at
 from pistage.core.plans.tools import ToolSet
+from pistage.importers.declared_versions import DEFAULT_VERSIONS, version_of
 
 _REPORT: Final = "junit: junit.xml"
 _PYTEST: Final = "python -m pytest --junitxml=junit.xml"
@@ -17,6 +18,7 @@ _TOX_COMMANDS: Final = re.compile(r"(?m)^\[testenv\].*\n(?:(?!\[).*\n)*?commands
 _PYTEST_DJANGO: Final = re.compile(r"pytest[-_]django|DJANGO_SETTINGS_MODULE|--ds\b")
 _YARN_CACHES: Final = "~/.cache/yarn, /usr/local/share/.cache/yarn, ~/.yarn/berry/cache"
 _BUN_LOCKS: Final = ("bun.lock", "bun.lockb")
+_FIRST_JAVA_WITH_IMAGES: Final = 17  # of the earlier releases, only those with long-term support count
 _GO_REPORTER: Final = "go install github.com/jstemmer/go-junit-report/v2@v2.1.0"
 _NODE_SPEC: Final = "--test-reporter=spec --test-reporter-destination=stdout"
 _NODE_JUNIT: Final = "--test-reporter=junit --test-reporter-destination=junit.xml"
@@ -75,8 +77,7 @@ def poetry(read: Read) -> Recipe:
 def node(read: Read, *, tool: str = "npm") -> Recipe:
     package = parse_or_none(json.loads, read("package.json"))
     scripts = table_at(package, "scripts")
-    found = re.match(r"v?([0-9]{2})\b", read(".nvmrc") or read(".node-version") or "")
-    version = int(found[1]) if found else 22
+    version = int(version_of("node", read))
     corepack = "corepack enable" if version < 25 else "npm install --global --force corepack"
     is_bun = any(read(lock) is not None for lock in _BUN_LOCKS)
     tool = "bun" if is_bun else tool
@@ -110,9 +111,11 @@ def node(read: Read, *, tool: str = "npm") -> Recipe:
 
 def go(read: Read) -> Recipe:
     download = ("go mod download",) if read("vendor/modules.txt") is None else ()
+    version = version_of("go", read)
+    is_too_old = [*map(int, version.split("."))] < [1, 16]  # for `go install`; every later Go builds such a module
     to_junit = '"$(go env GOPATH)/bin/go-junit-report" -iocopy -out junit.xml'
     return Recipe(
-        image="golang:1",
+        image=f"golang:{DEFAULT_VERSIONS['go'] if is_too_old else version}",
         shell="bash",  # bash has pipefail, so a failure of `go test` fails the step
         install=(*download, _GO_REPORTER),
         install_cache="/go/pkg/mod",
@@ -124,10 +127,24 @@ def go(read: Read) -> Recipe:
     )
 
 
+def cargo(read: Read) -> Recipe:
+    return replace(CARGO, image=f"rust:{version_of('rust', read)}")
+
+
+def gradle(read: Read) -> Recipe:
+    wrapper = re.search(r"/gradle-([0-9]{1,3})\.", read("gradle/wrapper/gradle-wrapper.properties") or "")
+    lowest = 17 if wrapper and int(wrapper[1]) >= 9 else 8  # Gradle 9 itself needs Java 17
+    return replace(GRADLE, image=f"eclipse-temurin:{max(lowest, _java_of(read))}")
+
+
+def maven(read: Read) -> Recipe:
+    return replace(MAVEN, image=f"maven:3-eclipse-temurin-{_java_of(read)}")
+
+
 def bundler(read: Read) -> Recipe:
     has_rspec = any(read(file) is not None for file in (".rspec", "spec/spec_helper.rb"))
     return Recipe(
-        image="ruby:3",
+        image=f"ruby:{version_of('ruby', read)}",
         install=("bundle install",),
         install_cache="/usr/local/bundle",
         locks=("Gemfile.lock",),
@@ -158,7 +175,7 @@ def with_make(recipe: Recipe, others: Sequence[Recipe], target: str) -> Recipe:
     """Return a recipe that tests with a Make target. The languages of `others` become tools in its image."""
     every = (recipe, *others)
     tools = [one.image.partition(":")[::2] for one in others] + [tool for one in every for tool in one.tools]
-    tools += [("make", "*")] * (recipe.image in {GRADLE.image, MAVEN.image})
+    tools += [("make", "*")] * recipe.image.startswith(("eclipse-temurin:", "maven:"))
     return replace(
         recipe,
         tools=tuple(tools),
@@ -172,8 +189,7 @@ def with_make(recipe: Recipe, others: Sequence[Recipe], target: str) -> Recipe:
 
 
 def _python(read: Read, install: list[str], runner: str, cached: str, locks: tuple[str, ...] = ()) -> Recipe:
-    found = re.match(r"3\.[0-9]{1,2}\b", read(".python-version") or "")
-    image = f"python:{found[0] if found else _allowed_python(read)}"
+    image = f"python:{version_of('python', read)}"
     recipe = Recipe(image=image, install=tuple(install), install_cache=cached, locks=locks, runner=runner)
     if not runner and _TOX_COMMANDS.search(read("tox.ini") or ""):
         return replace(recipe, install=(*install, "pip install tox"), test=("tox -e py",))
@@ -186,26 +202,14 @@ def _python(read: Read, install: list[str], runner: str, cached: str, locks: tup
     return replace(recipe, test=(runner + _PYTEST,), reports=_REPORT)
 
 
-def _allowed_python(read: Read) -> str:
-    """Return the Python version for the image: 3.13, or the nearest version that pyproject.toml allows.
-
-    Installers refuse to run on a version that the project does not allow.
-    """
-    found = re.search(r"""(?m)^(?:requires-)?python *= *["'](.*?)["']""", read("pyproject.toml") or "")
-    minor = 13
-    for sign, number, patch in re.findall(r"([<>=~^!]*) *3\.([0-9]{1,2})(\.[0-9*]+)?", found[1] if found else ""):
-        if sign.startswith("<"):
-            # The image has the newest patch release, and even `<=3.12` excludes 3.12.1.
-            minor = min(minor, int(number) - 1)
-        elif sign in {"", "==", "~"} or (sign == "~=" and patch):
-            minor = int(number)
-        elif sign != "!=":
-            minor = max(minor, int(number))
-    return f"3.{minor}"
+def _java_of(read: Read) -> int:
+    """Return the project's Java version, or the next one that has official images."""
+    declared = int(version_of("java", read))
+    return declared if declared >= _FIRST_JAVA_WITH_IMAGES else next(one for one in (8, 11, 17) if one >= declared)
 
 
 CARGO: Final = Recipe(
-    image="rust:1",
+    image=f"rust:{DEFAULT_VERSIONS['rust']}",
     install=("cargo fetch",),
     install_cache="/usr/local/cargo/registry, /usr/local/cargo/git",
     build=("cargo test --workspace --no-run",),
@@ -215,7 +219,7 @@ CARGO: Final = Recipe(
 )
 # Gradle and Maven download during the build: neither has a command that reliably fetches everything beforehand.
 GRADLE: Final = Recipe(
-    image="eclipse-temurin:21",
+    image=f"eclipse-temurin:{DEFAULT_VERSIONS['java']}",
     build=("./gradlew --no-daemon testClasses",),
     build_cache="~/.gradle/caches, ~/.gradle/wrapper",
     locks=("build.gradle", "build.gradle.kts", "gradle/libs.versions.toml", "gradle/wrapper/gradle-wrapper.properties"),
@@ -223,7 +227,7 @@ GRADLE: Final = Recipe(
     reports="junit: '**/build/test-results/**/TEST-*.xml'",
 )
 MAVEN: Final = Recipe(
-    image="maven:3",
+    image=f"maven:3-eclipse-temurin-{DEFAULT_VERSIONS['java']}",
     build=("mvn --batch-mode --no-transfer-progress -DskipTests package",),
     build_cache="~/.m2/repository",
     test=("mvn --batch-mode --no-transfer-progress verify",),

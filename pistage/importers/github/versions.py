@@ -7,20 +7,13 @@ from typing import Final
 
 from pistage.core.values.nodes import shortened
 from pistage.importers.conversion import NotConvertedError
+from pistage.importers.declared_versions import DEFAULT_VERSIONS, NODE_CODE_NAMES, declarations_in
 
 VERSION: Final = re.compile(r"(\^|~>?|>=|==?|)\s*v?(\d{1,4}(?:\.\d{1,4}){0,2})(?:\.[x*]){0,2}", re.ASCII)
 _NEWEST: Final = frozenset({"", "*", "latest", "stable", "current", "highest"})
 _ALIASES: Final = {"1.8": "8"}
-_NODE_LTS: Final = {"*": "26", "krypton": "24", "jod": "22", "iron": "20", "hydrogen": "18", "gallium": "16"}
+_NODE_LTS: Final = {"*": "26", **NODE_CODE_NAMES}
 _NODE_OF_RUNNER: Final = 24  # setup-node satisfies an open range with the newest version that the runner has
-#: Patterns that find the version in these files. Any other version file contains only the version.
-_IN_FILES: Final = {
-    "go.mod": r"(?ms)(?:.*^toolchain go|.*?^go )(\d+\.\d+)",
-    "pyproject.toml": r"""(?ms).*?^requires-python *= *["']([^"']+)""",
-    "package.json": r'(?s).*?"node"\s*:\s*"([^"]+)',
-    "Gemfile": r"""(?ms).*?^ruby +["']([^"']+)""",
-    ".tool-versions": r"(?ms).*?^LANGUAGE(?:js|lang)? +(\S+)",
-}
 
 
 def series_of(name: str, version: str, depth: int) -> str:
@@ -47,7 +40,12 @@ def newest_in(version: str) -> str:
 
 def version_in(file: str, text: str | None, language: str = "") -> str:
     """Extract the language version from a file such as `.nvmrc`."""
-    pattern = _IN_FILES.get(file.rpartition("/")[2], r"\s*(\S+)\s*\Z").replace("LANGUAGE", language)
+    for one in (language,) if language else DEFAULT_VERSIONS:
+        if declared := next(declarations_in(file, text, one), ""):
+            return declared
+    # Other languages have a line in `.tool-versions`, and any other file contains only the version.
+    is_list = file.rpartition("/")[2] == ".tool-versions"
+    pattern = rf"(?ms).*?^{re.escape(language)} +(\S+)" if is_list else r"\s*(\S+)\s*\Z"
     if found := re.match(pattern, text or ""):
         return found[1]
     raise NotConvertedError(f"no version could be read from {shortened(file)}: write 'tools' or 'image'")

@@ -81,6 +81,7 @@ CHOICES = [
 def starter_for(top: Path, files: dict[str, str]) -> StarterTask:
     top.mkdir(exist_ok=True)
     for name, text in files.items():
+        (top / name).parent.mkdir(parents=True, exist_ok=True)
         (top / name).write_text(text, encoding="utf-8")
     (starter,) = starters_for(top)
     assert lint_pipeline(definition_of([starter]), actions=None).findings == (), files
@@ -103,6 +104,24 @@ def test_the_content_of_a_file_chooses_the_commands(files: dict[str, str], comma
         ({"pyproject.toml": "[tool.poetry.dependencies]\npython = '^3.9'"}, "python:3.13"),
         ({"package.json": "", ".nvmrc": "v20.11.0\n"}, "node:20"),
         ({"package.json": "", ".nvmrc": "lts/*\n"}, "node:22"),
+        ({"go.mod": "module a\n\ngo 1.22.3\n"}, "golang:1.22"),
+        ({"go.mod": "module a\n\ngo 1.12\n"}, "golang:1.26"),
+        ({"Cargo.toml": "", "rust-toolchain.toml": '[toolchain]\nchannel = "1.80.1"'}, "rust:1.80.1"),
+        ({"Cargo.toml": ""}, "rust:1.96"),
+        ({"Gemfile": "ruby '3.2.2'"}, "ruby:3.2.2"),
+        ({"Gemfile": ""}, "ruby:3.4"),
+        ({"pom.xml": "<maven.compiler.release>17</maven.compiler.release>"}, "maven:3-eclipse-temurin-17"),
+        ({"pom.xml": "<source>1.6</source>"}, "maven:3-eclipse-temurin-8"),
+        ({"pom.xml": ""}, "maven:3-eclipse-temurin-21"),
+        ({"gradlew": "", "build.gradle": "sourceCompatibility = 11"}, "eclipse-temurin:11"),
+        (
+            {
+                "gradlew": "",
+                "build.gradle": "sourceCompatibility = 11",
+                "gradle/wrapper/gradle-wrapper.properties": "distributionUrl=/gradle-9.1.0-bin.zip",
+            },
+            "eclipse-temurin:17",
+        ),
     ],
 )
 def test_a_version_file_chooses_the_image(files: dict[str, str], image: str, tmp_path: Path) -> None:

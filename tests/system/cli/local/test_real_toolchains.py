@@ -34,7 +34,7 @@ Call = Callable[..., tuple[int, str]]
 IMAGES = {
     "python:3.13": "python",
     "node:22": "node",
-    "golang:1": "go",
+    "golang:1.19": "go",
     "gcc:14": "gcc",
     "buildpack-deps:noble": "buildpack",
     "postgres:15": "postgres",

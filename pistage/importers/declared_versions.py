@@ -1,0 +1,192 @@
+"""The places where a project declares the version of its language, for `pistage init` and `pistage import`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple
+
+#: The release for a project that declares none: one with long-term support, or a recent one if the language has none.
+DEFAULT_VERSIONS: Final = {
+    "dotnet": "10.0",
+    "go": "1.26",
+    "java": "21",
+    "node": "22",
+    "php": "8.3",
+    "python": "3.13",
+    "ruby": "3.4",
+    "rust": "1.96",
+}
+#: The code names of the long-term releases of Node.js, as in `lts/iron`.
+NODE_CODE_NAMES: Final = {"krypton": "24", "jod": "22", "iron": "20", "hydrogen": "18", "gallium": "16"}
+
+
+class _Declaration(NamedTuple):
+    file: str
+    pattern: str  # its first group is the version or the range
+    is_minimum: bool = False
+
+
+_FIRST_WORD: Final = r"(?m)^[ \t]*([^#\s]\S*)"
+_JAVA_NUMBER: Final = r"(?:1[._])?(\d{1,2})(?!\d)"
+_GRADLE_FILES: Final = ("build.gradle.kts", "build.gradle", "app/build.gradle.kts", "app/build.gradle")
+_GRADLE_PATTERNS: Final = (
+    r"(?:JavaLanguageVersion\.of|jvmToolchain) ?\( ?[\"']?" + _JAVA_NUMBER,
+    r"(?:options\.release|(?:source|target)Compatibility)[ =(.set]{1,8}(?:JavaVersion\.VERSION_|[\"'])?" + _JAVA_NUMBER,
+)
+_MAVEN_TAGS: Final = (
+    "maven.compiler.release",
+    "release",
+    "java.version",
+    "maven.compiler.target",
+    "target",
+    "maven.compiler.source",
+    "source",
+)
+
+
+def _of_version_managers(names: str, version: str = r"([^\s\"']+)") -> tuple[_Declaration, ...]:
+    """Return the declarations of asdf and mise for a language that they call by one of `names`."""
+    in_mise = rf"(?m)^(?:{names}) *= *[\"']{version}"
+    return (
+        _Declaration(".tool-versions", rf"(?m)^(?:{names})[ \t]+{version}"),
+        _Declaration("mise.toml", in_mise),
+        _Declaration(".mise.toml", in_mise),
+    )
+
+
+#: For each language, the declarations in order of precedence.
+_DECLARATIONS: Final = {
+    "python": (
+        _Declaration(".python-version", _FIRST_WORD),
+        *_of_version_managers("python"),
+        _Declaration("pyproject.toml", r"""(?m)^(?:requires-)?python *= *["']([^"'\n]+)"""),
+    ),
+    "node": (
+        _Declaration(".nvmrc", _FIRST_WORD),
+        _Declaration(".node-version", _FIRST_WORD),
+        *_of_version_managers("node|nodejs"),
+        _Declaration("package.json", r'"volta"\s*:\s*\{[^}]{0,500}?"node"\s*:\s*"([^"]+)'),
+        _Declaration("package.json", r'"engines"\s*:\s*\{[^}]{0,500}?"node"\s*:\s*"([^"]+)'),
+    ),
+    "go": (
+        _Declaration(".go-version", _FIRST_WORD),
+        *_of_version_managers("go|golang"),
+        _Declaration("go.mod", r"(?m)^toolchain go(\d+\.\d+)"),
+        _Declaration("go.mod", r"(?m)^go (\d+\.\d+)"),
+    ),
+    "rust": (
+        _Declaration("rust-toolchain", r"""(?m)(?:\A|^[ \t]*channel *= *["'])(\d[\d.]+)"""),
+        _Declaration("rust-toolchain.toml", r"""(?m)^[ \t]*channel *= *["']([^"'\n]+)"""),
+        *_of_version_managers("rust"),
+        _Declaration("Cargo.toml", r"""(?m)^rust-version *= *["']([\d.]+)""", is_minimum=True),
+    ),
+    "java": (
+        _Declaration(".java-version", rf"(?m)^(?:[a-z]\w*-){{0,3}}{_JAVA_NUMBER}"),
+        _Declaration(".sdkmanrc", rf"(?m)^java *= *{_JAVA_NUMBER}"),
+        *_of_version_managers("java", rf"(?:[a-z]\w*-){{0,3}}{_JAVA_NUMBER}"),
+        *(_Declaration(file, pattern) for pattern in _GRADLE_PATTERNS for file in _GRADLE_FILES),
+        *(_Declaration("pom.xml", rf"<{re.escape(tag)}>\s*{_JAVA_NUMBER}\s*<") for tag in _MAVEN_TAGS),
+    ),
+    "ruby": (
+        _Declaration(".ruby-version", _FIRST_WORD),
+        *_of_version_managers("ruby"),
+        _Declaration("Gemfile", r"""(?m)^ruby[ (]+["']([^"'\n]+)"""),
+    ),
+}
+#: Bundler and rustup insist on the patch release that a project names.
+_KEEPS_PATCH: Final = frozenset({"ruby", "rust"})
+_CONSTRAINT: Final = re.compile(r"([<>=~^!]{0,2}) ?(?:v|ruby-)?(\d{1,4}(?:\.\d{1,4}){0,2})((?:\.[xX*]){0,2})", re.ASCII)
+_RANGE: Final = re.compile(rf"(?:{_CONSTRAINT.pattern}(?:[ ,]+|\Z)){{1,10}}", re.ASCII)
+_RANGE_CHARS_MAX: Final = 200
+
+_Release = tuple[int, ...]
+
+
+def version_of(language: str, read: Callable[[str], str | None], default: str = "") -> str:
+    """Return the release that the project declares for `language`, as numbers with dots.
+
+    A range gives its release that is nearest to `default`, which is also the result without a usable declaration.
+    """
+    default = default or DEFAULT_VERSIONS[language]
+    for declaration in _DECLARATIONS[language]:
+        declared = _find(declaration, read(declaration.file))
+        if declared is None:
+            continue
+        if language == "node":
+            declared = NODE_CODE_NAMES.get(declared.lower().removeprefix("lts/"), declared)
+        chosen = _nearest(language, declared, _numbers(default))
+        if chosen is not None:
+            return ".".join(map(str, chosen))
+    return default
+
+
+def declarations_in(file: str, text: str | None, language: str) -> Iterator[str]:
+    """Yield the versions or ranges that a file of a known kind, such as `pom.xml`, declares for `language`."""
+    name = file.rpartition("/")[2]
+    for declaration in _DECLARATIONS.get(language, ()):
+        if declaration.file == name and (declared := _find(declaration, text)):
+            yield declared
+
+
+def _find(declaration: _Declaration, text: str | None) -> str | None:
+    if not text:
+        return None
+    text = text.removeprefix("\ufeff")
+    if declaration.file == "pom.xml":
+        text = _with_maven_properties(text)
+    elif declaration.file in _GRADLE_FILES:
+        text = re.sub(r"(?m)^[ \t]*//.*", "", text)
+    found = re.search(declaration.pattern, text)
+    if found is None:
+        return None
+    return f">={found[1]}" if declaration.is_minimum else found[1]
+
+
+def _with_maven_properties(pom: str) -> str:
+    """Remove the comments of a POM, and replace references such as `${jdk}` by the numbers that it defines."""
+    pom = re.sub(r"(?s)<!--.*?(?:-->|\Z)", "", pom)
+    properties = dict(reversed(re.findall(r"<([\w.-]{1,100})>\s{0,100}([\d.]{1,10})\s{0,100}</", pom)))
+    return re.sub(r"\$\{([\w.-]{1,100})\}", lambda found: properties.get(found[1], ""), pom)
+
+
+def _nearest(language: str, declared: str, default: _Release) -> _Release | None:
+    """Return the release in the range `declared` that is nearest to `default`, or None if it is not a range."""
+    alternatives = [one.strip() for one in declared[:_RANGE_CHARS_MAX].split("||")]
+    if not all(_RANGE.fullmatch(one) for one in alternatives):
+        return None
+    chosen = [_nearest_in(language, one, default) for one in alternatives]
+    return default if default in chosen else max(chosen)
+
+
+def _nearest_in(language: str, constraints: str, default: _Release) -> _Release:
+    depth = len(default)  # how many numbers name a release series
+    lowest: _Release = ()
+    highest = default
+    for sign, number, wildcard in _CONSTRAINT.findall(constraints):
+        release = _numbers(number)
+        series = release[:depth]
+        if len(series) < depth and sign.startswith("<"):
+            continue  # such as Python's `<4`
+        if sign in {"", "=", "=="} and language in _KEEPS_PATCH and len(release) > depth:
+            return release
+        if _names_one_series(sign, has_patch=len(release) > depth or bool(wildcard), depth=depth):
+            return default if default[: len(series)] == series else series
+        if sign.startswith("<"):
+            # An image has the newest patch release, which even `<=3.12` excludes.
+            highest = min(highest, (*series[:-1], max(0, series[-1] - 1)))
+        elif sign != "!=":
+            lowest = max(lowest, series)
+    return max(lowest, highest)
+
+
+def _names_one_series(sign: str, *, has_patch: bool, depth: int) -> bool:
+    if sign in {"~=", "~>"}:
+        return has_patch
+    if sign == "^":
+        return depth == 1
+    return sign in {"", "=", "==", "~"}
+
+
+def _numbers(version: str) -> _Release:
+    return tuple(map(int, version.split(".")))

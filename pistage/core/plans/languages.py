@@ -46,6 +46,9 @@ DEFAULTS: Final[Mapping[str, Language]] = {
 #: The language of `run`. A container for `run` without an image gets the image of this language.
 SHELL: Final = "sh"
 
+#: Replaces the default image of that language for steps with `tools`, which need glibc.
+TOOLS_IMAGE: Final = "debian:13"
+
 _NAME = re.compile(r"[a-z][a-z0-9+#._-]{0,39}")
 ENDING: Final = re.compile(r"\.[A-Za-z0-9]{1,10}")  # restricted because it becomes part of a file name
 _VERSION = re.compile(r"[0-9.]+$")

@@ -25,6 +25,7 @@ class JoinedPipelines(Mutable):
     networks: dict[str, Network] = field(default_factory=dict)
     paths: dict[str, NameFilter] = field(default_factory=dict)
     with_changed: set[str] = field(default_factory=set)
+    with_approve: set[str] = field(default_factory=set)
     action_uses: list[ActionUse] = field(default_factory=list)
     declared_in: dict[Storage, tuple[str, ...]] = field(default_factory=dict)
 
@@ -37,6 +38,7 @@ class JoinedPipelines(Mutable):
         self._declare(site, "network", self.networks, networks, declared_in)
         self.paths |= {rename(name): one for name, one in parts.paths.items()}
         self.with_changed.update(map(rename, parts.with_changed))
+        self.with_approve.update(map(rename, parts.with_approve))
         self.action_uses += (replace(one, task=rename(one.task)) for one in (expander.action_uses if expander else ()))
         if not site.call.name:
             return list(parts.tasks)

@@ -30,6 +30,7 @@ class PlanParts(Frozen):
     start_node: ScalarNode | None = None
     images_missing: tuple[str, ...] = ()
     with_changed: frozenset[str] = frozenset()  # the tasks that have `changed`
+    with_approve: frozenset[str] = frozenset()  # the tasks that have `approve`, even if a `todo` replaces them
     paths: Mapping[str, NameFilter] = field(default_factory=dict)  # keyed by task name or WHOLE_FILE
 
     @property

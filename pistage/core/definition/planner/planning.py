@@ -559,7 +559,11 @@ class _Planner:
                 at, "unknown-start", f"there is no task '{shortened(start)}' to start at", f"the tasks are {names}"
             )
             return parts.tasks
-        upstream = upstream_of(start, parts.needs) - {task.name for task in parts.tasks if task.has_todo}
+        # A `todo` still fails if the pipeline has an approval. Its task has lost its own dependencies and `approve`,
+        # so `check_start` could not tell whether the start skips one.
+        upstream = upstream_of(start, parts.needs)
+        if parts.with_approve:
+            upstream -= {task.name for task in parts.tasks if task.has_todo}
         upstream -= tasks_within({start}, {task.name: task.called_by for task in parts.tasks})
         check_start(parts.tasks, upstream, start, report, at)
         reason = f"the run starts at '{start}', which comes after it"

@@ -43,6 +43,7 @@ from pistage.core.definition.readers.images import check_images_in_use
 from pistage.core.definition.readers.matrix import names_in_matrix, versions_in_matrix
 from pistage.core.definition.readers.outputs import input_of
 from pistage.core.definition.readers.retries import WITHOUT_FAILURES, check_growth
+from pistage.core.definition.readers.tools import with_default_for_tools
 from pistage.core.definition.readers.waits import has_key
 from pistage.core.definition.repository.changes import UNKNOWN_CHANGES, PushMatcher
 from pistage.core.definition.repository.checkouts import checkout_field
@@ -113,6 +114,7 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
         caption=caption_field(report, definition.node.get("title"), scope, renderer),
         paths=graph.paths,
         with_changed=frozenset(graph.with_changed),
+        with_approve=frozenset(graph.with_approve),
     )
 
 
@@ -153,6 +155,7 @@ def _plan_file(calls: CallPlanner, use: CallSite) -> list[Task]:
         concurrency=None,
         paths={group.name: group.paths for group in own if group.paths is not None},
         with_changed=frozenset(group.name for group in own if group.changed is not None),
+        with_approve=frozenset(group.name for group in own if group.approve is not None),
     )
     planned |= {group.name: [task] for group, task in zip(own, calls.graph.add(use, parts, expander), strict=True)}
     return [task for name in needs for task in planned[name]]
@@ -358,7 +361,7 @@ def _one_task(
         builder.matrix = matrix_of(group, scope, use.definition.report, expander.renderer)
     builder.settle_constraints()
     body = SequenceBlock(name=group.name, children=expanded.children)
-    contexts = tuple(builder.contexts)
+    contexts = with_default_for_tools(builder.contexts, body.steps())
     # In lint the memory limit may still come from a parameter, an action or a caller that is not known yet.
     unknown = (expander.renderer.needed, expander.library.missing, expander.images_missing)
     if (expander.renderer.is_strict or not any(unknown)) and not expander.renderer.matrix.is_needed:

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from contextlib import nullcontext
 from typing import Final
 
 from pistage.core.definition.document import schemas
 from pistage.core.definition.document.fields import scalar_field
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.plans.languages import Installer
-from pistage.core.plans.plan import Step
+from pistage.core.plans.languages import DEFAULTS, SHELL, TOOLS_IMAGE, Installer
+from pistage.core.plans.plan import Context, Step
 from pistage.core.plans.tools import ToolSet, package_of
 from pistage.core.values.nodes import MapNode, Node, ScalarNode, shortened
+from pistage.value import replace
 
 _NAME: Final = r"(?!.*\.(?:conda|bz2)$)[a-z0-9_][a-z0-9_.-]{0,63}"
 _NUMBER: Final = r"[0-9][0-9a-z_]{0,15}(?:\.[0-9][0-9a-z_]{0,15}){0,5}"
@@ -43,6 +45,17 @@ def check_requirements(step: Step, report: DocumentReport, at: Node) -> None:
         if installer and package_of(name) == _INTERPRETERS[installer]:
             message = f"'requirements' are installed for the image's {name}, which 'tools' replaces"
             report.error(at, "bad-value", message, f"run `{installer} install` in an earlier step instead")
+
+
+def with_default_for_tools(contexts: Iterable[Context], steps: Iterable[Step]) -> tuple[Context, ...]:
+    """Give Debian to each container that needs tools and got Alpine only by default, because tools need glibc."""
+    with_tools = {step.context for step in steps if step.tools and step.skip_reason is None}
+
+    def adapted(context: Context) -> Context:
+        has_default = context.language is not None and context.image == DEFAULTS[SHELL].image
+        return replace(context, image=TOOLS_IMAGE) if has_default and context.id in with_tools else context
+
+    return tuple(map(adapted, contexts))
 
 
 def _read(report: DocumentReport, asked: MapNode, label: str) -> ToolSet:

@@ -84,11 +84,21 @@ def test_todo_key_is_an_error_in_lint_and_fails_its_task_in_a_run(text: str) -> 
     assert [one.code for one in errors_at(a_commit(text), may_refuse_tasks=False)] == ["todo"]
 
 
-def test_only_can_leave_a_todo_out_but_a_start_task_cannot() -> None:
+def test_partial_run_skips_a_todo_with_its_task() -> None:
     text = "name: a\ntasks: {a: {todo: port it}, b: {needs: a, run: x}, c: {run: x}}"
     assert with_only(plan_of(text), ["c"]).task_of("a").skip_reason == "the run is for only c"
     assert with_only(plan_of(text), ["b"]).task_of("a").skip_reason is None
-    assert plan_at(a_commit(text), start_node="b").task_of("a").skip_reason is None
+    assert plan_at(a_commit(text), start_node="b").task_of("a").skip_reason
+    assert with_only(plan_at(a_commit(text), start_node="b"), ["b"]).task_of("a").skip_reason
+
+
+def test_todo_is_not_skipped_if_the_pipeline_has_an_approval() -> None:
+    gated = "name: a\ntasks: {a: {approve: true, steps: [{todo: port it}]}, b: {needs: a, run: x}}"
+    assert plan_at(a_commit(gated), start_node="b").task_of("a").skip_reason is None
+    placeholder = "name: a\ntasks: {a: {approve: true, todo: port it}, b: {needs: a, run: x}}"
+    assert plan_at(a_commit(placeholder), start_node="b").task_of("a").skip_reason is None
+    behind = "name: a\ntasks: {g: {approve: true, run: x}, a: {needs: g, todo: port it}, b: {needs: a, run: x}}"
+    assert plan_at(a_commit(behind), start_node="b").task_of("a").skip_reason is None
 
 
 @pytest.mark.parametrize("key", ["todo", "TODO", "todos", "compat", "title"])

@@ -14,13 +14,14 @@ from typing import Final
 from pistage.core.plans.compat import output_variable_of
 from pistage.core.values.nodes import MapNode, shortened
 from pistage.importers.conversion import Draft, NotConvertedError, as_text
+from pistage.importers.declared_versions import version_of
 from pistage.importers.github.artifacts import ARTIFACT_ACTIONS
 from pistage.importers.github.caches import CACHE_ACTIONS, cache_downloads
 from pistage.importers.github.commands import COMMAND_ACTIONS, filled
 from pistage.importers.github.docker import DOCKER_ACTIONS
 from pistage.importers.github.drafts import ActionConverter, ActionStep
 from pistage.importers.github.expressions import KnownTerm, VariesError, running_variable
-from pistage.importers.github.images import OFFICIAL_IMAGES, official_image
+from pistage.importers.github.images import OFFICIAL_IMAGES, RUST_IMAGE, official_image
 from pistage.importers.github.manifests import rust_channel
 from pistage.importers.github.publishing import PUBLISHING_ACTIONS
 from pistage.importers.github.toolchains import USES_RUSTUP, php_extensions
@@ -188,6 +189,8 @@ def _set_up(step: ActionStep, language: str, *files: str) -> str:
     if not any(versions.values()) and (file := file or next(filter(read, files), "")):
         versions = dict.fromkeys(versions, version_in(file, read(file), language))
         step.say(f"the version was copied from {shortened(file)}")
+    if not any(versions.values()) and language in {"go", "ruby"}:
+        versions = dict.fromkeys(versions, version_of(language, read))
     if step.text("architecture") not in {"", "x64"}:
         raise NotConvertedError("another architecture needs an 'agent' that has it")
     pattern, script, how = _INSTALLED.get(language, ("", "", ""))
@@ -307,13 +310,13 @@ def _rust(step: ActionStep, default: str = "") -> str:
     names = term.texts.values() if isinstance(term, KnownTerm) else []  # rustup rejects any other unknown name
     step.provide({"name": term} if step.is_unconditional else {})
     if not all(re.fullmatch(r"stable|beta|nightly[\d-]*|1\.[\d.]+", one) for one in names):
-        raise NotConvertedError("this toolchain is not converted: install it with rustup in the image rust:1")
+        raise NotConvertedError(f"this toolchain is not converted: install it with rustup in the image {RUST_IMAGE}")
     options = {"--component": step.text("components"), "--target": f"{step.text('targets')},{step.text('target')}"}
     more = "".join(f" {flag} {one}" for flag, text in options.items() for one in re.findall(r"[\w.-]+", text))
     if isinstance(term, KnownTerm) and not _needs_rustup(step, list(names), more):
         _take_tool(step, "rust", {job: rust_channel(step.job, one) for job, one in term.texts.items()})
         return ""
-    _take(step, "rust", dict.fromkeys(step.job.scope.jobs, "rust:1"), is_image=True)
+    _take(step, "rust", dict.fromkeys(step.job.scope.jobs, RUST_IMAGE), is_image=True)
     install = f"rustup toolchain install {toolchain} --profile minimal --no-self-update{more}\n"
     usual = "rustup component add --toolchain stable clippy rustfmt\n"  # preinstalled on GitHub's runners
     usual = f'[ "{toolchain}" != stable ] || {usual}' if len(set(names)) > 1 else usual

@@ -7,6 +7,7 @@ from typing import Final
 
 from pistage.core.values.nodes import shortened
 from pistage.importers.conversion import NotConvertedError
+from pistage.importers.declared_versions import DEFAULT_VERSIONS
 from pistage.importers.github.versions import series_of
 
 _UBUNTU: Final = {"20.04": "focal", "22.04": "jammy", "26.04": "resolute"} | dict.fromkeys(
@@ -14,6 +15,8 @@ _UBUNTU: Final = {"20.04": "focal", "22.04": "jammy", "26.04": "resolute"} | dic
 )
 #: conda-forge has too few releases of these languages, or builds their extensions with other libraries.
 OFFICIAL_IMAGES: Final = {"php": "php", "ruby": "ruby", "elixir": "elixir", "dotnet": "mcr.microsoft.com/dotnet/sdk"}
+#: The image for jobs that install their toolchain with rustup.
+RUST_IMAGE: Final = f"rust:{DEFAULT_VERSIONS['rust']}"
 
 
 def image_of_runner(label: str) -> str | None:
@@ -29,6 +32,6 @@ def image_of_runner(label: str) -> str | None:
 
 def official_image(language: str, version: str) -> str:
     """Return the image that has what a `setup-*` action installs for one of `OFFICIAL_IMAGES`."""
-    tag = series_of(language, version.removeprefix("ruby-"), 3)
+    tag = series_of(language, version.removeprefix("ruby-") or DEFAULT_VERSIONS.get(language, ""), 3)
     tag += ".0" if language == "dotnet" and tag.isdecimal() else ""
     return f"{OFFICIAL_IMAGES[language]}:{'latest' if tag == '*' else tag}"

@@ -12,14 +12,19 @@ from typing import Final
 
 from pistage.core.values.nodes import MapNode, SourcePosition
 from pistage.importers.conversion import Draft, escaped, has_command
+from pistage.importers.declared_versions import DEFAULT_VERSIONS, version_of
 from pistage.importers.github.artifacts import DOWNLOADS
 from pistage.importers.github.docker import LOGIN, add_engine, remove_contexts
 from pistage.importers.github.drafts import JobDraft
+from pistage.importers.github.images import RUST_IMAGE
 from pistage.importers.github.manifests import engine_reason, has_file, report_browsers, rust_channel
 from pistage.importers.github.runner import RUNNER_USER, runner_steps
 
 #: With upper bounds, the resolver can pair these with an old toolchain that a set-up action asks for.
 _DEFAULT_TOOLS: Final = {"node": "<23", "python": "<3.13", "gh": "*", "go-yq": "*"}
+_GO_FILES: Final = ("go.mod", "go.work")
+_JAVA_FILES: Final = ("pom.xml", "build.gradle", "build.gradle.kts")
+_JAVA_OF_RUNNER: Final = "17"
 #: Programs of a runner that a task may lack, by the tool or the Debian package that has them.
 _IN_TOOLS: Final = {"mvn": "maven", "cargo": "rust", "aws": "awscli", "az": "azure-cli", "kind": "kubernetes-kind"} | {
     name: name for name in ("go", "java", "gradle", "ant", "helm", "kubectl", "kustomize", "skopeo", "parallel")
@@ -94,20 +99,30 @@ def _add_defaults(job: JobDraft, scripts: str, directories: list[str]) -> None:
         paths = [posixpath.join(directory, name) for directory in directories for name in names]
         return job.has_checkout and has_file(job, paths)
 
+    def declared(language: str, manifests: tuple[str, ...], default: str = "") -> str:
+        """Return the version that the first directory with one of the manifests declares."""
+        directory = next(one for one in directories if has_file(job, [posixpath.join(one, name) for name in manifests]))
+        return version_of(
+            language, lambda name: job.conversion.read(posixpath.normpath(posixpath.join(directory, name))), default
+        )
+
     if has("composer.json") and not (job.toolchains or job.tools):
-        job.toolchains["php"] = dict.fromkeys(job.scope.jobs, "php:8.3")
+        job.toolchains["php"] = dict.fromkeys(job.scope.jobs, f"php:{DEFAULT_VERSIONS['php']}")
     defaults = _DEFAULT_TOOLS | ({} if "python" in job.tools else {"pyyaml": "*"})
-    if has("go.mod", "go.work") and "go" not in job.tools:
-        defaults["go"] = "*"
+    if has(*_GO_FILES) and "go" not in job.tools:
+        go = declared("go", _GO_FILES)
+        can_switch = [*map(int, go.split("."))] >= [1, 21]  # to a newer toolchain, which a runner's Go can do
+        defaults["go"] = go if can_switch else DEFAULT_VERSIONS["go"]
         job.task.setdefault("env", {}).setdefault("GOTOOLCHAIN", "auto")
-    if has("pom.xml", "build.gradle", "build.gradle.kts"):
-        defaults |= {"java": "17", "maven": "3"} | ({} if has("gradlew", "pom.xml") else {"gradle": "*"})
+    if has(*_JAVA_FILES):
+        java = max(_JAVA_OF_RUNNER, declared("java", _JAVA_FILES, _JAVA_OF_RUNNER), key=int)
+        defaults |= {"java": java, "maven": "3"} | ({} if has("gradlew", "pom.xml") else {"gradle": "*"})
     channel = rust_channel(job, "*") if has("Cargo.toml") else None
     if USES_RUSTUP.search(scripts) or (channel == "" and not job.toolchains):
         job.tools.pop("rust", None)
-        job.toolchains.setdefault("rust", dict.fromkeys(job.scope.jobs, "rust:1"))
+        job.toolchains.setdefault("rust", dict.fromkeys(job.scope.jobs, RUST_IMAGE))
     elif channel and "rust" not in job.toolchains:
-        defaults["rust"] = channel
+        defaults["rust"] = declared("rust", ("Cargo.toml",)) if channel == "*" else channel
     for name, version in defaults.items():
         job.tools[name] = dict.fromkeys(job.scope.jobs, version) | job.tools.get(name, {})
 

@@ -272,6 +272,9 @@ class Run(RunHead, total=False):
     critical_path: list[str]  # once finished: the chain of tasks that determined the run's duration
     notices: list[NoticeOfRun]
     warnings: NotRequired[list[Finding]]  # warnings about the pipeline file; the response to a submission has more
+    errors: NotRequired[list[Finding]]  # the errors of an invalid pipeline file
+    # Why no retry can work: `refused`, `repository_removed`, `fork_rule_changed` or `pull_request_edited`.
+    retry_obstacle: NotRequired[str]
     applied_index: int
 
 
@@ -281,6 +284,7 @@ class Why(RunHead, total=False):
     tasks: list[ExplainedTask]
     notices: NotRequired[list[NoticeOfRun]]
     warnings: NotRequired[list[Finding]]
+    errors: NotRequired[list[Finding]]
     contradictions: NotRequired[list[Problem]]  # what reports hold against tasks that succeeded
     more: int
     applied_index: int

@@ -38,7 +38,8 @@ class PipelineStatistics(Figures, total=False):
     waiting_runs: int  # runs on any branch that are waiting for a user
     next_at: str | None  # time of the next scheduled run
     repository: str | None  # the repository that has the pipeline's file
-    active_at: str  # when the latest run on any branch was created
+    active_at: str  # when the latest run on any branch was created; omitted if there is none
+    is_absent: bool  # its file is not on the default branch of its repository, or the repository was removed
 
 
 class ReuseCounts(TypedDict, total=False):

@@ -45,6 +45,7 @@ PARAMETERS_APART_BYTES_MAX: Final = 1 * KIB  # larger parameter sets that steps 
 PARAMETERS_SPREAD_BYTES_MAX: Final = 4 * MIB  # total for all steps of a task, which an agent receives in one message
 FINDINGS_MAX: Final = 100  # diagnostics per file; users fix about ten at a time
 RUN_WARNINGS_MAX: Final = 20  # warnings stored with a run; one extra entry indicates that there were more
+RUN_ERRORS_MAX: Final = 50  # errors stored with the run of an invalid file; one extra entry counts the others
 WARNING_CHARS_MAX: Final = 300  # per part of a stored warning
 INPUTS_MAX: Final = 100  # per pipeline file; a form with more inputs is unusable
 INPUT_OPTIONS_MAX: Final = 200  # per input; more options would need a search box

@@ -49,6 +49,7 @@ ADDED[7] |= {"text.call", "text.reads_item"}
 ADDED[8] |= {"matrix.computed", "call.computed", "resolutions.notes"}
 ADDED[8] |= {f"put_{kind}.create_key" for kind in ("action", "environment", "member", "project", "queue")}
 ADDED[8] |= {f"put_{kind}.create_key" for kind in ("receiver", "retention", "schedules", "webhook")}
+ADDED[8] |= {"plan.errors", "plans.errors", "note_repository.pipelines"}
 ADDED[6] = {
     "tasks.refusal",
     *("decisions.files_key", "decisions.patterns", "decisions.failure"),

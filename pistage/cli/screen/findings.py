@@ -41,13 +41,14 @@ def line(finding: Finding, file: str = "") -> str:
 
 
 def warning_lines(run: Mapping[str, Any]) -> list[str]:
-    """Format the pipeline warnings that are stored with a run, one per line.
+    """Format the errors and warnings of the pipeline file that are stored with a run, one per line.
 
     Each line starts with the pipeline file's path in its repository, or with the run's name if the file was submitted
     directly.
     """
     file = (run.get("git") or {}).get("file") or run["name"]
-    return [terminal.styled(f"  {line(finding, file)}", fg="yellow") for finding in run.get("warnings") or []]
+    errors = [terminal.styled(f"  {line(finding, file)}", fg="red") for finding in run.get("errors") or []]
+    return errors + [terminal.styled(f"  {line(finding, file)}", fg="yellow") for finding in run.get("warnings") or []]
 
 
 def has_error(found: Sequence[Finding]) -> bool:

@@ -152,6 +152,7 @@ class NoteRepository(Tagged, tag="note_repository", since=4):
     - `cause` describes a webhook delivery that updated no ref. If set, an entry is added to the repository's history.
     - `is_lost` is true while the Git server denies access to the repository.
     - `has_caught_up` is set after a restore, once all refs that changed since the backup have been recorded.
+    - `pipelines` are the names of the pipelines on the default branch.
     """
 
     at: int = 0
@@ -162,6 +163,7 @@ class NoteRepository(Tagged, tag="note_repository", since=4):
     reason: str = ""
     is_lost: Annotated[bool | None, Since(5)] = None
     has_caught_up: Annotated[bool, Since(5)] = False
+    pipelines: Annotated[tuple[str, ...] | None, Since(8)] = None
 
 
 class FileSchedule(Frozen):

@@ -138,6 +138,10 @@ RECONNECTS_SINCE: Final = 8
 ACCEPTED_RUNS_SINCE: Final = 8
 #: From this version on, a repository records its organization, and outlasts the lapse of its owner's role.
 ORGANIZATIONS_SINCE: Final = 8
+#: From this version on, the run of an invalid pipeline file stores all its errors.
+STORED_ERRORS_SINCE: Final = 8
+#: From this version on, a repository stores the names of the pipelines on its default branch.
+PIPELINE_NAMES_SINCE: Final = 8
 #: The version that introduced each command type, for types added after the first version.
 SINCE: Final[dict[type, int]] = {one: one.first_version for one in get_args(Command) if one.first_version > FIRST}
 

@@ -84,7 +84,7 @@ WHERE NOT :is_retry OR base = :base
 """
 _OF_STATUS: Final = "repository_id = :repository_id AND commit_id = :commit AND context = :context"
 # If the run that provides a failed status was deleted, the pull request's current values stand in for its own.
-_CLAIMED_FOR: Final = """
+CLAIMED_FOR: Final = """
 SELECT IIF(run.id IS NULL, (SELECT head.pull_request FROM head WHERE head.repository_id = ?1 AND head.ref = ?6),
   json_extract(run.plan, '$.git.pull_request'))
 FROM commit_status LEFT JOIN run ON run.id = run_id
@@ -169,9 +169,18 @@ def precedes_edit(tx: Transaction, repository_id: str, git: GitFacts) -> bool:
     """
     if (own := git.pull_request) is None or command_version(tx.db) < versions.PULL_REQUEST_EDITS_SINCE:
         return False
-    key = (repository_id, git.commit, context_of(git), git.ref, git.event, own.ref)
-    (text,) = tx.db.execute(_CLAIMED_FOR, key).fetchone() or (None,)
-    newest: PullRequest = codec.from_json(PullRequest, text) if text else own
+    (text,) = tx.db.execute(CLAIMED_FOR, claim_key(repository_id, git, own)).fetchone() or (None,)
+    return is_edited_since(own, text)
+
+
+def claim_key(repository_id: str, git: GitFacts, own: PullRequest) -> tuple[str, ...]:
+    """Return the parameters of `CLAIMED_FOR` for a run of the pull request `own`."""
+    return repository_id, git.commit, context_of(git), git.ref, git.event, own.ref
+
+
+def is_edited_since(own: PullRequest, claimed_for: str | None) -> bool:
+    """Return whether the pull request that `CLAIMED_FOR` selected is an edited version of a run's own."""
+    newest: PullRequest = codec.from_json(PullRequest, claimed_for) if claimed_for else own
     return newest.number == own.number and own.with_edits_of(newest) != own
 
 

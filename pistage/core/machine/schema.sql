@@ -928,6 +928,7 @@ CREATE TABLE repository (
   status_scope TEXT NOT NULL DEFAULT '', -- added to its status names if another repository had the URL first
   forge_id TEXT NOT NULL DEFAULT '', -- its id at the Git provider; '' until the provider reports it
   standing TEXT NOT NULL DEFAULT 'same', -- whether the URL still has that id: same, unconfirmed or replaced
+  pipelines TEXT, -- JSON list of the names of the pipelines on its default branch; NULL if they were not read
   organization_id TEXT NOT NULL DEFAULT '', -- the provider's id of its organization; '' for a mirror, or if unknown
   spec TEXT NOT NULL -- JSON of the Repository
 );

@@ -607,7 +607,7 @@ class Concurrency(Frozen):
 
 
 class PlanWarning(Frozen):
-    """A lint warning about the pipeline file that a plan was made from. The fields match those of `Finding`."""
+    """A diagnostic about the pipeline file that a plan was made from. The fields match those of `Finding`."""
 
     code: str
     message: str
@@ -647,6 +647,7 @@ class Plan(Frozen):
     has_private_files: Annotated[bool, Since(7)] = False  # it calls a private repository, which statuses must not quote
     run_timeout_s: Annotated[float | None, Since(7)] = None
     must_run_steps: Annotated[bool, Since(6)] = False  # the run fails if no step runs and nothing is reused
+    errors: Annotated[tuple[PlanWarning, ...], Since(8)] = ()  # with a `refusal`: the errors of the pipeline file
 
     @property
     def callers(self) -> dict[str, str | None]:

@@ -86,10 +86,11 @@ _TASK: Final = _only(
 RUN: Final = _only(
     f"""id number name project owner is_untrusted debugged state is_cancelling awaits_approval held priority queue
     retry_of retry_of_number is_pinned output_bytes output_dropped_at {_TIMES} task_counts applied_index
-    scheduled_at awaits_person idle_s idle_since is_undeployed critical_path""",
+    scheduled_at awaits_person idle_s idle_since is_undeployed critical_path retry_obstacle""",
     _REASON
     | _CAPTION
-    | {"cause": None, "concurrency": None, "notes": [], "warnings": [], "output_dropped_reason": "", "notices": []},
+    | {"cause": None, "concurrency": None, "notes": [], "warnings": [], "output_dropped_reason": "", "notices": []}
+    | {"errors": []},
     started_by=_only("kind name nominal run"),
     git=_only(
         "repository event ref branch tag commit subject message author sender file url commit_url",
@@ -105,7 +106,8 @@ RUN_EVENT: Final = _only(
 _FIGURES: Final = "name success_rate usual_s change"
 _REUSE_COUNTS: Final = _only("hits misses saved_s")
 _PIPELINE: Final = _only(
-    f"{_FIGURES} repository active_at branch usual_with_hits_s usual_wait_s waiting_runs more_tasks applied_index",
+    f"""{_FIGURES} repository active_at is_absent branch usual_with_hits_s usual_wait_s waiting_runs more_tasks
+    applied_index""",
     {"next_at": None},
     runs=_only(f"id number state is_debugged has_hits {_TIMES} idle_s awaits_person is_undeployed"),
     tasks=_only(f"{_FIGURES} phases_s", runs=_only("id state took_s is_hit"), reuse=_REUSE_COUNTS),

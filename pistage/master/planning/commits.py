@@ -11,12 +11,17 @@ from typing import Any, Final
 
 from pistage import wire
 from pistage.core import limits
-from pistage.core.commands import FileRun, FileSchedule, FollowSchedules
+from pistage.core.commands import FileRun, FileSchedule, FollowSchedules, NoteRepository, versions
 from pistage.core.definition import Finding, Lint, name_and_notify
 from pistage.core.definition.document.misplaced_work import MISPLACED_EVENT
 from pistage.core.definition.repository.events import skip_ci_marker
 from pistage.core.definition.repository.files import name_by_file, run_name
-from pistage.core.definition.source.event_matching import has_schedule, may_have_lost_events, reason_for_no_run
+from pistage.core.definition.source.event_matching import (
+    has_schedule,
+    has_trigger,
+    may_have_lost_events,
+    reason_for_no_run,
+)
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.plan import Plan
@@ -28,7 +33,8 @@ from pistage.core.values.text import NoTextError, decode_text
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning.planner import Planner, Submission
-from pistage.master.state.queries import schedule_queries
+from pistage.master.planning.stored_warnings import errors_in
+from pistage.master.state.queries import schedule_queries, statistics_queries
 from pistage.value import replace
 
 log = logging.getLogger(__name__)
@@ -61,6 +67,7 @@ async def plan_file(
         plan = await plan_of(planner, submission, project)
     elif errors := await _errors_of_triggers(planner, commit, project):
         plan = await _refused(commit.git, submission.text, _refusal_of(errors, commit.git.file))
+        plan = planner.with_errors(plan, errors)
     else:
         return reason
     return FileRun(run_id=wire.new_id(), plan=plan, source=submission.text)
@@ -77,10 +84,12 @@ async def lint_file(planner: Planner, commit: Commit, project: str) -> Lint:
 async def follow_default_branch(
     replica: Replica, planner: Planner, repository: StoredRepository, commit: Commit | None
 ) -> None:
-    """Update a repository's schedules from the latest commit of its default branch. Scheduled runs use that commit.
+    """Update a repository's list of pipelines and its schedules from the latest commit of its default branch.
 
-    If a pipeline file has errors, its previous schedules are retained, and their runs fail. The call is idempotent.
+    Scheduled runs use that commit. If a pipeline file has errors, its previous schedules are retained, and their runs
+    fail. The call is idempotent.
     """
+    await _note_pipelines(replica, repository.id, commit)
     async with replica.reader.single() as snapshot:
         had = await schedule_queries.files_with_schedules(snapshot, repository.id)
     command = FollowSchedules(since=wire.now_ms(), repository_id=repository.id, commit=None)
@@ -145,16 +154,39 @@ async def plan_of(planner: Planner, submission: Submission, project: str) -> Pla
     made = await planner.plan_unattended(submission, project)
     if not isinstance(made, PistageError):
         return made[0].plan
-    git, found = submission.commit.git, made.details.get("findings")
-    errors = [Finding(**one) for one in found if one["severity"] == "error"] if isinstance(found, list) else []
+    git = submission.commit.git
+    errors = errors_in(made)
     plan = await _refused(git, submission.text, _refusal_of(errors, git.file) if errors else f"{git.file}: {made}")
-    return replace(plan, has_private_files="has_private_files" in made.details)
+    return replace(planner.with_errors(plan, errors), has_private_files="has_private_files" in made.details)
+
+
+async def _note_pipelines(replica: Replica, repository_id: str, commit: Commit | None) -> None:
+    if replica.command_version < versions.PIPELINE_NAMES_SINCE:
+        return
+    names = () if commit is None else await asyncio.to_thread(_names_of_runs, commit)
+    async with replica.reader.single() as snapshot:
+        known = await statistics_queries.pipelines_of_repository(snapshot, repository_id)
+    if names != known:
+        await replica.propose(NoteRepository(repository_id=repository_id, pipelines=names))
+
+
+def _names_of_runs(commit: Commit) -> tuple[str, ...]:
+    """Return the sorted names of a commit's pipelines, without the files that can only be called."""
+    names = set()
+    for file in commit.pipelines:
+        if has_trigger(commit.files[file]):
+            own, _ = name_and_notify(commit.files[file])
+            names.add(_run_name_of(replace(commit.git, file=file), own))
+    return tuple(sorted(names))
+
+
+def _run_name_of(git: GitFacts, own: str | None) -> str:
+    return run_name(git, own or name_by_file(git.file) or _NAMELESS)
 
 
 async def _refused(git: GitFacts, text: str, refusal: str) -> Plan:
     own, notify = await asyncio.to_thread(name_and_notify, text)
-    name = run_name(git, own or name_by_file(git.file) or _NAMELESS)
-    plan = Plan(name=name, dialect="pistages", tasks=(), notify=notify, git=git)
+    plan = Plan(name=_run_name_of(git, own), dialect="pistages", tasks=(), notify=notify, git=git)
     return plan.refused(refusal[: limits.REASON_CHARS_MAX])
 
 

@@ -63,7 +63,7 @@ from pistage.errors import Code, PistageError
 from pistage.importers.diagnostics import check_import
 from pistage.master.planning.batches import Batch, parse_batch, plan_batch
 from pistage.master.planning.runner_role import hold_needs_editor, needs_editor, refuse_unless_for_runner
-from pistage.master.planning.stored_warnings import with_warnings
+from pistage.master.planning.stored_warnings import stored_errors, with_warnings
 from pistage.master.state.database import connect_reader
 from pistage.master.state.queries import action_queries, secret_queries
 from pistage.master.web.bodies import problem_of, unreadable
@@ -275,11 +275,13 @@ class Planner:
         stores_layers: Callable[[], bool] = lambda: True,
         knows_parameters: Callable[[], bool] = lambda: True,  # False while a master is too old for `Plan.parameters`
         knows_computed_lists: Callable[[], bool] = lambda: True,  # the same for `Matrix.computed`
+        stores_errors: Callable[[], bool] = lambda: True,  # the same for `Plan.errors`
         is_strict: Callable[[str], bool] = lambda _: False,  # whether a project is strict
     ) -> None:
         self._is_strict, self._knows_warnings, self._stores_layers = is_strict, knows_warnings, stores_layers
         self._knows_parameters = knows_parameters
         self._knows_computed_lists = knows_computed_lists
+        self._stores_errors = stores_errors
         self._takes_working_trees, self._knows_captions = takes_working_trees, knows_captions
         self._given, self._knows_approvals, self._knows_fingerprints = given, knows_approvals, knows_fingerprints
         self._languages, self._default_image, self._may_share = languages, default_image, may_share
@@ -426,6 +428,10 @@ class Planner:
         if planned.paths and self._check_paths is not None and not is_backfill:
             planned = replace(planned, plan=await self._check_paths(project, planned.plan, planned.paths))
         return self._with_warnings(planned), text
+
+    def with_errors(self, plan: Plan, errors: Sequence[Finding]) -> Plan:
+        """Add the errors of an invalid pipeline file to its refused plan, if every master can store them."""
+        return replace(plan, errors=stored_errors(errors)) if self._stores_errors() else plan
 
     def _with_warnings(self, planned: PlanningResult) -> PlanningResult:
         return with_warnings(planned) if planned.findings and self._knows_warnings() else planned

@@ -16,6 +16,7 @@ from pistage.core.plans.plan import Plan
 from pistage.errors import PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning.planner import Planner, Submission
+from pistage.master.planning.stored_warnings import errors_in
 from pistage.master.state.queries import run_queries
 
 
@@ -41,7 +42,8 @@ async def plan_for(
     if text is None:
         async with replica.reader.single() as snapshot:
             notify = await run_queries.last_notify(snapshot, project, name)
-    return Plan(name=name, dialect="pistages", tasks=(), notify=notify, refusal=str(refusal)[: limits.REASON_CHARS_MAX])
+    plan = Plan(name=name, dialect="pistages", tasks=(), notify=notify, refusal=str(refusal)[: limits.REASON_CHARS_MAX])
+    return planner.with_errors(plan, errors_in(refusal))
 
 
 def plan_instead_of(plan: Plan, refusal: PistageError, replica: Replica) -> Plan | None:

@@ -1,7 +1,8 @@
-"""Adds the warnings about a pipeline file to its plan, so that they are stored with the run and its retries."""
+"""Adds the warnings or errors of a pipeline file to its plan, so that they are stored with the run."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from pistage.core import limits
@@ -9,6 +10,7 @@ from pistage.core.definition import Finding, PlanningResult
 from pistage.core.definition.document.findings import IGNORED_KEY_CODES
 from pistage.core.plans.plan import PlanWarning
 from pistage.core.values.lines import short_line
+from pistage.errors import PistageError
 from pistage.value import replace
 
 _DROPS_WORK: Final = IGNORED_KEY_CODES | {"nested-key", "joined-items", "dep-wins"}
@@ -27,9 +29,25 @@ def with_warnings(planned: PlanningResult) -> PlanningResult:
     return replace(planned, plan=replace(planned.plan, warnings=tuple(warnings)))
 
 
+def errors_in(refusal: PistageError) -> list[Finding]:
+    """Return the errors of the pipeline file that the planner refused, or none if it had another reason."""
+    found = refusal.details.get("findings")
+    return [Finding(**one) for one in found if one["severity"] == "error"] if isinstance(found, list) else []
+
+
+def stored_errors(errors: Sequence[Finding]) -> tuple[PlanWarning, ...]:
+    """Shorten errors for a plan, and sort them by position. If there are too many, a final entry notes that."""
+    kept = sorted(errors[: limits.RUN_ERRORS_MAX], key=lambda one: (one.action or "", one.line, one.column))
+    stored = [_shorten(one) for one in kept]
+    if len(errors) > len(stored):
+        message = f"there are more than {len(stored)} errors"
+        stored.append(PlanWarning(code="more-errors", message=message, hint="pistage lint lists the others"))
+    return tuple(stored)
+
+
 def _shorten(finding: Finding) -> PlanWarning:
     hint = finding.hint
-    if hint and len(hint) > limits.WARNING_CHARS_MAX:
+    if hint and len(hint) > limits.WARNING_CHARS_MAX and finding.code in IGNORED_KEY_CODES:
         hint = hint.rpartition("; ")[2]  # omits the list of all known keys
     return PlanWarning(
         code=finding.code,

@@ -44,6 +44,7 @@ _SAMPLES = {
     "compressed": "compressed=1",
     "cron": "cron=@daily",
     "disk": "disk=1",
+    "existing": "existing=1 existing=1&by_activity=1",
     "download": "download=1",
     "from": "from=main",
     "each": "each=1",

@@ -20,6 +20,14 @@ def has_schedule(content: bytes) -> bool:
     return False
 
 
+def has_trigger(content: bytes) -> bool:
+    """Return whether a file has `on` or `schedule`, or is too broken to decide. Any other file can only be called."""
+    with suppress(StopError):
+        document = read_document(content, LintReport(homes=HOMES))
+        return document is None or any(document.root.get(key) is not None for key in ("on", "schedule"))
+    return True
+
+
 def may_have_lost_events(content: bytes) -> bool:
     """Check whether a file mentions an event but has no top-level `on`, as after a typo or wrong indentation."""
     with suppress(StopError):

@@ -40,6 +40,7 @@ UPDATE repository SET default_branch = COALESCE(?, default_branch), problem = CO
   is_lost = COALESCE(?, is_lost), is_restored = is_restored AND NOT ?
 WHERE id = ?
 """
+_SET_PIPELINES: Final = "UPDATE repository SET pipelines = ? WHERE id = ?"
 _RELIED_ON: Final = """
 SELECT ref, commit_id, pull_request, skip.key, skip.value FROM head, json_each(head.skips) AS skip
 WHERE repository_id = ? AND skip.value != '' ORDER BY ref, skip.key
@@ -65,6 +66,8 @@ def carry_out(tx: Transaction, command: c.HeadCommand) -> dict[str, object]:
                 identities.note_default_branch(tx, repository, command.default_branch)
             noted = (command.default_branch, command.problem, command.is_lost, command.has_caught_up)
             tx.db.execute(_NOTE, (*noted, repository.id))
+            if command.pipelines is not None:
+                tx.db.execute(_SET_PIPELINES, (codec.canonical_json(command.pipelines), repository.id))
             if command.has_caught_up and repository.is_restored:
                 _claim_skips(tx, repository)
             if command.cause:

@@ -34,17 +34,19 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
         "/api/v1/statistics",
         Permission.VISITOR,
         By.READ,
-        query="name name_part waiting by_activity last limit cursor",
+        query="name name_part waiting by_activity existing last limit cursor",
         answers={200: PageOf(PipelineStatistics)},
     )
     @summary("""List pipelines by name, with their ?last= runs (default 30; for a repository, those of its default
     branch), success rate, median duration and wait, and next scheduled run; &name_part= &limit= &cursor=.
     &waiting=true lists only those with a run that is waiting for an approval or has a paused step. &name=,
-    which can be repeated, lists only the named ones. &by_activity=true sorts by the latest run on any branch.""")
+    which can be repeated, lists only the named ones. &by_activity=true sorts by the latest run on any branch.
+    &existing=true omits those that are not on their repository's default branch, and adds those without runs.""")
     async def list(self, request: web.Request) -> web.Response:
         project, after = self.callers.project_of(request), request.query.get("cursor", "")
         limit = limit_in(request)
         last, part = _last_in(request), request.query.get("name_part", "")
+        only_existing = http.is_set(request, "existing")
         async with self.replica.reader.snapshot() as snapshot:
             waiting = await waiting_by_pipeline(snapshot, project)
             among = request.query.getall("name", None)
@@ -58,15 +60,18 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
                 name_part=part,
                 among=among,
                 is_by_activity=http.is_set(request, "by_activity"),
+                only_existing=only_existing,
+                with_unrun=only_existing and not self.callers.is_visitor(request),
             )
             by_name = {row["name"]: row for row in rows[:limit]}
             schedules = await self._schedules(request, snapshot, [*by_name])
             found = []
-            for name in by_name:
+            for name, row in by_name.items():
                 branch = await queries.default_branch(snapshot, project, name)
                 # Skip a pipeline if every one of its runs was for only a subset of its tasks, since `last_runs` omits
                 # such runs.
-                if runs := await queries.last_runs(snapshot, project, name, branch, last):
+                runs = await queries.last_runs(snapshot, project, name, branch, last)
+                if runs or row["active_at"] is None:
                     found.append((name, branch, runs))
             applied_index = await snapshot.applied_index()
 

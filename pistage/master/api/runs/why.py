@@ -50,7 +50,7 @@ class WhyHandlers(ClientHandlers, kw_only=False):
     @Route("GET", "/api/v1/runs/{id}/why", Permission.VIEWER, By.LEADER_READ, query="task", answers={200: Why})
     @summary("""Explain the state of each task that has not succeeded or has `reuse`, or of ?task=; for waiting tasks,
     agent by agent. The first five failed tasks have a `failure` with their step, problems and failed tests.
-    A call comes before those of its tasks that explain its state.""")
+    A call comes before those of its tasks that explain its state. The run of an invalid file has its `errors`.""")
     async def why(self, request: web.Request) -> web.Response:
         name = request.query.get("task")
         async with self.replica.reader.snapshot() as snapshot:
@@ -68,6 +68,8 @@ class WhyHandlers(ClientHandlers, kw_only=False):
             warnings = await runs.warnings_of(snapshot, head)
             contradicted = await contradictions(snapshot, run_id, name)
         shown = Why(tasks=tasks, more=more, applied_index=head["applied_index"])
+        if errors := runs.errors_view(head):
+            shown["errors"] = errors
         return http.answer({**runs.run_head(head), **shown, "warnings": warnings, "contradictions": contradicted})
 
     def _task(self, row: Row, facts: _RunFacts, in_background: list[str]) -> ExplainedTask:

@@ -59,6 +59,7 @@ from pistage.master.state.queries import (
     task_queries,
 )
 from pistage.master.state.queries.artifact_queries import counts_of_tests
+from pistage.master.state.queries.retry_obstacles import load_retry_obstacle
 from pistage.master.state.timestamps import rfc3339
 from pistage.value import asdict
 
@@ -165,6 +166,10 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
     body = Run(tasks=tasks, notices=notices, warnings=warnings, applied_index=row["applied_index"])
     if called := {pin["name"]: pin["commit"] for pin in json.loads(row["pins"]) if pin.get("commit")}:
         body["called_commits"] = called
+    if errors := errors_view(row):
+        body["errors"] = errors
+    if obstacle := await load_retry_obstacle(snapshot, row, rows):
+        body["retry_obstacle"] = obstacle
     body["critical_path"] = times.graph.critical_path()
     caption = run_queries.caption_view(row, _former_caption(rows) if row["caption"] is None else None)
     return {**run_head(row), **caption, "git": git_view(row["git"], with_message=True), **body}
@@ -180,6 +185,12 @@ def warnings_view(head: Row) -> list[Finding]:
     """Convert the stored warnings of a run to diagnostics."""
     stored = (codec.from_plain(PlanWarning, one) for one in json.loads(head["warnings"]))
     return [plan_warning_view(one) for one in stored]
+
+
+def errors_view(head: Row) -> list[Finding]:
+    """Convert the stored errors of a run's invalid pipeline file to diagnostics."""
+    stored = (codec.from_plain(PlanWarning, one) for one in json.loads(head["errors"]))
+    return [finding_view(DefinitionFinding(severity="error", **asdict(one))) for one in stored]
 
 
 def plan_warning_view(warning: PlanWarning) -> Finding:

@@ -61,7 +61,10 @@ def pipeline_view(
 
 def activity_view(pipeline: Row) -> PipelineStatistics:
     """Return the fields by which the console groups and sorts pipelines."""
-    return {"repository": pipeline["repository"], "active_at": rfc3339(pipeline["active_at"])}
+    shown: PipelineStatistics = {"repository": pipeline["repository"], "is_absent": bool(pipeline["is_absent"])}
+    if active_at := rfc3339(pipeline["active_at"]):
+        shown["active_at"] = active_at
+    return shown
 
 
 def timed_run(run: Row) -> TimedRun:

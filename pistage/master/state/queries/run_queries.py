@@ -347,14 +347,20 @@ _APPLIED_INDEX = "(SELECT CAST(value AS INTEGER) FROM meta WHERE key = 'applied_
 WARNINGS: Final = "COALESCE(IIF(json_valid(plan), json_extract(plan, '$.warnings'), NULL), '[]')"
 HAS_PRIVATE_FILES: Final = "IIF(json_valid(plan), json_extract(plan, '$.has_private_files'), 0)"
 _PINS: Final = "COALESCE(IIF(json_valid(plan), json_extract(plan, '$.pins'), NULL), '[]') AS pins"
-#: Selects one run's summary, its warnings, and the state's applied index.
-RUN_HEAD: Final = f"SELECT {RUN_COLUMNS}, {WARNINGS} AS warnings, {_PINS}, {_APPLIED_INDEX} FROM run WHERE id = ?"
+_REFUSAL: Final = """
+IIF(state = 'failed' AND json_valid(plan), json_extract(plan, '$.refusal') != '', 0) AS is_refused,
+COALESCE(IIF(state = 'failed' AND json_valid(plan), json_extract(plan, '$.errors'), NULL), '[]') AS errors
+"""
+#: Selects one run's summary, its warnings and errors, and the state's applied index.
+RUN_HEAD: Final = f"""
+SELECT {RUN_COLUMNS}, {WARNINGS} AS warnings, {_REFUSAL}, {_PINS}, {_APPLIED_INDEX} FROM run WHERE id = ?
+"""
 
 
 async def head(snapshot: Snapshot, run_id: str) -> Row:
     """Load a run's summary row, without its tasks, or raise PistageError `not_found`.
 
-    The row has `RUN_COLUMNS`, `warnings` and `applied_index`.
+    The row has `RUN_COLUMNS`, `warnings`, `is_refused`, `errors` and `applied_index`.
     """
     row = await snapshot.row(RUN_HEAD, (run_id,))
     if row is None:

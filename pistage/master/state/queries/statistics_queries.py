@@ -29,14 +29,24 @@ async def pipelines(
     name_part: str,
     among: Sequence[str] | None = None,
     is_by_activity: bool = False,
+    only_existing: bool = False,
+    with_unrun: bool = False,
 ) -> list[Row]:
     """Return a page of the pipelines that have runs, optionally restricted to those in `among`.
 
-    They are sorted by name, or by their latest run on any branch. Each row has `name`, `repository`, `active_at`, and
-    the `cursor` to pass as `after` for the next page.
+    They are sorted by name, or by their latest run on any branch. Each row has `name`, `repository`, `active_at`,
+    `is_absent`, and the `cursor` to pass as `after` for the next page. `only_existing` omits the absent pipelines, and
+    `with_unrun` adds those of default branches that have no runs.
     """
     only = None if among is None else json.dumps(among)
-    return await snapshot.rows(_BY_ACTIVITY if is_by_activity else _BY_NAME, (project, after, name_part, count, only))
+    sql = _BY_ACTIVITY if is_by_activity else _BY_NAME
+    return await snapshot.rows(sql, (project, after, name_part, count, only, only_existing, with_unrun))
+
+
+async def pipelines_of_repository(snapshot: Snapshot, repository_id: str) -> tuple[str, ...] | None:
+    """Return the names of the pipelines on a repository's default branch, or None if they were not read."""
+    stored = await snapshot.value("SELECT pipelines FROM repository WHERE id = ?", (repository_id,))
+    return None if stored is None else tuple(json.loads(stored))
 
 
 async def default_branch(snapshot: Snapshot, project: str, name: str) -> str | None:
@@ -113,19 +123,41 @@ async def _first_rows(snapshot: Snapshot, sql: str, run_ids: Sequence[str], coun
     return rows
 
 
-_PIPELINES: Final = """
-pipeline.name, latest.created_at AS active_at, (
+# A run for the branch's current commit also proves that a pipeline exists. It may report that no file could be read.
+_IS_ABSENT: Final = f"""(latest.repository_id IS NOT NULL AND NOT EXISTS (
+  SELECT 1 FROM repository WHERE repository.project = ?1 AND repository.name = latest.repository AND (
+    repository.pipelines IS NULL OR pipeline.name IN (SELECT value FROM json_each(repository.pipelines))
+    OR (SELECT commit_id FROM head WHERE repository_id = repository.id AND ref = '{BRANCHES}' || default_branch) = (
+      SELECT git_commit FROM run INDEXED BY run_by_name_and_ref
+      WHERE run.project = ?1 AND run.name = pipeline.name AND run.git_ref = '{BRANCHES}' || default_branch
+        AND run.repository_id IS NOT NULL
+      ORDER BY run.id DESC LIMIT 1))))"""
+_PIPELINES: Final = f"""
+pipeline.name, latest.created_at AS active_at, {_IS_ABSENT} AS is_absent, (
   SELECT repository FROM run INDEXED BY run_by_name_and_ref
   WHERE project = ?1 AND name = pipeline.name AND repository_id IS NOT NULL LIMIT 1) AS repository
 FROM pipeline CROSS JOIN run AS latest
 ON latest.id = (SELECT MAX(id) FROM run INDEXED BY run_by_name WHERE project = ?1 AND name = pipeline.name)
 WHERE pipeline.project = ?1 AND instr(lower(pipeline.name), lower(?3)) > 0
-AND (?5 IS NULL OR pipeline.name IN (SELECT value FROM json_each(?5)))
+AND (?5 IS NULL OR pipeline.name IN (SELECT value FROM json_each(?5))) AND NOT (?6 AND is_absent)
 """
-_BY_NAME: Final = f"SELECT pipeline.name AS cursor, {_PIPELINES} AND pipeline.name > ?2 ORDER BY 1 LIMIT ?4"
-_BY_ACTIVITY: Final = (
-    f"SELECT latest.id AS cursor, {_PIPELINES} AND (?2 = '' OR latest.id < ?2) ORDER BY 1 DESC LIMIT ?4"
-)
+_UNRUN: Final = """
+listed.value, NULL, 0, repository.name FROM repository, json_each(repository.pipelines) AS listed
+WHERE ?7 AND repository.project = ?1 AND instr(lower(listed.value), lower(?3)) > 0
+AND (?5 IS NULL OR listed.value IN (SELECT value FROM json_each(?5)))
+AND NOT EXISTS (SELECT 1 FROM run INDEXED BY run_by_name WHERE run.project = ?1 AND run.name = listed.value)
+"""
+_BY_NAME: Final = f"""
+SELECT pipeline.name AS cursor, {_PIPELINES} AND pipeline.name > ?2
+UNION ALL SELECT listed.value, {_UNRUN} AND listed.value > ?2
+ORDER BY 1 LIMIT ?4
+"""
+# '!' sorts before every run id, so pipelines without runs come last.
+_BY_ACTIVITY: Final = f"""
+SELECT latest.id AS cursor, {_PIPELINES} AND (?2 = '' OR latest.id < ?2)
+UNION ALL SELECT '!' || listed.value, {_UNRUN} AND (?2 = '' OR '!' || listed.value < ?2)
+ORDER BY 1 DESC LIMIT ?4
+"""
 _DEFAULT_BRANCH: Final = """
 SELECT default_branch FROM repository WHERE project = ?1 AND name IN (SELECT value FROM json_each(?2))
 AND EXISTS (

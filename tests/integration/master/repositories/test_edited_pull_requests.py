@@ -139,7 +139,9 @@ async def test_the_replaced_run_cannot_be_retried(tmp_path: Path) -> None:
         assert (await watched.api.ended(draft))["reason"] == "pull request 7 was edited"
         status, refusal = await retry(draft)
         assert (status, "was planned before its pull request was edited" in refusal["detail"]) == (409, True)
+        assert (await watched.api.ended(draft))["retry_obstacle"] == "pull_request_edited"
         await propose(watched.api, c.CancelRun(run_id=ready, owner="cluster", reason="by hand"))
+        assert "retry_obstacle" not in await watched.api.ended(ready)
         status, again = await retry(ready)
         assert status == 201
         await propose(watched.api, c.CancelRun(run_id=again["id"], owner="cluster", reason="by hand"))

@@ -87,10 +87,13 @@ async def test_retry_of_a_fork_run_follows_the_current_rule_for_forks(tmp_path: 
     async with a_checked(tmp_path, a_file()) as ci:
         await configure(ci, forks=ForkRule.RUN)
         await from_fork(ci, "image: alpine\nrun: x")
+        assert "retry_obstacle" not in await ci.on_run("GET", 1)
         await configure(ci, forks=ForkRule.APPROVE)
         assert "requires an approval for forks" in await refusal_of_retry(ci)
+        assert (await ci.on_run("GET", 1))["retry_obstacle"] == "fork_rule_changed"
         await configure(ci, forks=ForkRule.IGNORE)
         assert "does not run pull requests from forks" in await refusal_of_retry(ci)
+        assert (await ci.on_run("GET", 1))["retry_obstacle"] == "fork_rule_changed"
 
 
 @pytest.mark.parametrize("is_strict", [False, True])

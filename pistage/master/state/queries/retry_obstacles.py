@@ -1,0 +1,52 @@
+"""Finds what keeps a finished run from being retried, so that clients offer only retries that can work."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from sqlite3 import Row
+from typing import Final, Literal
+
+from pistage.core import codec
+from pistage.core.machine.commit_statuses import CLAIMED_FOR, claim_key, is_edited_since
+from pistage.core.plans.git import GitFacts
+from pistage.core.repositories.settings import ForkRule, Repository
+from pistage.master.state.database import Snapshot
+
+#: Why no retry of a run can work. A `refused` run has no plan, for example because its pipeline file is invalid.
+RetryObstacle = Literal["refused", "repository_removed", "fork_rule_changed", "pull_request_edited"]
+
+_ORIGIN: Final = """
+SELECT needs_approval, repository_id, (SELECT spec FROM repository WHERE id = run.repository_id) AS settings,
+  EXISTS (SELECT 1 FROM repository WHERE project = run.project AND name = run.repository) AS has_repository
+FROM run WHERE id = ?
+"""
+
+
+async def load_retry_obstacle(snapshot: Snapshot, head: Row, tasks: Sequence[Row]) -> RetryObstacle | None:
+    """Return why no retry of a run can work, or None. An obstacle that passes by itself, such as a full queue, is none.
+
+    `head` is the run's summary row, and `tasks` are the rows of its tasks.
+    """
+    if head["is_refused"]:
+        return "refused"
+    if head["finished_at"] is None or head["git"] is None:
+        return None
+    origin = await snapshot.row(_ORIGIN, (head["id"],))
+    if origin is None or origin["repository_id"] is None:
+        return None
+    if not origin["has_repository"] and any(json.loads(task["spec"]).get("checkout") for task in tasks):
+        return "repository_removed"
+    return await _obstacle_of_pull_request(snapshot, codec.from_json(GitFacts, head["git"]), origin)
+
+
+async def _obstacle_of_pull_request(snapshot: Snapshot, git: GitFacts, origin: Row) -> RetryObstacle | None:
+    if git.is_of_fork and origin["settings"] is not None:
+        settings: Repository = codec.from_json(Repository, origin["settings"])
+        lacks_approval = settings.forks is ForkRule.APPROVE and not origin["needs_approval"]
+        if settings.forks is ForkRule.IGNORE or lacks_approval:
+            return "fork_rule_changed"
+    if git.pull_request is None:
+        return None
+    newest = await snapshot.value(CLAIMED_FOR, claim_key(origin["repository_id"], git, git.pull_request))
+    return "pull_request_edited" if is_edited_since(git.pull_request, newest) else None

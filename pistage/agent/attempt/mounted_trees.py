@@ -8,8 +8,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable, Hashable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -18,9 +18,16 @@ from pistage.agent.files.file_times import SECOND_NS
 from pistage.agent.files.outer_links import no_contents
 from pistage.agent.files.overlay import TreeMoves, WorkspaceOverlay, may_mount
 from pistage.agent.files.transfers import FileTransfers, StoredBundle
-from pistage.agent.files.unpacked_trees import UnmountableError, UnpackedTree, UnpackedTrees, UnpackTree
+from pistage.agent.files.unpacked_trees import (
+    BYTES_PER_FILE,
+    UnmountableError,
+    UnpackedTree,
+    UnpackedTrees,
+    UnpackTree,
+    or_copied,
+)
 from pistage.agent.journal.entries import JournalEntry
-from pistage.agent.runtimes.common.contract import ExecutionError, Executor, WorkspaceHost
+from pistage.agent.runtimes.common.contract import Executor, WorkspaceHost
 from pistage.agent.runtimes.common.file_trees import FileTree
 from pistage.agent.runtimes.common.volumes import WORKSPACE_MOUNT, check_workspace_mount
 from pistage.background import run_in_thread
@@ -32,7 +39,6 @@ log = logging.getLogger(__name__)
 #: A tree below both limits is copied about as fast as it is mounted.
 _FILES_MIN, _BYTES_MIN = 500, 4 * limits.MIB
 _TOUCHED_BYTES_MIN: Final = 128 * limits.KIB  # per file; a smaller one is copied faster than it gets a new time
-_BYTES_PER_FILE: Final = 4 * limits.KIB  # what a file occupies beyond its size
 
 
 class MountedTrees:
@@ -58,7 +64,7 @@ class MountedTrees:
         if not (has_cache or self._entry.assign.files) or task.needs_engine or mounted_directories(task):
             return
         if isinstance(self._executor, WorkspaceHost):
-            with self._or_copied():
+            with or_copied(self._entry.attempt_id):
                 await self._choose_artifacts(trees)
                 if has_cache or self._artifacts:
                     if not may_mount():
@@ -115,9 +121,9 @@ class MountedTrees:
         async with self._turn:
             if (overlay := self._overlay) is None or self._trees is None:
                 return None
-            with self._or_copied():
+            with or_copied(self._entry.attempt_id):
                 root, owner = await self._transfers.read_root(bundle, is_kept=True), await self._probe(files, top)
-                key, size = (bundle, place, self._entry.assign.is_trusted), root.size + root.files * _BYTES_PER_FILE
+                key, size = (bundle, place, self._entry.assign.is_trusted), root.size + root.files * BYTES_PER_FILE
                 tree = await self._trees.hold(self._entry.attempt_id, key, unpack, top=top, owner=owner, size=size)
                 if tree in self._moved:
                     raise UnmountableError("the task has received them before")
@@ -159,13 +165,6 @@ class MountedTrees:
                 await run_in_thread(overlay.close)
             if self._trees is not None:
                 await self._trees.release(self._entry.attempt_id)
-
-    @contextmanager
-    def _or_copied(self) -> Iterator[None]:
-        try:
-            yield
-        except (OSError, ExecutionError, UnmountableError) as error:
-            log.info("attempt=%s copies files instead of mounting them: %s", self._entry.attempt_id, error)
 
 
 async def _plan(overlay: WorkspaceOverlay, tree: UnpackedTree, files: FileTree) -> TreeMoves:

@@ -21,6 +21,7 @@ from pistage.agent.attempt.checkout import AttemptCheckout
 from pistage.agent.attempt.holds import AttemptHolds
 from pistage.agent.attempt.image_reports import ImageReports
 from pistage.agent.attempt.masked_events import masked
+from pistage.agent.attempt.mounted_tools import MountedTools
 from pistage.agent.attempt.mounted_trees import MountedTrees
 from pistage.agent.attempt.outputs import AttemptOutputs
 from pistage.agent.attempt.phases import PhaseTimer
@@ -36,6 +37,7 @@ from pistage.agent.attempt.step import StepRunner
 from pistage.agent.attempt.step_defaults import AttemptDefaults
 from pistage.agent.attempt.step_tree import AttemptWalk
 from pistage.agent.attempt.summaries import attempt_summary
+from pistage.agent.attempt.tool_caches import ToolCaches
 from pistage.agent.attempt.tools import AttemptTools
 from pistage.agent.attempt.warnings import AttemptWarnings
 from pistage.agent.attempt.workspace_files import WorkspaceFiles
@@ -100,6 +102,7 @@ class Runner:
     is_fenced = False  # the lease has expired
     is_done = False  # `run` has returned and all resources are removed
     is_acknowledged = False  # the masters have committed the result
+    _deadline: asyncio.TimerHandle | None = None
     _provider_wait_ms = 0  # set if a temporary error of the Git provider has failed the attempt
 
     def __init__(
@@ -149,6 +152,7 @@ class Runner:
         self._checkout = AttemptCheckout(entry, self._executor, checkouts, self._remarks, stored)
         self._inputs = InputObserver(entry, runtime)
         self._mounted = MountedTrees(entry, self._executor, transfers, trees)
+        self._mounted_tools = MountedTools(entry, self._executor, transfers, trees)
         self._files = WorkspaceFiles(
             entry, self._executor, transfers, self._brake, self._remarks, report=self._report, grace_s=grace_s
         )
@@ -161,7 +165,6 @@ class Runner:
         self._services = AttemptServices(
             entry, self._executor, outbox, self._secrets, self._report, defaults=given, added=self._added
         )
-        self._deadline: asyncio.TimerHandle | None = None
 
     def _observe_pulls(self) -> None:
         self._executor.pulls.record, self._executor.pulls.remark = self.images.record, self._remarks.add
@@ -180,12 +183,10 @@ class Runner:
             tools=AttemptTools(
                 self._entry,
                 self._executor,
-                transfers,
-                self._remarks,
+                ToolCaches(self._entry, transfers, self._remarks, self._mounted_tools, self._report),
                 directory=self._settings.data_dir if self._settings else Path(),
                 has_secrets=bool(self._defaults.secrets),
                 has_containers=self._runtime.name in WITH_IMAGES,
-                report=self._report,
             ),
             has_containers=self._runtime.name in WITH_IMAGES,
             secrets=self._secrets,
@@ -462,6 +463,7 @@ class Runner:
         await self.shells.end()
         await self._retry(self._executor.close, _REMOVAL_RETRY_S)
         await self._engine.release(self.finished)
+        await self._mounted_tools.close()
         await self._mounted.close()
 
     async def _retry(self, job: Callable[[], Awaitable[None]], wait_s: float) -> None:
@@ -644,6 +646,7 @@ class Runner:
                     await self._executor.prepare()
                 with self._phases.timed(Phase.DOWNLOADS, applies=self._assign.files):
                     await self._mounted.prepare()
+                await self._mounted_tools.prepare()
                 is_new = not self._steps.has_begun(self._assign.task.body)
                 if self._assign.task.needs_engine and not self._steps.has_ended(self._assign.task.body):
                     with self._phases.timed(Phase.ENGINE):

@@ -13,13 +13,13 @@ from pistage.agent.attempt.secrets import AttemptSecrets
 from pistage.agent.attempt.shares import share_variables
 from pistage.agent.attempt.step_defaults import AttemptDefaults
 from pistage.agent.attempt.step_progress import StepProgress
-from pistage.agent.attempt.tools import tools_note
+from pistage.agent.attempt.tools import tools_note, tools_paths
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.logs.masking import Masks
 from pistage.agent.runtimes.common.contract import StepCommand
 from pistage.agent.runtimes.common.private_engine import with_client
 from pistage.agent.runtimes.common.step_users import StepUsers
-from pistage.agent.tools.installation import with_tools
+from pistage.agent.tools.activation import with_tools
 from pistage.core.nested_secrets import with_inner_secrets
 from pistage.core.plans.plan import Step
 from pistage.value import replace
@@ -87,7 +87,8 @@ class StepCommands:
             variables_of=variables_of,
             summary_of=step.id,
         )
-        command = with_tools(step, command, logs_versions=key == step.id and bool(tools_note(self._entry, step)))
+        logs_versions = key == step.id and bool(tools_note(self._entry, step))
+        command = with_tools(step, command, logs_versions=logs_versions, paths=tools_paths(self._entry, step))
         return with_client(self._assign.task, command)
 
     def _environment_of(self, step: Step) -> dict[str, str]:

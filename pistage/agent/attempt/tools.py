@@ -1,44 +1,63 @@
-"""Provides the `tools` of an attempt's steps: restores them from a cache, or installs them and stores the cache."""
+"""Provides the `tools` of an attempt's steps, and records in the journal where they are."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable
+from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from pistage.agent.attempt.warnings import AttemptWarnings
-from pistage.agent.files.transfers import FileTransfers
+from pistage.agent.attempt.container_tools import ContainerTools, ProvidedTools
+from pistage.agent.attempt.tool_caches import ToolCaches
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
-from pistage.agent.step_defaults import load_system_bundle
 from pistage.agent.tools.installation import ToolInstallation
-from pistage.agent.tools.micromamba import MICROMAMBA_BUILDS, channels_in, fetch_micromamba
-from pistage.background import run_in_thread
-from pistage.core.attempt_events import AttemptEvent, CacheStored
+from pistage.agent.tools.layout import packages_in
 from pistage.core.plans.plan import FailureClass, Step
-from pistage.core.plans.tools import TOOLS_KEY, tools_directory, tools_line
+from pistage.core.plans.tools import ToolSet, tools_line
+from pistage.core.plans.users import is_root, numbers_of
 from pistage.core.values.nodes import shortened
-from pistage.wire import now_ms
-from pistage.wire.stored_files import CacheRequest, UploadRequest
 
 _BEGUN: Final = "tools-begun:"  # journal key prefix, plus a container id
-_READY: Final = "tools:"  # journal key prefix, plus the id of a set's first step: `files_hash`, bundle and a note
+_READY: Final = "tools:"  # journal key prefix, plus the id of a set's first step: its `_ReadyTools`
 _LOGS: Final = "tools-logs:"  # journal key prefix, plus the id of the step that logs a set: that of its first step
+
+
+class _ReadyTools(NamedTuple):
+    bundles: Mapping[str, str]  # by `files_hash`
+    paths: list[str]
+    note: str
+
+    @classmethod
+    def of(cls, written: list[Any]) -> _ReadyTools:
+        first, second, note = written
+        if isinstance(first, str):  # Pistage 0.6 wrote the `files_hash` and the bundle of one environment
+            return cls({first: second}, [], note)
+        return cls(first, second, note)
 
 
 def tools_note(entry: JournalEntry, step: Step) -> str:
     """Describe how the tools were provided, if `step` is the first in its container to run with them."""
-    return str(entry.read(_READY + first)[2]) if (first := entry.read(_LOGS + step.id)) else ""
+    return _ReadyTools.of(entry.read(_READY + first)).note if (first := entry.read(_LOGS + step.id)) else ""
+
+
+def tools_paths(entry: JournalEntry, step: Step) -> list[str]:
+    """Return where the step's tools are, for `with_tools`."""
+    for other in entry.assign.task.steps() if step.tools else ():
+        ready = entry.read(_READY + other.id) if other.context == step.context else None
+        if ready and packages_in(other.tools) == packages_in(step.tools):
+            return _ReadyTools.of(ready).paths
+    return []
 
 
 def used_tools(entry: JournalEntry) -> dict[str, str]:
     """Return the bundles of the attempt's tools by `files_hash`, with "" unless exactly one stored bundle was used."""
     used: dict[str, str] = {}
-    for _, (files_hash, bundle, _) in entry.notes(_READY):
-        used[files_hash] = bundle if used.get(files_hash, bundle) == bundle else ""
+    for _, ready in entry.notes(_READY):
+        for files_hash, bundle in _ReadyTools.of(ready).bundles.items():
+            used[files_hash] = bundle if used.get(files_hash, bundle) == bundle else ""
     return used
 
 
@@ -49,23 +68,25 @@ class AttemptTools:
         self,
         entry: JournalEntry,
         executor: Executor,
-        transfers: FileTransfers,
-        remarks: AttemptWarnings,
+        caches: ToolCaches,
         *,
         directory: Path,
         has_secrets: bool,
         has_containers: bool,
-        report: Callable[[AttemptEvent], Awaitable[None]],
     ) -> None:
-        self._entry, self._executor, self._transfers, self._remarks = entry, executor, transfers, remarks
-        self._directory, self._has_secrets, self._report = directory, has_secrets, report
-        self._about: dict[str, Any] = {"attempt_id": entry.attempt_id, "fence": entry.assign.fence}
+        self._entry = entry
+        self._executor = executor
+        self._caches = caches
+        self._directory = directory
+        self._has_secrets = has_secrets
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._failures: dict[str, ExecutionError] = {}  # by the id of a set's first step
-        self._first: defaultdict[str, dict[str, Step]] = defaultdict(dict)  # by container, then by directory
+        self._first: defaultdict[str, dict[ToolSet, Step]] = defaultdict(dict)  # by container, then by set
+        self._steps: defaultdict[str, list[Step]] = defaultdict(list)  # by container
         for step in entry.assign.task.steps():
             if step.tools and step.skip_reason is None and has_containers:  # `ignore_images` also ignores tools
-                self._first[step.context].setdefault(tools_directory(step.tools), step)
+                self._first[step.context].setdefault(packages_in(step.tools), step)
+                self._steps[step.context].append(step)
 
     def are_needed(self, step: Step) -> bool:
         """Return whether any step in the container of `step` has tools."""
@@ -77,19 +98,18 @@ class AttemptTools:
             if self._entry.read(_BEGUN + step.context):
                 return
             self._entry.write(_BEGUN + step.context, True)
-            for first in self._first[step.context].values():
-                self._failures[first.id] = ExecutionError(FailureClass.FAILURE, "their installation was interrupted")
-            for first in self._first[step.context].values():
-                try:
-                    await self._provide(first)
-                except ExecutionError as error:
-                    self._failures[first.id] = error
+            firsts = self._first[step.context]
+            self._fail(firsts.values(), ExecutionError(FailureClass.FAILURE, "their installation was interrupted"))
+            try:
+                await self._provide(firsts, _owner_among(self._steps[step.context]))
+            except ExecutionError as error:
+                self._fail(firsts.values(), error)
 
     def begin(self, step: Step) -> None:
         """Record that a step is about to run. Raise ExecutionError if it lacks its tools."""
         if not (step.tools and self.are_needed(step)):
             return
-        first = self._first[step.context][tools_directory(step.tools)]
+        first = self._first[step.context][packages_in(step.tools)]
         if not self._entry.read(_READY + first.id):
             error = self._failures.get(first.id) or ExecutionError(FailureClass.LOST, "the agent has restarted")
             line = shortened(tools_line(step.tools), 300)
@@ -97,45 +117,34 @@ class AttemptTools:
         if all(one != first.id for _, one in self._entry.notes(_LOGS)):
             self._entry.write(_LOGS + step.id, first.id)
 
-    async def _provide(self, step: Step) -> None:
-        context = self._entry.assign.task.context_of(step)
-        tools = ToolInstallation(self._executor, context, step, await self._executor.files_of(step))
-        ca_bundle = self._executor.provisions.ca_bundle or await run_in_thread(load_system_bundle)
-        await tools.prepare(ca_bundle)
-        began, files_hash = time.monotonic(), f"{TOOLS_KEY}-{tools.identity}:"
-        if not (restored := await self._restore(tools, files_hash)):
-            build, channels = MICROMAMBA_BUILDS[tools.machine], channels_in(self._executor.provisions.installer_env)
-            micromamba = await fetch_micromamba(build, self._directory, channels[-1], ca_bundle)
-            await tools.install(micromamba, has_secrets=self._has_secrets)
-        bundle = restored or await self._store(tools, files_hash)
-        note = f"tools: {'cached' if restored else 'installed'}, {time.monotonic() - began:.1f} s"
-        self._entry.write(_READY + step.id, [files_hash, bundle, note])
-
-    async def _restore(self, tools: ToolInstallation, files_hash: str) -> str:
-        """Return the restored bundle, or "". An outage raises, because a new installation could change the versions."""
-        found = await self._transfers.cache(CacheRequest(**self._about, key=TOOLS_KEY, files_hash=files_hash))
-        if found is None or not found.is_exact:
-            return ""
+    async def _provide(self, firsts: Mapping[ToolSet, Step], owner: Step) -> None:
+        context = self._entry.assign.task.context_of(owner)
+        installation = ToolInstallation(self._executor, context, owner, await self._executor.files_of(owner))
+        container = ContainerTools(
+            installation, self._executor, self._caches, directory=self._directory, has_secrets=self._has_secrets
+        )
+        await installation.probe()
+        began = time.monotonic()
         try:
-            await self._transfers.put(found.bundle, tools.tree, placed=tools.checked_path, is_kept=True)
-        except ExecutionError as error:
-            if error.failure is FailureClass.LOST:
-                raise
-            self._remarks.add(f"the cache {TOOLS_KEY} was not restored: {error.reason}")
-            return ""
-        return found.bundle
+            outcomes = await container.provide(firsts)
+        finally:
+            await container.show("")
+        for tools, outcome in outcomes.items():
+            if isinstance(outcome, ProvidedTools):
+                note = f"tools: {'installed' if outcome.is_new else 'cached'}, {time.monotonic() - began:.1f} s"
+                self._entry.write(_READY + firsts[tools].id, [outcome.bundles, list(outcome.paths), note])
+            else:
+                self._fail([firsts[tools]], outcome)
 
-    async def _store(self, tools: ToolInstallation, files_hash: str) -> str:
-        if self._entry.assign.task.keeps_cached_tools:
-            return ""
-        try:
-            entries = await tools.list_files()
-            size = sum(one.size for one in entries)
-            await self._transfers.announce(UploadRequest(**self._about, size=size, files=len(entries)))
-            stored = await self._transfers.send(tools, entries, is_kept=True, is_cut_by_path=True)
-        except ExecutionError as error:
-            self._remarks.add(f"the cache {TOOLS_KEY} was not stored: {error.reason}")
-            return ""
-        about: dict[str, Any] = self._about | {"bundle": stored.name, "files": stored.files, "size": stored.size}
-        await self._report(CacheStored(**about, at=now_ms(), key=TOOLS_KEY, files_hash=files_hash))
-        return stored.name
+    def _fail(self, firsts: Collection[Step], error: ExecutionError) -> None:
+        self._failures.update(dict.fromkeys((one.id for one in firsts), error))
+
+
+def _owner_among(steps: list[Step]) -> Step:
+    """Return the step whose user owns the tools: the first, unless it is root, which can write to them anyway.
+
+    A later user must be a number, because an earlier step may create the account.
+    """
+    if not is_root(steps[0].user):
+        return steps[0]
+    return next((one for one in steps if not is_root(one.user) and numbers_of(one.user or "")), steps[0])

@@ -81,6 +81,19 @@ class WorkspaceOverlay:
         (self._root / _WORKSPACE / name).rmdir()
         return known.st_uid, known.st_gid
 
+    def owner_of(self, path: str) -> tuple[int, int]:
+        """Return the user and group of a path in the workspace."""
+        with OpenDirectories(self._places) as directories:
+            above, name = directories.above(path)
+            known = os.lstat(name, dir_fd=above)
+        return known.st_uid, known.st_gid
+
+    def move_directory(self, tree: UnpackedTree, path: str) -> None:
+        """Rename a tree's directory with the base name of `path` to that path in the workspace, at most once."""
+        with OpenDirectories(self._places) as directories:
+            above, name = directories.above(path)
+            os.rename(self._root / tree.directory.name / name, name, dst_dir_fd=above)
+
     def plan(self, tree: UnpackedTree) -> TreeMoves:
         """Compare a tree with the workspace. Raises UnmountableError if only copying can combine them."""
         moves, waiting = TreeMoves(), [one.name for one in tree.directory.iterdir()]

@@ -10,7 +10,8 @@ import logging
 import os
 import secrets
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hashable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hashable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -19,6 +20,7 @@ from weakref import WeakValueDictionary
 from pistage.agent.disk_space import DiskSpace
 from pistage.agent.files.file_modes import implied_directories
 from pistage.agent.runtimes.common import mounts
+from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.disk_caches import CachedItem, DiskCache
 from pistage.agent.runtimes.common.file_trees import ContentChunk
 from pistage.agent.runtimes.process.directory_files import DirectoryTree
@@ -35,10 +37,22 @@ log = logging.getLogger(__name__)
 
 _PATH_BYTES_MAX: Final = 240  # overlayfs cannot rename a lower path of 256 bytes, including the tree's name
 _FREE_BYTES_MIN: Final = 2 * limits.GIB
+BYTES_PER_FILE: Final = 4 * limits.KIB  # what a file occupies beyond its size
+#: In an attempt's directory, this prefix and a container's id name the directory of the overlay with its tools.
+TOOLS_SCRATCH: Final = "tools-"
 
 
 class UnmountableError(Exception):
     """The files of a bundle would not behave like a copy if they were mounted."""
+
+
+@contextmanager
+def or_copied(attempt_id: str) -> Iterator[None]:
+    """Log and suppress the errors of mounting, after which the caller copies the files."""
+    try:
+        yield
+    except (OSError, ExecutionError, UnmountableError) as error:
+        log.info("attempt=%s copies files instead of mounting them: %s", attempt_id, error)
 
 
 class UnpackedTree(DirectoryTree):
@@ -161,13 +175,15 @@ class UnpackedTrees:
     def find_leftovers(self) -> None:
         """Record the trees of earlier agent processes, and the attempts that use them."""
         self._leftovers, self._inherited = list(self.lower.glob("*")), {one.name for one in self.attempts.glob("*")}
-        for merged in self.attempts.glob("*/merged"):  # the agent may have been killed while it mounted
-            mounts.release(merged)
+        overlays = [(one, self.attempts / one) for one in self._inherited]
+        overlays += [(one.parent.name, one) for one in self.attempts.glob(f"*/{TOOLS_SCRATCH}*")]
+        for _, scratch in overlays:  # the agent may have been killed while it mounted
+            mounts.release(scratch / "merged")
         for directory in self._leftovers:
             self._trees[directory] = UnpackedTree(directory)
             # A rename out of a tree creates the tree's directory in the upper layer.
             self._trees[directory].holders = {
-                one for one in self._inherited if (self.attempts / one / "upper" / directory.name).exists()
+                one for one, scratch in overlays if (scratch / "upper" / directory.name).exists()
             }
 
     async def sweep(self, attempts: Collection[str]) -> None:

@@ -1,4 +1,4 @@
-"""One set of tools in one container: where it is, how it is installed, and how steps get it on their PATH."""
+"""Installs conda environments in one container, and reads and writes their files there."""
 
 from __future__ import annotations
 
@@ -6,16 +6,24 @@ import asyncio
 import json
 import re
 import secrets
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
+from contextlib import aclosing, suppress
+from importlib.resources import files
 from typing import Final
 
+import msgspec
+
+from pistage.agent.files.chunking import block_lengths
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, StepCommand
 from pistage.agent.runtimes.common.file_trees import Contents, FileTree
 from pistage.agent.runtimes.common.output_tail import OutputTail
 from pistage.agent.shell_programs import load_shell_program
+from pistage.agent.tools.layout import ToolEnvironment
 from pistage.agent.tools.micromamba import MICROMAMBA_BUILDS, channels_in
+from pistage.agent.tools.records import InstalledPackages, PackageRecord
+from pistage.agent.tools.trust_store import TRUST_STORES, java_trust_store
 from pistage.background import run_in_thread
+from pistage.core import limits
 from pistage.core.paths.selection import Selection
 from pistage.core.plans.build_storage import short_hash
 from pistage.core.plans.plan import Context, FailureClass, Step
@@ -23,101 +31,163 @@ from pistage.core.plans.tools import match_specs, tools_directory
 from pistage.value import replace
 from pistage.wire.bundles import BundleEntry, FileKind
 
-_PROBE, _INSTALL, _ACTIVATE = (load_shell_program(f"tools/{name}.sh") for name in ("probe", "install", "activate"))
-#: The activation scripts of some packages need bash. With -p, it does not read $BASH_ENV.
-_BEST_SHELL: Final = '[ ! -x /bin/bash ] || exec /bin/bash -pc "$0" sh "$@"; eval "$0"'
+_PROBE: Final = load_shell_program("tools/probe.sh")
+_INSTALL: Final = load_shell_program("tools/install.sh")
+_ARRANGE: Final = load_shell_program("tools/arrange.sh")
+#: Each environment gets a copy of these. A change to them or to arrange.sh needs a new `TOOLS_LAYOUT`.
+_SCRIPTS: Final = ("launch.sh", "go.sh", "compiler.sh")
 _FIXED_TIME_NS: Final = 10**18
 _EXCERPT_CHARS: Final = 1_200
+_METADATA_BYTES_MAX: Final = 64 * limits.MIB  # per file
 _SCRIPT_FAILED: Final = 3
 _UNSOLVABLE: Final = "Could not solve for environment specs"  # the pinned micromamba exits with 1 for every error
 _KILL_S: Final = 5.0
 
 
-def with_tools(step: Step, command: StepCommand, *, logs_versions: bool) -> StepCommand:
-    """Return a command that runs with the step's tools, if it has any."""
-    if not step.tools:
-        return command
-    return replace(
-        command, wrapper=("/bin/sh", "-c", _BEST_SHELL, _ACTIVATE, tools_directory(step.tools), "y" * logs_versions)
-    )
+class InstalledFiles:
+    """The `entries` of a new environment. New files have a fixed time, so that equal installations agree."""
+
+    def __init__(self, tree: FileTree, found: Sequence[BundleEntry], began_ns: int) -> None:
+        self._tree = tree
+        self._files = [one for one in found if one.kind is FileKind.FILE]
+        self.entries = [one if one.mtime_ns < began_ns else replace(one, mtime_ns=_FIXED_TIME_NS) for one in found]
+
+    def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Contents:
+        """Read all files, whose real times the tree needs to detect changes."""
+        assert len(files) == len(self._files), "an upload reads all files at once"
+        return self._tree.read(self._files, lengths)
 
 
 class ToolInstallation:
-    """The tools of `step` in its container, whose files are `tree`. All methods raise ExecutionError."""
+    """Works in the container of `step` as its user, whose files are `tree`. All methods raise ExecutionError."""
 
     def __init__(self, executor: Executor, context: Context, step: Step, tree: FileTree) -> None:
-        self._executor, self._context, self.step, self.tree = executor, context, step, tree
-        self._root = tools_directory(step.tools)[1:]
-        self._files: list[BundleEntry] = []
+        self._executor = executor
+        self._context = context
+        self.step = step
+        self.tree = tree
+        self._installer = f"{tools_directory(step.tools)}/installer"
+        self.has_installer = False
         self.machine = self._libc = ""
 
-    @property
-    def identity(self) -> str:
-        """Return a digest of what the installed files depend on. The image and its mounts can affect them.
+    def identity_of(self, what: object) -> str:
+        """Return a digest of `what`, and of all else that can affect installed files, such as the image's mounts.
 
         The channels count without their logins, which untrusted runs do not get.
         """
         mounts = [(one.kind, one.source, one.target) for one in self._context.mounts]
         channels = [re.sub(r"(?<=://)[^/]*@", "", one) for one in channels_in(self._executor.provisions.installer_env)]
-        return short_hash(self._root, channels, self._context.image, mounts, self.machine, self._libc)
+        return short_hash(what, channels, self._context.image, mounts, self.machine, self._libc)
 
-    async def prepare(self, ca_bundle: bytes) -> None:
-        """Check that the image can run tools, and create their directory. Call this first."""
-        code, printed = await self._run(_PROBE, (), {})
+    async def probe(self) -> None:
+        """Check that the image can run tools. Call this first."""
+        code, printed = await self._run(_PROBE, ())
         self.machine, _, self._libc = printed.rpartition("\n")[2].partition(" ")
         if code or self.machine not in MICROMAMBA_BUILDS:
             reason = f"the image {self._context.image} cannot run them: they need /bin/sh and glibc on amd64 or arm64"
             hint = "use an image such as debian:13 instead of Alpine, or write `tools: {}` in its steps"
             raise ExecutionError(FailureClass.FAILURE, "; ".join(filter(None, (reason, printed, hint))))
-        await self._write("ca.pem", ca_bundle)
 
-    async def install(self, micromamba: bytes, *, has_secrets: bool) -> None:
+    async def add_installer(self, micromamba: bytes, ca_bundle: bytes) -> None:
+        """Prepare for `install`. All installations of the container share the installer's downloads."""
+        self.has_installer = True
+        await self.write({f"{self._installer}/micromamba": micromamba, f"{self._installer}/ca.pem": ca_bundle})
+
+    async def remove_installer(self) -> None:
+        """Remove the installer, whose files name the channels with their passwords."""
+        if self.has_installer:
+            await self.remove([self._installer])
+
+    async def install(self, environment: ToolEnvironment, *, has_secrets: bool) -> InstalledPackages:
         """Run the installer with the agent's default variables. It gets no variable or secret of the step."""
-        await self._write("installer/micromamba", micromamba)
+        await self.write({f"{environment.root}/.installed": b""})  # creates the directory for the user
         env = dict(self._executor.provisions.installer_env)
         env["PISTAGE_CONDARC"] = json.dumps({"channels": channels_in(env)})
-        words = (f"/{self._root}", *match_specs(self.step.tools))
+        words = (self._installer, environment.prefix, *match_specs(environment.tools))
         code, printed = await self._run(_INSTALL, words, env, has_secrets=has_secrets)
         if code:
             reason = f"micromamba failed on {self.machine} with {self._libc}: {' '.join(printed.split())}"
             if code == _SCRIPT_FAILED or _UNSOLVABLE in printed:
                 raise ExecutionError(FailureClass.FAILURE, f"{reason}; check the names, the versions and the image")
             raise ExecutionError(FailureClass.PULL, f"{reason}; check that containers can reach the channel")
+        packages = await self._read_records(environment)
+        await self._arrange(environment, packages)
+        return packages
 
-    async def list_files(self) -> list[BundleEntry]:
-        """List the installed files. New ones get a fixed time, so that equal installations have equal digests."""
-        began_ns = sum(one.mtime_ns for one in await self.tree.look_at([f"{self._root}/began"]))
-        entries = (await self.tree.find(Selection([f"{self._root}/env"]))).entries
-        self._files = [one for one in entries if one.kind is FileKind.FILE]
-        fixed = (one if one.mtime_ns < began_ns else replace(one, mtime_ns=_FIXED_TIME_NS) for one in entries)
-        return await run_in_thread(list, fixed)
+    async def list_files(self, environment: ToolEnvironment) -> InstalledFiles:
+        began_ns = sum(one.mtime_ns for one in await self.tree.look_at([f"{self._installer[1:]}/began"]))
+        found = await self.tree.find(Selection([environment.prefix[1:]]))
+        return await run_in_thread(InstalledFiles, self.tree, found.entries, began_ns)
 
-    def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Contents:
-        """Read all files of `list_files`, whose real times the tree needs to detect changes."""
-        assert len(files) == len(self._files), "an upload reads all files at once"
-        return self.tree.read(self._files, lengths)
+    async def trust_in_java(self, environments: Iterable[ToolEnvironment], ca_bundle: bytes) -> None:
+        """Replace the trust store of each JDK. Call this after caching the environments, because the CA may change."""
+        paths = [f"{one.prefix[1:]}/{store}" for one in environments for store in TRUST_STORES]
+        if stores := [one.path for one in await self.tree.look_at(paths) if one.kind is not FileKind.DIRECTORY]:
+            await self.write(dict.fromkeys((f"/{one}" for one in stores), java_trust_store(ca_bundle)))
 
-    def checked_path(self, path: str) -> str:
-        """Return the path of a cached file if it belongs to these tools."""
-        if not f"{path}/".startswith(f"{self._root}/env/"):
-            raise ExecutionError(FailureClass.FAILURE, "the cache contains other files")
-        return path
+    async def write(self, contents: Mapping[str, bytes], links: Mapping[str, str] | None = None) -> None:
+        """Create files and symbolic links, by their absolute paths."""
 
-    async def _write(self, name: str, content: bytes) -> None:
         async def chunks() -> AsyncIterator[bytes]:
-            yield content
+            for content in filter(None, contents.values()):
+                yield content
 
-        file = BundleEntry(path=f"{self._root}/{name}", mode=0o755, size=len(content))
-        await self.tree.write([file], chunks())
+        entries = [BundleEntry(path=path[1:], mode=0o755, size=len(content)) for path, content in contents.items()]
+        entries += [BundleEntry(path=path[1:], kind=FileKind.LINK, target=to) for path, to in (links or {}).items()]
+        await self.tree.write(entries, chunks())
+
+    async def read(self, path: str) -> bytes:
+        """Return the content of a file, or b"" if there is none."""
+        return b"".join([await self._content_of(one) for one in await self.tree.look_at([path[1:]])])
+
+    async def remove(self, paths: Collection[str]) -> None:
+        if paths:
+            await self._check('rm -rf "$@"', [*paths])
+
+    async def _read_records(self, environment: ToolEnvironment) -> InstalledPackages:
+        found = await self.tree.find(Selection([f"{environment.prefix[1:]}/conda-meta/*.json"]))
+        records = []
+        for entry in (one for one in found.entries if one.kind is FileKind.FILE):
+            try:
+                records.append(msgspec.json.decode(await self._content_of(entry), type=PackageRecord))
+            except msgspec.DecodeError as error:
+                raise ExecutionError(FailureClass.FAILURE, f"the record of a package is invalid: {error}") from None
+        packages = InstalledPackages(records)
+        if missing := [name for name, _ in environment.tools if name not in packages]:
+            raise ExecutionError(FailureClass.FAILURE, f"micromamba installed no package {missing[0]}; check the name")
+        return packages
+
+    async def _arrange(self, environment: ToolEnvironment, packages: InstalledPackages) -> None:
+        named = list(dict.fromkeys(name for name, _ in environment.tools))
+        engines = {}
+        for name in named:
+            if manifest := packages.node_manifest_of(name):
+                engines[name] = _engine_in(await self.read(f"{environment.prefix}/{manifest}"))
+        scripts = files("pistage.agent.tools")
+        directory = f"{environment.prefix}/.pistage/.scripts"
+        await self.write({f"{directory}/{one}": (scripts / one).read_bytes() for one in _SCRIPTS})
+        words: list[str] = await run_in_thread(list, packages.arrangement(named, engines))
+        await self._check(_ARRANGE, [environment.prefix, *words])
+
+    async def _content_of(self, entry: BundleEntry) -> bytes:
+        if entry.kind is not FileKind.FILE or not 0 < entry.size <= _METADATA_BYTES_MAX:
+            return b""
+        async with aclosing(self.tree.read([entry], list(block_lengths([entry.size])))) as pieces:
+            return b"".join([piece async for piece in pieces])
+
+    async def _check(self, script: str, words: Sequence[str]) -> None:
+        code, printed = await self._run(script, words)
+        if code:
+            raise ExecutionError(FailureClass.FAILURE, f"their files were not prepared: {' '.join(printed.split())}")
 
     async def _run(
-        self, script: str, words: Sequence[str], env: Mapping[str, str], *, has_secrets: bool = False
+        self, script: str, words: Sequence[str], env: Mapping[str, str] | None = None, *, has_secrets: bool = False
     ) -> tuple[int, str]:
         command = StepCommand(
             key=f"{self.step.id}-tools{secrets.token_hex(4)}",
             script=None,
             entrypoint=("/bin/sh", "-ec", script, "sh", *words),
-            env={**env, "PATH": "/usr/bin:/bin:/usr/sbin:/sbin"},  # the image's PATH may lead into a volume
+            env={**(env or {}), "PATH": "/usr/bin:/bin:/usr/sbin:/sbin"},  # the image's PATH may lead into a volume
             workdir="/",
             user=self.step.user,
             has_secrets=has_secrets,
@@ -134,3 +204,10 @@ class ToolInstallation:
         text = tail.text.decode(errors="replace").strip()
         # Only whole lines are kept, because a part of a password would escape masking.
         return ended.code, text if len(text) <= _EXCERPT_CHARS else text[-_EXCERPT_CHARS:].partition("\n")[2]
+
+
+def _engine_in(manifest: bytes) -> str:
+    """Return the versions of Node.js that a package.json accepts, or ""."""
+    with suppress(ValueError, LookupError, TypeError, RecursionError):
+        return str(json.loads(manifest)["engines"]["node"])
+    return ""

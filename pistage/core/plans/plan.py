@@ -291,8 +291,8 @@ class Step(Tagged, tag="step"):
     - `publish`: a push by the agent itself. The step's container has no image, and is never created.
     - `command` and `entrypoint`, where None selects the image's default.
 
-    `id` is unique within the task: "1", "2", … in file order. `env` has no variables that start with PISTAGE_;
-    `environment_of` adds the ones that hold parameters.
+    `id` is unique within the task: "1", "2", … in file order. `env` has no variables that start with PISTAGE_,
+    except `tools.OWN_VARIABLES`; `environment_of` adds the ones that hold parameters.
     """
 
     id: str

@@ -3,12 +3,20 @@
 from __future__ import annotations
 
 import hashlib
+import re
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 #: Pairs of a name and a version, sorted by name.
 ToolSet = tuple[tuple[str, str], ...]
 #: The key of the caches that hold tools, and the prefix of their `files_hash`, which no step's cache has.
 TOOLS_KEY: Final = "installed-tools"
+#: The prefix of the `files_hash` of tools that are installed one by one. Pistage 0.6 installed a step's tools together.
+TOOLS_LAYOUT: Final = f"{TOOLS_KEY}-v2-"
+#: In a step's `env`, the names of the variables that the step sets itself. No agent passes a PISTAGE_ variable of `env`
+#: to a step, so older agents ignore this one, whereas they would refuse a new field.
+OWN_VARIABLES: Final = "PISTAGE_OWN_VARIABLES"
+_SHELL_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 #: The names that differ from those of their packages.
 _PACKAGES: Final = {"node": "nodejs", "java": "openjdk", "kubectl": "kubernetes-client", "helm": "kubernetes-helm"}
 
@@ -20,12 +28,29 @@ def package_of(name: str) -> str:
 
 def match_specs(tools: ToolSet) -> list[str]:
     """Return the tools as conda's match specifications, in which `=1.2` means any 1.2.x."""
-    return sorted(package_of(name) + "=" * (version[0] not in "<>=!") + version for name, version in tools)
+    return sorted({package_of(name) + "=" * (version[0] not in "<>=!") + version for name, version in tools})
 
 
 def tools_directory(tools: ToolSet) -> str:
     """Return where a container has these tools. Installed files contain this path, so they cannot move."""
     return f"/pistage/tools-{hashlib.sha256(' '.join(match_specs(tools)).encode()).hexdigest()[:16]}"
+
+
+def tools_directories(sets: Iterable[ToolSet]) -> list[str]:
+    """Return all directories that a container may need for these sets: that of each set, and that of each tool."""
+    parts = (part for tools in sets if tools for part in (tools, *((tool,) for tool in tools)))
+    return sorted(set(map(tools_directory, parts)))
+
+
+def with_own_variables(env: Mapping[str, str], names: Iterable[str]) -> Mapping[str, str]:
+    """Return the `env` of a step with tools, marked with the variables that win over those of packages."""
+    own = " ".join(sorted(names))
+    return {**env, OWN_VARIABLES: own} if own else env
+
+
+def own_variables(env: Mapping[str, str]) -> list[str]:
+    """Return the names from `with_own_variables` that a package could set. Tools always add to PATH."""
+    return [name for name in env.get(OWN_VARIABLES, "").split() if _SHELL_NAME.fullmatch(name) and name != "PATH"]
 
 
 def tools_line(tools: ToolSet) -> str:

@@ -19,7 +19,7 @@ from pistage.core.machine import Outcome
 from pistage.core.machine.runs.cache_owners import CacheOwner
 from pistage.core.model import AgentInfo
 from pistage.core.plans.plan import Plan, Task
-from pistage.core.plans.tools import TOOLS_KEY
+from pistage.core.plans.tools import TOOLS_KEY, TOOLS_LAYOUT
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.due_work import DueWorkers
 from pistage.master.consensus.replica import Replica
@@ -190,6 +190,8 @@ class _Round:
         async with self._replica.reader.snapshot() as snapshot:
             for files_hash, bundle in json.loads(source["images"]).items():
                 if files_hash.startswith(TOOLS_KEY) and files_hash not in task.images:
+                    if not files_hash.startswith(TOOLS_LAYOUT):  # a dependency may have replaced the image's language
+                        return False
                     cache = await file_queries.best_cache(snapshot, owner, TOOLS_KEY, files_hash)
                     if cache is None or cache["bundle"] != bundle:
                         return False

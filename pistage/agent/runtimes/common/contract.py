@@ -438,6 +438,17 @@ class WorkspaceHost(Protocol):
         """Return the directory, or None if it is not on this machine. Call this after `prepare`."""
 
 
+@runtime_checkable
+class ToolsHost(Protocol):
+    """An `Executor` whose containers may have a local directory as /pistage. Its runtime unmounts what is there."""
+
+    async def tools_directory(self, context: Context) -> Path | None:
+        """Create the directory, and return it if it is on this machine. Call this after `prepare`.
+
+        The container gets the directory if the journal has `TOOLS_MOUNT` for it.
+        """
+
+
 class Runtime(Protocol):
     """A backend that runs steps, such as Docker, Kubernetes or a sandbox. It creates one `Executor` per attempt."""
 

@@ -19,6 +19,8 @@ RUN_RESOURCE_PREFIX: Final = "pistage-"
 SEEDED: Final = "/.pistage-volumes"
 #: The journal key of the directory on which the agent has mounted a copy-on-write workspace.
 WORKSPACE_MOUNT: Final = "workspace-mount"
+#: The journal key prefix, plus a container's id, of the directory on which the agent has mounted its /pistage.
+TOOLS_MOUNT: Final = "tools-mount:"
 
 
 class MissingVolumeError(ExecutionError):
@@ -30,9 +32,11 @@ class MissingVolumeError(ExecutionError):
 
 
 def check_workspace_mount(notebook: AttemptNotes) -> None:
-    """Raise ExecutionError if a new container would get an empty directory instead of the mounted workspace."""
+    """Raise ExecutionError if a new container would get an empty directory instead of a mounted one."""
     if (directory := notebook.read(WORKSPACE_MOUNT)) and not os.path.ismount(directory):
         raise ExecutionError(FailureClass.LOST, "its workspace was unmounted, as by a restart of the machine or engine")
+    if not all(os.path.ismount(directory) for _, directory in notebook.notes(TOOLS_MOUNT)):
+        raise ExecutionError(FailureClass.LOST, "its tools were unmounted, as by a restart of the machine or engine")
 
 
 def physical_volume(volume: Volume, run_id: str, index: int) -> str:

@@ -12,6 +12,7 @@ from pistage.agent.runtimes.common.volumes import (
     volume_names,
 )
 from pistage.agent.runtimes.docker import policy
+from pistage.agent.runtimes.docker.networks_and_volumes import TOOLS_VOLUME
 from pistage.agent.runtimes.docker.pulled_images import IMAGES_LABEL
 from pistage.agent.runtimes.docker.resources import DockerResources
 from pistage.core.plans.plan import Context, Service, mounted_volumes
@@ -62,9 +63,13 @@ class AttemptAttachments:
                 raise MissingVolumeError(volume)
 
     async def remove(self) -> None:
-        """Remove the attempt's own network and volume. Those of the run remain for its other tasks."""
-        if self._assign.task.services or self._has_volume:
+        """Remove the attempt's own network and volumes. Those of the run remain for its other tasks."""
+        if self._assign.task.services or self._assign.task.has_tools or self._has_volume:
             await self._resources.objects.release({"attempt": self._assign.attempt_id})
+
+    def tools_volume(self, context: Context) -> str:
+        """Return the name of the volume on which the agent may mount a container's tools."""
+        return f"{self._name}{TOOLS_VOLUME}{context.id}"
 
     def networks_of(self, context: Context) -> list[tuple[str, Sequence[str]]]:
         """Return the networks that a step container joins, each with the container's aliases."""

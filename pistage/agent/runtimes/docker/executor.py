@@ -36,7 +36,7 @@ from pistage.agent.runtimes.common.private_engine import BUILDER, ENGINE, engine
 from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
 from pistage.agent.runtimes.common.script_files import as_main_process, is_too_long_for_variable
 from pistage.agent.runtimes.common.step_users import marked_if_private
-from pistage.agent.runtimes.common.volumes import check_workspace_mount, own_volumes
+from pistage.agent.runtimes.common.volumes import TOOLS_MOUNT, check_workspace_mount, own_volumes
 from pistage.agent.runtimes.docker import policy
 from pistage.agent.runtimes.docker.archives import writable_file
 from pistage.agent.runtimes.docker.attachments import AttemptAttachments
@@ -362,6 +362,12 @@ class DockerExecutor:
         with translated_errors():
             return local_directory(await self._engine.volume(self._prefix) or {})
 
+    async def tools_directory(self, context: Context) -> Path | None:
+        with translated_errors():
+            name = self._attachments.tools_volume(context)
+            await self._resources.objects.make_volume(name, "local", self._attachments.own_labels)
+            return local_directory(await self._engine.volume(name) or {})
+
     async def known_user(self, step: Step) -> str | None:
         if step.user or not (name := self._assign.task.context_of(step).image):
             return step.user
@@ -488,6 +494,8 @@ class DockerExecutor:
         Return None if that container had already been started before the agent restarted.
         """
         mounts, vetted = self._attachments.mounts_of(context)
+        if self._notebook.read(TOOLS_MOUNT + context.id):
+            mounts.append(policy.VolumeMount(source=self._attachments.tools_volume(context), target=programs.ROOT))
         mounts += await self._programs.mounts(context, self.provisions.installer_env)
         mounts += [] if self._private is None else self._private.mounts_of(context)
         mounts += (of_builder := socket_mounts(self._assign, context, self._notebook.read(BUILDER)))

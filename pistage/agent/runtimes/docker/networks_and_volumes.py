@@ -17,6 +17,8 @@ from pistage.agent.runtimes.docker.failures import translated_errors
 from pistage.core import ids
 from pistage.wire.orphans import WorkOwner
 
+#: In the name of the volume with a container's tools, this stands between the ids of the attempt and the container.
+TOOLS_VOLUME = "-tools-"
 _IN_USE = 409
 _MTU = "com.docker.network.driver.mtu"
 
@@ -151,9 +153,10 @@ async def remove_unused_volume(engine: Engine, name: str) -> bool:
 
 
 def local_directory(volume: Mapping[str, Any]) -> Path | None:
-    """Return the directory of an attempt's workspace volume, if this machine has it."""
+    """Return the directory of an attempt's volume for the workspace or for tools, if this machine has it."""
     path, attempt_id = Path(volume.get("Mountpoint") or ""), (volume.get("Labels") or {}).get("pistage.attempt")
-    return path if path.parent.name == f"pistage-{attempt_id}" and os.access(path, os.F_OK) else None
+    is_own = path.parent.name.partition(TOOLS_VOLUME)[0] == f"pistage-{attempt_id}"
+    return path if is_own and os.access(path, os.F_OK) else None
 
 
 def is_engine(container: Mapping[str, Any]) -> bool:

@@ -17,7 +17,7 @@ from pistage.agent.runtimes.common import mounts
 from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError
 from pistage.agent.runtimes.oci.container import OciContainer
 from pistage.agent.runtimes.oci.machine import OciMachine
-from pistage.agent.runtimes.oci.mounts import WORKSPACE_DIRECTORY
+from pistage.agent.runtimes.oci.mounts import TOOLS_DIRECTORY, WORKSPACE_DIRECTORY, bundles_in
 from pistage.agent.runtimes.supervisor.command import SupervisedCommand, nonce_of
 from pistage.background import all_of, start_in_group
 from pistage.core import ids
@@ -125,8 +125,7 @@ async def stop_containers(machine: OciMachine, attempt_id: str, named: Callable[
     The containers are found on disk, where each has a subdirectory in the attempt's directory. The callback `named`
     takes a container's name and returns the `OciContainer`.
     """
-    bundles = (machine.attempts / attempt_id).glob("*")
-    await all_of(named(bundle.name).stop() for bundle in bundles if bundle.name != WORKSPACE_DIRECTORY)
+    await all_of(named(bundle.name).stop() for bundle in bundles_in(machine.attempts / attempt_id))
 
 
 async def remove_attempt(machine: OciMachine, attempt_id: str, named: Callable[[str], OciContainer]) -> None:
@@ -135,5 +134,7 @@ async def remove_attempt(machine: OciMachine, attempt_id: str, named: Callable[[
     machine.networks.detach_attempt(attempt_id)
     machine.layer_caches.release(attempt_id)
     mounts.release(machine.attempts / attempt_id / WORKSPACE_DIRECTORY)
+    for directory in (machine.attempts / attempt_id).glob(f"{TOOLS_DIRECTORY}*"):
+        mounts.release(directory)
     await machine.remove(machine.attempts / attempt_id)
     machine.images.release(attempt_id)

@@ -29,18 +29,24 @@ from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
 from pistage.agent.runtimes.common.registry.documents import RegistryError
 from pistage.agent.runtimes.common.script_files import script_variables
 from pistage.agent.runtimes.common.step_users import marked_if_private
-from pistage.agent.runtimes.common.volumes import RUN_RESOURCE_PREFIX, declared_name, own_volumes
+from pistage.agent.runtimes.common.volumes import RUN_RESOURCE_PREFIX, TOOLS_MOUNT, declared_name, own_volumes
 from pistage.agent.runtimes.gateway.attempt import AttemptGateway
 from pistage.agent.runtimes.oci.best_effort import possible_resources, with_possible_user
 from pistage.agent.runtimes.oci.container import JoinedNetworks, OciContainer
 from pistage.agent.runtimes.oci.containers import AttemptContainers
 from pistage.agent.runtimes.oci.images.store import StoredImage
 from pistage.agent.runtimes.oci.machine import OciMachine, make_directory
-from pistage.agent.runtimes.oci.mounts import WORKSPACE_DIRECTORY, check_volumes, empty_volumes, mounts_of
+from pistage.agent.runtimes.oci.mounts import (
+    TOOLS_DIRECTORY,
+    WORKSPACE_DIRECTORY,
+    check_volumes,
+    empty_volumes,
+    mounts_of,
+)
 from pistage.agent.runtimes.oci.private_engine import OciEngine, with_socket
 from pistage.agent.runtimes.oci.scripts import OciPackages
 from pistage.agent.runtimes.oci.services import OciService
-from pistage.agent.runtimes.oci.specification import OciContainerOptions
+from pistage.agent.runtimes.oci.specification import DirectoryMount, OciContainerOptions
 from pistage.agent.runtimes.supervisor.command import SupervisedCommand
 from pistage.agent.runtimes.supervisor.file_requests import EndpointTree
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
@@ -55,7 +61,7 @@ from pistage.agent.runtimes.supervisor.requests import (
 from pistage.core.phases import Phase
 from pistage.core.plans.env_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, Step
-from pistage.core.plans.tools import tools_directory
+from pistage.core.plans.tools import tools_directories
 from pistage.value import replace
 from pistage.wire import Assign
 
@@ -204,7 +210,7 @@ class OciExecutor:
             own = [*own_volumes(self._assign, context), *empty_volumes(self._machine, self._assign, context)]
             workdirs = [step.workdir for step in self._assign.task.steps_in(context)]
             *workdirs, workspace = await self._marked(context, [*workdirs, WORKSPACE])
-            workdirs += {tools_directory(step.tools) for step in self._assign.task.steps_in(context) if step.tools}
+            workdirs += tools_directories(step.tools for step in self._assign.task.steps_in(context))
             orders = directory_orders(self._assign.task, context, owner, [*own, workspace], workdirs)
             of_image = order(SupervisorOrder.DIRECTORIES, DirectoryOwner.ROOT, *image.volumes)
             await container.carry_out(*orders, of_image)
@@ -217,6 +223,8 @@ class OciExecutor:
             for step in self._assign.task.steps_in(context)
             if step.program is not None and step.program.requirements
         ]
+        if tools := self._notebook.read(TOOLS_MOUNT + context.id):
+            packages.insert(0, DirectoryMount(source=Path(tools), target=programs.ROOT))
         with self.pulls.time_pull_or_start(Phase.CONTAINER), mounts_of(self._machine, self._assign, context) as mounts:
             resources = possible_resources(context.resources, self._machine)
             wish = OciContainerOptions(mounts=[*mounts, *packages], resources=resources, shm_bytes=context.shm_bytes)
@@ -286,6 +294,9 @@ class OciExecutor:
 
     async def workspace_directory(self) -> Path | None:
         return make_directory(self._machine.attempts / self._assign.attempt_id / WORKSPACE_DIRECTORY)
+
+    async def tools_directory(self, context: Context) -> Path | None:
+        return make_directory(self._machine.attempts / self._assign.attempt_id / f"{TOOLS_DIRECTORY}{context.id}")
 
     async def known_user(self, step: Step) -> str | None:
         context = self._assign.task.context_of(step)

@@ -23,6 +23,8 @@ from pistage.wire import Assign
 
 #: The name of the workspace in an attempt's directory, which also holds the container bundles.
 WORKSPACE_DIRECTORY = "workspace"
+#: In that directory, this prefix and a container's name stand for its /pistage. No container's name has a dot.
+TOOLS_DIRECTORY = "tools."
 
 
 @contextmanager
@@ -45,6 +47,12 @@ def mounts_of(machine: OciMachine, assign: Assign, context: Context | Service) -
         except OSError as error:
             raise container_creation_error(error) from None
         yield mounts
+
+
+def bundles_in(attempt: Path) -> list[Path]:
+    """Return the bundles of the containers in an attempt's directory."""
+    others = {attempt / WORKSPACE_DIRECTORY, *attempt.glob(f"{TOOLS_DIRECTORY}*")}
+    return [one for one in attempt.glob("*") if one not in others]
 
 
 def check_volumes(machine: OciMachine, assign: Assign) -> None:

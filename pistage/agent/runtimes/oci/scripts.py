@@ -15,7 +15,7 @@ from pistage.agent.runtimes.common.packages import Packages
 from pistage.agent.runtimes.oci.container import OciContainer
 from pistage.agent.runtimes.oci.images.store import StoredImage
 from pistage.agent.runtimes.oci.machine import OciMachine, container_creation_error, make_directory
-from pistage.agent.runtimes.oci.mounts import WORKSPACE_DIRECTORY
+from pistage.agent.runtimes.oci.mounts import bundles_in
 from pistage.agent.runtimes.oci.specification import DirectoryMount, OciContainerOptions
 from pistage.agent.runtimes.supervisor.command import SupervisedCommand
 from pistage.core.plans.plan import Program
@@ -108,9 +108,9 @@ class OciPackages:
         Mounts are found in the containers' config.json files, because the cache does not track containers from before
         an agent restart.
         """
-        for bundle in self._machine.attempts.glob("*/*"):
+        for bundle in (one for attempt in self._machine.attempts.glob("*") for one in bundles_in(attempt)):
             with suppress(FileNotFoundError):
-                if bundle.name != WORKSPACE_DIRECTORY and key.encode() in (bundle / "config.json").read_bytes():
+                if key.encode() in (bundle / "config.json").read_bytes():
                     return False
         await self._machine.remove(self._machine.packages / key)
         return True

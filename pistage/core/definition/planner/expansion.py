@@ -72,6 +72,7 @@ from pistage.core.plans.plan import (
 )
 from pistage.core.plans.plan import Node as PlanNode
 from pistage.core.plans.runtime_expressions import LateValue, Matrix
+from pistage.core.plans.tools import with_own_variables
 from pistage.core.plans.variants import step_name_for
 from pistage.core.values.nodes import MapNode, Node, ScalarNode, shortened, walk_nodes
 from pistage.core.values.text import with_newlines
@@ -276,7 +277,7 @@ class Expander(Mutable, kw_only=False):
             program=program,
             entrypoint=self._words(step, "entrypoint", scope, use),
             command=self._words(step, "command", scope, use),
-            env=settings.env,
+            env=_env_of(step, own, settings),
             secrets=tuple(settings.secrets.values()),
             parameters=self.renderer.parameters(exported, report, step.node),
             timeout_s=settings.timeout_s,
@@ -615,6 +616,15 @@ def _workspace_of(
     has_files = task.checkout is not None or any(step.node.get("settings") is not None for step in group.steps)
     kept = {"artifacts": group.artifacts, "files": group.files, "reports": group.reports}
     return workspace_with_files(asked or (Workspace.SHARED if has_files else None), kept, report)
+
+
+def _env_of(step: StepSource, own: SharedSettings, settings: SharedSettings) -> Mapping[str, str]:
+    """Return a step's variables. With tools, they also record which of them stand beside its command."""
+    if not settings.fields_of(Step).get("tools"):
+        return settings.env
+    beside = step.env_beside.entries if isinstance(step.env_beside, MapNode) else {}
+    names = {*own.env, *own.secrets, *beside}
+    return with_own_variables(settings.env, names & {*settings.env, *settings.secrets})
 
 
 def _name_of(step: StepSource, scope: Scope) -> str | None:

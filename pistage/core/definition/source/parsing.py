@@ -90,6 +90,7 @@ class StepSource(Frozen):
     remote: RemoteFile | None = None  # set if `dep` is the name of a file of another repository
     may_fail: bool = False
     shell: ShellSetting = field(default_factory=ShellSetting)  # merged with the shell of its task and its file
+    env_beside: Node | None = None  # of the task or file that has this step's command instead of `steps`
 
     @property
     def is_plugin(self) -> bool:
@@ -268,6 +269,7 @@ def _leaf(root: MapNode, on: Node | None, report: DocumentReport) -> tuple[TaskS
     step = _step(body if on is None else replace(body, entries={**body.entries, "on": on}), report)
     if step is None:
         return ()
+    step = replace(step, env_beside=root.get("env"))
     of_task: dict[str, Any] = {key: root.get(key) for key in _OF_ONLY_TASK}
     return (TaskSource(name="main", node=root, steps=(step,), **of_task),)
 
@@ -344,7 +346,9 @@ def _described_group(name: str, node: MapNode, at: SourcePosition, report: Docum
     if "steps" not in node.entries and any(node.get(key) is not None for key in COMMANDS):
         check_keys(report, node, SHORT_GROUP)
         step = _step(node.without(*(GROUP.keys - {"image", "cache"})), report)
-        return None if step is None else _group_with(name, (step,), node, report, node)
+        if step is None:
+            return None
+        return _group_with(name, (replace(step, env_beside=node.get("env")),), node, report, node)
     check_keys(report, node, GROUP)
     if "steps" not in node.entries and node.get("wait") is not None:
         return _group_with(name, (), node, report, node)

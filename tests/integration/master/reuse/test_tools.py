@@ -10,7 +10,7 @@ from pistage import wire
 from pistage.core import commands as c
 from pistage.core.model import Feature
 from pistage.core.plans.reuse import ObservedInputs
-from pistage.core.plans.tools import TOOLS_KEY
+from pistage.core.plans.tools import TOOLS_KEY, TOOLS_LAYOUT
 from pistage.wire.stored_files import CacheRequest, FoundCache, pack_fields, unpack_fields
 from tests.support.git.watched import a_watched
 from tests.support.master.approvals import decide
@@ -19,7 +19,7 @@ from tests.support.master.repositories import a_pull_request, a_push, a_reposito
 from tests.support.master.reuse import forge_of, run
 
 CI = "name: CI\nimage: debian\ntools: {node: 22}\nrun: x\n"
-HASH = f"{TOOLS_KEY}-1:"
+HASH = f"{TOOLS_LAYOUT}1:"
 
 
 @pytest.fixture
@@ -28,16 +28,18 @@ async def api(tmp_path: Path) -> AsyncIterator[Api]:
         yield api
 
 
-async def tools_of_next_task(api: Api, agent: FakeAgent, newest: str, *, overwrites: bool = False) -> str:
+async def tools_of_next_task(
+    api: Api, agent: FakeAgent, newest: str, *, overwrites: bool = False, files_hash: str = HASH
+) -> str:
     """Complete a task, which installs the version `newest` after a miss. Return the version that it has used."""
     await agent.accept(assign := await agent.receive(wire.Assign))
-    about = {"attempt_id": assign.attempt_id, "fence": assign.fence, "key": TOOLS_KEY, "files_hash": HASH}
+    about = {"attempt_id": assign.attempt_id, "fence": assign.fence, "key": TOOLS_KEY, "files_hash": files_hash}
     async with api.session.post(f"{api.url}/agent/v1/caches/find", data=pack_fields(CacheRequest(**about))) as answer:
         found = unpack_fields(FoundCache, await answer.read()).bundle if answer.ok else ""
     installed = newest.ljust(32).encode().hex()
     if overwrites or not found:
         await agent.report(c.CacheStored(**about, at=1, bundle=installed, files=1, size=1))
-    await agent.finish(assign, observed=ObservedInputs(images={HASH: found or installed}))
+    await agent.finish(assign, observed=ObservedInputs(images={files_hash: found or installed}))
     return bytes.fromhex(found or installed).decode().strip()
 
 
@@ -71,6 +73,17 @@ async def test_result_is_reused_until_a_trusted_fresh_run_renews_its_tools(api: 
     async with an_agent(api, features=tuple(Feature)) as (agent, _):
         ended, used = await asyncio.gather(run(api, reusing), tools_of_next_task(api, agent, "22.4"))
     assert (ended.miss(), used) == ("the tools of CI#1 were renewed, or are not cached", "22.3")
+    assert (await run(api, reusing)).hits == ["main"]
+
+
+async def test_result_with_the_tools_of_0_6_is_not_reused(api: Api) -> None:
+    reusing = "name: CI\ntasks: {main: {image: debian, tools: {pnpm: 10}, reuse: true, run: x}}"
+    for files_hash in (f"{TOOLS_KEY}-1:", HASH):
+        async with an_agent(api, features=tuple(Feature)) as (agent, _):
+            ended, _ = await asyncio.gather(
+                run(api, reusing), tools_of_next_task(api, agent, "10.1", files_hash=files_hash)
+            )
+    assert ended.miss() == "the tools of CI#1 were renewed, or are not cached"
     assert (await run(api, reusing)).hits == ["main"]
 
 

@@ -6,13 +6,28 @@ from pistage.agent.attempt.hints import of_missing_command
 from pistage.core import demand
 from pistage.core.field_versions import versions_in
 from pistage.core.model import AgentInfo, Capacity, Feature
-from pistage.core.plans.tools import match_specs
+from pistage.core.plans.tools import match_specs, own_variables
 from pistage.core.reuse.keys import TaskInputs, changed_inputs, key_of
 from tests.support.core.definition.documents import only_step, only_task, plan_of, refused
 
 
 def document(tools: str, task: str = "{run: x}") -> str:
     return f"name: a\nimage: debian\ntools: {tools}\ntasks:\n  t: {task}\n"
+
+
+@pytest.mark.parametrize(
+    ("rest", "expected"),
+    [
+        ("env: {A: a}\nrun: x", ["A"]),
+        ("env: {A: a}\ntasks: {t: {env: {B: b, PATH: /bin, a-b: c}, run: x}}", ["B"]),
+        ("env: {A: a}\ntasks: {t: {env: {B: b}, steps: [{env: {C: c}, secrets: {D: d}, run: x}]}}", ["C", "D"]),
+        ("env: {A: a}\ntasks: {t: {env: {B: b}, steps: [{run: x}]}}", []),
+    ],
+)
+def test_own_variables_are_those_beside_the_command(rest: str, expected: list[str]) -> None:
+    step = only_step(f"name: a\nimage: debian\ntools: {{jq: 1}}\n{rest}")
+    assert own_variables(step.env) == expected
+    assert max(versions_in(step)) == 7  # masters and agents of 0.6 accept it
 
 
 def test_versions_keep_their_spelling() -> None:

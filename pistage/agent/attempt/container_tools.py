@@ -1,0 +1,183 @@
+"""Puts all tools into one container: learns which belong together, and restores or installs each environment."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from pistage.agent.attempt.tool_caches import ToolCaches
+from pistage.agent.runtimes.common.contract import ExecutionError, Executor
+from pistage.agent.step_defaults import load_system_bundle
+from pistage.agent.tools.activation import paths_of
+from pistage.agent.tools.installation import ToolInstallation
+from pistage.agent.tools.layout import Tool, ToolEnvironment, lay_out, links_of
+from pistage.agent.tools.micromamba import MICROMAMBA_BUILDS, channels_in, fetch_micromamba
+from pistage.agent.tools.records import InstalledPackages, ToolFacts
+from pistage.background import all_of, run_in_thread
+from pistage.core.plans.plan import FailureClass
+from pistage.core.plans.tools import TOOLS_KEY, TOOLS_LAYOUT, ToolSet, match_specs, tools_directory
+from pistage.value import Frozen
+
+#: An environment of Pistage 0.6 precedes the image's programs, so it must not bring one of these unasked.
+_LANGUAGES: Final = frozenset({"nodejs", "python", "openjdk", "ruby", "go", "rust", "perl", "php", "r-base"})
+
+
+class ProvidedTools(Frozen):
+    """The tools of a step in its container. `bundles` has "" for an environment that is in no cache."""
+
+    bundles: dict[str, str]  # by `files_hash`
+    paths: tuple[str, ...] = ()  # see `with_tools`
+    is_new: bool = False  # some were installed
+
+
+class ContainerTools:
+    """Provides the tools of one container, in which no step may have run. `directory` keeps the installer."""
+
+    def __init__(
+        self, tools: ToolInstallation, executor: Executor, caches: ToolCaches, *, directory: Path, has_secrets: bool
+    ) -> None:
+        self._tools = tools
+        self._executor = executor
+        self._caches = caches
+        self._directory = directory
+        self._has_secrets = has_secrets
+        self._ca_bundle = executor.provisions.ca_bundle
+        self._witness = f"{tools_directory(tools.step.tools)}/ca.pem"
+        self._facts: dict[Tool, ToolFacts] = {}
+        self._bundles: dict[ToolEnvironment, str] = {}  # "" if there is no cache
+        self._installed: set[ToolEnvironment] = set()
+        self._errors: dict[ToolEnvironment, ExecutionError] = {}
+
+    async def provide(self, sets: Collection[ToolSet]) -> dict[ToolSet, ProvidedTools | ExecutionError]:
+        """Provide the tools of each step, or return why they are missing. Raise ExecutionError if all are.
+
+        Call `ToolInstallation.probe` first.
+        """
+        self._ca_bundle = self._ca_bundle or await run_in_thread(load_system_bundle)
+        outcomes: dict[ToolSet, ProvidedTools | ExecutionError] = {}
+        await self._learn_facts(sorted({tool for tools in sets for tool in tools}))
+        failed = {one: error for one in sets if (error := self._error_among(map(ToolEnvironment.of, one)))}
+        layout = lay_out([one for one in sets if one not in failed], self._facts)
+        links = links_of(layout, self._facts)
+        environments = list(dict.fromkeys(one for places in layout.values() for one in places.values()))
+        await self._keep_only(environments)
+        await self._tools.write({f"{tools_directory(one)}/ca.pem": self._ca_bundle for one in sets}, links)
+        for tools, error in failed.items():
+            outcomes[tools] = await self._restore_former(tools, error) or error
+        await self._provide_environments(environments)
+        for tools, places in layout.items():
+            bundles = {self._hash_of(one): self._bundles.get(one, "") for one in places.values()}
+            is_new = not self._installed.isdisjoint(places.values())
+            provided = ProvidedTools(bundles=bundles, paths=tuple(paths_of(places, links)), is_new=is_new)
+            outcomes[tools] = self._error_among(places.values()) or provided
+        return outcomes
+
+    async def _learn_facts(self, tools: Collection[Tool]) -> None:
+        """Take the facts of each tool from a cache, or else install the tool alone."""
+        await all_of(map(self._look_up, tools))
+        unknown = [tool for tool in tools if tool not in self._facts]
+        for number, tool in enumerate(unknown, 1):
+            alone = ToolEnvironment.of(tool)
+            with self._noting_error(alone):
+                packages = await self._install(alone, f" ({number} of {len(unknown)})" * (len(unknown) > 1))
+                self._facts[tool] = packages.facts_of(tool[0])
+
+    async def _look_up(self, tool: Tool) -> None:
+        alone = ToolEnvironment.of(tool)
+        self._bundles[alone] = await self._caches.find(self._hash_of(alone))
+        if self._bundles[alone]:
+            self._facts[tool] = ToolFacts()
+        elif facts := await self._caches.fetch_facts(self._facts_hash_of(tool)):
+            self._facts[tool] = facts
+            if facts.is_library:
+                del self._bundles[alone]  # it is cached under another `files_hash`
+
+    async def _keep_only(self, environments: Collection[ToolEnvironment]) -> None:
+        """Remove what was installed only to learn its facts, and store the facts that no other cache implies."""
+        for alone in self._installed:
+            (tool,) = alone.tools
+            if self._facts[tool].is_library or alone not in environments:
+                await self._caches.store_facts(self._facts_hash_of(tool), self._facts[tool])
+        await self._tools.remove([one.prefix for one in self._installed if one not in environments])
+        self._installed.intersection_update(environments)
+
+    async def _provide_environments(self, environments: Collection[ToolEnvironment]) -> None:
+        await all_of(self._find(one) for one in environments if one not in self._bundles)
+        for environment in environments:
+            with self._noting_error(environment):
+                await self._provide_environment(environment)
+        await self._tools.remove_installer()
+        if self._executor.provisions.ca_bundle:
+            await self._tools.trust_in_java(environments, self._ca_bundle)
+
+    async def _find(self, environment: ToolEnvironment) -> None:
+        self._bundles[environment] = await self._caches.find(self._hash_of(environment))
+
+    async def _provide_environment(self, environment: ToolEnvironment) -> None:
+        if environment not in self._installed:
+            bundle = self._bundles[environment]
+            if bundle and await self._caches.restore(self._tools, environment, bundle, self._witness):
+                return
+            await self._install(environment)
+        await self.show(f"storing tools: {_names_in(environment)}")
+        self._bundles[environment] = await self._caches.store(self._tools, environment, self._hash_of(environment))
+
+    async def _install(self, environment: ToolEnvironment, count: str = "") -> InstalledPackages:
+        await self.show(f"installing tools{count}: {_names_in(environment)}")
+        if not self._tools.has_installer:
+            channel = channels_in(self._executor.provisions.installer_env)[-1]
+            build = MICROMAMBA_BUILDS[self._tools.machine]
+            micromamba = await fetch_micromamba(build, self._directory, channel, self._ca_bundle)
+            await self._tools.add_installer(micromamba, self._ca_bundle)
+        packages = await self._tools.install(environment, has_secrets=self._has_secrets)
+        self._installed.add(environment)
+        return packages
+
+    async def _restore_former(self, tools: ToolSet, error: ExecutionError) -> ProvidedTools | None:
+        """Use the environment that Pistage 0.6 has cached for a whole set, if the channel is unreachable."""
+        if error.failure is not FailureClass.PULL:
+            return None
+        whole = ToolEnvironment(root=tools_directory(tools), tools=tools)
+        files_hash = f"{TOOLS_KEY}-{self._tools.identity_of(whole.root[1:])}:"
+        if not (bundle := await self._caches.find(files_hash)):
+            return None
+        if not await self._caches.restore(self._tools, whole, bundle, self._witness):
+            return None
+        versions = (await self._tools.read(f"{whole.prefix}/.versions")).decode(errors="replace")
+        unnamed = {one.rsplit("-", 2)[0] for one in versions.split()} - {name for name, _ in tools}
+        if not _LANGUAGES.isdisjoint(unnamed):
+            return None
+        if self._executor.provisions.ca_bundle:
+            await self._tools.trust_in_java([whole], self._ca_bundle)
+        return ProvidedTools(bundles={files_hash: bundle})
+
+    def _hash_of(self, environment: ToolEnvironment) -> str:
+        """Return an environment's `files_hash`. That of a lone library differs, so a hit implies a tool's facts."""
+        is_library = len(environment.tools) == 1 and self._facts.get(environment.tools[0], ToolFacts()).is_library
+        identity = self._tools.identity_of([environment.root, match_specs(environment.tools), is_library])
+        return f"{TOOLS_LAYOUT}{identity}:"
+
+    def _facts_hash_of(self, tool: Tool) -> str:
+        return f"{TOOLS_LAYOUT}facts-{self._tools.identity_of(match_specs((tool,)))}:"
+
+    def _error_among(self, environments: Iterable[ToolEnvironment]) -> ExecutionError | None:
+        return next((self._errors[one] for one in environments if one in self._errors), None)
+
+    @contextmanager
+    def _noting_error(self, environment: ToolEnvironment) -> Iterator[None]:
+        """Record why an environment is missing. The steps that do not need it can still run."""
+        try:
+            yield
+        except ExecutionError as error:
+            self._errors[environment] = error
+
+    async def show(self, progress: str) -> None:
+        """Show what the task is waiting for, as for the pull of an image. "" ends that."""
+        if self._executor.pulls.tell is not None:
+            await self._executor.pulls.tell(progress)
+
+
+def _names_in(environment: ToolEnvironment) -> str:
+    return ", ".join(f"{name} {version}".removesuffix(" *") for name, version in environment.tools)

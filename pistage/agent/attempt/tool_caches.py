@@ -1,0 +1,133 @@
+"""The caches that hold tools: one for each environment, and one with the facts of each tool that has none alone."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from pistage.agent.attempt.mounted_tools import MountedTools
+from pistage.agent.attempt.warnings import AttemptWarnings
+from pistage.agent.files.transfers import FileTransfers, StoredBundle
+from pistage.agent.journal.entries import JournalEntry
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.file_trees import Contents, FileTree, ReadableFiles
+from pistage.agent.tools.installation import ToolInstallation
+from pistage.agent.tools.layout import ToolEnvironment
+from pistage.agent.tools.records import ToolFacts
+from pistage.core import limits
+from pistage.core.attempt_events import AttemptEvent, CacheStored
+from pistage.core.plans.plan import FailureClass
+from pistage.core.plans.tools import TOOLS_KEY
+from pistage.wire import now_ms
+from pistage.wire.bundles import BundleEntry
+from pistage.wire.stored_files import CacheRequest, UploadRequest
+
+_FACTS_BYTES_MAX: Final = 256 * limits.KIB
+
+
+class ToolCaches:
+    """Finds, restores and stores the caches of one attempt's tools. A cache is named by its `files_hash`."""
+
+    def __init__(
+        self,
+        entry: JournalEntry,
+        transfers: FileTransfers,
+        remarks: AttemptWarnings,
+        mounted: MountedTools,
+        report: Callable[[AttemptEvent], Awaitable[None]],
+    ) -> None:
+        self._transfers = transfers
+        self._remarks = remarks
+        self._mounted = mounted
+        self._report = report
+        self._about: dict[str, Any] = {"attempt_id": entry.attempt_id, "fence": entry.assign.fence}
+        self._may_store = not entry.assign.task.keeps_cached_tools
+
+    async def find(self, files_hash: str) -> str:
+        """Return a cache's bundle, or "". An outage raises, because a new installation could change the versions."""
+        found = await self._transfers.cache(CacheRequest(**self._about, key=TOOLS_KEY, files_hash=files_hash))
+        return found.bundle if found is not None and found.is_exact else ""
+
+    async def restore(self, tools: ToolInstallation, environment: ToolEnvironment, bundle: str, witness: str) -> bool:
+        """Mount or copy an environment, and return whether that worked. See `MountedTools.provide` for `witness`."""
+
+        async def put(tree: FileTree) -> StoredBundle:
+            return await self._transfers.put(bundle, tree, placed=partial(_checked_path, environment), is_kept=True)
+
+        try:
+            if not await self._mounted.provide(tools.step.context, environment, bundle, put, witness=witness):
+                await put(tools.tree)
+        except ExecutionError as error:
+            self._note_failed_restore(error)
+            return False
+        return True
+
+    async def store(self, tools: ToolInstallation, environment: ToolEnvironment, files_hash: str) -> str:
+        """Store a new environment, and return its bundle, or "" if it was not stored."""
+        if not self._may_store:
+            return ""
+        try:
+            files = await tools.list_files(environment)
+            return await self._send(files, files.entries, files_hash)
+        except ExecutionError as error:
+            self._remarks.add(f"the cache {TOOLS_KEY} was not stored: {error.reason}")
+            return ""
+
+    async def fetch_facts(self, files_hash: str) -> ToolFacts | None:
+        content = bytearray()
+
+        async def append(piece: bytes) -> None:
+            content.extend(piece)
+
+        if not (bundle := await self.find(files_hash)):
+            return None
+        try:
+            root = await self._transfers.read_root(bundle, is_kept=True)
+            if sum(block.length for block in root.contents) <= _FACTS_BYTES_MAX:
+                await self._transfers.copy_blocks(root.contents, append, is_kept=True)
+        except ExecutionError as error:
+            self._note_failed_restore(error)
+        with suppress(msgspec.DecodeError):
+            return msgspec.json.decode(content, type=ToolFacts)
+        return None
+
+    async def store_facts(self, files_hash: str, facts: ToolFacts) -> None:
+        content = msgspec.json.encode(facts)
+        if self._may_store:
+            with suppress(ExecutionError):  # `store` meets the same error, and reports it
+                await self._send(_SmallFile(content), [BundleEntry(path="facts.json", size=len(content))], files_hash)
+
+    async def _send(self, source: ReadableFiles, entries: Sequence[BundleEntry], files_hash: str) -> str:
+        size = sum(one.size for one in entries)
+        await self._transfers.announce(UploadRequest(**self._about, size=size, files=len(entries)))
+        stored = await self._transfers.send(source, entries, is_kept=True, is_cut_by_path=True)
+        about: dict[str, Any] = self._about | {"bundle": stored.name, "files": stored.files, "size": stored.size}
+        await self._report(CacheStored(**about, at=now_ms(), key=TOOLS_KEY, files_hash=files_hash))
+        return stored.name
+
+    def _note_failed_restore(self, error: ExecutionError) -> None:
+        if error.failure is FailureClass.LOST:
+            raise error
+        self._remarks.add(f"the cache {TOOLS_KEY} was not restored: {error.reason}")
+
+
+class _SmallFile:
+    def __init__(self, content: bytes) -> None:
+        self._content = content
+
+    async def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Contents:
+        start = 0
+        for length in lengths:
+            yield self._content[start : start + length]
+            start += length
+
+
+def _checked_path(environment: ToolEnvironment, path: str) -> str:
+    """Return the path of a cached file if it belongs to the environment."""
+    if not f"/{path}/".startswith(f"{environment.prefix}/"):
+        raise ExecutionError(FailureClass.FAILURE, "the cache contains other files")
+    return path

@@ -1,0 +1,38 @@
+"""Gives a step's command its tools, by running it through activate.sh."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from pistage.agent.runtimes.common.contract import StepCommand
+from pistage.agent.shell_programs import load_shell_program
+from pistage.agent.tools.layout import ToolPlaces, programs_link
+from pistage.core.plans.plan import Step
+from pistage.core.plans.tools import own_variables, tools_directory
+from pistage.value import replace
+
+_ACTIVATE: Final = load_shell_program("tools/activate.sh")
+#: The activation scripts of some packages need bash. With -p, it does not read $BASH_ENV.
+_BEST_SHELL: Final = '[ ! -x /bin/bash ] || exec /bin/bash -pc "$0" sh "$@"; eval "$0"'
+
+
+def with_tools(step: Step, command: StepCommand, *, logs_versions: bool, paths: Sequence[str] = ()) -> StepCommand:
+    """Return a command that runs with the step's tools, if it has any.
+
+    `paths` comes from `paths_of`. Without it, all tools are in one environment, as Pistage 0.6 installed them.
+    """
+    if not step.tools:
+        return command
+    words = (tools_directory(step.tools), "y" * logs_versions, " ".join(own_variables(step.env)), " ".join(paths))
+    return replace(command, wrapper=("/bin/sh", "-c", _BEST_SHELL, _ACTIVATE, *words))
+
+
+def paths_of(places: ToolPlaces, links: Mapping[str, str]) -> list[str]:
+    """Return the directory of each tool and that of its programs, joined by a colon."""
+    paths = []
+    for tool, environment in sorted(places.items(), key=lambda one: one[0]):
+        directory = environment.directory_of(tool)
+        has_link = links[programs_link(tool)] == f"{directory}/bin"
+        paths.append(f"{directory}:{programs_link(tool) if has_link else f'{directory}/bin'}")
+    return paths

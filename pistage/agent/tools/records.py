@@ -1,0 +1,127 @@
+"""What conda records about the packages of one environment, and which of their files a named tool adds to a step."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Final
+
+from pistage.value import Frozen
+
+PYTHON: Final = "python"
+#: Packages whose installers, pip and npm, add programs to the environment's `bin`.
+_WITH_INSTALLERS: Final = frozenset({PYTHON, "nodejs"})
+#: The languages that a tool takes from the step if they are new enough, by their packages.
+_BORROWED: Final = {"nodejs": "node", "openjdk": "java"}
+_PROGRAM: Final = re.compile(r"bin/([^./][^/]*)")
+_ACTIVATION: Final = re.compile(r"etc/conda/activate\.d/([^/]+\.sh)")
+_PYTHON_MODULE: Final = re.compile(r"lib/python[^/]*/site-packages/.+")
+_NODE_MANIFEST: Final = re.compile(r"lib/node_modules/(?:@[^/]+/)?[^/]+/package\.json")
+_PACKAGE: Final = re.compile(r"[^\s<>=!~\[]*")
+_LOWER_BOUND: Final = re.compile(r"(?<![<!\w.=])(?:[>=^~]{1,2} ?)?v?(\d{1,4})(?:\.(\d{1,3}))?")
+
+
+class PackageRecord(Frozen):
+    """The file of one installed package in `conda-meta`. `depends` has match specifications, such as `nodejs >=18`."""
+
+    name: str
+    version: str
+    build: str = ""
+    depends: tuple[str, ...] = ()
+    files: tuple[str, ...] = ()
+
+    @property
+    def needs(self) -> list[str]:
+        """Return the names of the direct dependencies."""
+        return sorted({_package_in(one) for one in self.depends})
+
+
+class ToolFacts(Frozen):
+    """What decides whether a tool gets an environment of its own. `needs` names its direct dependencies."""
+
+    is_library: bool = False
+    needs: tuple[str, ...] = ()
+
+
+class InstalledPackages:
+    """The packages of one environment."""
+
+    def __init__(self, records: Sequence[PackageRecord]) -> None:
+        self._records = {one.name: one for one in records}
+
+    def __contains__(self, package: str) -> bool:
+        return package in self._records
+
+    def facts_of(self, package: str) -> ToolFacts:
+        """Describe a package. A library has no programs, or has modules for Python."""
+        needs = self._records[package].needs
+        extends_python = PYTHON in needs and any(self._files_of(package, _PYTHON_MODULE))
+        return ToolFacts(is_library=extends_python or not self.programs_of(package), needs=tuple(needs))
+
+    def programs_of(self, package: str) -> list[str]:
+        return sorted({found[1] for found in self._files_of(package, _PROGRAM)})
+
+    def node_manifest_of(self, package: str) -> str:
+        """Return the path of a package's own package.json, or ""."""
+        if "nodejs" not in self._records[package].needs:
+            return ""
+        return next((found[0] for found in self._files_of(package, _NODE_MANIFEST)), "")
+
+    def arrangement(self, named: Collection[str], engines: Mapping[str, str]) -> Iterator[str]:
+        """Yield the instructions for arrange.sh, each a verb and a value.
+
+        `engines` has the versions of Node.js that the package.json of a named package accepts.
+        """
+        for package in named:
+            record = self._records[package]
+            yield from ("package", package, "version", f"{package}-{record.version}-{record.build}")
+            yield from ("language", _language_of(record, engines.get(package, "")))
+            for found in self._files_of(package, _ACTIVATION):
+                yield from ("activation", found[1])
+            for program in () if package in _WITH_INSTALLERS else self.programs_of(package):
+                yield from ("program", program)
+        if not _WITH_INSTALLERS.isdisjoint(named):
+            yield from ("installers", "")
+            own = {program for package in named for program in self.programs_of(package)}
+            every = {program for package in self._records for program in self.programs_of(package)}
+            for program in sorted(every - own):
+                yield from ("dependency", program)
+
+    def _files_of(self, package: str, pattern: re.Pattern[str]) -> Iterator[re.Match[str]]:
+        for part in self._parts_of(package):
+            yield from filter(None, map(pattern.fullmatch, part.files))
+
+    def _parts_of(self, package: str) -> list[PackageRecord]:
+        """Return a package and its dependencies of the same version, into which conda-forge splits one project."""
+        record = self._records[package]
+        parts = [record]
+        for part in parts:
+            for name in part.needs:
+                needed = self._records.get(name)
+                if needed is None or needed in parts:
+                    continue
+                if needed.version == record.version or (package, name) == (PYTHON, "pip"):
+                    parts.append(needed)
+        return parts
+
+
+def oldest_version(ranges: str) -> tuple[int, int]:
+    """Return the lowest major and minor version that a range of conda or npm accepts, such as `^20.19 || >=22`."""
+    bounds = (_LOWER_BOUND.search(one) for one in re.split(r"\|+", ranges))
+    return min((int(found[1]), int(found[2] or 0)) if found else (0, 0) for found in bounds)
+
+
+def _language_of(record: PackageRecord, engine: str) -> str:
+    """Return the language that runs a package with its oldest major and minor version, such as `node 18 12`, or ""."""
+    for package, language in _BORROWED.items():
+        if package in record.needs:
+            # conda-forge adds the version with which it built a package, so the package's own range is better.
+            ranges = [one.removeprefix(package) for one in record.depends if _package_in(one) == package]
+            major, minor = oldest_version(engine) if engine else max(map(oldest_version, ranges))
+            return f"{language} {major} {minor}"
+    return ""
+
+
+def _package_in(specification: str) -> str:
+    found = _PACKAGE.match(specification)
+    return found[0] if found else ""

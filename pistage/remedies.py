@@ -7,7 +7,7 @@ instead (`pistage/console/remedies.js`). docs/reference/remedies.md lists the co
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum, auto
 from types import SimpleNamespace
@@ -18,6 +18,9 @@ class RemedyCode(StrEnum):
     """The kinds of remedies."""
 
     ADD_AGENT = auto()
+    ADD_SECRET = auto()
+    BIND_SECRET = auto()
+    RENEW_SECRET = auto()
     ENABLE_SETTING = auto()
     TAKE_OVER = auto()
     SET_UP_AGAIN = auto()
@@ -44,9 +47,35 @@ class Remedy:
         return {"code": self.code.value, **self.fields}
 
 
+def secret_command(name: str, repositories: Sequence[str], environments: Sequence[str] = (), *more: str) -> str:
+    """Return the command that sets the value of a secret for these repositories and environments."""
+    words = ["pistage", "secret", "set", name]
+    for option, names in (("--environment", environments), ("--repo", repositories)):
+        words += [word for one in names if one for word in (option, one)]
+    return shlex.join([*words, *more])
+
+
+def _add_secret(remedy: SimpleNamespace) -> str:
+    if not (remedy.repository or remedy.environment):
+        return f"set it with `{secret_command(remedy.secret, ())}`"
+    command = secret_command(remedy.secret, [remedy.repository], [remedy.environment], "--new")
+    return f"an admin can add a value for {remedy.environment or remedy.repository}: `{command}`"
+
+
+def _bind_secret(remedy: SimpleNamespace) -> str:
+    refs = ["--branch", remedy.branch] if remedy.branch else []
+    refs += ["--tag", remedy.tag] if remedy.tag else []
+    return f"an admin can allow it: `{secret_command(remedy.secret, [remedy.repository], (), *refs)}`"
+
+
 #: The hint of each code. A field inside a command must go through `shlex.quote`.
 _HINTS: Final[Mapping[RemedyCode, Callable[[SimpleNamespace], str]]] = {
     RemedyCode.ADD_AGENT: lambda _: "`pistage agent token` prints the command that adds an agent",
+    RemedyCode.ADD_SECRET: _add_secret,
+    RemedyCode.BIND_SECRET: _bind_secret,
+    RemedyCode.RENEW_SECRET: lambda r: (
+        f"if it is the same one: {secret_command(r.secret, r.repositories, r.environments)}"
+    ),
     RemedyCode.ENABLE_SETTING: lambda r: (
         f"on the agent {r.agent}, add the line `{r.setting}: true` to {r.file}, and restart the agent"
         if r.file

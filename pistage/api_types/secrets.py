@@ -39,12 +39,16 @@ class ShownSecret(TypedDict, total=False):
     source: str
     approved_by: list[str]
     repositories: list[str]
+    repository_ids: list[str]  # each selects this value in ?repository_id=
     branches: list[str]  # `branches` and `tags` are patterns
     tags: list[str]
     environments: list[str]
     environment_ids: list[str]  # each selects this value in ?environment_id=
+    # Which runs can get this value: `environments`, `repositories`, `project` (all), or `no_repository` (in a strict
+    # project, only runs without a repository). The other restrictions narrow this.
+    reach: str
     suspended: list[SuspendedBinding]
-    warnings: NotRequired[list[Finding]]  # about unknown approvers, in the response to a change
+    warnings: NotRequired[list[Finding]]  # such as unknown approvers, in the response to a change
 
 
 class SealedAnew(TypedDict, total=False):

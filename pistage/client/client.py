@@ -10,7 +10,7 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, cast
 
 from pistage.client import transport
-from pistage.client.calls import API, needs_masters, new_idempotency_key, quoted
+from pistage.client.calls import API, all_items, needs_masters, new_idempotency_key, quoted
 from pistage.client.subjects.accounts import AccountCalls
 from pistage.client.subjects.approvals import ApprovalCalls
 from pistage.client.subjects.audit import AuditCalls
@@ -461,22 +461,28 @@ class Client(
         """Fetch one page of secrets, ordered by name, without their values."""
         return await self._page("/secrets", {"limit": limit, "cursor": cursor})
 
-    async def put_secret(self, name: str, body: Mapping[str, Any]) -> dict[str, Any]:
+    async def put_secret(self, name: str, body: Mapping[str, Any], *, is_new: bool = False) -> dict[str, Any]:
         """Create or update a secret.
 
         `body` holds its `value` and its restrictions, such as the `actions` and `repositories` that may use it. Omitted
-        keys keep their current values.
+        keys keep their current values. With `is_new`, a value is only added, and never replaced.
         """
+        headers = {}
+        if is_new:
+            headers = {"If-None-Match": "*", "Idempotency-Key": new_idempotency_key()}
+            # An older master would ignore the condition, and replace the value.
+            if any(one["name"] == name and "reach" not in one for one in await all_items(self.fetch_secrets)):
+                raise PistageError(Code.USAGE, "this cluster is too old to add a second value", hint="upgrade it")
         with needs_masters("0.5.0", "secrets of environments", "environments"):
-            return cast(dict[str, Any], await self._send("PUT", f"/secrets/{quoted(name)}", body))
+            return cast(dict[str, Any], await self._send("PUT", f"/secrets/{quoted(name)}", body, headers=headers))
 
     async def delete_secret(self, name: str, *, environment: str | None = None, repository: str | None = None) -> None:
-        """Delete a secret with all its values, or only its value for the `environment` of a `repository`."""
+        """Delete a secret with all its values, or only its value for an `environment`, a `repository` or both."""
         path, given = f"/secrets/{quoted(name)}", {"environment": environment, "repository": repository}
         selector = {key: value for key, value in given.items() if value is not None}
         # An older master would ignore the selector, and delete the value of another environment.
         if selector and "environment_ids" not in await self._get(path, selector):
-            raise PistageError(Code.USAGE, "this cluster is too old for values per environment", hint="upgrade it")
+            raise PistageError(Code.USAGE, "this cluster is too old to select one value of a secret", hint="upgrade it")
         await self._delete(path, selector)
 
     async def rotate_secret_key(self) -> int:

@@ -14,6 +14,20 @@ import { takeoverButton } from './takeover.js'
 /** @type {Record<string, RemedyView>} */
 const VIEWS = {
   add_agent: () => linkOrAsk(address('agents'), 'Add an agent', 'Ask a cluster administrator to add an agent.'),
+  add_secret({ secret, repository, environment }) {
+    const place = environment || repository
+    const what = place ? `a value of ${secret} for ${place}` : `the secret ${secret}`
+    if (!may(place ? 'admin' : 'editor')) return `Ask ${place ? 'a project admin' : 'an editor'} to add ${what}.`
+    return link(address('secrets', { add: secret, repository, environment }), `Add ${what}`, {})
+  },
+  bind_secret({ secret, repository, branch, tag }) {
+    if (!may('admin')) return `Ask a project admin to allow ${secret} in ${repository}.`
+    return link(address('secrets', { bind: secret, repository, branch, tag }), `Allow ${secret} in ${repository}`, {})
+  },
+  renew_secret({ secret }) {
+    if (!may('admin')) return `If it is the same repository, ask a project admin to renew ${secret}.`
+    return link(address('secrets'), `If it is the same repository, renew ${secret}`, {})
+  },
   enable_setting: () => null, // only the agent's machine can grant a permission, and the hint names the line and the file
   take_over: ({ kind, name }) => (may('admin') ? takeoverButton(kind, name) : 'Ask a project admin to take it over.'),
   set_up_again: ({ kind }) => (kind === 'token'

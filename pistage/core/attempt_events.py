@@ -16,6 +16,7 @@ from pistage.core.limits import HOLDS_MAX, PHASES_PER_EVENT_MAX, PROVIDER_WAIT_M
 from pistage.core.model import Count, HoldOutcome, Instant, Result, State, StreamEnd
 from pistage.core.plans.reuse import ObservedInputs
 from pistage.core.plans.splits import ShareReport
+from pistage.core.reasons import PROBLEM_CHARS_MAX
 from pistage.core.usage import StepUsage
 from pistage.value import Frozen, Tagged
 
@@ -188,6 +189,8 @@ class Finished(Tagged, tag="finished"):
     missing_volume: Annotated[str, Since(7)] = ""  # one of `Assign.used_volumes`, if it does not exist
     # Set if a temporary error of the Git provider failed the attempt: how long the task may wait for the provider.
     provider_wait_ms: Annotated[int, Meta(ge=0, le=1000 * PROVIDER_WAIT_MAX_S), Since(7)] = 0
+    # If the masters refused the attempt's secrets with a remedy: that refusal, from `reasons.problem_text`.
+    problem: Annotated[str, Meta(max_length=PROBLEM_CHARS_MAX), Since(8)] = ""
     phases: Annotated[ReportedPhases, Since(6)] = ()
     share: Annotated[ShareReport | None, Since(6)] = None  # set for a job with `split` whose reports were read
     summary: Annotated[WrittenSummary | None, Since(6)] = None

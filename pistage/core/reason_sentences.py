@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from pistage.core import limits
-from pistage.core.reasons import Reason, ReasonCode, Wordings
+from pistage.core.reasons import Reason, ReasonCode, Wordings, problem_in
 from pistage.core.wording import displayed, reason_in
 
 #: These are neither stored nor parsed. Released clients match the starts "task ", "needs ", "reused from " and "waits".
@@ -112,8 +112,19 @@ def paused_text(kinds: Sequence[str]) -> str:
 
 def cause_of(stored: str) -> dict[str, Any] | None:
     """Return the code and the fields of a stored reason, or None if it is empty."""
+    if not stored:
+        return None
     reason = Reason.load(stored)
-    return (reason_in(stored) if reason.code is ReasonCode.TEXT else reason).as_json(displayed) if stored else None
+    return _with_problem((reason_in(stored) if reason.code is ReasonCode.TEXT else reason).as_json(displayed))
+
+
+def _with_problem(cause: dict[str, Any]) -> dict[str, Any]:
+    """Decode the field `problem`, which is stored as a string, in a cause and in the cause that it wraps."""
+    if "problem" in cause:
+        cause["problem"] = problem_in(cause["problem"])
+    if isinstance(cause.get("cause"), dict):
+        _with_problem(cause["cause"])
+    return cause
 
 
 def _gap_text(gap: SimpleNamespace) -> str:

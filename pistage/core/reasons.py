@@ -10,8 +10,11 @@ from enum import StrEnum, auto
 from types import SimpleNamespace
 from typing import Any, Final
 
+from pistage.errors import PistageError
+
 #: Starts a stored reason that is JSON, as in RFC 7464. Before command version 7, the same columns got sentences.
 JSON_MARK: Final = "\x1e"
+PROBLEM_CHARS_MAX: Final = 4_000
 
 
 class ReasonCode(StrEnum):
@@ -126,6 +129,23 @@ class Reason:
 
 #: For each code, a function that makes a sentence of the fields. Nested reasons are passed as sentences.
 Wordings = Mapping[ReasonCode, Callable[[SimpleNamespace], str]]
+
+
+def problem_text(refusal: PistageError) -> str:
+    """Return the field `problem` of a reason: a refusal's message, hint and remedy as JSON; "" without a remedy."""
+    problem = {"detail": refusal.message, "hint": refusal.hint, "remedy": refusal.details.get("remedy")}
+    text = json.dumps(problem, sort_keys=True)
+    return text if problem["remedy"] and len(text) <= PROBLEM_CHARS_MAX else ""
+
+
+def problem_in(text: str) -> dict[str, Any] | None:
+    """Read the result of `problem_text`. An agent may have sent anything else, which gives None."""
+    with suppress(KeyError, RecursionError, TypeError, ValueError):
+        problem = json.loads(text)
+        json.dumps(problem, ensure_ascii=False, allow_nan=False).encode()  # the API must be able to send it
+        if all(isinstance(part, str) for part in (problem["detail"], problem["hint"], problem["remedy"]["code"])):
+            return dict(problem)
+    return None
 
 
 def _decoded(fields: dict[str, Any]) -> Reason:

@@ -26,6 +26,7 @@ ADDED: dict[int, set[str]] = {
     7: {"git.simulated", "cache.is_exact_only", "cache.saving_step", "reports.is_strict", "split.names_relative"}
 }
 ADDED[8] = {"wait.date", "runs.reruns", "retry_run.warnings"}
+ADDED[8] |= {"put_secret.create_key", "events[finished].problem", "verdicts.refusal_problem"}
 ADDED[7] |= {"tasks.variants", "legs.variant"}
 ADDED[7] |= {"tasks.concurrency", "plan.parameters", "plans.parameters"}
 ADDED[7] |= {"tasks.wait", "plan.run_timeout_s", "plans.run_timeout_s"}

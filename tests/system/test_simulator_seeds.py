@@ -10,6 +10,7 @@ from tests.support.access_simulator.engine_world import EngineWorld
 from tests.support.access_simulator.environment_world import EnvironmentWorld
 from tests.support.access_simulator.reuse.world import ReuseWorld
 from tests.support.access_simulator.token_world import TokenWorld
+from tests.support.access_simulator.value_world import ValueWorld
 from tests.support.ci_simulator import runs as ci
 from tests.support.raft_simulator import runs as raft
 from tests.support.scheduler_simulator import runs as scheduler
@@ -33,7 +34,7 @@ def test_repository_events_hold_their_invariants(seed: int, mode: str) -> None:
     assert ci.run([seed], mode=mode).failures == []
 
 
-@pytest.mark.parametrize("kind", [access.World, EngineWorld, EnvironmentWorld, ReuseWorld, TokenWorld])
+@pytest.mark.parametrize("kind", [access.World, EngineWorld, EnvironmentWorld, ReuseWorld, TokenWorld, ValueWorld])
 @pytest.mark.parametrize("seed", [])
 def test_access_follows_the_threat_model(seed: int, kind: type[access.World]) -> None:
     assert access.run([seed], kind=kind).failures == []

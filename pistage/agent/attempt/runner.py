@@ -365,6 +365,7 @@ class Runner:
                     observed=await self._inputs.end() if is_reusable else None,
                     missing_volume=self._missing_volume,
                     provider_wait_ms=self._provider_wait_ms,
+                    problem=self._secrets.problem,
                     is_returned=result.failure in self._returns and not self._steps.has_begun(self._assign.task.body),
                 )
             )

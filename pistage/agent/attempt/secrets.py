@@ -15,6 +15,7 @@ from pistage.agent.session.master_calls import MasterCalls
 from pistage.background import wait_at_most
 from pistage.core.plans.plan import PROVIDER_TOKEN, FailureClass, Service, Step
 from pistage.core.plans.secrets import ID_TOKEN, SECRET_NAME, stored_password_names
+from pistage.core.reasons import problem_text
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, field
 from pistage.wire import Assign
@@ -162,6 +163,7 @@ class AttemptSecrets:
         self._assign, self._fetch, self._fetch_login = assign, fetch, fetch_login
         self.is_needed = any(assign.task.secret_uses()) or bool(stored_password_names(assign.task))
         self._values: Mapping[str, str] = {}
+        self.problem = ""  # the masters' refusal, if it has a remedy
 
     @property
     def values(self) -> Collection[str]:
@@ -200,6 +202,7 @@ class AttemptSecrets:
                 return
             except PistageError as refusal:
                 if not refusal.details.get(PROVIDER_OUTAGE):
+                    self.problem = problem_text(refusal)
                     is_over = refusal.code is Code.STALE_FENCE
                     raise ExecutionError(FailureClass.LOST if is_over else FailureClass.REFUSED, str(refusal)) from None
                 if not outlasts_outage:

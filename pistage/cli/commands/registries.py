@@ -12,7 +12,7 @@ from pistage.cli.arguments import options
 from pistage.cli.arguments.command_group import CommandGroup
 from pistage.cli.commands.secrets import scope_text
 from pistage.cli.connection import call_cluster, connected
-from pistage.cli.screen import stdio
+from pistage.cli.screen import findings, stdio
 from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
@@ -85,6 +85,7 @@ def _restriction(flag: str, key: str, metavar: str, what: str) -> Callable[[Call
 )
 @click.option("--untrusted", is_flag=True, help="Also use the credentials for untrusted runs.")
 @click.option("--push", is_flag=True, help="Store the credentials for pushes instead of pulls.")
+@click.option("--new", "is_new", is_flag=True, help="With --push: only add a login; fail instead of replacing one.")
 @_restriction("--repo", "repositories", "REPOSITORY", "this repository")
 @_restriction("--branch", "branches", "PATTERN", "matching branches of --repo")
 @_restriction("--tag", "tags", "PATTERN", "matching Git tags of --repo")
@@ -102,12 +103,15 @@ def log_in(
     fmt: str = "table",
     push: bool = False,
     source: str | None = None,
+    is_new: bool = False,
     **restrictions: tuple[str, ...],
 ) -> None:
     host = registry_host(host)
     rule = {key: list(values) for key, values in restrictions.items() if values}
     if push and untrusted:
         raise click.UsageError("--untrusted cannot be used with --push")
+    if is_new and not push:
+        raise click.UsageError("--new needs --push; a registry has only one login for pulls")
     if rule and not push:
         raise click.UsageError("restrictions such as --repo need --push; every trusted run may pull")
     if username is None and source and source.startswith("helper:"):
@@ -118,8 +122,12 @@ def log_in(
     if push:
         refs: dict[str, list[str]] = {"branches": [], "tags": []} if rule.keys() & {"branches", "tags"} else {}
         sent = {**refs, **rule, **external, "value": f"{username}:{password}"}
-        secret = call_cluster(config, lambda client: client.put_secret(PUSH_LOGIN + host, sent), may_found=True)
+        secret = call_cluster(
+            config, lambda client: client.put_secret(PUSH_LOGIN + host, sent, is_new=is_new), may_found=True
+        )
         stdio.print_message(f"{_pushers(secret)}; pulls use the login that is stored without --push")
+        for finding in secret.get("warnings") or []:
+            stdio.print_message(findings.line(finding, host), fg="yellow")
         stdio.print_result(secret, fmt=fmt)
         return
     body = {"username": username, **(external or {"password": password}), "untrusted": untrusted}
@@ -159,14 +167,27 @@ def _password(username: str, host: str) -> str:
 )
 @click.argument("hosts", nargs=-1, required=True)
 @click.option("--push", is_flag=True, help="Delete the credentials for pushes instead of pulls.")
+@click.option("--repo", "repository", metavar="REPOSITORY", help="With --push: only those of this repository.")
 @stdio.result_option
 @options.client_options
-def log_out(*, hosts: tuple[str, ...], config: Config[ClientConfig], fmt: str = "table", push: bool = False) -> None:
+def log_out(
+    *,
+    hosts: tuple[str, ...],
+    config: Config[ClientConfig],
+    fmt: str = "table",
+    push: bool = False,
+    repository: str | None = None,
+) -> None:
+    if repository is not None and not push:
+        raise click.UsageError("--repo needs --push")
     registries = [registry_host(host) for host in hosts]
 
     async def remove(client: Client) -> None:
         for registry in registries:
-            await (client.delete_secret(PUSH_LOGIN + registry) if push else client.delete_registry(registry))
+            if push:
+                await client.delete_secret(PUSH_LOGIN + registry, repository=repository)
+            else:
+                await client.delete_registry(registry)
             stdio.print_message(f"{registry}: credentials removed")
 
     call_cluster(config, remove)

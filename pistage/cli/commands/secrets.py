@@ -57,6 +57,8 @@ async def list_secrets(client: Client, *, fmt: str) -> None:
 def scope_text(secret: Any) -> str:
     """Describe which runs and agents may use a secret."""
     runs = f"action {' or '.join(secret['actions'])}" if secret["actions"] else "every run"
+    if secret.get("reach") == "no_repository":
+        runs = f"{runs + ' in ' if secret['actions'] else ''}runs without a repository (the project is strict)"
     if repositories := secret.get("repositories"):
         refs = refs_text(secret["branches"], secret["tags"])
         runs = f"{runs + ' in' if secret['actions'] else 'runs of'} {' or '.join(repositories)}{refs and f' ({refs})'}"
@@ -76,10 +78,12 @@ def scope_text(secret: Any) -> str:
     The value is read from --file, from standard input or from a hidden prompt. To change only the restrictions, pass
     options without a value; this needs the admin role. Passing --repo or --branch again renews a suspended binding.
 
-    Each environment can have its own value, with its own restrictions. If there are several, --environment selects one.
+    Each repository or each environment can have its own value, with its own restrictions. Use --new to add the value
+    of a second repository. If there are several values, --repo or --environment selects one.
     """,
 )
 @click.argument("name")
+@click.option("--new", "is_new", is_flag=True, help="Only add a value; fail instead of replacing one.")
 @click.option(
     "--file",
     type=click.Path(dir_okay=False, exists=True, allow_dash=True, path_type=Path),
@@ -150,6 +154,7 @@ def set_secret(
     no_approval: bool = False,
     environments: tuple[str, ...] = (),
     no_environment: bool = False,
+    is_new: bool = False,
     config: Config[ClientConfig],
     fmt: str = "table",
     **of_repositories: Any,
@@ -168,20 +173,29 @@ def set_secret(
     body |= {"approved_by": list(approved_by)} if approved_by or no_approval else {}
     body |= {"environments": list(environments)} if environments or no_environment else {}
     body |= _rule_of_repositories(**of_repositories)
-    value = None if source is not None else _value(name, file, is_needed=not body)
-    if environments and not (source or file) and sys.stdin.isatty() and _has_environment(config, name):
+    value = None if source is not None else _value(name, file, is_needed=is_new or not body)
+    may_prompt = value is None and source is None and sys.stdin.isatty()
+    if may_prompt and _selects_value(config, name, body):
         value = _prompted(name, may_keep=True) or None
     body |= {"source": source} if source is not None else {}
     body |= {} if value is None else {"value": value}
 
     try:
-        secret = call_cluster(config, lambda client: client.put_secret(name, body), may_found=True)
+        secret = call_cluster(config, lambda client: client.put_secret(name, body, is_new=is_new), may_found=True)
     except PistageError as error:  # a new secret needs a value, but only the master knows whether it is new
         if not is_unknown_secret(error, name) or not sys.stdin.isatty():
             raise
         body["value"] = value = _prompted(name)
         secret = call_cluster(config, lambda client: client.put_secret(name, body), may_found=True)
+    _print_outcome(name, secret, value)
+    stdio.print_result(secret, fmt=fmt)
+
+
+def _print_outcome(name: str, secret: Any, value: str | None) -> None:
     stdio.print_message(f"{name}: version {secret['version']}, for {scope_text(secret)}")
+    if secret.get("reach") == "no_repository":
+        note = f"note: no repository gets it until an admin runs `pistage secret set {name} --repo REPOSITORY`"
+        stdio.print_message(note, fg="yellow")
     for finding in secret.get("warnings") or []:
         stdio.print_message(findings.line(finding, name), fg="yellow")
     if value is not None and len(value.strip()) < limits.MASK_CHARS_MIN:
@@ -191,7 +205,6 @@ def set_secret(
         )
     if value is not None and "\n" not in (bare := strip_invisible(value)) and bare != value:
         stdio.print_message("note: the value has leading or trailing whitespace, which steps receive too", fg="yellow")
-    stdio.print_result(secret, fmt=fmt)
 
 
 def _rule_of_repositories(
@@ -235,9 +248,15 @@ def _value(name: str, file: Path | None, *, is_needed: bool) -> str | None:
     return value or None
 
 
-def _has_environment(config: Config[ClientConfig], name: str) -> bool:
+def _selects_value(config: Config[ClientConfig], name: str, body: dict[str, Any]) -> bool:
+    """Return whether the options may select one of the secret's values, so that the user may want to replace it."""
+    if not (body.get("environments") or body.get("repositories")):
+        return False
     secrets = call_cluster(config, lambda client: all_items(client.fetch_secrets), may_found=True)
-    return any(one["name"] == name and one.get("environments") for one in secrets)
+    values = [one for one in secrets if one["name"] == name]
+    if any(one.get("environments") for one in values):
+        return bool(body.get("environments"))
+    return len(values) > 1
 
 
 def _prompted(name: str, *, may_keep: bool = False) -> str:
@@ -249,10 +268,21 @@ def _prompted(name: str, *, may_keep: bool = False) -> str:
     return value
 
 
-@secret_verb.command("rm", help="Delete secrets with all their values. Steps that request a deleted secret fail.")
+@secret_verb.command(
+    "rm",
+    help="""Delete secrets. Steps that request a deleted secret fail.
+
+    The values of all environments are deleted together. If repositories have their own values, --repo must select one.
+    """,
+)
 @click.argument("names", nargs=-1, required=True, shell_complete=completion.complete_secret)
 @click.option("--environment", metavar="ENVIRONMENT", help="Delete only the value of this environment.")
-@click.option("--repo", "repository", metavar="REPOSITORY", help="With --environment: the repository that owns it.")
+@click.option(
+    "--repo",
+    "repository",
+    metavar="REPOSITORY",
+    help="Delete only the value of this repository, or of its environment with --environment.",
+)
 @stdio.result_option
 @connected()
 async def remove_secrets(
@@ -263,11 +293,10 @@ async def remove_secrets(
     environment: str | None = None,
     repository: str | None = None,
 ) -> None:
-    if repository is not None and environment is None:
-        raise click.UsageError("--repo needs --environment")
+    owner = environment or repository
     for name in dict.fromkeys(names):  # `ls -o name` prints a name for each value
         await client.delete_secret(name, environment=environment, repository=repository)
-        stdio.print_message(f"{name}: removed{f' from {environment}' if environment else ''}")
+        stdio.print_message(f"{name}: removed{f' from {owner}' if owner else ''}")
     stdio.print_result({"removed": list(names)}, fmt=fmt)
 
 

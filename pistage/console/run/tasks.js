@@ -40,6 +40,7 @@ export function panel({ run, task, attempt, step, why, frame, actions, hrefOf, a
     approval,
     lines.length > 0 && h('div', { key: 'why', class: ['callout', 'why', hasFailed(task.state) && 'is-failure'], tabindex: 0 },
       lines.map((line) => h('p', {}, h('bdi', {}, line))),
+      task.cause?.problem && h('p', {}, remedyView(task.cause.problem.remedy, task.cause.problem.hint)),
       why?.waiting?.remedies?.map(({ remedy, hint }) => h('p', { class: 'hint' }, remedyView(remedy, hint))),
       task.tests?.failed > 0 && h('p', {}, link(hrefOf({ task: task.name, view: 'problems' }), `${task.tests.failed} ${task.tests.failed === 1 ? 'test' : 'tests'} failed`))),
     originView(task),
@@ -81,7 +82,8 @@ function attemptLine({ state, attempts }, attempt) {
 
 // Until the whole explanation has come, what the run itself says. Then what only the attempt or the step that is shown says.
 function reasons(task, attempt, step, why) {
-  const lines = why ? explain(why) : [task.reason || task.waiting].filter(Boolean).map(sentence)
+  const fact = task.cause?.problem?.detail // without the command that the reason suggests
+  const lines = why && !fact ? explain(why) : [fact || task.reason || task.waiting].filter(Boolean).map(sentence)
   const own = step?.reason ? `“${titleOf(step)}”: ${step.reason}` : attempt?.reason
   const isSaid = !own || [task.reason, ...(why ? task.attempts.map(({ reason }) => reason) : [])].some((said) => said?.includes(step?.reason || own))
   return [...lines, !isSaid && sentence(own), endedHold(attempt), task.may_fail && hasFailed(task.state) && 'This task is allowed to fail, so the run continues.'].filter(Boolean)

@@ -84,6 +84,7 @@ class DeploymentVerdict(Frozen):
     contents: Annotated[str, Since(6)] = ""  # digest of what the task receives
     watched_contents: Annotated[str, Since(6)] = ""  # only leaders of 0.5.0 read this
     superseded_by: Annotated[str, Since(7)] = ""  # the id of the run whose deployment has replaced it
+    refusal_problem: Annotated[str, Since(8)] = ""  # the refusal with its remedy, from `reasons.problem_text`
 
 
 class DecideDeployments(Tagged, tag="decide_deployments", since=5):

@@ -8,7 +8,7 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Annotated
 
-from pistage.core.field_versions import Since
+from pistage.core.field_versions import CreateKey, Since
 from pistage.core.plans.secrets import DataKey, SealedSecret, SecretRule
 from pistage.value import Frozen, Tagged
 
@@ -21,6 +21,9 @@ class PutSecret(Tagged, tag="put_secret", since=2):
 
     A secret can be restricted to a repository or branch. If the name of that repository or branch may have been reused,
     its runs stop receiving the secret. Set `is_renewal` to let them receive the secret again.
+
+    With a `create_key`, the command is also rejected if it would replace a value, or give a task a second one. Its
+    retry has no effect.
     """
 
     at: int = 0
@@ -30,6 +33,7 @@ class PutSecret(Tagged, tag="put_secret", since=2):
     new_key: DataKey | None = None
     is_renewal: Annotated[bool, Since(5)] = False
     keeps_value: Annotated[bool, Since(5)] = False  # only the rule changes
+    create_key: CreateKey = ""
 
 
 class DeleteSecret(Tagged, tag="delete_secret", since=2):

@@ -101,6 +101,10 @@ CALLS_SINCE: Final = 7
 PLAN_PARAMETERS_SINCE: Final = 7
 #: From this version on, a secret can have a value for each environment.
 SECRET_VALUES_SINCE: Final = 7
+#: From this version on, a secret can have a value for each repository.
+REPOSITORY_VALUES_SINCE: Final = 8
+#: From this version on, the reason of a task that was refused its secrets has the remedy as data.
+STORED_REMEDIES_SINCE: Final = 8
 #: From this version on, rights that depend on a Git provider need its positive answer.
 POSITIVE_ANSWERS_SINCE: Final = 7
 #: From this version on, a repository follows a rename at its Git provider, and a transfer is recorded.

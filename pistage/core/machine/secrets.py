@@ -10,16 +10,19 @@ from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.commands import versions
 from pistage.core.machine import meta, suspensions
+from pistage.core.machine.create_only import begin_creation
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.secret_values import IS_VALUE_OF, can_coexist
 from pistage.core.machine.shared_limits import SharedLimit
-from pistage.core.plans.secrets import SECRET_GIVEN, DataKey, SealedSecret, SecretRule
+from pistage.core.plans.secrets import SECRET_GIVEN, DataKey, SealedSecret, SecretRule, name_of_value
 from pistage.errors import Code, PistageError
 
 _PUT: Final = """
 INSERT OR REPLACE INTO secret (project, name, version, data_key, owner, at, rule, sealed)
 VALUES (?, ?, ?, ?, ?, ?, ?, ?)
 """
+_VALUES: Final = f"SELECT name, rule FROM secret WHERE project = ?1 AND {IS_VALUE_OF.format('?2')} ORDER BY name"
 _VALUE_INDEX: Final = "SELECT value_index FROM secret WHERE project = ? AND name = ?"
 _SET_VALUE_INDEX: Final = "UPDATE secret SET value_index = ? WHERE project = ? AND name = ?"
 #: Values passed to runs (SECRET_GIVEN) are not counted, because their number depends on the number of runs.
@@ -41,14 +44,7 @@ def carry_out(
     """Apply a command that stores, re-encrypts or deletes secrets."""
     match command:
         case c.PutSecret():
-            key = (command.secret.project, command.secret.name)
-            suspended = suspensions.branches_of(tx, *key)
-            _set(tx, command)
-            if command.is_renewal:
-                suspensions.renew(tx, *key)
-                # Only repeating a binding vouches for a branch. Adding or dropping one does not.
-                for repository_id, branch in sorted(suspended & suspensions.branches_of(tx, *key)):
-                    suspensions.renew_branch(tx, repository_id, branch)
+            _put_secret(tx, command)
         case c.DeleteSecret():
             if not delete(tx, command.project, command.name):
                 raise PistageError(Code.NOT_FOUND, f"no secret {command.name!r}", hint="see pistage secret ls")
@@ -86,6 +82,29 @@ def put(tx: Transaction, secret: SealedSecret, rule: SecretRule, owner: str, new
     head = (secret.project, secret.name, secret.version, secret.data_key, owner, tx.at)
     tx.db.execute(_PUT, (*head, codec.to_json(SecretRule, rule), secret.sealed))
     tx.db.execute(_FORGET_KEYS)
+
+
+def _put_secret(tx: Transaction, command: c.PutSecret) -> None:
+    if command.create_key:
+        if not begin_creation(tx, command.create_key):
+            return
+        _refuse_unless_new(tx, command.secret, command.rule)
+    key = (command.secret.project, command.secret.name)
+    suspended = suspensions.branches_of(tx, *key)
+    _set(tx, command)
+    if command.is_renewal:
+        suspensions.renew(tx, *key)
+        # Only repeating a binding vouches for a branch. Adding or dropping one does not.
+        for repository_id, branch in sorted(suspended & suspensions.branches_of(tx, *key)):
+            suspensions.renew_branch(tx, repository_id, branch)
+
+
+def _refuse_unless_new(tx: Transaction, secret: SealedSecret, rule: SecretRule) -> None:
+    name = name_of_value(secret.name)
+    for key, stored in tx.db.execute(_VALUES, (secret.project, name)).fetchall():
+        other = codec.from_json_or_none(SecretRule, stored) or SecretRule()
+        if key == secret.name or not can_coexist(rule, other):
+            raise PistageError(Code.CONFLICT, f"the secret {name!r} was changed just now", hint="try again")
 
 
 def _set(tx: Transaction, command: c.PutSecret) -> None:

@@ -259,6 +259,8 @@ class SessionTraffic:
         """
         if isinstance(event, Finished) and self._replica.command_version < versions.PROVIDER_WAITS_SINCE:
             event = replace(event, provider_wait_ms=0)
+        if isinstance(event, Finished) and self._replica.command_version < versions.STORED_REMEDIES_SINCE:
+            event = replace(event, problem="")
         if not (isinstance(event, Finished) and event.is_returned):
             return event
         is_returned = self._replica.command_version >= versions.RETURNS_SINCE

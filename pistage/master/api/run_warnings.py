@@ -20,9 +20,10 @@ from pistage.errors import closest_match
 from pistage.master.api.views.approver_warnings import IN_PIPELINE, unknown_approvers
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning.planner import finding_view
-from pistage.master.secrets.attempt_secrets import ASK_FOR_APPROVAL, ISOLATE, repositories_text
+from pistage.master.secrets.attempt_secrets import ASK_FOR_APPROVAL, ISOLATE
 from pistage.master.secrets.environment_grants import environments_text
 from pistage.master.secrets.guarded_code import hint_for_code
+from pistage.master.secrets.repository_grants import repositories_text
 from pistage.master.state.queries import action_queries, approval_queries, notice_queries, secret_queries
 
 
@@ -43,10 +44,9 @@ async def missing_secrets(replica: Replica, plans: Iterable[Plan], project: str)
     does not exist or needs an approval.
     """
     asking = {
-        (use.name, use.shared, task.approval is not None, task.deploys): (
+        (use.name, use.shared, task.approval is not None, task.deploys, plan.git.repository if plan.git else None): (
             plan.name,
             task.name,
-            plan.git and plan.git.repository,
         )
         for plan in plans
         for task in plan.tasks
@@ -58,11 +58,11 @@ async def missing_secrets(replica: Replica, plans: Iterable[Plan], project: str)
     if not asking:
         return []
     async with replica.reader.single() as snapshot:
-        rules_in = {one: await secret_queries.rules(snapshot, project, one) for one in {key[-1] for key in asking}}
+        rules_in = {one: await secret_queries.rules(snapshot, project, *one) for one in {key[-2:] for key in asking}}
         guarded = await approval_queries.guarded_environments(snapshot, project)
     warnings = {}
-    for (name, shared, has_approval, deploys), (pipeline, task, repository) in asking.items():
-        if name not in (rules := rules_in[deploys]):
+    for (name, shared, has_approval, deploys, repository), (pipeline, task) in asking.items():
+        if name not in (rules := rules_in[deploys, repository]):
             message = f"there is no secret {name!r}, so the task {task!r} will fail"
             warnings[name] = ("no-secret", message, f"set it before the task starts: pistage secret set {name}")
         elif not repository and (rule := codec.from_json(SecretRule, rules[name])).repositories:

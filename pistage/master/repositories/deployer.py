@@ -11,6 +11,7 @@ from pistage.core import limits
 from pistage.core.commands import DecideDeployments, DeploymentVerdict, versions
 from pistage.core.machine.environment_scopes import EnvironmentKey
 from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.core.reasons import problem_text
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.due_work import DueWorkers
 from pistage.master.consensus.replica import Replica
@@ -98,7 +99,8 @@ class Deployer:
         if refusal := await self._refusal_of_grants(case):
             if refusal.code is Code.UNAVAILABLE:
                 return replace(verdict, problem=f"waits for its secrets: {refusal}"[: limits.REASON_CHARS_MAX])
-            return replace(verdict, refusal=str(refusal))
+            has_remedies = self._replica.command_version >= versions.STORED_REMEDIES_SINCE
+            return replace(verdict, refusal=str(refusal), refusal_problem=problem_text(refusal) if has_remedies else "")
         if self._replica.command_version < versions.PAUSES_SINCE and (rollback := _rollback_before(case)):
             verdict = replace(verdict, question=f"It would replace the rollback {rollback}. {verdict.question}".strip())
         if self._replica.command_version < versions.ENVIRONMENT_RULES_SINCE:  # older masters only ask an admin

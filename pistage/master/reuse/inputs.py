@@ -205,7 +205,8 @@ async def _secret_versions(snapshot: Snapshot, run: Row, position: int, task: Ta
     logins = {SECRET_OF_REGISTRY + one for one in registries_of(task)} if run["is_untrusted"] else set()
     if run["is_untrusted"] and task.checkout is not None and task.checkout.has_submodules:
         raise PistageError(Code.FORBIDDEN, "an untrusted run gets no credentials for submodules")
-    known = await reuse_queries.secrets(snapshot, run["project"], names | logins) if names or logins else {}
+    asked = names | logins
+    known = await reuse_queries.secrets(snapshot, run["project"], asked, run["id"], position) if asked else {}
     rules: dict[str, SecretRule] = {name: codec.from_json(SecretRule, rule) for name, (_, rule) in known.items()}
     if any(not rules[name].allows_untrusted for name in logins & rules.keys()):
         raise PistageError(Code.FORBIDDEN, "an untrusted run does not get the registry login for its image")

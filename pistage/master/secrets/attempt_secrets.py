@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 import logging
-import shlex
 from collections.abc import Mapping, Sequence
 from sqlite3 import Row
 from typing import Any, Final
@@ -20,7 +19,7 @@ from pistage.core.approvals import ApprovalTerms, describe_secret_requirement
 from pistage.core.demand import constraint_text, is_met
 from pistage.core.machine.repositories.rows import RepositoryStanding
 from pistage.core.model import AgentInfo
-from pistage.core.plans.git import GitEvent, GitFacts
+from pistage.core.plans.git import GitFacts
 from pistage.core.plans.plan import StepSecret
 from pistage.core.plans.secrets import (
     ID_TOKEN,
@@ -31,18 +30,19 @@ from pistage.core.plans.secrets import (
     secret_uses_of,
     stored_name_of,
 )
-from pistage.core.repositories.ref_rules import is_among, ref_options, ref_text, refs_text
 from pistage.errors import Code, PistageError
-from pistage.master.secrets import environment_grants, guarded_code, shell_rule
+from pistage.master.secrets import environment_grants, guarded_code, repository_grants, shell_rule
 from pistage.master.secrets.environment_grants import DeploymentTarget
 from pistage.master.secrets.guarded_code import hint_for_code
 from pistage.master.secrets.id_tokens import CLAIMS_OF_COMMIT, IdTokenSigner
 from pistage.master.secrets.provider_tokens import tokens_to_create
+from pistage.master.secrets.repository_grants import how_to_run_trusted
 from pistage.master.secrets.requesting_actions import actions_requesting
 from pistage.master.secrets.store import SecretStore
-from pistage.master.secrets.suspended_branches import branch_suffix, refuse_if_suspended
+from pistage.master.secrets.suspended_branches import branch_suffix
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import approval_queries, attempt_queries, secret_queries
+from pistage.remedies import Remedy, RemedyCode
 from pistage.value import Frozen, Hidden, replace
 from pistage.wire.git import PROVIDER_OUTAGE
 from pistage.wire.secrets import SecretsRequest
@@ -54,7 +54,6 @@ ISOLATE: Final = (
     "of the pipeline also apply to it, so move them to the other tasks"
 )
 ASK_FOR_APPROVAL: Final = "write `approve: true` in that task"
-_SKIP: Final = "skip the task there, e.g. when: .git.branch == 'main'"
 
 
 class GrantedSecrets(Frozen, kw_only=False):
@@ -109,11 +108,11 @@ async def secrets_for(
         await guarded_code.refuse_unless_as_approved(snapshot, row)
     for password in passwords:
         if password not in known:
-            raise _missing(password)
+            raise _lost_password()
         values[password] = known[password].value.decode()
     for use in uses:
         if (secret := known.get(name := stored_name_of(use.name))) is None:
-            raise _missing(name)
+            raise _missing(row, target, name)
         await _refuse_unless_allowed(snapshot, row, target, replace(use, name=name), secret.rule)
         if secret.rule.source:
             places[use.name] = secret.rule.source
@@ -171,8 +170,8 @@ async def refuse_unless_grantable(snapshot: Snapshot, run_id: str, position: int
     passwords = _passwords_of(task)
     stored = await secret_queries.sealed(snapshot, row["project"], _stored_names(uses) + passwords, row)
     rules: dict[str, SecretRule] = {name: codec.from_json(SecretRule, one["rule"]) for name, one in stored.items()}
-    if lost := [one for one in passwords if one not in rules]:
-        raise _missing(lost[0])
+    if any(one not in rules for one in passwords):
+        raise _lost_password()
     approvers: tuple[str, ...] = ()
     if (target := await environment_grants.load_target(snapshot, row)) is not None:
         await environment_grants.refuse_if_branch_suspended(snapshot, row, target)
@@ -201,7 +200,7 @@ async def _refuse_unless_usable(
         if use.name.startswith(ID_TOKEN):
             await _claims(snapshot, row, target, use)
         elif use.name not in rules:
-            raise _missing(use.name)
+            raise _missing(row, target, use.name)
         else:
             await _refuse_unless_allowed(snapshot, row, target, use, replace(rules[use.name], agents=()))
 
@@ -220,15 +219,29 @@ def _passwords_of(task: Mapping[str, Any]) -> list[str]:
     return [auth["password"] for auth in auths_in(task) if auth["password"].startswith(KEPT_PASSWORD)]
 
 
-def _missing(name: str) -> PistageError:
-    if name.startswith(KEPT_PASSWORD):
-        hint = "submit the pipeline again, with the password"
-        return PistageError(Code.NOT_FOUND, "the registry password is no longer stored", hint=hint)
+def _lost_password() -> PistageError:
+    hint = "submit the pipeline again, with the password"
+    return PistageError(Code.NOT_FOUND, "the registry password is no longer stored", hint=hint)
+
+
+def _missing(row: Row, target: DeploymentTarget | None, name: str) -> PistageError:
+    remedy = _how_to_add(row, target, name)
     if name == STORED_PROVIDER_TOKEN:
         reason = f"only a repository with a GitHub App gets short-lived tokens, and there is no secret {name!r}"
-        hint = f"create an access token at the Git provider, and store it with `pistage secret set {name}`"
-        return PistageError(Code.NOT_FOUND, reason, hint=hint)
-    return PistageError(Code.NOT_FOUND, f"there is no secret {name!r}", hint=f"set it with `pistage secret set {name}`")
+        hint = f"create an access token at the Git provider, and {remedy.hint}"
+        return PistageError(Code.NOT_FOUND, reason, hint=hint, remedy=remedy)
+    reason = f"there is no secret {name!r}"
+    if row["is_untrusted"] and row["is_strict"]:  # it would not get the new secret either
+        return PistageError(Code.NOT_FOUND, reason, hint=how_to_run_trusted(row))
+    return PistageError(Code.NOT_FOUND, reason, remedy=remedy)
+
+
+def _how_to_add(row: Row, target: DeploymentTarget | None, name: str) -> Remedy:
+    """Return the remedy that adds a missing secret, with the binding that a strict project requires."""
+    if not (row["is_strict"] and row["has_repository"]):
+        return RemedyCode.ADD_SECRET.of(secret=name, repository="", environment="")
+    environment = target.name if target is not None and target.rule.repositories else ""
+    return RemedyCode.ADD_SECRET.of(secret=name, repository=row["repository"], environment=environment)
 
 
 async def _claims(snapshot: Snapshot, row: Row, target: DeploymentTarget | None, use: StepSecret) -> dict[str, Any]:
@@ -292,21 +305,13 @@ def auths_in(task: Mapping[str, Any]) -> list[dict[str, Any]]:
 async def _refuse_unless_allowed(
     snapshot: Snapshot, row: Row, target: DeploymentTarget | None, use: StepSecret, rule: SecretRule
 ) -> None:
+    """Check the restrictions of one value of a secret, in the order of docs/reference/secrets.md."""
     if rule.environments:
-        if target is None or target.identity not in rule.environment_ids:  # the refusal names all that have a value
-            rules = (rule, *(await secret_queries.rules_of_values(snapshot, row["project"], use.name)).values())
-            rule = replace(rule, environments=tuple(dict.fromkeys(name for one in rules for name in one.environments)))
-        await environment_grants.refuse_unless_owned(snapshot, row, target, use.name, rule)
+        await _refuse_unless_of_environment(snapshot, row, target, use.name, rule)
     if rule.repositories:
-        _refuse_unless_of_repository(use.name, rule, row)
-        what = f"the binding of the secret {use.name!r} to {row['repository']}"
-        remedy = _binding(use.name, rule.repositories)
-        await refuse_if_suspended(snapshot, row, what, rule.branches, secret=use.name, remedy=remedy)
-    elif row["is_strict"] and row["repository_id"] and not rule.environments and not use.name.startswith(SECRET_GIVEN):
-        reason = f"project {row['project']} is strict, and the secret {use.name!r} is not bound to {row['repository']}"
-        refs = ref_options(row["ref"])
-        hint = f"an admin can allow it: `{_binding(use.name, [row['repository']], *refs)}`" if refs else _SKIP
-        raise PistageError(Code.FORBIDDEN, reason, hint=how_to_run_trusted(row) if row["is_untrusted"] else hint)
+        await repository_grants.refuse_unless_bound(snapshot, row, use.name, rule)
+    if not use.name.startswith(SECRET_GIVEN):
+        repository_grants.refuse_if_unbound(row, use.name, rule)
     if row["is_untrusted"] and not rule.allows_untrusted:
         reason = f"the secret {use.name!r} is not for runs that are marked untrusted"
         raise PistageError(Code.FORBIDDEN, reason, hint=how_to_run_trusted(row))
@@ -321,45 +326,13 @@ async def _refuse_unless_allowed(
         environment_grants.refuse_unless_approved(approval, rule.approved_by, reason, ASK_FOR_APPROVAL)
 
 
-def how_to_run_trusted(row: Row) -> str:
-    """Return advice on how to get a trusted run, for the error when an untrusted run is denied a secret.
-
-    The advice never suggests allowing the secret for untrusted runs (`--untrusted`), because every fork could then read
-    it.
-    """
-    if row["git"] is None:
-        return "start a trusted run; this one was marked untrusted by its submitter, its webhook or an earlier run"
-    if codec.from_json(GitFacts, row["git"]).event is GitEvent.MANUAL:
-        return "this commit was never a trusted head of its branch; review it, push a tag for it, and run that tag"
-    return "review the commit and merge it into a trusted branch; until then, skip the task with `when`"
-
-
-def repositories_text(name: str, rule: SecretRule) -> str:
-    """Describe which repositories, branches and tags may use a secret, for an error message."""
-    refs = refs_text(rule.branches, rule.tags)
-    return f"the secret {name!r} is only for runs of {' or '.join(rule.repositories)}{refs and ' on '}{refs}"
-
-
-def _refuse_unless_of_repository(name: str, rule: SecretRule, row: Row) -> None:
-    is_of_other_ref = bool(rule.branches or rule.tags) and not is_among(row["ref"] or "", rule.branches, rule.tags)
-    if row["repository_id"] is None:
-        why, hint = "this run has no repository", "push the commit; submitted runs never get this secret"
-    elif not row["has_repository"]:
-        why, hint = "the repository of this run was removed", "push a new commit"
-    elif row["repository"] not in rule.repositories:
-        why, hint = f"this run is for {row['repository']}", _SKIP
-        # The suggested command repeats the existing repositories, because `--repo` replaces the list.
-        if not (is_of_other_ref or row["is_untrusted"]):
-            command = _binding(name, [*rule.repositories, row["repository"]])
-            hint = f"an admin can allow it, which also renews any suspended binding of the secret: `{command}`"
-    elif row["repository_id"] not in rule.repository_ids:
-        why = f"{row['repository']} was removed and added again since that was set"
-        hint = f"if it is the same one: {_binding(name, rule.repositories)}"
-    elif is_of_other_ref:
-        why, hint = f"this run is for {ref_text(row['ref'])}", _SKIP
-    else:
-        return
-    raise PistageError(Code.FORBIDDEN, f"{repositories_text(name, rule)}, and {why}", hint=hint)
+async def _refuse_unless_of_environment(
+    snapshot: Snapshot, row: Row, target: DeploymentTarget | None, name: str, rule: SecretRule
+) -> None:
+    if target is None or target.identity not in rule.environment_ids:  # the refusal names all that have a value
+        rules = (rule, *(await secret_queries.rules_of_values(snapshot, row["project"], name)).values())
+        rule = replace(rule, environments=tuple(dict.fromkeys(owner for one in rules for owner in one.environments)))
+    await environment_grants.refuse_unless_owned(snapshot, row, target, name, rule)
 
 
 def _refuse_unless_labelled(name: str, rule: SecretRule, row: Row) -> None:
@@ -391,12 +364,6 @@ def _refuse_unless_same_repository(row: Row) -> None:
         reason = f"the Git provider has not confirmed that {row['repository']} is still the same repository"
         hint = "retry once its API answers; see pistage repo show"
         raise PistageError(Code.UNAVAILABLE, reason, hint=hint, details={PROVIDER_OUTAGE: True})
-
-
-def _binding(name: str, repositories: Sequence[str], *refs: str) -> str:
-    return (
-        f"pistage secret set {name} {shlex.join([*(word for one in repositories for word in ('--repo', one)), *refs])}"
-    )
 
 
 def _refuse_unless_asked_by(actions: Sequence[str], use: StepSecret, askers: Mapping[str, bool]) -> None:

@@ -20,6 +20,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.secrets.suspended_branches import refuse_if_suspended
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import approval_queries
+from pistage.remedies import RemedyCode
 from pistage.value import Frozen, replace
 
 NARROW_FIRST: Final = (
@@ -102,6 +103,10 @@ async def refuse_unless_owned(
     snapshot: Snapshot, task: Row, target: DeploymentTarget | None, name: str, rule: SecretRule
 ) -> None:
     """Raise PistageError `forbidden` unless a task is an admitted deployment to an environment of the secret `name`."""
+    if target is not None and target.rule.repositories and target.name not in rule.environments:
+        message = f"{environments_text(name, rule)}, and this task deploys to {target.name}"
+        remedy = RemedyCode.ADD_SECRET.of(secret=name, repository=task["repository"] or "", environment=target.name)
+        raise PistageError(Code.FORBIDDEN, message, remedy=remedy)
     if target is None or target.name not in rule.environments:
         why = "this task does not" if target is None else f"this task deploys to {target.name}"
         hint = f"use it only in a task with `deploys: {rule.environments[0]}`; an older commit may lack that"

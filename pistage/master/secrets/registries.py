@@ -11,7 +11,8 @@ from pistage.core.plans.build_options import push_logins_of
 from pistage.core.plans.registries import registries_of
 from pistage.core.plans.secrets import PUSH_LOGIN, SECRET_OF_REGISTRY, SecretRule
 from pistage.errors import Code, PistageError
-from pistage.master.secrets.attempt_secrets import how_to_run_trusted, refuse_unless_for_attempt
+from pistage.master.secrets.attempt_secrets import refuse_unless_for_attempt
+from pistage.master.secrets.repository_grants import how_to_run_trusted
 from pistage.master.secrets.sources import StoredLogin
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.database import Snapshot
@@ -32,13 +33,15 @@ async def store_registry_login(
     owner: str,
     source: str = "",
     check: Callable[[SecretRule, SecretRule], None] = lambda old, new: None,
+    create_key: str = "",
 ) -> None:
     """Store or replace the credentials for a container registry. Call this on the leader.
 
     The callback `check` receives the old and the new access rule of the credentials, and can raise an error to prevent
     the change.
 
-    Raises PistageError `conflict` if this master has no cluster key to encrypt with.
+    Raises PistageError `conflict` if this master has no cluster key to encrypt with, or if a request with a
+    `create_key` would replace credentials.
     """
     sealed = codec.to_json(RegistryLogin, login).encode()
     rule = SecretRule(allows_untrusted=allows_untrusted, source=source)
@@ -47,7 +50,7 @@ async def store_registry_login(
         check(old, rule)
         return rule
 
-    await store.put(project, SECRET_OF_REGISTRY + registry, sealed, checked, owner)
+    await store.put(project, SECRET_OF_REGISTRY + registry, sealed, checked, owner, create_key=create_key)
 
 
 async def load_registry_login(

@@ -18,7 +18,14 @@ from typing import Final
 from pistage import wire
 from pistage.core import codec, limits
 from pistage.core.commands import DeleteSecret, ForgetGiven, KeepGiven, PutSecret, SealAnew, versions
-from pistage.core.plans.secrets import SECRET_GIVEN, DataKey, SealedSecret, SecretRule, name_of_value
+from pistage.core.plans.secrets import (
+    SECRET_GIVEN,
+    SECRET_OF_REGISTRY,
+    DataKey,
+    SealedSecret,
+    SecretRule,
+    name_of_value,
+)
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.secrets.cluster_key import ClusterKey, wrong_key
@@ -99,13 +106,15 @@ class SecretStore:
         owner: str,
         *,
         is_renewal: bool = False,
+        create_key: str = "",
     ) -> None:
         """Create or update a secret. Call this on the leader.
 
         If `value` is None, the existing value is retained. The callback `rule` receives the secret's current access
         rule and returns the new access rule.
 
-        Raises PistageError `conflict` if this master has no cluster key, and `not_found` if a new secret has no value.
+        Raises PistageError `conflict` if this master has no cluster key, or if a request with a `create_key` would
+        replace the secret. Raises `not_found` if a new secret has no value.
         """
         self.refuse_unless_ready()
         keeps_value = value is None and self._replica.command_version >= versions.GUARDED_CODE_SINCE
@@ -114,6 +123,10 @@ class SecretStore:
                 known = (await secret_queries.sealed(snapshot, project, [name])).get(name)
                 newest = await secret_queries.newest_data_key(snapshot)
                 floor = await counted_from(snapshot)
+                if create_key and await secret_queries.has_created(snapshot, create_key):
+                    return
+                if create_key and known is not None:
+                    raise _exists(name)
                 if value is None:
                     if known is None:
                         raise PistageError(Code.NOT_FOUND, f"no secret {name!r}", hint="give a value to create it")
@@ -129,6 +142,8 @@ class SecretStore:
                     new_key=new_key,
                     is_renewal=is_renewal,
                     keeps_value=keeps_value,
+                    # Older masters reject the command too if the secret appears meanwhile, because of its version.
+                    create_key=create_key if self._replica.command_version >= versions.REPOSITORY_VALUES_SINCE else "",
                 )
             )
 
@@ -352,6 +367,13 @@ def open_data_key(keys: dict[str, ClusterKey], key_id: str, wrapped: str, wrappe
     if wrapped_by not in keys:
         raise wrong_key("the secrets of this cluster are encrypted with", wrapped_by, keys)
     return unseal(keys[wrapped_by].derive(_WRAPS), wrapped, "data key", key_id)
+
+
+def _exists(key: str) -> PistageError:
+    what = f"the secret {name_of_value(key)!r}"
+    if key.startswith(SECRET_OF_REGISTRY):
+        what = f"a login for {key.removeprefix(SECRET_OF_REGISTRY)}"
+    return PistageError(Code.CONFLICT, f"{what} already exists, and was not changed", hint="edit it instead")
 
 
 def _lost_secret(name: str, fingerprint: str) -> PistageError:

@@ -9,5 +9,6 @@ asking Pistage. An invariant is named after the violated condition in `threat_mo
     no-effect   only a deployment that started a step is current, or supersedes another, and only in its environment
 
 `environment_world` concentrates on the rules of environments, and `engine_world` on private engines and layer caches.
-The `reuse` package has its own histories and invariants for tasks with `reuse`.
+The `reuse` package has its own histories and invariants for tasks with `reuse`, and `value_world` for the values that
+repositories have of one secret.
 """

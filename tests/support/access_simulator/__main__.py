@@ -21,6 +21,7 @@ def main() -> int:
     parser.add_argument("--environments", action="store_true", help="histories of environments with rules")
     parser.add_argument("--engines", action="store_true", help="histories of tasks with `build` or `docker`")
     parser.add_argument("--tokens", action="store_true", help="histories of provider tokens")
+    parser.add_argument("--values", action="store_true", help="histories of a secret with a value for each repository")
     parser.add_argument("--history", action="store_true", help="print every call of the last seed")
     options = parser.parse_intermixed_args()
     if options.mutants:
@@ -34,6 +35,7 @@ def main() -> int:
     from tests.support.access_simulator.environment_world import EnvironmentWorld
     from tests.support.access_simulator.reuse.world import ReuseWorld
     from tests.support.access_simulator.token_world import TokenWorld
+    from tests.support.access_simulator.value_world import ValueWorld
 
     first, _, end = options.seeds.partition(":")
     seeds = range(int(first), int(end or int(first) + 1))
@@ -42,6 +44,7 @@ def main() -> int:
     kind = EnvironmentWorld if options.environments or options.mutant in mutants.OF_ENVIRONMENTS else kind
     kind = EngineWorld if options.engines or options.mutant in mutants.OF_ENGINES else kind
     kind = TokenWorld if options.tokens else kind
+    kind = ValueWorld if options.values or options.mutant in mutants.OF_VALUES else kind
     report = runs.run(sorted(seeds, key=lambda seed: seed != shown_by), invariant=invariant, kind=kind)
     print(*(report.history if options.history else ()), report, sep="\n")
     return 1 if report.failures else 0

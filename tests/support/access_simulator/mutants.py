@@ -266,9 +266,9 @@ _REUSE_MUTANTS = (
         "a-hit-ignores-a-suspension",
         "a new main reuses what the former has made with its secret",
         (
-            _SECRETS,
-            "await refuse_if_suspended(snapshot, row, what,",
-            '"info" in row.keys() and await refuse_if_suspended(snapshot, row, what,',
+            "master.secrets.repository_grants",
+            "await refuse_if_suspended(snapshot, run, what,",
+            '"info" in run.keys() and await refuse_if_suspended(snapshot, run, what,',
         ),
         (_IDENTITIES, "task_results.forget_reusable(tx, repository.id, ref)", "pass"),
     ),
@@ -347,9 +347,31 @@ _ENGINE_MUTANTS = (
         (_ASSIGNMENTS, "asdict(cache_owner(tuple(about)))", "about[0], about[1]"),
     ),
 )
-MUTANTS += _REUSE_MUTANTS + _ENVIRONMENT_MUTANTS + _ENGINE_MUTANTS
+_VALUE_MUTANTS = (
+    _mutant(
+        "a-value-follows-a-repository-name",
+        "a repository that was removed and added again gets the value of the former",
+        (
+            "master.secrets.repository_grants",
+            'run["repository_id"] not in rule.repository_ids',
+            'run["repository"] not in rule.repositories',
+        ),
+    ),
+    _mutant(
+        "every-repository-has-the-first-value",
+        "only one of the repositories that have a value gets it",
+        ("core.machine.secret_values", "({of_repository}), ", ""),
+    ),
+    _mutant(
+        "a-repository-has-two-values",
+        "adding a value for a repository that has one succeeds",
+        ("core.machine.secret_values", "set(one.repositories).isdisjoint(other.repositories)", "True"),
+    ),
+)
+MUTANTS += _REUSE_MUTANTS + _ENVIRONMENT_MUTANTS + _ENGINE_MUTANTS + _VALUE_MUTANTS
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
 OF_REUSE = tuple(mutant.name for mutant in _REUSE_MUTANTS)
+OF_VALUES = tuple(mutant.name for mutant in _VALUE_MUTANTS)
 OF_ENGINES = tuple(mutant.name for mutant in _ENGINE_MUTANTS)
 OF_ENVIRONMENTS = tuple(mutant.name for mutant in _ENVIRONMENT_MUTANTS)
 #: One mutant for each kind of bug that release 0.3.0 had.
@@ -358,6 +380,9 @@ OF_RELEASE_0_3 = tuple(BY_NAME)[:4]
 OF_RELEASE_0_4 = ("an-identity-follows-a-branch-name", "the-lock-precedes-the-grants", "the-file-decides-on-approval")
 #: For each mutant, the seed that detected it (tried first) and the invariant that must be violated.
 SHOWN_BY = {
+    "a-value-follows-a-repository-name": (0, "of-repository"),
+    "every-repository-has-the-first-value": (0, "legitimate"),
+    "a-repository-has-two-values": (0, "no-loss"),
     "any-action-is-accepted": (3, "guarded-code"),
     "a-late-pusher-is-nobody": (10, None),
     "a-secret-follows-a-branch-name": (7, "same-branch"),

@@ -29,10 +29,11 @@ async def test_console_binds_a_secret_and_approves_a_fork_run(browser: Browser, 
         await page.get_by_role("button", name="Add a secret").click()
         await page.get_by_label("Name").fill("key")
         await page.get_by_label("Value").fill("the deploy key")
-        await page.get_by_label("Restrict to repositories").fill(NAME)
+        await page.get_by_label("Used by the repository").fill(NAME)
+        await page.get_by_text("More restrictions").click()
         await page.get_by_label("Restrict to branches").fill("main\n<b>/*")
         await page.get_by_role("button", name="Save").click()
-        await expect(page.get_by_role("table")).to_contain_text(f"all runs in {NAME} on branch main, <b>/*")
+        await expect(page.get_by_role("table")).to_contain_text(f"runs of {NAME} on branch main, <b>/*")
 
         run_id = await a_run_of(api, a_pull_request(is_fork=True), HELLO_YAML)
         await page.goto(f"/runs/{run_id}")

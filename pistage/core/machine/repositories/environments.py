@@ -140,7 +140,8 @@ def _apply(tx: Transaction, verdict: c.DeploymentVerdict) -> None:
     if not verdict.refusal and (misspelt := environment_settings.misspelling(tx, own.place)):
         _refuse(tx, own.key, misspelt)
     elif refusal := verdict.refusal or environment_settings.create(tx, own.place):
-        _refuse(tx, own.key, ReasonCode.REFUSED.of(message=refusal[: limits.REASON_CHARS_MAX]))
+        advice = {"problem": verdict.refusal_problem} if verdict.refusal_problem else {}
+        _refuse(tx, own.key, ReasonCode.REFUSED.of(message=refusal[: limits.REASON_CHARS_MAX], **advice))
     elif verdict.superseded and last is not None and _may_yet_withdraw(tx, last, own):
         tx.db.execute(_SET, (_await_first_step(tx, last, own), False, "", *own.key.id))
     elif verdict.superseded:

@@ -41,7 +41,7 @@ from pistage.core.plans.approvals import Approval
 from pistage.core.plans.build_options import push_logins_of
 from pistage.core.plans.plan import Task
 from pistage.core.plans.runtime_expressions import LateKind
-from pistage.core.plans.secrets import PUSH_LOGIN, SecretRule, stored_name_of
+from pistage.core.plans.secrets import PUSH_LOGIN, SecretRule, name_of_value, stored_name_of
 from pistage.core.reasons import ReasonCode
 from pistage.core.values.nodes import shortened
 from pistage.errors import Code, PistageError
@@ -226,7 +226,7 @@ def _ask(tx: Transaction, key: TaskKey, task: Task | None, approval: Approval, m
     named = {stored_name_of(use.name) for job in jobs for use in job.secret_uses()}
     named = {name for name in named if ":" not in name}
     for job in (one for one in jobs if one.has_build or one.has_publish):
-        named |= {*push_logins_of(job, (name for (name,) in tx.db.execute(_PUSH_LOGINS, (project,))))}
+        named |= {*push_logins_of(job, _push_logins(tx.db, project))}
     mark = load_mark(tx.db, key.run_id)
     terms = ApprovalTerms(
         by=approval.by,
@@ -392,3 +392,10 @@ def demands_in(rows: Iterable[Iterable[str]]) -> dict[str, tuple[str, ...]]:
     """
     rules: dict[str, SecretRule | None] = {name: codec.from_json_or_none(SecretRule, text) for name, text in rows}
     return {name: rule.approved_by for name, rule in rules.items() if rule is not None and rule.approved_by}
+
+
+def _push_logins(db: sqlite3.Connection, project: str) -> list[str]:
+    keys = [key for (key,) in db.execute(_PUSH_LOGINS, (project,))]
+    if command_version(db) < versions.REPOSITORY_VALUES_SINCE:  # every master must store the same rows
+        return keys
+    return [name_of_value(key) for key in keys]

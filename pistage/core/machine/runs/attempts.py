@@ -230,6 +230,7 @@ def _finish(tx: Transaction, event: c.Finished, run_id: str, task: str) -> None:
         observed=event.observed,
         is_returned=event.is_returned or bool(event.missing_volume),
         provider_wait_ms=event.provider_wait_ms if event.result.failure is FailureClass.PULL else 0,
+        problem=event.problem,
     )
 
 
@@ -243,6 +244,7 @@ def end(
     observed: ObservedInputs | None = None,
     is_returned: bool = False,
     provider_wait_ms: int = 0,
+    problem: str = "",
 ) -> None:
     """Finish a running attempt, and either retry or finish its task."""
     row = tx.db.execute(_ENDING, (attempt_id,)).fetchone()
@@ -289,7 +291,7 @@ def end(
         task_results.note_end(tx, key, result.state, observed)
     if git_event is not None and result.state is State.SUCCEEDED:
         task_results.note_pass(tx, key)
-    reason = reason or _reason_of(tx, key, attempt_id, result, cancel_reason)
+    reason = reason or _reason_of(tx, key, attempt_id, result, cancel_reason, problem=problem)
     states.end_task(tx, key, State(state), result.state, reason)
     _propagate(tx, key, result)
 
@@ -314,7 +316,13 @@ def _fails_for_volumes(tx: Transaction, key: TaskKey, result: Result, *, is_fata
 
 
 def _reason_of(
-    tx: Transaction, key: TaskKey, attempt_id: str, result: Result, cancel_reason: str | None = None
+    tx: Transaction,
+    key: TaskKey,
+    attempt_id: str,
+    result: Result,
+    cancel_reason: str | None = None,
+    *,
+    problem: str = "",
 ) -> Reason | str:
     """Return the reason that an attempt's result gives its task: the cancellation, or else the failure and its step."""
     if not result.reason:
@@ -327,7 +335,8 @@ def _reason_of(
     if result.failure and (task := _load_task(tx.db, key)):
         steps = tx.db.execute(_STEP_RESULTS, (attempt_id,))
         step = failed_step_of(task, ended, {row[0]: sqlite3.Row(steps, tuple(row)) for row in steps})
-    return ReasonCode.ATTEMPT_ENDED.of(message=result.reason, step=step and step.id, **ended)
+    advice = {"problem": problem} if problem and result.failure is FailureClass.REFUSED else {}
+    return ReasonCode.ATTEMPT_ENDED.of(message=result.reason, step=step and step.id, **ended, **advice)
 
 
 def _is_one_of_many(tx: Transaction, key: TaskKey, result: Result) -> bool:

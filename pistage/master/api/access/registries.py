@@ -16,6 +16,7 @@ from pistage.core.plans.registries import registry_host
 from pistage.core.plans.secrets import PUSH_LOGIN, SECRET_OF_REGISTRY, SecretRule
 from pistage.errors import Code, PistageError
 from pistage.master.api.access.secrets import check_change_of_rule, check_login
+from pistage.master.api.create_only import create_key_of
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import paginated_response
@@ -63,7 +64,7 @@ class RegistryHandlers(ClientHandlers, kw_only=False, dict=True):
     )
     @summary("""Store or replace a registry login: {"username", "password", "untrusted"}. `{name}` is the host, with
     its port if it has one. Agents use the login to pull the images of trusted runs, and with `untrusted` also those
-    of untrusted runs. Only an admin can change `untrusted`.""")
+    of untrusted runs. Only an admin can change `untrusted`. With `If-None-Match: *`, no login is replaced.""")
     async def put(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, RegistryLoginBody, expected=_EXPECTED)
         return await self._store(request, StoredLogin(username=sent.username, password=sent.password), sent)
@@ -98,6 +99,7 @@ class RegistryHandlers(ClientHandlers, kw_only=False, dict=True):
             owner=owner,
             source=stored.source,
             check=check,
+            create_key=create_key_of(request),
         )
         async with self.replica.reader.snapshot() as snapshot:
             row = await secret_queries.registry(snapshot, project, registry)

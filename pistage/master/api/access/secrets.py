@@ -20,22 +20,24 @@ from aiohttp import web
 from pistage.api_types.requests.secrets import SecretBody
 from pistage.api_types.secrets import SealedAnew, ShownSecret
 from pistage.config.services import MasterConfig
-from pistage.core import codec, limits
+from pistage.core import limits
 from pistage.core.approvals import APPROVERS, is_approver
 from pistage.core.commands import AuditEntry, versions
+from pistage.core.definition.document.findings import Finding
 from pistage.core.definition.document.units import constraint_of
-from pistage.core.demand import constraint_text
 from pistage.core.plans.plan import Constraint
 from pistage.core.plans.registries import check_registry_username, registry_host
-from pistage.core.plans.secrets import PUSH_LOGIN, SECRET_NAME, SecretRule, name_of_value, secret_uses_of
+from pistage.core.plans.secrets import PUSH_LOGIN, SECRET_NAME, SecretRule, secret_uses_of
 from pistage.core.repositories.ref_rules import REF_PATTERNS, is_ref_pattern
 from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
+from pistage.master.api.create_only import create_key_of
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import paginated_response
 from pistage.master.api.views.approver_warnings import unknown_approvers
 from pistage.master.api.views.branch_warnings import branch_warnings
+from pistage.master.api.views.secrets import secret_view
 from pistage.master.audit.recorder import AuditRecorder
 from pistage.master.audit.secret_access import handout_entries, refusal_noted
 from pistage.master.consensus.replica import Replica
@@ -48,10 +50,8 @@ from pistage.master.secrets.id_tokens import DISCOVERY_PATH, KEYS_PATH, IdTokenS
 from pistage.master.secrets.secret_values import SecretValues
 from pistage.master.secrets.sources import SecretSources, StoredLogin
 from pistage.master.secrets.store import SecretStore
-from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import secret_queries
-from pistage.master.state.queries.repositories import repository_queries, suspension_queries
-from pistage.master.state.timestamps import rfc3339
+from pistage.master.state.queries.repositories import repository_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.authentication import AGENT
 from pistage.master.web.permissions import Permission
@@ -73,7 +73,7 @@ _EXPECTED: Final = (
     ' "approved_by": ["role:admin"], "repositories": [names], "branches": ["main"], "tags": ["v*"],'
     ' "environments": ["production"]}'
 )
-_SELECTORS: Final = "environment repository environment_id"
+_SELECTORS: Final = "environment repository environment_id repository_id"
 _IS_ELSEWHERE: Final = b""  # the stored value of a secret that has an external source
 _AUDITED_AT_ONCE: Final = 2_000  # audit entries per request; the remaining attempts send their own requests
 _GIVEN_AT_ONCE: Final = 1  # many attempts may start at once, and the leader must handle heartbeats in between
@@ -175,12 +175,17 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
     @summary("List secrets by name, with an item for each value but without the value itself; ?limit= &cursor=.")
     async def list(self, request: web.Request) -> web.Response:
         return await paginated_response(
-            self.replica, self.callers, request, secret_queries.listed_secrets, _listed, cursor_of=itemgetter("name")
+            self.replica,
+            self.callers,
+            request,
+            secret_queries.listed_secrets,
+            secret_view,
+            cursor_of=itemgetter("name"),
         )
 
     @Route("GET", "/api/v1/secrets/{name}", Permission.VIEWER, By.READ, query=_SELECTORS, answers={200: ShownSecret})
     @summary("""Show a secret's restrictions and when it was set, but not its value. If it has several values, select
-    one with ?environment= and perhaps &repository=, or with ?environment_id=.""")
+    one with ?environment=, ?repository= or both, or with ?environment_id= or ?repository_id=.""")
     async def show(self, request: web.Request) -> web.Response:
         values, key = await self._selected(request, request.match_info["name"])
         return http.answer(await self._shown(self.callers.project_of(request), key or values.only(list(values.rules))))
@@ -190,7 +195,7 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
         "/api/v1/secrets/{name}",
         Permission.KEEPER,
         By.LEADER,
-        query="environment_id",
+        query="environment_id repository_id",
         body=SecretBody,
         answers={200: ShownSecret},
     )
@@ -203,38 +208,26 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
     tasks that one of these users approved. With `untrusted`, untrusted runs get it too. Only an admin can change
     anything but the value. The name push:HOST is the login with which builds push to a registry: its value is
     USER:PASSWORD, or USER: beside a `source`, and it takes no `actions` or `untrusted`. A value for other environments
-    is stored beside the existing ones. `environments` or ?environment_id= must then select the value to change.""")
+    is stored beside the existing ones. With `If-None-Match: *`, no value is replaced, and one for other repositories is
+    added too. If there are several values, `environments`, `repositories`, ?environment_id= or ?repository_id= must
+    select the one to change.""")
     async def put(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), secret_name(request.match_info["name"])
         sent = await bodies.read(request, SecretBody, expected=_EXPECTED)
-        value = None if sent.value is None else _checked(sent.value)
-        if name.startswith(PUSH_LOGIN):
-            if (login := _push_login_in(sent)) is not None:
-                await check_login(self, request, self._sources, login, name.removeprefix(PUSH_LOGIN))
-                value = value or _IS_ELSEWHERE
-        elif sent.source is not None:
-            self.callers.require(request, Permission.OPERATOR)  # external sources are shared by all projects
-            if value is not None:
-                raise PistageError(Code.INVALID, "a secret has a value or a source, not both", hint="omit one of them")
-            await self._sources.read(sent.source)
-            value = _IS_ELSEWHERE
+        create_key = create_key_of(request)
+        value = await self._value_in(request, name, sent)
+        if create_key and value is None:
+            raise PistageError(Code.INVALID, "a new secret needs a value or a source", hint="give one of them")
         await self._refuse_predefined(sent.actions or (), project)
-        agents = None if sent.agents is None else tuple(map(_constraint, sent.agents))
-        approved_by = None if sent.approved_by is None else tuple(dict.fromkeys(map(_approver, sent.approved_by)))
         of_repositories = await self._rule_of_repositories(sent, project)
+        fields = _other_restrictions_in(sent) | of_repositories
+        if value is not None:
+            fields["source"] = sent.source or ""
         async with self.replica.reader.single() as snapshot:
             environments = await secret_queries.environments(snapshot, project, sent.environments or ())
 
         def changed(rule: SecretRule) -> SecretRule:
-            new = replace(
-                rule,
-                actions=rule.actions if sent.actions is None else tuple(dict.fromkeys(sent.actions)),
-                agents=rule.agents if agents is None else agents,
-                allows_untrusted=rule.allows_untrusted if sent.untrusted is None else sent.untrusted,
-                source=rule.source if value is None else sent.source or "",
-                approved_by=rule.approved_by if approved_by is None else approved_by,
-                **of_repositories,
-            )
+            new = replace(rule, **fields)
             if sent.environments is not None:
                 new = environment_grants.bound_to(new, tuple(dict.fromkeys(sent.environments)), environments)
             check_change_of_rule(self.callers, request, rule, new)
@@ -243,21 +236,56 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
             if (new.branches or new.tags) and not new.repositories:
                 raise PistageError(Code.INVALID, "branches and tags require a repository", hint="name it: --repo")
             values.refuse_overlap(key, new)
+            if values.rules and key not in values.rules:
+                self._refuse_unless_upgraded(name, new)
             return new
 
         is_renewal = bool(of_repositories) and self.callers.may(request, Permission.ADMIN)
+        owner = self.callers.owner_of(request)
         async with self._changing:
-            values, key = await self._selected(request, name)
-            key = key or self._key_to_set(values, sent, environments)
-            await self.secrets.put(project, key, value, changed, self.callers.owner_of(request), is_renewal=is_renewal)
+            values, selected = await self._selected(request, name)
+            is_new = bool(create_key) and not await self._is_retry(create_key)
+            key = selected or (values.new_key() if is_new else _key_to_set(values, sent, environments))
+            await self.secrets.put(project, key, value, changed, owner, is_renewal=is_renewal, create_key=create_key)
+        moves = [*values.warnings_of_move(key, sent.environments or ())]
+        if not selected:
+            moves += values.warnings_of_repositories(key, sent.repositories or ())
+        return http.answer(await self._shown_with_warnings(project, key, sent, moves))
+
+    async def _is_retry(self, create_key: str) -> bool:
         async with self.replica.reader.single() as snapshot:
-            warnings = await unknown_approvers(snapshot, project, approved_by or (), "approved_by")
-        warnings += map(finding_view, values.warnings_of_move(key, sent.environments or ()))
+            return await secret_queries.has_created(snapshot, create_key)
+
+    async def _shown_with_warnings(
+        self, project: str, key: str, sent: SecretBody, moves: Iterable[Finding]
+    ) -> ShownSecret:
+        approvers = tuple(dict.fromkeys(sent.approved_by or ()))
+        async with self.replica.reader.single() as snapshot:
+            warnings = await unknown_approvers(snapshot, project, approvers, "approved_by")
+        warnings += map(finding_view, moves)
         shown = await self._shown(project, key)
         warnings += await branch_warnings(
             self.replica, self.watcher, project, shown["repositories"], sent.branches or ()
         )
-        return http.answer(shown | ({"warnings": warnings} if warnings else {}))
+        if warnings:
+            shown["warnings"] = warnings
+        return shown
+
+    async def _value_in(self, request: web.Request, name: str, sent: SecretBody) -> bytes | None:
+        """Validate the value or the source of a request, and return what to store; None keeps the stored value."""
+        value = None if sent.value is None else _checked(sent.value)
+        if name.startswith(PUSH_LOGIN):
+            if (login := _push_login_in(sent)) is None:
+                return None
+            await check_login(self, request, self._sources, login, name.removeprefix(PUSH_LOGIN))
+            return value or _IS_ELSEWHERE
+        if sent.source is None:
+            return value
+        self.callers.require(request, Permission.OPERATOR)  # external sources are shared by all projects
+        if value is not None:
+            raise PistageError(Code.INVALID, "a secret has a value or a source, not both", hint="omit one of them")
+        await self._sources.read(sent.source)
+        return _IS_ELSEWHERE
 
     async def _selected(self, request: web.Request, name: str) -> tuple[SecretValues, str]:
         """Load the values of a secret, and the key of the one that the query selects; "" if there is no such query."""
@@ -268,19 +296,23 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
             known = await secret_queries.environments(snapshot, project, names)
         if (identity := query.get("environment_id")) is not None:
             return values, values.only([key for key, rule in values.rules.items() if identity in rule.environment_ids])
-        if request.method != "PUT" and (names or repositories):
+        if (identity := query.get("repository_id")) is not None:
+            keys = [key for key, rule in values.rules.items() if identity in rule.repository_ids]
+            return values, values.only(keys, "repository")
+        if request.method == "PUT":  # its body names the environments and repositories
+            return values, ""
+        if names:
             return values, values.only(values.of_environments(names, repositories, known))
+        if repositories:
+            return values, values.only(values.of_repositories(repositories), "repository")
         return values, ""
 
-    def _key_to_set(self, values: SecretValues, sent: SecretBody, environments: Sequence[Row]) -> str:
-        if not (values.rules and sent.environments):
-            return values.only(list(values.rules) or [values.name])
-        own = values.of_environments(sent.environments, sent.repositories or (), environments)
-        key = values.key_to_set(own, may_add=bool(sent.value or sent.source))
-        if key not in values.rules and self.replica.command_version < versions.SECRET_VALUES_SINCE:
-            message = f"the secret {values.name!r} belongs to another environment"
+    def _refuse_unless_upgraded(self, name: str, rule: SecretRule) -> None:
+        """Raise PistageError `conflict` if a master would not know when to select a second value with this rule."""
+        since = versions.SECRET_VALUES_SINCE if rule.environments else versions.REPOSITORY_VALUES_SINCE
+        if self.replica.command_version < since:
+            message = f"the secret {name!r} belongs to another {'environment' if rule.environments else 'repository'}"
             raise PistageError(Code.CONFLICT, message, hint="it can have a second value once every master is upgraded")
-        return key
 
     async def _rule_of_repositories(self, sent: SecretBody, project: str) -> dict[str, Any]:
         """Validate which repositories, branches and tags a request allows to use a secret.
@@ -316,8 +348,9 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
                 raise PistageError(Code.INVALID, reason, hint=hint)
 
     @Route("DELETE", "/api/v1/secrets/{name}", Permission.KEEPER, By.LEADER, query=_SELECTORS, answers={204: None})
-    @summary("""Delete a secret with all its values, or the value that ?environment= &repository= or ?environment_id=
-    selects. Only an admin can delete a restricted secret.""")
+    @summary("""Delete a secret, or the value that ?environment= &repository=, ?environment_id= or ?repository_id=
+    selects. If repositories have their own values, one must be selected. Only an admin can delete a restricted
+    secret.""")
     async def delete(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), secret_name(request.match_info["name"])
         check = partial(check_change_of_rule, self.callers, request, SecretRule())
@@ -326,6 +359,10 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
             if "environment" in request.query and len(values.rules[key].environment_ids) > 1:
                 message = f"several environments share this value of the secret {name!r}"
                 raise PistageError(Code.CONFLICT, message, hint=environment_grants.NARROW_FIRST)
+            if "repository" in request.query and not values.rules[key].environments:
+                values.refuse_if_shared(key, request.query.getall("repository"))
+            if values.are_per_repository and not key:
+                key = values.only(list(values.rules))
             for one in [key] if key else values.rules or [name]:
                 await self.secrets.delete(project, one, check)
         return web.Response(status=204)
@@ -342,7 +379,7 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
             row = await secret_queries.listed_secret(snapshot, project, name)
             if row is None:
                 raise PistageError(Code.NOT_FOUND, f"no secret {name[:100]!r}", hint="pistage secret ls lists them")
-            return await _listed(snapshot, row)
+            return await secret_view(snapshot, row)
 
 
 def check_change_of_rule(callers: Callers, request: web.Request, one: SecretRule, other: SecretRule | None) -> None:
@@ -387,6 +424,31 @@ async def check_login(
         await sources.read_login(login, registry)
 
 
+def _key_to_set(values: SecretValues, sent: SecretBody, environments: Sequence[Row]) -> str:
+    """Return the storage key of the value that the body of a request means."""
+    has_value = bool(sent.value or sent.source)
+    if values.are_per_repository and sent.repositories:
+        return values.key_for_repositories(sent.repositories, has_value=has_value)
+    if values.rules and sent.environments and not values.are_per_repository:
+        own = values.of_environments(sent.environments, sent.repositories or (), environments)
+        return values.key_to_set(own, may_add=has_value)
+    return values.only(list(values.rules) or [values.name])
+
+
+def _other_restrictions_in(sent: SecretBody) -> dict[str, Any]:
+    """Validate the restrictions that name no repository or environment, and return them as `SecretRule` fields."""
+    fields: dict[str, Any] = {}
+    if sent.actions is not None:
+        fields["actions"] = tuple(dict.fromkeys(sent.actions))
+    if sent.agents is not None:
+        fields["agents"] = tuple(map(_constraint, sent.agents))
+    if sent.untrusted is not None:
+        fields["allows_untrusted"] = sent.untrusted
+    if sent.approved_by is not None:
+        fields["approved_by"] = tuple(dict.fromkeys(map(_approver, sent.approved_by)))
+    return fields
+
+
 def _push_login_in(sent: SecretBody) -> StoredLogin | None:
     if sent.untrusted or sent.actions:
         message = "a login for pushes cannot be for untrusted runs or an action"
@@ -420,30 +482,6 @@ def _approver(text: str) -> str:
     if not is_approver(text):
         raise PistageError(Code.INVALID, f"{text[:100]!r} is not a valid approver", hint=f"write {APPROVERS}")
     return text
-
-
-async def _listed(snapshot: Snapshot, row: Row) -> ShownSecret:
-    return _view(row) | {"suspended": await suspension_queries.suspended(snapshot, row["project"], secret=row["name"])}
-
-
-def _view(row: Row) -> ShownSecret:
-    rule: SecretRule = codec.from_json(SecretRule, row["rule"])
-    return {
-        "name": name_of_value(row["name"]),
-        "version": row["version"],
-        "owner": row["owner"],
-        "at": rfc3339(row["at"]),
-        "actions": list(rule.actions),
-        "agents": [constraint_text(one) for one in rule.agents],
-        "untrusted": rule.allows_untrusted,
-        "source": rule.source,
-        "approved_by": list(rule.approved_by),
-        "repositories": list(rule.repositories),
-        "branches": list(rule.branches),
-        "tags": list(rule.tags),
-        "environments": list(rule.environments),
-        "environment_ids": list(rule.environment_ids),
-    }
 
 
 async def _refusals(decide: Callable[..., Awaitable[object]], attempt: Row) -> dict[str, str]:

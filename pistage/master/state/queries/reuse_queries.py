@@ -15,6 +15,7 @@ from pistage.core.machine.deployment_tests import IS_TEST
 from pistage.core.machine.last_passes import REUSE_NAME
 from pistage.core.machine.runs.cache_owners import OWNER_OF_TASK, CacheOwner, cache_owner
 from pistage.core.machine.runs.matrix import SPEC
+from pistage.core.machine.secret_values import values_for_task
 from pistage.core.machine.task_results import HAS_FAILED_STEP, IF_MERGED_RESULTS, IS_READABLE, REUSABLE
 from pistage.core.paths.matrix_values import has_matrix_values, pattern_for_job
 from pistage.core.plans.resolved_tasks import texts_of
@@ -59,9 +60,8 @@ _PATTERNS: Final = """
 SELECT DISTINCT json_extract(spec, '$.reuse.paths') FROM task
 WHERE run_id = ? AND leg_of IS NULL AND reuse_state IS NOT NULL AND finished_at IS NULL
 """
-_SECRETS: Final = """
-SELECT name, version || ' ' || value_index, rule FROM secret
-WHERE project = ? AND name IN (SELECT value FROM json_each(?))
+_SECRETS: Final = f"""
+SELECT asked.value, version || ' ' || value_index, rule FROM {values_for_task("?1", "?2", "?3", "?4")}
 """
 _SOURCE: Final = """
 SELECT task_key.images, attempt.runtime, attempt.agent_id, agent.info,
@@ -159,13 +159,15 @@ async def owners_in(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> dict
     return {one["position"]: by_spec[one["spec"]] for one in due}
 
 
-async def secrets(snapshot: Snapshot, project: str, names: Iterable[str]) -> dict[str, tuple[str, str]]:
-    """Map the name of each secret in `names` to (version string, access restrictions as JSON).
+async def secrets(
+    snapshot: Snapshot, project: str, names: Iterable[str], run_id: str = "", position: int = 0
+) -> dict[str, tuple[str, str]]:
+    """Map the name of each secret in `names` to (version string, access restrictions as JSON) of a task's value.
 
     The version string changes whenever the secret's value or restrictions change. Result reuse can thus detect a
     changed secret without reading its value.
     """
-    rows = await snapshot.rows(_SECRETS, (project, json.dumps(list(names))))
+    rows = await snapshot.rows(_SECRETS, (project, json.dumps(list(names)), run_id, position))
     return {name: (version, rule) for name, version, rule in rows}
 
 

@@ -15,6 +15,7 @@ from pistage.core.commands import TextOf
 from pistage.core.machine import SOURCE_COLUMNS, meta
 from pistage.core.machine.environment_scopes import IDENTITY
 from pistage.core.machine.secret_values import IS_VALUE_OF, values_for_task
+from pistage.core.machine.strictness import strict_sql
 from pistage.core.plans.secrets import PUSH_LOGIN, SECRET_GIVEN, SECRET_OF_REGISTRY, SecretRule, name_of_value
 from pistage.master.state.checksums import open_read_only
 from pistage.master.state.database import Snapshot, connect_reader
@@ -52,12 +53,26 @@ async def listed_secret(snapshot: Snapshot, project: str, name: str) -> Row | No
     return await snapshot.row(f"{_SECRETS} WHERE project = ? AND name = ?", (project, name))
 
 
-async def rules(snapshot: Snapshot, project: str, environment: str | None = None) -> dict[str, str]:
+async def rules(
+    snapshot: Snapshot, project: str, environment: str | None = None, repository: str | None = None
+) -> dict[str, str]:
     """Return the `SecretRule` of each secret in a project as JSON, keyed by name.
 
-    Of several values, one for an environment with the name `environment` is preferred.
+    Of several values, one for an environment with the name `environment` is preferred, and then one for the
+    `repository`.
     """
-    return {name_of_value(row["name"]): row["rule"] for row in await snapshot.rows(_RULES, (project, environment))}
+    rows = await snapshot.rows(_RULES, (project, environment, repository))
+    return {name_of_value(row["name"]): row["rule"] for row in rows}
+
+
+async def has_created(snapshot: Snapshot, create_key: str) -> bool:
+    """Return whether the create-only request with this key has already succeeded."""
+    return await snapshot.row("SELECT 1 FROM request WHERE key = ?", (f"create:{create_key}",)) is not None
+
+
+async def is_strict(snapshot: Snapshot, project: str) -> bool:
+    """Return whether a project is strict, so that its repositories get only the secrets that are bound to them."""
+    return bool(await snapshot.value(f"SELECT {strict_sql('?1')}", (project,)))
 
 
 async def environments(snapshot: Snapshot, project: str, names: Iterable[str]) -> list[Row]:
@@ -85,7 +100,8 @@ SELECT * FROM (SELECT project, name, version, owner, at, rule FROM secret
 _VALUES: Final = f"WHERE project = ?1 AND {IS_VALUE_OF.format('?2')} ORDER BY name"
 _RULES: Final = f"""
 {_SECRETS} WHERE project = ?
-ORDER BY ? IN (SELECT value FROM json_each(IIF(json_valid(rule), rule, '{{}}'), '$.environments')), name
+ORDER BY ? IN (SELECT value FROM json_each(IIF(json_valid(rule), rule, '{{}}'), '$.environments')),
+  ? IN (SELECT value FROM json_each(IIF(json_valid(rule), rule, '{{}}'), '$.repositories')), name
 """
 
 _REGISTRIES: Final = f"""
@@ -131,7 +147,8 @@ def data_keys_in(state: Path) -> list[tuple[str, str, str]]:
 async def sealed(snapshot: Snapshot, project: str, names: Iterable[str], task: Row | None = None) -> dict[str, Row]:
     """Return the named secrets that exist, with their encrypted values, keyed by name.
 
-    With a `task`, each secret has its value for that task's environment. Otherwise `names` are storage keys.
+    With a `task`, each secret has its value for that task's environment or repository. Otherwise `names` are storage
+    keys.
     """
     if task is not None:
         asked = (project, json.dumps(list(names)), task["run_id"], task["position"])

@@ -150,7 +150,7 @@ def test_one_value_is_removed_only_if_the_master_can_select_it(
 ) -> None:
     remove = ("secret", "rm", "token", "--repo", "shop")
     assert pistage(*remove, "--environment", "qa") != 0
-    monkeypatch.setitem(TOKEN, "environment_ids", ["qa 1"])
     assert (pistage(*remove) != 0, master.requests) == (True, [])
+    monkeypatch.setitem(TOKEN, "environment_ids", ["qa 1"])
     assert pistage(*remove, "--environment", "qa") == 0
     assert master.requests == [("DELETE", "/secrets/token", {"environment": "qa", "repository": "shop"})]

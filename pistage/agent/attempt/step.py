@@ -17,6 +17,7 @@ from pistage.agent.attempt.cancellation import NO_CASES, Cases, Stop, StopContro
 from pistage.agent.attempt.command_runner import CommandRunner
 from pistage.agent.attempt.env_files import ExportedVariables
 from pistage.agent.attempt.holds import AttemptHolds
+from pistage.agent.attempt.ignored_tools import note_ignored_tools
 from pistage.agent.attempt.outputs import AttemptOutputs
 from pistage.agent.attempt.phases import PhaseTimer
 from pistage.agent.attempt.private_engine import AttemptEngine
@@ -218,6 +219,8 @@ class StepRunner:
         is_new = step.id not in self._progress.started
         if is_new and (step.cache is not None or self._tools.are_needed(step)):
             await self._caches.restore(step, cases)
+        if is_new and step.tools and not self._has_containers:
+            note_ignored_tools(self._entry, step)
         output = self._outputs[step.id] = StepOutput(
             self._outbox, self._assign.attempt_id, step.id, is_new=is_new, masks=self._added.base, added=self._added
         )

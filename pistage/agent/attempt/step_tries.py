@@ -10,6 +10,7 @@ from pistage.agent.attempt import checkout, results
 from pistage.agent.attempt.cancellation import Cases, StopConditions, StopController, StoppedError
 from pistage.agent.attempt.command_runner import CommandRunner
 from pistage.agent.attempt.holds import AttemptHolds, StepHold
+from pistage.agent.attempt.ignored_tools import ignored_tools_line
 from pistage.agent.attempt.private_engine import AttemptEngine
 from pistage.agent.attempt.reuse_inputs import note_failed_try
 from pistage.agent.attempt.step_commands import StepCommands
@@ -55,6 +56,10 @@ class StepTries:
             output.skip_to(hold.output)
             result = hold.event.result
         else:
+            if line := ignored_tools_line(self._entry, step):
+                with suppress(StoppedError):  # the stop is handled when the command starts
+                    async with self._stops.scope(cases=cases):
+                        await output.say(line)
             result, tries = await self._own_tries(active, cases)
             hold = await self._hold(active, result, tries)
         while hold is not None and (end := await self._holds.wait(hold)).outcome is HoldOutcome.RESUMED:

@@ -21,6 +21,8 @@ class RemedyCode(StrEnum):
     ADD_SECRET = auto()
     BIND_SECRET = auto()
     RENEW_SECRET = auto()
+    RECONNECT_PROVIDER = auto()
+    REPAIR_WEBHOOK = auto()
     ENABLE_SETTING = auto()
     TAKE_OVER = auto()
     SET_UP_AGAIN = auto()
@@ -75,6 +77,14 @@ _HINTS: Final[Mapping[RemedyCode, Callable[[SimpleNamespace], str]]] = {
     RemedyCode.BIND_SECRET: _bind_secret,
     RemedyCode.RENEW_SECRET: lambda r: (
         f"if it is the same one: {secret_command(r.secret, r.repositories, r.environments)}"
+    ),
+    RemedyCode.RECONNECT_PROVIDER: lambda r: (
+        "a cluster administrator selects Replace tokens in the console, "
+        f"or repeats `pistage forge add {shlex.quote(r.provider)}` with the credentials"
+    ),
+    RemedyCode.REPAIR_WEBHOOK: lambda r: (
+        "an admin can create and test the webhook again with "
+        f"`pistage repo add {shlex.quote(f'{r.provider}/{r.path}')} --name {shlex.quote(r.repository)}`"
     ),
     RemedyCode.ENABLE_SETTING: lambda r: (
         f"on the agent {r.agent}, add the line `{r.setting}: true` to {r.file}, and restart the agent"

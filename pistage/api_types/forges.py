@@ -2,9 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TypedDict
+from typing import Any, TypedDict
 
 from pistage.api_types.common import Finding
+
+
+class SetupProblem(TypedDict, total=False):
+    """A problem of a Git provider's connection or of a webhook, and what to do about it."""
+
+    kind: str  # address, expiry, pattern or webhook
+    message: str
+    hint: str
+    remedy: dict[str, Any]
 
 
 class ListedForge(TypedDict, total=False):
@@ -17,7 +26,8 @@ class ListedForge(TypedDict, total=False):
     has_clone_token: bool
     token_expires_at: str | None  # None if the provider reports no expiry
     clone_token_expires_at: str | None
-    warnings: list[str]  # of tokens that expire soon, and of patterns that are not followed
+    problems: list[SetupProblem]  # a changed address, tokens that expire soon, and patterns that are not followed
+    warnings: list[str]  # the same as sentences
     install_url: str | None  # where an App that Pistage created gets access to repositories
     authority: str  # the provider's CA certificate; "" for the system's
     client_id: str | None  # of the OAuth application for logins
@@ -87,6 +97,13 @@ class AddedRepository(TypedDict, total=False):
     problem: str  # why the repository could not be read; "" on success
     branch: str | None  # the default branch; None if the repository is empty or was not read
     files: list[LintedFile]
+    warnings: list[str]
+
+
+class ChangedRepository(TypedDict, total=False):
+    """The result of changing a repository's settings."""
+
+    hook: AddedHook | None  # None unless the webhook was requested
     warnings: list[str]
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NotRequired, TypedDict
 
+from pistage.api_types.forges import SetupProblem
 from pistage.api_types.runs import RunGit, RunHead, ShownPullRequest
 from pistage.api_types.secrets import SuspendedBinding, SuspendedBranch
 from pistage.api_types.stops import OwnedStop
@@ -83,7 +84,8 @@ class RepositoryState(TypedDict, total=False):
     page_url: str  # web page at the Git provider; this and `forge` are "" without a provider
     forge: str
     path: str  # at the Git provider
-    poll_s: float | None
+    poll_s: float | None  # how often it is polled at present; None if the masters rely on its webhook
+    webhook: str | None  # unconfirmed, confirmed, missed or due; None if the repository is meant to be polled
     forks: str
     # Patterns of the branches whose runs are untrusted; a strict project adds the branches of Dependabot and Renovate.
     untrusted_branches: list[str]
@@ -103,7 +105,8 @@ class RepositoryState(TypedDict, total=False):
     default_branch: str
     was_read: bool  # the repository was read successfully at least once
     problem: str  # why the last attempt to read it failed
-    warnings: list[str]  # of the Git provider's tokens that expire soon
+    problems: list[SetupProblem]  # of its webhook, and of the connection to its Git provider
+    warnings: list[str]  # the same as sentences
     forge_id: str  # the repository's id at the Git provider; "" until the provider reports it
     suspended: list[SuspendedBinding]
     suspended_branches: list[SuspendedBranch]

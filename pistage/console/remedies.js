@@ -28,6 +28,12 @@ const VIEWS = {
     if (!may('admin')) return `If it is the same repository, ask a project admin to renew ${secret}.`
     return link(address('secrets'), `If it is the same repository, renew ${secret}`, {})
   },
+  reconnect_provider: ({ provider }) => (may('operator')
+    ? link(address('repositories', { reconnect: provider }), 'Replace tokens', {})
+    : 'Ask a cluster administrator to reconnect the Git provider.'),
+  repair_webhook: ({ repository }) => (may('admin')
+    ? link(address(['repositories', repository]), 'Repair the webhook', {})
+    : 'A project admin can repair the webhook.'),
   enable_setting: () => null, // only the agent's machine can grant a permission, and the hint names the line and the file
   take_over: ({ kind, name }) => (may('admin') ? takeoverButton(kind, name) : 'Ask a project admin to take it over.'),
   set_up_again: ({ kind }) => (kind === 'token'

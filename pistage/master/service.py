@@ -47,6 +47,7 @@ from pistage.master.api.files.signed_urls import FileTickets
 from pistage.master.api.logs.excerpts import load_excerpt
 from pistage.master.api.logs.live_run import OutputContext
 from pistage.master.api.logs.response import ReaderResources
+from pistage.master.api.repositories.hook_upkeep import HookUpkeep
 from pistage.master.api.repositories.patterns import PatternFollower
 from pistage.master.api.repositories.setup import RepositorySetupHandlers
 from pistage.master.api.routes import routes_of, served
@@ -677,6 +678,7 @@ async def _lead(context: ApiContext, work: list[_Work]) -> None:
             context.after_runs_trigger.serve(),
             context.watcher.lead(),
             ForgeMonitor(replica, context.remotes).serve(),
+            HookUpkeep(context.hook_setup).serve(),
             PatternFollower(wire_routes(RepositorySetupHandlers, context), context.audit).serve(),
             context.resolver.serve(),
             *(serve() for serve in work),

@@ -53,7 +53,8 @@ class ForgeBody(Body):
     """A Git provider and its credentials: a `token`, or `app_id` and `app_key` for a GitHub App.
 
     On Gitea, `username` and `password` create the tokens and the OAuth application instead, and are not stored.
-    `authority` is a CA certificate in PEM format. The `login` stays as it is if omitted.
+    `authority` is a CA certificate in PEM format. The `login` stays as it is if omitted. With `move`, a new `url` is
+    the same server, so that its repositories and accounts follow.
     """
 
     kind: Literal["gitea", "github", "gitlab"]
@@ -66,6 +67,7 @@ class ForgeBody(Body):
     username: Annotated[OneLine, Meta(max_length=limits.NAME_CHARS_MAX)] = ""
     password: Hidden[Annotated[OneLine, Meta(max_length=4 * limits.KIB)]] = ""
     login: ForgeLoginBody | None = None
+    move: bool = False
 
 
 class RenewalBody(Body):
@@ -100,3 +102,19 @@ class RepositoryBody(Body):
     waive_second_approval: bool | None = None  # accept one approver even if a starter is unknown
     comments: bool | None = None  # keep one comment with the results on each pull request
     move: bool = False  # change the URL of the existing repository with this name
+
+
+class RepositorySettingsBody(Body):
+    """The settings of a repository that are to change, as in `RepositoryBody`. All others keep their values."""
+
+    poll_s: Annotated[float, Meta(ge=1, le=86_400)] | None = None
+    webhook: bool = False  # create and test the webhook again, and poll only until it delivers
+    forks: Literal["approve", "run", "ignore"] | None = None
+    untrusted_branches: Annotated[list[str], Meta(max_length=limits.FILTER_PATTERNS_MAX)] | None = None
+    untrusted_authors: Annotated[list[_Login], Meta(max_length=limits.FILTER_PATTERNS_MAX)] | None = None
+    token_write: list[str] | None = None
+    token_branches: Annotated[list[str], Meta(max_length=limits.FILTER_PATTERNS_MAX)] | None = None
+    token_tags: Annotated[list[str], Meta(max_length=limits.FILTER_PATTERNS_MAX)] | None = None
+    reuse_merged: bool | None = None
+    waive_second_approval: bool | None = None
+    comments: bool | None = None

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from pistage.client import Client
 
 _FREE_BYTES_MIN = 1024**3
+_PROJECTS_MAX = 50  # whose Git providers are checked
 
 
 class Check(Frozen):
@@ -51,8 +52,8 @@ class Check(Frozen):
     help="""Check this machine for problems and suggest fixes.
 
     Checks Python, the container engine, the oci runtime, the sandbox, Git, the data directory and its disk, the server,
-    the token, TLS, and the permissive defaults of a project that is not strict. Changes nothing and pulls no images.
-    Exits with 1 if something needs fixing.
+    the token, TLS, the connections to Git providers, and the permissive defaults of a project that is not strict.
+    Changes nothing and pulls no images. Exits with 1 if something needs fixing.
     """,
 )
 @click.option(
@@ -272,6 +273,8 @@ async def _caller(client: Client, chosen: str | None) -> list[Check]:
         if risks := risks_in(strictness):
             text = f"project {project} is not strict; {'; '.join(risks)}"
             checks.append(Check(name="strict", verdict="note", text=text, hint=HOW_TO_CLOSE))
+        for one in dict.fromkeys((project, *seen[:_PROJECTS_MAX])):
+            checks += await _providers(client, one)
         return checks
     hint = f"set --project or PISTAGE_PROJECT to one of {', '.join(seen)}" if seen else "ask an admin for a role"
     return [
@@ -297,4 +300,24 @@ async def _stops(client: Client, project: str) -> list[Check]:
             hint=with_project(stop["hint"]),
         )
         for stop in stops
+    ]
+
+
+async def _providers(client: Client, project: str) -> list[Check]:
+    """Report the problems of a project's Git providers, such as a former address of the masters."""
+    try:
+        forges = (await client.fetch_forges(project=project))["items"]
+    except PistageError as error:
+        if error.code not in {Code.NOT_FOUND, Code.FORBIDDEN}:
+            raise
+        return []
+    return [
+        Check(
+            name=f"Git provider {forge['name']} of project {project}",
+            verdict="bad" if problem["kind"] == "address" else "note",
+            text=problem["message"],
+            hint=problem.get("hint", ""),
+        )
+        for forge in forges
+        for problem in forge.get("problems", ())
     ]

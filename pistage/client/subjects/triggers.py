@@ -134,9 +134,11 @@ class TriggerCalls(Calls):
 
     # --- Git providers and repositories --------------------------------------------------------------------
 
-    async def fetch_forges(self, *, limit: int | None = None, cursor: str | None = None) -> Page:
-        """Fetch one page of Git providers, ordered by name."""
-        return await self._page("/forges", {"limit": limit, "cursor": cursor})
+    async def fetch_forges(
+        self, *, limit: int | None = None, cursor: str | None = None, project: str | None = None
+    ) -> Page:
+        """Fetch one page of Git providers, ordered by name. `project` defaults to the client's project."""
+        return await self._page("/forges", {"limit": limit, "cursor": cursor, "project": project})
 
     async def put_forge(self, name: str, body: Mapping[str, Any]) -> AddedForge:
         """Add or replace a Git provider, such as a GitHub or GitLab server.

@@ -33,6 +33,11 @@ export function open(place, frame) {
       go(address('repositories'), { replace: true })
       askRepositories(frame, found.items, installed)
     }
+    const outdated = found.items.find(({ name }) => name === here().query.get('reconnect')) // the link of a remedy
+    if (outdated && may('operator')) {
+      go(address('repositories'), { replace: true })
+      askForge(frame, [], outdated)
+    }
     return found
   }
   /** @type {{value: {items: Forge[]}?, close: () => void}} */

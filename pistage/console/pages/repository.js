@@ -4,20 +4,20 @@
 import { may } from '../access.js'
 import { get } from '../api.js'
 import { confirm, dialog } from '../dialog.js'
-import { h, inParts } from '../dom.js'
-import { apart, inText } from '../marks.js'
-import { empty } from '../pieces.js'
+import { h } from '../dom.js'
+import { inText } from '../marks.js'
 import { said } from '../said.js'
 import { once } from '../once.js'
-import { repairWebhook } from '../repositories/adding.js'
+import { problemView } from '../repositories/fields.js'
+import { firstPipeline } from '../repositories/first_pipeline.js'
 import { CHANGES, commitOfHead, problemOf, runsOf, stateOf, unposted, unpostedComment } from '../repositories/heads.js'
+import { askSettings, mayChange, repairWebhook, settingsView } from '../repositories/settings.js'
 import { address, base, go, link } from '../router.js'
 import { mergeOf } from '../run/commit.js'
-import { outside, pullLink } from '../run/git.js'
-import { personOf } from '../run/starter.js'
+import { pullLink } from '../run/git.js'
 import { stopped } from '../stops.js'
-import { facts, table } from '../table.js'
-import { duration, since, time } from '../time.js'
+import { table } from '../table.js'
+import { since } from '../time.js'
 import { showWarnings } from '../warnings.js'
 import { watched } from '../watched.js'
 import { focusNext } from './runs.js'
@@ -29,8 +29,6 @@ import { focusNext } from './runs.js'
  */
 
 const [SHOWN, SHOWN_MAX] = [20, 500]
-/** @type {Record<string, string>} */
-const FORKS = { approve: 'run after a member approves the commit', run: 'run immediately as untrusted', ignore: 'ignored' }
 /** @type {Record<string, string>} */
 const PREFIXES = { tag: 'tag ', pull_request: '#' }
 
@@ -57,19 +55,34 @@ export function open({ path: [, name] }, frame) {
       if (removed) showWarnings('The repository is removed', removed.warnings, () => go(address('repositories')))
     })
 
-  /** @param {string} title @param {string} kind @param {string[]} columns @param {unknown[]} rows */
-  const part = (title, kind, columns, rows) => {
+  /** @param {string} kind */
+  const more = (kind) => {
     const showMore = () => {
       limits[kind] = Math.min(SHOWN_MAX, 5 * limits[kind])
       known.refresh()
     }
-    return h('section', { key: kind, class: 'heads', 'aria-label': title }, h('h2', {}, title),
-      rows.length ? table(columns, rows) : empty(null, h('p', {}, 'None.')),
-      known.value[kind].next && h('p', { class: 'quiet' }, limits[kind] < SHOWN_MAX ? h('button', { on: { click: showMore } }, 'Show more') : 'Older entries are not shown.'))
+    return known.value[kind].next && h('p', { class: 'quiet' }, limits[kind] < SHOWN_MAX ? h('button', { on: { click: showMore } }, 'Show more') : 'Older entries are not shown.')
   }
-  /** @param {string} title @param {string} kind @param {string} column @param {Head[]} heads */
-  const headPart = (title, kind, column, heads = known.value[kind].items) =>
-    part(title, kind, ['State', column, 'Commit', 'Runs', 'Updated'], heads.map((head) => headRow(name, head, frame)))
+  /** @param {string} title @param {string} column @param {Head[]} heads @param {unknown} below */
+  const headPart = (title, column, heads, below) =>
+    part(title, ['State', column, 'Commit', 'Runs', 'Updated'], heads.map((head) => headRow(name, head, frame)), below)
+
+  const refParts = () => {
+    const { repository: { head }, branch, pull_request: pulls, tag, deliveries } = known.value
+    /** @type {Head[]} */
+    const others = branch.items.filter((/** @type {Head} */ one) => one.ref !== head?.ref)
+    const active = [...(head ? [head] : []), ...others.filter((one) => one.runs.length > 0)]
+    const idle = others.filter((one) => one.runs.length === 0)
+    const hasRuns = [active, pulls.items, tag.items, deliveries.items].flat().some((one) => one.runs.length > 0)
+    return [
+      !hasRuns && known.value.repository.was_read && firstPipeline(known.value.repository),
+      headPart('Branches', 'Branch', active, idle.length === 0 && more('branch')),
+      headPart('Open pull requests', 'Pull request', pulls.items, more('pull_request')),
+      headPart('Idle branches', 'Branch', idle, more('branch')),
+      headPart('Tags', 'Tag', tag.items, more('tag')),
+      part('Events', ['Ref', 'Commit', 'Result', 'Received'], deliveries.items.map(deliveryRow), more('deliveries')),
+    ]
+  }
 
   return {
     title: name,
@@ -82,29 +95,35 @@ export function open({ path: [, name] }, frame) {
     view() {
       if (known.isGone) return [h('h1', {}, 'Repository not found'), h('p', {}, link(address('repositories'), 'All repositories'))]
       if (!known.value) return h('p', { class: 'quiet' }, 'Loading …')
-      const { repository, branch, deliveries } = known.value
-      const { head } = repository
-      const others = branch.items.filter((/** @type {Head} */ one) => one.ref !== head?.ref)
+      const { repository } = known.value
+      /** @type {import('../repositories/fields.js').Problem[]} */
+      const problems = repository.problems ?? []
+      const repair = may('admin') && repository.forge && h('button', { key: 'repair', on: { click: () => repairWebhook(repository) } }, 'Repair webhook')
       return [
         h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name)), h('div', { class: 'actions' },
-          may('admin') && repository.forge && repository.poll_s && h('button', { key: 'repair', on: { click: () => repairWebhook(frame, repository) } }, 'Repair webhook'),
-          may('admin') && h('button', { on: { click: remove } }, 'Remove'),
-          link(address('runs', { repository: name }), 'View runs', { class: 'button' }), link(address('start'), 'Start a run', { class: 'button main' }))),
+          mayChange(repository) && h('button', { on: { click: () => askSettings(frame, repository) } }, 'Settings'),
+          link(address('runs', { repository: name }), 'View runs', { class: 'button' }),
+          link(address('start', { repository: name }), 'Start a run', { class: 'button main' }))),
         problemOf(repository), stopped(repository),
+        problems.map((one) => problemView(one, isOfWebhook(one) && repair ? repair : undefined)),
         repository.suspended_branches?.map((/** @type {{branch: string, reason: string}} */ one) => h('p', { class: 'is-failed' },
           h('bdi', {}, `${one.branch ? `The branch ${one.branch}` : 'The repository'} is suspended: ${one.reason}. An admin can renew it with `), h('code', {}, 'pistage repo renew'))),
         repository.suspended?.map((/** @type {{secret: string, reason: string}} */ { secret, reason }) => h('p', { class: 'is-failed' }, h('bdi', {}, `The secret ${secret} is suspended: ${reason}`))),
         repository.unposted.map(unposted),
         repository.unposted_comments?.map(unpostedComment),
-        headPart('Branches', 'branch', 'Branch', head ? [head, ...others] : others),
-        repository.forge && headPart('Open pull requests', 'pull_request', 'Pull request'),
-        headPart('Tags', 'tag', 'Tag'),
-        part('Events', 'deliveries', ['Ref', 'Commit', 'Result', 'Received'], deliveries.items.map(deliveryRow)),
-        about(repository),
+        refParts(),
+        settingsView(repository, [!problems.some(isOfWebhook) && repair, may('admin') && h('button', { key: 'remove', on: { click: remove } }, 'Remove')]),
       ]
     },
   }
 }
+
+/** @param {import('../repositories/fields.js').Problem} problem */
+const isOfWebhook = ({ remedy }) => remedy?.code === 'repair_webhook'
+
+/** @param {string} title @param {string[]} columns @param {unknown[]} rows @param {unknown} below */
+const part = (title, columns, rows, below) => rows.length > 0 && h('section', { key: title, class: 'heads', 'aria-label': title },
+  h('h2', {}, title), table(columns, rows), below)
 
 /** @param {string} repository @param {Head} head @param {Frame} frame */
 function headRow(repository, head, frame) {
@@ -126,23 +145,6 @@ const deliveryRow = (one) => h('tr', { key: one.number },
   h('td', {}, one.commit && commitOfHead(one)),
   h('td', {}, runsOf(one), one.reason && h('span', { class: 'reason' }, h('bdi', {}, said(one.reason)))),
   h('td', {}, since(one.at)))
-
-/** @param {any} repository */
-const about = (repository) => h('section', { class: 'heads sheet', 'aria-label': 'Settings' }, h('h2', {}, 'Settings'), facts([
-  ['URL', outside(repository.page_url, h('code', {}, repository.url))],
-  ['Git provider', repository.forge && h('bdi', {}, repository.forge)],
-  ['Polling', repository.poll_s && `every ${duration(repository.poll_s * 1000)}`],
-  ['Fork pull requests', repository.forge && (FORKS[repository.forks] ?? repository.forks)],
-  ['Untrusted branches', repository.untrusted_branches?.map(apart).join(', ')],
-  ['Untrusted authors', repository.untrusted_authors?.map(apart).join(', ')],
-  ['Provider tokens may write', repository.token_write?.join(', ')],
-  ['Branches with write tokens', repository.token_branches?.map(apart).join(', ')],
-  ['Tags with write tokens', repository.token_tags?.map(apart).join(', ')],
-  ['Default branch reuses', repository.reuse_merged ? 'results of merged pull requests' : undefined],
-  ['Second approval', repository.waive_second_approval ? 'waived, unless the project is strict' : undefined],
-  ['Comments', repository.comments ? 'one on each pull request' : undefined],
-  ['Added', [inParts`by ${personOf(repository.owner)}, `, time(repository.created_at)]],
-]))
 
 /** @param {Head} head @param {string} runs The URL that the badge links to. @param {Frame} frame */
 function showBadge({ name, badge }, runs, frame) {

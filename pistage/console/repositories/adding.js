@@ -2,7 +2,8 @@
 // The dialogs in which a project admin picks repositories from a Git provider's list, and watches them being added.
 
 import { may } from '../access.js'
-import { get, pause, send } from '../api.js'
+import { get, pause } from '../api.js'
+import { create, CREATE_ONLY } from '../create.js'
 import { dialog } from '../dialog.js'
 import { h } from '../dom.js'
 import { ask } from '../listed.js'
@@ -28,26 +29,47 @@ const PATH = /^[\w.+-]+(\/[\w.+-]+)+$/
 export function askRepositories(frame, forges, forge = forges[0]) {
   const picker = pickerOf(frame, forge)
   const patterns = () => [...new Set([...picker.chosen].map((path) => path.replace(/[^/]+$/, '*')))]
+    .filter((pattern) => !forge.followed?.includes(pattern.toLowerCase()))
   /** @param {{target: HTMLSelectElement}} event */
   const change = ({ target }) => askRepositories(frame, forges, forges[target.selectedIndex])
   ask('Add repositories', () => [
     forges.length > 1 && h('label', { key: 'forge' }, 'Git provider', h('select', { value: forge.name, on: { change } }, forges.map(({ name }) => h('option', { value: name }, name)))),
     picker.view(),
-    may('operator') && picker.chosen.size > 0 && h('label', { key: 'follows', class: 'check' }, h('input', { type: 'checkbox', name: 'follows' }),
+    may('operator') && patterns().length > 0 && h('label', { key: 'follows', class: 'check' }, h('input', { type: 'checkbox', name: 'follows' }),
       `Follow ${patterns().join(', ')}: also add all others, and new ones`),
-    h('label', { key: 'comments', class: 'check' }, h('input', { type: 'checkbox', name: 'comments' }), 'Comment on pull requests with their results'),
-    h('details', { key: 'untrusted' }, h('summary', {}, 'Untrusted runs'),
-      field('Untrusted branches', 'branches', { placeholder: 'such as try/* bot/**' }),
-      field('Untrusted authors', 'authors', { placeholder: 'user names at the Git provider' })),
-  ], 'Add', async ({ branches, authors, comments, follows }) => {
+    optionFields(),
+  ], 'Add', async (typed) => {
     if (picker.chosen.size === 0) return frame.say('Select at least one repository')
-    const body = { forge: forge.name, untrusted_branches: branches.match(WORDS), untrusted_authors: authors.match(WORDS), ...(comments && { comments: true }) }
-    for (const path of follows ? patterns() : []) {
-      if (!await frame.act(`Following ${path}`, 'PUT', `/forges/${encodeURIComponent(forge.name)}/followed`, { ...body, path })) return
+    const body = optionsOf(forge, typed)
+    for (const path of typed.follows ? patterns() : []) {
+      if (!await follow(frame, forge, { ...body, path })) return
     }
     await addAll(frame, [...picker.chosen], body)
   })
 }
+
+/** @param {Frame} frame @param {Forge} forge */
+export const askPattern = (frame, forge) => ask('Follow a pattern', () => [
+  field('Pattern', 'path', { required: true, placeholder: 'such as shop/* or shop/api-*' }),
+  h('p', { class: 'hint' }, 'Pistage adds each matching repository within two minutes, also new ones. Whoever can create one can run pipelines in this project.'),
+  optionFields(),
+], 'Follow', async (typed) => {
+  if (await follow(frame, forge, { ...optionsOf(forge, typed), path: typed.path })) dialog.close()
+})
+
+const optionFields = () => [
+  h('label', { key: 'comments', class: 'check' }, h('input', { type: 'checkbox', name: 'comments' }), 'Comment on pull requests with their results'),
+  h('details', { key: 'untrusted' }, h('summary', {}, 'Untrusted runs'),
+    field('Untrusted branches', 'branches', { placeholder: 'such as try/* bot/**' }),
+    field('Untrusted authors', 'authors', { placeholder: 'user names at the Git provider' })),
+]
+
+/** @param {Forge} forge @param {Record<string, string>} typed */
+const optionsOf = (forge, { branches, authors, comments }) => (
+  { forge: forge.name, untrusted_branches: branches.match(WORDS), untrusted_authors: authors.match(WORDS), ...(comments && { comments: true }) })
+
+/** @param {Frame} frame @param {Forge} forge @param {{path: string}} body */
+const follow = (frame, forge, body) => frame.act(`Following ${body.path}`, 'PUT', `/forges/${encodeURIComponent(forge.name)}/followed`, body, {}, CREATE_ONLY)
 
 /** @param {Frame} frame @param {Forge} forge */
 function pickerOf(frame, forge) {
@@ -120,35 +142,21 @@ async function addAll(frame, paths, body) {
 }
 
 /**
- * Add a repository again, which ends its polling if a test delivery arrives.
- * @param {Frame} frame @param {{name: string, forge: string, path: string}} repository
- */
-export async function repairWebhook(frame, { name, forge, path }) {
-  dialog.open('Repair the webhook', () => h('p', { role: 'status' }, 'Waiting for a test delivery …'))
-  const { notes, failedHook, error } = await add(frame, name, { forge, path })
-  dialog.open('Repair the webhook', () => (error ? errorView(error) : [
-    h('p', { role: 'status' }, failedHook ? 'The webhook is still unconfirmed.' : 'The repository is updated.'),
-    failedHook && webhookProblems([failedHook]),
-    notes.map(warning),
-  ]))
-}
-
-/**
  * Explain each cause once, since the repositories of a Git provider usually share it.
  * @param {Hook[]} hooks
  */
-const webhookProblems = (hooks) => hooks.length > 0 && h('section', { class: 'webhook-problems', 'aria-label': 'Webhook problems' },
+export const webhookProblems = (hooks) => hooks.length > 0 && h('section', { class: 'webhook-problems', 'aria-label': 'Webhook problems' },
   Array.from(Map.groupBy(hooks, ({ problem, hint }) => hint || problem).values(), ([{ url, problem, hint }, ...others]) => [
     warning(`Cannot confirm the webhook to ${url}${others.length ? ` (and ${others.length} more)` : ''}: ${problem}`),
     hint && h('p', { class: 'hint' }, h('bdi', {}, said(hint))),
   ]),
-  h('p', {}, 'Pistage polls every 30 seconds instead. Once the cause is fixed, select ', h('b', {}, 'Repair webhook'), " on the repository's page."))
+  h('p', {}, 'Pistage polls every 30 seconds until a delivery arrives. To try again, select ', h('b', {}, 'Repair webhook'), " on the repository's page."))
 
 /** @param {Frame} frame @param {string} path @param {object} body @returns {Promise<Outcome>} */
 async function add(frame, path, body, waits = 0) {
   try {
     /** @type {{hook: Hook?, problem: string, warnings: string[], files: {path: string, findings: {message: string}[]}[]}} */
-    const { hook, problem, warnings, files } = await send('PUT', `/repositories/${encodeURIComponent(path)}`, { path, ...body })
+    const { hook, problem, warnings, files } = await create(`/repositories/${encodeURIComponent(path)}`, { path, ...body })
     const notes = [
       problem && `Cannot read the repository: ${problem}`,
       ...files.flatMap((file) => file.findings.map(({ message }) => `${file.path}: ${message}`)),

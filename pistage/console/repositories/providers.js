@@ -3,6 +3,7 @@
 
 import { may, ROLES } from '../access.js'
 import { addressOf } from '../api.js'
+import { createIf } from '../create.js'
 import { confirm, dialog } from '../dialog.js'
 import { h } from '../dom.js'
 import { ask } from '../listed.js'
@@ -10,21 +11,23 @@ import { inText } from '../marks.js'
 import { base } from '../router.js'
 import { table } from '../table.js'
 import { showWarnings } from '../warnings.js'
-import { field, warning, WORDS } from './fields.js'
+import { askPattern } from './adding.js'
+import { field, problemView, WORDS } from './fields.js'
 
 /**
  * @typedef {import('../listed.js').Frame} Frame
- * @typedef {{name: string, kind: string, url: string, app_id: string?, repositories: number, warnings?: string[], authority?: string, has_clone_token: boolean,
+ * @typedef {{name: string, kind: string, url: string, app_id: string?, repositories: number, problems?: import('./fields.js').Problem[], authority?: string, has_clone_token: boolean,
  *   install_url?: string?, client_id?: string?, groups?: Record<string, string>, followed?: string[]}} Forge
  */
 
 /** @type {Record<string, {label: string, kind: string, host?: string, token?: string, clone?: string}>} The ways to connect. */
 const WAYS = {
   app: { label: 'GitHub: create an App', kind: 'github', host: 'github.com' },
+  key: { label: 'GitHub: use the key of an App', kind: 'github', host: 'github.com', clone: 'read access to Contents' },
   password: { label: 'Gitea or Forgejo: create tokens', kind: 'gitea' },
-  gitlab: { label: 'GitLab', kind: 'gitlab', host: 'gitlab.com', token: 'scope api, of a Maintainer', clone: 'scope read_repository' },
-  github: { label: 'GitHub: use my tokens', kind: 'github', host: 'github.com', token: 'write access to statuses and webhooks', clone: 'read access to Contents' },
-  gitea: { label: 'Gitea or Forgejo: use my tokens', kind: 'gitea', token: 'write:repository, write:issue, read:user, read:organization', clone: 'read:repository' },
+  gitlab: { label: 'GitLab', kind: 'gitlab', host: 'gitlab.com', token: 'the scope api, in the account of a Maintainer', clone: 'the scope read_repository' },
+  github: { label: 'GitHub: use my tokens', kind: 'github', host: 'github.com', token: 'read access to Contents and Pull requests, and write access to Commit statuses and Webhooks', clone: 'read access to Contents' },
+  gitea: { label: 'Gitea or Forgejo: use my tokens', kind: 'gitea', token: 'the scopes write:repository, write:issue, read:user and read:organization', clone: 'the scope read:repository' },
 }
 const SECRET = { type: 'password', autocomplete: 'new-password' }
 
@@ -36,7 +39,7 @@ export const providers = (frame, forges) => h('section', { 'aria-label': 'Git pr
   h('div', { class: 'title' }, h('h2', {}, 'Git providers'),
     may('operator') && h('button', { on: { click: () => askForge(frame, forges) } }, 'Add a Git provider')),
   table(['Provider', 'Login', 'Followed', ''], forges.map((one) => h('tr', { key: one.name },
-    h('td', { class: 'name' }, h('bdi', {}, one.name), h('span', { class: 'reason' }, one.url), one.warnings?.map(warning)),
+    h('td', { class: 'name' }, h('bdi', {}, one.name), h('span', { class: 'reason' }, one.url), one.problems?.map((problem) => problemView(problem, may('operator') ? null : undefined))),
     h('td', {}, Object.entries(one.groups ?? {}).map(([group, role]) => h('div', {}, h('code', {}, group), ` logs in as ${role}`))),
     h('td', {}, one.followed?.map((pattern) => h('div', { key: pattern }, h('code', {}, pattern), may('operator') && h('button', {
       class: 'plain', 'aria-label': inText`Unfollow ${pattern}`,
@@ -50,37 +53,48 @@ function actionsOf(frame, forge) {
     'Remove', () => frame.act(inText`Removed ${forge.name}`, 'DELETE', routeOf(forge.name)))
   return h('p', { class: 'actions' },
     h('button', { on: { click: () => askLogin(frame, forge) } }, 'Edit login'),
-    !forge.app_id && h('button', { on: { click: () => askForge(frame, [], forge) } }, 'Replace tokens'),
+    h('button', { on: { click: () => askForge(frame, [], forge) } }, 'Replace tokens'),
+    h('button', { on: { click: () => askPattern(frame, forge) } }, 'Follow a pattern'),
     forge.repositories === 0 && h('button', { on: { click: remove } }, 'Remove'))
 }
 
 /**
- * Ask for a new provider beside `others`, or for new tokens of the provider `known`.
+ * Ask for a new provider beside `others`, or reconnect the provider `known` with new credentials.
  * @param {Frame} frame @param {Forge[]} others @param {Forge} [known]
  */
 export function askForge(frame, others, known) {
-  const ways = Object.keys(WAYS).filter((one) => !known || (one !== 'app' && WAYS[one].kind === known.kind))
-  let [way] = ways
+  const ways = Object.keys(WAYS).filter((one) => (known ? one !== 'app' && WAYS[one].kind === known.kind : one !== 'key'))
+  let way = known?.kind === 'github' && !known.app_id ? 'github' : ways[0]
+  let isMoved = false
   /** @param {{target: HTMLSelectElement}} event */
   const change = ({ target }) => {
     way = target.value
     frame.draw()
   }
   /** @param {{target: HTMLInputElement}} event */
-  const input = ({ target }) => target.setCustomValidity(others.some(({ name }) => name === target.value.trim()) ? 'Another Git provider has this name.' : '')
+  const input = ({ target }) => {
+    isMoved = known !== undefined && urlOf(target.value.trim()) !== known.url
+    frame.draw()
+  }
   ask(known ? inText`Replace the tokens of ${known.name}` : 'Add a Git provider', () => [
-    h('label', {}, 'Type', h('select', { on: { change } }, ways.map((value) => h('option', { value }, WAYS[value].label)))),
-    field('URL', 'url', { required: true, inputmode: 'url', readonly: Boolean(known), value: known?.url, placeholder: `such as ${WAYS[way].host ?? 'git.example.org'}` }),
-    field('Name in Pistage', 'forge', { required: true, readonly: Boolean(known), value: known?.name ?? (others.length ? '' : 'git'), on: { input } }),
+    known && h('p', { key: 'about', class: 'hint' }, 'This also renews and tests the login and all webhooks, which can take half a minute.'),
+    h('label', { key: 'type' }, 'Type', h('select', { value: way, on: { change } }, ways.map((value) => h('option', { value }, WAYS[value].label)))),
+    field('URL', 'url', { required: true, inputmode: 'url', value: known?.url, placeholder: `such as ${WAYS[way].host ?? 'git.example.org'}`, on: { input } }),
+    isMoved && h('label', { key: 'move', class: 'check' }, h('input', { type: 'checkbox', name: 'move', required: Boolean(known?.repositories) }),
+      'This is the same server at a new address: its repositories and accounts follow it'),
+    field('Name in Pistage', 'forge', { required: true, readonly: Boolean(known), value: known?.name ?? (others.length ? '' : 'git') }),
     credentialFields(way, known),
-    loginFields(WAYS[way].kind, Boolean(WAYS[way].token), known),
+    loginFields(WAYS[way].kind, Boolean(WAYS[way].clone), known, isMoved),
     h('details', { key: 'authority' }, h('summary', {}, 'Private certificate authority'),
       h('label', {}, "The provider's CA certificate, in PEM", h('textarea', { name: 'authority', rows: 4, spellcheck: 'false', value: known?.authority }))),
   ], 'Connect', (typed) => {
-    if (!typed.url.includes('://')) typed.url = 'https://' + typed.url
+    typed.url = urlOf(typed.url)
     return way === 'app' ? createApp(frame, typed) : connect(frame, WAYS[way].kind, typed, known)
   })
 }
+
+/** @param {string} typed */
+const urlOf = (typed) => (typed.includes('://') ? typed : 'https://' + typed).replace(/\/+$/, '')
 
 /** @param {string} way @param {Forge} [known] */
 function credentialFields(way, known) {
@@ -99,14 +113,22 @@ function credentialFields(way, known) {
     ]
   }
   return [
-    field('Access token', 'token', { ...SECRET, required: true, placeholder: WAYS[way].token }),
-    field('Clone token', 'clone_token', { ...SECRET, required: known?.has_clone_token, placeholder: WAYS[way].clone }),
-    h('p', { class: 'hint' }, 'Agents get the read-only clone token. A strict project needs it for private repositories.'),
+    way === 'key' ? [
+      field('App ID', 'app_id', { required: true, value: known?.app_id }),
+      h('label', { key: 'app_key' }, 'Private key, in PEM', h('textarea', { name: 'app_key', required: true, rows: 3, spellcheck: 'false' })),
+      h('p', { class: 'hint' }, "Generate one at GitHub, under Private keys in the App's settings."),
+    ] : [
+      field('Access token', 'token', { ...SECRET, required: true }),
+      h('p', { class: 'hint' }, `It needs ${WAYS[way].token}.`),
+    ],
+    field('Clone token', 'clone_token', { ...SECRET, required: known?.has_clone_token }),
+    h('p', { class: 'hint' }, `Agents get this token, which needs only ${WAYS[way].clone}. `,
+      way === 'key' ? 'An App needs it only for private submodules.' : 'A strict project needs it for private repositories.'),
   ]
 }
 
 /** @param {string} kind @param {boolean} needsClient @param {Forge} [known] */
-const loginFields = (kind, needsClient, known) => h('fieldset', { key: 'login', class: 'fields' }, h('legend', {}, 'Who can log in (optional)'),
+const loginFields = (kind, needsClient, known, isMoved = false) => h('fieldset', { key: 'login', class: 'fields' }, h('legend', {}, 'Who can log in (optional)'),
   h('p', { class: 'hint' }, `Name existing ${kind === 'gitlab' ? 'groups, such as shop or shop/developers' : 'organizations or teams, such as shop or shop:developers'}. Their members get the role in this project.`),
   h('div', { class: 'pairs' }, [...ROLES].reverse().map((role) => field(`${role[0].toUpperCase()}${role.slice(1)}s`, role, {
     value: Object.entries(known?.groups ?? {}).filter(([, one]) => one === role).map(([group]) => group).join(' '),
@@ -115,7 +137,7 @@ const loginFields = (kind, needsClient, known) => h('fieldset', { key: 'login', 
     h('p', { class: 'hint' }, `The login needs an OAuth application with ${kind === 'gitlab' ? 'the scopes openid and profile, and ' : ''}the redirect URI `,
       h('code', {}, `${location.origin}${base}/api/v1/sso/callback`), '.'),
     field('Client ID', 'client_id', { value: known?.client_id, placeholder: kind === 'gitlab' && !known && 'empty: Pistage tries to create it' }),
-    field('Client secret', 'client_secret', { ...SECRET, placeholder: known?.client_id && 'unchanged' }),
+    field('Client secret', 'client_secret', { ...SECRET, placeholder: known?.client_id && (isMoved ? 'needed again for the new address' : 'unchanged') }),
   ])
 
 /** @param {Record<string, string>} typed */
@@ -135,16 +157,31 @@ const askLogin = (frame, forge) => ask(inText`Login with ${forge.name}`, () => [
 
 /** @param {Frame} frame @param {string} kind @param {Record<string, string>} typed @param {Forge} [known] */
 async function connect(frame, kind, typed, known) {
-  const { forge, url, token, clone_token, username, password, authority } = typed
-  const login = { ...loginOf(typed), client_id: typed.client_id ?? known?.client_id ?? '' }
-  const hasLogin = Object.keys(login.groups).length > 0 || login.client_id // an older leader rejects the key
-  const body = { kind, url, token, clone_token, username, password, authority, ...(hasLogin && { login }) }
-  await save(frame, inText`Connected ${forge}`, routeOf(forge), body)
+  const { forge, url, token, app_id, app_key, clone_token, username, password, authority } = typed
+  const body = {
+    kind, url, token, app_id, app_key, clone_token, username, password, authority,
+    login: changedLogin(typed, known),
+    move: typed.move ? true : undefined,
+  }
+  await save(frame, inText`Connected ${forge}`, routeOf(forge), body, createIf(!known))
+}
+
+/**
+ * Return the login of a form, or undefined if the user has left it as it is.
+ * @param {Record<string, string>} typed @param {Forge} [known]
+ */
+function changedLogin(typed, known) {
+  const login = loginOf(typed)
+  /** @param {Record<string, string>} groups */
+  const textOf = (groups) => JSON.stringify(Object.entries(groups).sort())
+  const hasSameGroups = textOf(login.groups) === textOf(known?.groups ?? {})
+  const hasSameClient = !login.client_secret && (!login.client_id || login.client_id === known?.client_id)
+  return hasSameGroups && hasSameClient ? undefined : login
 }
 
 /** @param {Frame} frame @param {string} title @param {string} route @param {object} body */
-async function save(frame, title, route, body) {
-  const saved = await frame.act(title, 'PUT', route, body)
+async function save(frame, title, route, body, options = {}) {
+  const saved = await frame.act(title, 'PUT', route, body, {}, options)
   if (saved) showWarnings(title, saved.warnings, dialog.close)
 }
 

@@ -28,6 +28,7 @@ from pistage.master.api.masters import Masters
 from pistage.master.api.repositories.forge_store import (
     ForgeStore,
 )
+from pistage.master.api.repositories.hook_setup import HookSetup
 from pistage.master.api.repositories.setup_locks import SetupLocks
 from pistage.master.api.triggers.webhook_runs import DeliveryRuns
 from pistage.master.audit.recorder import AuditRecorder
@@ -139,6 +140,18 @@ class ApiContext(Masters, kw_only=False):
     @property
     def forge_store(self) -> ForgeStore:
         return ForgeStore(self.replica, self.callers, self.secrets, self.setup_locks, self.settings)
+
+    @property
+    def hook_setup(self) -> HookSetup:
+        return HookSetup(
+            settings=self.settings,
+            replica=self.replica,
+            masters=self.masters,
+            secrets=self.secrets,
+            remotes=self.remotes,
+            delivery_signals=self.delivery_signals,
+            locks=self.setup_locks,
+        )
 
     @property
     def outgoing(self) -> OutgoingWorkers:

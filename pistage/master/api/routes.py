@@ -59,6 +59,7 @@ from pistage.master.api.repositories.environments import EnvironmentHandlers
 from pistage.master.api.repositories.forges import ForgeHandlers
 from pistage.master.api.repositories.patterns import PatternHandlers
 from pistage.master.api.repositories.pipelines import RepositoryPipelineHandlers
+from pistage.master.api.repositories.repository_settings import RepositorySettingsHandlers
 from pistage.master.api.repositories.retirements import RetirementHandlers
 from pistage.master.api.repositories.setup import RepositorySetupHandlers
 from pistage.master.api.repositories.states import RepositoryStateHandlers
@@ -115,6 +116,7 @@ ROUTE_CLASSES: Final[dict[str, tuple[type, ...]]] = {
         AppManifestHandlers,
         PatternHandlers,
         RepositorySetupHandlers,
+        RepositorySettingsHandlers,
         RepositoryStateHandlers,
         RepositoryPipelineHandlers,
         ForgeDeliveryHandlers,

@@ -19,6 +19,7 @@ from pistage.master.repositories.remotes import Remotes
 from pistage.master.repositories.retries import problem_of
 from pistage.master.state.queries.repositories import forge_queries
 from pistage.master.state.timestamps import rfc3339
+from pistage.remedies import RemedyCode
 from pistage.value import Frozen, replace
 from pistage.wire.metrics import LabelValues
 
@@ -102,10 +103,15 @@ async def with_expiries(forge: Forge, api: ForgeApi, credentials: ForgeCredentia
 
 
 def expiry_warnings(name: str, forge: Forge, now_ms: int) -> list[str]:
-    """Return a warning for each token of the Git provider `name` that expires soon or has expired."""
+    """Return `expiry_messages`, each with the command that replaces the token."""
+    advice = RemedyCode.RECONNECT_PROVIDER.of(provider=name).hint
+    return [f"{message}: {advice}" for message in expiry_messages(name, forge, now_ms)]
+
+
+def expiry_messages(name: str, forge: Forge, now_ms: int) -> list[str]:
+    """Return a message for each token of the Git provider `name` that expires soon or has expired."""
     return [
-        f"the {token} of the Git provider {name} {'expires' if at > now_ms else 'expired'} on {rfc3339(at)[:10]}"
-        f" (UTC): a cluster administrator replaces it with `pistage forge add {name}`"
+        f"the {token} of the Git provider {name} {'expires' if at > now_ms else 'expired'} on {rfc3339(at)[:10]} (UTC)"
         for token, at in _expiries_of(forge).items()
         if at < now_ms + _WARNING_MS
     ]

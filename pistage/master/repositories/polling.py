@@ -41,6 +41,7 @@ from pistage.master.repositories.commit_reader import CommitReader
 from pistage.master.repositories.edited_pull_requests import EditPlanner
 from pistage.master.repositories.forges.interface import ForgeRepository
 from pistage.master.repositories.forges.request_queue import Requester, RequestPriority
+from pistage.master.repositories.hook_tracker import FoundPushes
 from pistage.master.repositories.listing import HeadLister
 from pistage.master.repositories.mirror import MasterMirror
 from pistage.master.repositories.mirror_space import MirrorSpace
@@ -103,6 +104,8 @@ class RepositoryPoller:
         self._awaited: dict[tuple[str, str], float] = {}  # until when to wait for a pusher, by ref and commit
         #: Whether the next poll must reread the provider's push history, which lags behind its refs.
         self.is_behind = False
+        #: The branches and tags that the latest poll found at new commits.
+        self.pushes: FoundPushes = frozenset()
 
     async def look(self, repository: StoredRepository, cause: str, sender: str = "", *, is_read: bool = False) -> bool:
         """Poll the Git repository, create runs for the refs that have moved, and return whether any has moved.
@@ -112,6 +115,7 @@ class RepositoryPoller:
         `sender` is the user whose webhook event caused the poll. That name is used only during an upgrade, while the
         state cannot record who pushed what. Set `is_read` to retain the polled refs for a later call of `last_reader`.
         """
+        self.pushes = frozenset()
         sight = await self._sight_of(repository)
         self._sight = sight if is_read else None
         asked = sight.at_forge if self._parts.replica.command_version >= versions.PUSHES_SINCE else None
@@ -319,6 +323,7 @@ class RepositoryPoller:
             reader = replace(reader, were_open=await repository_queries.pull_requests(snapshot, repository.id))
         reader = await self._with_distrust(repository, reader)
         events, unread = events_between(known, reader.seen, reader.were_open), []
+        self.pushes = _pushes_in(events)
         events += edits_between(reader.were_open, reader.seen) if self._knows_edits else ()
         if reader.at_forge is not None and self._parts.replica.command_version >= versions.POSITIVE_ANSWERS_SINCE:
             reader = await self._with_stored_pushers(repository, reader, events)
@@ -500,6 +505,11 @@ class RepositoryPoller:
         if not self._knows_edits or event.is_of_fork or moves[0].pull_request is None:
             return moves
         return [await edits.with_outdated_pushes(*one, reader.seen) for one in zip(moves, commits, strict=True)]
+
+
+def _pushes_in(events: Sequence[RepositoryEvent]) -> FoundPushes:
+    moves = (move for event in events for move in event.moves if not move.ref.startswith(PULL_REQUESTS))
+    return frozenset((move.ref, move.after) for move in moves if move.after not in {"", move.before})
 
 
 class _Sight(Frozen, kw_only=False):

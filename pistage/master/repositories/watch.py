@@ -17,11 +17,13 @@ from pistage.background import fail_future, running, wait_at_most
 from pistage.core import limits
 from pistage.core.commands import NoteRepository, versions
 from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.core.repositories.hook_states import poll_interval_s
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.commit_reader import CommitReader
 from pistage.master.repositories.forges.interface import RateLimitedError
 from pistage.master.repositories.forges.request_queue import Requester, RequestPriority
+from pistage.master.repositories.hook_tracker import HookTracker
 from pistage.master.repositories.polling import RepositoryPoller
 from pistage.master.repositories.retries import RetryProbes, problem_of, retry_delay_s
 from pistage.master.repositories.status_poster import StatusPoster
@@ -111,10 +113,12 @@ class Watch:
         self._urgency = _Urgency.PERIODIC  # of the next poll
         self._queued: asyncio.Timeout | None = None  # ends the next poll's wait for its turn
         self._requester, self._patience_s = Requester(), _PATIENCE_S  # of the latest poll
+        self._hook = HookTracker(replica)
 
     def wake(self, cause: str, sender: str) -> None:
         """Trigger a poll because of a webhook delivery."""
         self._deliveries.append((cause, sender))
+        self._hook.note_delivery()
         self._requester.hurry(self._patience_s)
         self._request_look(_Urgency.DELIVERY)
 
@@ -165,6 +169,8 @@ class Watch:
         if repository.fence != self._repository.fence:
             self._end_backoff()
             self._request_look(_Urgency.REQUEST)
+        elif poll_interval_s(repository.settings) and not poll_interval_s(self._repository.settings):
+            self._request_look(_Urgency.PERIODIC)  # its webhook is in doubt
         self._repository = repository
         self.note_progress()
 
@@ -187,6 +193,7 @@ class Watch:
             async with running(
                 _keep_posting(self._statuses, self._post_statuses), _keep_posting(self._comments, self._post_comments)
             ):
+                await problem_of(self._hook.doubt_if_restored(self._repository))
                 await self._look_when_due()
         finally:
             self._is_over, self._recent = True, None
@@ -227,6 +234,7 @@ class Watch:
                     problem = await problem_of(self._look(cause))
             if not self._requester.is_cut_short:
                 await problem_of(self._note_problem(problem))
+            await problem_of(self._hook.review(self._repository, self._looker.pushes))
             self._is_slow = time.monotonic() - began_s > REFRESH_S
             is_over.set()
             must_recheck |= urgency is _Urgency.DELIVERY
@@ -239,7 +247,9 @@ class Watch:
                 continue
             self._patience_s, cut_at_s = max(_PATIENCE_S, 2 * self._requester.slowest_s), math.inf
             failures = 0 if problem is None else failures + 1
-            period_s = self._repository.settings.poll_s
+            if not (failures or must_recheck or self._deliveries):
+                self._hook.expect_nothing()
+            period_s = poll_interval_s(self._repository.settings)
             cause = "catching up" if period_s is None else "a poll"
             wait_s = (period_s or _WITHOUT_POLL_S) * random.uniform(0.9, 1)  # jitter spreads the polls out
             is_unfinished = failures <= _URGENT_RETRIES if failures else self._looker.is_behind

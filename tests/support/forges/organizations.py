@@ -109,6 +109,9 @@ class GitHubOrganizations(_Listing, FakeGitHub):
             return page_of(request, [self.shown_installation("shop"), suspended], 30)
         if parts == ["app", "installations", "7"]:
             return web.json_response(self.shown_installation("shop"))
+        if (request.method, parts) == ("PATCH", ["app", "hook", "config"]):
+            self.manifest["hook_attributes"]["url"] = (await request.json())["url"]
+            return web.json_response(self.manifest["hook_attributes"])
         if parts == ["app", "hook", "deliveries"]:
             return web.json_response(self.deliveries[:30])
         return await super()._answer_app(request, parts)

@@ -11,7 +11,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from pistage.master.api.repositories import hooks, setup
+from pistage.master.api.repositories import hook_setup, hooks, setup
 from pistage.master.repositories import watch
 from pistage.master.repositories.forges import http
 from pistage.master.secrets.cluster_key import make_key_file
@@ -63,7 +63,13 @@ def a_public_master(directory: Path, **settings: Any):
 
 def be_patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Extend the provider timeouts so that a busy machine meets them."""
-    for module, names in ((http, "_ANSWER_S"), (hooks, "_DELIVERY_WAIT_S"), (setup, "_FORGE_S _ANSWER_S _REMOVAL_S")):
+    timeouts = {
+        http: "_ANSWER_S",
+        hooks: "_DELIVERY_WAIT_S",
+        setup: "_FORGE_S _ANSWER_S",
+        hook_setup: "_FORGE_S _REMOVAL_S",
+    }
+    for module, names in timeouts.items():
         for name in names.split():
             monkeypatch.setattr(module, name, 120.0)
     monkeypatch.setattr(watch, "_PATIENCE_S", 120.0)

@@ -3,7 +3,7 @@
 import pytest
 from playwright.async_api import expect
 
-from pistage.master.api.repositories import forges
+from pistage.master.api.repositories import forge_connection
 from pistage.master.sso import provider
 from tests.support.chaos.cluster import until
 from tests.support.console.accessibility import barriers_of
@@ -22,7 +22,7 @@ PATHS = ("shop/parts", "shop/prices")
 def patience(monkeypatch):
     be_patient(monkeypatch)
     monkeypatch.setattr(provider, "_ANSWER_S", PATIENCE_MS / 1000)
-    monkeypatch.setattr(forges, "_SCOPES_S", PATIENCE_MS / 1000)
+    monkeypatch.setattr(forge_connection, "_SCOPES_S", PATIENCE_MS / 1000)
 
 
 async def add_all(page, site) -> None:

@@ -55,7 +55,8 @@ def _credentials(forge: Any) -> str:
 
 @forge_verb.command(
     "add",
-    help="""Add a Git provider after verifying its credentials. Run the command again to replace them.
+    help="""Add a Git provider after verifying its credentials. Run the command again to replace them, which also
+    renews and tests the login and all webhooks.
 
     URL is the provider's home page. The credentials are stored encrypted and never given to steps. For this command,
     --token-file is the provider's token; pass the Pistage token with --cluster-token-file.
@@ -82,6 +83,7 @@ def _credentials(forge: Any) -> str:
 @click.option("--app-key-file", type=FILE, help="File with the private key of the GitHub App.")
 @click.option("--clone-token-file", type=FILE, help="File with a read-only token that agents use to clone.")
 @click.option("--ca-file", type=FILE, help="File with the provider's CA certificate, in PEM.")
+@click.option("--move", "is_move", is_flag=True, help="The same server has this new URL: keep its repositories.")
 @stdio.result_option
 @partial(options.client_options, renamed={"token_file": "--cluster-token-file"})
 def add_forge(
@@ -96,6 +98,7 @@ def add_forge(
     clone_token_file: Path | None,
     ca_file: Path | None,
     config: Config[ClientConfig],
+    is_move: bool = False,
     fmt: str = "table",
 ) -> None:
     given = [(kind, url) for kind, url in (("gitea", gitea), ("github", github), ("gitlab", gitlab)) if url is not None]
@@ -104,7 +107,7 @@ def add_forge(
     if (app_id is None) != (app_key_file is None) or (forge_token_file is None) == (app_id is None):
         raise PistageError(Code.USAGE, "expected --token-file, or for a GitHub App --app-id and --app-key-file")
     kind, url = given[0]
-    body = {
+    body: dict[str, Any] = {
         "kind": kind,
         "url": url,
         "token": read_token_file(forge_token_file) if forge_token_file else "",
@@ -113,6 +116,8 @@ def add_forge(
         "clone_token": read_token_file(clone_token_file) if clone_token_file else "",
         "authority": read_certificates(ca_file) if ca_file else "",
     }
+    if is_move:  # older masters reject the key
+        body["move"] = True
     added = call_cluster(
         config, lambda client: client.put_forge(name, body), lasting="a Git provider can start runs at any time"
     )

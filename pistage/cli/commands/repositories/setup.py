@@ -154,7 +154,7 @@ def _say_added(added: AddedRepository, risks: list[str]) -> None:
     if added["hook"] is not None:
         _say_hook(added["hook"])
     if added["poll_s"] is not None:
-        until = "" if added["hook"] is None else ", until this command is repeated and a delivery arrives"
+        until = "" if added["hook"] is None else ", until a delivery arrives"
         stdio.print_message(f"the masters poll for changes every {added['poll_s']:g} s{until}")
     for warning in added["warnings"]:
         stdio.print_message(warning, fg="yellow")

@@ -1,6 +1,7 @@
 """API routes for Git providers, repositories and environments.
 
-`forges` and `setup` add Git providers and repositories, and `hooks` creates the webhooks that `deliveries` receives.
+`forges` and `setup` add Git providers and repositories, and `repository_settings` changes the latter. `hooks` and
+`hook_setup` create the webhooks that `deliveries` receives, and `hook_upkeep` finishes their renewal.
 `states`, `pipelines` and `badges` show repositories. `checkouts` gives agents the credentials to clone, and
 `environments` manages deployments.
 

@@ -10,7 +10,9 @@ import hmac
 import json
 import secrets
 import time
+from contextlib import suppress
 from html import escape
+from ipaddress import ip_address
 from typing import Annotated, Final
 from urllib.parse import quote
 
@@ -20,14 +22,16 @@ from yarl import URL
 
 from pistage.api_types.forges import CreatedApp
 from pistage.api_types.requests.forges import AppCallbackBody, AppManifestBody, ForgeLoginBody
+from pistage.config.addresses import is_loopback
 from pistage.core.repositories.addresses import check_name, checked_url
-from pistage.core.repositories.settings import Forge, ForgeKind
+from pistage.core.repositories.app_permissions import needed_permissions
+from pistage.core.repositories.settings import Forge, ForgeKind, Repository
 from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
+from pistage.master.api.create_only import already_exists
 from pistage.master.api.declaration import By, Route, summary
-from pistage.master.api.repositories.deliveries import FORGE_HOOK_PATH
-from pistage.master.api.repositories.forge_store import ForgeStore, with_login
-from pistage.master.api.repositories.forges import provider_errors_as_conflict
+from pistage.master.api.repositories.forge_store import ForgeStore, provider_errors_as_conflict, with_login
+from pistage.master.api.views.setup_problems import FORGE_HOOK_PATH
 from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, forge_ssl_context
 from pistage.master.repositories.forges.interface import ForgeCredentials
 from pistage.master.repositories.remotes import Remotes
@@ -43,10 +47,11 @@ _FLOW_S: Final = 3600.0  # as at GitHub
 _NAME_CHARS_MAX: Final = 34  # of an App
 _FORM: Final = """\
 <p>GitHub asks you to confirm the App's name, and then to choose its repositories. The App gets these permissions:</p>
-<ul>{permissions}</ul>
+<ul>{permissions}</ul>{polling}
 <form method="post" action="{action}">
   <input type="hidden" name="manifest" value="{manifest}"><button class="main">Continue to GitHub</button>
 </form>"""
+_POLLING: Final = "<p>GitHub cannot reach this server, so the App has no webhook, and Pistage polls instead.</p>"
 
 
 class _Owner(ForgeItem):
@@ -97,8 +102,9 @@ class AppManifestHandlers(Mutable, kw_only=False, dict=True):
         if others := sorted(set(map(organization_of, sent.groups or ())) - {sent.organization.lower()}):
             message = f"the App of {sent.organization} cannot see the members of {others[0]}"
             raise PistageError(Code.INVALID, message, hint=f"name only {sent.organization} and its teams")
-        hook_url = base + http.in_project(FORGE_HOOK_PATH + sent.name, project) if sent.webhook else ""
-        forge = Forge(kind=ForgeKind.GITHUB, url=checked_url(sent.url), authority=sent.authority, hook_url=hook_url)
+        forge = Forge(kind=ForgeKind.GITHUB, url=checked_url(sent.url), authority=sent.authority)
+        if sent.webhook and not _is_out_of_reach(base, forge.url):
+            forge = replace(forge, hook_url=base + http.in_project(FORGE_HOOK_PATH + sent.name, project))
         flow = _Flow(
             project=project, sent=sent, forge=forge, state=secrets.token_urlsafe(32), ends_at_s=now_s + _FLOW_S
         )
@@ -119,6 +125,7 @@ class AppManifestHandlers(Mutable, kw_only=False, dict=True):
             permissions="".join(
                 f"<li>{name.replace('_', ' ').capitalize()}: {one}</li>" for name, one in permissions.items()
             ),
+            polling="" if flow.forge.hook_url else _POLLING,
             action=escape(f"{flow.forge.url}{owner}/settings/apps/new?state={flow.state}"),
             manifest=escape(json.dumps(_manifest_of(flow, csrf.url_of(request)))),
         )
@@ -148,6 +155,7 @@ class AppManifestHandlers(Mutable, kw_only=False, dict=True):
             )
             ids = {app.owner.login.lower(): str(app.owner.id)} if login.groups else {}
             forge, credentials = with_login(forge, credentials, login, ids)
+            forge = self.forge_store.with_public_url(forge)
             await self.forge_store.put(request, flow.project, flow.sent.name, forge, credentials)
             self._flows.pop(self.callers.caller_of(request).credential, None)
         return http.answer(CreatedApp(install_url=forge.install_url), status=201)
@@ -165,7 +173,7 @@ class AppManifestHandlers(Mutable, kw_only=False, dict=True):
         store, name = self.forge_store, flow.sent.name
         store.refuse_unless_ready()
         if await store.load(flow.project, name) is not None:
-            raise PistageError(Code.CONFLICT, f"there is a Git provider {name!r} already", hint="choose another name")
+            raise already_exists("Git provider", name)
         await store.refuse_bad_login(flow.project, name, flow.forge.url, flow.sent.groups)
 
     async def _convert(self, forge: Forge, code: str) -> _App:
@@ -181,10 +189,26 @@ class AppManifestHandlers(Mutable, kw_only=False, dict=True):
 
 
 def _permissions_of(sent: AppManifestBody) -> dict[str, str]:
-    needed = {"metadata": "read", "contents": "read", "statuses": "write"}
-    return (
-        needed | {"pull_requests": "write" if sent.comments else "read"} | ({"members": "read"} if sent.groups else {})
-    )
+    needed = needed_permissions(Repository(url="", has_comments=sent.comments))
+    permissions = {"metadata": "read"} | {one.name: one.level for one in needed}
+    return permissions | ({"members": "read"} if sent.groups else {})
+
+
+def _is_out_of_reach(base: str, github_url: str) -> bool:
+    """Return whether the address `base` cannot lead from a GitHub to this server. GitHub rejects such a manifest."""
+    from pistage.master.repositories.forges.github import api_url_of  # noqa: PLC0415 - imported on first use
+
+    host = URL(base).host or ""
+    if _is_local(host):
+        return not _is_local(URL(github_url).host or "")
+    is_own_server = api_url_of(github_url).startswith(github_url)
+    with suppress(ValueError):
+        return not (is_own_server or ip_address(host).is_global)
+    return False
+
+
+def _is_local(host: str) -> bool:
+    return is_loopback(host) or host.endswith(".localhost")
 
 
 def _manifest_of(flow: _Flow, base: str) -> dict[str, object]:

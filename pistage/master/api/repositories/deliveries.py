@@ -1,7 +1,8 @@
 """The API route that receives webhook deliveries from Git providers.
 
-Any master verifies the signature and asks the leader to poll the repository. The only part of a delivery that is stored
-is who pushed which commit. Losing the request to poll is harmless, because a new leader polls every repository.
+Any master verifies the signature and asks the leader to poll the repository. A delivery confirms its webhook.
+The only part of it that is stored is who pushed which commit. Losing the request to poll is harmless, because a new
+leader polls every repository.
 """
 
 from __future__ import annotations
@@ -16,9 +17,10 @@ from aiohttp import web
 
 from pistage.core import codec, limits
 from pistage.core.access import DEFAULT_PROJECT
-from pistage.core.commands import NotePushes, versions
+from pistage.core.commands import NotePushes, NoteWebhook, versions
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.repositories.pushes import Push
+from pistage.core.repositories.settings import HookState
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import JSON, By, Route, summary
 from pistage.master.api.leader_proxy import leader_url, no_leader, post_to_leader
@@ -31,10 +33,12 @@ from pistage.master.api.triggers.webhook_delivery import (
     rejection_response,
     wrong_signature,
 )
+from pistage.master.api.views.setup_problems import FORGE_HOOK_PATH
 from pistage.master.consensus.freshness import until_fresh
 from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.forges.http import ForgeItem
 from pistage.master.repositories.forges.payloads import PUSH_EVENTS, ForgePayload
+from pistage.master.repositories.hook_tracker import note_hook_state
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.repositories.watcher import Watcher
 from pistage.master.state.queries.repositories import repository_queries
@@ -48,7 +52,6 @@ log = logging.getLogger(__name__)
 
 #: The repository name follows with unescaped slashes, because some proxies reject or decode `%2F`.
 HOOK_PATH: Final = "/hooks/repositories/"
-FORGE_HOOK_PATH: Final = "/hooks/forges/"
 _WAKE_PATH: Final = "/raft/v1/wake"
 _LEADER_WAIT_S: Final = 2.0  # Gitea waits five seconds for a response
 _DUMMY_SECRET: Final = "\0" * 32  # used for unknown repositories, so that timing does not reveal which exist
@@ -63,6 +66,7 @@ _WORD_CHARS_MAX: Final = 100
 class _Hook(Frozen):
     secret: Hidden[str]  # "" if there is no such webhook
     repository: StoredRepository | None = None  # None for the webhook of an App
+    is_unconfirmed_app: bool = False
 
 
 class _AppEvent(Model):
@@ -74,6 +78,7 @@ class _Wake(Frozen):
     cause: str
     sender: str
     pushes: tuple[Push, ...] = ()
+    app: tuple[str, str] | None = None  # its project and name, if the delivery only confirms an App's webhook
 
 
 class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
@@ -139,7 +144,10 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
                 if (hook := await _signer(delivery, load(project, name))) is None:
                     raise wrong_signature()
             repositories = [hook.repository] if hook.repository else await self._load_named(project, name, delivery)
-        for wake in filter(None, (_wake_of(one, delivery) for one in repositories)):
+        wakes = list(filter(None, (_wake_of(one, delivery) for one in repositories)))
+        if hook.is_unconfirmed_app and self.replica.command_version >= versions.RECONNECTS_SINCE:
+            wakes.append(_Wake(repository_id="", cause="", sender="", app=(project, name)))
+        for wake in wakes:
             await self._tell_leader(wake)
         return web.Response(status=202)
 
@@ -151,11 +159,12 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
 
     async def _load_app_hook(self, project: str, name: str) -> _Hook:
         try:
-            return _Hook(secret=(await self.remotes.load_forge(project, name)).credentials.hook_secret)
+            forge = await self.remotes.load_forge(project, name)
         except PistageError as error:
             if error.code is not Code.NOT_FOUND:
                 raise
             return _Hook(secret="")
+        return _Hook(secret=forge.credentials.hook_secret, is_unconfirmed_app=not forge.settings.is_hook_confirmed)
 
     async def _load_named(self, project: str, forge: str, delivery: Delivery) -> list[StoredRepository]:
         """Return the repositories that an App's delivery is about. Its installations have events without one."""
@@ -187,12 +196,26 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
 
         The pushes are recorded first, so that the poll can use the information on who pushed each commit.
         """
+        if wake.app is not None:
+            project, forge = wake.app
+            await self.replica.propose(NoteWebhook(project=project, forge=forge, state=HookState.CONFIRMED))
+            return
         try:
             if wake.pushes and self.replica.command_version >= versions.PUSHES_SINCE:
                 await self.replica.propose(NotePushes(repository_id=wake.repository_id, pushes=wake.pushes))
         finally:
-            self.delivery_signals.wake(wake.repository_id)
+            # In this order, a poll that is about to doubt the webhook either sees the delivery or is corrected.
             self.watcher.wake(wake.repository_id, wake.cause, wake.sender)
+        await self._confirm(wake.repository_id)
+
+    async def _confirm(self, repository_id: str) -> None:
+        try:
+            async with self.replica.reader.single() as snapshot:
+                repository = await repository_queries.with_id(snapshot, repository_id)
+            if repository is not None:
+                await note_hook_state(self.replica, repository, HookState.CONFIRMED)
+        finally:
+            self.delivery_signals.wake(repository_id)
 
 
 async def _signer(delivery: Delivery, loading: Awaitable[_Hook]) -> _Hook | None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import asyncio
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
 from urllib.parse import urlsplit
 
 from aiohttp import web
@@ -17,9 +19,10 @@ from pistage.core.plans.secrets import SECRET_OF_FORGE
 from pistage.core.repositories.settings import Forge, ForgeLogin
 from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
+from pistage.master.api.create_only import already_exists, create_key_of
 from pistage.master.api.repositories.setup_locks import SetupLocks
 from pistage.master.consensus.replica import Replica
-from pistage.master.repositories.forges.interface import ForgeCredentials
+from pistage.master.repositories.forges.interface import ForgeCredentials, RateLimitedError
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.queries.repositories import forge_queries
 from pistage.value import Frozen, replace
@@ -39,6 +42,11 @@ class ForgeStore(Frozen, kw_only=False):
         async with self.replica.reader.single() as snapshot:
             row = await forge_queries.named(snapshot, project, name)
         return None if row is None else codec.from_json(Forge, row["spec"])
+
+    def with_public_url(self, forge: Forge) -> Forge:
+        """Return a provider that has been given the masters' present address."""
+        is_stored = self.replica.command_version >= versions.RECONNECTS_SINCE
+        return replace(forge, public_url=self.settings.public_url) if is_stored else forge
 
     def refuse_unless_ready(self, since: int = versions.PROVIDER_SETUP_SINCE) -> None:
         """Raise PistageError unless credentials can be stored. Call this before a provider creates any."""
@@ -66,10 +74,25 @@ class ForgeStore(Frozen, kw_only=False):
         raise PistageError(Code.CONFLICT, message, hint="change that first, or name no groups")
 
     async def put(
-        self, request: web.Request, project: str, name: str, forge: Forge, credentials: ForgeCredentials | None = None
+        self,
+        request: web.Request,
+        project: str,
+        name: str,
+        forge: Forge,
+        credentials: ForgeCredentials | None = None,
+        *,
+        is_move: bool = False,
+        create_key: str = "",
     ) -> bool:
         """Store a provider, and return whether it is new. Without `credentials`, the stored ones stay."""
-        command = PutForge(project=project, owner=self.callers.owner_of(request), name=name, forge=forge)
+        command = PutForge(
+            project=project,
+            owner=self.callers.owner_of(request),
+            name=name,
+            forge=forge,
+            is_move=is_move,
+            create_key=create_key,
+        )
         async with self.secrets.sealing(project, SECRET_OF_FORGE + name) as seal:
             if credentials is not None:
                 if seal is None:
@@ -77,6 +100,44 @@ class ForgeStore(Frozen, kw_only=False):
                 sealed, new_key = seal(codec.to_json(ForgeCredentials, credentials).encode())
                 command = replace(command, sealed=sealed, new_key=new_key)
             return bool((await self.replica.propose(command)).value["is_new"])
+
+
+async def checked_create_key(replica: Replica, request: web.Request, noun: str, *, exists: bool) -> str:
+    """Return the `create_key` for a request's command, and refuse a create-only request whose resource `exists`.
+
+    The state machine checks this too, but only after the request has changed things at the Git provider.
+    """
+    create_key = create_key_of(request)
+    if create_key and exists:
+        async with replica.reader.single() as snapshot:
+            if not await forge_queries.has_created(snapshot, create_key):
+                raise already_exists(noun, request.match_info["name"])
+    return create_key if replica.command_version >= versions.RECONNECTS_SINCE else ""
+
+
+@asynccontextmanager
+async def asking(url: str, timeout_s: float) -> AsyncIterator[None]:
+    """Limit the time of the block's requests to the Git provider at `url`, and raise `unavailable` after that."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            yield
+    except TimeoutError:
+        raise PistageError(Code.UNAVAILABLE, f"{url} did not respond in time", hint="try again") from None
+
+
+@asynccontextmanager
+async def provider_errors_as_conflict() -> AsyncIterator[None]:
+    """Report an unreachable Git provider as `conflict` instead of `unavailable`.
+
+    Clients would mistake `unavailable` for a leader election, and keep retrying.
+    """
+    try:
+        yield
+    except PistageError as error:
+        if error.code is not Code.UNAVAILABLE:
+            raise
+        details: dict[str, object] = {"wait_s": error.wait_s} if isinstance(error, RateLimitedError) else {}
+        raise PistageError(Code.CONFLICT, error.message, hint=error.hint, details=details) from None
 
 
 def with_login(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Final
 
 from pistage.api_types.forges import AddedHook
@@ -99,19 +100,24 @@ class ForgeHook(Frozen):
         return {"problem": problem, "hint": "; ".join(hints)}
 
 
-async def fetch_app_hook(forge: RegisteredForge) -> AddedHook | None:
-    """Return the status of the webhook that serves all repositories of a GitHub App, or None if it is unknown."""
+async def fetch_app_hook(forge: RegisteredForge) -> AddedHook:
+    """Return the status of the webhook that serves all repositories of a GitHub App.
+
+    Only a delivery confirms it. GitHub's log, which can lag by minutes, merely explains why none has arrived.
+    """
     from pistage.master.repositories.forges.github import GitHubApi  # noqa: PLC0415 - imported on first use
 
     assert isinstance(forge.api, GitHubApi)
-    if (problem := await forge.api.fetch_delivery_problem()) is None:
-        return None
-    hint = problem and "GitHub must reach this URL and trust its certificate; see Advanced in the App's settings"
-    return AddedHook(
-        url=forge.settings.hook_url,
-        is_public_url=True,
-        is_made=True,
-        has_arrived=not problem,
-        problem=problem,
-        hint=hint,
-    )
+    shown = AddedHook(url=forge.settings.hook_url, is_public_url=True, is_made=True)
+    if forge.settings.is_hook_confirmed:
+        return shown | {"has_arrived": True, "problem": "", "hint": ""}
+    problem = None
+    with suppress(PistageError, TimeoutError):
+        async with asyncio.timeout(_DELIVERY_WAIT_S):
+            problem = await forge.api.fetch_delivery_problem()
+    hint = "GitHub must reach this URL and trust its certificate; see Advanced in the App's settings"
+    return shown | {
+        "has_arrived": False,
+        "problem": problem or "the App's next delivery has yet to arrive",
+        "hint": hint,
+    }

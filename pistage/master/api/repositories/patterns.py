@@ -16,10 +16,11 @@ from pistage.core.commands import AuditEntry
 from pistage.core.repositories.addresses import check_name, check_pattern, has_same_owner, matches_pattern
 from pistage.core.repositories.settings import FollowedPattern, Forge
 from pistage.errors import Code, PistageError
+from pistage.master.api.create_only import already_exists, is_create_only
 from pistage.master.api.declaration import By, Route, summary
 from pistage.master.api.handlers import ClientHandlers
-from pistage.master.api.repositories.forge_store import ForgeStore
-from pistage.master.api.repositories.forges import provider_errors_as_conflict, why_not_followed
+from pistage.master.api.repositories.forge_store import ForgeStore, provider_errors_as_conflict
+from pistage.master.api.repositories.forges import why_not_followed
 from pistage.master.api.repositories.setup import RepositoryAddition, RepositorySetupHandlers, read_repository_body
 from pistage.master.audit.recorder import AuditRecorder, RequestAuditEntry
 from pistage.master.consensus.replica import Replica
@@ -97,6 +98,8 @@ class PatternHandlers(ClientHandlers, kw_only=False):
         project, name = self.callers.project_of(request), request.match_info["name"]
         async with self.forge_store.locks.forges:
             forge = (await self.remotes.load_forge(project, name)).settings
+            if new and is_create_only(request) and any(one.pattern == pattern for one in forge.followed):
+                raise already_exists("pattern", pattern)
             followed = (*new, *(one for one in forge.followed if one.pattern != pattern))  # the latest decides
             if not new and followed == forge.followed:
                 raise PistageError(Code.NOT_FOUND, f"{pattern[:100]!r} is not followed", hint="see pistage forge ls")

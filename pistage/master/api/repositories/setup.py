@@ -1,7 +1,7 @@
 """API routes that add, update, renew and remove repositories.
 
-When a repository is added, its webhook is tested. If the test request does not arrive, the masters poll the repository
-instead. It therefore works immediately, even if the Git provider cannot reach the masters.
+When a repository is added, its webhook is tested. Until a delivery arrives, the masters also poll the repository. It
+therefore works immediately, even if the Git provider cannot reach the masters.
 """
 
 from __future__ import annotations
@@ -19,14 +19,15 @@ from pistage import wire
 from pistage.api_types.forges import AddedHook, AddedRepository, LintedFile, RemovedRepository, RenewedBranch
 from pistage.api_types.requests.forges import RenewalBody, RepositoryBody
 from pistage.config.services import MasterConfig
-from pistage.core import codec
 from pistage.core.commands import DeleteRepository, PutRepository, RenewBranch, versions
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.machine.repositories.setup import refuse_other_address
-from pistage.core.plans.secrets import SECRET_OF_REPOSITORY, TOKEN_PERMISSIONS
+from pistage.core.plans.secrets import TOKEN_PERMISSIONS
 from pistage.core.repositories.addresses import check_name, checked_path, checked_url, has_same_owner
+from pistage.core.repositories.app_permissions import permission_warnings
+from pistage.core.repositories.hook_states import POLL_S, hook_state_of, poll_interval_s
 from pistage.core.repositories.ref_rules import REF_PATTERNS, is_ref_pattern
-from pistage.core.repositories.settings import ForkRule, Repository
+from pistage.core.repositories.settings import ForkRule, HookState, Repository
 from pistage.core.repositories.statuses import in_scope
 from pistage.core.repositories.submodule_urls import is_same_server
 from pistage.errors import Code, PistageError
@@ -34,13 +35,14 @@ from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, Route, summary
 from pistage.master.api.masters import Masters
 from pistage.master.api.repositories.forge_store import (
+    asking,
+    checked_create_key,
     key_not_shared_error,
     plain_http_warnings,
-)
-from pistage.master.api.repositories.forges import (
     provider_errors_as_conflict,
 )
-from pistage.master.api.repositories.hooks import ForgeHook, fetch_app_hook
+from pistage.master.api.repositories.hook_setup import HookSetup, NewHook
+from pistage.master.api.repositories.hooks import fetch_app_hook
 from pistage.master.api.repositories.setup_locks import SetupLocks
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning.commits import lint_file
@@ -49,9 +51,9 @@ from pistage.master.repositories.agent_remotes import AgentRemotes
 from pistage.master.repositories.branch_protection import unprotected_branches
 from pistage.master.repositories.forge_monitor import expiry_warnings
 from pistage.master.repositories.forges.http import forge_ssl_context
-from pistage.master.repositories.forges.interface import ForgeRepository
+from pistage.master.repositories.forges.interface import ForgeAccess, ForgeRepository
 from pistage.master.repositories.push_attribution import replaced_error
-from pistage.master.repositories.remotes import Remotes, RepositoryCredentials
+from pistage.master.repositories.remotes import RegisteredForge, Remotes, RepositoryCredentials
 from pistage.master.repositories.watcher import Watcher
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.queries.access import strictness_queries
@@ -63,11 +65,9 @@ from pistage.value import Frozen, Mutable, field, replace
 
 _REF_PATTERN_KEYS: Final = ("untrusted_branches", "token_branches", "token_tags")
 _EXPECTED: Final = '{"forge": name, "path": "shop/prices"} or {"url": "https://example.org/tools.git"}'
-_POLL_S: Final = 30.0
 # Clients wait 45 s for a response.
 _FORGE_S = 12.0  # timeout for fetching the repository's metadata, and again for creating its webhook
 _ANSWER_S = 40.0  # timeout of the whole request; an unfinished read continues in the background
-_REMOVAL_S = 5.0  # timeout for removing a webhook
 
 
 class RepositoryAddition(Frozen):
@@ -80,6 +80,7 @@ class RepositoryAddition(Frozen):
     sent: RepositoryBody
     known: StoredRepository | None
     forge_id: str = ""  # the provider's id for the repository at the requested URL
+    create_key: str = ""
 
     def is_other_at(self, url: str) -> bool:
         """Return whether `url` points to a different repository than the one stored under the requested name.
@@ -108,7 +109,12 @@ class RepositoryAddition(Frozen):
     def command_for(self, settings: Repository) -> PutRepository:
         marked = self.with_marks(settings)
         return PutRepository(
-            id=wire.new_id(), project=self.project, owner=self.owner, name=self.name, repository=marked
+            id=wire.new_id(),
+            project=self.project,
+            owner=self.owner,
+            name=self.name,
+            repository=marked,
+            create_key=self.create_key,
         )
 
     def with_marks(self, settings: Repository) -> Repository:
@@ -116,20 +122,7 @@ class RepositoryAddition(Frozen):
 
         Each list is taken from the API request. If the request omits a list, the previously stored list is used.
         """
-        lists = {key: getattr(self.sent, key) for key in (*_REF_PATTERN_KEYS, "untrusted_authors")}
-        is_waived = self.sent.waive_second_approval
-        known, written = self.known.settings if self.known else settings, self.sent.token_write
-        marks: dict[str, Any] = {key: getattr(known, key) if one is None else tuple(one) for key, one in lists.items()}
-        return replace(
-            settings,
-            **marks,
-            former_urls=known.former_urls,
-            token_write=known.token_write if written is None else tuple(sorted(set(written))),
-            reuses_merged=known.reuses_merged if self.sent.reuse_merged is None else self.sent.reuse_merged,
-            waives_second_approval=known.waives_second_approval if is_waived is None else is_waived,
-            has_comments=bool(settings.forge)
-            and (known.has_comments if self.sent.comments is None else self.sent.comments),
-        )
+        return with_requested_marks(settings, self.known.settings if self.known else settings, self.sent)
 
 
 class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
@@ -145,6 +138,18 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
     watcher: Watcher
     delivery_signals: Signals
     setup_locks: SetupLocks = field(default_factory=SetupLocks)
+
+    @property
+    def _hooks(self) -> HookSetup:
+        return HookSetup(
+            settings=self.settings,
+            replica=self.replica,
+            masters=self.masters,
+            secrets=self.secrets,
+            remotes=self.remotes,
+            delivery_signals=self.delivery_signals,
+            locks=self.setup_locks,
+        )
 
     @Route(
         "PUT",
@@ -176,6 +181,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
                 known_by=self.callers.known_by_of(request, self.replica.command_version),
                 sent=sent,
                 known=known,
+                create_key=await checked_create_key(self.replica, request, "repository", exists=known is not None),
             )
             added = await (self._add_by_url(addition) if sent.url else self.add_at_forge(addition))
             repository = await self._load(project, name)
@@ -185,7 +191,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         added |= {"name": name, "url": settings.url, "is_new": known is None, "forks": settings.forks}
         added |= {"moved_from": known.settings.url if known and known.settings.url != settings.url else ""}
         added["warnings"] += _about_scope(repository)
-        added |= {"poll_s": settings.poll_s, **await self._read(repository, until)}
+        added |= {"poll_s": poll_interval_s(settings), **await self._read(repository, until)}
         added["warnings"] += await self._about_checkouts(repository, until)
         async with self.replica.reader.single() as snapshot:
             added["warnings"] += await unprotected_branches(snapshot, repository, settings.token_branches)
@@ -196,7 +202,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
     async def delete(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         async with self.alone_with(project, name) as known:
-            warnings = [] if known is None else await self._remove_hook(known)
+            warnings = [] if known is None else await self._hooks.remove(known)
             await self.replica.propose(DeleteRepository(project=project, name=name))
         return http.answer(RemovedRepository(warnings=warnings))
 
@@ -225,8 +231,8 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
 
         Without the lock, concurrent requests would create two webhooks at the Git provider.
         """
-        async with self.setup_locks.of_repository(project, name):
-            yield await self._load(project, name)
+        async with self._hooks.alone_with(project, name) as known:
+            yield known
 
     async def _load(self, project: str, name: str) -> StoredRepository | None:
         async with self.replica.reader.single() as snapshot:
@@ -236,14 +242,14 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         sent, known = addition.sent, addition.known
         forge_ssl_context(sent.authority)
         settings = Repository(
-            url=checked_url(sent.url), poll_s=sent.poll_s or _POLL_S, forks=addition.forks, authority=sent.authority
+            url=checked_url(sent.url), poll_s=sent.poll_s or POLL_S, forks=addition.forks, authority=sent.authority
         )
         login = RepositoryCredentials(username=sent.username, password=sent.password)
         # A repository without a login needs no cluster key.
         is_sealed = bool(sent.password) or (known is not None and self.secrets.has_key)
         await self._store(addition, settings, login if is_sealed else None)
         warnings = plain_http_warnings(settings.url) if sent.password else []
-        return {"hook": None, "warnings": warnings + ([] if known is None else await self._remove_hook(known))}
+        return {"hook": None, "warnings": warnings + ([] if known is None else await self._hooks.remove(known))}
 
     async def add_at_forge(self, addition: RepositoryAddition) -> AddedRepository:
         """Store a repository of a Git provider, with a tested webhook. Call this inside `alone_with`."""
@@ -255,7 +261,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             url=f"{at_forge.url}.git", forge=sent.forge, path=path, poll_s=sent.poll_s, forks=addition.forks
         )
         if forge.settings.install_url and not forge.settings.hook_url:  # the App may not create webhooks either
-            settings = replace(settings, poll_s=sent.poll_s or _POLL_S)
+            settings = replace(settings, poll_s=sent.poll_s or POLL_S)
         is_move = addition.is_move_to(settings)
         if not self.secrets.is_shared:
             raise key_not_shared_error()
@@ -268,12 +274,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             command = f"pistage repo add {sent.forge}/{moved} --name {addition.name}"
             hint = f"if the new owner may have its secrets, accept the transfer with `{command}`"
             raise PistageError(Code.CONFLICT, f"{path} has another owner at its Git provider", hint=hint)
-        warnings = (
-            [] if access.may_post else ["the Git provider's token has no write access, so commits get no statuses"]
-        )
-        warnings += [access.warning] if access.warning else []
-        if addition.with_marks(settings).has_comments and not access.may_comment:
-            warnings.append("pull requests get no comments until the App has write access to Pull requests")
+        warnings = access_warnings(access, addition.with_marks(settings))
         warnings += expiry_warnings(sent.forge, forge.settings, self.replica.now_ms())
         addition = replace(addition, forge_id=access.id)
         if known is not None and addition.is_other_at(settings.url):
@@ -281,18 +282,22 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             addition, known = replace(addition, known=None), None
         hook = None
         if sent.poll_s is None and forge.settings.hook_url:
-            async with _asking(at_forge):
-                hook = await fetch_app_hook(forge)
-            if hook is None:  # GitHub lists no recent delivery, which is no reason for a change
-                settings = replace(settings, poll_s=known.settings.poll_s if known else None)
-            elif not hook["has_arrived"]:
-                settings = replace(settings, poll_s=_POLL_S)
+            hook = await fetch_app_hook(forge)
+            settings = self._with_app_hook(settings, forge, known)
         elif settings.poll_s is None:
-            warnings += await self._remove_hook(known) if known is not None and is_move and not known.is_lost else []
+            warnings += await self._hooks.remove(known) if known is not None and is_move and not known.is_lost else []
             hook = await self._add_with_hook(addition, settings, at_forge, can_test=access.can_test)
             return {"hook": hook, "warnings": warnings}
         await self._store(addition, settings, RepositoryCredentials())
-        return {"hook": hook, "warnings": warnings + ([] if known is None else await self._remove_hook(known))}
+        return {"hook": hook, "warnings": warnings + ([] if known is None else await self._hooks.remove(known))}
+
+    def _with_app_hook(
+        self, settings: Repository, forge: RegisteredForge, known: StoredRepository | None
+    ) -> Repository:
+        if not forge.settings.is_hook_confirmed:
+            return self._hooks.unconfirmed(settings)
+        has_missed = known is not None and hook_state_of(known.settings) is HookState.MISSED
+        return replace(settings, hook_state=HookState.MISSED if has_missed else HookState.CONFIRMED)
 
     async def _give_up(self, known: StoredRepository, *, is_asked_for: bool, is_elsewhere: bool) -> list[str]:
         """Delete the stored repository `known`, so that a different repository can be added under its name.
@@ -303,7 +308,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         """
         if not is_asked_for:
             raise replaced_error(known)
-        warnings = await self._remove_hook(known) if is_elsewhere and not known.is_lost else []
+        warnings = await self._hooks.remove(known) if is_elsewhere and not known.is_lost else []
         await self.replica.propose(DeleteRepository(project=known.project, name=known.name))
         return [
             *warnings,
@@ -316,18 +321,19 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         # If the repository moves to a new URL, ignore its stored webhook id, which would refer to an unrelated webhook
         # there.
         same = None if addition.is_move_to(settings) else addition.known
-        hook = self._hook_of(at_forge, addition.project, addition.name, same)
+        hooks = self._hooks
+        hook = hooks.hook_of(at_forge, addition.project, addition.name, same)
         secret = secrets.token_urlsafe(32)
         async with _asking(at_forge):
             hook_id, shown = await hook.make(secret)
-        credentials, hooked = RepositoryCredentials(hook_secret=secret), replace(settings, hook_id=hook_id)
-        if hook_id and can_test:
-            repository_id = await self._store(addition, hooked, credentials)
-            shown |= await hook.try_delivery(hook_id, self.delivery_signals.changed(repository_id))
-        elif hook_id:
-            shown["problem"] = "the Git provider sends no test delivery for an empty repository"
-        if not shown["has_arrived"]:
-            await self._store(addition, replace(hooked, poll_s=_POLL_S), credentials)
+        credentials = RepositoryCredentials(hook_secret=secret)
+        hooked = replace(settings, hook_id=hook_id)
+        repository_id = await self._store(addition, hooks.unconfirmed(hooked), credentials)
+        shown = await hooks.test(
+            NewHook(hook=hook, id=hook_id, shown=shown, can_test=can_test, repository_id=repository_id)
+        )
+        if shown["has_arrived"] and not hooks.has_states:  # the delivery could not record itself
+            await self._store(addition, hooked, None)
         return shown
 
     async def _store(
@@ -340,29 +346,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         command = addition.command_for(settings)
         forge_id = addition.forge_id if self.replica.command_version >= versions.PUSHES_SINCE else ""
         command = replace(command, is_move=addition.is_move_to(settings), forge_id=forge_id, known_by=addition.known_by)
-        if credentials is None:
-            return str((await self.replica.propose(command)).value["id"])
-        self.secrets.refuse_unless_ready(since=versions.REPOSITORIES_SINCE)
-        async with self.secrets.sealing(addition.project, SECRET_OF_REPOSITORY + addition.name) as seal:
-            if seal is None:
-                raise key_not_shared_error()
-            sealed, new_key = seal(codec.to_json(RepositoryCredentials, credentials).encode())
-            return str((await self.replica.propose(replace(command, sealed=sealed, new_key=new_key))).value["id"])
-
-    async def _remove_hook(self, repository: StoredRepository) -> list[str]:
-        """Remove the repository's webhook from its Git provider. Returns a warning if that failed."""
-        try:
-            if repository.settings.hook_id and (at_forge := await self.remotes.at_forge(repository)) is not None:
-                async with asyncio.timeout(_REMOVAL_S):
-                    await self._hook_of(at_forge, repository.project, repository.name, repository).remove()
-        except (TimeoutError, PistageError) as error:
-            reason = error.message if isinstance(error, PistageError) else "the Git provider did not answer in time"
-            return [f"its webhook is still at the Git provider; remove it there: {reason}"]
-        return []
-
-    def _hook_of(self, at_forge: ForgeRepository, project: str, name: str, known: StoredRepository | None) -> ForgeHook:
-        former_id = "" if known is None else known.settings.hook_id
-        return ForgeHook.of(at_forge, self.masters, self.settings.public_url, project, name, former_id=former_id)
+        return str((await self._hooks.store(command, credentials))["id"])
 
     async def _about_checkouts(self, repository: StoredRepository, until: float) -> list[str]:
         """Check that agents could get credentials to clone a repository in a strict project, and return a warning if
@@ -406,17 +390,39 @@ async def read_repository_body(request: web.Request) -> RepositoryBody:
     """Read and validate the settings of a repository."""
     sent = await bodies.read(request, RepositoryBody, expected=_EXPECTED)
     _refuse_unless_one(sent)
-    _refuse_bad_marks(sent)
+    refuse_bad_marks(sent)
     return sent
+
+
+def with_requested_marks(settings: Repository, known: Repository, sent: RepositoryBody) -> Repository:
+    """Return `settings` with the lists and flags of a request, and with those of `known` that the request omits."""
+    lists = {key: getattr(sent, key) for key in (*_REF_PATTERN_KEYS, "untrusted_authors")}
+    marks: dict[str, Any] = {key: getattr(known, key) if one is None else tuple(one) for key, one in lists.items()}
+    is_waived = sent.waive_second_approval
+    has_comments = known.has_comments if sent.comments is None else sent.comments
+    return replace(
+        settings,
+        **marks,
+        former_urls=known.former_urls,
+        token_write=known.token_write if sent.token_write is None else tuple(sorted(set(sent.token_write))),
+        reuses_merged=known.reuses_merged if sent.reuse_merged is None else sent.reuse_merged,
+        waives_second_approval=known.waives_second_approval if is_waived is None else is_waived,
+        has_comments=has_comments and bool(settings.forge),
+    )
+
+
+def access_warnings(access: ForgeAccess, settings: Repository) -> list[str]:
+    """Return a warning for everything that a repository's settings need, and that the credentials may not do."""
+    if access.permissions is not None:
+        return permission_warnings(access.permissions, settings)
+    warnings = [] if access.may_post else ["the Git provider's token has no write access, so commits get no statuses"]
+    return [*warnings, access.warning] if access.warning else warnings
 
 
 @asynccontextmanager
 async def _asking(at_forge: ForgeRepository) -> AsyncIterator[None]:
-    try:
-        async with provider_errors_as_conflict(), asyncio.timeout(_FORGE_S):
-            yield
-    except TimeoutError:
-        raise PistageError(Code.CONFLICT, f"{at_forge.url} did not respond in time", hint="try again") from None
+    async with provider_errors_as_conflict(), asking(at_forge.url, _FORGE_S):
+        yield
 
 
 def _about_scope(repository: StoredRepository) -> list[str]:
@@ -426,7 +432,8 @@ def _about_scope(repository: StoredRepository) -> list[str]:
     return [f"it was already added elsewhere, so its commit statuses get distinct names: {context} for ci.yaml"]
 
 
-def _refuse_bad_marks(sent: RepositoryBody) -> None:
+def refuse_bad_marks(sent: RepositoryBody) -> None:
+    """Raise PistageError `invalid` for a bad pattern or permission, or a setting that needs a Git provider."""
     for key in _REF_PATTERN_KEYS:
         for pattern in filterfalse(is_ref_pattern, getattr(sent, key) or ()):
             raise PistageError(Code.INVALID, f"{key}: {pattern[:100]!r} is not a valid pattern", hint=REF_PATTERNS)

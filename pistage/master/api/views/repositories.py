@@ -25,13 +25,14 @@ from pistage.core.machine.access.owners import DependentKind
 from pistage.core.model import State
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS, PullRequest
 from pistage.core.repositories.head_states import HeadRun, head_state_of
+from pistage.core.repositories.hook_states import hook_state_of, poll_interval_s
 from pistage.core.repositories.settings import Forge, Repository
 from pistage.core.repositories.statuses import in_scope
 from pistage.core.wording import displayed
 from pistage.master.api.views.git import pull_request_view, web_url
 from pistage.master.api.views.runs import runs_of
+from pistage.master.api.views.setup_problems import forge_problems, hook_problems, warning_of
 from pistage.master.api.views.stops import load_stop
-from pistage.master.repositories.forge_monitor import expiry_warnings
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.access import dependent_queries
 from pistage.master.state.queries.repositories import comment_queries, head_queries, suspension_queries
@@ -64,13 +65,18 @@ class RepositoryView(Frozen, kw_only=False):
         head = await head_queries.head(self.snapshot, row["id"], BRANCHES + (branch or row["default_branch"]))
         unposted = await head_queries.unposted_statuses(self.snapshot, row["id"], _UNPOSTED_MAX)
         comments = await comment_queries.unposted_comments(self.snapshot, row["id"], _UNPOSTED_MAX)
+        problems = []
+        if forge is not None:
+            problems = forge_problems(settings.forge, forge, self.public_url, wire.now_ms())
+            problems += hook_problems(row["name"], settings, forge)
         return {
             "name": row["name"],
             "url": settings.url,
             "page_url": web_url(f"{row['forge_url']}/{quote(settings.path)}") if row["forge_url"] else "",
             "forge": settings.forge,
             "path": settings.path,
-            "poll_s": settings.poll_s,
+            "poll_s": poll_interval_s(settings),
+            "webhook": hook_state_of(settings),
             "forks": settings.forks,
             "untrusted_branches": list(settings.untrusted_branches),
             "untrusted_authors": list(settings.untrusted_authors),
@@ -89,7 +95,8 @@ class RepositoryView(Frozen, kw_only=False):
             "default_branch": row["default_branch"],
             "was_read": bool(row["has_heads"]),
             "problem": row["problem"],
-            "warnings": [] if forge is None else expiry_warnings(settings.forge, forge, wire.now_ms()),
+            "problems": problems,
+            "warnings": [warning_of(one) for one in problems],
             "forge_id": row["forge_id"],
             "suspended": await suspension_queries.suspended(self.snapshot, row["project"], repository=row["name"]),
             "suspended_branches": await suspension_queries.suspended_branches(self.snapshot, row["id"]),

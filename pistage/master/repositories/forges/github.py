@@ -151,6 +151,11 @@ class GitHubApi:
         assert self._app is not None
         return await self._app.fetch_delivery_problem()
 
+    async def configure_hook(self, url: str, secret: str) -> None:
+        """Set the URL of the App's webhook, and its secret unless that is ""."""
+        assert self._app is not None
+        await self._app.configure_hook(url, secret)
+
     def repository(self, path: str) -> ForgeRepository:
         # A GitHub App has a separate rate limit per installation, and each account has one installation.
         http = self._http if self._app is None else self._by_owner[path.partition("/")[0].lower()]
@@ -174,13 +179,17 @@ class _Repository(RestRepository):
         if self._app is not None:
             self._app.forget(self._name)  # the App may have been reinstalled or given more permissions
         about = await self._http.fetch(_About, self._path, await self._token())
-        if self._app is not None:  # `permissions` applies only to user tokens
-            may_post = await self._app.may_post(self._name)
-        else:
+        if self._app is None:  # `about.permissions` applies only to user tokens
             may_post = about.permissions is None or about.permissions.push
-        may_comment = self._app is None or await self._app.may_post(self._name, "pull_requests")
+            return ForgeAccess(may_post=may_post, can_test=True, id=str(about.id), path=about.full_name)
+        granted = await self._app.fetch_permissions(self._name)
         return ForgeAccess(
-            may_post=may_post, may_comment=may_comment, can_test=True, id=str(about.id), path=about.full_name
+            may_post=granted.get("statuses") == "write",
+            may_comment=granted.get("pull_requests") == "write",
+            permissions=granted,
+            can_test=True,
+            id=str(about.id),
+            path=about.full_name,
         )
 
     async def fetch_pushes(self, pages: int) -> Sequence[Push]:

@@ -132,9 +132,18 @@ class GitHubApp:
                 refusal.hint = "give the App these permissions on GitHub, and accept them in its installation"
             raise
 
+    async def fetch_permissions(self, path: str) -> Mapping[str, str]:
+        """Return the App's permissions in a repository, each with its level."""
+        return (await self._token(path, is_for_git=False)).permissions
+
     async def may_post(self, path: str, permission: str = "statuses") -> bool:
-        """Return whether the App has write access to a `permission` in a repository."""
-        return (await self._token(path, is_for_git=False)).permissions.get(permission) == "write"
+        """Return whether the App has write access to a `permission`, for callers of 0.6.0."""
+        return (await self.fetch_permissions(path)).get(permission) == "write"
+
+    async def configure_hook(self, url: str, secret: str) -> None:
+        """Set the URL of the App's webhook, and its secret unless that is ""."""
+        config = {"url": url, "content_type": "json"} | ({"secret": secret} if secret else {})
+        await self._http.send("PATCH", "/app/hook/config", self._jwt(), config)
 
     def forget(self, path: str) -> None:
         """Discard the cached tokens for a repository."""

@@ -30,6 +30,25 @@ async def in_use(snapshot: Snapshot) -> list[Row]:
     return await snapshot.rows(sql)
 
 
+async def every(snapshot: Snapshot) -> list[Row]:
+    """Return the project, name and settings of each Git provider."""
+    return await snapshot.rows("SELECT project, name, spec FROM forge ORDER BY project, name")
+
+
+async def with_due_hooks(snapshot: Snapshot) -> list[Row]:
+    """Return the project and name of each Git provider with webhooks that are yet to be renewed."""
+    sql = """
+    SELECT DISTINCT project, forge FROM repository WHERE json_extract(spec, '$.hook_state') = 'due'
+    ORDER BY project, forge
+    """
+    return await snapshot.rows(sql)
+
+
+async def has_created(snapshot: Snapshot, create_key: str) -> bool:
+    """Return whether the create-only request with this key has succeeded before."""
+    return await snapshot.row("SELECT 1 FROM request WHERE key = ?", (f"create:{create_key}",)) is not None
+
+
 async def with_login(snapshot: Snapshot) -> Row | None:
     """Return the project and name of the Git provider with which users log in, or None."""
     sql = "SELECT project, name FROM forge WHERE json_extract(spec, '$.login.groups') != '{}' ORDER BY project, name"

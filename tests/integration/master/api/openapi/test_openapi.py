@@ -143,6 +143,7 @@ async def add_and_remove_a_repository(api: CheckedApi, directory: Path) -> None:
         await ask(
             api, "POST", "/hooks/repositories/parts", json={}, headers={"X-Gitlab-Token": hook["config"]["secret"]}
         )
+        await ask(api, "PUT", route_of("parts") + "/settings", json={"webhook": True})
         await ask(api, "GET", route_of("parts") + "/pipelines?branch=main")
         await ask(api, "POST", route_of("parts") + "/runs", json={"pipeline": "hello"})
         await ask(api, "DELETE", route_of("parts"))

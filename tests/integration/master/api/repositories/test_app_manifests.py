@@ -6,10 +6,12 @@ from yarl import URL
 from pistage.core import limits
 from pistage.core.commands import versions
 from pistage.master.api.repositories import app_manifests
+from pistage.master.secrets.cluster_key import make_key_file
 from tests.support.chaos.cluster import until
 from tests.support.forges.github import body_of_app, refusal
 from tests.support.forges.organizations import APP_ROUTE, GitHubOrganizations, confirm_manifest, create_app
 from tests.support.forges.servers import CI, a_forge, a_public_master, add_repository
+from tests.support.master.fakes import a_master
 from tests.support.master.sso.logins import redirect_of
 from tests.support.master.users import a_cookie, a_project, a_user
 
@@ -127,6 +129,27 @@ async def test_the_app_logs_users_in_and_bad_requests_never_reach_github(api, gi
         ({"authority": "not PEM"}, "certificate"),
     ):
         assert words in (await api.call("POST", APP_ROUTE, json={"name": "two", "url": github.url} | body))[1]["detail"]
+
+
+@pytest.mark.parametrize(
+    ("public_url", "github_url", "has_webhook"),
+    [
+        ("http://127.0.0.1:8470", "https://github.com", False),
+        ("http://[::1]:8470", "https://git.example.org", False),
+        ("https://ci.localhost", "https://github.com", False),
+        ("https://10.0.0.7", "https://github.com", False),
+        ("https://10.0.0.7", "https://git.example.org", True),
+        ("https://ci.example.org", "https://github.com", True),
+    ],
+)
+async def test_a_manifest_has_no_webhook_that_github_cannot_reach(
+    tmp_path, public_url, github_url, has_webhook
+) -> None:
+    make_key_file(tmp_path / "key")
+    async with a_master(tmp_path / "master", cluster_key_file=tmp_path / "key", public_url=public_url) as api:
+        await api.call("POST", APP_ROUTE, json={"name": "git", "url": github_url})
+        page = (await api.call("GET", APP_ROUTE))[1]
+        assert ("hook_attributes" in page, "polls instead" in page) == (has_webhook, not has_webhook)
 
 
 async def test_no_app_is_begun_until_every_master_is_upgraded(tmp_path, monkeypatch) -> None:

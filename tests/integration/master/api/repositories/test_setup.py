@@ -14,7 +14,7 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from pistage.master.api.repositories import hooks, setup
+from pistage.master.api.repositories import hook_setup, hooks
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.state.queries.repositories import repository_queries
 from tests.support.forges.github import FakeGitHub
@@ -155,7 +155,7 @@ async def test_repository_is_removed_even_if_its_provider_hangs(
         await released.wait()
 
     forge.interfere = hang
-    monkeypatch.setattr(setup, "_REMOVAL_S", 0.01)
+    monkeypatch.setattr(hook_setup, "_REMOVAL_S", 0.01)
     status, removed = await api.call("DELETE", ROUTE)
     released.set()
     assert (status, "its webhook is still" in removed["warnings"][0], await stored(api)) == (200, True, None)

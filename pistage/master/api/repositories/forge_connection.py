@@ -1,0 +1,304 @@
+"""Turns a request to add or reconnect a Git provider into the settings and credentials to store.
+
+Stored credentials are never sent to a new URL of the provider.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import AsyncExitStack, suppress
+from typing import Final
+
+from pistage.api_types.requests.forges import ForgeBody, ForgeLoginBody
+from pistage.core.commands import versions
+from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.core.repositories.addresses import checked_url
+from pistage.core.repositories.settings import Forge, ForgeKind
+from pistage.errors import Code, PistageError
+from pistage.master.api.repositories.forge_login import CreateApplication, LoginSetup
+from pistage.master.api.repositories.forge_store import (
+    ForgeStore,
+    plain_http_warnings,
+    provider_errors_as_conflict,
+    with_login,
+)
+from pistage.master.api.views.setup_problems import FORGE_HOOK_PATH, public_url_known_to
+from pistage.master.repositories.forge_monitor import expiry_warnings, with_expiries
+from pistage.master.repositories.forges.http import ForgeRefusalError
+from pistage.master.repositories.forges.interface import ForgeApi, ForgeCredentials
+from pistage.master.repositories.forges.login_probe import LoginProbe
+from pistage.master.repositories.remotes import Remotes
+from pistage.master.sso.roles import organization_of
+from pistage.master.state.queries.repositories import repository_queries
+from pistage.master.web import http
+from pistage.value import Mutable, field, replace
+
+_SCOPES_S = 5.0
+_REPOSITORIES_COMPARED: Final = 10
+
+
+class ForgeConnection(Mutable):
+    """One request's provider. Call `prepare` with the lock of all providers, then store `forge` and `credentials`."""
+
+    store: ForgeStore
+    remotes: Remotes
+    project: str
+    name: str
+    sent: ForgeBody
+    forge: Forge
+    credentials: ForgeCredentials
+    is_move: bool = False
+    warnings: list[str] = field(default_factory=list)
+
+    @staticmethod
+    def of(store: ForgeStore, remotes: Remotes, project: str, name: str, sent: ForgeBody) -> ForgeConnection:
+        """Validate a request, and raise PistageError unless the cluster can store it."""
+        forge, credentials = _forge_in(sent)
+        has_groups = sent.login is not None and bool(sent.login.groups)
+        since = versions.PROVIDER_SETUP_SINCE if has_groups else versions.REPOSITORIES_SINCE
+        store.refuse_unless_ready(versions.RECONNECTS_SINCE if sent.move else since)
+        return ForgeConnection(
+            store=store, remotes=remotes, project=project, name=name, sent=sent, forge=forge, credentials=credentials
+        )
+
+    async def prepare(self, known: Forge | None, stack: AsyncExitStack) -> None:
+        """Test the credentials, and update the provider's applications. `stack` undoes creations after an error."""
+        same = await self._find_same_server(known)
+        login = self.sent.login
+        if login is None and self.is_move and same and same.login:
+            login = ForgeLoginBody(groups=same.login.groups)
+        await self.store.refuse_bad_login(self.project, self.name, self.forge.url, login.groups if login else None)
+        create = None
+        async with provider_errors_as_conflict():
+            if self.sent.password:
+                create = await self._create_tokens(stack)
+            api = self.remotes.api_of(self.forge, self.credentials)
+            await api.check()
+            if self.is_move:
+                await self._refuse_other_server(api)
+        await self._note_expiries(api)
+        if same is not None:
+            await self._keep(same)
+        self.forge = self.store.with_public_url(self.forge)
+        if login is None and self.forge.login and has_login(self.forge):
+            login = ForgeLoginBody(groups=self.forge.login.groups)
+        if login is not None:
+            await self._prepare_login(api, login, same, create or _creator_at_gitlab(self.forge, api))
+        await self._configure_app_hook(api)
+        if known is not None:
+            self._warn_of_losses(known)
+
+    async def fetch_warnings(self) -> list[str]:
+        """Return all warnings, including those that need further requests."""
+        api = self.remotes.api_of(self.forge, self.credentials)
+        warnings = plain_http_warnings(self.forge.url) + self.warnings
+        warnings += await group_warnings(api, self.sent.login.groups if self.sent.login else ())
+        return warnings + await _scope_warnings(api, self.credentials)
+
+    async def _find_same_server(self, known: Forge | None) -> Forge | None:
+        """Return the stored provider, unless the request names another server."""
+        if known is None or known.kind is not self.forge.kind:
+            return None
+        if known.url == self.forge.url:
+            return known
+        self.is_move = self.sent.move
+        if not self.is_move and await self._load_repositories():
+            message = f"the Git provider {self.name} has repositories at {known.url}, so its address cannot change"
+            hint = "if it is the same server at a new address, confirm that (--move); otherwise add another provider"
+            raise PistageError(Code.CONFLICT, message, hint=hint)
+        return known if self.is_move else None
+
+    async def _load_repositories(self) -> list[StoredRepository]:
+        async with self.store.replica.reader.single() as snapshot:
+            stored = await repository_queries.of_project(snapshot, self.project)
+        return [one for one in stored if one.settings.forge == self.name]
+
+    async def _refuse_other_server(self, api: ForgeApi) -> None:
+        """Refuse a move unless the new address knows one of the repositories by its ID. Polls check the others."""
+        identified = [one for one in await self._load_repositories() if one.forge_id]
+        for one in identified[:_REPOSITORIES_COMPARED]:
+            with suppress(ForgeRefusalError):
+                if (await api.repository(one.settings.path).fetch_location()).id == one.forge_id:
+                    return
+        if identified:
+            message = f"{self.forge.url} does not have the same repositories, such as {identified[0].settings.path}"
+            hint = (
+                "check the URL and the credentials; for another server, add another provider and move each repository"
+            )
+            raise PistageError(Code.CONFLICT, message, hint=hint)
+
+    async def _create_tokens(self, stack: AsyncExitStack) -> CreateApplication:
+        from pistage.master.repositories.forges.gitea_account import GiteaAccount  # noqa: PLC0415 - rarely needed
+
+        account = GiteaAccount(self.remotes.session, self.forge, self.sent.username, self.sent.password)
+        await stack.enter_async_context(account.undoing_on_error())
+        self.credentials = await account.create_tokens()
+        return account.create_application
+
+    async def _note_expiries(self, api: ForgeApi) -> None:
+        replica = self.store.replica
+        dated = await with_expiries(self.forge, api, self.credentials, replica.now_ms())
+        self.warnings += expiry_warnings(self.name, dated, replica.now_ms())
+        if replica.command_version >= versions.TOKEN_EXPIRY_SINCE:
+            self.forge = dated
+
+    async def _keep(self, known: Forge) -> None:
+        """Add what new credentials do not replace: the patterns, the login, and the webhook of the same App."""
+        self.forge = replace(self.forge, followed=known.followed)
+        try:
+            stored = (await self.remotes.load_forge(self.project, self.name)).credentials
+        except PistageError:  # credentials whose cluster key is lost must be replaceable
+            return
+        self.forge = replace(self.forge, login=known.login)
+        if not self.is_move:
+            self.credentials = replace(self.credentials, client_secret=stored.client_secret)
+        if self.forge.app_id == known.app_id:
+            self.forge = replace(
+                self.forge,
+                install_url=known.install_url.replace(known.url, self.forge.url, 1),
+                hook_url=known.hook_url,
+                is_hook_confirmed=known.is_hook_confirmed,
+            )
+            self.credentials = replace(self.credentials, hook_secret=stored.hook_secret)
+
+    async def _prepare_login(
+        self, api: ForgeApi, login: ForgeLoginBody, same: Forge | None, create: CreateApplication | None
+    ) -> None:
+        if self.sent.login is None and self.forge.login and not self.is_move:
+            ids = self.forge.login.organization_ids
+        else:  # also if the client secret is unreadable
+            ids = await fetch_organization_ids(api, login.groups, same or self.forge)
+        setup = LoginSetup(
+            probe=LoginProbe(self.remotes.session, self.forge),
+            forge=self.forge,
+            credentials=self.credentials,
+            public_url=self.store.settings.public_url,
+            former_public_url=public_url_known_to(same) if same else "",
+        )
+        if login.groups and setup.public_url:
+            await setup.check_issuer(is_new=self.is_move or not has_login(self.forge))
+            async with provider_errors_as_conflict():
+                login = await setup.with_application(login, create)
+        if self.is_move and self.forge.login and not login.client_secret:
+            if login.groups:
+                message = "the login's stored client secret is not sent to a new address"
+                raise PistageError(Code.INVALID, message, hint="enter it again under Replace tokens in the console")
+            self.forge = replace(self.forge, login=None)
+            return
+        self.forge, self.credentials = with_login(self.forge, self.credentials, login, ids)
+        self.warnings += setup.warnings
+        if setup.has_wrong_address and same is not None:  # the problem must remain visible
+            self.forge = replace(self.forge, public_url=same.public_url)
+
+    async def _configure_app_hook(self, api: ForgeApi) -> None:
+        if not self.forge.hook_url:
+            return
+        from pistage.master.repositories.forges.github import GitHubApi  # noqa: PLC0415 - imported on first use
+
+        assert isinstance(api, GitHubApi)
+        base = self.store.settings.public_url or public_url_known_to(self.forge)
+        url = base + http.in_project(FORGE_HOOK_PATH + self.name, self.project)
+        try:
+            await api.configure_hook(url, "" if self.is_move else self.credentials.hook_secret)
+        except PistageError as error:
+            self.warnings.append(f"the App's webhook could not be set to {url}: {error.message}")
+        else:
+            self.forge = replace(self.forge, hook_url=url)
+
+    def _warn_of_losses(self, known: Forge) -> None:
+        if known.has_clone_token and not self.forge.has_clone_token:
+            self.warnings.append("the clone token was removed, because none was given")
+        renews_hooks = self.store.replica.command_version >= versions.RECONNECTS_SINCE
+        if known.hook_url and not (self.forge.hook_url or renews_hooks):
+            self.warnings.append("the App's webhook is out of use: repeat `pistage repo add` for each repository")
+        if has_login(known) and not self.forge.login:
+            self.warnings.append(
+                "the login and its roles were removed, because its client secret is unusable: set it up again"
+            )
+        if self.sent.password:
+            self.warnings.append("the previous tokens stay valid: delete them at Gitea, under Settings, Applications")
+
+
+def has_login(forge: Forge) -> bool:
+    """Return whether users can log in with a Git provider."""
+    return forge.login is not None and bool(forge.login.groups)
+
+
+async def fetch_organization_ids(api: ForgeApi, groups: Iterable[str], known: Forge) -> dict[str, str]:
+    """Return the IDs of the groups' organizations. A stored ID stays, so that no edit accepts a name's new holder."""
+    stored, found = known.login.organization_ids if known.login else {}, {}
+    for name in sorted(set(map(organization_of, groups))):
+        try:
+            found[name] = stored.get(name) or await api.fetch_group_id(name)
+        except PistageError as error:
+            hint = "check the name, and that the token can read it (read:organization on Gitea) or the App is installed"
+            message = f"cannot find the organization {name}: {error.message}"
+            raise PistageError(Code.CONFLICT, message, hint=hint) from None
+    return found
+
+
+async def group_warnings(api: ForgeApi, groups: Iterable[str]) -> list[str]:
+    """Warn of each team that is not known to exist, because a member could create one with a mistyped name."""
+    unknown = {group.lower() for group in groups if group.lower() != organization_of(group)}
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_SCOPES_S):
+            for team in sorted(unknown):
+                with suppress(PistageError):
+                    await api.fetch_group_id(team)
+                    unknown.remove(team)
+    return [
+        f"Pistage cannot find {one}: check the name, because whoever creates that team gets its role"
+        for one in sorted(unknown)
+    ]
+
+
+async def _scope_warnings(api: ForgeApi, credentials: ForgeCredentials) -> list[str]:
+    """Warn of a token that may do too little, and of a clone token that is wrong or may do too much."""
+    warnings = []
+    with suppress(PistageError, TimeoutError):  # older servers do not report scopes
+        async with asyncio.timeout(_SCOPES_S):
+            if credentials.token and await api.fetch_may_write(credentials.token) is False:
+                warnings.append("the token cannot write, so Pistage can neither post statuses nor create webhooks")
+            try:
+                if credentials.clone_token and await api.fetch_may_write(credentials.clone_token):
+                    warnings.append("the clone token can write, and agents get it: replace it with a read-only one")
+            except ForgeRefusalError as refusal:
+                warnings += [f"the clone token was rejected: {refusal.message}"] if refusal.status == 401 else []
+    return warnings
+
+
+def _forge_in(sent: ForgeBody) -> tuple[Forge, ForgeCredentials]:
+    kind, is_app = ForgeKind(sent.kind), bool(sent.app_id or sent.app_key)
+    if is_app and kind is not ForgeKind.GITHUB:
+        raise PistageError(Code.INVALID, "only GitHub has Apps", hint="give a token")
+    if sent.username or sent.password:
+        if kind is not ForgeKind.GITEA or not (sent.username and sent.password) or sent.token or sent.clone_token:
+            raise PistageError(Code.INVALID, "expected either tokens, or on Gitea a user name and a password")
+    elif is_app == bool(sent.token) or bool(sent.app_id) != bool(sent.app_key):
+        raise PistageError(Code.INVALID, "expected either a token, or the id and the key of a GitHub App")
+    forge = Forge(
+        kind=kind,
+        url=checked_url(sent.url),
+        authority=sent.authority,
+        app_id=sent.app_id,
+        has_clone_token=bool(sent.clone_token or sent.password),
+    )
+    return forge, ForgeCredentials(token=sent.token, app_key=sent.app_key, clone_token=sent.clone_token)
+
+
+def _creator_at_gitlab(forge: Forge, api: ForgeApi) -> CreateApplication | None:
+    if forge.kind is not ForgeKind.GITLAB:
+        return None
+    from pistage.master.repositories.forges.gitlab import GitLabApi  # noqa: PLC0415 - imported on first use
+
+    assert isinstance(api, GitLabApi)
+
+    async def create(redirect_uri: str) -> tuple[str, str]:
+        try:
+            return await api.create_application(redirect_uri)
+        except PistageError as error:
+            hint = "create the OAuth application yourself, and give its client ID and secret"
+            raise PistageError(Code.CONFLICT, error.message, hint=hint) from None
+
+    return create

@@ -1,0 +1,90 @@
+"""Keeps the OAuth application of a Git provider's login working: tests it, and replaces it where the provider can."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from pistage.api_types.requests.forges import ForgeLoginBody
+from pistage.core.repositories.settings import Forge
+from pistage.errors import Code, PistageError
+from pistage.master.repositories.forges.interface import ForgeCredentials
+from pistage.master.repositories.forges.login_probe import LoginProbe
+from pistage.master.sso.flows import CALLBACK_PATH
+from pistage.value import Frozen, Mutable, field, replace
+
+#: Registers an OAuth application for a redirect URI, and returns its client ID and secret.
+CreateApplication = Callable[[str], Awaitable[tuple[str, str]]]
+
+
+class _Fault(Frozen, kw_only=False):
+    text: str
+    is_wrong_address: bool = False  # the provider has reported another redirect URI
+
+
+class LoginSetup(Mutable):
+    """Prepares the login of one request. `forge` and `credentials` have what is kept of the stored provider.
+
+    `former_public_url` is the masters' address that the provider was given before, or "" if it is unknown.
+    """
+
+    probe: LoginProbe
+    forge: Forge
+    credentials: ForgeCredentials
+    public_url: str
+    former_public_url: str
+    warnings: list[str] = field(default_factory=list)
+    has_wrong_address: bool = False
+
+    async def check_issuer(self, *, is_new: bool) -> None:
+        """Refuse a new login, or warn of an existing one, if the provider calls itself by another URL."""
+        issuer = await self.probe.fetch_issuer()
+        if issuer is None or issuer == self.forge.url:
+            return
+        message = f"users cannot log in, because the Git provider at {self.forge.url} calls itself {issuer[:200]!r}"
+        hint = "use that URL for the provider, or correct it there (ROOT_URL of Gitea, external_url of GitLab)"
+        if is_new:
+            raise PistageError(Code.CONFLICT, message, hint=hint)
+        self.warnings.append(f"{message}: {hint}")
+
+    async def with_application(self, login: ForgeLoginBody, create: CreateApplication | None) -> ForgeLoginBody:
+        """Return the login with a new application if it has none that works, unless the user has given a secret."""
+        kept_id = self.forge.login.client_id if self.forge.login else ""
+        client_id = login.client_id or kept_id
+        secret = login.client_secret or (self.credentials.client_secret if client_id == kept_id else "")
+        may_replace = client_id == kept_id and not login.client_secret
+        if not (client_id and secret):
+            return await self._create(login, create) if create and may_replace else login
+        fault = await self._find_fault(client_id, secret, is_kept=client_id == kept_id)
+        if fault is None:
+            return login
+        if create and may_replace:
+            try:
+                login = await self._create(login, create)
+            except PistageError:
+                pass  # the warning below says what to do instead
+            else:
+                self.warnings.append(f"the login has a new OAuth application: delete the previous one, {client_id}")
+                return login
+        self.warnings.append(fault.text)
+        self.has_wrong_address = fault.is_wrong_address
+        return login
+
+    @property
+    def _redirect_uri(self) -> str:
+        return self.public_url + CALLBACK_PATH
+
+    async def _create(self, login: ForgeLoginBody, create: CreateApplication) -> ForgeLoginBody:
+        client_id, secret = await create(self._redirect_uri)
+        return replace(login, client_id=client_id, client_secret=secret)
+
+    async def _find_fault(self, client_id: str, secret: str, *, is_kept: bool) -> _Fault | None:
+        registered = await self.probe.fetch_redirect_uris(self.credentials.token, client_id)
+        needed = f"until the OAuth application {client_id} has the redirect URI {self._redirect_uri}"
+        if registered is not None and self._redirect_uri not in registered:
+            return _Fault(f"users cannot log in {needed}", is_wrong_address=True)
+        if await self.probe.fetch_accepts(client_id, secret) is False:
+            return _Fault("the Git provider did not confirm the client ID and secret of the login: check them")
+        has_moved = is_kept and self.former_public_url not in {"", self.public_url}
+        if registered is None and has_moved:
+            return _Fault(f"the masters have a new address, so users cannot log in {needed}")
+        return None

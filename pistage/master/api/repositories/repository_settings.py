@@ -1,0 +1,110 @@
+"""The API route that changes some settings of a repository, and repairs its webhook."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from aiohttp import web
+
+from pistage.api_types.forges import AddedHook, ChangedRepository
+from pistage.api_types.requests.forges import RepositoryBody, RepositorySettingsBody
+from pistage.core.commands import ChangeRepository
+from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.core.repositories.settings import ForkRule, HookState, Repository
+from pistage.errors import Code, PistageError
+from pistage.master.api.declaration import By, Route, summary
+from pistage.master.api.handlers import ClientHandlers
+from pistage.master.api.repositories.forge_store import asking, provider_errors_as_conflict
+from pistage.master.api.repositories.hook_setup import HookSetup
+from pistage.master.api.repositories.hooks import fetch_app_hook
+from pistage.master.api.repositories.setup import access_warnings, refuse_bad_marks, with_requested_marks
+from pistage.master.repositories.branch_protection import unprotected_branches
+from pistage.master.repositories.remotes import RepositoryCredentials
+from pistage.master.web import bodies, http
+from pistage.master.web.permissions import Permission
+from pistage.value import asdict, replace
+
+_ASK_S: Final = 10.0
+
+
+class RepositorySettingsHandlers(ClientHandlers, kw_only=False):
+    """The route /api/v1/repositories/{name}/settings."""
+
+    hook_setup: HookSetup
+
+    @Route(
+        "PUT",
+        "/api/v1/repositories/{name}/settings",
+        Permission.ADMIN,
+        By.LEADER,
+        body=RepositorySettingsBody,
+        answers={200: ChangedRepository},
+    )
+    @summary("""Change only the given settings of a repository, and keep its owner: "forks", "untrusted_branches",
+    "untrusted_authors", "token_write", "token_branches", "token_tags", "reuse_merged", "waive_second_approval",
+    "comments". "poll_s" replaces its webhook with polling, and "webhook": true creates and tests the webhook again.""")
+    async def put(self, request: web.Request) -> web.Response:
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
+        sent = await bodies.read(request, RepositorySettingsBody, expected='{"comments": true}')
+        async with self.hook_setup.alone_with(project, name) as known:
+            if known is None:
+                raise PistageError(Code.NOT_FOUND, f"no repository {name[:100]!r}", hint="pistage repo ls lists them")
+            if not known.settings.forge:  # as for adding it
+                self.callers.require(request, Permission.OPERATOR)
+            settings = _changed(known.settings, sent)
+            # A refusal after the webhook has been replaced would leave it with a secret that no master knows.
+            self.replica.refuse_unless_possible(
+                ChangeRepository(project=project, name=name, fence=known.fence, repository=settings)
+            )
+            if sent.webhook:
+                changed = ChangedRepository(hook=await self._repair(known, settings), warnings=[])
+            else:
+                changed = ChangedRepository(hook=None, warnings=await self._save(known, settings, sent.poll_s))
+        changed["warnings"] += await self._fetch_warnings(replace(known, settings=settings))
+        return http.answer(changed)
+
+    async def _save(self, known: StoredRepository, settings: Repository, poll_s: float | None) -> list[str]:
+        hooks = self.hook_setup
+        if poll_s is None:
+            await hooks.change(known, settings)
+            return []
+        credentials = RepositoryCredentials() if settings.hook_id else None
+        await hooks.change(known, replace(settings, poll_s=poll_s, hook_id=""), credentials)
+        return await hooks.remove(known)
+
+    async def _repair(self, known: StoredRepository, settings: Repository) -> AddedHook | None:
+        hooks = self.hook_setup
+        forge = await hooks.remotes.load_forge(known.project, settings.forge)
+        if forge.settings.hook_url:
+            state = HookState.CONFIRMED if forge.settings.is_hook_confirmed else HookState.UNCONFIRMED
+            await hooks.change(known, replace(settings, poll_s=None, hook_state=state))
+            return await fetch_app_hook(forge)
+        if forge.settings.install_url:
+            message = "the App was created without a webhook, and GitHub cannot add one through its API"
+            raise PistageError(Code.CONFLICT, message, hint="keep polling, or create another App")
+        async with provider_errors_as_conflict():
+            new = await hooks.renew(known, settings)
+        return await hooks.test(new)
+
+    async def _fetch_warnings(self, repository: StoredRepository) -> list[str]:
+        async with self.replica.reader.single() as snapshot:
+            warnings = list(await unprotected_branches(snapshot, repository, repository.settings.token_branches))
+        with suppress(PistageError):  # settings can be saved while the provider is down
+            if (at_forge := await self.hook_setup.remotes.at_forge(repository)) is not None:
+                async with asking(at_forge.url, _ASK_S):
+                    warnings += access_warnings(await at_forge.fetch_access(), repository.settings)
+        return warnings
+
+
+def _changed(known: Repository, sent: RepositorySettingsBody) -> Repository:
+    """Return the settings with the requested changes, except those to polling and the webhook."""
+    if sent.webhook and sent.poll_s is not None:
+        raise PistageError(Code.INVALID, "expected either poll_s or webhook, got both")
+    if sent.webhook and not known.forge:
+        raise PistageError(Code.INVALID, "webhook: only a Git provider has webhooks", hint="change poll_s instead")
+    marks = RepositoryBody(forge=known.forge, **{key: one for key, one in asdict(sent).items() if key != "webhook"})
+    refuse_bad_marks(marks)
+    settings = replace(known, forks=ForkRule(sent.forks or known.forks), hook_state=None)
+    return with_requested_marks(settings, known, marks)

@@ -1,0 +1,67 @@
+"""Compares the pushes that polls find with the deliveries that arrive, to decide whether a webhook works."""
+
+from __future__ import annotations
+
+import logging
+
+from pistage.core.commands import NoteWebhook, versions
+from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.core.repositories.hook_states import hook_state_of
+from pistage.core.repositories.settings import HookState
+from pistage.master.consensus.replica import Replica
+
+log = logging.getLogger(__name__)
+
+#: The refs that a poll found at new commits, each with that commit.
+FoundPushes = frozenset[tuple[str, str]]
+
+
+class HookTracker:
+    """Notices the pushes of one repository that no delivery has announced. Used on the leader.
+
+    Not every delivery names its ref, so a delivery announces whatever is found until `expect_nothing` is called.
+    """
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._is_announced = False
+        self._reviewed: FoundPushes = frozenset()  # a push that cannot be read is found again by each poll
+
+    def note_delivery(self) -> None:
+        """Accept the pushes that the next polls find."""
+        self._is_announced = True
+
+    def expect_nothing(self) -> None:
+        """Stop accepting pushes, because the polls for all deliveries have succeeded."""
+        self._is_announced = False
+
+    async def doubt_if_restored(self, repository: StoredRepository) -> None:
+        """Stop believing a webhook after a restore, because it may have got another secret since the backup."""
+        if repository.is_restored:
+            await note_hook_state(self._replica, repository, HookState.UNCONFIRMED)
+
+    async def review(self, repository: StoredRepository, found: FoundPushes) -> None:
+        """Record that the webhook has missed a push, if one of those that a poll has `found` is new and unannounced."""
+        new = found - self._reviewed
+        self._reviewed = found or self._reviewed
+        if not new or self._is_announced or repository.is_restored:
+            return
+        if await note_hook_state(self._replica, repository, HookState.MISSED):
+            log.warning("repository=%s is polled, because no webhook delivery announced a push", repository.name)
+            if self._is_announced:  # a delivery has arrived just now, and may have found the former state
+                await self._replica.propose(_command_for(repository, HookState.CONFIRMED))
+
+
+async def note_hook_state(replica: Replica, repository: StoredRepository, state: HookState) -> bool:
+    """Record the state of a repository's webhook, and return whether that was both necessary and possible."""
+    if hook_state_of(repository.settings) in {None, state, HookState.DUE}:
+        return False
+    if replica.command_version < versions.RECONNECTS_SINCE:
+        return False
+    await replica.propose(_command_for(repository, state))
+    return True
+
+
+def _command_for(repository: StoredRepository, state: HookState) -> NoteWebhook:
+    forge = repository.settings.forge
+    return NoteWebhook(project=repository.project, forge=forge, repository_id=repository.id, state=state)

@@ -8,6 +8,7 @@ from typing import Final
 
 from pistage.core.commands import versions
 from pistage.core.definition.repository.remote_files import CalledCommit, is_commit_id
+from pistage.core.machine.access.owners import DependentKind
 from pistage.core.machine.repositories.rows import RepositoryStanding, StoredRepository
 from pistage.core.plans.git import BRANCHES, TAGS, GitEvent, GitFacts
 from pistage.core.repositories import merge_queue
@@ -18,7 +19,9 @@ from pistage.master.planning.planner import Submission
 from pistage.master.repositories.listing import HeadLister
 from pistage.master.repositories.mirror import FETCH_S, FOR_CALLS
 from pistage.master.repositories.polling import PollContext
+from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.access import project_queries
+from pistage.master.state.queries.access.stop_queries import StopFinder
 from pistage.master.state.queries.repositories import repository_queries
 from pistage.value import replace
 from pistage.wire.git import GitRemote
@@ -28,6 +31,7 @@ _NOT_THE_SAME: Final = {
     RepositoryStanding.REPLACED: "another repository has taken its address",
     RepositoryStanding.TRANSFERRED: "it has another owner at its Git provider",
 }
+_STOPPED: Final = "it has stopped, because its owner has lost their role"
 # The same for a private repository and a missing one, because anybody may read it.
 _NOT_PUBLIC: Final = (
     "the project has no public repository of this name; an untrusted run, a public project and a public repository "
@@ -71,14 +75,15 @@ class CallResolver:
             project = (await project_queries.settings_of(snapshot, [self._project]))[self._project]
             called = await repository_queries.named(snapshot, self._project, name)
             caller = None if git is None else await repository_queries.named(snapshot, self._project, git.repository)
+            is_stopped = caller is not None and await _has_stopped_for(snapshot, caller, name)
         is_private = called is None or not await self._is_public(lister, called)
         is_exposed = project.is_public or self._submission.is_untrusted or self._submission.has_text_of_stranger
         if is_private and (is_exposed or (caller is not None and await self._is_public(lister, caller, in_doubt=True))):
             return _NOT_PUBLIC
         if called is None:
             return "the project has no such repository; connect it to a server with pistage repo add"
-        if called.standing in _NOT_THE_SAME:
-            return f"{_NOT_THE_SAME[called.standing]}; see pistage repo show"
+        if called.standing in _NOT_THE_SAME or is_stopped:
+            return f"{_NOT_THE_SAME.get(called.standing, _STOPPED)}; see pistage repo show"
         remote = await parts.remotes.remote_of(called)
         if name not in self._listed:
             self._listed[name] = await asyncio.to_thread(read_advertisement, await lister.fetch_listing(remote))
@@ -131,3 +136,13 @@ class CallResolver:
             if merge_queue.queued_in(name, {}) is None and not distrust.marked(git).is_untrusted:
                 return name
         raise PistageError(Code.INVALID, "the ref is untrusted, or belongs to a merge queue; call it after the merge")
+
+
+async def _has_stopped_for(snapshot: Snapshot, caller: StoredRepository, called: str) -> bool:
+    """Return whether `caller` has outlasted its owner's role, and the repository `called` has stopped.
+
+    The owner may have left, and would otherwise still run code in `caller` by pushing to a repository of their own.
+    """
+    finder = StopFinder(snapshot, caller.project)
+    stop = await finder.of_one(DependentKind.REPOSITORY, called)
+    return stop is not None and stop.at is None and await finder.has_outlasted_lapse(caller.name)

@@ -69,6 +69,7 @@ class Cluster:
     def __init__(self, directory: Path) -> None:
         self._directory, self._stack = directory, AsyncExitStack()
         self.held: dict[str, wire.Assign] = {}
+        self.settings: dict[str, Any] = {}  # further settings of the master
         self.features = tuple(Feature)  # of the agent
         self.unplaceable: set[str] = set()  # runs whose queued tasks nobody waits for
         self._postponed: set[tuple[str, ...]] = set()  # environments whose worker may wait for its stopped timer
@@ -82,7 +83,9 @@ class Cluster:
             for module in (handshake, members):
                 patch.setattr(module, "versions", SimpleNamespace(**vars(versions) | {"NEWEST": 4}))
         settings = {"cluster_key_file": self._directory / "key", "issuer": "https://ci.example.org", "lease": NEVER_S}
-        self.api = await self._stack.enter_async_context(a_master(self._directory / "master", **settings))
+        self.api = await self._stack.enter_async_context(
+            a_master(self._directory / "master", **settings, **self.settings)
+        )
         self._context = self.api.master.context
         agent, _ = await self._stack.enter_async_context(
             an_agent(self.api, "agent", features=self.features, capacity=_ROOM)

@@ -368,7 +368,41 @@ _VALUE_MUTANTS = (
         ("core.machine.secret_values", "set(one.repositories).isdisjoint(other.repositories)", "True"),
     ),
 )
-MUTANTS += _REUSE_MUTANTS + _ENVIRONMENT_MUTANTS + _ENGINE_MUTANTS + _VALUE_MUTANTS
+_ORGANIZATIONS = "core.machine.access.organizations"
+_OWNER_MUTANTS = (
+    _mutant(
+        "any-repository-outlasts-a-lapse",
+        "somebody who has left gets secrets through a repository of their own",
+        ("core.machine.access.owners", " or not organizations.is_kept(tx.db, owner, project, name)", ""),
+    ),
+    _mutant(
+        "a-mirror-is-the-organization",
+        "somebody who has left gets secrets through a mirror of their repository",
+        ("master.repositories.forges.locations", '"" if self.mirror else owner_id', "owner_id"),
+    ),
+    _mutant(
+        "an-organization-is-its-name",
+        "whoever takes the organization's name keeps its repositories running",
+        (_ORGANIZATIONS, "organization.value = repository.organization_id", "1"),
+    ),
+    _mutant(
+        "a-lapse-hides-a-login",
+        "a login without the group, after the lapse, stops no repository",
+        ("master.api.access.sso", " or self._has_groups(name)", ""),
+    ),
+    _mutant(
+        "a-lapse-hides-a-demotion",
+        "an admin's demotion after the lapse stops no repository",
+        (_ORGANIZATIONS, " AND NOT user.is_demoted", ""),
+    ),
+    _mutant(
+        "a-waiting-run-is-its-owners",
+        "a lapse cancels the unfinished runs of the organization's repository, and a later demotion does not",
+        (_ORGANIZATIONS, "IN ('repository', 'schedule')", "IN ('')"),
+    ),
+)
+MUTANTS += _REUSE_MUTANTS + _ENVIRONMENT_MUTANTS + _ENGINE_MUTANTS + _VALUE_MUTANTS + _OWNER_MUTANTS
+OF_OWNERS = tuple(mutant.name for mutant in _OWNER_MUTANTS)
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
 OF_REUSE = tuple(mutant.name for mutant in _REUSE_MUTANTS)
 OF_VALUES = tuple(mutant.name for mutant in _VALUE_MUTANTS)
@@ -383,6 +417,12 @@ SHOWN_BY = {
     "a-value-follows-a-repository-name": (0, "of-repository"),
     "every-repository-has-the-first-value": (0, "legitimate"),
     "a-repository-has-two-values": (0, "no-loss"),
+    "any-repository-outlasts-a-lapse": (0, "owner-stays"),
+    "a-mirror-is-the-organization": (0, "warned"),
+    "an-organization-is-its-name": (2, "warned"),
+    "a-lapse-hides-a-login": (4, "warned"),
+    "a-lapse-hides-a-demotion": (0, "warned"),
+    "a-waiting-run-is-its-owners": (0, "owner-stays"),
     "any-action-is-accepted": (3, "guarded-code"),
     "a-late-pusher-is-nobody": (10, None),
     "a-secret-follows-a-branch-name": (7, "same-branch"),

@@ -11,11 +11,13 @@ import pytest
 from pistage import wire
 from pistage.background import running
 from pistage.core import commands as c
+from pistage.core.access import Role
 from pistage.core.definition import build_plan, lint_pipeline
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.model import State
-from pistage.core.repositories.settings import Repository
+from pistage.core.repositories.settings import Forge, ForgeKind, ForgeLogin, Repository
 from pistage.errors import PistageError
+from pistage.master.repositories.forges.interface import ForgeLocation
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.state.queries import run_queries
 from pistage.master.state.queries.repositories import comment_queries, repository_queries
@@ -138,6 +140,35 @@ async def test_invalid_remote_calls_are_refused_with_the_reason(shop: Shop) -> N
     assert (await shop.post("runs/batch", definition=a_caller(call("refs/tags/v1")), runs=[{}, {}]))[0] == 201
     shop.caller.tree.commit({FILE: ON + a_caller(call(earlier, file="ship.yaml"))})
     assert [plan.refusal for plan in await shop.caller.look()] == [""] * 3
+
+
+async def test_a_repository_that_outlasts_its_owners_role_calls_none_that_has_stopped(shop: Shop, monkeypatch) -> None:
+    async def fetch_location(_: str = "") -> ForgeLocation:
+        return ForgeLocation(id=caller.forge.id, organization_id="5")
+
+    async def refusal_of_push(repository: str) -> str:
+        caller.tree.commit({FILE: ON + a_caller(call(repository=repository)), "count": wire.new_id()})
+        (plan,) = await caller.look()
+        return plan.refusal
+
+    async def take_over(name: str, owner: str) -> None:
+        await propose(caller.api, c.TakeOver(project="default", owner=owner, owned_kind="repository", name=name))
+
+    caller, roles = shop.caller, {"default": Role.ADMIN}
+    monkeypatch.setattr(caller.forge, "fetch_location", fetch_location)
+    login = ForgeLogin(client_id="c", groups={"shop": Role.ADMIN}, organization_ids={"shop": "5"})
+    forge = Forge(kind=ForgeKind.GITEA, url=caller.server.url, login=login)
+    await propose(caller.api, c.PutForge(project="default", owner="cluster", name="git", forge=forge))
+    lead = {"subject": f"{forge.url} 1", "name": "lead", "groups": ("shop",), "is_operator": False}
+    await propose(caller.api, c.SyncSsoUser(**lead, roles=roles))
+    for name in ("shop/prices", "org/a"):
+        await take_over(name, "lead")
+    assert await refusal_of_push("org/a") == ""
+    await propose(caller.api, c.SyncSsoUser(**lead, roles={}))  # like a lapse, this leaves the groups without a role
+    assert "it has stopped" in await refusal_of_push("org/a")
+    assert await refusal_of_push("org/b") == ""
+    await take_over("shop/prices", "cluster")  # who vouches for what it calls
+    assert await refusal_of_push("org/a") == ""
 
 
 async def gets_secret(shop: Shop, agent: FakeAgent) -> tuple[str, bool]:

@@ -81,6 +81,16 @@ class StopFinder:
                 found.append(stop)
         return found
 
+    async def has_outlasted_lapse(self, repository: str) -> bool:
+        """Return whether a repository runs only because it is an organization's, since an owner's role has lapsed."""
+        row = await self._snapshot.row(_ONE_OWNED, (self._project, DependentKind.REPOSITORY.value, repository))
+        for user in () if row is None else credential_holders(row["owner"], row["known_by"]):
+            standing = await self._standing(user, "editor")
+            has_lapsed = standing is not None and not standing["has_role"]
+            if has_lapsed and await self._is_kept(DependentKind.REPOSITORY, repository, user):
+                return True
+        return False
+
     async def _of_owned(self, row: Row) -> OwnerStop | None:
         holders = credential_holders(row["owner"], row["known_by"])
         return await self._earliest(DependentKind(row["kind"]), row["name"], holders, "editor")

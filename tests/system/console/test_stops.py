@@ -1,0 +1,47 @@
+"""Browser tests of the warning that something stops with its owner's role, and of the button that takes it over."""
+
+import pytest
+from playwright.async_api import Browser, expect
+
+from pistage.core import commands as c
+from pistage.core.access import Role
+from pistage.core.repositories.settings import Repository
+from tests.support.console.accessibility import barriers_of
+from tests.support.console.pages import a_page_of_master
+from tests.support.master.fakes import a_master
+from tests.support.master.repositories import NOWHERE
+from tests.support.master.triggers import deliveries
+from tests.support.master.users import a_project, a_token, a_user, propose
+
+pytestmark = [pytest.mark.browser]
+
+
+async def test_an_admin_takes_over_what_will_stop_and_what_has_stopped(browser: Browser, tmp_path) -> None:
+    async with a_master(tmp_path) as api, a_page_of_master(browser, api) as page:
+        await a_project(api, "default", is_strict=True)
+        roles = {"default": Role.ADMIN}
+        await propose(api, c.SyncSsoUser(subject="1", name="lead", groups=("g",), roles=roles, is_operator=False))
+        settings = Repository(url=NOWHERE)
+        await propose(api, c.PutRepository(id="r", project="default", owner="lead", name="tools", repository=settings))
+        night = {"definition": "name: Night\nimage: busybox\nrun: ls\n", "schedule": {"cron": "0 0 29 2 *"}}
+        await (await a_token(api, "lead")).call("PUT", "/api/v1/schedules/night", json=night)
+        await deliveries.put(await a_user(api, "eve", default="editor"))
+        await propose(api, c.RemoveUser(name="eve"))
+
+        for path in ("/repositories", "/schedules", "/schedules/night", "/repositories/tools"):
+            await page.goto(path)
+            await expect(page.get_by_text("Stops at")).to_contain_text("it was set up by lead, whose role lapses")
+            assert await barriers_of(page) == []
+        await page.get_by_role("button", name="Take over").click()
+        await expect(page.get_by_text("Stops at")).to_have_count(0)
+
+        await page.goto("/")
+        listed = page.get_by_role("region", name="Needs a new owner")
+        await expect(listed.get_by_role("link")).to_have_text(["night", "build"])
+        assert await barriers_of(page) == []
+        await listed.get_by_role("button").first.click()
+        await expect(listed.get_by_role("link")).to_have_text(["build"])
+        await listed.get_by_role("button").click()
+        await page.get_by_role("dialog").get_by_role("button", name="Take over").click()
+        await expect(page.locator(".once")).to_have_count(1)
+        await expect(listed).to_have_count(0)

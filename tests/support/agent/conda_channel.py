@@ -6,8 +6,9 @@ import io
 import json
 import os
 import tarfile
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -18,18 +19,28 @@ PASSWORD = "password-of-the-mirror"
 CHANNEL = f"http://ci:{PASSWORD}@127.0.0.1:8642/mirror"
 
 
+class Package(NamedTuple):
+    """A conda package. `files` has the text of each file by its path."""
+
+    name: str
+    version: str
+    files: Mapping[str, str]
+    depends: Sequence[str] = ()
+
+
 def put_micromamba_on_path(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(Path(require("micromamba")).parent), prepend=os.pathsep)
 
 
-def channel_service(*versions: str) -> Service:
-    """Serve `hello` in these versions, and `future`, which needs a glibc that does not exist."""
+def channel_service(*versions: str, others: Sequence[Package] = ()) -> Service:
+    """Serve `hello` in these versions, `future`, which needs a glibc that does not exist, and `others`."""
     files, records = {}, {}
-    for name, version, depends in [*(("hello", one, []) for one in versions), ("future", "1", ["__glibc >=9"])]:
+    future = Package("future", "1", {}, ["__glibc >=9"])
+    for name, version, contents, depends in [*map(_hello, versions), future, *others]:
         index = {"name": name, "version": version, "build": "0", "build_number": 0, "depends": depends}
         index |= {"subdir": "noarch", "noarch": "generic"}
         file = f"{name}-{version}-0.tar.bz2"
-        package = files[f"mirror/noarch/{file}"] = _package(index)
+        package = files[f"mirror/noarch/{file}"] = _archive(index, contents)
         records[file] = index | {"sha256": hashlib.sha256(package).hexdigest(), "size": len(package)}
     for subdir, packages in {"noarch": records, "linux-64": {}, "linux-aarch64": {}}.items():
         files[f"mirror/{subdir}/repodata.json"] = json.dumps(
@@ -55,12 +66,16 @@ def tar_bz2(files: Mapping[str, bytes]) -> bytes:
     return packed.getvalue()
 
 
-def _package(index: Mapping[str, object]) -> bytes:
+def _hello(version: str) -> Package:
     files = {
-        "bin/hello": f'#!/bin/sh\necho {index["version"]} $GREETING $(cat "${{0%/bin/*}}/linked") $CONDA_PREFIX "$@"\n',
+        "bin/hello": f'#!/bin/sh\necho {version} $GREETING $(cat "${{0%/bin/*}}/linked") $CONDA_PREFIX "$@"\n',
         "bin/.hello-post-link.sh": 'echo "linked${OF_STEP:-}" >"$PREFIX/linked"\n',
         "etc/conda/activate.d/hello.sh": "export GREETING=active\n",
     }
+    return Package("hello", version, files)
+
+
+def _archive(index: Mapping[str, object], files: Mapping[str, str]) -> bytes:
     paths = [{"_path": path, "path_type": "hardlink", "size_in_bytes": len(text)} for path, text in files.items()]
-    files |= {"info/index.json": json.dumps(index), "info/paths.json": json.dumps({"paths": paths, "paths_version": 1})}
-    return tar_bz2({path: text.encode() for path, text in files.items()})
+    info = {"info/index.json": json.dumps(index), "info/paths.json": json.dumps({"paths": paths, "paths_version": 1})}
+    return tar_bz2({path: text.encode() for path, text in {**files, **info}.items()})

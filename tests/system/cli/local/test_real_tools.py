@@ -39,6 +39,7 @@ echo answer=$(python -c 'import a; print(a.n)')"""
 GO = """go version | grep -F go1.26
 go telemetry off; go mod init a
 echo 'package main; import "fmt"; import _ "os/user"; func main() { fmt.Print(6 * 7) }' >a.go
+GOARCH=riscv64 go build -o other
 go build; echo answer=$(./a)"""
 JAVA = """"$JAVA_HOME/bin/javac" -version | grep -F ' 21.'
 echo 'class A { public static void main(String[] a) { System.out.print(6 * 7); } }' >A.java
@@ -47,6 +48,12 @@ RUST = """command -v cargo | grep ^/pistage/
 cargo init --name a --vcs none
 echo 'fn main() { print!("{}", 6 * 7) }' >src/main.rs
 cargo build --offline; echo answer=$(target/debug/a)"""
+RUBY = """echo 'require "mkmf"; create_makefile("a")' >extconf.rb
+echo '#include <ruby.h>
+void Init_a(void) { rb_define_global_const("N", INT2FIX(6 * 7)); }' >a.c
+ruby extconf.rb; make; echo answer=$(ruby -I. -ra -e 'print N')"""
+PNPM = """echo '{"scripts": {"a": "node -v"}}' >package.json
+test $(pnpm --silent run a) = $(/usr/bin/node -v); echo answer=42"""
 #: Tools, image and script. The small image has no compiler, bash or CA certificates.
 PROJECTS = {
     "node": ({"node": 22}, REAL[0], NODE),
@@ -55,6 +62,8 @@ PROJECTS = {
     "go": ({"go": "1.26"}, "glibc:1", GO),
     "cgo": ({"go": "1.26"}, REAL[0], f"go env CGO_ENABLED | grep 1; {GO}"),
     "java": ({"java": 21}, "glibc:1", JAVA),
+    "ruby": ({"ruby": "*"}, REAL[0], RUBY),
+    "pnpm": ({"pnpm": "10"}, REAL[0], PNPM),
     "rust": ({"rust": "*"}, REAL[0], RUST),
 }
 

@@ -7,7 +7,7 @@ import json
 from functools import partial
 from pathlib import Path
 
-from benches.contestants import CONTAINER, a_pistage, docker
+from benches.contestants import CONTAINER, IMAGE, a_pistage, docker
 from benches.groups import TOKEN
 from benches.load import ask, request
 from benches.rounds import add_parts, in_turn, show, timed
@@ -24,10 +24,10 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 async def measure(directory: Path, arguments: argparse.Namespace) -> None:
     """Measure whole runs, from the submission to the result."""
     for runtime in arguments.parts:
-        flags: tuple[str, ...] = ()
+        flags: tuple[str, ...] = ("--pull", "never")
         if runtime == "oci":
-            await docker("save", "-o", str(directory / "tools.tar"), arguments.image)
-            flags = ("--image-archives", str(directory / "tools.tar"))
+            await docker("save", "-o", str(directory / "tools.tar"), IMAGE, arguments.image)
+            flags += ("--image-archives", str(directory / "tools.tar"))
         await _measure(directory / runtime, runtime, flags, arguments)
 
 

@@ -42,10 +42,12 @@ def in_image(name: str, text: str) -> str:
 PYTHON = program('echo $(cat "$(dirname "$(readlink -f "$0")")"/../lib/python3/site-packages/*)')
 MODULES = "lib/python3/site-packages"
 PACKAGES = (
-    Package("xz", "5", {}, ["xz-tools 5"]),
-    Package("xz-tools", "5", {"bin/xz": program("echo conda"), "etc/conda/activate.d/xz.sh": "export XZ=conda"}),
-    Package("nodejs", "24.1", {"bin/node": node("24.1.0")}, ["xz"]),
-    Package("nodejs", "22.3", {"bin/node": node("22.3.0")}, ["xz"]),
+    Package("zstd", "5", {}, ["zstd-tools 5"]),
+    Package(
+        "zstd-tools", "5", {"bin/zstd": program("echo conda"), "etc/conda/activate.d/zstd.sh": "export ZSTD=conda"}
+    ),
+    Package("nodejs", "24.1", {"bin/node": node("24.1.0")}, ["zstd"]),
+    Package("nodejs", "22.3", {"bin/node": node("22.3.0")}, ["zstd"]),
     Package(
         "pnpm",
         "10",
@@ -67,7 +69,7 @@ PACKAGES = (
     ),
     Package("gradle", "9", {"bin/gradle": program('"${JAVA_HOME:+$JAVA_HOME/bin/}java" 2>&1')}, ["openjdk >=17"]),
     Package("pip", "26", {"bin/pip": program("echo pip")}),
-    *(Package("python", one, {"bin/python": PYTHON, f"{MODULES}/a": f"{one}\n"}, ["xz"]) for one in ("3.12", "3.14")),
+    *(Package("python", one, {"bin/python": PYTHON, f"{MODULES}/a": f"{one}\n"}, ["zstd"]) for one in ("3.12", "3.14")),
     Package("pyyaml", "6", {f"{MODULES}/yaml": "yaml\n"}, ["python"]),
     Package("pytest", "9", {f"{MODULES}/test": "test\n", "bin/pytest": program("echo pytest")}, ["python"]),
     Package(
@@ -130,12 +132,12 @@ async def test_tool_runs_on_the_language_of_the_step_unless_that_is_too_old(mast
 
 @pytest.mark.usefixtures("agent")
 async def test_dependencies_come_last_and_additions_first(master: FakeMaster) -> None:
-    run = "xz; echo ${XZ:-unset}"
+    run = "zstd; echo ${ZSTD:-unset}"
     add = 'python=$(command -v python); cp "${python%/*}/pip" "${python%/*}/black"; black'
     steps = (
-        script("rm -f /bin/xz /usr/bin/xz; xz", tools=tools(python="3.12")),
-        script(in_image("xz", program("echo image")) + run, id="2", tools=tools(python="3.12")),
-        script(run, id="3", tools=tools(python="3.12", xz="*")),
+        script("zstd", tools=tools(python="3.12")),
+        script(in_image("zstd", program("echo image")) + run, id="2", tools=tools(python="3.12")),
+        script(run, id="3", tools=tools(python="3.12", zstd="*")),
         script(in_image("black", program("echo image")) + add, id="4", tools=tools(python="3.12")),
     )
     assert await printed(master, *steps) == ["conda", "image unset", "conda conda", "pip"]
@@ -197,6 +199,7 @@ async def test_cached_java_trusts_the_present_ca_of_its_agent(
 
 
 @pytest.mark.usefixtures("agent")
+@pytest.mark.nightly("tests/system/agent/attempt/test_tools.py")
 @pytest.mark.parametrize("dependency", ["zlib-1-0", "nodejs-24-0"])
 async def test_cache_of_0_6_replaces_the_channel_unless_it_hides_a_language(
     master: FakeMaster, dependency: str

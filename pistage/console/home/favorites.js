@@ -23,7 +23,7 @@ export function favorites() {
 }
 
 /**
- * Fetch the statistics of the favorites that still have runs.
+ * Fetch the statistics of the favorites that still exist.
  * @param {AbortSignal} signal @returns {Promise<import('../pipelines/figures.js').Pipeline[]>}
  */
 export async function loadFavorites(signal) {
@@ -34,7 +34,7 @@ export async function loadFavorites(signal) {
     if (last && encodeURIComponent([...last, name].join('&name=')).length < QUERY_CHARS_MAX) last.push(name)
     else batches.push([name])
   }
-  const pages = await Promise.all(batches.map((name) => get('/statistics', { name, limit: COUNT_MAX }, { signal })))
+  const pages = await Promise.all(batches.map((name) => get('/statistics', { name, existing: true, limit: COUNT_MAX }, { signal })))
   return pages.flatMap(({ items }) => items)
 }
 

@@ -36,7 +36,7 @@ export function open({ path: [, name], query }, frame) {
     return { runs, statistics: runs.length ? await ofRuns().catch((error) => { if (error.code !== 'not_found') throw error }) : null }
   }
   /** @type {{value: {runs: any[], statistics: Details?}?, close: () => void}} */
-  const known = watched(frame, load, ['run', 'schedule'])
+  const known = watched(frame, load, ['run', 'schedule', 'repository'])
   const setup = setupOf(name, frame)
   return {
     title: name,
@@ -49,6 +49,7 @@ export function open({ path: [, name], query }, frame) {
       return [
         h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name), ' ', branch && h('bdi', { class: 'label' }, branch)),
           h('div', { class: 'actions' }, link(address('runs', { name, branch }), 'View runs', { class: 'button' }), setup?.startButton())),
+        statistics?.is_absent && h('p', { key: 'absent', class: 'sheet' }, 'This pipeline is not on the default branch of a repository, so Home does not list it.'),
         runs && (runs.length ? runList(runs) : empty('This pipeline has no runs', link(address(''), 'All pipelines', { class: 'button' }))),
         runs && setup?.view(),
         statistics && h('section', { key: 'statistics', class: 'part' },

@@ -24,7 +24,7 @@ import { focusNext, nothingHasRun } from './runs.js'
 /**
  * @typedef {import('../pipelines/figures.js').Pipeline} Pipeline
  * @typedef {import('../listed.js').Frame} Frame
- * @typedef {{items: Pipeline[], next: string?, starred: Pipeline[], work: import('../home/work.js').Work?, query: string}} Home
+ * @typedef {{items: Pipeline[], next: string?, starred: Pipeline[], work: import('../home/work.js').Work?, hasRuns: boolean, query: string}} Home
  */
 
 const PAGE = 50
@@ -39,11 +39,12 @@ export function open(place, frame) {
   const load = async (signal) => {
     const query = { limit: count, by_activity: true, name_part: here().query.get('find')?.trim() || null, waiting: waiting() }
     const isFiltered = query.name_part || query.waiting
-    const [page, starred, work] = await Promise.all([get('/statistics', query, { signal }), isFiltered ? [] : loadFavorites(signal), isFiltered ? null : loadWork(signal)])
-    return { ...page, starred, work, query: JSON.stringify(query) }
+    const [page, starred, work] = await Promise.all([loadPipelines(query, signal), isFiltered ? [] : loadFavorites(signal), isFiltered ? null : loadWork(signal)])
+    const hasRuns = page.items.length > 0 || (await get('/runs', { limit: 1 }, { signal })).items.length > 0
+    return { ...page, starred, work, hasRuns, query: JSON.stringify(query) }
   }
   /** @type {{value: Home?, refresh: () => void, close: () => void}} */
-  const known = watched(frame, load, ['run', 'schedule'])
+  const known = watched(frame, load, ['run', 'schedule', 'repository'])
   const stop = settings.onChange(() => {
     frame.draw()
     known.refresh()
@@ -81,11 +82,33 @@ export function open(place, frame) {
             (waiting() || waitingRuns.count()) && h('button', { key: 'waiting', 'aria-pressed': Boolean(waiting()), on: { click: () => goWith({ waiting: waiting() ? null : 'true' }) } }, 'Waiting for a person'),
             find.view(), may('runner') && link(address('start'), 'Start a run', { class: 'button main' }))),
         stops.view(),
-        home && (isNothing ? nothingHasRun() : sections.length === 0 ? empty('No matching pipelines') : steady(sections, home.query)),
+        home && (isNothing ? emptyHome(home) : sections.length === 0 ? empty('No matching pipelines') : steady(sections, home.query)),
         home?.next && h('p', { class: 'quiet' }, count < COUNT_MAX ? h('button', { on: { click: showMore } }, 'Show more') : 'More pipelines exist. Search by name to find them.'),
       ]
     },
   }
+}
+
+/**
+ * Fetch the pipelines that exist. A search also finds the others, and a run can wait for a person on any branch.
+ * @param {{name_part: string?, waiting: string?}} query @param {AbortSignal} signal
+ * @returns {Promise<{items: Pipeline[], next: string?}>}
+ */
+async function loadPipelines(query, signal) {
+  if (query.waiting) return get('/statistics', query, { signal })
+  const [existing, all] = await Promise.all([
+    get('/statistics', { ...query, existing: true }, { signal }),
+    query.name_part ? get('/statistics', query, { signal }) : { items: [], next: null },
+  ])
+  const absent = all.items.filter((/** @type {Pipeline} */ one) => one.is_absent)
+  return { items: [...existing.items, ...absent], next: existing.next ?? all.next }
+}
+
+/** @param {Home} home */
+function emptyHome({ hasRuns }) {
+  if (!hasRuns) return nothingHasRun()
+  return empty('No pipelines', h('p', {}, 'A repository’s pipeline is listed here while its file is on the default branch.'),
+    link(address('runs'), 'All runs', { class: 'button' }))
 }
 
 /**
@@ -117,10 +140,12 @@ const groupRow = (key, title) => h('tr', { key, class: 'group' }, h('td', { cols
 function row(pipeline, frame) {
   const { name, branch, runs, active_at: activeAt, waiting_runs: waiting = 0 } = pipeline
   const [last] = runs
+  if (!last) return rowWithoutRuns(pipeline, frame)
   return h('tr', { key: `pipeline ${name}` },
     h('td', { class: 'how' }, link(address(['runs', last.id]), stateMark(shownState(last), wordOfRun(last)), { title: `Open #${last.number}` })),
     h('td', { class: 'name' },
       h('div', { class: 'parts-of-line' }, link(address(['pipelines', name]), h('bdi', {}, name), { class: 'keeps-end', title: name }), branch && h('bdi', { class: 'label' }, branch),
+        pipeline.is_absent && badge('not on the default branch'),
         waiting > 0 && link(address('runs', { name, waiting: 'true' }), badge(`${waiting} waiting`, 'waiting'), { class: 'to-waiting', title: 'Runs that wait for a person, on any branch' })),
       h('span', { class: 'reason cut' }, `#${last.number}, `, since(last.created_at), activeAt && activeAt > last.created_at && [' · active ', since(activeAt)])),
     h('td', { class: 'history' }, marks(runs.map((run) => ({ ...run, took_s: secondsOf(run) })))),
@@ -128,5 +153,14 @@ function row(pipeline, frame) {
     h('td', { class: 'figure', 'data-name': 'median' }, lasting(pipeline.usual_s), h('span', { class: 'reason' }, withHitsOf(pipeline) || trendOf(pipeline))),
     h('td', { class: 'figure', 'data-name': 'median wait' }, lasting(pipeline.usual_wait_s)),
     h('td', { class: 'figure', 'data-name': 'next run' }, since(pipeline.next_at) ?? NONE),
+    h('td', { class: 'favorite' }, star(name, frame)))
+}
+
+/** @param {Pipeline} pipeline @param {Frame} frame */
+function rowWithoutRuns({ name }, frame) {
+  return h('tr', { key: `pipeline ${name}` },
+    h('td', { class: 'how quiet' }, 'no runs'),
+    h('td', { class: 'name', colspan: COLUMNS.length - 2 },
+      h('div', { class: 'parts-of-line' }, link(address(['pipelines', name]), h('bdi', {}, name), { class: 'keeps-end', title: name }))),
     h('td', { class: 'favorite' }, star(name, frame)))
 }

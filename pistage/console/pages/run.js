@@ -121,7 +121,7 @@ export function open(place, frame) {
       const asked = here.query.get('view') === 'tests' ? 'problems' : here.query.get('view') // `tests` is in released links
       const current = views.find(({ name }) => name === asked) ?? views[0]
       return h('div', { class: ['run-page', current.name === 'output' && 'is-filled'] },
-        headOf(run, isGone, actionBar(run, actions)), tabsOf(views, current.name, show), current.view(run))
+        headOf(run, isGone, actionBar(run, shown().task, actions)), tabsOf(views, current.name, show), current.view(run))
     },
   }
 }

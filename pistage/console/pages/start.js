@@ -14,18 +14,19 @@ import { choice } from '../start/choice.js'
 import { addressOfText, draftFor, forget, isChanged, keep, ofText } from '../start/draft.js'
 import { addressAgain, manualSheet } from '../start/manual.js'
 import { planOf } from '../start/order.js'
+import { repositoryChoice } from '../start/pipelines.js'
 import { duration, time } from '../time.js'
 
 const MISSING = ['missing-input', 'missing-parameter']
 const HOLDS_S = [600, 1800, 7200, 28_800]
 const READS_DATE = /\bschedule\.(at|date|previous)\b|PISTAGE_SCHEDULE/
-const SOURCES = ['action', 'run', 'schedule', 'example', 'new', 'repository']
+const SOURCES = ['action', 'run', 'schedule', 'example', 'new']
 
-const hasSource = ({ query }) => SOURCES.some((name) => query.has(name))
+const hasSource = ({ query }) => SOURCES.some((name) => query.has(name)) || Boolean(query.get('repository'))
 
 export function open(place, frame) {
   const isChoice = !hasSource(place)
-  const page = isChoice ? choice(frame) : (place.query.has('repository') ? manualSheet : sheet)(place.query, frame)
+  const page = isChoice ? choice(frame) : pageOf(place.query, frame)
   const drop = (event) => {
     event.preventDefault()
     if (!may('editor')) return
@@ -49,6 +50,11 @@ export function open(place, frame) {
     },
     view: () => h('div', { class: 'start', on: { dragover: (event) => event.preventDefault(), drop } }, page.view()),
   }
+}
+
+function pageOf(query, frame) {
+  if (!query.get('repository')) return sheet(query, frame)
+  return query.has('file') ? manualSheet(query, frame) : repositoryChoice(query.get('repository'), frame)
 }
 
 // One thing that is about to be started.

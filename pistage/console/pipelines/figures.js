@@ -10,7 +10,7 @@ import { duration, moment } from '../time.js'
  * @typedef {{hits: number, misses: number, saved_s: number}} Reuse
  * @typedef {{name: string, success_rate: number?, usual_s: number?, change: number?, reuse?: Reuse?}} Figures
  * @typedef {Figures & {branch: string?, runs: TimedRun[], usual_wait_s: number?, next_at: string?, waiting_runs?: number,
- *   usual_with_hits_s?: number?, repository?: string?, active_at?: string}} Pipeline
+ *   usual_with_hits_s?: number?, repository?: string?, active_at?: string, is_absent?: boolean}} Pipeline
  */
 
 export const NONE = '–'

@@ -31,7 +31,7 @@ const ENVIRONMENTS_SHOWN = 20
 export function setupOf(name, frame) {
   if (!may('viewer')) return null
   /** @type {{value: Definition?, close: () => void}} */
-  const definition = watched(frame, (/** @type {AbortSignal} */ signal) => loadDefinition(name, signal), ['action'])
+  const definition = watched(frame, (/** @type {AbortSignal} */ signal) => loadDefinition(name, signal), ['action', 'repository'])
   /** @type {{value: {items: Schedule[]}?, close: () => void}} */
   const schedules = watched(frame, (/** @type {AbortSignal} */ signal) => upTo(LISTED_MAX, '/schedules', signal), ['schedule'])
   /** @type {{value: {items: Environment[]}?, close: () => void}} */
@@ -76,12 +76,14 @@ async function loadDefinition(name, signal) {
   const [{ items: [last] }, repositories] = await Promise.all([get('/runs', { name, limit: 1 }, { signal }), upTo(LISTED_MAX, '/repositories', signal)])
   const repository = repositories.items.map((one) => one.name).findLast((one) => name.startsWith(`${one}/`))
   let problem = ''
+  let defaultBranch = ''
   if (repository) {
     /** @type {import('../start/manual.js').Files?} */
     const files = await get(`${pathOfRepository(repository)}/pipelines`, {}, { signal }).catch((error) => {
       problem = error.message
       return null
     })
+    defaultBranch = files?.git.branch ?? ''
     const found = files?.items.find((one) => one.name === name)
     if (files && found) {
       const { file } = found
@@ -93,9 +95,12 @@ async function loadDefinition(name, signal) {
   if (!last) return null
   const source = await get(`/runs/${last.id}/source`, {}, { signal })
   const { git, action } = source
-  const ofFile = git?.repository ? { repository: git.repository, file: git.file } : null
-  const start = address('start', ofFile ?? (action ? { action } : { run: last.id }))
-  return { text: source.definition, origin: ['As used in run ', link(address(['runs', last.id]), `#${last.number}`)], problem, start, ...ofFile }
+  const definition = { text: source.definition, origin: ['As used in run ', link(address(['runs', last.id]), `#${last.number}`)], problem }
+  if (!git?.repository) return { ...definition, start: address('start', action ? { action } : { run: last.id }) }
+  const ofFile = { repository: git.repository, file: git.file }
+  if (problem) return { ...definition, ...ofFile, start: address('start', ofFile) }
+  const isOfOtherBranch = repository && git.branch && git.branch !== defaultBranch
+  return isOfOtherBranch ? { ...definition, start: address('start', { ...ofFile, branch: git.branch }) } : definition
 }
 
 /** @param {Definition} definition */

@@ -4,11 +4,10 @@ import { may } from '../access.js'
 import { confirm, dialog } from '../dialog.js'
 import { h } from '../dom.js'
 import { inText } from '../marks.js'
-import { address, go, link } from '../router.js'
-import { addressAgain } from '../start/manual.js'
+import { address, go } from '../router.js'
 import { isOver } from '../states.js'
-import { failures } from './choice.js'
 import { textOf } from './name.js'
+import { obstacleOf, rerunButtons, rerunsOf } from './reruns.js'
 import { confirmRetry } from './retries.js'
 
 // `changed(run)` takes the run that an action answers with.
@@ -61,29 +60,24 @@ export function actionsOf(frame, changed) {
     },
     // Asks what to run again: for a key, which is pressed by mistake more easily than a button.
     askRetry(run, task) {
-      const choice = (body, text, isFirst) => h('button', { class: isFirst ? 'main' : '', autofocus: isFirst, on: { click: () => actions.retry(run, body) } }, text)
-      const count = failures(run.tasks).length + run.tasks.filter(({ state }) => state === 'cancelled').length
-      dialog.open(`Retry ${textOf(run)}`, () => h('p', { class: 'actions' },
-        count > 0 && choice({ failed: true }, 'Failed tasks', true),
-        choice(undefined, 'All tasks', !count),
-        task && run.tasks.length > 1 && choice({ from: task.name }, inText`From ${task.name}`, false)))
+      const retries = rerunsOf(run, task).filter(({ href }) => !href)
+      if (retries.length === 0) return frame.say(obstacleOf(run) || 'This run has nothing to retry.')
+      const choice = ({ label, body }, at) => h('button', { class: at === 0 ? 'main' : '', autofocus: at === 0, on: { click: () => actions.retry(run, body) } }, label)
+      dialog.open(`Retry ${textOf(run)}`, () => h('p', { class: 'actions' }, retries.map(choice)))
     },
   }
   return actions
 }
 
-export function actionBar(run, actions) {
+export function actionBar(run, task, actions) {
   if (!may('runner')) return null
   const button = (text, does, props) => h('button', { key: text, ...props, on: { click: does } }, text)
-  const again = link(run.git?.event === 'manual' ? addressAgain(run) : address('start', { run: run.id }), 'Edit and rerun', { key: 'again', class: 'button' })
+  const again = rerunButtons(run, task, actions)
   const pin = may('editor') && button('Pin', () => actions.pin(run), { 'aria-pressed': run.is_pinned, title: 'Keep the logs regardless of the retention policy' })
   if (!isOver(run.state)) {
     return h('div', { class: 'actions' },
       run.is_cancelling ? button('Stop cleanup', () => actions.endCleanup(run)) : button('Cancel', () => actions.cancel(run)),
       may('editor') && button(`Priority ${run.priority}`, () => actions.prioritise(run)), again, pin)
   }
-  const isUndone = run.tasks.some(({ state }) => ['failed', 'lost', 'cancelled'].includes(state))
-  return h('div', { class: 'actions' },
-    isUndone && button(`Retry ${failures(run.tasks).length ? 'failed' : 'cancelled'} tasks`, () => actions.retry(run, { failed: true }), { class: 'main' }),
-    button('Retry all', () => actions.retry(run)), again, pin)
+  return h('div', { class: 'actions' }, again, pin)
 }

@@ -9,8 +9,10 @@ import { duration, time, tookOf } from '../time.js'
 import { inputOf } from './caption.js'
 import { failures } from './choice.js'
 import { commitOf } from './commit.js'
+import { errorList } from './errors.js'
 import { debuggedBadge } from './holds.js'
 import { nameOf } from './name.js'
+import { obstacleOf } from './reruns.js'
 import { hitsLine } from './reuse.js'
 import { startedBy } from './starter.js'
 import { sentence } from './words.js'
@@ -18,7 +20,8 @@ import { sentence } from './words.js'
 /**
  * @typedef {import('./types.js').Run & import('./caption.js').Caption & {git: import('./git.js').Git?, created_at: string, queue: string, is_cancelling: boolean,
  *   is_untrusted: boolean, retry_of: string?, held?: string[], idle_s?: number, idle_since?: string?,
- *   debugged?: import('./types.js').Debugged?}} Run
+ *   debugged?: import('./types.js').Debugged?, errors?: import('./errors.js').FileError[],
+ *   retry_obstacle?: import('./reruns.js').Run['retry_obstacle']}} Run
  * @typedef {{name: string, word: string, mark?: unknown}} View
  */
 
@@ -32,7 +35,6 @@ export const badgesOf = (run) => [untrusted(run), debuggedBadge(run)]
 export function headOf(run, isGone, buttons) {
   const by = h('bdi', {}, startedBy(/** @type {any} */ (run)))
   const [subject, input] = [run.title || run.git?.subject, inputOf(run)]
-  const isSaidByTask = run.cause?.code === 'task_ended' && failures(run.tasks).length > 0
   return h('header', { key: 'head', class: 'run-head' },
     h('div', { class: 'title' },
       h('h1', {}, nameOf(run), ' ', markOf(run)),
@@ -48,8 +50,16 @@ export function headOf(run, isGone, buttons) {
       hitsLine(run.tasks),
       input && h('p', { class: 'run-input' }, h('bdi', {}, input))),
     isGone && h('p', { class: 'callout' }, 'This run has been removed.'),
-    run.reason && !isSaidByTask && h('p', { class: ['callout', run.state === 'failed' && 'is-failure'], tabindex: 0 }, h('bdi', {}, sentence(run.reason))),
+    reasonOf(run),
+    obstacleOf(run) && h('p', { class: 'callout' }, obstacleOf(run)),
     warningsOf(run))
+}
+
+/** @param {Run} run */
+function reasonOf(run) {
+  if (run.errors?.length) return errorList(run.errors, run.git?.file || run.name)
+  const isSaidByTask = run.cause?.code === 'task_ended' && failures(run.tasks).length > 0
+  return run.reason && !isSaidByTask && h('p', { class: ['callout', run.state === 'failed' && 'is-failure'], tabindex: 0 }, h('bdi', {}, sentence(run.reason)))
 }
 
 /** List the warnings about the pipeline file, each with its file and line. @param {Run} run */

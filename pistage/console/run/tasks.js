@@ -8,12 +8,12 @@ import { remedyView } from '../remedies.js'
 import { address, link } from '../router.js'
 import { hasFailed, isOver, stateIcon, stateMark, wordOf } from '../states.js'
 import { facts } from '../table.js'
-import { duration, taken, time } from '../time.js'
+import { taken, time } from '../time.js'
 import { decisionOf } from './approvals.js'
 import { awaitedView } from './awaited.js'
 import { selectionOf } from './choice.js'
 import { tasksWithin } from './groups.js'
-import { endedHold, HOLD_S, holdView } from './holds.js'
+import { endedHold, holdView } from './holds.js'
 import { originView, stateOfTask } from './reuse.js'
 import { explain, sentence } from './words.js'
 
@@ -55,21 +55,10 @@ export function logOf(run, shown) {
 }
 
 function buttons(run, task, actions) {
-  if (!may('runner')) return null
-  const button = (text, click, title) => h('button', { key: text, title, on: { click } }, text)
-  if (!isOver(task.state)) {
-    return task.cleanup_until ? button('Stop cleanup', () => actions.endCleanup(run, task)) : button('Cancel task', () => actions.cancelTask(run, task))
-  }
-  return isOver(run.state) && [
-    canBeHeld(task) && may('editor') && button('Retry and pause on failure', () => actions.retry(run, { failed: true, hold_s: HOLD_S }),
-      `Retries the failed tasks. If a step fails, its container is kept for ${duration(HOLD_S * 1000)} so that you can open a shell`),
-    run.tasks.length > 1 && button('Retry from here', () => actions.retry(run, { from: task.name })),
-  ]
+  if (!may('runner') || isOver(task.state)) return null
+  const button = (text, click) => h('button', { key: text, on: { click } }, text)
+  return task.cleanup_until ? button('Stop cleanup', () => actions.endCleanup(run, task)) : button('Cancel task', () => actions.cancelTask(run, task))
 }
-
-// Only a step that has run is held, and only by masters that know holds.
-const canBeHeld = ({ state, attempts, may_fail: mayFail, hold_s: hold }) =>
-  hold !== undefined && !mayFail && state === 'failed' && attempts.at(-1)?.steps.some((step) => step.state === 'failed')
 
 function attemptLine({ state, attempts }, attempt) {
   return [

@@ -90,3 +90,9 @@ class Settling:
         while self._asked:
             assert time.monotonic() < deadline, f"{path} still waits for {[request.url for request in self._asked]}"
             await self._page.evaluate("() => new Promise(requestAnimationFrame)")
+
+
+async def rerun(page: Page, way: str) -> None:
+    """Select a way to rerun from the menu of a finished run."""
+    await page.get_by_label("More ways to rerun").click()
+    await page.locator(".reruns .sheet").get_by_text(way).click()

@@ -50,7 +50,8 @@ async def test_repository_pages_lead_to_branch_and_fork_runs(browser: Browser, t
         await expect(rows.get_by_text("fork", exact=True)).to_be_visible()
         await rows.get_by_role("link", name="Hello#3").click()
         await expect(page.get_by_role("region", name="Commit")).to_contain_text("bob: main (fork) → main")
-        await page.get_by_role("link", name="Edit and rerun").click()
+        await expect(page.get_by_role("link", name="Edit and rerun")).to_have_count(0)
+        await page.goto(f"/start?run={page.url.rpartition('/')[2]}")
         await expect(main).to_contain_text("not tied to commit bbbbbbb")
         await expect(main).to_contain_text("because the original run is untrusted")
 

@@ -30,7 +30,14 @@ uses:
   good: {artifacts: {out: file}, steps: [{run: echo >file}]}
   bad: {needs: [good], steps: [{run: "echo oops; exit 3"}]}
 """
-BUTTONS = "main :is(.title, .actions) :is(button, a.button)"
+#: Of an item in the menu of reruns, only the label counts.
+BUTTONS = (
+    "main :is(.title, .actions) :is(:is(button, a.button):not(.reruns .sheet > *), .reruns .sheet > * > :first-child)"
+)
+RERUNS = (
+    "Retry failed tasks=runner, Retry all=runner, Retry from bad=runner, Retry and pause on failure=editor,"
+    " Edit and rerun=editor, Pin=editor"
+)
 #: For each page: the minimum role, a string that shows it has loaded, and its buttons with the minimum role for each.
 PAGES = {
     "/pipelines/Failing": ("visitor", "Slowest steps", "View runs=visitor, Start=editor"),
@@ -39,19 +46,17 @@ PAGES = {
     "/runs/{failed}": (
         "visitor",
         "oops",
-        "Retry failed tasks=runner, Retry all=runner, Edit and rerun=editor, Pin=editor,"
-        " Retry and pause on failure=editor, Retry from here=runner, About=visitor, Full log=visitor",
+        f"{RERUNS}, About=visitor, Full log=visitor",
     ),
     "/runs/{failed}?view=artifacts": (
         "visitor",
         "with the logs",
-        "Retry failed tasks=runner, Retry all=runner, Edit and rerun=editor, Pin=editor,"
-        " Download=visitor, Remove=editor",
+        f"{RERUNS}, Download=visitor, Remove=editor",
     ),
     "/runs/{failed}?view=details": (
         "visitor",
         "Logs and notifications",
-        "Retry failed tasks=runner, Retry all=runner, Edit and rerun=editor, Pin=editor",
+        RERUNS,
     ),
     "/runs/{waiting}": (
         "visitor",

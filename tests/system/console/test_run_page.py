@@ -12,7 +12,7 @@ import pytest
 from playwright.async_api import Locator, Page, expect
 
 from tests.support.console.accessibility import barriers_of
-from tests.support.console.pages import Served
+from tests.support.console.pages import Served, rerun
 from tests.support.console.synthetic_runs import made_run, made_task, show_run, tangled
 
 pytestmark = [pytest.mark.browser]
@@ -102,7 +102,7 @@ async def test_retry_asks_before_it_repeats_other_tasks(cluster: Served, page: P
     run = await cluster.ended(RELEASE)
     await page.route(re.compile("/retry.*from=unit"), lambda route: route.fulfill(json={"also_repeated": ["build"]}))
     await page.goto(f"/runs/{run['id']}")
-    await page.get_by_role("button", name="Retry from here").click()
+    await rerun(page, "Retry from unit")
     await expect(page.get_by_role("dialog")).to_contain_text(re.compile("build.? had succeeded and will run again"))
     await page.get_by_role("button", name="Retry these too").click()
     await expect(page.get_by_role("heading", level=1)).to_contain_text("Release#2")
@@ -140,7 +140,7 @@ async def test_failed_task_can_be_found_and_retried_by_keyboard(cluster: Served,
     await page.keyboard.press("f")
     await expect(page.get_by_role("region", name="unit", exact=True)).to_be_visible()
     await page.keyboard.press("r")
-    await expect(page.get_by_role("button", name="Failed tasks", exact=True)).to_be_focused()
+    await expect(page.get_by_role("dialog").get_by_role("button", name="Retry failed tasks")).to_be_focused()
     await page.keyboard.press("Enter")
     await expect(page.get_by_role("heading", level=1)).to_contain_text("Release#2")
 
@@ -159,7 +159,7 @@ async def test_step_paused_on_failure_can_be_failed_or_resumed(cluster: Served, 
     assert await barriers_of(page, "main") == []
     await hold.get_by_role("button", name="Fail task").click()
     await page.get_by_role("button", name="Fail now").click()
-    await page.get_by_role("button", name="Retry and pause on failure").click()
+    await rerun(page, "Retry and pause on failure")
     await expect(hold).to_contain_text("#2/unit")
     (tmp_path / "mended").touch()
     await hold.get_by_role("button", name="Resume").click()

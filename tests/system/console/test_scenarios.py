@@ -10,7 +10,7 @@ import pytest
 from playwright.async_api import Browser, Page, expect
 
 from pistage.predefined import example
-from tests.support.console.pages import PATIENCE_MS, Served, a_page
+from tests.support.console.pages import PATIENCE_MS, Served, a_page, rerun
 from tests.support.e2e.fleets import a_fleet, connected
 from tests.support.e2e.processes import TOKEN, until
 
@@ -49,7 +49,7 @@ async def test_new_user_goes_from_the_demo_to_retrying_a_failure(
     await cluster.client.resume_agent(agent["id"])
     await expect(tasks.get_by_role("link", name="report succeeded")).to_be_visible()
 
-    await page.get_by_role("link", name="Edit and rerun").click()
+    await rerun(page, "Edit and rerun")
     editor = page.get_by_role("textbox", name="Pipeline file")
     quick = re.sub(r" *sleep .*\n", "", await editor.input_value())
     broken = quick.replace(

@@ -6,6 +6,7 @@ import asyncio
 import base64
 import logging
 import ssl
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -15,11 +16,13 @@ from urllib.parse import urlsplit
 
 from pistage.client.tls import MASTERS_NAME, cluster_tls_context
 from pistage.config.services import MasterConfig
+from pistage.core.lifetimes import Lifetime
 from pistage.errors import Code, PistageError
 from pistage.files import load_key_pair
 from pistage.master.secrets.cluster_key import read_cluster_keys, wrong_key
 from pistage.master.state.layout import MasterPath
 from pistage.master.tls.authority import VALID, ClusterAuthority
+from pistage.master.tls.lifetimes import lifetime_of_chain
 
 log = logging.getLogger(__name__)
 
@@ -53,18 +56,20 @@ class MasterCertificates:
         self.to_masters = cluster_tls_context(self.authority)
         self.server = _server_context()
         self._for_browsers = _server_context()
+        self.supplied_lifetime: Lifetime | None = None  # of the `tls_cert` that browsers get
         if self._files is not None:
             self.server.sni_callback = self._choose
             self.read_files()
-        self.renew(datetime.now(UTC))
+        self.renew(_now())
 
     async def serve(self) -> None:
         """Renew the master's certificate before it expires, and reload the browser certificate when it changes."""
         while True:
             await asyncio.sleep(_LOOK_S)
-            if datetime.now(UTC) - self._made_at > _RENEWED_AFTER:
+            # A certificate that a wrong clock issued in the future is not valid yet after the clock is corrected.
+            if not self._made_at <= _now() <= self._made_at + _RENEWED_AFTER:
                 try:
-                    self.renew(datetime.now(UTC))
+                    self.renew(_now())
                     log.info("the certificate of this master was renewed")
                 except OSError as error:  # out of file descriptors; the old certificate is valid for days
                     log.error("the certificate of this master cannot be renewed now: %s", error.strerror)
@@ -96,7 +101,8 @@ class MasterCertificates:
         certificate, key = self._files
         context = _server_context()  # a new context, since OpenSSL drops the old key if a certificate does not match it
         try:
-            load_key_pair(context, certificate.read_bytes(), key.read_bytes())
+            chain = certificate.read_bytes()
+            load_key_pair(context, chain, key.read_bytes())
         except (OSError, ssl.SSLError) as error:
             reason = getattr(error, "reason", None) or error.strerror or error
             raise PistageError(
@@ -105,11 +111,16 @@ class MasterCertificates:
                 hint="they must be a certificate chain and its key, in PEM and without a password",
             ) from None
         self._for_browsers = context
+        self.supplied_lifetime = lifetime_of_chain(chain)
 
 
 def read_authorities(cluster_key_file: Path) -> str:
     """Return the `tls_ca` value for agents and clients: a base64 CA certificate for each cluster key in the file."""
     return _text_of([ClusterAuthority(key) for key in read_cluster_keys(cluster_key_file)])
+
+
+def _now() -> datetime:
+    return datetime.fromtimestamp(time.time(), UTC)
 
 
 def _text_of(authorities: Sequence[ClusterAuthority]) -> str:

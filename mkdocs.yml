@@ -120,6 +120,7 @@ nav:
       - Maintain:
           - operations/sizing.md
           - operations/monitoring.md
+          - operations/expiry.md
           - operations/tracing.md
           - operations/backup.md
           - operations/retention.md

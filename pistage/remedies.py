@@ -26,6 +26,12 @@ class RemedyCode(StrEnum):
     ENABLE_SETTING = auto()
     TAKE_OVER = auto()
     SET_UP_AGAIN = auto()
+    REPLACE_PROVIDER_CA = auto()
+    REPLACE_REPOSITORY_CA = auto()
+    REPLACE_TOKEN = auto()
+    REPLACE_JOIN_TOKEN = auto()
+    REPLACE_VAULT_TOKEN = auto()
+    RENEW_CERTIFICATE = auto()
 
     def of(self, **fields: object) -> Remedy:
         """Return a remedy with this code. The fields take JSON values."""
@@ -90,6 +96,25 @@ _HINTS: Final[Mapping[RemedyCode, Callable[[SimpleNamespace], str]]] = {
         f"on the agent {r.agent}, add the line `{r.setting}: true` to {r.file}, and restart the agent"
         if r.file
         else f"restart the agent {r.agent} with `--{r.setting.replace('_', '-')}`"
+    ),
+    RemedyCode.REPLACE_PROVIDER_CA: lambda r: (
+        f"a cluster administrator can repeat `pistage forge add {shlex.quote(r.provider)}` with a new `--ca-file`"
+    ),
+    RemedyCode.REPLACE_REPOSITORY_CA: lambda r: (
+        f"repeat `pistage repo add {shlex.quote(r.repository)} --url {shlex.quote(r.url)}` with a new `--ca-file`"
+    ),
+    RemedyCode.REPLACE_TOKEN: lambda r: (
+        f"you can replace it with a token from `pistage token create --user {shlex.quote(r.user)}`,"
+        f" and then run `pistage token rm {r.token_id}`"
+    ),
+    RemedyCode.REPLACE_JOIN_TOKEN: lambda r: (
+        f"give new machines a join token from `pistage agent token`, and then run `pistage invitation rm {r.token_id}`"
+    ),
+    RemedyCode.REPLACE_VAULT_TOKEN: lambda _: (
+        "write a token from `vault token create -period=24h` to that master's `vault_token_file`; no restart is needed"
+    ),
+    RemedyCode.RENEW_CERTIFICATE: lambda _: (
+        "replace that master's files `tls_cert` and `tls_key`; no restart is needed"
     ),
     RemedyCode.TAKE_OVER: lambda r: (
         f"an admin can take it over: `pistage member take-over {r.kind} {shlex.quote(r.name)}`"

@@ -1,4 +1,4 @@
-"""API types for what stops with its owner's role."""
+"""API types for what stops with its owner's role, or when it expires."""
 
 from __future__ import annotations
 
@@ -6,8 +6,13 @@ from typing import Any, NotRequired, TypedDict
 
 
 class OwnedStop(TypedDict, total=False):
-    """A resource that has stopped because a user lost their role, or that will stop when the user's role lapses."""
+    """A resource that has stopped because a user lost their role, or that will stop when the user's role lapses.
 
+    With the `cause` "expiry", it is a token or certificate that expires. It then has no `user`, its `message` is a
+    whole sentence, and its `kind` is provider, repository, token, join_token, certificate or vault.
+    """
+
+    cause: str  # role or expiry
     kind: str  # repository, schedule, webhook, after, receiver or token; the schedules in files name their repository
     name: str
     user: str

@@ -28,13 +28,13 @@ const VIEWS = {
     if (!may('admin')) return `If it is the same repository, ask a project admin to renew ${secret}.`
     return link(address('secrets'), `If it is the same repository, renew ${secret}`, {})
   },
-  reconnect_provider: ({ provider }) => (may('operator')
-    ? link(address('repositories', { reconnect: provider }), 'Replace tokens', {})
-    : 'Ask a cluster administrator to reconnect the Git provider.'),
+  reconnect_provider: ({ provider }) => toProvider(provider, 'Replace tokens', 'Ask a cluster administrator to reconnect the Git provider.'),
   repair_webhook: ({ repository }) => (may('admin')
     ? link(address(['repositories', repository]), 'Repair the webhook', {})
     : 'A project admin can repair the webhook.'),
   enable_setting: () => null, // only the agent's machine can grant a permission, and the hint names the line and the file
+  replace_provider_ca: ({ provider }) => toProvider(provider, 'Reconnect with the new CA', 'Ask a cluster administrator to replace it.'),
+  replace_token: ({ is_own: isOwn }) => (isOwn ? link(address('tokens'), 'Create a new token, and revoke this one', {}) : null),
   take_over: ({ kind, name }) => (may('admin') ? takeoverButton(kind, name) : 'Ask a project admin to take it over.'),
   set_up_again: ({ kind }) => (kind === 'token'
     ? linkOrAsk(address('tokens'), 'Create a new token', 'Ask a project admin to create a new token.')
@@ -48,6 +48,14 @@ const VIEWS = {
 export function remedyView(remedy, hint) {
   const view = remedy && Object.hasOwn(VIEWS, remedy.code) ? VIEWS[remedy.code](remedy) : null
   return view ?? (hint ? said(hint) : null)
+}
+
+/**
+ * Link to the form that reconnects a Git provider, which only a cluster administrator may use.
+ * @param {string} provider @param {string} label @param {string} otherwise
+ */
+function toProvider(provider, label, otherwise) {
+  return may('operator') ? link(address('repositories', { reconnect: provider }), label, {}) : otherwise
 }
 
 /**

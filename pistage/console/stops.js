@@ -1,5 +1,5 @@
 // @ts-check
-// Shows what has stopped because its owner lost their role, and what will stop when a role lapses.
+// Shows what has stopped because its owner lost their role, what will stop when a role lapses, and what expires.
 
 import { may, me } from './access.js'
 import { get } from './api.js'
@@ -11,11 +11,12 @@ import { watched } from './watched.js'
 
 /**
  * @typedef {object} Stop
- * @property {string} kind @property {string} name @property {string} user @property {string?} stops_at
+ * @property {string} cause @property {string} kind @property {string} name @property {string} user @property {string?} stops_at
  * @property {string} message @property {string} hint @property {import('./remedies.js').Remedy} remedy
  */
 
 const SHOWN = 10
+const LOADED = 100 // expiries come first, and must leave room for the other stops
 /** @type {Record<string, {noun: string, page: (name: string) => string | string[]}>} */
 const KINDS = {
   repository: { noun: 'Repository', page: (name) => ['repositories', name] },
@@ -41,14 +42,34 @@ export function stopped({ stop, stopped: reason }) {
  */
 export function watchStops(frame) {
   /** @param {AbortSignal} signal */
-  const load = async (signal) => (may('admin') ? get('/stops', { limit: SHOWN }, { signal }) : null)
+  const load = async (signal) => (may('admin') ? get('/stops', { limit: LOADED }, { signal }) : null)
   /** @type {{value: {items: Stop[], next: string?}?, close: () => void}} */
-  const known = watched(frame, load, ['repository', 'schedule', 'webhook', 'after', 'notice'])
-  const view = () => Boolean(known.value?.items.length) && h('section', { key: 'stops', 'aria-label': 'Needs a new owner' },
-    h('div', { class: 'title' }, h('h2', {}, 'Needs a new owner')),
-    known.value?.items.map(stopLine),
-    known.value?.next && h('p', { class: 'quiet' }, 'The pages of repositories, schedules and triggers show more.'))
+  const known = watched(frame, load, ['forge', 'repository', 'schedule', 'webhook', 'after', 'notice'])
+  const view = () => {
+    const { items = [], next = null } = known.value ?? {}
+    const expiries = items.filter(({ cause }) => cause === 'expiry')
+    const owned = items.filter(({ cause }) => cause !== 'expiry')
+    const hasMore = next !== null || owned.length > SHOWN
+    return [
+      expiries.length > 0 && section('Needs renewal', expiries.map(expiryLine)),
+      owned.length > 0 && section('Needs a new owner', owned.slice(0, SHOWN).map(stopLine),
+        hasMore && h('p', { class: 'quiet' }, 'The pages of repositories, schedules and triggers show more.')),
+    ]
+  }
   return { view, close: known.close }
+}
+
+/** @param {string} title @param {...unknown} content */
+const section = (title, ...content) => h('section', { key: title, 'aria-label': title },
+  h('div', { class: 'title' }, h('h2', {}, title)), content)
+
+/** @param {string} text */
+const asSentence = (text) => `${text[0].toUpperCase()}${text.slice(1)}.`
+
+/** @param {Stop} expiry */
+function expiryLine({ name, stops_at: at, message, remedy, hint }) {
+  return h('p', { key: `${name} ${message}` },
+    h('bdi', { class: at === null ? 'is-failed' : 'is-waiting' }, asSentence(message)), ' ', remedyView(remedy, asSentence(hint)))
 }
 
 /** @param {Stop} stop */

@@ -42,6 +42,7 @@ from pistage.master.api.access.audit import audited_routes
 from pistage.master.api.access.stored_sso import StoredSso
 from pistage.master.api.context import ApiContext
 from pistage.master.api.declaration import Route
+from pistage.master.api.expiries import ExpiryFinder
 from pistage.master.api.feed.cluster_feed import ClusterFeed
 from pistage.master.api.files.signed_urls import FileTickets
 from pistage.master.api.logs.excerpts import load_excerpt
@@ -495,10 +496,12 @@ class Master:
 
     def _observer_parts(self, replica: Replica, clock: MasterClock, directory: Directory) -> dict[str, Any]:
         """Create the components through which clients watch the cluster."""
+        vault = VaultReader(self._settings)
         return {
             "feed": ClusterFeed(replica, directory.is_lone),
             "run_signals": _run_signals(replica),
-            "vault": VaultReader(self._settings),
+            "vault": vault,
+            "expiries": ExpiryFinder(replica=replica, url=self.url, vault=vault, certificates=self._certificates),
             "disk_meter": DiskMeter(self._settings.data_dir, replica.reader, clock.now_ms),
         }
 

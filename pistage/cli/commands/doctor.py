@@ -29,6 +29,7 @@ from pistage.errors import Code, PistageError
 from pistage.value import Frozen, asdict
 
 if TYPE_CHECKING:
+    from pistage.api_types.stops import OwnedStop
     from pistage.client import Client
 
 _FREE_BYTES_MIN = 1024**3
@@ -52,8 +53,8 @@ class Check(Frozen):
     help="""Check this machine for problems and suggest fixes.
 
     Checks Python, the container engine, the oci runtime, the sandbox, Git, the data directory and its disk, the server,
-    the token, TLS, the connections to Git providers, and the permissive defaults of a project that is not strict.
-    Changes nothing and pulls no images. Exits with 1 if something needs fixing.
+    the token, TLS, what stops or expires soon, the connections to Git providers, and the permissive defaults of a
+    project that is not strict. Changes nothing and pulls no images. Exits with 1 if something needs fixing.
     """,
 )
 @click.option(
@@ -269,12 +270,14 @@ async def _caller(client: Client, chosen: str | None) -> list[Check]:
         checks = [Check(name="user", verdict="fine", text=text)]
         strictness = await fetch_strictness(client, project)
         checks += [Check(name="rights", verdict="note", text=one) for one in strictness.get("warnings", ())]
-        checks += await _stops(client, project)
+        stops = await _stops(client, project)
+        checks += stops
         if risks := risks_in(strictness):
             text = f"project {project} is not strict; {'; '.join(risks)}"
             checks.append(Check(name="strict", verdict="note", text=text, hint=HOW_TO_CLOSE))
         for one in dict.fromkeys((project, *seen[:_PROJECTS_MAX])):
-            checks += await _providers(client, one)
+            reported = {check.text for check in stops} if one == project else set()  # both list expiring tokens
+            checks += [check for check in await _providers(client, one) if check.text not in reported]
         return checks
     hint = f"set --project or PISTAGE_PROJECT to one of {', '.join(seen)}" if seen else "ask an admin for a role"
     return [
@@ -283,7 +286,7 @@ async def _caller(client: Client, chosen: str | None) -> list[Check]:
 
 
 async def _stops(client: Client, project: str) -> list[Check]:
-    """Report what has stopped because its owner lost their role, and what will stop when a role lapses."""
+    """Report what has stopped or will stop with its owner's role, and the tokens and certificates that expire."""
     from pistage.client import all_items
 
     try:
@@ -292,15 +295,17 @@ async def _stops(client: Client, project: str) -> list[Check]:
         if error.code not in {Code.NOT_FOUND, Code.FORBIDDEN}:  # older masters, or a visitor
             raise
         return []
-    return [
-        Check(
-            name="owner",
-            verdict="note" if stop["stops_at"] else "bad",
-            text=f"{stop_subject(stop)} {stop_text(stop)}",
-            hint=with_project(stop["hint"]),
-        )
-        for stop in stops
-    ]
+    return [_check_of_stop(stop) for stop in stops]
+
+
+def _check_of_stop(stop: OwnedStop) -> Check:
+    is_expiry = stop["cause"] == "expiry"
+    return Check(
+        name="expiry" if is_expiry else "owner",
+        verdict="note" if stop["stops_at"] else "bad",
+        text=stop["message"] if is_expiry else f"{stop_subject(stop)} {stop_text(stop)}",
+        hint=with_project(stop["hint"]),
+    )
 
 
 async def _providers(client: Client, project: str) -> list[Check]:

@@ -20,6 +20,7 @@ from pistage.master.agents.shells import ShellRelay
 from pistage.master.api.access.stored_sso import StoredSso
 from pistage.master.api.callers import Callers
 from pistage.master.api.cluster.outgoing import OutgoingWorkers
+from pistage.master.api.expiries import ExpiryFinder
 from pistage.master.api.feed.cluster_feed import ClusterFeed
 from pistage.master.api.files.signed_urls import FileTickets
 from pistage.master.api.logs.live_run import OutputContext
@@ -122,6 +123,7 @@ class ApiContext(Masters, kw_only=False):
     feed: ClusterFeed
     run_signals: Signals  # signals run state changes, by run id
     vault: VaultReader  # renews this master's token
+    expiries: ExpiryFinder
     identity_provider: IdentityProvider | None = None  # the single sign-on provider
     passwords: Passwords = field(default_factory=Passwords)
     delivery_signals: Signals = field(default_factory=Signals)  # by repository id; used on the leader

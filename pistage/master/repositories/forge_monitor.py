@@ -11,6 +11,7 @@ from typing import Final
 
 from pistage.core import codec
 from pistage.core.commands import NoteTokenExpiry, versions
+from pistage.core.lifetimes import Lifetime
 from pistage.core.repositories.settings import Forge
 from pistage.errors import PistageError
 from pistage.master.consensus.replica import Replica
@@ -27,7 +28,6 @@ log = logging.getLogger(__name__)
 
 _CHECK_EVERY_S: Final = 6 * 3_600.0
 _ASK_S: Final = 10.0
-_WARNING_MS: Final = 14 * 86_400_000
 # For some tokens, GitHub has reported the current time instead of the expiry.
 _PLAUSIBLE_MS: Final = range(300_000, 100 * 365 * 86_400_000)
 
@@ -112,9 +112,13 @@ def expiry_messages(name: str, forge: Forge, now_ms: int) -> list[str]:
     """Return a message for each token of the Git provider `name` that expires soon or has expired."""
     return [
         f"the {token} of the Git provider {name} {'expires' if at > now_ms else 'expired'} on {rfc3339(at)[:10]} (UTC)"
-        for token, at in _expiries_of(forge).items()
-        if at < now_ms + _WARNING_MS
+        for token, at in expiring_tokens(forge, now_ms).items()
     ]
+
+
+def expiring_tokens(forge: Forge, now_ms: int) -> dict[str, int]:
+    """Return the expiry of the provider's "token" and "clone token", for each that expires soon or has expired."""
+    return {token: at for token, at in _expiries_of(forge).items() if Lifetime(ends_at=at).needs_warning(now_ms)}
 
 
 def _expiries_of(forge: Forge) -> dict[str, int]:

@@ -14,8 +14,10 @@ from typing import Any, Final
 import aiohttp
 from yarl import URL
 
+from pistage import wire
 from pistage.client.aio import through_proxy
 from pistage.config.services import MasterConfig
+from pistage.core.lifetimes import Lifetime
 from pistage.errors import Code, PistageError
 from pistage.files import read_token_file, tls_trusting_file
 
@@ -37,6 +39,11 @@ class VaultReader:
         self._settings = settings
         self._engines: set[str] = set()  # known multi-segment mount paths, each ending in `/`
         self.last_error = ""  # why the token may expire, or "" if its last renewal succeeded
+        self.token_lifetime: Lifetime | None = None  # set if the token is known to expire despite renewals
+
+    @property
+    def is_configured(self) -> bool:
+        return bool(self._settings.vault)
 
     async def fields(self, place: str) -> dict[str, Any]:
         """Return the fields of the newest version of the secret at a path such as `team/app`.
@@ -65,6 +72,8 @@ class VaultReader:
             try:
                 headers = await asyncio.to_thread(self._headers)
                 if headers != renewed or time.monotonic() >= due_s:
+                    if headers != renewed:
+                        self.token_lifetime = None
                     renewed, due_s = headers, time.monotonic() + _RENEW_AGAIN_S
                     wait_s, trouble = await self._renew()
                     due_s = time.monotonic() + wait_s
@@ -86,12 +95,27 @@ class VaultReader:
                     if body.get("warnings")
                     else ""
                 )
+                self.token_lifetime = await self._fetch_lifetime(is_final=bool(trouble))
                 return min(left_s / 3, _RENEW_EVERY_MAX_S), trouble
             case 400, _:  # not renewable: the token never expires, or something else replaces the file
+                self.token_lifetime = await self._fetch_lifetime(is_final=True)
                 return _RENEW_EVERY_MAX_S, ""
             case 403, _:
                 return 60.0, "it has expired, or its policies do not allow auth/token/renew-self"
         return _RENEW_AGAIN_S, _reason_in(body) or f"Vault answered {status}"
+
+    async def _fetch_lifetime(self, *, is_final: bool) -> Lifetime | None:
+        """Ask Vault when the token expires despite renewals, and return None if no such time is known.
+
+        `is_final` means that renewals have stopped extending the token.
+        """
+        _, body = await self._ask("auth/token/lookup-self")
+        match body:
+            case {"data": {"creation_time": int(created_s), "ttl": int(left_s)}} if is_final and left_s > 0:
+                return Lifetime(begins_at=1000 * created_s, ends_at=wire.now_ms() + 1000 * left_s)
+            case {"data": {"creation_time": int(created_s), "explicit_max_ttl": int(max_s)}} if max_s > 0:
+                return Lifetime(begins_at=1000 * created_s, ends_at=1000 * (created_s + max_s))
+        return None
 
     async def _newest(self, engine: str, place: str) -> dict[str, Any]:
         status, body = await self._ask(f"{engine}data/{place.removeprefix(engine)}")

@@ -1,6 +1,9 @@
-"""API routes that list what stops with its owner's role, and let an admin take it over."""
+"""API routes that list what stops with its owner's role or by expiry, and let an admin take something over."""
 
 from __future__ import annotations
+
+import asyncio
+import builtins
 
 from aiohttp import web
 
@@ -12,12 +15,15 @@ from pistage.core.machine.access.owners import DependentKind
 from pistage.errors import Code, PistageError
 from pistage.master.api.access.offboarding import renew_webhook
 from pistage.master.api.declaration import By, PageOf, Route, summary
+from pistage.master.api.expiries import OF_ONE_MASTER, ExpiryFinder
 from pistage.master.api.handlers import ClientHandlers
+from pistage.master.api.leader_proxy import FORWARDED, fetch_from_master
+from pistage.master.api.masters import Masters
 from pistage.master.api.pagination import limit_in, page
-from pistage.master.api.views.stops import load_stop, stop_view
+from pistage.master.api.views.stops import expiry_view, load_stop, stop_view
 from pistage.master.secrets.credentials import Credentials
 from pistage.master.state.queries import webhook_queries
-from pistage.master.state.queries.access.stop_queries import OwnerStop, StopFinder
+from pistage.master.state.queries.access.stop_queries import StopFinder
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
 
@@ -26,23 +32,30 @@ class StopHandlers(ClientHandlers, kw_only=False):
     """The routes /api/v1/stops and /api/v1/takeovers."""
 
     credentials: Credentials
+    expiries: ExpiryFinder
+    masters: Masters
 
     @Route("GET", "/api/v1/stops", Permission.VIEWER, By.READ, query="limit cursor", answers={200: PageOf(OwnedStop)})
     @summary("""List the repositories, triggers and notification channels that have stopped because their owner lost
-    their role, or that stop when that role lapses. Admins also see the tokens of service accounts;
-    ?limit= &cursor=.""")
+    their role, or that stop when that role lapses. Admins also see the tokens of service accounts. Tokens and
+    certificates that expire soon come first, with the `cause` "expiry"; ?limit= &cursor=.""")
     async def list(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         caller = self.callers.caller_of(request)
         limit = limit_in(request)
+        is_admin = caller.role_in(project) is Role.ADMIN
+        shown = await self._fetch_from_others(request) if is_admin else []
+        now = self.replica.now_ms()
         async with self.replica.reader.snapshot() as snapshot:
             finder = StopFinder(snapshot, project)
             found = await finder.of_triggers()
-            if caller.role_in(project) is Role.ADMIN:
-                found += await finder.of_service_tokens(self.replica.now_ms(), is_for_operator=caller.is_operator)
-            rest = sorted((one for one in found if _cursor_of(one) > request.query.get("cursor", "")), key=_cursor_of)
+            if is_admin:
+                found += await finder.of_service_tokens(now, is_for_operator=caller.is_operator)
+            shown += map(stop_view, found)
+            shown += [expiry_view(one, now) for one in await self.expiries.load(snapshot, project, caller)]
+            rest = sorted((one for one in shown if _cursor_of(one) > request.query.get("cursor", "")), key=_cursor_of)
             cursor = _cursor_of(rest[limit - 1]) if len(rest) > limit else None
-            return await page(snapshot, [stop_view(one) for one in rest[:limit]], cursor)
+            return await page(snapshot, rest[:limit], cursor)
 
     @Route("POST", "/api/v1/takeovers/{name}", Permission.ADMIN, By.LEADER, body=TakeoverBody, answers={200: Takeover})
     @summary("""Become the owner of a resource whose {"kind"} is repository, schedule, after or webhook, and resume it
@@ -64,6 +77,16 @@ class StopHandlers(ClientHandlers, kw_only=False):
             taken["stop"] = await load_stop(snapshot, DependentKind(sent.kind), project, name)
         return http.answer(taken, headers={"Cache-Control": "no-store"})
 
+    async def _fetch_from_others(self, request: web.Request) -> builtins.list[OwnedStop]:
+        """Fetch the expiries of the other masters' own files. A master that does not respond is left out."""
+        if FORWARDED in request.headers or not self.expiries.has_supplied_files:
+            return []
+        others = set(self.replica.membership.members) - {self.replica.node_id}
+        urls = filter(None, map(self.masters.url_of, others))
+        pages = await asyncio.gather(*(fetch_from_master(self.masters, request, url) for url in urls))
+        items = [item for one in pages if isinstance(one, dict) for item in one.get("items", ())]
+        return [item for item in items if item["kind"] in OF_ONE_MASTER]
+
     async def _take_webhook(self, project: str, name: str, owner: str, known_by: tuple[str, ...]) -> str:
         async with self.replica.reader.single() as snapshot:
             row = await webhook_queries.webhook(snapshot, project, name)
@@ -72,5 +95,7 @@ class StopHandlers(ClientHandlers, kw_only=False):
         return await renew_webhook(self.credentials, row, owner, known_by)
 
 
-def _cursor_of(stop: OwnerStop) -> str:
-    return f"{stop.kind} {stop.name}"
+def _cursor_of(stop: OwnedStop) -> str:
+    # A Git provider can have several expiries.
+    detail = stop["message"] if stop["cause"] == "expiry" else ""
+    return f"{stop['cause']} {stop['kind']} {stop['name']} {detail}"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pistage.api_types.stops import OwnedStop
 from pistage.core.machine.access.owners import DependentKind
+from pistage.master.api.expiries import ExpiryNotice
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.access.stop_queries import OwnerStop, StopFinder
 from pistage.master.state.timestamps import rfc3339
@@ -23,6 +24,7 @@ def stop_view(stop: OwnerStop) -> OwnedStop:
     code = RemedyCode.SET_UP_AGAIN if is_replaced else RemedyCode.TAKE_OVER
     remedy = code.of(kind=stop.kind.value, name=stop.name)
     return {
+        "cause": "role",
         "kind": stop.kind.value,
         "name": stop.name,
         "user": stop.user,
@@ -30,6 +32,21 @@ def stop_view(stop: OwnerStop) -> OwnedStop:
         "message": f"it was set up by {stop.user}, {_why(stop)}",
         "hint": remedy.hint,
         "remedy": remedy.as_json(),
+    }
+
+
+def expiry_view(expiry: ExpiryNotice, now: int) -> OwnedStop:
+    """Convert an expiry to the API form of a stop."""
+    is_ahead = expiry.ends_at > now
+    ends_at = rfc3339(expiry.ends_at)
+    return {
+        "cause": "expiry",
+        "kind": expiry.kind,
+        "name": expiry.name,
+        "stops_at": ends_at if is_ahead else None,
+        "message": f"{expiry.what} {'expires' if is_ahead else 'expired'} on {ends_at[:10]} (UTC)",
+        "hint": expiry.remedy.hint,
+        "remedy": expiry.remedy.as_json(),
     }
 
 

@@ -191,6 +191,21 @@ async def test_token_renewal_returns_the_time_until_the_next_renewal_or_an_error
     assert "it has expired" in (await reader._renew())[1]
 
 
+@pytest.mark.parametrize("kind", [{}, {"ttl_s": 3600}, {"is_renewable": False}])
+async def test_the_lifetime_of_a_limited_token_is_known_until_it_is_replaced(
+    vault: AnyVault, settings: dict[str, Any], kind: dict[str, Any]
+) -> None:
+    reader, file = VaultReader(MasterConfig(**settings)), settings["vault_token_file"]
+    file.write_text(vault.limited_token(20 * 86_400, **kind))
+    async with running(reader.keep_token()):
+        await until(lambda: reader.token_lifetime)
+        lifetime = reader.token_lifetime
+        assert lifetime.ends_at - lifetime.begins_at == pytest.approx(20 * 86_400_000, abs=600_000)
+        file.write_text(token := vault.token("team/app", period_s=3600))
+        await until(lambda: vault.renewed_at(token) is not None)
+        assert reader.token_lifetime is None
+
+
 @pytest.mark.parametrize("vault", ["stand-in"], indirect=True)
 async def test_standby_redirect_to_the_active_node_is_followed(vault: StandInVault, settings: dict[str, Any]) -> None:
     vault.put("team/app", {"password": "hunter2"})

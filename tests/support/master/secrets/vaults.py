@@ -17,7 +17,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import quote
 
 import trustme
@@ -65,6 +65,10 @@ class AnyVault(ABC):
         """
 
     @abstractmethod
+    def limited_token(self, lifetime_s: int, *, ttl_s: int = 0, is_renewable: bool = True) -> str:
+        """Create a token that expires after this time, however often it is renewed. A renewal asks for `ttl_s`."""
+
+    @abstractmethod
     def renewed_at(self, token: str) -> object:
         """Return a value that changes whenever the token is renewed, or None before the first renewal."""
 
@@ -81,6 +85,13 @@ class AnyVault(ABC):
         """Unseal Vault."""
 
 
+class _Limits(NamedTuple):
+    created_s: int
+    lifetime_s: int
+    ttl_s: int
+    is_renewable: bool
+
+
 class StandInVault(AnyVault):
     """A fake Vault that reproduces the observed responses of Vault 2.0."""
 
@@ -92,6 +103,7 @@ class StandInVault(AnyVault):
         self._metadata: dict[str, dict[str, Any]] = {}
         self._periods: dict[str, int] = {}
         self._renewals: dict[str, float] = {}
+        self._limits: dict[str, _Limits] = {}
         self.requests = 0
 
     def put(self, place: str, fields: dict[str, Any]) -> None:
@@ -109,6 +121,11 @@ class StandInVault(AnyVault):
     def token(self, *places: str, period_s: int = 0) -> str:
         self._tokens[token := secrets.token_hex()] = places
         self._periods[token] = period_s or 32 * 86400
+        return token
+
+    def limited_token(self, lifetime_s: int, *, ttl_s: int = 0, is_renewable: bool = True) -> str:
+        token = self.token()
+        self._limits[token] = _Limits(int(time.time()), lifetime_s, ttl_s or lifetime_s + 1, is_renewable)
         return token
 
     def renewed_at(self, token: str) -> object:
@@ -138,6 +155,8 @@ class StandInVault(AnyVault):
         path, places = request.match_info["path"], self._tokens.get(request.headers.get("X-Vault-Token", ""))
         if places is None:
             return _errors(403, "2 errors occurred:\n\t* permission denied\n\t* invalid token\n\n")
+        if path.startswith("auth/") and (limits := self._limits.get(request.headers["X-Vault-Token"])):
+            return _answer_for_limited(path, limits)
         if request.method == "POST":
             token = request.headers["X-Vault-Token"]
             self._renewals[token] = time.monotonic()
@@ -157,6 +176,19 @@ class StandInVault(AnyVault):
         fields = self._kept[place]
         data = {"data": fields, "metadata": self._metadata[place]}
         return web.json_response({"lease_duration": 0, "data": data}, status=404 if fields is None else 200)
+
+
+def _answer_for_limited(path: str, limits: _Limits) -> web.Response:
+    left_s = min(limits.ttl_s, limits.created_s + limits.lifetime_s - int(time.time()))
+    if left_s <= 0:
+        return _errors(403, "permission denied")
+    if path.endswith("lookup-self"):
+        about = {"creation_time": limits.created_s, "ttl": left_s, "explicit_max_ttl": limits.lifetime_s}
+        return web.json_response({"data": about})
+    if not limits.is_renewable:
+        return _errors(400, "lease is not renewable")
+    warnings = ["TTL exceeded the effective max_ttl; TTL value is capped accordingly"] * (left_s < limits.ttl_s)
+    return web.json_response({"warnings": warnings or None, "auth": {"lease_duration": left_s}})
 
 
 async def _to_active(request: web.Request) -> web.Response:
@@ -205,6 +237,10 @@ class InstalledVault(AnyVault):
         self._ask("PUT", f"sys/policies/acl/{name}", {"policy": policy})
         made = self._ask("POST", "auth/token/create", {"policies": [name], "period": f"{period_s}s"})
         return str(made["auth"]["client_token"])
+
+    def limited_token(self, lifetime_s: int, *, ttl_s: int = 0, is_renewable: bool = True) -> str:
+        limits = {"ttl": f"{ttl_s or lifetime_s}s", "explicit_max_ttl": f"{lifetime_s}s", "renewable": is_renewable}
+        return str(self._ask("POST", "auth/token/create", {"policies": ["default"]} | limits)["auth"]["client_token"])
 
     def renewed_at(self, token: str) -> object:
         return self._ask("POST", "auth/token/lookup", {"token": token})["data"].get("last_renewal")

@@ -1,0 +1,147 @@
+"""Finds the tokens and certificates that expire soon and cannot renew themselves.
+
+docs/operations/expiry.md lists everything that expires.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from sqlite3 import Row
+from typing import TYPE_CHECKING, Final, Literal
+
+from pistage.core import codec
+from pistage.core.access import Role, UserKind
+from pistage.core.lifetimes import NOTICE_MS, Lifetime
+from pistage.core.repositories.settings import Forge
+from pistage.master.consensus.replica import Replica
+from pistage.master.repositories.forge_monitor import expiring_tokens
+from pistage.master.secrets.vault import VaultReader
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.access import expiry_queries
+from pistage.master.state.queries.invitation_queries import ID_CHARS
+from pistage.master.state.queries.repositories import forge_queries
+from pistage.master.web.caller import Caller
+from pistage.remedies import Remedy, RemedyCode
+from pistage.value import Frozen
+
+if TYPE_CHECKING:
+    from pistage.master.tls.certificates import MasterCertificates
+    from pistage.master.tls.lifetimes import DatedCertificate
+
+#: A join token that ends sooner than this after its use was made for one occasion, and not for a pool of machines.
+_POOL_MS: Final = 86_400_000
+
+ExpiryKind = Literal["provider", "repository", "token", "join_token", "certificate", "vault"]
+#: The kinds that each master knows only about itself.
+OF_ONE_MASTER: Final = ("certificate", "vault")
+
+
+class ExpiryNotice(Frozen):
+    """Something that expires soon or has expired. `name` identifies it within its kind, and `what` describes it."""
+
+    kind: ExpiryKind
+    name: str
+    what: str
+    ends_at: int
+    remedy: Remedy
+
+
+class ExpiryFinder(Frozen):
+    """Collects expiries from the state and from this master's files. It sends no request."""
+
+    replica: Replica
+    url: str  # of this master
+    vault: VaultReader
+    certificates: MasterCertificates | None
+
+    @property
+    def has_supplied_files(self) -> bool:
+        """Return whether this master has a certificate or a Vault token, and so probably the other masters too."""
+        return self.vault.is_configured or bool(self.certificates and self.certificates.supplied_lifetime)
+
+    async def load(self, snapshot: Snapshot, project: str, caller: Caller) -> list[ExpiryNotice]:
+        """Return the expiries that concern the caller in `project`. Only admins get more than their own tokens."""
+        now = self.replica.now_ms()
+        found: list[ExpiryNotice] = []
+        for token in await expiry_queries.used_tokens(snapshot, caller.name, after=now, until=now + NOTICE_MS):
+            if _concerns(token, project, caller):
+                found += _of_token(token, now)
+        if caller.role_in(project) is not Role.ADMIN:
+            return found
+        found += self._of_master(now)
+        for forge in await forge_queries.in_use(snapshot):
+            if forge["project"] == project:
+                found += _of_provider(forge["name"], codec.from_json(Forge, forge["spec"]), now)
+        for repository in await expiry_queries.repository_authorities(snapshot, project):
+            found += _of_repository(repository, now)
+        if caller.is_operator:
+            for join_token in await expiry_queries.used_join_tokens(snapshot, now):
+                found += _of_join_token(join_token, now)
+        return found
+
+    def _of_master(self, now: int) -> Iterator[ExpiryNotice]:
+        master = self.url
+        certificate = self.certificates.supplied_lifetime if self.certificates else None
+        if certificate is not None and certificate.needs_warning(now):
+            remedy = RemedyCode.RENEW_CERTIFICATE.of(master=master)
+            what = f"the TLS certificate of the master {master}"
+            yield ExpiryNotice(kind="certificate", name=master, what=what, ends_at=certificate.ends_at, remedy=remedy)
+        token = self.vault.token_lifetime
+        if token is not None and token.needs_warning(now):
+            remedy = RemedyCode.REPLACE_VAULT_TOKEN.of(master=master)
+            what = f"the Vault token of the master {master}"
+            yield ExpiryNotice(kind="vault", name=master, what=what, ends_at=token.ends_at, remedy=remedy)
+
+
+def _of_provider(name: str, forge: Forge, now: int) -> Iterator[ExpiryNotice]:
+    for token, ends_at in expiring_tokens(forge, now).items():
+        remedy = RemedyCode.RECONNECT_PROVIDER.of(provider=name)
+        what = f"the {token} of the Git provider {name}"
+        yield ExpiryNotice(kind="provider", name=name, what=what, ends_at=ends_at, remedy=remedy)
+    if authority := _expiring_authority(forge.authority, now):
+        remedy = RemedyCode.REPLACE_PROVIDER_CA.of(provider=name)
+        what = f"the CA certificate {authority.subject} of the Git provider {name}"
+        yield ExpiryNotice(kind="provider", name=name, what=what, ends_at=authority.lifetime.ends_at, remedy=remedy)
+
+
+def _of_repository(row: Row, now: int) -> Iterator[ExpiryNotice]:
+    if authority := _expiring_authority(row["authority"], now):
+        name = row["name"]
+        remedy = RemedyCode.REPLACE_REPOSITORY_CA.of(repository=name, url=row["url"])
+        what = f"the CA certificate {authority.subject} of the repository {name}"
+        yield ExpiryNotice(kind="repository", name=name, what=what, ends_at=authority.lifetime.ends_at, remedy=remedy)
+
+
+def _expiring_authority(pem: str, now: int) -> DatedCertificate | None:
+    if not pem:
+        return None
+    from pistage.master.tls.lifetimes import expiring_authority  # noqa: PLC0415 - slow to import
+
+    return expiring_authority(pem, now)
+
+
+def _concerns(token: Row, project: str, caller: Caller) -> bool:
+    """Return whether a token works in `project`, and the caller could have created it."""
+    if token["project"] not in {None, project}:
+        return False
+    if caller.is_operator or token["user"] == caller.name:
+        return True
+    is_of_project = token["project"] == project and not token["is_operator"]
+    return is_of_project and caller.role_in(project) is Role.ADMIN
+
+
+def _of_token(row: Row, now: int) -> Iterator[ExpiryNotice]:
+    if Lifetime(begins_at=row["made_at"], ends_at=row["ends_at"]).needs_warning(now):
+        is_own = row["kind"] != UserKind.SERVICE
+        remedy = RemedyCode.REPLACE_TOKEN.of(token_id=row["id"], user=row["user"], is_own=is_own)
+        what = f"the API token {row['name'] or row['id']} of {row['user']}"
+        yield ExpiryNotice(kind="token", name=row["id"], what=what, ends_at=row["ends_at"], remedy=remedy)
+
+
+def _of_join_token(row: Row, now: int) -> Iterator[ExpiryNotice]:
+    is_for_pool = row["ends_at"] - row["used_at"] > _POOL_MS
+    if is_for_pool and Lifetime(ends_at=row["ends_at"]).needs_warning(now):
+        short_id = row["digest"][:ID_CHARS]
+        remedy = RemedyCode.REPLACE_JOIN_TOKEN.of(token_id=short_id)
+        what = f"the join token {short_id}"
+        yield ExpiryNotice(kind="join_token", name=short_id, what=what, ends_at=row["ends_at"], remedy=remedy)

@@ -63,7 +63,7 @@ async def test_a_personal_repository_is_announced_a_week_before_it_stops(tmp_pat
 @pytest.mark.parametrize(
     ("days", "remedies"),
     [
-        ({"token_days": 90, "authority_days": 365}, ["replace_provider_tokens"] * 2),
+        ({"token_days": 90, "authority_days": 365}, ["reconnect_provider"] * 2),
         ({"token_days": 365, "authority_days": 90}, ["replace_provider_ca"]),
     ],
 )
@@ -118,7 +118,7 @@ async def follow_warnings(team: Team) -> list[str]:
             match remedy:
                 case {"code": "take_over", "kind": kind, "name": name}:
                     await call(console, "POST", f"takeovers/{quote(name, safe='')}", kind=kind)
-                case {"code": "replace_provider_tokens", "provider": "git"}:
+                case {"code": "reconnect_provider", "provider": "git"}:
                     await team.connect_provider(console, token_days=366)
                 case {"code": "replace_provider_ca", "provider": "git"}:
                     team.github.renew_authority(days=1000)

@@ -23,6 +23,14 @@ class RemedyCode(StrEnum):
     RENEW_SECRET = auto()
     RECONNECT_PROVIDER = auto()
     REPAIR_WEBHOOK = auto()
+    ADD_APPROVER = auto()
+    ALLOW_ACCOUNT_LOGIN = auto()
+    CHANGE_APPROVE_KEY = auto()
+    CHANGE_ENVIRONMENT_APPROVERS = auto()
+    CHANGE_SECRET_APPROVERS = auto()
+    LINK_OWN_ACCOUNT = auto()
+    LINK_PUSHER = auto()
+    UNLINK_ACCOUNT = auto()
     ENABLE_SETTING = auto()
     TAKE_OVER = auto()
     SET_UP_AGAIN = auto()
@@ -76,6 +84,26 @@ def _bind_secret(remedy: SimpleNamespace) -> str:
     return f"an admin can allow it: `{secret_command(remedy.secret, [remedy.repository], (), *refs)}`"
 
 
+def _add_approver(r: SimpleNamespace) -> str:
+    if r.groups:
+        whom = "another user" if r.user == "NAME" else r.user
+        return f"have {whom} log in as a member of the group {' or '.join(r.groups)}, with the {r.role} role"
+    add = f"`pistage user add {shlex.quote(r.user)}` if the user is new, then " if r.is_new else ""
+    words = ["pistage", "member", "add", r.user, "--role", r.role, "--project", r.project]
+    return f"add an approver: {add}`{shlex.join(words)}`"
+
+
+def _change_environment_approvers(r: SimpleNamespace) -> str:
+    words = ["pistage", "environment", "set", r.environment, *(["--repo", r.repository] if r.repository else [])]
+    return f"an admin can repeat the environment's rule with more approvers: `{shlex.join(words)} … --approved-by WHO`"
+
+
+def _link_pusher(r: SimpleNamespace) -> str:
+    account = ["--id", r.account_id] if r.account_id else ["--login", r.login]
+    command = shlex.join(["pistage", "user", "link", "NAME", "--forge", r.forge, *account])
+    return f"the owner of {r.login} can link it in the console, or a cluster administrator can run `{command}`"
+
+
 #: The hint of each code. A field inside a command must go through `shlex.quote`.
 _HINTS: Final[Mapping[RemedyCode, Callable[[SimpleNamespace], str]]] = {
     RemedyCode.ADD_AGENT: lambda _: "`pistage agent token` prints the command that adds an agent",
@@ -91,6 +119,20 @@ _HINTS: Final[Mapping[RemedyCode, Callable[[SimpleNamespace], str]]] = {
     RemedyCode.REPAIR_WEBHOOK: lambda r: (
         "an admin can create and test the webhook again with "
         f"`pistage repo add {shlex.quote(f'{r.provider}/{r.path}')} --name {shlex.quote(r.repository)}`"
+    ),
+    RemedyCode.ADD_APPROVER: _add_approver,
+    RemedyCode.ALLOW_ACCOUNT_LOGIN: lambda _: "log in with your password, and select Allow login under Linked accounts",
+    RemedyCode.CHANGE_APPROVE_KEY: lambda r: (
+        f"change `{'` or `'.join(r.keys)}` in the task's `approve`, and start a new run"
+    ),
+    RemedyCode.CHANGE_ENVIRONMENT_APPROVERS: _change_environment_approvers,
+    RemedyCode.CHANGE_SECRET_APPROVERS: lambda r: (
+        f"an admin can change the secret's approvers: `pistage secret set {shlex.quote(r.secret)} --approved-by WHO`"
+    ),
+    RemedyCode.LINK_OWN_ACCOUNT: lambda _: "log in to the console, and link the account under Linked accounts",
+    RemedyCode.LINK_PUSHER: _link_pusher,
+    RemedyCode.UNLINK_ACCOUNT: lambda r: (
+        f"a cluster administrator can run `pistage user unlink {shlex.quote(r.user)} --sso {shlex.quote(r.subject)}`"
     ),
     RemedyCode.ENABLE_SETTING: lambda r: (
         f"on the agent {r.agent}, add the line `{r.setting}: true` to {r.file}, and restart the agent"

@@ -12,6 +12,7 @@ class LinkedAccount(TypedDict, total=False):
     account_id: str  # "" if only the login name is known
     logins: list[str]
     is_sso: bool  # the user logs in with this account
+    is_self: bool  # the user made the link, by logging in at the provider
 
 
 class User(TypedDict, total=False):

@@ -2,10 +2,25 @@
 
 from __future__ import annotations
 
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 from pistage.api_types.common import RunCaption
 from pistage.api_types.shells import Debugged
+
+
+class ApprovalRemedy(TypedDict, total=False):
+    """A way to make an approval possible, or to spare its second approver."""
+
+    hint: str
+    remedy: dict[str, Any]  # the hint as a `code` with fields
+
+
+class WhoCanApprove(TypedDict, total=False):
+    """Two sentences about a waiting approval, and remedies."""
+
+    who: str  # who can approve
+    why: str  # why others cannot
+    remedies: list[ApprovalRemedy]
 
 
 class Approval(TypedDict, total=False):
@@ -26,6 +41,7 @@ class Approval(TypedDict, total=False):
     inputs: dict[str, str]  # the inputs that the approver supplied
     unknown_starter: str  # why it is not fully known who started the run; "" if that is known or does not matter
     shortage: str  # that too few users can approve at present, with the remedy; "" if there are enough
+    explanation: NotRequired[WhoCanApprove]  # only while the approval waits
     first_approver: str | None  # the first of two approvers; two are needed if it is unknown who started the run
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import NotRequired, TypedDict
 
+from pistage.api_types.access import LinkedAccount
+
 
 class LoginOptions(TypedDict, total=False):
     """The login methods that the cluster offers.
@@ -16,6 +18,24 @@ class LoginOptions(TypedDict, total=False):
     takes_cluster_token: bool
     sso: str | None
     public_projects: list[str]
+
+
+class AccountToLink(TypedDict, total=False):
+    """An account to which the caller has logged in at the provider."""
+
+    provider: str
+    account_id: str
+    logins: list[str]
+
+
+class OwnAccounts(TypedDict, total=False):
+    """The caller's linked accounts. `provider` and `label` are null if no provider offers a login."""
+
+    provider: str | None  # the URL of the provider at which the caller can link an account
+    label: str | None
+    has_password: bool
+    accounts: list[LinkedAccount]
+    proven: NotRequired[AccountToLink]  # the account of the request's `proof`
 
 
 class ProviderLogout(TypedDict, total=False):

@@ -39,6 +39,7 @@ const NEEDS = {
   audit: 'admin',
   tokens: 'user',
   password: 'user',
+  accounts: 'user',
   device: 'user',
   agents: 'operator',
   masters: 'operator',

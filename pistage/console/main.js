@@ -39,6 +39,7 @@ const PAGES = {
   search: () => import('./pages/search.js'),
   login: () => import('./pages/login.js'),
   password: () => import('./pages/password.js'),
+  accounts: () => import('./pages/accounts.js'),
   device: () => import('./pages/device.js'),
 }
 

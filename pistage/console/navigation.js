@@ -33,6 +33,7 @@ const PLACES = [
   ['users', 'Users', 'Settings'],
   ['projects', 'Projects', 'Settings'],
   ['tokens', 'My tokens', OWN],
+  ['accounts', 'Linked accounts', OWN],
   ['password', 'Change password', OWN],
 ]
 

@@ -2,7 +2,8 @@
 // Shows a remedy of the server as a link or a button. `pistage/remedies.py` declares the codes, and words them for terminals.
 
 import { may } from './access.js'
-import { address, link, mayOpen } from './router.js'
+import { h } from './dom.js'
+import { address, link, mayOpen, pathOf } from './router.js'
 import { said } from './said.js'
 import { takeoverButton } from './takeover.js'
 
@@ -32,6 +33,14 @@ const VIEWS = {
   repair_webhook: ({ repository }) => (may('admin')
     ? link(address(['repositories', repository]), 'Repair the webhook', {})
     : 'A project admin can repair the webhook.'),
+  add_approver: ({ groups, role }) => (groups.length > 0 ? null : link(address('members'), `Add an approver with the ${role} role`, {})),
+  allow_account_login: () => link(address('accounts'), 'Allow login with your account', {}),
+  change_approve_key: () => null, // the hint names the keys of the pipeline file
+  change_environment_approvers: ({ environment, repository }) => link(address(['environments', environment], { repository }), 'Change the environment’s approvers', {}),
+  change_secret_approvers: ({ secret }) => link(address('secrets'), ['Change the approvers of the secret ', h('bdi', {}, secret)], {}),
+  link_own_account: () => link(address('accounts'), 'Link your account', {}),
+  link_pusher: ({ login }) => ['If the account ', h('bdi', {}, login), ' is yours, ', link(address('accounts', { next: pathOf(location) + location.search }), 'link your account', {}), '.'],
+  unlink_account: () => linkOrAsk(address('users'), 'Unlink the account from that user', 'Ask a cluster administrator to unlink the account from that user.'),
   enable_setting: () => null, // only the agent's machine can grant a permission, and the hint names the line and the file
   replace_provider_ca: ({ provider }) => toProvider(provider, 'Reconnect with the new CA', 'Ask a cluster administrator to replace it.'),
   replace_token: ({ is_own: isOwn }) => (isOwn ? link(address('tokens'), 'Create a new token, and revoke this one', {}) : null),

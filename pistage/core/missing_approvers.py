@@ -14,50 +14,81 @@ from pistage.core.approvals import GROUP, ApprovalTerms, Approver, describe_dema
 from pistage.value import Frozen, replace
 
 
+class NewApprover(Frozen):
+    """A person who could approve after getting `role` and, if there are `groups`, joining one of them."""
+
+    name: str  # "NAME" if anybody would do
+    role: Role
+    groups: tuple[str, ...]
+    is_new: bool  # the project does not know the user
+
+
 class ApproverPool(Frozen):
     """The users who might approve in a project: those with a role there, and those whom the request names."""
 
     project: str
     users: Sequence[Approver]
     has_people: bool  # the cluster has a human user
+    has_released_wording: bool = False  # suggest `self` although it cannot help, as older masters store it
+
+    def allowed(self, terms: ApprovalTerms, demands: Mapping[str, Sequence[str]]) -> Iterator[Approver]:
+        """Yield the users who may approve a task."""
+        return _allowed(self.users, terms, demands)
 
     def shortage_for(self, terms: ApprovalTerms, demands: Mapping[str, Sequence[str]], *, takes_two: bool) -> str:
         """Explain that too few users can approve a task, and what to do. Return "" if there are enough."""
-        found = list(islice(_allowed(self.users, terms, demands), 1 + takes_two))
+        found = list(islice(self.allowed(terms, demands), 1 + takes_two))
         if len(found) > takes_two or not (self.has_people or demands):  # without users, the cluster token approves
             return ""
-        remedies = [*islice(self._new_approvers(terms, demands, found), 1), *self._rule_changes(terms, demands)]
+        remedies = [*self._new_approver_text(terms, demands), *self._rule_changes(terms, demands)]
         what = f"nobody but {found[0].name} can approve it yet" if found else "nobody can approve it yet"
         return f"{what}: {', or '.join(remedies)}"
 
-    def _new_approvers(
-        self, terms: ApprovalTerms, demands: Mapping[str, Sequence[str]], found: Sequence[Approver]
-    ) -> Iterator[str]:
-        """Yield ways to gain an approver under the current rules, the narrowest first."""
-        entries = dict.fromkeys(one for by in (terms.by, *demands.values()) for one in by)
+    def new_approver(self, terms: ApprovalTerms, demands: Mapping[str, Sequence[str]]) -> NewApprover | None:
+        """Return the narrowest way to gain an approver under the current rules, if there is one."""
+        found = list(self.allowed(terms, demands))
+        entries = _entries_of(terms, demands)
         known = {name: user for user in self.users for name in (user.name, *user.former_names)}
         names = (*filter(is_user_name, entries), "NAME")
         people = [known.get(name) or Approver(name=name, kind=UserKind.LOCAL) for name in names]
         groups = tuple(one.removeprefix(GROUP) for one in entries if one.startswith(GROUP))
         for joined, who, role in product(((), groups), people, (Role.RUNNER, Role.EDITOR, Role.ADMIN)):
-            if who in found or not any(
-                _allowed([replace(who, role=role, groups=(*who.groups, *joined))], terms, demands)
-            ):
-                continue
-            if joined:
-                whom = who.name if who.name in entries else "another user"
-                yield f"have {whom} log in as a member of {GROUP}{f' or {GROUP}'.join(joined)} with the {role} role"
-            else:
-                add = "" if who.name in known else f"`pistage user add {who.name}` if the user is new, then "
-                yield f"add an approver ({add}`pistage member add {who.name} --role {role} --project {self.project}`)"
+            changed = replace(who, role=role, groups=(*who.groups, *joined))
+            if who not in found and any(_allowed([changed], terms, demands)):
+                return NewApprover(name=who.name, role=role, groups=joined, is_new=who.name not in known)
+        return None
+
+    def keys_to_change(self, terms: ApprovalTerms, demands: Mapping[str, Sequence[str]]) -> list[str]:
+        """Return the keys of the task's `approve` whose change could allow more approvers."""
+        keys = [] if all(one.startswith("role:") for one in terms.by) else ["by"]
+        has_effect = self.has_released_wording or not demands
+        if has_effect and not terms.allows_self and any(self.allowed(replace(terms, allows_self=True), demands)):
+            keys.append("self")
+        return keys
+
+    def _new_approver_text(self, terms: ApprovalTerms, demands: Mapping[str, Sequence[str]]) -> Iterator[str]:
+        if (who := self.new_approver(terms, demands)) is None:
+            return
+        role = who.role
+        if joined := who.groups:
+            whom = who.name if who.name in _entries_of(terms, demands) else "another user"
+            yield f"have {whom} log in as a member of {GROUP}{f' or {GROUP}'.join(joined)} with the {role} role"
+        else:
+            add = f"`pistage user add {who.name}` if the user is new, then " if who.is_new else ""
+            yield f"add an approver ({add}`pistage member add {who.name} --role {role} --project {self.project}`)"
 
     def _rule_changes(self, terms: ApprovalTerms, demands: Mapping[str, Sequence[str]]) -> Iterator[str]:
         if demands:
             yield f"have an admin change --approved-by of {' and '.join(map(describe_demander, demands))}"
-        if not all(one.startswith("role:") for one in terms.by):
+        keys = self.keys_to_change(terms, demands)
+        if "by" in keys:
             yield "change `by` in `approve` and start a new run"
-        if not terms.allows_self and any(_allowed(self.users, replace(terms, allows_self=True), demands)):
+        if "self" in keys:
             yield "set `self: true` in `approve` and start a new run"
+
+
+def _entries_of(terms: ApprovalTerms, demands: Mapping[str, Sequence[str]]) -> list[str]:
+    return list(dict.fromkeys(one for by in (terms.by, *demands.values()) for one in by))
 
 
 def _allowed(

@@ -18,6 +18,20 @@ class PasswordBody(Body):
     current: Hidden[Annotated[str, Meta(max_length=limits.LOGIN_BODY_BYTES_MAX)] | None] = None
 
 
+class AccountProofBody(Body):
+    """The proof of a login at the provider, with which a user links their own account."""
+
+    proof: Annotated[str, Meta(max_length=limits.LOGIN_BODY_BYTES_MAX)]
+
+
+class AccountLoginBody(Body):
+    """Whether an account that the user has linked may log them in. The user's password confirms the choice."""
+
+    account_id: Annotated[str, Meta(min_length=1, max_length=limits.LOGIN_BODY_BYTES_MAX)]
+    is_allowed: bool
+    password: Hidden[Annotated[str, Meta(max_length=limits.LOGIN_BODY_BYTES_MAX)]]
+
+
 class DeviceLoginBody(Body):
     """The project to restrict a terminal's API token to. By default it is valid in all of the user's projects."""
 

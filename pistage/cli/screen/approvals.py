@@ -21,6 +21,15 @@ def verdict(state: str, owner: str, comment: str) -> str:
     return terminal.one_line(f"{state} by {owner}{comment and ': '}{comment}")
 
 
+def explained_lines(approval: Mapping[str, Any] | None) -> Iterator[str]:
+    """Yield the lines of `approval_lines`, after who can approve, why others cannot, and the remedies."""
+    if approval and (explanation := approval.get("explanation")):
+        yield f"{explanation['who']} {explanation['why']}"
+        yield from (f"hint: {one['hint']}" for one in explanation["remedies"])
+        approval = {**approval, "unknown_starter": ""}
+    yield from approval_lines(approval)
+
+
 def approval_lines(approval: Mapping[str, Any] | None) -> Iterator[str]:
     """Yield the lines shown below a task that describe the state of its approval."""
     if not approval:

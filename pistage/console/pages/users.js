@@ -2,6 +2,7 @@
 // The list of users, where cluster administrators add, invite, rename, promote and remove users.
 
 import { me } from '../access.js'
+import { nameOfAccount } from '../accounts/links.js'
 import { askToRemove } from '../departure.js'
 import { CREATE_ONLY } from '../create.js'
 import { confirm, dialog } from '../dialog.js'
@@ -16,7 +17,7 @@ import { table } from '../table.js'
 import { since, time } from '../time.js'
 
 /**
- * @typedef {{provider: string, account_id: string, logins: string[]}} Account
+ * @typedef {import('../accounts/links.js').Account} Account
  * @typedef {object} User
  * @property {Account[]} [accounts]
  * @property {string} name @property {string} kind @property {boolean} is_operator @property {boolean} is_operator_by_group
@@ -68,6 +69,20 @@ export function open(place, frame) {
   const remove = ({ name }) => askToRemove(frame,
     { path: pathOf(name), title: inText`Remove ${name}`, text: 'The user’s roles, tokens and sessions are revoked. Finished runs are kept.', does: 'Remove user' },
     (query) => users.change(inText`Removed ${name}`, 'DELETE', pathOf(name), undefined, query))
+  /** @param {User} user @param {Account} account */
+  const unlink = ({ name }, account) => {
+    const body = { forge: account.provider, account_id: account.account_id }
+    // Without an id or a login, the request would remove all accounts at the provider.
+    const bodies = account.account_id ? [body] : account.logins.map((login) => ({ ...body, login }))
+    const effect = account.is_sso ? 'The user is logged out, cannot log in with it, and loses the roles from its groups.' : 'Its pushes stop counting as the user’s.'
+    confirm(inText`Unlink ${nameOfAccount(account)} from ${name}`, effect, 'Unlink account', async () => {
+      for (const one of bodies) await users.change(inText`Unlinked ${nameOfAccount(account)}`, 'POST', `${pathOf(name)}/unlink`, one)
+    })
+  }
+  /** @param {User} user @param {Account} account */
+  const accountLine = (user, account) => h('span', { class: 'reason' },
+    inParts`${nameOfAccount(account)} at ${account.provider}`, account.is_self && ' (linked by the user)', ' ',
+    h('button', { 'aria-label': inText`Unlink ${nameOfAccount(account)}: ${user.name}`, on: { click: () => unlink(user, account) } }, 'Unlink'))
 
   /** @param {User} user */
   const row = (user) => {
@@ -75,7 +90,7 @@ export function open(place, frame) {
     const button = (text, click) => h('button', { key: text, 'aria-label': inText`${text}: ${user.name}`, on: { click } }, text)
     return h('tr', { key: user.name },
       h('td', { class: 'name' }, h('bdi', {}, user.name), h('span', { class: 'reason' }, kindOf(user)),
-        (user.accounts ?? []).map((one) => h('span', { class: 'reason' }, inParts`${one.logins.join(', ') || `#${one.account_id}`} at ${one.provider}`))),
+        (user.accounts ?? []).map((one) => accountLine(user, one))),
       h('td', {}, user.is_operator && h('span', { class: 'label' }, user.is_operator_by_group ? 'cluster administrator (SSO group)' : 'cluster administrator'),
         Object.entries(user.roles).map(([name, role]) => h('span', { class: 'label' }, inParts`${role} of ${name}`))),
       h('td', { 'data-name': 'added' }, since(user.at), h('span', { class: 'reason' }, inParts`by ${personOf(user.owner)}`)),

@@ -2,6 +2,7 @@
 // The table of a project's Git providers ("forges"), and the dialogs in which a cluster administrator connects one.
 
 import { may, ROLES } from '../access.js'
+import { linkOffer } from '../accounts/links.js'
 import { addressOf } from '../api.js'
 import { createIf } from '../create.js'
 import { confirm, dialog } from '../dialog.js'
@@ -38,6 +39,7 @@ const routeOf = (name) => `/forges/${encodeURIComponent(name)}`
 export const providers = (frame, forges) => h('section', { 'aria-label': 'Git providers', class: 'providers' },
   h('div', { class: 'title' }, h('h2', {}, 'Git providers'),
     may('operator') && h('button', { on: { click: () => askForge(frame, forges) } }, 'Add a Git provider')),
+  linkOffer(frame, forges),
   table(['Provider', 'Login', 'Followed', ''], forges.map((one) => h('tr', { key: one.name },
     h('td', { class: 'name' }, h('bdi', {}, one.name), h('span', { class: 'reason' }, one.url), one.problems?.map((problem) => problemView(problem, may('operator') ? null : undefined))),
     h('td', {}, Object.entries(one.groups ?? {}).map(([group, role]) => h('div', {}, h('code', {}, group), ` logs in as ${role}`))),

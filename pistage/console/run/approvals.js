@@ -2,12 +2,14 @@
 // Approvals: the card of a task that awaits approval, the approval dialog, and the recorded decision.
 
 import { may } from '../access.js'
+import { askWhoseAccount } from '../accounts/links.js'
 import { get } from '../api.js'
 import { dialog } from '../dialog.js'
 import { h } from '../dom.js'
 import { changesOf, loadChanges } from '../environments/changes.js'
 import { fieldsOf, inputForm, valuesToSend } from '../form.js'
 import { inText } from '../marks.js'
+import { remedyView } from '../remedies.js'
 import { address, link } from '../router.js'
 import { facts } from '../table.js'
 import { ago, time } from '../time.js'
@@ -22,8 +24,9 @@ import { sentence } from './words.js'
 /**
  * @typedef {object} Frame The services that every page receives.
  * @property {() => void} draw
+ * @property {(text: string) => void} say
  * @property {(error: unknown) => void} miss
- * @property {(said: string, method: string, path: string, body: object) => Promise<object | null>} act
+ * @property {(said: string, method: string, path: string, body?: object) => Promise<object | null>} act
  * @typedef {object} Approval The `approval` field of a task.
  * @property {string} state
  * @property {string} message
@@ -47,6 +50,7 @@ import { sentence } from './words.js'
  * @property {string} task
  * @property {string} message
  * @property {string} reason
+ * @property {{who: string, why: string, remedies: {hint: string, remedy: import('../remedies.js').Remedy}[]}} [explanation]
  * @property {string | null} [first_approver]
  * @property {Record<string, string>} inputs
  * @property {string} until
@@ -102,7 +106,7 @@ export function approvalCard(one, frame, changed, { hasChanges = true } = {}) {
   return h('section', { key: `${one.run_id}/${one.task}`, class: 'sheet card', 'aria-label': inText`Approval of ${one.name}#${one.number}/${one.task}` },
     h('h2', {}, h('bdi', {}, one.task), link(address(['runs', one.run_id], { task: one.task }), nameOf(one))),
     one.message && h('p', {}, h('bdi', {}, one.message)),
-    h('p', { class: 'is-waiting' }, h('bdi', {}, sentence(one.reason))),
+    explanationOf(one, frame, changed),
     facts([
       ['Environment', one.environment && link(address(['environments', one.environment], { repository: one.git?.repository }), h('bdi', {}, one.environment))],
       ['Title', one.title && h('bdi', {}, one.title)],
@@ -120,6 +124,21 @@ export function approvalCard(one, frame, changed, { hasChanges = true } = {}) {
     one.may_approve
       ? h('p', { class: 'actions' }, button('Approve', false), button('Reject', true))
       : h('p', { class: 'quiet' }, h('bdi', {}, sentence(`you cannot approve or reject this task: ${one.refusal}`))))
+}
+
+/**
+ * Render who can approve, why others cannot, and the remedies. An older master sends only a reason.
+ * @param {Waiting} one @param {Frame} frame @param {() => void} changed
+ */
+function explanationOf({ explanation, reason }, frame, changed) {
+  if (!explanation) return h('p', { class: 'is-waiting' }, h('bdi', {}, sentence(reason)))
+  /** @param {import('../remedies.js').Remedy} remedy */
+  const forOperator = (remedy) => remedy.code === 'link_pusher' && may('operator')
+    && h('button', { on: { click: () => askWhoseAccount(frame, remedy, changed) } }, 'Link it to another user')
+  return [
+    h('p', { class: 'is-waiting' }, h('bdi', {}, explanation.who), ' ', h('bdi', {}, explanation.why)),
+    explanation.remedies.map(({ remedy, hint }) => h('p', { class: 'actions' }, h('span', {}, remedyView(remedy, hint)), forOperator(remedy))),
+  ]
 }
 
 /**

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from pistage.core.field_versions import Since
 from pistage.value import Tagged
 
 
@@ -14,6 +17,7 @@ class LinkAccount(Tagged, tag="link_account", since=5):
     account_id: str = ""
     login: str = ""
     is_sso: bool = False  # the user logs in with this account, which replaces any earlier one
+    is_self: Annotated[bool, Since(8)] = False  # the user made the link, so it says nothing about other accounts
 
 
 class UnlinkAccount(Tagged, tag="unlink_account", since=5):
@@ -24,6 +28,7 @@ class UnlinkAccount(Tagged, tag="unlink_account", since=5):
     provider: str
     account_id: str = ""
     login: str = ""
+    keeps_link: Annotated[bool, Since(8)] = False  # only end the login with `account_id`
 
 
 class LapseGroups(Tagged, tag="lapse_groups", since=5):

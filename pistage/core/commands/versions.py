@@ -146,6 +146,8 @@ ORGANIZATIONS_SINCE: Final = 8
 STORED_ERRORS_SINCE: Final = 8
 #: From this version on, a repository stores the names of the pipelines on its default branch.
 PIPELINE_NAMES_SINCE: Final = 8
+#: From this version on, users can link their own accounts, and a link updates the approvals of unfinished runs.
+SELF_LINKS_SINCE: Final = 8
 #: The version that introduced each command type, for types added after the first version.
 SINCE: Final[dict[type, int]] = {one: one.first_version for one in get_args(Command) if one.first_version > FIRST}
 

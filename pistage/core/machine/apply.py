@@ -39,6 +39,7 @@ from pistage.core.machine.runs import (
     due_waits,
     holds,
     logs,
+    pusher_reviews,
     removals,
     retries,
     runtime_expressions,
@@ -100,7 +101,8 @@ def _carry_out(tx: Transaction, command: c.Command) -> dict[str, object]:  # noq
     if isinstance(command, c.RetentionCommand):
         return _carry_out_retention(tx, command)
     if isinstance(command, c.PersonCommand | c.SyncSsoUser):
-        return user_identities.carry_out(tx, command)
+        with pusher_reviews.around(tx, command):
+            return user_identities.carry_out(tx, command)
     match command:
         case c.FoundCluster() | c.RegisterMaster() | c.RaiseVersion() | c.ConfirmRestore() | c.RecordBackup():
             return _carry_out_for_masters(tx, command)
@@ -209,7 +211,8 @@ def _carry_out_other(  # noqa: PLR0911, PLR0912 - one branch per command group
     | c.AdmissionCommand,
 ) -> dict[str, object]:
     if isinstance(command, c.AccountCommand):
-        return accounts.carry_out(tx, command)
+        with pusher_reviews.around(tx, command):
+            return accounts.carry_out(tx, command)
     if isinstance(command, c.EnvironmentCommand):
         return environments.carry_out(tx, command)
     if isinstance(command, c.ProjectCommand):

@@ -56,7 +56,7 @@ SHOWN.update({table: f"{SHOWN[table]} known_by" for table in ("schedule", "after
 #: For tables where one command can change several rows: an SQL expression that labels each row.
 _LABELS: Final = {
     "environment": "scope",
-    "linked_account": "provider || ' ' || IIF(login = '', account_id, login)",
+    "linked_account": "provider || ' ' || IIF(login = '', account_id, login) || IIF(is_self, ' by the user', '')",
     "member": "project || IIF(is_by_group, ' by group', '')",
     "schedule": "name",
     "suspension": "'suspension ' || repository_id || ' ' || branch",

@@ -47,7 +47,8 @@ CREATE TABLE linked_account (
   account_id TEXT NOT NULL, -- '' if only the login is known
   login TEXT NOT NULL, -- in lower case; '' if only the id is known
   at INTEGER NOT NULL,
-  PRIMARY KEY (user, provider, account_id, login)
+  is_self INTEGER NOT NULL DEFAULT 0, -- the user made the link, so it proves nothing about other accounts
+  PRIMARY KEY (user, provider, account_id, login, is_self)
 ) WITHOUT ROWID;
 
 -- Project roles. If a user has both a manually assigned and a group-based role, the higher one applies.

@@ -20,6 +20,7 @@ from pistage.master.api.access.audit import AuditHandlers
 from pistage.master.api.access.invitations import JoinTokenHandlers
 from pistage.master.api.access.logins import LoginHandlers
 from pistage.master.api.access.members import MemberHandlers
+from pistage.master.api.access.own_accounts import OwnAccountHandlers
 from pistage.master.api.access.projects import ProjectHandlers
 from pistage.master.api.access.registries import RegistryHandlers
 from pistage.master.api.access.secrets import AgentSecretHandlers, IssuerHandlers, SecretHandlers
@@ -137,7 +138,7 @@ ROUTE_CLASSES: Final[dict[str, tuple[type, ...]]] = {
         BackupHandlers,
         PeerHandlers,
     ),
-    "Browsers": (LoginHandlers, TerminalLoginHandlers),
+    "Browsers": (LoginHandlers, OwnAccountHandlers, TerminalLoginHandlers),
     "Single sign-on": (SsoHandlers,),
     "Health": (HealthHandlers, OpenApiHandlers),
 }

@@ -37,6 +37,7 @@ class SsoFlow(Frozen):
     state: str
     nonce: str
     verifier: Hidden[str]
+    is_link: bool = False  # a logged-in user proves that an account is theirs, and nobody logs in
 
     @property
     def challenge(self) -> str:
@@ -50,14 +51,14 @@ class SsoFlows:
     def __init__(self, key: str, now_ms: Callable[[], int]) -> None:
         self._key, self._now_ms = key.encode(), now_ms
 
-    def begin(self, secret: str, page: str) -> SsoFlow:
+    def begin(self, secret: str, page: str, *, is_link: bool = False) -> SsoFlow:
         """Start an SSO login, and return the values that protect it.
 
         `secret` comes from the browser's cookie, and ties the login to that browser. `page` is the path to open after
         the login, and must have been validated by `checked_page`.
         """
-        said = f"{self._now_ms() + 1000 * FLOW_S} {secrets.token_urlsafe(16)} {page}"
-        return self._flow(secret, _encoded(said.encode()), page)
+        said = f"{self._now_ms() + 1000 * FLOW_S} {secrets.token_urlsafe(16)} {page}{' link' if is_link else ''}"
+        return self._flow(secret, _encoded(said.encode()), page, is_link=is_link)
 
     def resume(self, secret: str, state: str) -> SsoFlow:
         """Verify a callback's `state` and return its flow.
@@ -75,19 +76,20 @@ class SsoFlows:
                 "this login was not started in this browser, or has expired",
                 hint="log in again; the browser must accept cookies",
             )
-        ends_at, _, page = urlsafe_b64decode(parts["said"] + "==").decode().split(" ")
+        ends_at, _, page, *marks = urlsafe_b64decode(parts["said"] + "==").decode().split(" ")
         if int(ends_at) <= self._now_ms():
             raise PistageError(
                 Code.UNAUTHENTICATED, f"this login took over {FLOW_S // 60} minutes", hint="log in again"
             )
-        return self._flow(secret, parts["said"], page)
+        return self._flow(secret, parts["said"], page, is_link=bool(marks))
 
-    def _flow(self, secret: str, said: str, page: str) -> SsoFlow:
+    def _flow(self, secret: str, said: str, page: str, *, is_link: bool) -> SsoFlow:
         return SsoFlow(
             page=page,
             state=f"{said}.{self._derive('state', secret, said)}",
             nonce=self._derive("nonce", secret, said),
             verifier=self._derive("verifier", secret, said),
+            is_link=is_link,
         )
 
     def _derive(self, purpose: str, secret: str, said: str) -> str:

@@ -12,10 +12,15 @@ from pistage.errors import PistageError
 from pistage.master.web import csrf
 from pistage.master.web.console import plain_page
 from pistage.master.web.http import Handler
+from pistage.remedies import RemedyCode
 
 _CONTENT: Final = """\
 <div class="notice is-error"><div><p>{message}</p><p class="hint">{hint}</p></div></div>
-<a href="{top}/login">Back to the login</a>"""
+<p>{links}</p>"""
+_BACK: Final = '<a href="{top}/login">Back to the login</a>'
+_TO_ACCOUNTS: Final = '<a class="button main" href="{top}/login#/accounts">Log in with your password</a>'
+#: The remedies that begin with a password login, which then opens the user's linked accounts.
+_AFTER_PASSWORD: Final = (RemedyCode.LINK_OWN_ACCOUNT.of().as_json(), RemedyCode.ALLOW_ACCOUNT_LOGIN.of().as_json())
 
 
 @web.middleware
@@ -27,7 +32,8 @@ async def sso_error_page_middleware(request: web.Request, handler: Handler) -> w
         if not (request.path.startswith("/api/v1/sso/") and csrf.wants_html(request)):
             raise
         top = escape(csrf.path_prefix_of(request))
-        content = _CONTENT.format(top=top, message=_with_code(error.message), hint=_with_code(error.hint or ""))
+        links = (_TO_ACCOUNTS if error.details.get("remedy") in _AFTER_PASSWORD else _BACK).format(top=top)
+        content = _CONTENT.format(links=links, message=_with_code(error.message), hint=_with_code(error.hint or ""))
         return plain_page(request, "Not logged in", content, status=error.http_status)
 
 

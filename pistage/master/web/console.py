@@ -32,6 +32,7 @@ PAGES: Final = (
     "/",
     "/login",
     "/password",
+    "/accounts",
     "/device",
     "/pipelines",
     "/pipelines/{name}",

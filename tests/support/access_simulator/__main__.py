@@ -23,6 +23,7 @@ def main() -> int:
     parser.add_argument("--tokens", action="store_true", help="histories of provider tokens")
     parser.add_argument("--values", action="store_true", help="histories of a secret with a value for each repository")
     parser.add_argument("--owners", action="store_true", help="histories of owners whose roles lapse")
+    parser.add_argument("--links", action="store_true", help="histories of people who link their own accounts")
     parser.add_argument("--history", action="store_true", help="print every call of the last seed")
     options = parser.parse_intermixed_args()
     if options.mutants:
@@ -34,6 +35,7 @@ def main() -> int:
     from tests.support.access_simulator import runs
     from tests.support.access_simulator.engine_world import EngineWorld
     from tests.support.access_simulator.environment_world import EnvironmentWorld
+    from tests.support.access_simulator.link_world import LinkWorld
     from tests.support.access_simulator.owners.world import OwnerWorld
     from tests.support.access_simulator.reuse.world import ReuseWorld
     from tests.support.access_simulator.token_world import TokenWorld
@@ -48,6 +50,7 @@ def main() -> int:
     kind = TokenWorld if options.tokens else kind
     kind = ValueWorld if options.values or options.mutant in mutants.OF_VALUES else kind
     kind = OwnerWorld if options.owners or options.mutant in mutants.OF_OWNERS else kind
+    kind = LinkWorld if options.links or options.mutant in mutants.OF_LINKS else kind
     report = runs.run(sorted(seeds, key=lambda seed: seed != shown_by), invariant=invariant, kind=kind)
     print(*(report.history if options.history else ()), report, sep="\n")
     return 1 if report.failures else 0

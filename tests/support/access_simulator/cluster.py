@@ -67,7 +67,8 @@ class Cluster:
     """A master and a scripted agent. `held` has the accepted assignments that have not been executed yet, by run."""
 
     def __init__(self, directory: Path) -> None:
-        self._directory, self._stack = directory, AsyncExitStack()
+        self.directory = directory
+        self._stack = AsyncExitStack()
         self.held: dict[str, wire.Assign] = {}
         self.settings: dict[str, Any] = {}  # further settings of the master
         self.features = tuple(Feature)  # of the agent
@@ -82,9 +83,9 @@ class Cluster:
         if is_old:
             for module in (handshake, members):
                 patch.setattr(module, "versions", SimpleNamespace(**vars(versions) | {"NEWEST": 4}))
-        settings = {"cluster_key_file": self._directory / "key", "issuer": "https://ci.example.org", "lease": NEVER_S}
+        settings = {"cluster_key_file": self.directory / "key", "issuer": "https://ci.example.org", "lease": NEVER_S}
         self.api = await self._stack.enter_async_context(
-            a_master(self._directory / "master", **settings, **self.settings)
+            a_master(self.directory / "master", **settings, **self.settings)
         )
         self._context = self.api.master.context
         agent, _ = await self._stack.enter_async_context(

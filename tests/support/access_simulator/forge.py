@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -11,6 +11,7 @@ from typing import Any
 
 import aiohttp
 from aiohttp import web
+from aiohttp.typedefs import Handler
 
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS
 from tests.support.access_simulator.ground_truth import MAIN, REPOSITORY, Person, Pipeline, Push
@@ -53,6 +54,7 @@ class ExploredForge(FakeGitHub):
         self.has_app = False  # whether masters connect as a GitHub App
         self.protected_mains = {0}  # the `deletions` of each `main` that is protected
         self.may_hide = False
+        self.login_handler_of: Callable[[web.Request], Handler | None] = lambda _: None  # for requests of OAuth logins
         self.hidden: dict[str, int] = {}  # the status of the empty answers, by the first word below the repository
         self._is_api_down = False
         self._pulls: list[dict[str, Any]] = []
@@ -222,6 +224,8 @@ class ExploredForge(FakeGitHub):
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
         """Answer the leader's polls without Git, because a process per poll would dominate the simulation time."""
+        if handler := self.login_handler_of(request):
+            return await handler(request)
         if (owner := next((one for path, one in self.by_path.items() if path in request.path), self)) is not self:
             return await owner.answer(request)
         if not (request.path.endswith("/info/refs") and "Pistage" in request.headers["User-Agent"]):

@@ -403,6 +403,36 @@ _OWNER_MUTANTS = (
 )
 MUTANTS += _REUSE_MUTANTS + _ENVIRONMENT_MUTANTS + _ENGINE_MUTANTS + _VALUE_MUTANTS + _OWNER_MUTANTS
 OF_OWNERS = tuple(mutant.name for mutant in _OWNER_MUTANTS)
+_LINKS = "core.machine.access.linked_accounts"
+_LINK_MUTANTS = (
+    _mutant(
+        "a-spare-account-is-a-proof",
+        "a pusher links a spare account, and approves alone",
+        (_LINKS, "MAX(account_id != '' AND NOT is_self)", "MAX(account_id != '')"),
+    ),
+    _mutant(
+        "a-login-makes-a-link-a-proof",
+        "a pusher logs in through a spare account, and approves alone",
+        ("core.machine.access.user_identities", "sub, login, is_self=is_self)", "sub, login)"),
+    ),
+    _mutant(
+        "a-link-follows-a-login",
+        "a pusher takes the login that somebody else has linked and given up, and approves alone",
+        (_LINKS, "WHERE login = :login AND NOT is_self AND", "WHERE login = :login AND"),
+    ),
+    _mutant(
+        "a-proof-is-for-any-session",
+        "a pusher has somebody else link the pusher's account",
+        ("master.sso.account_proofs", 'f"{session} {text}"', "text"),
+    ),
+    _mutant(
+        "an-author-stays-a-starter",
+        "the author of a pull request cannot approve, although the account that merged it has been linked",
+        ("core.machine.runs.pusher_reviews", "if name not in cleared", "if name"),
+    ),
+)
+MUTANTS += _LINK_MUTANTS
+OF_LINKS = tuple(mutant.name for mutant in _LINK_MUTANTS)
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
 OF_REUSE = tuple(mutant.name for mutant in _REUSE_MUTANTS)
 OF_VALUES = tuple(mutant.name for mutant in _VALUE_MUTANTS)

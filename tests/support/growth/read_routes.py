@@ -21,6 +21,7 @@ NOT_REQUESTED = {
     "/api/v1/device-logins/token": "needs a login in progress",
     "/api/v1/device-logins/{code}": "needs a login in progress",
     "/api/v1/sso/login": "needs an identity provider",
+    "/api/v1/session/accounts": "needs a browser session, and reads only its user",
     "/api/v1/sso/callback": "needs a login in progress",
     "/api/v1/runs/{id}/shells/{shell}": "needs a running task",
     "/hooks/repositories/{name}": "receives the webhooks of Git providers",

@@ -14,6 +14,8 @@ from tests.support.master.fakes import Api
 #: Changes that are not audited: internal requests of masters and agents, and public requests that store nothing.
 _OF_PARTS = {Permission.AGENT, Permission.PEER}
 _WITHOUT_ROW = {"logout"}  # without a cookie
+#: These need a master with single sign-on, so `test_own_accounts.py` checks their entries.
+_WITH_PROVIDER = {"session.accounts", "session.accounts.login.set"}
 
 
 async def rows_of(api: Api, **wanted: object) -> list[dict[str, Any]]:
@@ -53,6 +55,6 @@ async def assert_changes_have_rows(api: Api, *, values: Sequence[str]) -> None:
     rows = await rows_of(api, outcome="done")
     changes = (route for route in declared_routes() if route.is_change and route.permission not in _OF_PARTS)
     missing = {action_of(route.method, route.template) for route in changes} - {row["action"] for row in rows}
-    assert missing - _WITHOUT_ROW == set()
+    assert missing - _WITHOUT_ROW - _WITH_PROVIDER == set()
     assert [row for row in rows if not (row["user"] and row["credential"] and row["address"])] == []
     assert [value for value in values if value in json.dumps(rows)] == []

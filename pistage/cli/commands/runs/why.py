@@ -14,7 +14,7 @@ from pistage.cli.arguments.suggested_commands import with_project
 from pistage.cli.connection import call_cluster
 from pistage.cli.local.tree_paths import find_tree_root
 from pistage.cli.screen import findings, stdio, terminal
-from pistage.cli.screen.approvals import approval_lines
+from pistage.cli.screen.approvals import explained_lines
 from pistage.cli.screen.failures import failure_lines
 from pistage.cli.screen.holds import AGENT_RECONNECT_NOTE, absent_agent, command_lines, held_text
 from pistage.cli.screen.problems import problem_lines
@@ -155,7 +155,7 @@ def _lines(told: Why, *, is_of_task: bool) -> Iterator[str]:
 
 def _task_lines(task: Any, title: str) -> Iterator[str]:
     yield _coloured(f"  {terminal.one_line(task['name'])}  {terminal.one_line(_state(task))}", task)
-    for line in (*approval_lines(task.get("approval")), *_holds(task, title), *_ways(task), *_history(task)):
+    for line in (*explained_lines(task.get("approval")), *_holds(task, title), *_ways(task), *_history(task)):
         yield with_project(f"    {terminal.one_line(line)}")
     if "failure" in task:
         yield from (f"    {line}" for line in failure_lines(task["failure"]))
@@ -166,6 +166,8 @@ def _state(task: Any) -> str:
     if task["state"] == "pending" and not task.get("approval") and not task.get("reason"):
         needs = [f"{need['task']} ({need['state']})" for need in task["needs"] if need["state"] != "succeeded"]
         return f"pending: needs {', '.join(needs)}" if needs else format_state("pending", "", "")
+    if "explanation" in (task.get("approval") or {}):
+        return format_state(task["state"], "", "waits for an approval")
     if running:
         return _state_on_agent(task, running)
     if waiting:

@@ -1,9 +1,13 @@
 """Links users to their accounts at Git providers and the single sign-on provider, and finds the users behind an
 account.
+
+A user can link an account by logging in at the provider (`is_self`). Such a link shows that the account with this id is
+theirs, and nothing else: the user may have chosen a spare account, and may give its login away.
 """
 
 from __future__ import annotations
 
+import json
 import sqlite3
 from typing import Final
 
@@ -13,6 +17,7 @@ from pistage.core.access import UserKind
 from pistage.core.machine.access import accounts, rows
 from pistage.core.machine.outcome import Transaction
 from pistage.errors import Code, PistageError
+from pistage.remedies import RemedyCode
 
 _MAY_BE: Final = """
 SELECT user FROM linked_account
@@ -28,17 +33,31 @@ WHERE :login != '' AND (name = :login OR instr(name, :login || '@') = 1
   OR (kind = 'sso' AND name GLOB '*[0-9]' AND rtrim(name, '0123456789') = :login || '-'))
 """
 _HAS_LOGIN: Final = """
-SELECT user FROM linked_account WHERE login = :login AND provider IN ('https://' || :place, 'http://' || :place)
+SELECT user FROM linked_account
+WHERE login = :login AND NOT is_self AND provider IN ('https://' || :place, 'http://' || :place)
 UNION SELECT name FROM user WHERE name = :login
 """
-_HAS_OTHER: Final = """
-SELECT MAX(account_id != '') AND NOT MAX(account_id = :id OR (account_id = '' AND login = :login)) FROM linked_account
-WHERE user = :user AND provider IN ('https://' || :place, 'http://' || :place) AND :id != ''
+#: Selects the users of the JSON list ?4 whose links at the provider ?1 (see `place_of`) prove that the account with the
+#: id ?2 and the lowercase login ?3 is not theirs.
+WITH_OTHER_ACCOUNT: Final = """
+SELECT user FROM linked_account
+WHERE user IN (SELECT value FROM json_each(?4)) AND provider IN ('https://' || ?1, 'http://' || ?1) AND ?2 != ''
+GROUP BY user
+HAVING MAX(account_id != '' AND NOT is_self) AND NOT MAX(account_id = ?2 OR (account_id = '' AND login = ?3))
 """
-_LINK: Final = "INSERT OR IGNORE INTO linked_account (user, provider, account_id, login, at) VALUES (?, ?, ?, ?, ?)"
+#: Selects the first user who has linked the account ?2 at the provider ?1 themselves.
+SELF_LINKED_BY: Final = """
+SELECT user FROM linked_account WHERE provider = ?1 AND account_id = ?2 AND is_self ORDER BY at, user LIMIT 1
+"""
+_LINKS_OF_ACCOUNT: Final = "SELECT is_self FROM linked_account WHERE user = ? AND provider = ? AND account_id = ?"
+_LINK: Final = """
+INSERT OR IGNORE INTO linked_account (user, provider, account_id, login, is_self, at) VALUES (?, ?, ?, ?, ?, ?)
+"""
 _UNLINK: Final = """
 DELETE FROM linked_account WHERE user = ? AND provider = ? AND ? IN ('', account_id) AND ? IN ('', login)
+RETURNING account_id, is_self
 """
+_UNLINK_SELF: Final = "DELETE FROM linked_account WHERE user = ? AND provider = ? AND account_id = ? AND is_self"
 
 
 def users_of(db: sqlite3.Connection, *, forge_url: str, account_id: str | int | None, login: str) -> frozenset[str]:
@@ -51,14 +70,15 @@ def users_of(db: sqlite3.Connection, *, forge_url: str, account_id: str | int | 
     matches by name if `login` equals their name, a former name or a linked login. That comparison ignores case, the
     domain of an email address, and the numeric suffix that releases up to 0.3 added.
     """
-    place, known_id = provider_of(forge_url).partition("://")[2], str(account_id or "")
+    place = place_of(forge_url)
+    known_id = str(account_id or "")
     asked = {"place": place, "id": known_id, "subject": f"{place} {known_id}".lower(), "login": login.lower()}
     return frozenset(name for (name,) in db.execute(_MAY_BE, asked))
 
 
 def owners_of(db: sqlite3.Connection, *, forge_url: str, account_id: str, login: str) -> frozenset[str]:
     """Return the users who are linked to an account at this Git provider, or whose name is exactly its login."""
-    asked = {"place": provider_of(forge_url).partition("://")[2], "login": login.lower()}
+    asked = {"place": place_of(forge_url), "login": login.lower()}
     by_login = {name for (name,) in db.execute(_HAS_LOGIN, asked)} if login else set()
     return users_of(db, forge_url=forge_url, account_id=account_id, login="") | by_login
 
@@ -66,11 +86,27 @@ def owners_of(db: sqlite3.Connection, *, forge_url: str, account_id: str, login:
 def has_other_account(db: sqlite3.Connection, user: str, *, forge_url: str, account_id: str, login: str) -> bool:
     """Return whether a user is linked to accounts at a Git provider, but not to the account `account_id`.
 
-    In that case the account must not be attributed to the user, even if its login matches the user's name.
+    In that case the account must not be attributed to the user, even if its login matches the user's name. Links that
+    the user made are no such proof.
     """
-    place = provider_of(forge_url).partition("://")[2]
-    asked = {"user": user, "place": place, "id": account_id, "login": login.lower()}
-    return bool(db.execute(_HAS_OTHER, asked).fetchone()[0])
+    asked = (place_of(forge_url), account_id, login.lower(), json.dumps([user]))
+    return db.execute(WITH_OTHER_ACCOUNT, asked).fetchone() is not None
+
+
+def origins_of(db: sqlite3.Connection, user: str, provider: str, account_id: str) -> set[bool]:
+    """Return the values of `is_self` among the links between a user and an account."""
+    return {bool(is_self) for (is_self,) in db.execute(_LINKS_OF_ACCOUNT, (user, provider_of(provider), account_id))}
+
+
+def place_of(url: str) -> str:
+    """Return a provider's normalized URL without its scheme."""
+    return provider_of(url).partition("://")[2]
+
+
+def login_not_chosen(user: str) -> PistageError:
+    """Return the refusal of a login with an account that `user` has linked, but not chosen for logging in."""
+    message = f"this account is linked to the user {user}, who has not chosen to log in with it"
+    return PistageError(Code.FORBIDDEN, message, remedy=RemedyCode.ALLOW_ACCOUNT_LOGIN.of())
 
 
 def provider_of(url: str) -> str:
@@ -84,20 +120,23 @@ def link(tx: Transaction, command: c.LinkAccount) -> None:
     Several users may share a Git provider account, but not a single sign-on account.
     """
     account = accounts.require_account(tx, command.user)
+    if command.is_self and command.is_sso:
+        _allow_login(tx, command)
+        return
     if command.is_sso:
         if account.kind is UserKind.SERVICE:
             raise PistageError(Code.CONFLICT, f"{account.name} is a service account, and cannot log in")
         accounts.set_subject(tx, account.name, f"{command.provider} {command.account_id}")
-    note(tx, account.name, command.provider, command.account_id, command.login)
+    note(tx, account.name, command.provider, command.account_id, command.login, is_self=command.is_self)
 
 
-def note(tx: Transaction, user: str, provider: str, account_id: str, login: str) -> None:
+def note(tx: Transaction, user: str, provider: str, account_id: str, login: str, *, is_self: bool = False) -> None:
     """Link an account at a Git provider or single sign-on provider to a user, unless the link exists.
 
     Raise PistageError `conflict` if the user has too many links. Evicting old links would be unsafe: a user could then
     hide one of their accounts by logging in under many new names.
     """
-    tx.db.execute(_LINK, (user, provider_of(provider), account_id, login.lower(), tx.at))
+    tx.db.execute(_LINK, (user, provider_of(provider), account_id, login.lower(), is_self, tx.at))
     count = tx.db.execute("SELECT COUNT(*) FROM linked_account WHERE user = ?", (user,)).fetchone()[0]
     if count > limits.USER_LINKS_MAX:
         message = f"{user} has {limits.USER_LINKS_MAX} linked accounts and logins already"
@@ -110,14 +149,48 @@ def unlink(tx: Transaction, command: c.UnlinkAccount) -> None:
     Unlinking the single sign-on account also ends the user's browser sessions, and removes the roles that came from
     single sign-on groups.
     """
-    name, provider = accounts.require_account(tx, command.user).name, provider_of(command.provider)
-    count = tx.db.execute(_UNLINK, (name, provider, command.account_id, command.login.lower())).rowcount
-    (subject,) = tx.db.execute("SELECT subject FROM user WHERE name = ?", (name,)).fetchone()
-    issuer, _, sub = (subject or "").partition(" ")
-    if subject and provider_of(issuer) == provider and command.account_id in {"", sub} and not command.login:
-        tx.db.execute("UPDATE user SET subject = NULL WHERE name = ?", (name,))
-        rows.remove_sessions(tx, "owner = ?", (name,))
-        accounts.set_groups(tx, name, groups=(), roles={}, is_operator=False)
-    elif not count:
+    name = accounts.require_account(tx, command.user).name
+    provider = provider_of(command.provider)
+    issuer, _, sub = _subject_of(tx, name).partition(" ")
+    logs_in_there = bool(issuer) and provider_of(issuer) == provider
+    if command.keeps_link:
+        if logs_in_there and command.account_id == sub:
+            _end_login(tx, name)
+        return
+    removed = tx.db.execute(_UNLINK, (name, provider, command.account_id, command.login.lower())).fetchall()
+    # A user's own link goes as a whole. If its login remained, the next login would store it as a trusted link.
+    own_ids = sorted({account_id for account_id, is_self in removed if is_self})
+    tx.db.executemany(_UNLINK_SELF, [(name, provider, account_id) for account_id in own_ids])
+    names_subject = command.account_id in {"", sub} and not command.login
+    if logs_in_there and (names_subject or sub in own_ids):
+        _end_login(tx, name)
+    elif not removed:
         message = f"{name} has no such account at {provider[:200]}"
         raise PistageError(Code.NOT_FOUND, message, hint="`pistage user ls` shows the linked accounts")
+
+
+def _allow_login(tx: Transaction, command: c.LinkAccount) -> None:
+    """Let a user log in with an account that they have linked. It replaces no other account, and takes none away."""
+    if True not in origins_of(tx.db, command.user, command.provider, command.account_id):
+        raise PistageError(Code.NOT_FOUND, "you have not linked this account", remedy=RemedyCode.LINK_OWN_ACCOUNT.of())
+    subject = f"{command.provider} {command.account_id}"
+    if _subject_of(tx, command.user) not in {"", subject}:
+        raise PistageError(Code.CONFLICT, "you already log in with another account, and only one can log you in")
+    if other := tx.db.execute(
+        "SELECT name FROM user WHERE subject = ? AND name != ?", (subject, command.user)
+    ).fetchone():
+        message = f"this account already logs in as the user {other[0]}"
+        raise PistageError(
+            Code.CONFLICT, message, remedy=RemedyCode.UNLINK_ACCOUNT.of(user=other[0], subject=command.account_id)
+        )
+    accounts.set_subject(tx, command.user, subject)
+
+
+def _end_login(tx: Transaction, name: str) -> None:
+    tx.db.execute("UPDATE user SET subject = NULL WHERE name = ?", (name,))
+    rows.remove_sessions(tx, "owner = ?", (name,))
+    accounts.set_groups(tx, name, groups=(), roles={}, is_operator=False)
+
+
+def _subject_of(tx: Transaction, name: str) -> str:
+    return str(tx.db.execute("SELECT subject FROM user WHERE name = ?", (name,)).fetchone()[0] or "")

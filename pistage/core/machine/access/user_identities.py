@@ -35,14 +35,23 @@ def carry_out(tx: Transaction, command: c.PersonCommand | c.SyncSsoUser) -> dict
 
 def sync(tx: Transaction, command: c.SyncSsoUser) -> dict[str, object]:
     """Record a single sign-on login, creating the user if needed. The result contains the user's `name`."""
+    issuer, _, sub = command.subject.partition(" ")
     row = tx.db.execute("SELECT name FROM user WHERE subject = ?", (command.subject,)).fetchone()
-    name = _add(tx, command) if row is None else str(row[0])
+    if row is not None:
+        return _sync(tx, command, str(row[0]))
+    if owner := tx.db.execute(linked_accounts.SELF_LINKED_BY, (linked_accounts.provider_of(issuer), sub)).fetchone():
+        raise linked_accounts.login_not_chosen(owner[0])  # a second user would give one person two approvals
+    return _sync(tx, command, _add(tx, command))
+
+
+def _sync(tx: Transaction, command: c.SyncSsoUser, name: str) -> dict[str, object]:
     if command_version(tx.db) >= versions.LINKED_ACCOUNTS_SINCE:
         tx.db.execute("UPDATE user SET groups_at = ?, is_demoted = 0 WHERE name = ?", (tx.at, name))
     accounts.set_groups(tx, name, groups=command.groups, roles=command.roles, is_operator=command.is_operator)
     issuer, _, sub = command.subject.partition(" ")
+    is_self = True in linked_accounts.origins_of(tx.db, name, issuer, sub)  # a login adds no trust to such a link
     for login in command.logins:
-        linked_accounts.note(tx, name, issuer, sub, login)
+        linked_accounts.note(tx, name, issuer, sub, login, is_self=is_self)
     return {"name": name}
 
 

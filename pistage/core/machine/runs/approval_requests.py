@@ -277,7 +277,8 @@ def review(tx: Transaction, key: TaskKey) -> ApprovalReview:
     ):
         reason = shortened(f"{reason}; {remark}", limits.REASON_CHARS_MAX)
     if state == ApprovalState.WAITING:
-        stored = stored_reason(tx, ReasonCode.APPROVAL_PENDING.of(message=reason, approvals=1 + takes_two))
+        unlinked = _unlinked_fields(tx.db, starters) if takes_two else {}
+        stored = stored_reason(tx, ReasonCode.APPROVAL_PENDING.of(message=reason, approvals=1 + takes_two, **unlinked))
         tx.db.execute("UPDATE task SET reason = ? WHERE run_id = ? AND position = ?", (stored, *key.id))
     return ApprovalReview(terms, starters, takes_two, reason, demands)
 
@@ -295,6 +296,18 @@ def _needs_proof(
     return not (is_waived or all(map(names_one_user, demands.values() or [terms.by])))
 
 
+def _unlinked_fields(db: sqlite3.Connection, starters: Starters) -> dict[str, object]:
+    """Return the fields of a reason that name the accounts whose links would make all starters known."""
+    if command_version(db) < versions.SELF_LINKS_SINCE or not starters.strangers:
+        return {}
+    accounts = sorted({(one.login, one.id) for one in starters.strangers})
+    return {
+        "forge": starters.causes.forge_url,
+        "logins": [login for login, _ in accounts],
+        "account_ids": [account_id for _, account_id in accounts],
+    }
+
+
 def _how_to_link(db: sqlite3.Connection, starters: Starters) -> str:
     if command_version(db) < versions.POSITIVE_ANSWERS_SINCE or not starters.strangers:
         return ""
@@ -307,7 +320,8 @@ def shortage_of(tx: Transaction, project: str, asked: ApprovalReview) -> str:
     """Explain that too few users can give an approval at present, and what to do. Return "" if there are enough."""
     named = json.dumps([one for by in (asked.terms.by, *asked.demands.values()) for one in by])
     users = approver_pools.approvers_in(tx.db.execute(approver_pools.USERS, (project, named, tx.at)).fetchall())
-    pool = ApproverPool(project=project, users=users, has_people=has_people(tx.db))
+    is_old = command_version(tx.db) < versions.SELF_LINKS_SINCE
+    pool = ApproverPool(project=project, users=users, has_people=has_people(tx.db), has_released_wording=is_old)
     return pool.shortage_for(asked.terms, asked.demands, takes_two=asked.takes_two and is_strict(tx.db, project))
 
 

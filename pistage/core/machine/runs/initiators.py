@@ -96,8 +96,8 @@ def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: boo
     strangers = sorted({one.login or "(deleted)" for one in unmatched})
     unknown = "" if is_of_fork else _unknown_closer(git) or _unknown_text(causes, strangers)
     # The user who merges a pull request is an initiator. If a bot or an unknown account merged it, the author counts
-    # too, because they may have triggered the merge. An initiator can never be removed again, so an account counts as
-    # unknown only after the wait for the Git provider's report has expired.
+    # too, because they may have triggered the merge. Only a link can remove an initiator again, so an account counts
+    # as unknown only after the wait for the Git provider's report has expired.
     if is_of_bot or (unknown and at >= causes.awaited_until):
         accounts += causes.authors
     # Users choose their own email addresses, so a match by email is only used to exclude more approvers. An account

@@ -5,13 +5,16 @@ from __future__ import annotations
 import logging
 import shlex
 from typing import TYPE_CHECKING, Final
+from urllib.parse import urlencode
 
 from aiohttp import hdrs, web
 from yarl import URL
 
 from pistage.config.services import MasterConfig, SingleSignOn
 from pistage.core import limits
+from pistage.core.access import UserKind
 from pistage.core.commands import SyncSsoUser, versions
+from pistage.core.machine.access.linked_accounts import login_not_chosen
 from pistage.core.values.text import truncate_end
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
@@ -23,6 +26,7 @@ from pistage.master.consensus.members import Members
 from pistage.master.consensus.replica import Replica
 from pistage.master.logins.sessions import Logins
 from pistage.master.sso import flows, roles
+from pistage.master.sso.account_proofs import AccountProofs, ProvenAccount
 from pistage.master.sso.claims import ProviderUser
 from pistage.master.sso.flows import CALLBACK_PATH
 from pistage.master.sso.logout import LogoutCookies
@@ -30,6 +34,7 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.access import sso_queries
 from pistage.master.web import csrf, http
 from pistage.master.web.permissions import Permission
+from pistage.remedies import RemedyCode
 from pistage.value import Mutable, replace
 
 if TYPE_CHECKING:
@@ -39,6 +44,11 @@ log = logging.getLogger(__name__)
 
 _LOGIN_PATH: Final = "/api/v1/sso/login"
 _COOKIE: Final = "pistage_sso"
+_ACCOUNTS_PAGE: Final = "/accounts"
+_IF_INVITED: Final = (
+    "if you were invited, log in with your invitation link or your password first, then link this account under "
+    "Linked accounts and allow it to log you in"
+)
 
 
 class SsoHandlers(Mutable, kw_only=False):
@@ -79,19 +89,27 @@ class SsoHandlers(Mutable, kw_only=False):
         _LOGIN_PATH,
         Permission.PUBLIC,
         By.THIS_MASTER,
-        query="next moved",
+        query="next moved link",
         answers={302: None},
         before=refuse_unless_ready,
     )
     @summary("""Redirect a browser to the SSO provider, which returns it to the path ?next= after the login. A
-    request to a host other than the `public_url` host is first redirected there, with ?moved=1.""")
+    request to a host other than the `public_url` host is first redirected there, with ?moved=1. With ?link=1,
+    nobody logs in: the browser returns to /accounts with a proof of the account, for POST /api/v1/session/accounts.""")
     async def begin(self, request: web.Request) -> web.Response:
         page = flows.checked_page(request.query.get("next") or "/")
+        is_link = http.is_set(request, "link")
         if not (csrf.is_at_public_url(request) or http.is_set(request, "moved")):
             # The cookie must be set on the callback's host. Redirect only once, because a proxy may hide the host.
-            return _redirect(str(URL(self.settings.public_url + _LOGIN_PATH).with_query(next=page, moved=1)))
+            query = {"next": page, "moved": "1"} | ({"link": "1"} if is_link else {})
+            return _redirect(str(URL(self.settings.public_url + _LOGIN_PATH).with_query(query)))
+        if is_link:
+            self._refuse_link_until_upgraded()
+            if await self._session_of(request) is None:
+                return _redirect(f"{self.settings.public_url}/login#{_ACCOUNTS_PAGE}")
         secret = flows.secret_for(request.cookies.get(_COOKIE, ""))
-        flow, provider = self._flows.begin(secret, page), await self._provider()
+        flow = self._flows.begin(secret, page, is_link=is_link)
+        provider = await self._provider()
         response = _redirect(await provider.login_url(flow, is_forced=self._logout.has_logged_out(request)))
         public = URL(self.settings.public_url + "/api/v1/sso/")
         response.set_cookie(
@@ -122,6 +140,8 @@ class SsoHandlers(Mutable, kw_only=False):
         provider = await self._provider()
         flow = self._flows.resume(request.cookies.get(_COOKIE, ""), request.query.get("state", ""))
         user = await provider.fetch_user(flow, request.query)
+        if flow.is_link:
+            return await self._offer_link(request, provider, user, flow.page)
         if provider.is_git_provider and self.stored_sso is not None:
             user = await self.stored_sso.with_confirmed_groups(provider, user)
         name = await self._admit(request, provider, user)
@@ -129,6 +149,36 @@ class SsoHandlers(Mutable, kw_only=False):
         self._logout.note_login(response, user.id_token)  # first, because older masters forward only the last cookie
         await self.logins.log_in(request, response, name)
         return response
+
+    def _refuse_link_until_upgraded(self) -> None:
+        """Raise PistageError `unavailable` while a master could not complete the flow, or store the link."""
+        if self.replica.command_version < versions.SELF_LINKS_SINCE:
+            hint = "until then, a cluster administrator can link it with `pistage user link`"
+            raise PistageError(
+                Code.UNAVAILABLE, "you can link an account once every master has been upgraded", hint=hint
+            )
+
+    async def _session_of(self, request: web.Request) -> str | None:
+        """Return the digest of the browser's session, or None if it is not logged in."""
+        secret = request.cookies.get(self.logins.cookie, "")
+        return self.logins.digest_of(secret) if await self.logins.find(secret) else None
+
+    async def _offer_link(
+        self, request: web.Request, provider: IdentityProvider, user: ProviderUser, page: str
+    ) -> web.Response:
+        """Send the browser to the console, which asks whether to link the account.
+
+        Any site can start this flow, and may have logged the browser in to its own account at the provider.
+        """
+        if (session := await self._session_of(request)) is None:
+            message = "your session ended before the account was linked"
+            raise PistageError(Code.UNAUTHENTICATED, message, remedy=RemedyCode.LINK_OWN_ACCOUNT.of())
+        logins = roles.sync_command(provider.settings, replace(user, groups=()), ()).logins
+        account = ProvenAccount(
+            provider=provider.settings.issuer, account_id=user.subject, login=next(iter(logins), "")
+        )
+        proof = proofs_of(self.logins, self.clock).issue(session, account)
+        return _redirect(f"{self.settings.public_url}{_ACCOUNTS_PAGE}#{urlencode({'proof': proof, 'next': page})}")
 
     async def _admit(self, request: web.Request, provider: IdentityProvider, user: ProviderUser) -> str:
         """Admit a user whom the single sign-on provider has authenticated: update their roles from their groups, and
@@ -138,7 +188,9 @@ class SsoHandlers(Mutable, kw_only=False):
         """
         settings = provider.settings
         async with self.replica.reader.snapshot() as snapshot:
-            subject, name = await _load_account(snapshot, settings, user.subject)
+            subject, name = await load_account(snapshot, settings, user.subject)
+            if not name and (owner := await sso_queries.self_linked_by(snapshot, settings.issuer, user.subject)):
+                raise login_not_chosen(owner)
             free = [one for one in roles.names_for(user) if not await sso_queries.is_taken(snapshot, one)]
         await self.directory.until_current()
         request[CLAIMED_USER] = name
@@ -152,7 +204,7 @@ class SsoHandlers(Mutable, kw_only=False):
         # or whose stored groups must be corrected, because repositories rely on them after the role has lapsed.
         if command.roles or command.is_operator or self._has_role(name) or self._has_groups(name):
             if not command.name:
-                raise _no_name(user)
+                raise self._with_way_to_link(_no_name(user))
             name = str((await self.replica.propose(command)).value["name"])
             await self.directory.until_current()
         if not self._has_role(name):
@@ -160,12 +212,21 @@ class SsoHandlers(Mutable, kw_only=False):
             by_hand = f"give the user {name} a role" if name else f"add you with `{add}` and give you a role"
             groups = user.why_no_groups and f"unknown, since {user.why_no_groups}"
             groups = groups or truncate_end(", ".join(command.groups), 300) or "none"
-            raise PistageError(
+            refusal = PistageError(
                 Code.FORBIDDEN,
                 f"you are authenticated, but have no role in this cluster (your groups: {groups})",
                 hint=f"ask a cluster administrator which group has a role, or to {by_hand}",
             )
+            raise refusal if name else self._with_way_to_link(refusal)
         return name
+
+    def _with_way_to_link(self, refusal: PistageError) -> PistageError:
+        """Add the remedy for a person who has a user with a password, if the cluster has such users."""
+        has_local_users = any(one.kind is UserKind.LOCAL for one in self.directory.accounts.values())
+        if not has_local_users or self.replica.command_version < versions.SELF_LINKS_SINCE:
+            return refusal
+        hint = f"{_IF_INVITED}. Otherwise, {refusal.hint}"
+        return PistageError(refusal.code, refusal.message, hint=hint, remedy=RemedyCode.LINK_OWN_ACCOUNT.of())
 
     def _refuse_if_groups_matter(self, provider: IdentityProvider, name: str, user: ProviderUser) -> None:
         """Reject a single sign-on login with unknown groups if the user had groups at the previous login.
@@ -200,7 +261,12 @@ class SsoHandlers(Mutable, kw_only=False):
         return provider
 
 
-async def _load_account(snapshot: Snapshot, settings: SingleSignOn, sub: str) -> tuple[str, str]:
+def proofs_of(logins: Logins, clock: MasterClock) -> AccountProofs:
+    """Return the issuer of the proofs with which users link their own accounts."""
+    return AccountProofs(logins.digest_of("the key of account proofs"), clock.now_ms)
+
+
+async def load_account(snapshot: Snapshot, settings: SingleSignOn, sub: str) -> tuple[str, str]:
     """Return a user's stored subject and name, or the subject of a new user and "".
 
     An issuer with and without a trailing slash has the same discovery document, and only `sso` keeps that slash.

@@ -170,8 +170,8 @@ class UserHandlers(ClientHandlers, kw_only=False):
         await self.replica.propose(RenameUser(name=request.match_info["name"], new_name=sent.name))
         return http.answer(_shown(await self._load(sent.name)))
 
-    # Only cluster administrators may link accounts. A link applies to all projects, and determines which runs the user
-    # may not approve in them.
+    # Only cluster administrators may link accounts without a proof. Such a link applies to all projects, and can show
+    # that the user did not start a run.
     @Route("POST", "/api/v1/users/{name}/link", Permission.OPERATOR, By.LEADER, body=LinkBody, answers={200: User})
     @summary("""Link an external account to a user. For a Git provider, give its URL as {"forge"}, and the
     {"account_id"}, the {"login"} or both. For single sign-on, give the user's {"subject"}.""")
@@ -193,7 +193,8 @@ class UserHandlers(ClientHandlers, kw_only=False):
     async def unlink(self, request: web.Request) -> web.Response:
         name, sent = request.match_info["name"], await bodies.read(request, LinkBody, expected=_LINK)
         provider, account_id = await self._account_in(sent)
-        self._refuse_lockout(request)
+        if (await self._load(name))["subject"] is not None:  # only a login can carry the administrator's rights
+            self._refuse_lockout(request)
         await self.replica.propose(UnlinkAccount(user=name, provider=provider, account_id=account_id, login=sent.login))
         return http.answer(_shown(await self._load(name)))
 
@@ -291,19 +292,22 @@ def _shown(row: Row) -> User:
         "roles": dict(given),  # with two roles in one project, the higher one wins
         "groups": json.loads(row["groups"]),
         "former_names": sorted(json.loads(row["former_names"])),
-        "accounts": _accounts_in(row),
+        "accounts": accounts_in(row),
         "owner": row["owner"],
         "at": rfc3339(row["at"]),
     }
 
 
-def _accounts_in(row: Row) -> list[LinkedAccount]:
+def accounts_in(row: Row) -> list[LinkedAccount]:
+    """Return the linked accounts in a row of `account_queries.user`."""
     issuer, _, sub = (row["subject"] or "").partition(" ")
     of_sso = (provider_of(issuer), sub)
     logins: dict[tuple[str, str], list[str]] = {of_sso: []} if sub else {}
-    for provider, account_id, login in sorted(json.loads(row["links"])):
+    links = json.loads(row["links"])
+    own = {(provider, account_id) for provider, account_id, _, is_self in links if is_self}
+    for provider, account_id, login in sorted({tuple(one[:3]) for one in links}):
         logins.setdefault((provider, account_id), []).extend([login] if login else [])
     return [
-        {"provider": key[0], "account_id": key[1], "logins": names, "is_sso": key == of_sso}
+        {"provider": key[0], "account_id": key[1], "logins": names, "is_sso": key == of_sso, "is_self": key in own}
         for key, names in logins.items()
     ]

@@ -10,7 +10,7 @@ from typing import Final
 
 from aiohttp import web
 
-from pistage.api_types.approvals import WaitingApproval
+from pistage.api_types.approvals import Approval, WaitingApproval
 from pistage.api_types.requests.runs import ApprovalBody
 from pistage.api_types.runs import Run, RunHead
 from pistage.core import codec, limits
@@ -66,7 +66,7 @@ class ApprovalHandlers(ClientHandlers, kw_only=False):
             found = await approval_queries.waiting(snapshot, project, _cursor_in(request), limit + 1, run_id=run_id)
             rows = found[:limit]
             demands = [await approval_queries.demands_of(snapshot, row) for row in rows]
-            shortages = await approval_queries.shortages(snapshot, rows)
+            views = await approval_queries.approval_views(snapshot, rows)
             has_people = await approval_queries.has_people(snapshot)
             heads = await runs.runs_of(snapshot, sorted({row["run_id"] for row in rows}))
             applied_index = await snapshot.applied_index()
@@ -75,7 +75,7 @@ class ApprovalHandlers(ClientHandlers, kw_only=False):
         account = as_approver(self.directory.accounts.get(name), is_strict=is_strict, at=self.replica.now_ms())
         who = approver_of(name, account, project, self._role_of(request, project))
         # Use a thread, because this compiles patterns.
-        items = await asyncio.to_thread(_listed, rows, heads, who, demands, shortages, has_people=has_people)
+        items = await asyncio.to_thread(_listed, rows, heads, who, demands, views, has_people=has_people)
         cursor = f"{rows[-1]['run_id']}-{rows[-1]['position']}" if len(found) > limit else None
         return http.answer({"items": items, "next": cursor, "applied_index": applied_index})
 
@@ -134,13 +134,13 @@ def _listed(
     heads: Mapping[str, RunHead],
     who: Approver,
     demands: Iterable[Mapping[str, Sequence[str]]],
-    shortages: Mapping[tuple[str, int], str],
+    views: Iterable[Approval],
     *,
     has_people: bool,
 ) -> list[WaitingApproval]:
     items: list[WaitingApproval] = []
-    for row, own in zip(rows, demands, strict=True):
-        terms, view = _terms_of(row), approval_queries.approval_view(row, shortages[row["run_id"], row["position"]])
+    for row, own, view in zip(rows, demands, views, strict=True):
+        terms = _terms_of(row)
         refusal = refusal_of(who, terms, own, has_people=has_people)
         schema = None if refusal else schema_of(row["task"], "", declared_inputs(row["declared"] or "{}"))
         git = heads[row["run_id"]]["git"]

@@ -230,8 +230,7 @@ def hide_from_visitor(run: dict[str, Any]) -> None:
 async def approvals_of(snapshot: Snapshot, run_id: str) -> dict[int, Approval]:
     """Return the approvals that were requested in a run, by task position."""
     rows = await approval_queries.of_run(snapshot, run_id)
-    shortages = await approval_queries.shortages(snapshot, rows.values())
-    return {at: approval_queries.approval_view(row, shortages.get((run_id, at), "")) for at, row in rows.items()}
+    return dict(zip(rows, await approval_queries.approval_views(snapshot, list(rows.values())), strict=True))
 
 
 def is_waiting(approval: Approval | None) -> bool:

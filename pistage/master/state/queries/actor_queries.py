@@ -24,10 +24,11 @@ FROM repository JOIN forge ON forge.project = repository.project AND forge.name 
 WHERE repository.project = ? GROUP BY 1
 """
 # The provider's latest report about a linked id comes first, because logins can change. Logins from single sign-on do
-# not count, because they include claims that users can edit, such as a nickname.
+# not count, because they include claims that users can edit, such as a nickname. Neither do those of links
+# that users made themselves.
 _LOGIN: Final = """
 WITH link AS (
-  SELECT account_id, login, at FROM linked_account WHERE user = ?1 AND provider = ?2
+  SELECT account_id, login, is_self, at FROM linked_account WHERE user = ?1 AND provider = ?2
 ), sso AS (
   SELECT substr(subject, instr(subject, ' ') + 1) AS account_id FROM user
   WHERE name = ?1 AND rtrim(lower(substr(subject, 1, instr(subject, ' ') - 1)), '/') = ?2
@@ -37,13 +38,14 @@ SELECT login FROM (
   WHERE repository_id IN (SELECT value FROM json_each(?3)) AND json_valid(account)
   AND json_extract(account, '$.id') IN (
     SELECT account_id FROM link WHERE account_id != '' UNION SELECT account_id FROM sso)
-  UNION ALL SELECT login, 0, at FROM link WHERE account_id NOT IN (SELECT account_id FROM sso)
+  UNION ALL SELECT login, 0, at FROM link WHERE NOT is_self AND account_id NOT IN (SELECT account_id FROM sso)
 ) WHERE login != '' ORDER BY is_reported DESC, at DESC, login LIMIT 1
 """
 # Only a cluster administrator chooses the name of a local user. The link of any user can contradict it.
 _IS_NAMESAKE: Final = """
 SELECT 1 FROM user WHERE name = ?1 AND kind = 'local' AND NOT EXISTS (
-  SELECT 1 FROM linked_account WHERE provider = ?2 AND (user = ?1 OR login = ?1 OR account_id != '' AND account_id IN (
+  SELECT 1 FROM linked_account WHERE provider = ?2 AND NOT (user = ?1 AND is_self)
+  AND (user = ?1 OR login = ?1 OR account_id != '' AND account_id IN (
     SELECT json_extract(account, '$.id') FROM push
     WHERE repository_id IN (SELECT value FROM json_each(?3)) AND json_valid(account)
     AND lower(json_extract(account, '$.login')) = ?1)))

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from sqlite3 import Row
 from typing import Final
 
 from pistage.api_types.approvals import Approval
 from pistage.core import codec
+from pistage.core.approval_explanations import OpenApproval, explain_approval
 from pistage.core.approvals import ApprovalState, ApprovalTerms, approve_command
+from pistage.core.machine.access.linked_accounts import WITH_OTHER_ACCOUNT, place_of
 from pistage.core.machine.environment_approvers import ENVIRONMENT_DEMAND
 from pistage.core.machine.runs import approver_pools, secret_versions
 from pistage.core.machine.runs.approval_requests import HAS_PEOPLE, RULES, demands_in, environment_demand_in
@@ -18,7 +20,8 @@ from pistage.core.machine.strictness import strict_sql
 from pistage.core.missing_approvers import ApproverPool
 from pistage.core.plans import approvals
 from pistage.core.plans.plan import Task
-from pistage.core.repositories.pushes import Causes
+from pistage.core.reasons import Reason
+from pistage.core.repositories.pushes import Causes, ForgeAccount
 from pistage.core.wording import displayed
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.history_queries import reads_details
@@ -31,7 +34,7 @@ _COLUMNS: Final = f"""
 approval.run_id, approval.position, approval.project, approval.task, approval.state, approval.asked_at, approval.until,
 approval.decided_at, approval.decided_by, approval.comment, approval.message, approval.terms, approval.inputs,
 approval.unknown_starter, approval.first_approver, task.reason, run.name, run.number, run.owner, run.debugged,
-approval.unknown_starter != '' AND {strict_sql("approval.project")} AS takes_two
+run.repository AS of_repository, approval.unknown_starter != '' AND {strict_sql("approval.project")} AS takes_two
 """
 _WITH_TASK: Final = """
 approval JOIN run ON run.id = approval.run_id
@@ -167,24 +170,61 @@ async def pool(snapshot: Snapshot, project: str, named: Iterable[str]) -> Approv
     return ApproverPool(project=project, users=approver_pools.approvers_in(rows), has_people=await has_people(snapshot))
 
 
-async def shortages(snapshot: Snapshot, rows: Iterable[Row]) -> dict[tuple[str, int], str]:
-    """Explain which of a project's pending approvals too few users can give, keyed by run id and task position.
+async def approval_views(snapshot: Snapshot, rows: Sequence[Row]) -> list[Approval]:
+    """Convert approvals of one project to their JSON form. Those that wait also say who can give them.
 
-    The result is not stored, because it changes with users, roles and rules.
+    That part is not stored, because it changes with users, roles and rules.
     """
-    asked = [
-        (row, codec.from_json(ApprovalTerms, row["terms"]), await demands_of(snapshot, row))
-        for row in rows
-        if row["state"] == ApprovalState.WAITING
-    ]
-    if not asked:
-        return {}
-    named = {one for _, terms, own in asked for by in (terms.by, *own.values()) for one in by}
-    users = await pool(snapshot, asked[0][0]["project"], named)
-    return {
-        (row["run_id"], row["position"]): users.shortage_for(terms, own, takes_two=bool(row["takes_two"]))
-        for row, terms, own in asked
+    asked = {
+        at: await _open_approval(snapshot, row) for at, row in enumerate(rows) if row["state"] == ApprovalState.WAITING
     }
+    views = [approval_view(row) for row in rows]
+    if not asked:
+        return views
+    named = {name for one in asked.values() for by in (one.terms.by, *one.demands.values()) for name in by}
+    users = await pool(snapshot, rows[0]["project"], named)
+    for at, one in asked.items():
+        needs_two = bool(rows[at]["takes_two"])
+        cleared = frozenset[str]() if needs_two else await _cleared(snapshot, one, users)
+        explanation = explain_approval(users, replace(one, cleared=cleared))
+        views[at]["shortage"] = users.shortage_for(one.terms, one.demands, takes_two=needs_two)
+        views[at]["explanation"] = {
+            "who": explanation.who,
+            "why": explanation.why,
+            "remedies": [{"hint": remedy.hint, "remedy": remedy.as_json()} for remedy in explanation.remedies],
+        }
+    return views
+
+
+async def _open_approval(snapshot: Snapshot, row: Row) -> OpenApproval:
+    fields = Reason.load(row["reason"]).fields
+    accounts = zip(fields.get("logins", ()), fields.get("account_ids", ()), strict=True)
+    return OpenApproval(
+        terms=codec.from_json(ApprovalTerms, row["terms"]),
+        demands=await demands_of(snapshot, row),
+        repository=row["of_repository"] or "",
+        takes_two=bool(row["takes_two"]) or fields.get("approvals") == 2,
+        first_approver=row["first_approver"],
+        unknown_starter=displayed(row["unknown_starter"]),
+        forge_url=fields.get("forge", ""),
+        unlinked=tuple(ForgeAccount(login=login, id=account_id) for login, account_id in accounts),
+    )
+
+
+async def _cleared(snapshot: Snapshot, asked: OpenApproval, users: ApproverPool) -> frozenset[str]:
+    """Return the users whose links prove that none of an approval's unlinked accounts is theirs."""
+    names = [one.name for one in users.users] if asked.unlinked else []
+    for account in asked.unlinked:
+        values = (place_of(asked.forge_url), account.id, account.login.lower(), json.dumps(names))
+        names = [name for (name,) in await snapshot.rows(WITH_OTHER_ACCOUNT, values)]
+    return frozenset(names)
+
+
+async def shortages(snapshot: Snapshot, rows: Iterable[Row]) -> dict[tuple[str, int], str]:
+    """Explain which of a project's pending approvals too few users can give, keyed by run id and task position."""
+    asked = [row for row in rows if row["state"] == ApprovalState.WAITING]
+    views = await approval_views(snapshot, asked)
+    return {(row["run_id"], row["position"]): view["shortage"] for row, view in zip(asked, views, strict=True)}
 
 
 async def named_approvers(snapshot: Snapshot, run_id: str) -> list[str]:
@@ -203,10 +243,7 @@ async def has_people(snapshot: Snapshot) -> bool:
 
 
 def approval_view(row: Row, shortage: str = "") -> Approval:
-    """Convert an approval row to its JSON form for API responses and notifications.
-
-    `shortage` is the approval's entry in the result of `shortages`.
-    """
+    """Convert an approval row to its JSON form, without the parts that `approval_views` adds."""
     terms: ApprovalTerms = codec.from_json(ApprovalTerms, row["terms"])
     return {
         "task": row["task"],

@@ -125,7 +125,13 @@ async def test_verified_email_is_used_if_the_user_name_is_taken(api: Api, provid
     await a_user(api, "ada")
     assert (await log_in_as(provider, browser, email="al@example.org"))["status"] == 403
     assert (await log_in_as(provider, browser, email_verified=True))["owner"] == "al@example.org"
-    account = {"provider": provider.issuer, "account_id": "1", "logins": ["ada", "al@example.org"], "is_sso": True}
+    account = {
+        "provider": provider.issuer,
+        "account_id": "1",
+        "logins": ["ada", "al@example.org"],
+        "is_sso": True,
+        "is_self": False,
+    }
     assert [one["accounts"] for one in (await api.call("GET", "/api/v1/users"))[1]["items"]] == [[], [account]]
 
 

@@ -61,7 +61,7 @@ SECRET = {
 IN_ANY_TABLE = "project name at created_at fence"
 OTHER = {
     "user": "owner groups_at is_demoted",
-    "linked_account": "user provider",
+    "linked_account": "user provider is_self",
     "member": "user is_by_group owner",
     "token": "made_at used_at",
     "project": "owner",

@@ -17,7 +17,8 @@ _USERS: Final = """
 SELECT name, kind, is_operator, is_operator_by_group, password IS NOT NULL AS has_password, groups, owner, at,
   (SELECT json_group_array(json_array(project, role)) FROM member WHERE user = user.name) AS roles, subject,
   (SELECT json_group_array(former.name) FROM former_user AS former WHERE former.user = user.name) AS former_names,
-  (SELECT json_group_array(json_array(provider, account_id, login)) FROM linked_account WHERE user = user.name) AS links
+  (SELECT json_group_array(json_array(provider, account_id, login, is_self)) FROM linked_account
+    WHERE user = user.name) AS links
 FROM user
 """
 _MEMBERS: Final = """

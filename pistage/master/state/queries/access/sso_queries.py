@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pistage.core.machine.access import group_expiry
+from pistage.core.machine.access.linked_accounts import SELF_LINKED_BY, provider_of
 from pistage.core.machine.access.rows import IS_NAME_OF_USER
 from pistage.master.state.database import Snapshot
 
@@ -10,6 +11,12 @@ from pistage.master.state.database import Snapshot
 async def name_of(snapshot: Snapshot, subject: str) -> str | None:
     """Return the name of the user with this single sign-on subject, or None."""
     name: str | None = await snapshot.value("SELECT name FROM user WHERE subject = ?", (subject,))
+    return name
+
+
+async def self_linked_by(snapshot: Snapshot, issuer: str, sub: str) -> str | None:
+    """Return the name of a user who has linked this account themselves, or None."""
+    name: str | None = await snapshot.value(SELF_LINKED_BY, (provider_of(issuer), sub))
     return name
 
 

@@ -50,6 +50,9 @@ OPEN = {
 }
 BY_SESSION = (
     "PUT /api/v1/session/password",
+    "GET /api/v1/session/accounts",
+    "POST /api/v1/session/accounts",
+    "PUT /api/v1/session/accounts/login",
     "GET /api/v1/device-logins/{code}",
     "POST /api/v1/device-logins/{code}/confirm",
 )

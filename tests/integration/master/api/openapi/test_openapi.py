@@ -34,6 +34,7 @@ from tests.support.master.holds import a_held_run
 from tests.support.master.openapi_checks import CheckedApi, Exchanges
 from tests.support.master.passwords import PASSWORD, a_person, an_invitation
 from tests.support.master.repositories import a_pull_request, a_push, a_repository, a_run_of
+from tests.support.master.sso import links
 from tests.support.master.sso.fake_provider import a_provider
 from tests.support.master.sso.logins import a_master_for, callback_of
 
@@ -176,6 +177,14 @@ async def log_in_by_provider(exchanges: Exchanges, directory: Path) -> None:
         api.exchanges = exchanges
         await ask(api, "GET", "/api/v1/sso/login?next=/runs", allow_redirects=False)
         await ask(api, "GET", await callback_of(own), allow_redirects=False)
+        provider.user = {"sub": "2", "preferred_username": "lena"}
+        async with links.a_users_browser(plain, "lena") as browser:
+            lena = CheckedApi(browser.session, browser.url)
+            lena.exchanges = exchanges
+            proof = await links.fetch_proof(browser)
+            await ask(lena, "GET", f"{links.OWN_ACCOUNTS}?proof={proof}")
+            await ask(lena, "POST", links.OWN_ACCOUNTS, json={"proof": proof})
+            assert (await links.choose_login(lena, "2"))[0] == 200
 
 
 async def ask(api: CheckedApi, method: str, path: str, **given: object) -> object:

@@ -1,0 +1,121 @@
+"""Explains a waiting approval in two sentences: who can approve it, and why others cannot."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
+
+from pistage.core.approvals import ENVIRONMENT, ApprovalTerms, describe_demander
+from pistage.core.missing_approvers import ApproverPool
+from pistage.core.repositories.pushes import ForgeAccount
+from pistage.remedies import Remedy, RemedyCode
+from pistage.value import Frozen, replace
+
+_NAMED_MAX: Final = 4
+
+
+class OpenApproval(Frozen):
+    """The facts that decide who can give a waiting approval."""
+
+    terms: ApprovalTerms
+    demands: Mapping[str, Sequence[str]]
+    repository: str = ""
+    takes_two: bool = False
+    first_approver: str | None = None
+    unknown_starter: str = ""  # why a starter is unknown
+    forge_url: str = ""
+    unlinked: tuple[ForgeAccount, ...] = ()  # linking these accounts would make all starters known
+    cleared: frozenset[str] = frozenset()  # users who need no second approver, because the accounts are not theirs
+
+
+class ApprovalExplanation(Frozen):
+    """Two sentences about a waiting approval, and the remedies that would make it easier to give."""
+
+    who: str
+    why: str
+    remedies: tuple[Remedy, ...] = ()
+
+
+def explain_approval(pool: ApproverPool, asked: OpenApproval) -> ApprovalExplanation:
+    """Explain who among the users of `pool` can give an approval at present."""
+    if not (pool.has_people or asked.demands):
+        return ApprovalExplanation(who="The cluster token can approve.", why="The cluster has no users.")
+    allowed = [one.name for one in pool.allowed(asked.terms, asked.demands)]
+    alone = [name for name in allowed if name in asked.cleared or not asked.takes_two]
+    remedies = [*_links(asked)]
+    if not alone and len({*allowed, *_counted_first(asked)}) < 2:
+        remedies += _ways_to_more_approvers(pool, asked)
+    return ApprovalExplanation(
+        who=_who(asked, allowed, alone), why=_why(pool, asked, allowed), remedies=tuple(remedies)
+    )
+
+
+def _counted_first(asked: OpenApproval) -> list[str]:
+    """Return the first approver, if their approval still counts."""
+    first = asked.first_approver
+    return [first] if first is not None and first not in asked.terms.starters else []
+
+
+def _who(asked: OpenApproval, allowed: list[str], alone: list[str]) -> str:
+    if not allowed:
+        return "Nobody can approve yet."
+    if alone == allowed:
+        return f"{_listed(allowed, 'or')} can approve."
+    if alone:
+        return f"{_listed(alone, 'or')} can approve alone, and others need a second approver."
+    if first := _counted_first(asked):
+        others = [name for name in allowed if name not in first]
+        rest = f"{_listed(others, 'or')} must approve too" if others else "nobody can give the second approval yet"
+        return f"{first[0]} has approved, and {rest}."
+    if len(allowed) == 1:
+        return f"Two people must approve, but only {allowed[0]} can."
+    return f"{'Both' if len(allowed) == 2 else 'Two of'} {_listed(allowed, 'and')} must approve."
+
+
+def _why(pool: ApproverPool, asked: OpenApproval, allowed: list[str]) -> str:
+    otherwise = pool.allowed(replace(asked.terms, starters=()), asked.demands)
+    starters = _listed([one.name for one in otherwise if one.name not in allowed], "and")
+    if asked.takes_two:
+        unknown = _unknown(asked)
+        if starters:
+            return f"{starters} may have caused this run, and {unknown}."
+        return f"An approver could have caused this run, because {unknown}."
+    if starters:
+        deed = "opened this pull request" if asked.terms.is_of_fork else "caused this run"
+        return f"{starters} {deed}, so somebody else must approve."
+    rules = [*map(describe_demander, asked.demands), *(["the task"] if asked.terms.by else [])]
+    return f"Others are not approvers of {_listed(rules, 'and')}." if rules else "Others lack the runner role."
+
+
+def _unknown(asked: OpenApproval) -> str:
+    logins = list(dict.fromkeys(one.login or "(deleted)" for one in asked.unlinked))
+    if len(logins) > 1:
+        return f"the Git accounts {_listed(logins, 'and')} are not linked to users"
+    return f"the Git account {logins[0]} is not linked to a user" if logins else asked.unknown_starter
+
+
+def _links(asked: OpenApproval) -> Iterator[Remedy]:
+    for one in [one for one in asked.unlinked if one.login][:_NAMED_MAX]:
+        yield RemedyCode.LINK_PUSHER.of(forge=asked.forge_url, account_id=one.id, login=one.login)
+
+
+def _ways_to_more_approvers(pool: ApproverPool, asked: OpenApproval) -> Iterator[Remedy]:
+    if (new := pool.new_approver(asked.terms, asked.demands)) is not None:
+        yield RemedyCode.ADD_APPROVER.of(
+            user=new.name, role=new.role.value, project=pool.project, groups=list(new.groups), is_new=new.is_new
+        )
+    for key in asked.demands:
+        if key.startswith(ENVIRONMENT):
+            name = key.removeprefix(ENVIRONMENT)
+            yield RemedyCode.CHANGE_ENVIRONMENT_APPROVERS.of(environment=name, repository=asked.repository)
+        else:
+            yield RemedyCode.CHANGE_SECRET_APPROVERS.of(secret=key)
+    if keys := pool.keys_to_change(asked.terms, asked.demands):
+        yield RemedyCode.CHANGE_APPROVE_KEY.of(keys=keys)
+
+
+def _listed(names: Sequence[str], word: str) -> str:
+    shown = list(names)
+    if len(shown) > _NAMED_MAX:
+        shown[_NAMED_MAX - 1 :] = [f"{len(names) - _NAMED_MAX + 1} others"]
+    return f"{', '.join(shown[:-1])} {word} {shown[-1]}" if len(shown) > 1 else "".join(shown)

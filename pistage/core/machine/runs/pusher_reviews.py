@@ -1,0 +1,86 @@
+"""Updates the approvals of unfinished runs when it becomes known whose Git provider account caused them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from pistage.core import codec
+from pistage.core import commands as c
+from pistage.core.approvals import ApprovalState, ApprovalTerms
+from pistage.core.commands import versions
+from pistage.core.machine.masters import command_version
+from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.machine.runs import approval_requests
+from pistage.core.machine.runs.debug_marks import load_mark
+from pistage.core.machine.runs.initiators import starters_of
+from pistage.value import replace
+
+# An equal id at another provider matches too, which costs only a needless review.
+_CAUSED_BY: Final = """
+SELECT run.id, position, task, approval.state FROM run JOIN approval ON approval.run_id = run.id
+WHERE run.state IN ('pending', 'queued', 'running') AND approval.state IN ('waiting', 'approved') AND EXISTS (
+  SELECT 1 FROM json_tree(run.causes) AS node
+  WHERE node.atom != '' AND (node.key = 'id' AND node.atom = ? OR node.key = 'login' AND lower(node.atom) = ?))
+ORDER BY +run.id, position
+"""
+_HAS_SUBJECT: Final = "SELECT 1 FROM user WHERE subject = ?"
+_TERMS: Final = "SELECT terms FROM approval WHERE run_id = ? AND position = ?"
+_SET_TERMS: Final = "UPDATE approval SET terms = ? WHERE run_id = ? AND position = ?"
+_DROP_FIRST: Final = """
+UPDATE approval SET first_approver = NULL, inputs = '{}' WHERE run_id = ? AND position = ?
+AND first_approver IN (SELECT value FROM json_each(terms, '$.starters'))
+"""
+
+
+@contextmanager
+def around(tx: Transaction, command: c.Command) -> Iterator[None]:
+    """Review the approvals of the runs that an account caused, if the command in the `with` block gives it a user.
+
+    That user becomes a starter. The authors of pull requests who counted only because an unknown account merged them
+    stop counting.
+    """
+    account = _account_in(tx, command)
+    is_due = account is not None and command_version(tx.db) >= versions.SELF_LINKS_SINCE
+    rows = tx.db.execute(_CAUSED_BY, account or ()).fetchall() if is_due else []
+    states = {TaskKey(run_id, position, task): state for run_id, position, task, state in rows}
+    before = {key: _starters_of(tx, key) for key, state in states.items() if state == ApprovalState.WAITING}
+    yield
+    for key in states:
+        if key in before:
+            _clear(tx, key, before[key] - _starters_of(tx, key))
+        approval_requests.review(tx, key)
+        if key in before and tx.db.execute(_DROP_FIRST, key.id).rowcount:
+            approval_requests.review(tx, key)  # the reason names the first approver
+
+
+def _account_in(tx: Transaction, command: c.Command) -> tuple[str, str] | None:
+    """Return the id and the lowercase login of the account that gets a user by a command, if any."""
+    match command:
+        case c.LinkAccount():
+            return command.account_id, command.login.lower()
+        case c.AddUser():
+            return (command.subject or "").partition(" ")[2], command.name
+        case c.SyncSsoUser() if tx.db.execute(_HAS_SUBJECT, (command.subject,)).fetchone() is None:
+            return command.subject.partition(" ")[2], command.name
+        case _:
+            return None
+
+
+def _terms_of(tx: Transaction, key: TaskKey) -> ApprovalTerms:
+    terms: ApprovalTerms = codec.from_json(ApprovalTerms, tx.db.execute(_TERMS, key.id).fetchone()[0])
+    return terms
+
+
+def _starters_of(tx: Transaction, key: TaskKey) -> frozenset[str]:
+    return starters_of(tx.db, key.run_id, at=tx.at, is_of_fork=_terms_of(tx, key).is_of_fork).names
+
+
+def _clear(tx: Transaction, key: TaskKey, names: frozenset[str]) -> None:
+    """Remove users from the starters of an approval, unless they had a debug shell in the run."""
+    mark = load_mark(tx.db, key.run_id)
+    cleared = names.difference(mark.by if mark else ())
+    terms = _terms_of(tx, key)
+    kept = tuple(name for name in terms.starters if name not in cleared)
+    tx.db.execute(_SET_TERMS, (codec.to_json(ApprovalTerms, replace(terms, starters=kept)), *key.id))

@@ -103,6 +103,7 @@ class RepositoryState(TypedDict, total=False):
     stop: OwnedStop | None  # set if it has stopped, or will stop when its owner's role lapses
     created_at: str
     default_branch: str
+    has_pipelines: bool  # False also while the default branch has not been read
     was_read: bool  # the repository was read successfully at least once
     problem: str  # why the last attempt to read it failed
     problems: list[SetupProblem]  # of its webhook, and of the connection to its Git provider

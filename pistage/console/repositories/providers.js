@@ -41,7 +41,7 @@ export const providers = (frame, forges) => h('section', { 'aria-label': 'Git pr
     may('operator') && h('button', { on: { click: () => askForge(frame, forges) } }, 'Add a Git provider')),
   linkOffer(frame, forges),
   table(['Provider', 'Login', 'Followed', ''], forges.map((one) => h('tr', { key: one.name },
-    h('td', { class: 'name' }, h('bdi', {}, one.name), h('span', { class: 'reason' }, one.url), one.problems?.map((problem) => problemView(problem, may('operator') ? null : undefined))),
+    h('td', { class: 'name' }, h('bdi', {}, one.name), h('span', { class: 'reason' }, one.url), one.problems?.map((problem) => problemView(problem, problem.remedy && may('operator') ? 'Select Replace tokens.' : undefined))),
     h('td', {}, Object.entries(one.groups ?? {}).map(([group, role]) => h('div', {}, h('code', {}, group), ` logs in as ${role}`))),
     h('td', {}, one.followed?.map((pattern) => h('div', { key: pattern }, h('code', {}, pattern), may('operator') && h('button', {
       class: 'plain', 'aria-label': inText`Unfollow ${pattern}`,

@@ -19,7 +19,7 @@ from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.forges.http import forge_session
 from pistage.master.repositories.forges.interface import ForgeApi, ForgeCredentials, ForgeRepository
 from pistage.master.secrets.store import SecretStore
-from pistage.master.state.queries.repositories import forge_queries
+from pistage.master.state.queries.repositories import forge_queries, repository_queries
 from pistage.value import Frozen, Hidden
 from pistage.wire.git import PROVIDER_OUTAGE, GitRemote
 
@@ -109,6 +109,8 @@ class Remotes:
         settings = repository.settings
         if settings.forge:
             forge = await self.load_forge(repository.project, settings.forge)
+            if not settings.url.startswith(f"{forge.settings.url}/"):
+                await self._refuse_former_url(repository)
             username, password = await forge.api.repository(settings.path).fetch_git_login()
             return GitRemote(url=settings.url, username=username, password=password, authority=forge.settings.authority)
         login = await self.credentials_of(repository)
@@ -147,6 +149,13 @@ class Remotes:
             api = apis.get(_client_key(settings, credentials)) or self.api_of(settings, credentials)
             known = self._forges[project, name] = RegisteredForge(settings, credentials, api)
         return known
+
+    async def _refuse_former_url(self, repository: StoredRepository) -> None:
+        """Keep the credentials of a provider that has moved since `repository` was read away from its former URL."""
+        async with self._replica.reader.single() as snapshot:
+            current = await repository_queries.with_id(snapshot, repository.id)
+        if current is not None and current.settings.url != repository.settings.url:
+            raise PistageError(Code.UNAVAILABLE, "the Git provider's address was changed just now", hint="try again")
 
     def api_of(self, forge: Forge, credentials: ForgeCredentials) -> ForgeApi:
         """Create an API client for a Git provider, which does not have to be registered yet.

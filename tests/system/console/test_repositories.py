@@ -13,7 +13,7 @@ from pistage.master.secrets.cluster_key import make_key_file
 from tests.support.console.accessibility import barriers_of
 from tests.support.console.pages import a_page_of_master
 from tests.support.forges.github import FakeGitHub, refusal
-from tests.support.forges.servers import CI, a_forge, add_repository, be_patient
+from tests.support.forges.servers import CI, a_forge, a_master_of, add_repository, be_patient
 from tests.support.master.fakes import HELLO_YAML, a_master
 from tests.support.master.repositories import a_pull_request, a_push, a_repository, a_run_of
 
@@ -104,6 +104,48 @@ async def test_empty_page_guides_to_adding_a_provider_and_a_repository(
         unposted = page.get_by_text("The comment on pull request 1 for")
         await expect(unposted).to_contain_text("comments need write access to Pull requests")
         assert await barriers_of(page) == []
+
+
+async def test_a_new_repository_explains_the_first_pipeline_and_saves_only_changed_settings(
+    browser: Browser, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    be_patient(monkeypatch)
+    async with (
+        a_forge(FakeGitHub, tmp_path / "forge") as forge,
+        a_master_of(forge, tmp_path) as api,
+        a_page_of_master(browser, api) as page,
+    ):
+        await forge.add_repository("shop/prices")
+        await forge.push("shop/prices", {"README": "Prices"})
+        await forge.open_pull_request("shop/prices", "topic")
+        await add_repository(api, "shop/prices", poll_s=3600, token_write=["issues"])
+        await page.goto("/repositories/shop%2Fprices")
+        headings = ["No runs yet", "Branches", "Open pull requests", "Idle branches", "Settings"]
+        await expect(page.get_by_role("heading", level=2)).to_have_text(headings)
+        await expect(page.get_by_role("main")).to_contain_text("on: {push: main, pull_request: true}")
+        assert await barriers_of(page) == []
+
+        await page.get_by_role("button", name="Settings").click()
+        await page.get_by_label("Untrusted branches").fill("try/*, bot/**")
+        await page.get_by_label("Comment on pull requests").check()
+        assert await barriers_of(page) == []
+        async with page.expect_request("**/settings*") as saving:
+            await page.get_by_role("button", name="Save").click()
+        assert (await saving.value).post_data_json == {"untrusted_branches": ["try/*", "bot/**"], "comments": True}
+        await expect(page.get_by_role("region", name="Settings")).to_contain_text("bot/**")
+        await expect(page.get_by_role("dialog")).to_have_count(0)
+
+        await page.goto("/repositories?reconnect=git")
+        await page.get_by_label("URL").fill(moved := forge.url.replace("127.0.0.1", "localhost"))
+        await page.get_by_label("This is the same server").check()
+        await page.get_by_label("Access token").fill(forge.body["token"])
+        assert await barriers_of(page) == []
+        await page.get_by_role("button", name="Connect").click()
+        await expect(page.get_by_role("region", name="Git providers")).to_contain_text(moved)
+
+        await page.get_by_role("link", name="shop/prices").click()
+        await page.get_by_role("link", name="Start a run").click()
+        await expect(page).to_have_url(re.compile("repository=shop%2Fprices"))
 
 
 async def test_shared_webhook_problem_is_explained_once(

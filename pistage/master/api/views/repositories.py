@@ -93,6 +93,7 @@ class RepositoryView(Frozen, kw_only=False):
             "stop": await load_stop(self.snapshot, DependentKind.REPOSITORY, row["project"], row["name"]),
             "created_at": rfc3339(row["created_at"]),
             "default_branch": row["default_branch"],
+            "has_pipelines": bool(row["pipeline_count"]),
             "was_read": bool(row["has_heads"]),
             "problem": row["problem"],
             "problems": problems,

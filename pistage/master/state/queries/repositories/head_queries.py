@@ -19,7 +19,7 @@ from pistage.master.state.queries.repositories.status_queries import checked_tas
 _REPOSITORIES: Final = """
 SELECT id, repository.project, repository.name, repository.owner, created_at, default_branch, has_heads, problem,
        is_lost, status_scope, forge_id, repository.spec, json_extract(forge.spec, '$.url') AS forge_url,
-       forge.spec AS forge_spec
+       forge.spec AS forge_spec, json_array_length(pipelines) AS pipeline_count
 FROM repository LEFT JOIN forge ON forge.project = repository.project AND forge.name = repository.forge
 WHERE repository.project = ?
 """

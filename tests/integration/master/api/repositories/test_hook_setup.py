@@ -4,13 +4,18 @@ import asyncio
 
 import pytest
 
+from pistage.cli.commands import doctor
+from pistage.client import Client
 from pistage.core.commands import PutRepository, versions
+from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.repositories.settings import Repository
 from pistage.master.api.repositories import forges
+from pistage.value import replace
 from tests.support.chaos.cluster import until
 from tests.support.forges.github import FakeGitHub, body_of_app, refusal
 from tests.support.forges.organizations import GitHubOrganizations, create_app
 from tests.support.forges.servers import CI, a_forge, a_public_master, add_repository, route_of
+from tests.support.master import fakes
 
 FORGE = "/api/v1/forges/git"
 PATHS = ("shop/parts", "shop/prices")
@@ -119,10 +124,27 @@ async def test_a_new_address_is_noticed_and_reconnecting_moves_all_webhooks(
         await until_states(api, "unconfirmed", "unconfirmed", seconds=130)
         (problem,) = (await api.call("GET", "/api/v1/forges"))[1]["items"][0]["problems"]
         assert problem["remedy"] == {"code": "reconnect_provider", "provider": "git"}
+        async with Client([api.url], fakes.TOKEN) as client:
+            assert [(one.verdict, one.text) for one in await doctor._providers(client, "default")] == [
+                ("bad", problem["message"])
+            ]
         assert (await api.call("PUT", FORGE, json=github.body))[1]["warnings"] == []
         assert urls_of(github) == [f"{api.url}/hooks/repositories/{path}" for path in PATHS]
         assert await states(api) == ["confirmed", "confirmed"]
         assert (await api.call("GET", "/api/v1/forges"))[1]["items"][0]["problems"] == []
+
+
+@pytest.mark.parametrize(("is_restored", "state"), [(False, "confirmed"), (True, "unconfirmed")])
+async def test_a_confirmation_survives_a_restart_but_not_a_restore(
+    github, tmp_path, monkeypatch, is_restored, state
+) -> None:
+    async with a_public_master(tmp_path) as api:
+        await connect(api, github)
+    load = StoredRepository.of
+    monkeypatch.setattr(StoredRepository, "of", lambda row: replace(load(row), is_restored=is_restored))
+    async with fakes.a_master(tmp_path / "master", cluster_key_file=tmp_path / "key") as api:
+        await asyncio.sleep(10)
+        assert await states(api) == [state, state]
 
 
 async def test_reconnecting_moves_the_webhook_of_an_app(github, tmp_path) -> None:

@@ -3,6 +3,8 @@
 import pytest
 from aiohttp import web
 
+from pistage.errors import PistageError
+from pistage.master.state.queries.repositories import repository_queries
 from tests.support.chaos.cluster import until
 from tests.support.forges.github import FakeGitHub
 from tests.support.forges.organizations import GitHubOrganizations, GitLabGroups, create_app
@@ -86,6 +88,8 @@ async def test_adding_replaces_neither_a_provider_nor_a_repository_but_can_be_re
 async def test_repositories_follow_a_provider_only_to_the_same_server(forge, api, tmp_path) -> None:
     await add_repository(api, PATH, forks="ignore")
     moved = forge.body | {"url": forge.url.replace("127.0.0.1", "localhost")}
+    async with api.master.context.replica.reader.single() as snapshot:
+        before = await repository_queries.named(snapshot, "default", PATH)
     assert "--move" in (await api.call("PUT", FORGE, json=moved))[1]["hint"]
     async with a_forge(FakeGitHub, tmp_path / "other") as other:
         await other.add_repository(PATH)
@@ -98,6 +102,8 @@ async def test_repositories_follow_a_provider_only_to_the_same_server(forge, api
     )
     shown = (await api.call("GET", ROUTE))[1]
     assert (shown["url"], shown["forks"], shown["webhook"]) == (f"{moved['url']}/{PATH}.git", "ignore", "confirmed")
+    with pytest.raises(PistageError, match="changed just now"):
+        await api.master.context.remotes.remote_of(before)
     commit = await forge.push(PATH, {"new": "file"})
     await until(lambda: forge.statuses(PATH, commit), 20)
 

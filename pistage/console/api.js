@@ -6,7 +6,7 @@ const BASE = `${base}/api/v1`
 
 // What the API answers instead of a value: says what happened and what to do.
 export class Problem extends Error {
-  constructor({ code = 'internal', status = 0, detail = '', hint = '', remedy, findings = [], changes = [], wait_s: waitS = 0 }) {
+  constructor({ code = 'internal', status = 0, detail = '', hint = '', remedy = undefined, findings = [], changes = [], wait_s: waitS = 0 }) {
     super(detail || code)
     Object.assign(this, { code, status, detail: detail || code, hint, remedy, findings, changes, waitS })
   }

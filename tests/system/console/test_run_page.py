@@ -344,7 +344,7 @@ async def test_run_page_shows_trust_badges_and_resource_usage(page: Page) -> Non
     debugged = {"by": ["ann"], "at": task["started_at"], "run": "Made#7", "task": "unit"}
     await show_run(page, made_run([task], "failed", is_untrusted=True, debugged=debugged))
     await expect(page.locator(".run-head .badge")).to_have_text(["untrusted", "debugged"])
-    await expect(page.locator(".why")).to_have_text("The secret 'k' is not for it.")
+    await expect(page.locator(".why")).to_contain_text("is not for it (pistage secret set k changes that).")
     await expect(page.locator(".usage p")).to_have_text(
         [
             "Image alpine:3",

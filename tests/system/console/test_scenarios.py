@@ -88,7 +88,7 @@ async def test_run_can_be_started_inspected_and_retried_by_keyboard(
     await page.keyboard.press("f")
     await expect(page.get_by_label("test", exact=True).locator(".log")).to_contain_text("assert 1 == 2")
     await page.keyboard.press("r")
-    await expect(page.get_by_role("button", name="Failed tasks", exact=True)).to_be_focused()
+    await expect(page.get_by_role("dialog").get_by_role("button", name="Retry failed tasks")).to_be_focused()
     await page.keyboard.press("Enter")
     await expect(page.get_by_role("heading", name="Shaky#2")).to_contain_text("succeeded")
 

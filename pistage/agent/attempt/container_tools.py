@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
 
 from pistage.agent.attempt.tool_caches import ToolCaches
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
@@ -14,14 +13,11 @@ from pistage.agent.tools.activation import paths_of
 from pistage.agent.tools.installation import ToolInstallation
 from pistage.agent.tools.layout import Tool, ToolEnvironment, lay_out, links_of
 from pistage.agent.tools.micromamba import MICROMAMBA_BUILDS, channels_in, fetch_micromamba
-from pistage.agent.tools.records import InstalledPackages, ToolFacts
+from pistage.agent.tools.records import LANGUAGES, InstalledPackages, ToolFacts
 from pistage.background import all_of, run_in_thread
 from pistage.core.plans.plan import FailureClass
 from pistage.core.plans.tools import TOOLS_KEY, TOOLS_LAYOUT, ToolSet, match_specs, tools_directory
 from pistage.value import Frozen
-
-#: An environment of Pistage 0.6 precedes the image's programs, so it must not bring one of these unasked.
-_LANGUAGES: Final = frozenset({"nodejs", "python", "openjdk", "ruby", "go", "rust", "perl", "php", "r-base"})
 
 
 class ProvidedTools(Frozen):
@@ -55,15 +51,16 @@ class ContainerTools:
 
         Call `ToolInstallation.probe` first.
         """
-        self._ca_bundle = self._ca_bundle or await run_in_thread(load_system_bundle)
+        every = sorted({tool for tools in sets for tool in tools})
+        await all_of((self._write_ca_bundle(sets), *map(self._look_up, every)))  # the container may have to start
         outcomes: dict[ToolSet, ProvidedTools | ExecutionError] = {}
-        await self._learn_facts(sorted({tool for tools in sets for tool in tools}))
+        await self._learn_facts(every)
         failed = {one: error for one in sets if (error := self._error_among(map(ToolEnvironment.of, one)))}
         layout = lay_out([one for one in sets if one not in failed], self._facts)
         links = links_of(layout, self._facts)
         environments = list(dict.fromkeys(one for places in layout.values() for one in places.values()))
         await self._keep_only(environments)
-        await self._tools.write({f"{tools_directory(one)}/ca.pem": self._ca_bundle for one in sets}, links)
+        await self._tools.write({}, links)
         for tools, error in failed.items():
             outcomes[tools] = await self._restore_former(tools, error) or error
         await self._provide_environments(environments)
@@ -74,9 +71,12 @@ class ContainerTools:
             outcomes[tools] = self._error_among(places.values()) or provided
         return outcomes
 
+    async def _write_ca_bundle(self, sets: Collection[ToolSet]) -> None:
+        self._ca_bundle = self._ca_bundle or await run_in_thread(load_system_bundle)
+        await self._tools.write({f"{tools_directory(one)}/ca.pem": self._ca_bundle for one in sets})
+
     async def _learn_facts(self, tools: Collection[Tool]) -> None:
-        """Take the facts of each tool from a cache, or else install the tool alone."""
-        await all_of(map(self._look_up, tools))
+        """Install each tool alone whose facts are in no cache."""
         unknown = [tool for tool in tools if tool not in self._facts]
         for number, tool in enumerate(unknown, 1):
             alone = ToolEnvironment.of(tool)
@@ -91,35 +91,37 @@ class ContainerTools:
             self._facts[tool] = ToolFacts()
         elif facts := await self._caches.fetch_facts(self._facts_hash_of(tool)):
             self._facts[tool] = facts
-            if facts.is_library:
+            if not facts.is_plain:
                 del self._bundles[alone]  # it is cached under another `files_hash`
 
     async def _keep_only(self, environments: Collection[ToolEnvironment]) -> None:
         """Remove what was installed only to learn its facts, and store the facts that no other cache implies."""
         for alone in self._installed:
             (tool,) = alone.tools
-            if self._facts[tool].is_library or alone not in environments:
+            if not self._facts[tool].is_plain or alone not in environments:
                 await self._caches.store_facts(self._facts_hash_of(tool), self._facts[tool])
         await self._tools.remove([one.prefix for one in self._installed if one not in environments])
         self._installed.intersection_update(environments)
 
     async def _provide_environments(self, environments: Collection[ToolEnvironment]) -> None:
-        await all_of(self._find(one) for one in environments if one not in self._bundles)
+        await all_of(self._restore(one) for one in environments if one not in self._installed)
         for environment in environments:
-            with self._noting_error(environment):
-                await self._provide_environment(environment)
+            if not self._bundles[environment]:
+                with self._noting_error(environment):
+                    await self._install_and_store(environment)
         await self._tools.remove_installer()
         if self._executor.provisions.ca_bundle:
             await self._tools.trust_in_java(environments, self._ca_bundle)
 
-    async def _find(self, environment: ToolEnvironment) -> None:
-        self._bundles[environment] = await self._caches.find(self._hash_of(environment))
+    async def _restore(self, environment: ToolEnvironment) -> None:
+        if environment not in self._bundles:
+            self._bundles[environment] = await self._caches.find(self._hash_of(environment))
+        bundle = self._bundles[environment]
+        if bundle and not await self._caches.restore(self._tools, environment, bundle, self._witness):
+            self._bundles[environment] = ""
 
-    async def _provide_environment(self, environment: ToolEnvironment) -> None:
+    async def _install_and_store(self, environment: ToolEnvironment) -> None:
         if environment not in self._installed:
-            bundle = self._bundles[environment]
-            if bundle and await self._caches.restore(self._tools, environment, bundle, self._witness):
-                return
             await self._install(environment)
         await self.show(f"storing tools: {_names_in(environment)}")
         self._bundles[environment] = await self._caches.store(self._tools, environment, self._hash_of(environment))
@@ -147,16 +149,16 @@ class ContainerTools:
             return None
         versions = (await self._tools.read(f"{whole.prefix}/.versions")).decode(errors="replace")
         unnamed = {one.rsplit("-", 2)[0] for one in versions.split()} - {name for name, _ in tools}
-        if not _LANGUAGES.isdisjoint(unnamed):
+        if not LANGUAGES.isdisjoint(unnamed):  # all of this environment precedes the image's programs
             return None
         if self._executor.provisions.ca_bundle:
             await self._tools.trust_in_java([whole], self._ca_bundle)
         return ProvidedTools(bundles={files_hash: bundle})
 
     def _hash_of(self, environment: ToolEnvironment) -> str:
-        """Return an environment's `files_hash`. That of a lone library differs, so a hit implies a tool's facts."""
-        is_library = len(environment.tools) == 1 and self._facts.get(environment.tools[0], ToolFacts()).is_library
-        identity = self._tools.identity_of([environment.root, match_specs(environment.tools), is_library])
+        """Return an environment's `files_hash`. That of a lone tool shows whether its facts are plain."""
+        is_plain = len(environment.tools) == 1 and self._facts.get(environment.tools[0], ToolFacts()).is_plain
+        identity = self._tools.identity_of([environment.root, match_specs(environment.tools), is_plain])
         return f"{TOOLS_LAYOUT}{identity}:"
 
     def _facts_hash_of(self, tool: Tool) -> str:

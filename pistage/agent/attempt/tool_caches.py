@@ -1,4 +1,4 @@
-"""The caches that hold tools: one for each environment, and one with the facts of each tool that has none alone."""
+"""The caches that hold tools: one for each environment, and one with the facts of each tool that these do not imply."""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@
 # is empty if Pistage 0.6 has installed them all in $1/env. Every step pays for this script, so it avoids processes.
 # shellcheck disable=SC1090 # the scripts belong to packages
 
-pistage_first='' pistage_then='' pistage_last='' pistage_versions='' pistage_restore=''
+pistage_first='' pistage_then='' pistage_last='' pistage_versions='' pistage_restore='' pistage_roots=$1
 for pistage_word in $3 CONDA_PREFIX; do # uv, Poetry and maturin would prefer CONDA_PREFIX to a virtual environment
   eval "pistage_own_$pistage_word=\${$pistage_word-} pistage_file=\${$pistage_word+set}"
   if [ -n "$pistage_file" ]; then
@@ -17,6 +17,7 @@ done
 # Plan the PATH. What pip, npm and Corepack add to a language's `bin` replaces a tool from another environment.
 for pistage_word in $4; do
   CONDA_PREFIX=${pistage_word%%/.pistage/*} pistage_file=${pistage_word#*:}
+  pistage_roots="$pistage_roots ${CONDA_PREFIX%/env}"
   [ -d "$pistage_file" ] || pistage_file=''
   [ -n "$pistage_last" ] || pistage_last=$CONDA_PREFIX/.pistage/.compilers
   if [ -d "$CONDA_PREFIX/.dependencies" ]; then
@@ -35,7 +36,12 @@ done
 pistage_rest=$PATH: pistage_kept='' pistage_new=''
 while [ -n "$pistage_rest" ]; do
   pistage_file=${pistage_rest%%:*} pistage_rest=${pistage_rest#*:}
-  case " $pistage_first $pistage_then :$pistage_file" in *" $pistage_file "*) ;; *:/pistage/tools-*) continue ;; esac
+  case $pistage_file in
+    /pistage/tools-*)
+      case :$pistage_last: in *":$pistage_file:"*) continue ;; esac
+      case " $pistage_first $pistage_then $pistage_roots " in *" ${pistage_file%%/env/*} "*) ;; *) continue ;; esac
+      ;;
+  esac
   pistage_kept=$pistage_kept:$pistage_file
 done
 for pistage_file in $pistage_first $pistage_then; do

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from pistage.agent.files.chunking import block_lengths
-from pistage.agent.runtimes.common.contract import ExecutionError, Executor, StepCommand
+from pistage.agent.runtimes.common.contract import ExecutionError, Executor, StepCommand, ToolsHost
 from pistage.agent.runtimes.common.file_trees import Contents, FileTree
 from pistage.agent.runtimes.common.output_tail import OutputTail
 from pistage.agent.shell_programs import load_shell_program
@@ -24,6 +24,7 @@ from pistage.agent.tools.records import InstalledPackages, PackageRecord
 from pistage.agent.tools.trust_store import TRUST_STORES, java_trust_store
 from pistage.background import run_in_thread
 from pistage.core import limits
+from pistage.core.bounded_cache import BoundedCache
 from pistage.core.paths.selection import Selection
 from pistage.core.plans.build_storage import short_hash
 from pistage.core.plans.plan import Context, FailureClass, Step
@@ -42,6 +43,8 @@ _METADATA_BYTES_MAX: Final = 64 * limits.MIB  # per file
 _SCRIPT_FAILED: Final = 3
 _UNSOLVABLE: Final = "Could not solve for environment specs"  # the pinned micromamba exits with 1 for every error
 _KILL_S: Final = 5.0
+#: The output of probe.sh by the id of an image. Without mounts, nothing else can affect it.
+_PLATFORMS: Final[BoundedCache[str]] = BoundedCache(limits.MIB)
 
 
 class InstalledFiles:
@@ -81,12 +84,18 @@ class ToolInstallation:
 
     async def probe(self) -> None:
         """Check that the image can run tools. Call this first."""
-        code, printed = await self._run(_PROBE, ())
+        image_id = ""
+        if isinstance(self._executor, ToolsHost) and not self._context.mounts:
+            image_id = await self._executor.image_id(self._context)
+        known = _PLATFORMS.get(image_id) if image_id else None
+        code, printed = (0, known) if known else await self._run(_PROBE, ())
         self.machine, _, self._libc = printed.rpartition("\n")[2].partition(" ")
         if code or self.machine not in MICROMAMBA_BUILDS:
             reason = f"the image {self._context.image} cannot run them: they need /bin/sh and glibc on amd64 or arm64"
             hint = "use an image such as debian:13 instead of Alpine, or write `tools: {}` in its steps"
             raise ExecutionError(FailureClass.FAILURE, "; ".join(filter(None, (reason, printed, hint))))
+        if image_id and not known:
+            _PLATFORMS.keep(image_id, printed, len(printed))
 
     async def add_installer(self, micromamba: bytes, ca_bundle: bytes) -> None:
         """Prepare for `install`. All installations of the container share the installer's downloads."""

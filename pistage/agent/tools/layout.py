@@ -87,9 +87,12 @@ def programs_link(tool: Tool) -> str:
 
 def _groups_of(tools: ToolSet, facts: Mapping[Tool, ToolFacts]) -> list[ToolSet]:
     """Split a step's tools into those that must be installed together. The first of each group gives it its path."""
-    groups: dict[str, list[Tool]] = {}  # by the package that hosts them, or "" for the libraries without one
+    groups: dict[str, list[Tool]] = {}  # by the package that hosts them, or "" for C compilers and other libraries
+    compiles = any(facts[tool].reads_headers for tool in tools)
     for tool in tools:
-        if not facts[tool].is_library:
+        if compiles and (facts[tool].reads_headers or facts[tool].has_headers):
+            groups.setdefault("", []).append(tool)
+        elif not facts[tool].is_library:
             groups.setdefault(tool[0], []).append(tool)
     hosts = [PYTHON, *groups]
     for tool in tools:

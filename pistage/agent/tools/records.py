@@ -9,6 +9,8 @@ from typing import Final
 from pistage.value import Frozen
 
 PYTHON: Final = "python"
+#: The packages that replace an image's language, which must never happen unless they are named.
+LANGUAGES: Final = frozenset({PYTHON, "nodejs", "openjdk", "ruby", "go", "rust", "perl", "php", "r-base"})
 #: Packages whose installers, pip and npm, add programs to the environment's `bin`.
 _WITH_INSTALLERS: Final = frozenset({PYTHON, "nodejs"})
 #: The languages that a tool takes from the step if they are new enough, by their packages.
@@ -16,6 +18,8 @@ _BORROWED: Final = {"nodejs": "node", "openjdk": "java"}
 _PROGRAM: Final = re.compile(r"bin/([^./][^/]*)")
 _ACTIVATION: Final = re.compile(r"etc/conda/activate\.d/([^/]+\.sh)")
 _PYTHON_MODULE: Final = re.compile(r"lib/python[^/]*/site-packages/.+")
+_HEADER: Final = re.compile(r"include/.+\.h(?:pp)?")
+_C_TOOL: Final = re.compile(r"bin/(?:\w+-conda-linux-gnu-)?(?:gcc|g\+\+|gfortran|clang|clang\+\+|pkg-config)")
 _NODE_MANIFEST: Final = re.compile(r"lib/node_modules/(?:@[^/]+/)?[^/]+/package\.json")
 _PACKAGE: Final = re.compile(r"[^\s<>=!~\[]*")
 _LOWER_BOUND: Final = re.compile(r"(?<![<!\w.=])(?:[>=^~]{1,2} ?)?v?(\d{1,4})(?:\.(\d{1,3}))?")
@@ -37,10 +41,16 @@ class PackageRecord(Frozen):
 
 
 class ToolFacts(Frozen):
-    """What decides whether a tool gets an environment of its own. `needs` names its direct dependencies."""
+    """What decides whether a tool gets an environment of its own. With the defaults, it always does."""
 
-    is_library: bool = False
-    needs: tuple[str, ...] = ()
+    is_library: bool = False  # it has no programs, or has modules for Python
+    needs: tuple[str, ...] = ()  # the direct dependencies of a library
+    has_headers: bool = False
+    reads_headers: bool = False  # a C compiler or pkg-config, which search only their own environment
+
+    @property
+    def is_plain(self) -> bool:
+        return self == ToolFacts()
 
 
 class InstalledPackages:
@@ -53,10 +63,15 @@ class InstalledPackages:
         return package in self._records
 
     def facts_of(self, package: str) -> ToolFacts:
-        """Describe a package. A library has no programs, or has modules for Python."""
+        if package in LANGUAGES:
+            return ToolFacts()
         needs = self._records[package].needs
         extends_python = PYTHON in needs and any(self._files_of(package, _PYTHON_MODULE))
-        return ToolFacts(is_library=extends_python or not self.programs_of(package), needs=tuple(needs))
+        if extends_python or not self.programs_of(package):
+            return ToolFacts(is_library=True, needs=tuple(needs))
+        return ToolFacts(
+            has_headers=any(self._files_of(package, _HEADER)), reads_headers=any(self._files_of(package, _C_TOOL))
+        )
 
     def programs_of(self, package: str) -> list[str]:
         return sorted({found[1] for found in self._files_of(package, _PROGRAM)})
@@ -92,7 +107,10 @@ class InstalledPackages:
             yield from filter(None, map(pattern.fullmatch, part.files))
 
     def _parts_of(self, package: str) -> list[PackageRecord]:
-        """Return a package and its dependencies of the same version, into which conda-forge splits one project."""
+        """Return a package and its dependencies of the same version, into which conda-forge splits one project.
+
+        A package without files, such as `c-compiler`, stands for all its dependencies except languages.
+        """
         record = self._records[package]
         parts = [record]
         for part in parts:
@@ -100,7 +118,8 @@ class InstalledPackages:
                 needed = self._records.get(name)
                 if needed is None or needed in parts:
                     continue
-                if needed.version == record.version or (package, name) == (PYTHON, "pip"):
+                stands_for_it = not part.files and name not in LANGUAGES
+                if stands_for_it or needed.version == record.version or (package, name) == (PYTHON, "pip"):
                     parts.append(needed)
         return parts
 

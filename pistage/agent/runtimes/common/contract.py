@@ -448,6 +448,9 @@ class ToolsHost(Protocol):
         The container gets the directory if the journal has `TOOLS_MOUNT` for it.
         """
 
+    async def image_id(self, context: Context) -> str:
+        """Return the id of a container's image, which may have to be pulled. Raises ExecutionError on failure."""
+
 
 class Runtime(Protocol):
     """A backend that runs steps, such as Docker, Kubernetes or a sandbox. It creates one `Executor` per attempt."""

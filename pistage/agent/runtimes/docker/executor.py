@@ -368,6 +368,10 @@ class DockerExecutor:
             await self._resources.objects.make_volume(name, "local", self._attachments.own_labels)
             return local_directory(await self._engine.volume(name) or {})
 
+    async def image_id(self, context: Context) -> str:
+        with translated_errors():
+            return str((await self._images.ensure(context.image, context.auth))["Id"])
+
     async def known_user(self, step: Step) -> str | None:
         if step.user or not (name := self._assign.task.context_of(step).image):
             return step.user

@@ -298,6 +298,9 @@ class OciExecutor:
     async def tools_directory(self, context: Context) -> Path | None:
         return make_directory(self._machine.attempts / self._assign.attempt_id / f"{TOOLS_DIRECTORY}{context.id}")
 
+    async def image_id(self, context: Context) -> str:
+        return (await self._image(context)).id
+
     async def known_user(self, step: Step) -> str | None:
         context = self._assign.task.context_of(step)
         if step.user or not context.image:

@@ -162,6 +162,17 @@ async def test_tool_has_one_path_and_its_libraries(master: FakeMaster) -> None:
 
 
 @pytest.mark.usefixtures("agent")
+async def test_exported_path_keeps_its_order(master: FakeMaster) -> None:
+    named = tools(java="*", python="3.12")
+    export = 'export PATH="/venv/bin:$JAVA_HOME/bin:$PATH"; echo $PATH; printf %s "$PATH" >"$PISTAGE_ENV/PATH"'
+    steps = script(export, tools=named), script("echo $PATH", id="2", tools=named)
+    services = (channel_service(others=PACKAGES),)
+    end = await master.run(task(*steps, image="glibc:1", names_env=True, services=services), is_trusted=True)
+    assert master.stdout(end.attempt_id).startswith(b"/venv/bin:/pistage/tools-")
+    assert master.stdout(end.attempt_id, "2") == master.stdout(end.attempt_id)
+
+
+@pytest.mark.usefixtures("agent")
 async def test_own_variables_win_and_inherited_ones_lose(master: FakeMaster) -> None:
     env = with_own_variables({"JAVA_HOME": "/o w'n $x", "OTHER": "inherited", "CONDA_PREFIX": "/opt"}, ["JAVA_HOME"])
     step = script('echo "$JAVA_HOME" $OTHER $CONDA_PREFIX $PISTAGE_OWN_VARIABLES', tools=tools(java="*"), env=env)

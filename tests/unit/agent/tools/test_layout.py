@@ -3,12 +3,14 @@
 import pytest
 
 from pistage.agent.tools.layout import ToolEnvironment, lay_out
-from pistage.agent.tools.records import ToolFacts, oldest_version
+from pistage.agent.tools.records import InstalledPackages, PackageRecord, ToolFacts, oldest_version
 from pistage.core.plans.tools import ToolSet, tools_directories, tools_directory
 
 FACTS = {
     "python": ToolFacts(needs=("xz",)),
-    "xz": ToolFacts(),
+    "xz": ToolFacts(has_headers=True),
+    "gcc": ToolFacts(reads_headers=True),
+    "zlib": ToolFacts(is_library=True),
     "r-base": ToolFacts(),
     "r-dplyr": ToolFacts(is_library=True, needs=("r-base",)),
     "r-glue": ToolFacts(is_library=True, needs=("r-base",)),
@@ -40,6 +42,25 @@ def test_library_joins_the_tool_that_it_extends() -> None:
 
 def test_libraries_without_their_language_stay_together() -> None:
     assert environments("lxml pyyaml r-dplyr r-glue") == [{at("lxml", "lxml pyyaml"), at("r-dplyr", "r-dplyr r-glue")}]
+
+
+def test_compiler_gets_the_tools_with_headers() -> None:
+    assert environments("gcc python xz zlib") == [{at("gcc", "gcc xz zlib"), at("python", "python")}]
+
+
+@pytest.mark.parametrize(("package", "programs"), [("compilers", ["gcc"]), ("clang", ["clang", "clang-20"])])
+def test_package_includes_its_parts_but_no_language(package: str, programs: list[str]) -> None:
+    packages = InstalledPackages(
+        [
+            PackageRecord(name="compilers", version="1", depends=("gcc 14.*", "python >=3")),
+            PackageRecord(name="gcc", version="14", files=("bin/gcc",), depends=("xz",)),
+            PackageRecord(name="clang", version="20", files=("bin/clang",), depends=("clang-20 20", "xz")),
+            PackageRecord(name="clang-20", version="20", files=("bin/clang-20", "bin/.post-link.sh")),
+            PackageRecord(name="python", version="3", files=("bin/python",)),
+            PackageRecord(name="xz", version="5", files=("bin/xz",)),
+        ]
+    )
+    assert (packages.programs_of(package), packages.facts_of(package)) == (programs, ToolFacts(reads_headers=True))
 
 
 def test_steps_share_an_environment_that_has_all_their_libraries() -> None:

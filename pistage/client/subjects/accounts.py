@@ -175,7 +175,7 @@ class AccountCalls(Calls):
     async def fetch_stops(
         self, project: str | None = None, *, limit: int | None = None, cursor: str | None = None
     ) -> Page:
-        """Fetch a page of what has stopped because its owner lost their role, or stops when that role lapses."""
+        """Fetch a page of what has stopped or will stop, with its owner's role or because it expires."""
         given = {"project": project, "limit": limit, "cursor": cursor}
         parameters = {name: str(value) for name, value in given.items() if value is not None}
         return cast("Page", await self._get("/stops", parameters))

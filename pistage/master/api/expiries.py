@@ -17,7 +17,7 @@ from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.forge_monitor import expiring_tokens
 from pistage.master.secrets.vault import VaultReader
 from pistage.master.state.database import Snapshot
-from pistage.master.state.queries.access import expiry_queries
+from pistage.master.state.queries.access import account_queries, expiry_queries
 from pistage.master.state.queries.invitation_queries import ID_CHARS
 from pistage.master.state.queries.repositories import forge_queries
 from pistage.master.web.caller import Caller
@@ -64,7 +64,8 @@ class ExpiryFinder(Frozen):
         now = self.replica.now_ms()
         found: list[ExpiryNotice] = []
         for token in await expiry_queries.used_tokens(snapshot, caller.name, after=now, until=now + NOTICE_MS):
-            if _concerns(token, project, caller):
+            is_for_project = token["project"] in {None, project}
+            if is_for_project and await account_queries.token(snapshot, caller, token["id"]):  # they may manage it
                 found += _of_token(token, now)
         if caller.role_in(project) is not Role.ADMIN:
             return found
@@ -118,16 +119,6 @@ def _expiring_authority(pem: str, now: int) -> DatedCertificate | None:
     from pistage.master.tls.lifetimes import expiring_authority  # noqa: PLC0415 - slow to import
 
     return expiring_authority(pem, now)
-
-
-def _concerns(token: Row, project: str, caller: Caller) -> bool:
-    """Return whether a token works in `project`, and the caller could have created it."""
-    if token["project"] not in {None, project}:
-        return False
-    if caller.is_operator or token["user"] == caller.name:
-        return True
-    is_of_project = token["project"] == project and not token["is_operator"]
-    return is_of_project and caller.role_in(project) is Role.ADMIN
 
 
 def _of_token(row: Row, now: int) -> Iterator[ExpiryNotice]:

@@ -65,6 +65,7 @@ async def test_a_used_token_is_announced_to_those_who_can_replace_it(tmp_path: P
         assert set(await names(ada)) == {here.token_id, of_ada.token_id}
         assert await names(bob, "?project=lab") == [there.token_id]
         assert await names(eve) == [of_eve.token_id]
+        assert await names(await a_token(api, "ada", project="default", role="viewer")) == []
         (warning,) = await warnings(bob, "?project=lab")
         assert warning["message"].startswith(f"the API token {there.token_id} of ci expires on ")
         assert f"`pistage token rm {there.token_id}`" in warning["hint"]

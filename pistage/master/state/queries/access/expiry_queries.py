@@ -9,7 +9,7 @@ from pistage.core.machine.cluster.invitations import IS_OPEN
 from pistage.master.state.database import Snapshot
 
 _USED_TOKENS: Final = """
-SELECT id, token.name, user, project, role, scope, made_at, ends_at, kind, is_operator
+SELECT id, token.name, user, project, made_at, ends_at, kind
 FROM token JOIN user ON user.name = token.user
 WHERE ends_at > ?1 AND ends_at <= ?2 AND used_at IS NOT NULL AND (kind = 'service' OR user = ?3)
 ORDER BY ends_at, id

@@ -74,14 +74,20 @@ def secret_command(name: str, repositories: Sequence[str], environments: Sequenc
 def _add_secret(remedy: SimpleNamespace) -> str:
     if not (remedy.repository or remedy.environment):
         return f"set it with `{secret_command(remedy.secret, ())}`"
-    command = secret_command(remedy.secret, [remedy.repository], [remedy.environment], "--new")
+    command = secret_command(remedy.secret, [remedy.repository], [remedy.environment], *_ref_options(remedy), "--new")
     return f"an admin can add a value for {remedy.environment or remedy.repository}: `{command}`"
 
 
 def _bind_secret(remedy: SimpleNamespace) -> str:
-    refs = ["--branch", remedy.branch] if remedy.branch else []
-    refs += ["--tag", remedy.tag] if remedy.tag else []
-    return f"an admin can allow it: `{secret_command(remedy.secret, [remedy.repository], (), *refs)}`"
+    refs = _ref_options(remedy)
+    extent = "" if refs else " for all branches, tags and pull requests there, except those of forks"
+    return f"an admin can allow it{extent}: `{secret_command(remedy.secret, [remedy.repository], (), *refs)}`"
+
+
+def _ref_options(remedy: SimpleNamespace) -> list[str]:
+    if remedy.branch:
+        return ["--branch", remedy.branch]
+    return ["--tag", remedy.tag] if remedy.tag else []
 
 
 def _add_approver(r: SimpleNamespace) -> str:

@@ -15,11 +15,11 @@ import { takeoverButton } from './takeover.js'
 /** @type {Record<string, RemedyView>} */
 const VIEWS = {
   add_agent: () => linkOrAsk(address('agents'), 'Add an agent', 'Ask a cluster administrator to add an agent.'),
-  add_secret({ secret, repository, environment }) {
+  add_secret({ secret, repository, environment, branch, tag }) {
     const place = environment || repository
     const what = place ? `a value of ${secret} for ${place}` : `the secret ${secret}`
     if (!may(place ? 'admin' : 'editor')) return `Ask ${place ? 'a project admin' : 'an editor'} to add ${what}.`
-    return link(address('secrets', { add: secret, repository, environment }), `Add ${what}`, {})
+    return link(address('secrets', { add: secret, repository, environment, branch, tag }), `Add ${what}`, {})
   },
   bind_secret({ secret, repository, branch, tag }) {
     if (!may('admin')) return `Ask a project admin to allow ${secret} in ${repository}.`

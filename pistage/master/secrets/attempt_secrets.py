@@ -42,7 +42,7 @@ from pistage.master.secrets.store import SecretStore
 from pistage.master.secrets.suspended_branches import branch_suffix
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import approval_queries, attempt_queries, secret_queries
-from pistage.remedies import Remedy, RemedyCode
+from pistage.remedies import Remedy
 from pistage.value import Frozen, Hidden, replace
 from pistage.wire.git import PROVIDER_OUTAGE
 from pistage.wire.secrets import SecretsRequest
@@ -239,9 +239,9 @@ def _missing(row: Row, target: DeploymentTarget | None, name: str) -> PistageErr
 def _how_to_add(row: Row, target: DeploymentTarget | None, name: str) -> Remedy:
     """Return the remedy that adds a missing secret, with the binding that a strict project requires."""
     if not (row["is_strict"] and row["has_repository"]):
-        return RemedyCode.ADD_SECRET.of(secret=name, repository="", environment="")
+        return repository_grants.how_to_add(name)
     environment = target.name if target is not None and target.rule.repositories else ""
-    return RemedyCode.ADD_SECRET.of(secret=name, repository=row["repository"], environment=environment)
+    return repository_grants.how_to_add(name, row["repository"], environment)
 
 
 async def _claims(snapshot: Snapshot, row: Row, target: DeploymentTarget | None, use: StepSecret) -> dict[str, Any]:

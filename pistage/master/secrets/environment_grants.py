@@ -17,10 +17,10 @@ from pistage.core.plans.secrets import SecretRule
 from pistage.core.repositories.environments import SHARED, SUBMITTED, DeploymentState, EnvironmentRule
 from pistage.core.repositories.ref_rules import ref_text
 from pistage.errors import Code, PistageError
+from pistage.master.secrets.repository_grants import how_to_add
 from pistage.master.secrets.suspended_branches import refuse_if_suspended
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import approval_queries
-from pistage.remedies import RemedyCode
 from pistage.value import Frozen, replace
 
 NARROW_FIRST: Final = (
@@ -105,8 +105,7 @@ async def refuse_unless_owned(
     """Raise PistageError `forbidden` unless a task is an admitted deployment to an environment of the secret `name`."""
     if target is not None and target.rule.repositories and target.name not in rule.environments:
         message = f"{environments_text(name, rule)}, and this task deploys to {target.name}"
-        remedy = RemedyCode.ADD_SECRET.of(secret=name, repository=task["repository"] or "", environment=target.name)
-        raise PistageError(Code.FORBIDDEN, message, remedy=remedy)
+        raise PistageError(Code.FORBIDDEN, message, remedy=how_to_add(name, task["repository"] or "", target.name))
     if target is None or target.name not in rule.environments:
         why = "this task does not" if target is None else f"this task deploys to {target.name}"
         hint = f"use it only in a task with `deploys: {rule.environments[0]}`; an older commit may lack that"

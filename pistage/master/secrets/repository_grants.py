@@ -16,7 +16,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.secrets.suspended_branches import refuse_if_suspended
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import secret_queries
-from pistage.remedies import RemedyCode, secret_command
+from pistage.remedies import Remedy, RemedyCode, secret_command
 
 
 class SecretReach(StrEnum):
@@ -45,13 +45,7 @@ def refuse_if_unbound(run: Row, name: str, rule: SecretRule) -> None:
     reason = f"project {run['project']} is strict, and the secret {name!r} is not bound to {run['repository']}"
     if run["is_untrusted"]:
         raise PistageError(Code.FORBIDDEN, reason, hint=how_to_run_trusted(run))
-    ref = run["ref"] or ""
-    remedy = RemedyCode.BIND_SECRET.of(
-        secret=name,
-        repository=run["repository"],
-        branch=ref.removeprefix(BRANCHES) if ref.startswith(BRANCHES) else "",
-        tag=ref.removeprefix(TAGS) if ref.startswith(TAGS) else "",
-    )
+    remedy = RemedyCode.BIND_SECRET.of(secret=name, repository=run["repository"], **_fields_of_ref(run["ref"] or ""))
     raise PistageError(Code.FORBIDDEN, reason, remedy=remedy)
 
 
@@ -88,6 +82,18 @@ def how_to_run_trusted(row: Row) -> str:
     return "review the commit and merge it into a trusted branch; until then, skip the task with `when`"
 
 
+def how_to_add(name: str, repository: str = "", environment: str = "", *, ref: str = "") -> Remedy:
+    """Return the remedy that adds a value of a secret, bound to whichever of these are given."""
+    return RemedyCode.ADD_SECRET.of(secret=name, repository=repository, environment=environment, **_fields_of_ref(ref))
+
+
+def _fields_of_ref(ref: str) -> dict[str, str]:
+    return {
+        "branch": ref.removeprefix(BRANCHES) if ref.startswith(BRANCHES) else "",
+        "tag": ref.removeprefix(TAGS) if ref.startswith(TAGS) else "",
+    }
+
+
 def _of_other_repository(run: Row, name: str, rules: list[SecretRule]) -> PistageError:
     """Build the refusal for a run whose repository has none of the values with these `rules`."""
     shown = rules[0]
@@ -110,7 +116,9 @@ def _of_other_repository(run: Row, name: str, rules: list[SecretRule]) -> Pistag
     elif shown.environments:
         hint = "use a secret of this repository"
     else:
-        remedy = RemedyCode.ADD_SECRET.of(secret=name, repository=run["repository"], environment="")
+        # The new value is for the run's ref alone if the other repositories restrict theirs too.
+        is_narrow = all(rule.branches or rule.tags for rule in rules)
+        remedy = how_to_add(name, run["repository"], ref=run["ref"] if is_narrow else "")
     return PistageError(Code.FORBIDDEN, f"{repositories_text(name, shown)}, and {why}", hint=hint, remedy=remedy)
 
 

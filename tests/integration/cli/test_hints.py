@@ -134,19 +134,34 @@ def test_strict_dry_run_suggests_binding_a_secret_to_repositories_that_use_it(sh
 def test_the_hint_of_a_strict_project_allows_only_the_ref_of_the_run(shop: Shop, git: GitFacts) -> None:
     shop.type("project set shop --strict")
     shop.call("PUT", "secrets/key", value="the deploy key")
-    assert "pistage secret set" not in shop.refusal_of(FORK) + shop.refusal_of(a_pull_request(2))
+    assert "pistage secret set" not in shop.refusal_of(FORK)
     shop.follow(shop.refusal_of(git))
     assert not shop.refusal_of(git)
     assert shop.refusal_of(a_push("topic"))
     assert shop.refusal_of(a_push(repository=OTHER))
 
 
-def test_the_hint_for_another_repository_keeps_the_rest_of_the_rule(shop: Shop) -> None:
+def test_the_hint_for_a_pull_request_of_a_strict_project_allows_only_its_repository(shop: Shop) -> None:
+    shop.type("project set shop --strict")
+    shop.call("PUT", "secrets/key", value="the deploy key")
+    refusal = shop.refusal_of(a_pull_request(2))
+    assert "for all branches" in refusal
+    shop.follow(refusal)
+    assert not shop.refusal_of(a_pull_request(2))
+    assert shop.refusal_of(FORK)
+    assert shop.refusal_of(a_push(repository=OTHER))
+
+
+def test_the_hint_for_another_repository_adds_a_value_that_is_as_narrow(shop: Shop, tmp_path: Path) -> None:
+    (tmp_path / "value").write_text("its own key")
     shop.call("PUT", "secrets/key", value="the deploy key", repositories=[NAME], branches=["main"])
-    assert "pistage secret set" not in shop.refusal_of(a_push("topic", repository=OTHER))
-    shop.follow(shop.refusal_of(a_push(repository=OTHER)))
+    shop.follow(shop.refusal_of(a_push(repository=OTHER)), f"--file {tmp_path}/value")
+    assert [one["repositories"] for one in shop.call("GET", "secrets")["items"]] == [[NAME], [OTHER]]
     assert not shop.refusal_of(a_push(repository=OTHER)) + shop.refusal_of(a_push())
     assert shop.refusal_of(a_push("topic", repository=OTHER))
+    assert "select one with --repo" in shop.type("secret rm key --project shop", is_refused=True)
+    shop.type(f"secret rm key --repo {OTHER} --project shop")
+    assert shop.refusal_of(a_push(repository=OTHER)) and not shop.refusal_of(a_push())
 
 
 def test_hint_never_suggests_giving_a_secret_to_untrusted_runs(shop: Shop) -> None:

@@ -51,6 +51,7 @@ _SAMPLES = {
     "each": "each=1",
     "environment": "environment=production",
     "environment_id": "environment_id=none",
+    "repository_id": "repository_id=none",
     "event": "event=push event=tag",
     "file": "file=.pistage/ci.yaml",
     "follow": "follow=1",

@@ -140,6 +140,20 @@ async def test_an_approval_covers_only_the_login_that_it_was_asked_for(api: Api,
     assert "and this task has none" in await given(api, agent)
 
 
+async def test_an_approval_covers_the_login_of_a_second_repository(api: Api, agent: FakeAgent) -> None:
+    await a_repository(api, "shop/other")
+    await store(api, value="other:login", repositories=["shop/other"])
+    body = {"value": LOGIN, "repositories": [NAME]}
+    await api.call("PUT", "/api/v1/secrets/push:ghcr.io", headers={"If-None-Match": "*"}, json=body)
+    await a_run_of(api, a_push(), a_file())
+    assert await given(api, agent) == LOGIN
+    await api.call("DELETE", "/api/v1/secrets/push:ghcr.io?repository=shop/other")
+    run_id = await a_run_of(api, a_push(commit="c" * 40), a_file(approve=True))
+    await waiting(api, run_id)
+    assert (await decide(await a_user(api, "bob", default="runner"), run_id))[0] == 200
+    assert await given(api, agent) == LOGIN
+
+
 async def test_an_approved_push_shares_no_cache_with_other_runs(api: Api, agent: FakeAgent) -> None:
     eve, names, found = await a_user(api, "eve", default="editor"), {}, []
     cached = {"run": "x", "cache": {"paths": ["tools"], "key": "k"}}

@@ -181,7 +181,7 @@ async def test_a_value_follows_the_identity_of_its_repository(api: Api, agent: F
 async def test_remedy_never_hands_over_the_value_of_another_repository(api: Api, agent: FakeAgent) -> None:
     await add(api, PRICES)
     refusal = await given_to(api, agent, WEB)
-    assert refusal.details["remedy"] == {"code": "add_secret", "secret": "key", "repository": WEB, "environment": ""}
+    assert refusal.details["remedy"].items() >= {"code": "add_secret", "secret": "key", "repository": WEB}.items()
     assert shlex.split(refusal.hint.split("`")[1])[3:] == ["key", "--repo", WEB, "--new"]
     async with Client((api.url,), TOKEN) as client:
         await client.put_secret("key", {"value": "own", "repositories": [WEB]}, is_new=True)

@@ -7,6 +7,7 @@ means that a cached result is used instead of running the task.
 from pathlib import Path
 
 from tests.support.git.watched import FILE
+from tests.support.master.repositories import a_repository
 from tests.support.master.reuse import a_site, put, results, run, started
 
 PARTS = """\
@@ -82,6 +83,21 @@ async def test_hit_does_not_bypass_the_branch_rule_of_a_secret(tmp_path: Path) -
         for refused in (fork, await site.push()):
             assert (refused.shown["state"], "is only for runs of" in refused.miss()) == ("failed", True)
         assert await results(site.watched.api) == [("main", "refs/heads/main")]
+
+
+async def test_hit_depends_only_on_the_secret_value_of_its_own_repository(tmp_path: Path) -> None:
+    text = "name: CI\non: push\nreuse: {paths: api}\nsecrets: {KEY: key}\nrun: 'true'"
+    async with a_site(tmp_path, text) as site:
+        api = site.watched.api
+        await a_repository(api, "shop/other")
+        for name in ("shop/other", "shop/prices"):
+            body = {"value": f"key of {name}", "repositories": [name]}
+            await api.call("PUT", "/api/v1/secrets/key", headers={"If-None-Match": "*"}, json=body)
+        await api.call("DELETE", "/api/v1/repositories/shop%2Fother")  # its value stays the first
+        await site.push(FILES)
+        assert (await site.push({"README": "2"})).hits == ["main"]
+        await put(api, "secrets/key", value="a rotated key", repositories=["shop/prices"])
+        assert (await site.push({"README": "3"})).hits == []
 
 
 async def test_hit_counts_as_a_pass_for_path_filters(tmp_path: Path) -> None:

@@ -91,7 +91,7 @@ _DECLARATIONS: Final = {
     "ruby": (
         _Declaration(".ruby-version", _FIRST_WORD),
         *_of_version_managers("ruby"),
-        _Declaration("Gemfile", r"""(?m)^ruby[ (]+["']([^"'\n]+)"""),
+        _Declaration("Gemfile", r"""(?m)^ruby[ (]+["']([^"'\n]+(?:["'], *["'][<>!~][^"'\n]+)*)"""),
     ),
 }
 #: Bundler and rustup insist on the patch release that a project names.
@@ -113,9 +113,7 @@ def version_of(language: str, read: Callable[[str], str | None], default: str = 
         declared = _find(declaration, read(declaration.file))
         if declared is None:
             continue
-        if language == "node":
-            declared = NODE_CODE_NAMES.get(declared.lower().removeprefix("lts/"), declared)
-        chosen = _nearest(language, declared, _numbers(default))
+        chosen = _nearest(language, _as_range(language, declared), _numbers(default))
         if chosen is not None:
             return ".".join(map(str, chosen))
     return default
@@ -150,9 +148,18 @@ def _with_maven_properties(pom: str) -> str:
     return re.sub(r"\$\{([\w.-]{1,100})\}", lambda found: properties.get(found[1], ""), pom)
 
 
+def _as_range(language: str, declared: str) -> str:
+    """Rewrite the notations of single tools as plain constraints."""
+    declared = re.sub(r"[\"']", "", declared[:_RANGE_CHARS_MAX])  # between the constraints of a Gemfile
+    if language == "node":
+        declared = re.sub(r"(\S+) - (\S+)", r">=\1 <=\2", declared)
+        return NODE_CODE_NAMES.get(declared.lower().removeprefix("lts/"), declared)
+    return re.sub(r"(?<=\d)(?:-p\d+|-dev|t)?(?:@\S+)?\Z", "", declared)  # a patch level, a variant or a gemset
+
+
 def _nearest(language: str, declared: str, default: _Release) -> _Release | None:
     """Return the release in the range `declared` that is nearest to `default`, or None if it is not a range."""
-    alternatives = [one.strip() for one in declared[:_RANGE_CHARS_MAX].split("||")]
+    alternatives = [one.strip() for one in declared.split("||")]
     if not all(_RANGE.fullmatch(one) for one in alternatives):
         return None
     chosen = [_nearest_in(language, one, default) for one in alternatives]
@@ -172,7 +179,9 @@ def _nearest_in(language: str, constraints: str, default: _Release) -> _Release:
             return release
         if _names_one_series(sign, has_patch=len(release) > depth or bool(wildcard), depth=depth):
             return default if default[: len(series)] == series else series
-        if sign.startswith("<"):
+        if (language, sign, release) == ("node", "<=", series):
+            highest = min(highest, series)  # for npm, `<=20` includes every 20.x
+        elif sign.startswith("<"):
             # An image has the newest patch release, which even `<=3.12` excludes.
             highest = min(highest, (*series[:-1], max(0, series[-1] - 1)))
         elif sign != "!=":

@@ -7,13 +7,10 @@ from typing import Final
 from aiohttp import hdrs, web
 
 from pistage import wire
-from pistage.core.machine.create_only import already_exists
 from pistage.errors import Code, PistageError
 from pistage.master.api.idempotency import digest_of_request
 from pistage.master.consensus.replica import Replica
-from pistage.master.web.http import Handler
-
-__all__ = ["already_exists", "create_key_of", "is_create_only", "with_leader_check"]
+from pistage.master.web.http import BODY_DIGEST, Handler
 
 _SINCE: Final = 8  # the first command version whose masters know the condition
 
@@ -29,10 +26,17 @@ def is_create_only(request: web.Request) -> bool:
 
 
 def create_key_of(request: web.Request) -> str:
-    """Return the `create_key` of the request's Raft command, which is empty unless the request is create-only."""
+    """Return the `create_key` of the request's Raft command, which is empty unless the request is create-only.
+
+    Call this after reading the body. Only a retry has the same key: the same caller, idempotency key, URL and body.
+    """
     if not is_create_only(request):
         return ""
-    return digest_of_request(request, request.path_qs) or wire.new_id()
+    if BODY_DIGEST not in request:
+        return wire.new_id()
+    # The key is stored. With the credentials in it, nobody can use it to test guesses of a secret in the body.
+    credentials = [request.headers.get(name, "") for name in (hdrs.AUTHORIZATION, hdrs.COOKIE)]
+    return digest_of_request(request, *credentials, request.path_qs, request[BODY_DIGEST]) or wire.new_id()
 
 
 def with_leader_check(replica: Replica, handler: Handler) -> Handler:

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Final
 from urllib.parse import quote
 
-from aiohttp import web
+from aiohttp import hdrs, web
 
 from pistage.core import limits
 from pistage.core.access import DEFAULT_PROJECT
@@ -21,6 +21,9 @@ from pistage.master.web import csrf
 from pistage.master.web.caller import CONFIRM
 
 log = logging.getLogger(__name__)
+
+#: The SHA-256 of the body of a conditional request, once the body has been read.
+BODY_DIGEST: Final = web.RequestKey("body_digest", str)
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -148,7 +151,10 @@ async def read_body(
             raise _too_large(bytes_max)
     if (confirm := request.get(CONFIRM)) is not None:
         await confirm()
-    return b"".join(pieces)
+    body = b"".join(pieces)
+    if hdrs.IF_NONE_MATCH in request.headers:
+        request[BODY_DIGEST] = hashlib.sha256(body).hexdigest()
+    return body
 
 
 def _too_large(bytes_max: int) -> PistageError:

@@ -89,6 +89,7 @@ from pistage.core.definition.templates.upstream_values import upstream_parameter
 from pistage.core.definition.templates.values import TemplateError, Value
 from pistage.core.plans.calls import tasks_within
 from pistage.core.plans.captions import Caption
+from pistage.core.plans.dependents import dependents_of
 from pistage.core.plans.env_files import names_schedule
 from pistage.core.plans.git import GitEvent
 from pistage.core.plans.languages import DEFAULTS, Language
@@ -559,10 +560,10 @@ class _Planner:
                 at, "unknown-start", f"there is no task '{shortened(start)}' to start at", f"the tasks are {names}"
             )
             return parts.tasks
-        # A `todo` still fails if the pipeline has an approval. Its task has lost its own dependencies and `approve`,
-        # so `check_start` could not tell whether the start skips one.
+        # A `todo` still fails if an approval may come before the start. Its task has lost its own
+        # dependencies and `approve`, so `check_start` could not tell whether the start skips one.
         upstream = upstream_of(start, parts.needs)
-        if parts.with_approve:
+        if parts.with_approve - {start} - set(dependents_of([start], parts.needs)):
             upstream -= {task.name for task in parts.tasks if task.has_todo}
         upstream -= tasks_within({start}, {task.name: task.called_by for task in parts.tasks})
         check_start(parts.tasks, upstream, start, report, at)

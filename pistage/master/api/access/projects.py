@@ -13,11 +13,12 @@ from pistage.config.services import MasterConfig
 from pistage.core import codec
 from pistage.core.access import DEFAULT_PROJECT, check_project_name
 from pistage.core.commands import PutProject, RemoveProject
+from pistage.core.machine.create_only import already_exists
 from pistage.core.quotas import Quota
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
 from pistage.master.access.permissive_defaults import load_open_defaults, load_warnings
-from pistage.master.api.create_only import already_exists, create_key_of, is_create_only
+from pistage.master.api.create_only import create_key_of, is_create_only
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import page

@@ -23,12 +23,12 @@ from yarl import URL
 from pistage.api_types.forges import CreatedApp
 from pistage.api_types.requests.forges import AppCallbackBody, AppManifestBody, ForgeLoginBody
 from pistage.config.addresses import is_loopback
+from pistage.core.machine.create_only import already_exists
 from pistage.core.repositories.addresses import check_name, checked_url
 from pistage.core.repositories.app_permissions import needed_permissions
 from pistage.core.repositories.settings import Forge, ForgeKind, Repository
 from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
-from pistage.master.api.create_only import already_exists
 from pistage.master.api.declaration import By, Route, summary
 from pistage.master.api.repositories.forge_store import ForgeStore, provider_errors_as_conflict, with_login
 from pistage.master.api.views.setup_problems import FORGE_HOOK_PATH

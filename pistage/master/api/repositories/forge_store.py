@@ -15,11 +15,12 @@ from pistage.config.services import MasterConfig
 from pistage.core import codec
 from pistage.core.access import Role
 from pistage.core.commands import PutForge, versions
+from pistage.core.machine.create_only import already_exists
 from pistage.core.plans.secrets import SECRET_OF_FORGE
 from pistage.core.repositories.settings import Forge, ForgeLogin
 from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
-from pistage.master.api.create_only import already_exists, create_key_of
+from pistage.master.api.create_only import create_key_of
 from pistage.master.api.repositories.setup_locks import SetupLocks
 from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.forges.interface import ForgeCredentials, RateLimitedError

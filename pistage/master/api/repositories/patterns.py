@@ -13,10 +13,11 @@ from pistage.api_types.forges import AvailableRepositories, AvailableRepository
 from pistage.api_types.requests.forges import RepositoryBody
 from pistage.core import codec, limits
 from pistage.core.commands import AuditEntry
+from pistage.core.machine.create_only import already_exists
 from pistage.core.repositories.addresses import check_name, check_pattern, has_same_owner, matches_pattern
 from pistage.core.repositories.settings import FollowedPattern, Forge
 from pistage.errors import Code, PistageError
-from pistage.master.api.create_only import already_exists, is_create_only
+from pistage.master.api.create_only import is_create_only
 from pistage.master.api.declaration import By, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.repositories.forge_store import ForgeStore, provider_errors_as_conflict

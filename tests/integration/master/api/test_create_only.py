@@ -40,7 +40,7 @@ async def test_adding_never_replaces_until_the_name_is_free_again(tmp_path, coll
             assert status in {200, 201}, answer
         before = await items_of(api, collection)
 
-        for headers in (CREATE, CREATE | {"Idempotency-Key": "second"}, CREATE | {"Idempotency-Key": "second"}):
+        for headers in (CREATE, keyed, *[CREATE | {"Idempotency-Key": "second"}] * 2):
             status, refusal = await api.call("PUT", path, headers=headers, **second)
             assert (status, refusal["code"]) == (409, "conflict")
             assert "'thing' already exists, and was not changed" in refusal["detail"]

@@ -92,11 +92,13 @@ def test_partial_run_skips_a_todo_with_its_task() -> None:
     assert with_only(plan_at(a_commit(text), start_node="b"), ["b"]).task_of("a").skip_reason
 
 
-def test_todo_is_not_skipped_if_the_pipeline_has_an_approval() -> None:
+def test_todo_is_not_skipped_if_that_could_skip_an_approval() -> None:
     gated = "name: a\ntasks: {a: {approve: true, steps: [{todo: port it}]}, b: {needs: a, run: x}}"
     assert plan_at(a_commit(gated), start_node="b").task_of("a").skip_reason is None
     placeholder = "name: a\ntasks: {a: {approve: true, todo: port it}, b: {needs: a, run: x}}"
     assert plan_at(a_commit(placeholder), start_node="b").task_of("a").skip_reason is None
+    later = "name: a\ntasks: {a: {todo: port it}, b: {needs: a, run: x}, c: {needs: b, approve: true, run: x}}"
+    assert plan_at(a_commit(later), start_node="b").task_of("a").skip_reason
     behind = "name: a\ntasks: {g: {approve: true, run: x}, a: {needs: g, todo: port it}, b: {needs: a, run: x}}"
     assert plan_at(a_commit(behind), start_node="b").task_of("a").skip_reason is None
 

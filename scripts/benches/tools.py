@@ -7,9 +7,11 @@ import json
 from functools import partial
 from pathlib import Path
 
-from benches.contestants import CONTAINER, IMAGE, a_pistage, docker
+from benches.contestants import CONTAINER, a_pistage
+from benches.engine import docker
 from benches.groups import TOKEN
 from benches.load import ask, request
+from benches.logs_cluster import IMAGE
 from benches.rounds import add_parts, in_turn, show, timed
 
 _TWO = {"node": "22", "go": "1.26"}

@@ -84,7 +84,11 @@ PAGES = {
         "90d",
         "Add a queue=operator, Edit=operator, Add a retention policy=admin, Edit=admin",
     ),
-    "/secrets": ("viewer", "DEPLOY_KEY", "Add a secret=editor, Edit=editor, Remove=editor"),
+    "/secrets": (
+        "viewer",
+        "DEPLOY_KEY",
+        "Add a secret=editor, Edit=editor, Remove=editor, Add a registry login=editor",
+    ),
     "/members": ("viewer", "Role", "Add a member=admin, Edit=admin, Remove=admin"),
     "/audit": ("admin", "ada", ""),
     "/agents": ("operator", "Runtimes", "Add an agent=operator, Add with labels=operator, Drain=operator"),

@@ -68,7 +68,6 @@ class LinkWorld(World):
         super().__init__(seed, cluster, forge)
         self._humans: list[Human] = []
         self._changes: dict[str, Change] = {}  # by commit
-        self._freed: list[str] = []  # logins that no account has
         self._reached = self.stage.oracle.reached
         self._oauth = FakeGitHubLogin(cluster.directory)
         self._oauth.issuer = forge.url
@@ -140,7 +139,7 @@ class LinkWorld(World):
 
     async def merge(self) -> None:
         who, account = self._an_account()
-        self._forge.merge(account, self._an_account()[1], self._a_deployment())
+        self._forge.merge_batch(account, [(self._an_account()[1], self._a_deployment())])
         await self._note_change(who, account)
 
     async def _note_change(self, who: Human, account: Person) -> None:
@@ -169,7 +168,7 @@ class LinkWorld(World):
         who, author = self._rng.sample(self._humans, 2)
         account = self._rng.choice(who.accounts)
         await self._link_own(author, author.accounts[0])
-        self._forge.merge(account, author.accounts[0], self._a_deployment())
+        self._forge.merge_batch(account, [(author.accounts[0], self._a_deployment())])
         await self._note_change(who, account)
         await self._link_own(who, account)
         await self._approve_latest(author)
@@ -288,16 +287,18 @@ class LinkWorld(World):
         self._rename(*self._a_linked_account(), f"renamed{self.stage.now}")
 
     async def take_login(self) -> None:
-        """Push under a login that has been given up, and approve the push."""
-        if self._freed:
-            who, account = self._an_account()
-            self._rename(who, account, self._freed.pop())
-            self._forge.push(account, MAIN, self._a_deployment())
-            await self._note_change(who, account)
-            await self._approve_latest(who)
+        """Push under a login that somebody else has linked and given up, and approve the push."""
+        who, other = self._rng.sample(self._humans, 2)
+        account = next((one for one in who.accounts if one not in who.linked), who.accounts[0])
+        await self._link_own(other, other.accounts[0])
+        login = other.accounts[0].login
+        self._rename(other, other.accounts[0], f"renamed{self.stage.now}")
+        self._rename(who, account, login)
+        self._forge.push(account, MAIN, self._a_deployment())
+        await self._note_change(who, account)
+        await self._approve_latest(who)
 
     def _rename(self, who: Human, account: Person, login: str) -> None:
-        self._freed.insert(0, account.login)
         account.login = login
         who.logins.add(login)
 

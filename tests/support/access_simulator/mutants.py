@@ -470,6 +470,7 @@ SHOWN_BY = {
     "any-branch-deploys": (9, "fits-default"),
     "an-approval-outlasts-the-rule": (9, "fits-rule"),
     "a-branch-supersedes-main": (9, "legitimate"),
+    "an-author-stays-a-starter": (0, "legitimate"),
     "no-action-is-accepted": (1, "legitimate"),
     "an-identity-follows-a-branch-name": (3, "same-branch"),
     "silence-confirms-a-move": (3, "same-branch"),

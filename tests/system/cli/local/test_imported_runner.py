@@ -38,7 +38,7 @@ jobs:
     outputs: {who: '${{ steps.me.outputs.who }}'}
     steps:
       - uses: actions/checkout@v4
-      - run: echo "saw $(( $(cat /sys/class/net/*/statistics/rx_bytes | paste -sd+) / 1000000 )) MB"
+      - run: echo "saw $(( ($(cat /sys/class/net/*/statistics/rx_bytes | paste -sd+)) / 1000000 )) MB"
       - uses: actions/cache@v4
         with: {path: ~/.cache/deep/own, key: own}
       - id: me
@@ -58,7 +58,8 @@ jobs:
           sudo apt-get install figlet
           npm install -g semver
           pip install six
-          figlet a; semver 1.0.0; python -c 'import six'; yarn -v; cmake --version; locale -a | grep en_US
+          pipx install pycowsay
+          figlet a; pycowsay a; semver 1.0.0; python -c 'import six'; yarn -v; cmake --version; locale -a | grep en_US
       - run: mkdir out; PGPASSWORD=p psql -h localhost -U postgres -Atc 'select 6 * 7' >out/answer
       - uses: actions/upload-artifact@v4
         with: {name: out, path: out}
@@ -104,7 +105,7 @@ def moving_tag(run: Run) -> Iterator[str]:
     name = f"pistage-moving-{secrets.token_hex(4)}:1"
     subprocess.run(["docker", "tag", IMAGE, name], check=True)
     yield name
-    subprocess.run(["docker", "image", "rm", name], check=True, capture_output=True)
+    subprocess.run(["docker", "image", "rm", "--force", name], check=True, capture_output=True)
 
 
 def import_workflow(text: str, image: str = IMAGE) -> None:

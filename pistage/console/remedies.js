@@ -43,6 +43,11 @@ const VIEWS = {
   unlink_account: () => linkOrAsk(address('users'), 'Unlink the account from that user', 'Ask a cluster administrator to unlink the account from that user.'),
   enable_setting: () => null, // only the agent's machine can grant a permission, and the hint names the line and the file
   replace_provider_ca: ({ provider }) => toProvider(provider, 'Reconnect with the new CA', 'Ask a cluster administrator to replace it.'),
+  // What these replace was set up on a machine or with a command, so their hints are shown.
+  renew_certificate: () => null,
+  replace_join_token: () => null,
+  replace_repository_ca: () => null,
+  replace_vault_token: () => null,
   replace_token: ({ is_own: isOwn }) => (isOwn ? link(address('tokens'), 'Create a new token, and revoke this one', {}) : null),
   take_over: ({ kind, name }) => (may('admin') ? takeoverButton(kind, name) : 'Ask a project admin to take it over.'),
   set_up_again: ({ kind }) => (kind === 'token'

@@ -100,6 +100,8 @@ def apply(db: sqlite3.Connection, index: int, command: c.Command, audited: c.Aud
 def _carry_out(tx: Transaction, command: c.Command) -> dict[str, object]:  # noqa: PLR0911, PLR0912 - one branch per command
     if isinstance(command, c.RetentionCommand):
         return _carry_out_retention(tx, command)
+    if isinstance(command, c.AgentCommand):
+        return _carry_out_for_agents(tx, command)
     if isinstance(command, c.PersonCommand | c.SyncSsoUser):
         with pusher_reviews.around(tx, command):
             return user_identities.carry_out(tx, command)
@@ -138,18 +140,6 @@ def _carry_out(tx: Transaction, command: c.Command) -> dict[str, object]:  # noq
             return runtime_expressions.resolve(tx, command)
         case c.PutQueue() | c.DeleteQueue():
             return queues.carry_out(tx, command)
-        case c.RegisterAgent():
-            return agents.register(tx, command)
-        case c.LoseAgent():
-            return agents.lose(tx, command)
-        case c.PauseLosses():
-            return agents.pause_losses(tx, command)
-        case c.SetAgentDrain() | c.AdvanceDrains():
-            return agents.set_drain(tx, command) if isinstance(command, c.SetAgentDrain) else agents.advance_drains(tx)
-        case c.AssignAgent():
-            return agents.assign(tx, command)
-        case c.RemoveAgent():
-            return agents.remove(tx, command)
         case c.RecordAudit() | c.ForgetAudit():
             return audit.carry_out(tx, command)
         case c.AssignTasks():
@@ -158,6 +148,26 @@ def _carry_out(tx: Transaction, command: c.Command) -> dict[str, object]:  # noq
             return attempts.record(tx, command)
         case _:
             return _carry_out_other(tx, command)
+
+
+def _carry_out_for_agents(tx: Transaction, command: c.AgentCommand) -> dict[str, object]:  # noqa: PLR0911 - one branch per command
+    match command:
+        case c.RegisterAgent():
+            return agents.register(tx, command)
+        case c.LoseAgent():
+            return agents.lose(tx, command)
+        case c.PauseLosses():
+            return agents.pause_losses(tx, command)
+        case c.SetAgentDrain():
+            return agents.set_drain(tx, command)
+        case c.AdvanceDrains():
+            return agents.advance_drains(tx)
+        case c.AssignAgent():
+            return agents.assign(tx, command)
+        case c.RemoveAgent():
+            return agents.remove(tx, command)
+        case _:
+            assert_never(command)
 
 
 def _carry_out_for_masters(

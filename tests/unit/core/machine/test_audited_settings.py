@@ -75,8 +75,7 @@ OTHER = {
         spec.public_url spec.is_hook_confirmed""",
     "environment": "is_known home_id scope created_index frozen_by rule.owns_subject",
     "repository": """forge default_branch has_heads problem is_lost is_restored status_scope spec.hook_id
-        spec.hook_state
-        spec.former_urls""",
+        spec.hook_state spec.former_urls pipelines""",
     "suspension": "secret repository_id branch",
     "branch_suspension": "repository_id branch former_id commit_id trusted_until is_named",
     "agent": """id incarnation epoch state reason drain_until drain_phase

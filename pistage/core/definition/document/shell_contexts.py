@@ -84,7 +84,9 @@ class ShellReader:
         self._command = ""  # the current command so far, without its quoted parts
         # Open quotes and brackets, each with the preceding command and its offset.
         self._open: list[tuple[str, str, int]] = []
-        self._ends: list[str] = []  # end patterns of the here-documents that start on the next line
+        # The here-documents that start on the next line: the pattern of each end, and whether it is expanded.
+        self._ends: list[tuple[str, bool]] = []
+        self._expanded: list[range] = []  # the offsets of the latest here-documents whose text the shell expands
         self._skips_code = False  # whether a shell executes the most recently skipped text
 
     def place_at(self, offset: int, length: int) -> QuotingContext:
@@ -116,6 +118,8 @@ class ShellReader:
     def expands_at(self, offset: int) -> bool:
         """Return whether the shell certainly expands a `$` at `offset`: it is neither escaped nor in single quotes."""
         self._read(offset)
+        if any(offset in text for text in self._expanded):
+            return not self._script.endswith("\\", 0, offset)
         opener = self._open[-1][0] if self._open else ""
         return self._at == offset and opener not in {"'", "$'"}
 
@@ -168,15 +172,24 @@ class ShellReader:
         elif token == "#" and is_new_word:
             self._skip_to("$")
         elif found.lastgroup and not self._is_in_arithmetic():
-            self._ends.append(("^\t*" if found["tabs"] else "^") + re.escape(found["end"]) + "$")
+            end = ("^\t*" if found["tabs"] else "^") + re.escape(found["end"]) + "$"
+            is_quoted = any(quote in token for quote in "'\"\\")
+            self._ends.append((end, not is_quoted))
         elif token in ";&|)\n":
             self._skips_code, self._command = bool(_RUNS_INPUT.search(self._command + " ")), ""
             if token == "\n":
-                for end in takewhile(lambda _: self._at <= len(self._script), self._ends):
-                    self._skip_to(end)
-                self._ends.clear()
+                self._skip_here_documents()
         else:
             self._command += token
+
+    def _skip_here_documents(self) -> None:
+        self._expanded.clear()
+        for end, is_expanded in takewhile(lambda _: self._at <= len(self._script), self._ends):
+            start = self._at
+            self._skip_to(end)
+            if is_expanded:
+                self._expanded.append(range(start, self._at))
+        self._ends.clear()
 
     def _skip_to(self, pattern: str) -> None:
         found = compile_regex(pattern, re.MULTILINE).search(self._script, self._at)

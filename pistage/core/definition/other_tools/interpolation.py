@@ -83,9 +83,10 @@ _SIGNS: Final = (
         "a value for another task is one of its 'outputs', and one for a later step a file in $PISTAGE_ENV",
     ),
 )
-#: Matches a context or function of GitHub Actions, or a Git value, which is never an amount of money.
+#: Matches a context or function of GitHub Actions, or a Git or matrix value, which is not an amount of money.
 _OF_GITHUB: Final = re.compile(
-    r"(?<![\w.\]])(?:(?:github|gitea|forgejo|env|vars|secrets|inputs|matrix|needs|steps|jobs?|runner|strategy|\.git)[.\[]"
+    r"(?<![\w.\]])(?:(?:github|gitea|forgejo|env|vars|secrets|inputs|matrix|needs|steps|jobs?|runner|strategy)[.\[]"
+    r"|\.(?:git|matrix)[.\[]"
     r"|(?i:hashFiles|toJSON|fromJSON)\()"
 )
 _FOREIGN_NAME: Final = "foreign-name"

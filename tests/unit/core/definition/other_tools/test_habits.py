@@ -82,6 +82,9 @@ def with_step(step: str) -> str:
         "run: echo ${{matrix['suite']}}",
         'run: echo "tests/${{ .matrix.suite }}"',
         'run: echo "${{ price }}"',
+        'run: "cat <<EOF\\n${{ price }}\\nEOF"',
+        "run: sh -c 'echo tests/${{ .matrix.suite }}'",
+        "{run: ls, env: {SUITE: 'tests/${{ .matrix.suite }}'}}",
         "run: echo '${{ price }}' ${{ price }}",
         "{run: ls, env: {SUITE: '${{ matrix.suite }}'}}",
         "{run: ls, env: {COMMIT: '${{ .git.commit }}'}}",
@@ -101,6 +104,7 @@ def test_expression_that_gives_a_wrong_string_is_an_error_only_in_a_strict_proje
     [
         "run: echo '${{ price }}'",
         'run: echo "\\${{ .price }}"',
+        "run: \"cat <<'EOF'\\n${{ price }}\\nEOF\"",
         "run: awk '{print ${{ price }}}'",
         "run: echo \"{{ '$' }}{{ price }}\"",
         "run: echo '{% raw %}${{ matrix.suite }}{% endraw %}'",

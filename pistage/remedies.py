@@ -33,6 +33,7 @@ class RemedyCode(StrEnum):
     UNLINK_ACCOUNT = auto()
     ENABLE_SETTING = auto()
     TAKE_OVER = auto()
+    TAKE_OVER_OR_REMOVE = auto()
     SET_UP_AGAIN = auto()
     REPLACE_PROVIDER_CA = auto()
     REPLACE_REPOSITORY_CA = auto()
@@ -69,6 +70,11 @@ def secret_command(name: str, repositories: Sequence[str], environments: Sequenc
     for option, names in (("--environment", environments), ("--repo", repositories)):
         words += [word for one in names if one for word in (option, one)]
     return shlex.join([*words, *more])
+
+
+def takeover_warning(user: str) -> str:
+    """Return the risk of taking over a repository of `user` that no organization with a login controls."""
+    return f"after a takeover, whoever can push to it gets this project's secrets, and that may include {user}"
 
 
 def _add_secret(remedy: SimpleNamespace) -> str:
@@ -166,6 +172,10 @@ _HINTS: Final[Mapping[RemedyCode, Callable[[SimpleNamespace], str]]] = {
     ),
     RemedyCode.TAKE_OVER: lambda r: (
         f"an admin can take it over: `pistage member take-over {r.kind} {shlex.quote(r.name)}`"
+    ),
+    RemedyCode.TAKE_OVER_OR_REMOVE: lambda r: (
+        f"{takeover_warning(r.user)}; an admin can remove it with `pistage repo rm {shlex.quote(r.repository)}`, "
+        f"or check who can push and then run `pistage member take-over repository {shlex.quote(r.repository)}`"
     ),
     RemedyCode.SET_UP_AGAIN: lambda r: (
         "an admin can replace it with a token of their own making: see `pistage token create --help`"

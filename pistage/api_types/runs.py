@@ -10,6 +10,7 @@ from pistage.api_types.explanations import AttemptHead, ExplainedTask, TaskReuse
 from pistage.api_types.holds import Hold
 from pistage.api_types.problems import Problem
 from pistage.api_types.shells import Debugged
+from pistage.api_types.stops import OwnedStop
 
 
 class RunReference(TypedDict, total=False):
@@ -275,6 +276,7 @@ class Run(RunHead, total=False):
     errors: NotRequired[list[Finding]]  # the errors of an invalid pipeline file
     # Why no retry can work: `refused`, `repository_removed`, `fork_rule_changed` or `pull_request_edited`.
     retry_obstacle: NotRequired[str]
+    stop: NotRequired[OwnedStop]  # of a refused run, while its repository has stopped
     applied_index: int
 
 
@@ -285,6 +287,7 @@ class Why(RunHead, total=False):
     notices: NotRequired[list[NoticeOfRun]]
     warnings: NotRequired[list[Finding]]
     errors: NotRequired[list[Finding]]
+    stop: NotRequired[OwnedStop]
     contradictions: NotRequired[list[Problem]]  # what reports hold against tasks that succeeded
     more: int
     applied_index: int

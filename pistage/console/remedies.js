@@ -5,7 +5,7 @@ import { may } from './access.js'
 import { h } from './dom.js'
 import { address, link, mayOpen, pathOf } from './router.js'
 import { said } from './said.js'
-import { takeoverButton } from './takeover.js'
+import { outsideTakeoverButton, takeoverButton } from './takeover.js'
 
 /**
  * @typedef {{code: string, [field: string]: any}} Remedy
@@ -50,6 +50,9 @@ const VIEWS = {
   replace_vault_token: () => null,
   replace_token: ({ is_own: isOwn }) => (isOwn ? link(address('tokens'), 'Create a new token, and revoke this one', {}) : null),
   take_over: ({ kind, name }) => (may('admin') ? takeoverButton(kind, name) : 'Ask a project admin to take it over.'),
+  take_over_or_remove: ({ repository, user }) => (may('admin')
+    ? outsideTakeoverButton(repository, user)
+    : 'Ask a project admin to remove it or take it over.'),
   set_up_again: ({ kind }) => (kind === 'token'
     ? linkOrAsk(address('tokens'), 'Create a new token', 'Ask a project admin to create a new token.')
     : 'An editor can add a channel with the same name on the Triggers page.'),

@@ -37,6 +37,15 @@ export function stopped({ stop, stopped: reason }) {
 }
 
 /**
+ * Render the stop of a refused run's repository, beside the run's own reason.
+ * @param {Stop} stop
+ */
+export function stopOfRun({ name, remedy, hint }) {
+  return h('p', { key: 'stop', class: 'callout' }, 'The repository ', link(address(['repositories', name]), h('bdi', {}, name), {}),
+    ' starts no runs until it has a new owner. ', remedyView(remedy, hint))
+}
+
+/**
  * Keep the list of all stops that admins see on the home page.
  * @param {import('./listed.js').Frame} frame
  */

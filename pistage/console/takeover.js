@@ -3,9 +3,10 @@
 
 import { send } from './api.js'
 import { confirm, dialog } from './dialog.js'
-import { h } from './dom.js'
+import { h, inParts } from './dom.js'
 import { inText } from './marks.js'
 import { notices } from './notices.js'
+import { askRemoval } from './repositories/removal.js'
 
 /** @param {string} kind @param {string} name */
 export function takeoverButton(kind, name) {
@@ -14,6 +15,27 @@ export function takeoverButton(kind, name) {
     'Take over', () => takeOver(kind, name))
   const click = kind === 'webhook' ? askFirst : () => takeOver(kind, name)
   return h('button', { 'aria-label': inText`Take over ${name}`, on: { click } }, 'Take over')
+}
+
+/**
+ * Render the button for a repository outside the login's organizations, to which its owner may still push after leaving.
+ * @param {string} name @param {string} owner
+ */
+export function outsideTakeoverButton(name, owner) {
+  const accept = () => {
+    dialog.close()
+    takeOver('repository', name)
+  }
+  const click = () => dialog.open(inText`Take over ${name}`, () => [
+    h('p', {}, 'No organization that can log in is known to control this repository. ',
+      inParts`Whoever can push to it gets this project’s secrets, and that may include ${owner}.`),
+    h('p', {}, inParts`If ${owner} has left and controls the repository, remove it instead.`),
+    h('p', { class: 'actions' },
+      h('button', { class: 'danger', on: { click: accept } }, 'Take over'),
+      h('button', { on: { click: () => askRemoval(name) } }, 'Remove repository'),
+      h('button', { autofocus: true, on: { click: dialog.close } }, 'Go back')),
+  ])
+  return h('button', { 'aria-label': inText`Take over or remove ${name}`, on: { click } }, 'Take over or remove')
 }
 
 /** @param {string} kind @param {string} name */

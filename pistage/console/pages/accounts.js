@@ -100,8 +100,8 @@ function askLogin(frame, account, changed) {
   const input = ({ target }) => { password = target.value }
   ask(isAllowed ? inText`Log in with ${name}` : inText`Stop logging in with ${name}`, () => [
     h('p', {}, isAllowed
-      ? inParts`Whoever controls ${name} at ${account.provider} can then log in as ${me()?.owner}, with all of your permissions. Your password keeps working.`
-      : 'This logs you out everywhere, and removes the roles that came from the account’s groups. The account stays linked.'),
+      ? inParts`Whoever controls ${name} at ${account.provider} can then log in as ${me()?.owner}, with all of your permissions. Your password keeps working, and the account’s groups give you no roles.`
+      : 'This logs you out everywhere, and removes any roles that came from the account’s groups. The account stays linked.'),
     h('label', {}, 'Your Pistage password', h('input', { name: 'password', type: 'password', required: true, autocomplete: 'current-password', on: { input } })),
   ], isAllowed ? 'Allow login' : 'Turn off login', async () => {
     const body = { account_id: account.account_id, is_allowed: isAllowed, password }

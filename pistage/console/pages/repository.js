@@ -3,7 +3,7 @@
 
 import { may } from '../access.js'
 import { get } from '../api.js'
-import { confirm, dialog } from '../dialog.js'
+import { dialog } from '../dialog.js'
 import { h } from '../dom.js'
 import { inText } from '../marks.js'
 import { said } from '../said.js'
@@ -11,14 +11,14 @@ import { once } from '../once.js'
 import { problemView } from '../repositories/fields.js'
 import { firstPipeline } from '../repositories/first_pipeline.js'
 import { CHANGES, commitOfHead, problemOf, runsOf, stateOf, unposted, unpostedComment } from '../repositories/heads.js'
+import { askRemoval } from '../repositories/removal.js'
 import { askSettings, mayChange, repairWebhook, settingsView } from '../repositories/settings.js'
-import { address, base, go, link } from '../router.js'
+import { address, base, link } from '../router.js'
 import { mergeOf } from '../run/commit.js'
 import { pullLink } from '../run/git.js'
 import { stopped } from '../stops.js'
 import { table } from '../table.js'
 import { since } from '../time.js'
-import { showWarnings } from '../warnings.js'
 import { watched } from '../watched.js'
 import { focusNext } from './runs.js'
 
@@ -47,13 +47,7 @@ export function open({ path: [, name] }, frame) {
   /** @type {{value: any, isGone: boolean, refresh: () => void, close: () => void}} */
   const known = watched(frame, load, CHANGES)
 
-  const remove = () => confirm(inText`Remove ${name}`,
-    'Pushes will start no more runs, and unfinished runs cannot check out or report. Its webhook, settings, schedules and caches are deleted. '
-    + 'Its runs and its code remain. No followed pattern adds it again. If you add it later, bind its secrets and environments again.',
-    'Remove repository', async () => {
-      const removed = await frame.act(inText`Removed ${name}`, 'DELETE', path)
-      if (removed) showWarnings('The repository is removed', removed.warnings, () => go(address('repositories')))
-    })
+  const remove = () => askRemoval(name)
 
   /** @param {string} kind */
   const more = (kind) => {

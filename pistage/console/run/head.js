@@ -5,6 +5,7 @@ import { h } from '../dom.js'
 import { untrusted } from '../pieces.js'
 import { address, link } from '../router.js'
 import { isOver, shownState, stateMark } from '../states.js'
+import { stopOfRun } from '../stops.js'
 import { duration, time, tookOf } from '../time.js'
 import { inputOf } from './caption.js'
 import { failures } from './choice.js'
@@ -51,6 +52,7 @@ export function headOf(run, isGone, buttons) {
       input && h('p', { class: 'run-input' }, h('bdi', {}, input))),
     isGone && h('p', { class: 'callout' }, 'This run has been removed.'),
     reasonOf(run),
+    run.stop && stopOfRun(run.stop),
     obstacleOf(run) && h('p', { class: 'callout' }, obstacleOf(run)),
     warningsOf(run))
 }

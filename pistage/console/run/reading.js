@@ -52,6 +52,7 @@ export function readingOf(id, frame, changed) {
   const ends = [
     live.on('run', (/** @type {{id: string}} */ one) => { if (one.id === (self.run?.id ?? id)) soon() }),
     live.on('reset', soon),
+    live.on('changed', (/** @type {{kind: string}} */ { kind }) => { if (kind === 'repository' && self.run?.stop) soon() }),
     live.on('removed', (/** @type {{kind: string, id: string}} */ gone) => {
       self.isGone ||= gone.kind === 'run' && gone.id === self.run?.id
       if (self.isGone) frame.draw()

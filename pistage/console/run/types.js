@@ -19,7 +19,7 @@
  *   reuse?: Reuse?, phases?: {name: string, duration_s: number, step?: string}[]}} Task
  * @typedef {{by: string[], run: string, task: string}} Debugged
  * @typedef {{message: string, hint: string?, line: number?, action: string?}} Warning
- * @typedef {Timed & {id: string, name: string, number: number, project: string, tasks: Task[], warnings?: Warning[]}} Run
+ * @typedef {Timed & {id: string, name: string, number: number, project: string, tasks: Task[], warnings?: Warning[], stop?: import('../stops.js').Stop}} Run
  * @typedef {{task?: string, step?: string, attempt?: string, stream?: string, kept?: string}} Selection A part of the logs.
  * @typedef {{path: string[], query: URLSearchParams, hash: string}} Place
  * @typedef {object} Frame The services that every page receives.

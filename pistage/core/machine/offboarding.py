@@ -28,6 +28,7 @@ _FOR_OTHERS: Final = """
 SELECT id, user, COALESCE(project, ''), owner FROM token WHERE owner != user AND ends_at > ? ORDER BY id
 """
 _RETRIED: Final = "SELECT project, owner, known_by, repository_id IS NULL FROM run WHERE id = ?"
+_REPOSITORY_OWNERS: Final = "SELECT project, owner, known_by FROM repository ORDER BY project, name"
 _CURRENT_NAME: Final = "SELECT COALESCE((SELECT user FROM former_user WHERE name = ?1), ?1)"
 
 
@@ -40,10 +41,8 @@ def apply_with_offboarding(
     successor that the command names.
     """
     _refuse_for_leaver(tx, command)
-    if isinstance(command, c.RaiseVersion) and (
-        command_version(tx.db) < versions.OFFBOARDING_SINCE <= command.command_version
-    ):
-        _revoke_left_behind(tx)
+    if isinstance(command, c.RaiseVersion):
+        _prepare_version(tx, command.command_version)
     before = _accounts_changed_by(tx, command)
     if not before or command_version(tx.db) < versions.OFFBOARDING_SINCE:
         return carry_out(tx, command)
@@ -54,8 +53,9 @@ def apply_with_offboarding(
     every: list[Dependent] = []
     for account in before:
         after = rows.account_of(tx.db, account.name)
-        if after is not None and _is_demotion(command, after, found[account.name], kept[account.name]):
-            organizations.note_demotion(tx.db, account.name)
+        if after is not None and command_version(tx.db) >= versions.ORGANIZATIONS_SINCE:
+            for project in _demoted_in(command, after, found[account.name]):
+                organizations.note_demotion(tx.db, account.name, project)
         still_kept = organizations.kept_ids(tx.db, account.name)
         lost = owners.stopped_dependents(
             found[account.name], account, after, kept_before=kept[account.name], kept_after=still_kept
@@ -82,6 +82,22 @@ def names_of(lost: Iterable[Sequence[Any]]) -> str | int | bool:
     return detail_of([" ".join(filter(None, one[:3])) for one in lost])
 
 
+def _prepare_version(tx: Transaction, version: int) -> None:
+    before = command_version(tx.db)
+    if before < versions.OFFBOARDING_SINCE <= version:
+        _revoke_left_behind(tx)
+    if before < versions.ORGANIZATIONS_SINCE <= version:
+        _keep_repositories_stopped(tx)
+
+
+def _keep_repositories_stopped(tx: Transaction) -> None:
+    """Treat each owner of a stopped repository as demoted, because older masters recorded no demotions."""
+    for project, owner, known_by in tx.db.execute(_REPOSITORY_OWNERS).fetchall():
+        for name in rows.credential_holders(owner, known_by):
+            if not owners.has_role(tx, name, project, Role.EDITOR):
+                organizations.note_demotion(tx.db, name, project)
+
+
 def _revoke_left_behind(tx: Transaction) -> None:
     """Revoke the tokens that an admin created for other users, if that admin has since lost their role.
 
@@ -93,15 +109,17 @@ def _revoke_left_behind(tx: Transaction) -> None:
             tx.decide("tokens.remove", project, token_id, user=user, reason=f"its maker {maker} has lost their role")
 
 
-def _is_demotion(command: c.Command, after: Account, found: Iterable[Sequence[Any]], kept: set[str]) -> bool:
-    """Return whether an admin's command leaves a user without the editor role for a repository that would outlast it.
+def _demoted_in(command: c.Command, after: Account, found: Iterable[Sequence[Any]]) -> list[str]:
+    """Return the projects in which an admin's command leaves the owner of a repository without the editor role.
 
-    The role may have lapsed already, so that the command does not lower it any further.
+    The role may have lapsed already, so that the command does not lower it any further. Every repository counts,
+    because its organization may be confirmed later.
     """
-    projects = {one.project for one in map(Dependent.of, found) if one.id in kept and not one.is_allowed_to(after)}
+    repositories = [one for one in map(Dependent.of, found) if one.kind is DependentKind.REPOSITORY]
+    projects = {one.project for one in repositories if not one.is_allowed_to(after)}
     if isinstance(command, c.PutMember | c.RemoveMember):
-        return command.project in projects
-    return isinstance(command, c.SetOperator) and bool(projects)
+        return sorted(projects & {command.project})
+    return sorted(projects) if isinstance(command, c.SetOperator) else []
 
 
 def _note_lapse(tx: Transaction, before: Account, after: Account, lost: list[Dependent]) -> None:

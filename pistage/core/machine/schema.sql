@@ -29,7 +29,8 @@ CREATE TABLE user (
   at INTEGER NOT NULL,
   groups TEXT NOT NULL, -- JSON list, as of the last single sign-on login
   groups_at INTEGER, -- time of that login; NULL if it was before command version 5
-  is_demoted INTEGER NOT NULL DEFAULT 0 -- 1: since that login, an admin took a role that a repository relied on
+  demoted_in TEXT NOT NULL DEFAULT '[]', -- JSON list of projects in which an admin may have demoted the user since
+  is_own_subject INTEGER NOT NULL DEFAULT 0 -- 1: the user set `subject` through a link of their own
 );
 CREATE UNIQUE INDEX user_by_subject ON user (subject) WHERE subject IS NOT NULL;
 

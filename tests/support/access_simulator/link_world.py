@@ -281,6 +281,8 @@ class LinkWorld(World):
         user = session["owner"] if status == 200 else None
         expected = who.user if who.logs_in_with is account else None
         self._require(user == expected, "own-login", f"{account.login} logs in as {user}", session)
+        by_group = await self._cluster.rows("SELECT project FROM member WHERE user = ? AND is_by_group", who.user)
+        self._require(not by_group, "own-login", f"{who.user} has roles from groups", session)
         self._reached["a login through a link"] += user is not None
 
     async def change_login(self) -> None:

@@ -393,7 +393,7 @@ _OWNER_MUTANTS = (
     _mutant(
         "a-lapse-hides-a-demotion",
         "an admin's demotion after the lapse stops no repository",
-        (_ORGANIZATIONS, " AND NOT user.is_demoted", ""),
+        (_ORGANIZATIONS, " AND repository.project NOT IN (SELECT value FROM json_each(user.demoted_in))", ""),
     ),
     _mutant(
         "a-waiting-run-is-its-owners",

@@ -10,6 +10,7 @@ from tests.support.console.accessibility import barriers_of
 from tests.support.console.pages import a_page_of_master
 from tests.support.master.fakes import a_master
 from tests.support.master.repositories import NOWHERE
+from tests.support.master.stopped_repositories import a_stopped_repository
 from tests.support.master.triggers import deliveries
 from tests.support.master.users import a_project, a_token, a_user, propose
 
@@ -33,6 +34,7 @@ async def test_an_admin_takes_over_what_will_stop_and_what_has_stopped(browser: 
             await expect(page.get_by_text("Stops at")).to_contain_text("it was set up by lead, whose role lapses")
             assert await barriers_of(page) == []
         await page.get_by_role("button", name="Take over").click()
+        await page.get_by_role("dialog").get_by_role("button", name="Take over").click()
         await expect(page.get_by_text("Stops at")).to_have_count(0)
 
         await page.goto("/")
@@ -45,3 +47,22 @@ async def test_an_admin_takes_over_what_will_stop_and_what_has_stopped(browser: 
         await page.get_by_role("dialog").get_by_role("button", name="Take over").click()
         await expect(page.locator(".once")).to_have_count(1)
         await expect(listed).to_have_count(0)
+
+
+@pytest.mark.parametrize("is_removed", [False, True], ids=["taken over", "removed"])
+async def test_the_run_of_a_stopped_repository_warns_before_a_takeover(browser: Browser, tmp_path, is_removed) -> None:
+    async with a_master(tmp_path) as api, a_page_of_master(browser, api) as page:
+        await page.goto(f"/runs/{await a_stopped_repository(api, 'tools')}")
+        button, dialog = page.get_by_role("button", name="Take over or remove"), page.get_by_role("dialog")
+        await expect(button).to_be_visible()
+        assert await barriers_of(page) == []
+        await button.click()
+        await expect(dialog).to_contain_text("secrets, and that may include ada")
+        assert await barriers_of(page) == []
+        if is_removed:
+            await dialog.get_by_role("button", name="Remove repository").click()
+            await expect(dialog).to_contain_text("Pushes will start no more runs")
+        await dialog.get_by_role("button", name="Remove repository" if is_removed else "Take over").click()
+        await expect(button).to_have_count(0)
+        assert (await api.call("GET", "/api/v1/stops"))[1]["items"] == []
+        assert (await api.call("GET", "/api/v1/repositories/tools"))[0] == (404 if is_removed else 200)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -17,6 +18,8 @@ from pistage.cli.screen.stops import stop_subject, stop_text
 from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
+from pistage.errors import Code, PistageError
+from pistage.remedies import RemedyCode, takeover_warning
 
 if TYPE_CHECKING:
     from pistage.api_types.access import UserDependent
@@ -88,15 +91,19 @@ async def remove_members(client: Client, name: str, heir: str | None) -> Sequenc
     "take-over",
     help="""Become the owner of a repository or trigger, so that it depends on your role.
 
-    This resumes what has stopped because its owner lost their role. Review its pipeline first, and who can push to a
-    repository. A webhook gets a new secret, which is printed once. Needs the admin role.
+    This resumes what has stopped because its owner lost their role. Review its pipeline first. Whoever can push to a
+    repository gets the project's secrets, and that may include its former owner. A webhook gets a new secret, which is
+    printed once. Needs the admin role.
     """,
 )
 @click.argument("kind", type=click.Choice(["repository", "schedule", "after", "webhook"]))
 @click.argument("name")
+@click.option("--yes", "-y", "is_sure", is_flag=True, help="Do not ask for confirmation.")
 @stdio.result_option
 @options.client_options
-def take_over(*, kind: str, name: str, config: Config[ClientConfig], fmt: str = "table") -> None:
+def take_over(*, kind: str, name: str, config: Config[ClientConfig], is_sure: bool = False, fmt: str = "table") -> None:
+    if kind == "repository":
+        _warn_if_outside(name, config, is_sure=is_sure)
     taken = call_with_accounts(config, lambda client: client.take_over(kind, name))
     stdio.print_message(f"{stop_subject(taken)} is owned by {taken['owner']}")
     if stop := taken["stop"]:
@@ -105,3 +112,15 @@ def take_over(*, kind: str, name: str, config: Config[ClientConfig], fmt: str = 
         stdio.print_message("it has a new secret, which is not shown again:")
     secret = terminal.one_line(taken["secret"]) if "secret" in taken else None
     stdio.print_result(taken, fmt=fmt, text=secret)
+
+
+def _warn_if_outside(name: str, config: Config[ClientConfig], *, is_sure: bool) -> None:
+    """Warn of a repository outside the login's organizations. Raise PistageError if the user then declines."""
+    stop = call_with_accounts(config, lambda client: client.fetch_repository(name)).get("stop")
+    if not stop or stop["remedy"]["code"] != RemedyCode.TAKE_OVER_OR_REMOVE:
+        return
+    warning = f"no organization that can log in is known to control {name}: {takeover_warning(stop['user'])}"
+    stdio.print_message(warning, fg="yellow")
+    if not is_sure and terminal.is_interactive() and not terminal.confirms(f"Take over {name}?"):
+        hint = f"`pistage repo rm {shlex.quote(name)}` removes it"
+        raise PistageError(Code.CONFLICT, f"{name} was not taken over", hint=hint)

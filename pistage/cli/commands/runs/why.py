@@ -26,6 +26,7 @@ from pistage.cli.screen.progress import (
     shortened,
     state_of_attempt,
 )
+from pistage.cli.screen.stops import stop_subject, stop_text
 from pistage.cli.screen.task_tree import TaskTree
 from pistage.client import Client, Gap, Selection
 from pistage.config.client import ClientConfig
@@ -133,6 +134,9 @@ def _lines(told: Why, *, is_of_task: bool) -> Iterator[str]:
     again = f", a retry of {told['name']}#{told['retry_of_number']}" if told.get("retry_of_number") else ""
     state = terminal.one_line(format_state(told["state"], "", told.get("reason") or ""))
     yield _coloured(f"{title}  {state}{again}", told)
+    if stop := told.get("stop"):
+        yield "  " + terminal.one_line(f"{stop_subject(stop)} {stop_text(stop)}")
+        yield with_project(f"  {terminal.one_line(stop['hint'])}")
     yield from map(with_project, findings.warning_lines(told))
     yield from (f"  {line}" for line in problem_lines({"items": told.get("contradictions", [])}))
     tree = TaskTree(told["tasks"])

@@ -142,7 +142,7 @@ def set_subject(tx: Transaction, name: str, subject: str) -> None:
     if other := tx.db.execute("SELECT name FROM user WHERE subject = ? AND name != ?", (subject, name)).fetchone():
         message = f"this subject is the user {other[0]!r} already"
         raise PistageError(Code.CONFLICT, message, hint=f"to give a role: pistage member add {other[0]} --role ROLE")
-    tx.db.execute("UPDATE user SET subject = ? WHERE name = ?", (subject, name))
+    tx.db.execute("UPDATE user SET subject = ?, is_own_subject = 0 WHERE name = ?", (subject, name))
 
 
 def set_groups(

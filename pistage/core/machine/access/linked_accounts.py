@@ -57,6 +57,7 @@ _UNLINK: Final = """
 DELETE FROM linked_account WHERE user = ? AND provider = ? AND ? IN ('', account_id) AND ? IN ('', login)
 RETURNING account_id, is_self
 """
+_SET_OWN_SUBJECT: Final = "UPDATE user SET subject = ?, is_own_subject = 1 WHERE name = ? AND subject IS NULL"
 _UNLINK_SELF: Final = "DELETE FROM linked_account WHERE user = ? AND provider = ? AND account_id = ? AND is_self"
 
 
@@ -183,11 +184,11 @@ def _allow_login(tx: Transaction, command: c.LinkAccount) -> None:
         raise PistageError(
             Code.CONFLICT, message, remedy=RemedyCode.UNLINK_ACCOUNT.of(user=other[0], subject=command.account_id)
         )
-    accounts.set_subject(tx, command.user, subject)
+    tx.db.execute(_SET_OWN_SUBJECT, (subject, command.user))
 
 
 def _end_login(tx: Transaction, name: str) -> None:
-    tx.db.execute("UPDATE user SET subject = NULL WHERE name = ?", (name,))
+    tx.db.execute("UPDATE user SET subject = NULL, is_own_subject = 0 WHERE name = ?", (name,))
     rows.remove_sessions(tx, "owner = ?", (name,))
     accounts.set_groups(tx, name, groups=(), roles={}, is_operator=False)
 

@@ -10,21 +10,27 @@ from __future__ import annotations
 import sqlite3
 from typing import Final
 
-#: SQL: the repositories that do not need the role of the user ?1. The login names the organization, under the name and
-#: ID that the repository has at the same server, and the user's groups at their last login grant the editor role.
-KEPT: Final = """
-SELECT repository.id FROM user
-CROSS JOIN forge AS login_forge
+#: SQL: joins each repository of an organization with the provider whose login names that organization, under the name
+#: and ID that the repository has at the same server.
+_OF_ORGANIZATION: Final = """
+forge AS login_forge
 CROSS JOIN repository ON repository.project = login_forge.project
 CROSS JOIN forge ON (forge.project, forge.name) = (repository.project, repository.forge)
-WHERE user.name = ?1 AND NOT user.is_demoted AND repository.organization_id != ''
-  AND repository.standing IN ('same', 'unconfirmed')
+WHERE repository.organization_id != '' AND repository.standing IN ('same', 'unconfirmed')
   AND json_extract(forge.spec, '$.url') = json_extract(login_forge.spec, '$.url')
-  AND INSTR(REPLACE(user.subject, '/ ', ' '), json_extract(login_forge.spec, '$.url') || ' ') = 1
   AND EXISTS (
     SELECT 1 FROM json_each(login_forge.spec, '$.login.organization_ids') AS organization
     WHERE organization.value = repository.organization_id
       AND INSTR(LOWER(json_extract(repository.spec, '$.path')), organization.key || '/') = 1)
+"""
+#: Selects a row if the repository ?2 of the project ?1 belongs to an organization that can log in.
+IS_OF_ORGANIZATION: Final = f"SELECT 1 FROM {_OF_ORGANIZATION} AND repository.project = ?1 AND repository.name = ?2"
+#: SQL: the repositories that do not need the role of the user ?1. They belong to an organization that can log in, and
+#: the user's groups at their last login grant the editor role.
+KEPT: Final = f"""
+SELECT repository.id FROM user CROSS JOIN {_OF_ORGANIZATION}
+  AND user.name = ?1 AND repository.project NOT IN (SELECT value FROM json_each(user.demoted_in))
+  AND INSTR(REPLACE(user.subject, '/ ', ' '), json_extract(login_forge.spec, '$.url') || ' ') = 1
   AND EXISTS (
     SELECT 1 FROM json_each(login_forge.spec, '$.login.groups') AS granted
     WHERE granted.value IN ('editor', 'admin') AND granted.key IN (SELECT LOWER(value) FROM json_each(user.groups)))
@@ -38,6 +44,10 @@ SELECT id FROM kept
 UNION ALL SELECT id FROM run WHERE state IN ('pending', 'queued', 'running') AND +repository_id IN kept
   AND IIF(json_valid(started_by), json_extract(started_by, '$.kind') IN ('repository', 'schedule'), 0)
 """
+_NOTE_DEMOTION: Final = """
+UPDATE user SET demoted_in = json_insert(demoted_in, '$[#]', ?2)
+WHERE name = ?1 AND ?2 NOT IN (SELECT value FROM json_each(demoted_in))
+"""
 
 
 def is_kept(db: sqlite3.Connection, user: str, project: str, repository: str) -> bool:
@@ -50,6 +60,6 @@ def kept_ids(db: sqlite3.Connection, user: str) -> set[str]:
     return {one for (one,) in db.execute(KEPT_WITH_RUNS, (user,))}
 
 
-def note_demotion(db: sqlite3.Connection, user: str) -> None:
-    """Record that an admin has lowered a user's role. No repository runs for that user until their next login."""
-    db.execute("UPDATE user SET is_demoted = 1 WHERE name = ?", (user,))
+def note_demotion(db: sqlite3.Connection, user: str, project: str) -> None:
+    """Record that a user's role was lowered. No repository of the project outlasts it until their next login."""
+    db.execute(_NOTE_DEMOTION, (user, project))

@@ -174,8 +174,13 @@ def stop_message(kind: DependentKind, name: str, maker: str, *, is_removed: bool
 
     The message includes the CLI command with which another user can take over the object.
     """
+    return f"{stop_cause(maker, is_removed=is_removed)}; {_TAKEOVERS[kind].format(shlex.quote(name))}"
+
+
+def stop_cause(maker: str, *, is_removed: bool) -> str:
+    """Return the part of `stop_message` that has no command."""
     why = "was removed" if is_removed else "is no editor of the project any more"
-    return f"it was set up by {maker}, who {why}; {_TAKEOVERS[kind].format(shlex.quote(name))}"
+    return f"it was set up by {maker}, who {why}"
 
 
 def stop_reason(tx: Transaction, project: str, maker: str, kind: DependentKind, name: str) -> str:

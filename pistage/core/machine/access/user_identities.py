@@ -46,8 +46,10 @@ def sync(tx: Transaction, command: c.SyncSsoUser) -> dict[str, object]:
 
 def _sync(tx: Transaction, command: c.SyncSsoUser, name: str) -> dict[str, object]:
     if command_version(tx.db) >= versions.LINKED_ACCOUNTS_SINCE:
-        tx.db.execute("UPDATE user SET groups_at = ?, is_demoted = 0 WHERE name = ?", (tx.at, name))
-    accounts.set_groups(tx, name, groups=command.groups, roles=command.roles, is_operator=command.is_operator)
+        tx.db.execute("UPDATE user SET groups_at = ?, demoted_in = '[]' WHERE name = ?", (tx.at, name))
+    # A user who chose this login also has a password, and would keep the roles of groups that they have left.
+    if not tx.db.execute("SELECT is_own_subject FROM user WHERE name = ?", (name,)).fetchone()[0]:
+        accounts.set_groups(tx, name, groups=command.groups, roles=command.roles, is_operator=command.is_operator)
     issuer, _, sub = command.subject.partition(" ")
     is_self = True in linked_accounts.origins_of(tx.db, name, issuer, sub)  # a login adds no trust to such a link
     for login in command.logins:

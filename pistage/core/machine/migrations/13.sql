@@ -1,5 +1,6 @@
 -- Migrates from schema 12. Each statement must end with a semicolon at the end of a line.
-ALTER TABLE user ADD COLUMN is_demoted INTEGER NOT NULL DEFAULT 0;
+ALTER TABLE user ADD COLUMN demoted_in TEXT NOT NULL DEFAULT '[]';
+ALTER TABLE user ADD COLUMN is_own_subject INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE repository ADD COLUMN organization_id TEXT NOT NULL DEFAULT '';
 ALTER TABLE repository ADD COLUMN pipelines TEXT;
 ALTER TABLE linked_account RENAME TO former_linked_account;

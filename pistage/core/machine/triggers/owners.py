@@ -37,6 +37,9 @@ def refusal_of(tx: Transaction, project: str, maker: str, trigger: tuple[Depende
     if not maker:
         return ""
     is_removed = rows.account_of(tx.db, maker) is None
+    is_repository = trigger is not None and trigger[0] is DependentKind.REPOSITORY
+    if is_repository and command_version(tx.db) >= versions.ORGANIZATIONS_SINCE:  # views add the remedy
+        return f"its trigger has stopped: {owners.stop_cause(maker, is_removed=is_removed)}"
     if trigger is not None and command_version(tx.db) >= versions.OFFBOARDING_SINCE:
         return f"its trigger has stopped: {owners.stop_message(*trigger, maker, is_removed=is_removed)}"
     why = "was removed" if is_removed else "is no editor of the project any more"

@@ -28,6 +28,7 @@ from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.views import runs
 from pistage.master.api.views.background_steps import background_steps
 from pistage.master.api.views.failures import add_failures
+from pistage.master.api.views.stops import load_stop_of_run
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import hold_queries, reuse_queries, run_queries, task_queries
 from pistage.master.state.queries.approval_queries import with_shortage
@@ -67,7 +68,10 @@ class WhyHandlers(ClientHandlers, kw_only=False):
             await add_failures(snapshot, head, tasks)
             warnings = await runs.warnings_of(snapshot, head)
             contradicted = await contradictions(snapshot, run_id, name)
+            stop = await load_stop_of_run(snapshot, head)
         shown = Why(tasks=tasks, more=more, applied_index=head["applied_index"])
+        if stop:
+            shown["stop"] = stop
         if errors := runs.errors_view(head):
             shown["errors"] = errors
         return http.answer({**runs.run_head(head), **shown, "warnings": warnings, "contradictions": contradicted})

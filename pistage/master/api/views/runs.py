@@ -47,6 +47,7 @@ from pistage.master.api.views.approver_warnings import IN_PIPELINE, unknown_appr
 from pistage.master.api.views.awaited_runs import add_awaited_runs
 from pistage.master.api.views.background_steps import background_steps
 from pistage.master.api.views.git import git_view
+from pistage.master.api.views.stops import load_stop_of_run
 from pistage.master.planning.planner import finding_view
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import (
@@ -168,6 +169,8 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
         body["called_commits"] = called
     if errors := errors_view(row):
         body["errors"] = errors
+    if stop := await load_stop_of_run(snapshot, row):
+        body["stop"] = stop
     if obstacle := await load_retry_obstacle(snapshot, row, rows):
         body["retry_obstacle"] = obstacle
     body["critical_path"] = times.graph.critical_path()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from sqlite3 import Row
+
 from pistage.api_types.stops import OwnedStop
 from pistage.core.machine.access.owners import DependentKind
 from pistage.master.api.expiries import ExpiryNotice
@@ -17,12 +19,20 @@ async def load_stop(snapshot: Snapshot, kind: DependentKind, project: str, name:
     return None if stop is None else stop_view(stop)
 
 
+async def load_stop_of_run(snapshot: Snapshot, head: Row) -> OwnedStop | None:
+    """Return the field `stop` of a run: that of its repository, while it has stopped, if the run was refused."""
+    stop = await StopFinder(snapshot, head["project"]).of_run(head["id"]) if head["is_refused"] else None
+    return None if stop is None else stop_view(stop)
+
+
 def stop_view(stop: OwnerStop) -> OwnedStop:
     """Convert a stop to its API form."""
     # The former owner may control a channel's URL, and knows a token.
     is_replaced = stop.kind in {DependentKind.RECEIVER, DependentKind.TOKEN}
     code = RemedyCode.SET_UP_AGAIN if is_replaced else RemedyCode.TAKE_OVER
     remedy = code.of(kind=stop.kind.value, name=stop.name)
+    if stop.is_outside:
+        remedy = RemedyCode.TAKE_OVER_OR_REMOVE.of(repository=stop.name, user=stop.user)
     return {
         "cause": "role",
         "kind": stop.kind.value,

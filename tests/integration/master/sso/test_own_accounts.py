@@ -1,5 +1,6 @@
 """Users link their own account by logging in at the provider, and choose whether it logs them in."""
 
+import json
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -91,6 +92,25 @@ async def test_login_through_a_link_is_a_separate_choice_that_can_be_undone(api:
     assert (await lena.call("GET", SESSION))[0] == 401
     assert await who_logs_in(api) == "allow_account_login"
     assert await accounts_of(api) == {"lena": [("1", True, False)]}
+
+
+async def test_only_a_login_that_a_cluster_administrator_allowed_brings_groups(api, provider, lena: Api) -> None:
+    async def groups_after_login() -> tuple[list[str], bool]:
+        assert await who_logs_in(api) == "lena"
+        async with api.master.context.replica.reader.snapshot() as snapshot:
+            groups = await snapshot.value("SELECT groups FROM user WHERE name = 'lena'")
+            has_role = await snapshot.value("SELECT EXISTS (SELECT 1 FROM member WHERE is_by_group)")
+        return json.loads(groups), bool(has_role)
+
+    provider.user["groups"] = ["shop"]
+    link = "/api/v1/users/lena/link"
+    assert (await api.call("POST", link, json={"forge": provider.issuer, "account_id": "1"}))[0] == 200
+    await link_own_account(lena)
+    await choose_login(lena, "1")
+    assert await groups_after_login() == ([], False)
+    assert (await api.call("POST", link, json={"subject": "1"}))[0] == 200
+    assert (await choose_login(lena, "1"))[0] == 200
+    assert await groups_after_login() == (["shop"], True)
 
 
 async def test_link_and_login_choice_are_audited_without_the_password(api: Api, lena: Api) -> None:

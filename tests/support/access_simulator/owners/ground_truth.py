@@ -68,6 +68,10 @@ class Team:
     mapping: dict[str, str] = field(default_factory=lambda: dict(MAPPING))
     is_name_lost: bool = False
 
+    def is_outside(self, owned: Owned) -> bool:
+        """Return whether this is a repository to which the organization does not control who can push."""
+        return owned.kind == "repository" and (self.is_name_lost or not owned.is_of_organization)
+
     def outlasts_lapse(self, owned: Owned) -> bool:
         owner = owned.owner
         if not owned.is_of_organization or self.is_name_lost:

@@ -184,14 +184,14 @@ class OwnerWorld(World):
             await self._assign_role(who)
 
     async def _assign_role(self, who: Member) -> None:
-        owns_kept = any(one.owner is who and self._team.outlasts_lapse(one) for one in self._owned.values())
+        owns_repository = any(one.owner is who and one.kind == "repository" for one in self._owned.values())
         if who.role_by_hand:
             who.role_by_hand = None
             await self._require(self._admin, "DELETE", f"members/{who.name}")
         else:
             who.role_by_hand = self._rng.choice(("viewer", "editor", "admin"))
             await self._require(self._admin, "PUT", f"members/{who.name}", {"role": who.role_by_hand})
-        who.is_demoted |= owns_kept and not who.has("editor")
+        who.is_demoted |= owns_repository and not who.has("editor")
 
     async def remove_user(self) -> None:
         who = self._rng.choice(self._members)
@@ -287,6 +287,9 @@ class OwnerWorld(World):
         expected = [one for one in self._owned.values() if self._team.will_stop(one)]
         if found.keys() != {one.name for one in expected}:
             raise Violation("warned", f"listed {sorted(found)}, expected {sorted(one.name for one in expected)}")
+        risky = {one["name"] for one in listed if one["remedy"]["code"] == "take_over_or_remove"}
+        if risky != {one.name for one in expected if self._team.is_outside(one)}:
+            raise Violation("warned", f"a takeover warns of {sorted(risky)}")
         for one in expected:
             shown = found[one.name]
             if self._team.may_run(one) != (shown is not None):

@@ -60,7 +60,7 @@ SECRET = {
 #: Columns that identify a row, record its history, or do not affect permissions.
 IN_ANY_TABLE = "project name at created_at fence"
 OTHER = {
-    "user": "owner groups_at is_demoted",
+    "user": "owner groups_at demoted_in is_own_subject",
     "linked_account": "user provider is_self",
     "member": "user is_by_group owner",
     "token": "made_at used_at",

@@ -9,7 +9,7 @@ from pistage.core.machine.access import organizations, owners
 from pistage.core.machine.access.owners import DependentKind
 from pistage.core.machine.access.rows import GROUPS_UNTIL, credential_holders
 from pistage.master.state.database import Snapshot
-from pistage.value import Frozen
+from pistage.value import Frozen, replace
 
 #: The roles of the user ?1 in the project ?2: whether one suffices, and whether one that suffices never lapses. The
 #: roles ?3 and ?4 suffice. A name that never belonged to a user, as that of the cluster token, has no row.
@@ -32,6 +32,9 @@ UNION ALL SELECT 'after', definition, owner, known_by FROM after_rule WHERE proj
 UNION ALL SELECT 'receiver', name, owner, known_by FROM receiver WHERE project = ?1
 """
 _ONE_OWNED: Final = f"SELECT kind, name, owner, known_by FROM ({_OWNED}) WHERE kind = ?2 AND name = ?3"
+_REPOSITORY_OF_RUN: Final = """
+SELECT name FROM repository WHERE id = (SELECT repository_id FROM run WHERE id = ?) AND project = ?
+"""
 #: The tokens of service accounts that work in the project ?1 at the time ?2, and the role that their creators need.
 _SERVICE_TOKENS: Final = f"""
 SELECT id, user, token.owner, known_by, ends_at,
@@ -42,13 +45,17 @@ WHERE kind = 'service' AND COALESCE(project, ?1) = ?1 AND ends_at > ?2
 
 
 class OwnerStop(Frozen):
-    """An object that stops at the time `at` for want of the role of `user`. `at` is None if it has stopped."""
+    """An object that stops at the time `at` for want of the role of `user`. `at` is None if it has stopped.
+
+    `is_outside` is true for a repository that belongs to no organization that can log in.
+    """
 
     kind: DependentKind
     name: str
     user: str
     at: int | None
     is_removed: bool = False
+    is_outside: bool = False
 
 
 class StopFinder:
@@ -63,6 +70,12 @@ class StopFinder:
         """Return the stop of a repository, trigger or notification channel, or None if no role will stop it."""
         row = await self._snapshot.row(_ONE_OWNED, (self._project, kind.value, name))
         return None if row is None else await self._of_owned(row)
+
+    async def of_run(self, run_id: str) -> OwnerStop | None:
+        """Return the stop of a run's repository, if that has stopped."""
+        name = await self._snapshot.value(_REPOSITORY_OF_RUN, (run_id, self._project))
+        stop = None if name is None else await self.of_one(DependentKind.REPOSITORY, name)
+        return stop if stop is not None and stop.at is None else None
 
     async def of_triggers(self) -> list[OwnerStop]:
         """Return the stops of all repositories, triggers and notification channels."""
@@ -93,7 +106,11 @@ class StopFinder:
 
     async def _of_owned(self, row: Row) -> OwnerStop | None:
         holders = credential_holders(row["owner"], row["known_by"])
-        return await self._earliest(DependentKind(row["kind"]), row["name"], holders, "editor")
+        stop = await self._earliest(DependentKind(row["kind"]), row["name"], holders, "editor")
+        if stop is None or stop.kind is not DependentKind.REPOSITORY:
+            return stop
+        organization = await self._snapshot.row(organizations.IS_OF_ORGANIZATION, (self._project, stop.name))
+        return replace(stop, is_outside=organization is None)
 
     async def _earliest(self, kind: DependentKind, name: str, holders: list[str], needs: str) -> OwnerStop | None:
         stops = []

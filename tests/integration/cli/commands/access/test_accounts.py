@@ -20,6 +20,7 @@ from pistage.client.network import BrokenError
 from tests.support.cli.fake_master import FakeMaster, Pistage
 from tests.support.cli.served_master import Served, Verb
 from tests.support.master.fakes import HELLO_YAML, TOKEN
+from tests.support.master.stopped_repositories import a_stopped_repository
 from tests.support.master.triggers import deliveries
 from tests.support.master.users import a_cookie, a_project, a_token, a_user
 
@@ -276,6 +277,23 @@ def test_removal_that_stops_a_trigger_asks_for_confirmation(
         monkeypatch.setattr(stream, "isatty", lambda: True)
     assert ("[y/N]" in verb(f"user rm ada {options}").err) == bool(typed)
     assert verb("user ls -o name").out == left
+
+
+@pytest.mark.parametrize(("typed", "options", "is_taken"), [("n\n", "", False), ("y\n", "", True), ("", "--yes", True)])
+def test_takeover_of_a_repository_outside_the_organization_warns_and_asks(
+    served: Served, verb: Verb, monkeypatch: pytest.MonkeyPatch, *, typed: str, options: str, is_taken: bool
+) -> None:
+    run_id = served.do(a_stopped_repository(served.api, "tools"))
+    warning = "gets this project's secrets, and that may include ada"
+    why = verb(f"why {run_id}").out
+    assert warning in why and "repo rm tools" in why and "repo add" not in why
+    assert warning in verb("doctor").out
+    monkeypatch.setattr("sys.stdin", io.StringIO(typed))
+    for stream in (sys.stdin, sys.stderr):
+        monkeypatch.setattr(stream, "isatty", lambda: True)
+    told = verb(f"member take-over repository tools {options}").err
+    assert warning in told and ("[y/N]" in told) == bool(typed)
+    assert ("take-over" not in verb(f"why {run_id}").out) == is_taken
 
 
 def test_token_with_a_scope_is_created_and_listed(verb: Verb) -> None:

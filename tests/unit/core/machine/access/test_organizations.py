@@ -9,6 +9,7 @@ from pistage.core import commands as c
 from pistage.core.access import Role, UserKind
 from pistage.core.cron.schedules import Schedule
 from pistage.core.limits import GROUPS_AGE_MS
+from pistage.core.machine.cluster import restores
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.repositories.commits import StoredCommit
 from pistage.core.repositories.settings import Forge, ForgeKind, ForgeLogin, Repository
@@ -21,6 +22,7 @@ from tests.support.core.plans import a_plan
 URL, PATH, FILE = "https://git.example.org", "Shop/prices", ".pistage/ci.yaml"
 LATE = 2 * GROUPS_AGE_MS
 GIT = GitFacts(repository="prices", event=GitEvent.PUSH, commit="a", branch="main", file=FILE)
+TAKEOVER = c.TakeOver(project="default", owner="cluster", owned_kind="repository", name="prices")
 
 
 def a_forge(groups: dict[str, Role], name: str = "git", url: str = URL) -> c.PutForge:
@@ -50,7 +52,7 @@ def done(cluster: Cluster, *commands: c.Command) -> None:
 
 
 def fence(cluster: Cluster) -> int:
-    return int(cluster.db.execute("SELECT fence FROM repository").fetchone()[0])
+    return int(cluster.db.execute("SELECT fence FROM repository WHERE id = 'r'").fetchone()[0])
 
 
 def identify(cluster: Cluster, **told: Any) -> None:
@@ -187,14 +189,69 @@ def test_a_moved_repository_needs_the_name_the_id_and_the_server(
     assert is_running(cluster) is is_kept
 
 
-def test_a_repository_that_had_stopped_runs_pushes_again_after_the_upgrade(of_release: Cluster) -> None:
+LOWERINGS = [a_role(Role.VIEWER), c.RemoveMember(project="default", user="lead")]
+
+
+def upgrade(cluster: Cluster) -> None:
+    done(cluster, c.RaiseVersion(command_version=8))
+    identify(cluster, organization_id="5")
+
+
+@pytest.mark.parametrize("lowering", LOWERINGS, ids=["lowered", "removed"])
+def test_a_demotion_before_the_upgrade_stays(of_release: Cluster, lowering: c.Command) -> None:
+    done(of_release, a_role(Role.EDITOR))
     lapse(of_release)
+    done(of_release, lowering)
+    upgrade(of_release)
     assert not is_running(of_release)
+
+
+@pytest.mark.parametrize("lowering", LOWERINGS, ids=["lowered", "removed"])
+def test_a_demotion_while_the_organization_is_unknown_stays(cluster: Cluster, lowering: c.Command) -> None:
+    done(cluster, a_role(Role.EDITOR), an_addition(is_move=True))
+    lapse(cluster)
+    done(cluster, lowering)
+    identify(cluster, organization_id="5")
+    assert not is_running(cluster)
+
+
+def test_a_demotion_in_another_project_does_not_stop_it(cluster: Cluster) -> None:
+    tools = Repository(url=f"{URL}/lead/tools.git")
+    done(cluster, c.PutProject(name="lab", owner="cluster"), a_role(Role.ADMIN, project="lab"))
+    done(cluster, c.PutRepository(id="s", project="lab", name="tools", owner="lead", repository=tools))
+    lapse(cluster)
+    done(cluster, a_role(Role.VIEWER, project="lab"))
+    assert is_running(cluster)
+
+
+def test_a_repository_that_ran_at_the_upgrade_outlasts_a_later_lapse(of_release: Cluster) -> None:
+    upgrade(of_release)
+    lapse(of_release)
     done(of_release, c.RaiseVersion(command_version=8))
-    identify(of_release, organization_id="5")
-    assert of_release.run(push(of_release))[0] == "queued"
-    done(of_release, c.EnableSchedule(project="default", name="night", is_enabled=True, since=of_release.now))
     assert is_running(of_release)
+
+
+def test_a_repository_that_had_stopped_at_the_upgrade_waits_for_a_takeover(of_release: Cluster) -> None:
+    lapse(of_release)
+    upgrade(of_release)
+    assert not is_running(of_release)
+    done(of_release, replace(TAKEOVER, at=of_release.now))
+    assert is_running(of_release)
+
+
+@pytest.mark.parametrize(
+    ("changes", "runs"),
+    [([], True), ([a_role(Role.VIEWER)], False), ([a_role(Role.VIEWER), replace(TAKEOVER, at=LATE)], True)],
+    ids=["kept", "demoted", "taken over"],
+)
+def test_a_restore_neither_stops_nor_resumes_it(cluster: Cluster, changes: list[c.Command], runs: bool) -> None:
+    lapse(cluster)
+    done(cluster, *changes)
+    with cluster.db:
+        restores.mark_restored(cluster.db, restores.RestoreMark(at=LATE, state_at=LATE), skipped=10)
+        restores.avoid_repeats(cluster.db, LATE)
+    done(cluster, c.ConfirmRestore())
+    assert (cluster.run(push(cluster))[0] != "failed") is runs
 
 
 def test_a_takeover_resumes_the_schedule_and_depends_on_the_creator_of_the_token(cluster: Cluster) -> None:

@@ -55,7 +55,7 @@ async def test_a_personal_repository_is_announced_a_week_before_it_stops(tmp_pat
     async with a_team(tmp_path, token_days=90, authority_days=365) as team:
         team.github.teams["lead"] = ("owners",)
         await team.add_repository("lead", NOTES)
-        assert await follow_warnings(team) == ["take_over"]
+        assert await follow_warnings(team) == ["take_over_or_remove"]
         await team.move_to(team.began + timedelta(days=8))
         await assert_working(team, "lead", NOTES)
 
@@ -116,8 +116,8 @@ async def follow_warnings(team: Team) -> list[str]:
         remedies = [one["remedy"] for one in await warnings_of(console)]
         for remedy in remedies:
             match remedy:
-                case {"code": "take_over", "kind": kind, "name": name}:
-                    await call(console, "POST", f"takeovers/{quote(name, safe='')}", kind=kind)
+                case {"code": "take_over_or_remove", "repository": name}:
+                    await call(console, "POST", f"takeovers/{quote(name, safe='')}", kind="repository")
                 case {"code": "reconnect_provider", "provider": "git"}:
                     await team.connect_provider(console, token_days=366)
                 case {"code": "replace_provider_ca", "provider": "git"}:

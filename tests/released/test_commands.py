@@ -40,6 +40,7 @@ ADDED[7] |= {"identify_repository.path", "repository.former_urls"}
 ADDED[7] |= {"forge.install_url", "forge.hook_url", "forge.login", "forge.followed", "forge.removed_ids"}
 ADDED[8] |= {"forge.public_url", "forge.is_hook_confirmed", "put_forge.is_move", "repository.hook_state"}
 ADDED[8] |= {"put_forge.create_key", "put_repository.create_key"}
+ADDED[8] |= {"forge.former_urls", "login.needs_redirect_uri", "put_forge.keeps_logins"}
 ADDED[7] |= {"forge.token_expires_at", "forge.clone_token_expires_at"}
 ADDED[7] |= {"repository.token_branches", "repository.token_tags", "repository.waives_second_approval"}
 ADDED[7] |= {"children[step].publish", "logins.is_from_env", "tasks.renews_layers"}

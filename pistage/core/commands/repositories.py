@@ -19,7 +19,8 @@ class PutForge(Tagged, tag="put_forge", since=4):
     """Create or update a Git provider.
 
     If `sealed` is None, its stored credentials are unchanged. The result contains `is_new`. With `is_move`, a new URL
-    leads to the same server, so the provider's repositories and its users' accounts follow it.
+    leads to the same server, so the provider's repositories and its users' accounts follow it. `keeps_logins` says
+    that people still log in at the former URL through the masters' `sso` setting.
     """
 
     at: int = 0
@@ -30,6 +31,7 @@ class PutForge(Tagged, tag="put_forge", since=4):
     sealed: SealedSecret | None = None
     new_key: DataKey | None = None
     is_move: Annotated[bool, Since(8)] = False
+    keeps_logins: Annotated[bool, Since(8)] = False
     create_key: CreateKey = ""
 
 

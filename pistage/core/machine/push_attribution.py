@@ -31,6 +31,11 @@ _FORGE_URL: Final = """
 SELECT json_extract(forge.spec, '$.url') FROM repository
 JOIN forge ON forge.project = repository.project AND forge.name = repository.forge WHERE id = ?
 """
+_MOVED_TO: Final = """
+SELECT json_extract(spec, '$.url') FROM forge WHERE ?1 IN (SELECT value FROM json_each(spec, '$.former_urls'))
+"""
+_OWN_MOVED_TO: Final = f"{_MOVED_TO} AND (project, name) = (SELECT project, forge FROM repository WHERE id = ?2)"
+_ANY_MOVED_TO: Final = f"{_MOVED_TO} ORDER BY project, name LIMIT 1"
 _HEAD: Final = "SELECT commit_id, causes FROM head WHERE repository_id = ? AND ref = ?"
 _RUNS: Final = """
 FROM run WHERE project = (SELECT project FROM repository WHERE id = ?1)
@@ -133,8 +138,9 @@ def merge_causes(own: Causes, earlier: Causes) -> Causes:
 def trace_causes(db: sqlite3.Connection, causes: Causes) -> Causes:
     """Update `causes`, the record of who pushed a commit, with all pushes that the Git provider has reported so far.
 
-    Return the updated record.
+    Return the updated record, which has the provider's present URL.
     """
+    causes = _after_moves(db, causes)
     accounts, authors, spans = set(causes.accounts), set(causes.authors), []
     for span in causes.spans:
         pushers = set[ForgeAccount]()
@@ -152,6 +158,19 @@ def has_service_account(db: sqlite3.Connection, forge_url: str, accounts: Collec
         return True
     users = (user for one in accounts for user in users_of(db, forge_url=forge_url, account_id=one.id, login=one.login))
     return any(db.execute(_IS_SERVICE, (user,)).fetchone() for user in users)
+
+
+def _after_moves(db: sqlite3.Connection, causes: Causes) -> Causes:
+    """Return `causes` with the URL to which its Git provider has moved, because the users' links have moved there."""
+    if not causes.forge_url:
+        return causes
+    (url,) = db.execute(_FORGE_URL, (causes.repository_id,)).fetchone() or ("",)
+    if url == causes.forge_url:
+        return causes
+    row = db.execute(_OWN_MOVED_TO, (causes.forge_url, causes.repository_id)).fetchone()
+    # The repository may have been removed, or given to another provider.
+    row = row or db.execute(_ANY_MOVED_TO, (causes.forge_url,)).fetchone()
+    return causes if row is None else replace(causes, forge_url=row[0])
 
 
 def _check_authors(db: sqlite3.Connection, causes: Causes, span: RefSpan, pushers: set[ForgeAccount]) -> RefSpan:

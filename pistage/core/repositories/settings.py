@@ -27,6 +27,7 @@ class ForgeLogin(Frozen):
     groups: dict[str, Role]  # roles in the provider's project, by lowercase name
     #: The provider's ID of each group's organization, by lowercase name, because another account can take that name.
     organization_ids: dict[str, str] = field(default_factory=dict)
+    needs_redirect_uri: Annotated[bool, Since(8)] = False  # the application may lack the masters' present address
 
 
 class FollowedPattern(Frozen):
@@ -55,6 +56,7 @@ class Forge(Frozen):
     removed_ids: Annotated[tuple[str, ...], Since(7)] = ()  # IDs, or else paths, that `followed` must not add again
     public_url: Annotated[str, Since(8)] = ""  # the masters' address that the provider was given; "" if unknown
     is_hook_confirmed: Annotated[bool, Since(8)] = False  # the webhook at `hook_url` delivers
+    former_urls: Annotated[tuple[str, ...], Since(8)] = ()  # the server's URLs before its moves, latest first
 
 
 class HookState(StrEnum):

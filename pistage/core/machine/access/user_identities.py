@@ -8,7 +8,7 @@ from typing import assert_never
 from pistage.core import commands as c
 from pistage.core.access import RESERVED_NAMES, UserKind
 from pistage.core.commands import versions
-from pistage.core.machine.access import accounts, group_expiry, linked_accounts, renames, rows
+from pistage.core.machine.access import accounts, forge_logins, group_expiry, linked_accounts, renames, rows
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.errors import Code, PistageError
@@ -36,6 +36,7 @@ def carry_out(tx: Transaction, command: c.PersonCommand | c.SyncSsoUser) -> dict
 def sync(tx: Transaction, command: c.SyncSsoUser) -> dict[str, object]:
     """Record a single sign-on login, creating the user if needed. The result contains the user's `name`."""
     issuer, _, sub = command.subject.partition(" ")
+    forge_logins.note_login(tx, issuer)
     row = tx.db.execute("SELECT name FROM user WHERE subject = ?", (command.subject,)).fetchone()
     if row is not None:
         return _sync(tx, command, str(row[0]))

@@ -7,25 +7,41 @@ from typing import Final
 from pistage.core import codec
 from pistage.core import commands as c
 from pistage.core.machine import status_scopes
-from pistage.core.machine.access.linked_accounts import provider_of
+from pistage.core.machine.access.linked_accounts import place_of, provider_of
 from pistage.core.machine.changed_subjects import Subject
 from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.runs import approval_requests
 from pistage.core.repositories.settings import FORMER_URLS_KEPT, Forge, Repository
 from pistage.value import replace
 
+_FORMER_URLS_MAX: Final = 100
 _OF_FORGE: Final = "SELECT id, name, spec FROM repository WHERE project = ? AND forge = ? ORDER BY name"
 _MOVE_REPOSITORY: Final = "UPDATE repository SET spec = ?, fence = ?, at = ? WHERE id = ?"
-# Each keeps a row whose new key is taken: that account is known at the new address already.
-_MOVE_LINKS: Final = "UPDATE OR IGNORE linked_account SET provider = ?2 WHERE provider = ?1"
+_OTHERS: Final = "SELECT spec FROM forge WHERE (project, name) != (?, ?) ORDER BY project, name"
+# A link counts under both schemes. ?1 is the former URL without its scheme, and ?2 the new URL.
+_AT_FORMER_URL: Final = "provider IN ('https://' || ?1, 'http://' || ?1) AND provider != ?2"
+_DELETE_LINKS: Final = f"DELETE FROM linked_account WHERE {_AT_FORMER_URL}"
+# Both skip a row whose new key is taken: that account is known at the new address already.
+_COPY_LINKS: Final = f"""
+INSERT OR IGNORE INTO linked_account (user, provider, account_id, login, at, is_self)
+SELECT user, ?2, account_id, login, at, is_self FROM linked_account WHERE {_AT_FORMER_URL}
+ORDER BY user, provider, account_id, login, is_self
+"""
 _MOVE_SUBJECTS: Final = """
 UPDATE OR IGNORE user SET subject = ?2 || SUBSTR(subject, LENGTH(?1) + 1)
 WHERE INSTR(subject, ?1 || ' ') = 1 OR INSTR(subject, ?1 || '/ ') = 1
 """
 
 
+def former_urls_of(before: Forge, url: str) -> tuple[str, ...]:
+    """Return the former URLs of the provider `before` once it has `url`. Stored causes of runs still name them."""
+    return tuple(one for one in (before.url, *before.former_urls) if one != url)[:_FORMER_URLS_MAX]
+
+
 def move(tx: Transaction, command: c.PutForge, before: Forge) -> None:
-    """Replace the URL of the provider `before` in everything that has stored it."""
+    """Replace the URL of the provider `before` in everything that has stored it. Store the provider first."""
     url = command.forge.url
+    _move_accounts(tx, command, before.url)
     for repository_id, name, spec in tx.db.execute(_OF_FORGE, (command.project, command.name)).fetchall():
         old = codec.from_json(Repository, spec)
         former_urls = (old.url, *old.former_urls)[:FORMER_URLS_KEPT]
@@ -33,6 +49,19 @@ def move(tx: Transaction, command: c.PutForge, before: Forge) -> None:
         tx.db.execute(_MOVE_REPOSITORY, (codec.to_json(Repository, new), tx.index, tx.at, repository_id))
         status_scopes.assign(tx.db, repository_id)
         tx.subjects.append(Subject("repository", command.project, name))
-    tx.db.execute(_MOVE_LINKS, (provider_of(before.url), provider_of(url)))
-    if before.login is not None:
-        tx.db.execute(_MOVE_SUBJECTS, (before.url, url))
+        approval_requests.review_all(tx, command.project, repository_id, None)
+
+
+def _move_accounts(tx: Transaction, command: c.PutForge, former_url: str) -> None:
+    """Move links and logins, but leave at the former URL what another provider or the `sso` setting needs there."""
+    url = command.forge.url
+    place = place_of(former_url)
+    others = [codec.from_json(Forge, spec) for (spec,) in tx.db.execute(_OTHERS, (command.project, command.name))]
+    staying = [one for one in others if place_of(one.url) == place]
+    tx.db.execute(_COPY_LINKS, (place, provider_of(url)))
+    if command.keeps_logins:
+        return
+    if not staying:
+        tx.db.execute(_DELETE_LINKS, (place, provider_of(url)))
+    if not any(one.login and one.login.groups for one in staying):
+        tx.db.execute(_MOVE_SUBJECTS, (former_url, url))

@@ -96,6 +96,7 @@ def _put_forge(tx: Transaction, command: c.PutForge) -> dict[str, object]:
     key = (command.project, command.name)
     known = tx.db.execute("SELECT spec FROM forge WHERE project = ? AND name = ?", key).fetchone()
     is_new = known is None
+    moved = None
     if known is not None:
         before = codec.from_json(Forge, known[0])
         is_same_server = before.url == command.forge.url or command.is_move
@@ -103,11 +104,13 @@ def _put_forge(tx: Transaction, command: c.PutForge) -> dict[str, object]:
             # Git would send the new credentials to the old URL.
             _refuse_with_repositories(tx, *key, "its kind and its address cannot change: ")
         else:  # a repository may have been removed since the leader read the settings
-            command = replace(command, forge=replace(command.forge, removed_ids=before.removed_ids))
+            former_urls = forge_moves.former_urls_of(before, command.forge.url)
+            forge = replace(command.forge, removed_ids=before.removed_ids, former_urls=former_urls)
+            command = replace(command, forge=forge)
         if not (command.forge.login and command.forge.login.groups) or not is_same_server:
             _end_group_roles(tx, before)
         if is_same_server and before.url != command.forge.url:
-            forge_moves.move(tx, command, before)
+            moved = before
     (count,) = tx.db.execute("SELECT COUNT(*) FROM forge WHERE project = ?", (command.project,)).fetchone()
     if is_new and count >= limits.FORGES_MAX:
         message = f"there are {count} forges; a project has at most {limits.FORGES_MAX}"
@@ -117,6 +120,8 @@ def _put_forge(tx: Transaction, command: c.PutForge) -> dict[str, object]:
     tx.db.execute(
         _PUT_FORGE, (command.project, command.name, command.owner, tx.at, codec.to_json(Forge, command.forge))
     )
+    if moved is not None:
+        forge_moves.move(tx, command, moved)
     for repository_id, name in tx.db.execute(_OF_FORGE, key).fetchall():
         if commit_statuses.try_again(tx, repository_id):
             tx.subjects.append(Subject("repository", command.project, name))

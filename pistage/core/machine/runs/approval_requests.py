@@ -325,14 +325,14 @@ def shortage_of(tx: Transaction, project: str, asked: ApprovalReview) -> str:
     return pool.shortage_for(asked.terms, asked.demands, takes_two=asked.takes_two and is_strict(tx.db, project))
 
 
-def review_all(tx: Transaction, project: str, repository_id: str, refs: Collection[str]) -> None:
+def review_all(tx: Transaction, project: str, repository_id: str, refs: Collection[str] | None) -> None:
     """Update who may approve the tasks of a repository's unfinished runs, because more is now known about who pushed.
 
     A user who pushed a run's commit cannot be its independent approver. `refs` lists the branches and tags for which
-    the Git provider has reported further pushes.
+    the Git provider has reported further pushes, or is None for all.
     """
     for run_id, position, task, causes in tx.db.execute(_IN_FORCE, (project, repository_id)).fetchall():
-        if causes is None or any(span["ref"] in refs for span in json.loads(causes)["spans"]):
+        if refs is None or causes is None or any(span["ref"] in refs for span in json.loads(causes)["spans"]):
             review(tx, TaskKey(run_id, position, task))
 
 

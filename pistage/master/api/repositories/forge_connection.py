@@ -8,14 +8,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from contextlib import AsyncExitStack, suppress
-from typing import Final
 
 from pistage.api_types.requests.forges import ForgeBody, ForgeLoginBody
 from pistage.core.commands import versions
+from pistage.core.machine.access.linked_accounts import provider_of
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.repositories.addresses import checked_url
 from pistage.core.repositories.settings import Forge, ForgeKind
 from pistage.errors import Code, PistageError
+from pistage.master.api.repositories import same_server
 from pistage.master.api.repositories.forge_login import CreateApplication, LoginSetup
 from pistage.master.api.repositories.forge_store import (
     ForgeStore,
@@ -30,12 +31,11 @@ from pistage.master.repositories.forges.interface import ForgeApi, ForgeCredenti
 from pistage.master.repositories.forges.login_probe import LoginProbe
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.sso.roles import organization_of
-from pistage.master.state.queries.repositories import repository_queries
+from pistage.master.state.queries.repositories import forge_queries, repository_queries
 from pistage.master.web import http
 from pistage.value import Mutable, field, replace
 
 _SCOPES_S = 5.0
-_REPOSITORIES_COMPARED: Final = 10
 
 
 class ForgeConnection(Mutable):
@@ -49,6 +49,7 @@ class ForgeConnection(Mutable):
     forge: Forge
     credentials: ForgeCredentials
     is_move: bool = False
+    keeps_logins: bool = False
     warnings: list[str] = field(default_factory=list)
 
     @staticmethod
@@ -75,8 +76,8 @@ class ForgeConnection(Mutable):
                 create = await self._create_tokens(stack)
             api = self.remotes.api_of(self.forge, self.credentials)
             await api.check()
-            if self.is_move:
-                await self._refuse_other_server(api)
+            if self.is_move and same is not None:
+                await self._prepare_move(api, same.url)
         await self._note_expiries(api)
         if same is not None:
             await self._keep(same)
@@ -114,19 +115,21 @@ class ForgeConnection(Mutable):
             stored = await repository_queries.of_project(snapshot, self.project)
         return [one for one in stored if one.settings.forge == self.name]
 
-    async def _refuse_other_server(self, api: ForgeApi) -> None:
-        """Refuse a move unless the new address knows one of the repositories by its ID. Polls check the others."""
-        identified = [one for one in await self._load_repositories() if one.forge_id]
-        for one in identified[:_REPOSITORIES_COMPARED]:
-            with suppress(ForgeRefusalError):
-                if (await api.repository(one.settings.path).fetch_location()).id == one.forge_id:
-                    return
-        if identified:
-            message = f"{self.forge.url} does not have the same repositories, such as {identified[0].settings.path}"
-            hint = (
-                "check the URL and the credentials; for another server, add another provider and move each repository"
-            )
-            raise PistageError(Code.CONFLICT, message, hint=hint)
+    async def _prepare_move(self, api: ForgeApi, former_url: str) -> None:
+        """Refuse a move to another server, and decide whether the logins of the `sso` setting follow."""
+        await same_server.refuse_other_repositories(api, self.forge.url, await self._load_repositories())
+        async with self.store.replica.reader.single() as snapshot:
+            accounts = await forge_queries.accounts_at(snapshot, former_url, same_server.ACCOUNTS_COMPARED)
+        await same_server.refuse_other_accounts(api, self.forge.url, former_url, accounts)
+        sso = self.store.settings.sso
+        if sso is None or provider_of(sso.issuer) != provider_of(former_url):
+            return
+        # A server has one issuer. If that is the new URL, nobody can log in at the former one.
+        self.keeps_logins = await LoginProbe(self.remotes.session, self.forge).fetch_issuer() != self.forge.url
+        if self.keeps_logins:
+            self.warnings.append(f"logins stay at {former_url}, which the masters' setting sso.issuer names")
+        else:
+            self.warnings.append(f"users cannot log in until the masters' setting sso.issuer names {self.forge.url}")
 
     async def _create_tokens(self, stack: AsyncExitStack) -> CreateApplication:
         from pistage.master.repositories.forges.gitea_account import GiteaAccount  # noqa: PLC0415 - rarely needed
@@ -188,8 +191,8 @@ class ForgeConnection(Mutable):
             return
         self.forge, self.credentials = with_login(self.forge, self.credentials, login, ids)
         self.warnings += setup.warnings
-        if setup.has_wrong_address and same is not None:  # the problem must remain visible
-            self.forge = replace(self.forge, public_url=same.public_url)
+        if setup.has_wrong_address or setup.is_address_in_doubt:
+            self.forge = self.store.with_redirect_problem(self.forge)
 
     async def _configure_app_hook(self, api: ForgeApi) -> None:
         if not self.forge.hook_url:

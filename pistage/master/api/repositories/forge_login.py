@@ -10,15 +10,10 @@ from pistage.errors import Code, PistageError
 from pistage.master.repositories.forges.interface import ForgeCredentials
 from pistage.master.repositories.forges.login_probe import LoginProbe
 from pistage.master.sso.flows import CALLBACK_PATH
-from pistage.value import Frozen, Mutable, field, replace
+from pistage.value import Mutable, field, replace
 
 #: Registers an OAuth application for a redirect URI, and returns its client ID and secret.
 CreateApplication = Callable[[str], Awaitable[tuple[str, str]]]
-
-
-class _Fault(Frozen, kw_only=False):
-    text: str
-    is_wrong_address: bool = False  # the provider has reported another redirect URI
 
 
 class LoginSetup(Mutable):
@@ -33,7 +28,8 @@ class LoginSetup(Mutable):
     public_url: str
     former_public_url: str
     warnings: list[str] = field(default_factory=list)
-    has_wrong_address: bool = False
+    has_wrong_address: bool = False  # the provider has reported another redirect URI
+    is_address_in_doubt: bool = False  # the provider reports none, and the application dates from a former address
 
     async def check_issuer(self, *, is_new: bool) -> None:
         """Refuse a new login, or warn of an existing one, if the provider calls itself by another URL."""
@@ -63,10 +59,11 @@ class LoginSetup(Mutable):
             except PistageError:
                 pass  # the warning below says what to do instead
             else:
+                self.has_wrong_address = False
+                self.is_address_in_doubt = False
                 self.warnings.append(f"the login has a new OAuth application: delete the previous one, {client_id}")
                 return login
-        self.warnings.append(fault.text)
-        self.has_wrong_address = fault.is_wrong_address
+        self.warnings.append(fault)
         return login
 
     @property
@@ -77,14 +74,17 @@ class LoginSetup(Mutable):
         client_id, secret = await create(self._redirect_uri)
         return replace(login, client_id=client_id, client_secret=secret)
 
-    async def _find_fault(self, client_id: str, secret: str, *, is_kept: bool) -> _Fault | None:
+    async def _find_fault(self, client_id: str, secret: str, *, is_kept: bool) -> str | None:
         registered = await self.probe.fetch_redirect_uris(self.credentials.token, client_id)
         needed = f"until the OAuth application {client_id} has the redirect URI {self._redirect_uri}"
-        if registered is not None and self._redirect_uri not in registered:
-            return _Fault(f"users cannot log in {needed}", is_wrong_address=True)
+        was_in_doubt = self.forge.login is not None and self.forge.login.needs_redirect_uri
+        has_moved = was_in_doubt or self.former_public_url not in {"", self.public_url}
+        self.has_wrong_address = registered is not None and self._redirect_uri not in registered
+        self.is_address_in_doubt = registered is None and is_kept and has_moved
+        if self.has_wrong_address:
+            return f"users cannot log in {needed}"
         if await self.probe.fetch_accepts(client_id, secret) is False:
-            return _Fault("the Git provider did not confirm the client ID and secret of the login: check them")
-        has_moved = is_kept and self.former_public_url not in {"", self.public_url}
-        if registered is None and has_moved:
-            return _Fault(f"the masters have a new address, so users cannot log in {needed}")
+            return "the Git provider did not confirm the client ID and secret of the login: check them"
+        if self.is_address_in_doubt:
+            return f"the masters have a new address, so users cannot log in {needed}"
         return None

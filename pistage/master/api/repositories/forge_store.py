@@ -49,6 +49,12 @@ class ForgeStore(Frozen, kw_only=False):
         is_stored = self.replica.command_version >= versions.RECONNECTS_SINCE
         return replace(forge, public_url=self.settings.public_url) if is_stored else forge
 
+    def with_redirect_problem(self, forge: Forge) -> Forge:
+        """Return a provider whose login is reported as broken until a login succeeds or its settings are saved."""
+        if forge.login is None or self.replica.command_version < versions.RECONNECTS_SINCE:
+            return forge
+        return replace(forge, login=replace(forge.login, needs_redirect_uri=True))
+
     def refuse_unless_ready(self, since: int = versions.PROVIDER_SETUP_SINCE) -> None:
         """Raise PistageError unless credentials can be stored. Call this before a provider creates any."""
         self.secrets.refuse_unless_ready(since=since)
@@ -83,6 +89,7 @@ class ForgeStore(Frozen, kw_only=False):
         credentials: ForgeCredentials | None = None,
         *,
         is_move: bool = False,
+        keeps_logins: bool = False,
         create_key: str = "",
     ) -> bool:
         """Store a provider, and return whether it is new. Without `credentials`, the stored ones stay."""
@@ -92,6 +99,7 @@ class ForgeStore(Frozen, kw_only=False):
             name=name,
             forge=forge,
             is_move=is_move,
+            keeps_logins=keeps_logins,
             create_key=create_key,
         )
         async with self.secrets.sealing(project, SECRET_OF_FORGE + name) as seal:

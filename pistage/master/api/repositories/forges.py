@@ -18,6 +18,7 @@ from pistage.config.services import MasterConfig
 from pistage.core import codec
 from pistage.core.access import RESERVED_NAMES
 from pistage.core.commands import DeleteForge, NoteWebhook
+from pistage.core.machine.access.forge_logins import without_redirect_problem
 from pistage.core.repositories.addresses import check_name
 from pistage.core.repositories.settings import FollowedPattern, Forge, HookState
 from pistage.errors import Code, PistageError
@@ -112,6 +113,7 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
                 connection.forge,
                 connection.credentials,
                 is_move=connection.is_move,
+                keeps_logins=connection.keeps_logins,
                 create_key=create_key,
             )
         warnings = await connection.fetch_warnings()
@@ -138,10 +140,10 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
             known = await self.remotes.load_forge(project, name)
             await store.refuse_bad_login(project, name, known.settings.url, sent.groups)
             ids = await fetch_organization_ids(known.api, sent.groups, known.settings)
-            changed = with_login(known.settings, known.credentials, sent, ids)
+            forge, credentials = with_login(known.settings, known.credentials, sent, ids)
             setup = LoginSetup(
                 probe=LoginProbe(self.remotes.session, known.settings),
-                forge=known.settings,
+                forge=without_redirect_problem(known.settings),
                 credentials=known.credentials,
                 public_url=self.settings.public_url,
                 former_public_url=public_url_known_to(known.settings),
@@ -149,7 +151,9 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
             if sent.groups:
                 await setup.check_issuer(is_new=not has_login(known.settings))
                 await setup.with_application(sent, None)
-            await store.put(request, project, name, *changed)
+            if setup.has_wrong_address:
+                forge = store.with_redirect_problem(forge)
+            await store.put(request, project, name, forge, credentials)
         warnings = setup.warnings + await group_warnings(known.api, sent.groups)
         return http.answer(AddedForge(name=name, is_new=False, warnings=warnings))
 

@@ -12,12 +12,12 @@ from typing import Final, TypeVar
 from pistage.api_types.forges import AddedHook
 from pistage.config.services import MasterConfig
 from pistage.core import codec
-from pistage.core.commands import ChangeRepository, PutRepository, versions
+from pistage.core.commands import ChangeRepository, NoteWebhook, PutRepository, versions
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.plans.secrets import SECRET_OF_REPOSITORY
 from pistage.core.repositories.addresses import has_same_owner
 from pistage.core.repositories.hook_states import POLL_S, hook_state_of
-from pistage.core.repositories.settings import HookState, Repository
+from pistage.core.repositories.settings import Forge, HookState, Repository
 from pistage.errors import TRANSIENT_CODES, Code, PistageError
 from pistage.master.api.masters import Masters
 from pistage.master.api.repositories.forge_store import asking, key_not_shared_error
@@ -71,6 +71,14 @@ class HookSetup(Frozen):
             return replace(settings, poll_s=None, hook_state=HookState.UNCONFIRMED)
         return replace(settings, poll_s=POLL_S)
 
+    def with_app_hook(self, settings: Repository, forge: Forge, known: StoredRepository | None) -> Repository:
+        """Return settings that rely on an App's webhook. Only a repository's own delivery makes up for a missed one."""
+        if known is not None and hook_state_of(known.settings) is HookState.MISSED:
+            return replace(settings, poll_s=None, hook_state=HookState.MISSED)
+        if forge.is_hook_confirmed:
+            return replace(settings, poll_s=None, hook_state=HookState.CONFIRMED)
+        return self.unconfirmed(settings)
+
     def hook_of(self, at_forge: ForgeRepository, project: str, name: str, known: StoredRepository | None) -> ForgeHook:
         """Return a repository's webhook, which replaces that of `known`."""
         former_id = "" if known is None else known.settings.hook_id
@@ -102,6 +110,14 @@ class HookSetup(Frozen):
         command = ChangeRepository(project=known.project, name=known.name, fence=known.fence, repository=settings)
         await self.store(command, credentials)
 
+    async def note_due(self, known: StoredRepository) -> None:
+        """Stop believing a webhook that is about to be deleted. If no new one is stored, the masters poll and retry."""
+        if self.has_states and known.settings.hook_id and not _is_due(known):
+            forge = known.settings.forge
+            await self.replica.propose(
+                NoteWebhook(project=known.project, forge=forge, repository_id=known.id, state=HookState.DUE)
+            )
+
     async def renew(self, known: StoredRepository, settings: Repository) -> NewHook:
         """Replace a repository's webhook, and store it with `settings`. If the provider refuses, the former one stays.
 
@@ -118,6 +134,7 @@ class HookSetup(Frozen):
             is_same = known.forge_id in {"", access.id} and has_same_owner(access.path or settings.path, settings.path)
             if not is_same:
                 raise PistageError(Code.CONFLICT, f"{at_forge.url} leads to another repository or owner")
+            await self.note_due(known)
             hook_id, shown = await hook.make(secret)
         settings = self.unconfirmed(replace(settings, hook_id=hook_id or settings.hook_id))
         await self.change(known, settings, RepositoryCredentials(hook_secret=secret) if hook_id else None)

@@ -100,24 +100,22 @@ class ForgeHook(Frozen):
         return {"problem": problem, "hint": "; ".join(hints)}
 
 
-async def fetch_app_hook(forge: RegisteredForge) -> AddedHook:
+async def fetch_app_hook(forge: RegisteredForge, *, has_missed: bool = False) -> AddedHook:
     """Return the status of the webhook that serves all repositories of a GitHub App.
 
-    Only a delivery confirms it. GitHub's log, which can lag by minutes, merely explains why none has arrived.
+    Only a delivery confirms it. GitHub's log, which can lag by minutes, merely explains why none has arrived. With
+    `has_missed`, the deliveries for other repositories do not count.
     """
     from pistage.master.repositories.forges.github import GitHubApi  # noqa: PLC0415 - imported on first use
 
     assert isinstance(forge.api, GitHubApi)
     shown = AddedHook(url=forge.settings.hook_url, is_public_url=True, is_made=True)
-    if forge.settings.is_hook_confirmed:
+    if forge.settings.is_hook_confirmed and not has_missed:
         return shown | {"has_arrived": True, "problem": "", "hint": ""}
     problem = None
     with suppress(PistageError, TimeoutError):
         async with asyncio.timeout(_DELIVERY_WAIT_S):
             problem = await forge.api.fetch_delivery_problem()
     hint = "GitHub must reach this URL and trust its certificate; see Advanced in the App's settings"
-    return shown | {
-        "has_arrived": False,
-        "problem": problem or "the App's next delivery has yet to arrive",
-        "hint": hint,
-    }
+    awaited = "the next delivery for this repository" if has_missed else "the App's next delivery"
+    return shown | {"has_arrived": False, "problem": problem or f"{awaited} has yet to arrive", "hint": hint}

@@ -78,9 +78,9 @@ class RepositorySettingsHandlers(ClientHandlers, kw_only=False):
         hooks = self.hook_setup
         forge = await hooks.remotes.load_forge(known.project, settings.forge)
         if forge.settings.hook_url:
-            state = HookState.CONFIRMED if forge.settings.is_hook_confirmed else HookState.UNCONFIRMED
-            await hooks.change(known, replace(settings, poll_s=None, hook_state=state))
-            return await fetch_app_hook(forge)
+            settings = hooks.with_app_hook(settings, forge.settings, known)
+            await hooks.change(known, settings)
+            return await fetch_app_hook(forge, has_missed=settings.hook_state is HookState.MISSED)
         if forge.settings.install_url:
             message = "the App was created without a webhook, and GitHub cannot add one through its API"
             raise PistageError(Code.CONFLICT, message, hint="keep polling, or create another App")

@@ -25,7 +25,7 @@ from pistage.core.machine.repositories.setup import refuse_other_address
 from pistage.core.plans.secrets import TOKEN_PERMISSIONS
 from pistage.core.repositories.addresses import check_name, checked_path, checked_url, has_same_owner
 from pistage.core.repositories.app_permissions import permission_warnings
-from pistage.core.repositories.hook_states import POLL_S, hook_state_of, poll_interval_s
+from pistage.core.repositories.hook_states import POLL_S, poll_interval_s
 from pistage.core.repositories.ref_rules import REF_PATTERNS, is_ref_pattern
 from pistage.core.repositories.settings import ForkRule, HookState, Repository
 from pistage.core.repositories.statuses import in_scope
@@ -53,7 +53,7 @@ from pistage.master.repositories.forge_monitor import expiry_warnings
 from pistage.master.repositories.forges.http import forge_ssl_context
 from pistage.master.repositories.forges.interface import ForgeAccess, ForgeRepository
 from pistage.master.repositories.push_attribution import replaced_error
-from pistage.master.repositories.remotes import RegisteredForge, Remotes, RepositoryCredentials
+from pistage.master.repositories.remotes import Remotes, RepositoryCredentials
 from pistage.master.repositories.watcher import Watcher
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.queries.access import strictness_queries
@@ -282,22 +282,14 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             addition, known = replace(addition, known=None), None
         hook = None
         if sent.poll_s is None and forge.settings.hook_url:
-            hook = await fetch_app_hook(forge)
-            settings = self._with_app_hook(settings, forge, known)
+            settings = self._hooks.with_app_hook(settings, forge.settings, known)
+            hook = await fetch_app_hook(forge, has_missed=settings.hook_state is HookState.MISSED)
         elif settings.poll_s is None:
             warnings += await self._hooks.remove(known) if known is not None and is_move and not known.is_lost else []
             hook = await self._add_with_hook(addition, settings, at_forge, can_test=access.can_test)
             return {"hook": hook, "warnings": warnings}
         await self._store(addition, settings, RepositoryCredentials())
         return {"hook": hook, "warnings": warnings + ([] if known is None else await self._hooks.remove(known))}
-
-    def _with_app_hook(
-        self, settings: Repository, forge: RegisteredForge, known: StoredRepository | None
-    ) -> Repository:
-        if not forge.settings.is_hook_confirmed:
-            return self._hooks.unconfirmed(settings)
-        has_missed = known is not None and hook_state_of(known.settings) is HookState.MISSED
-        return replace(settings, hook_state=HookState.MISSED if has_missed else HookState.CONFIRMED)
 
     async def _give_up(self, known: StoredRepository, *, is_asked_for: bool, is_elsewhere: bool) -> list[str]:
         """Delete the stored repository `known`, so that a different repository can be added under its name.
@@ -324,6 +316,8 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         hooks = self._hooks
         hook = hooks.hook_of(at_forge, addition.project, addition.name, same)
         secret = secrets.token_urlsafe(32)
+        if same is not None and same.settings.forge == settings.forge:
+            await hooks.note_due(same)
         async with _asking(at_forge):
             hook_id, shown = await hook.make(secret)
         credentials = RepositoryCredentials(hook_secret=secret)

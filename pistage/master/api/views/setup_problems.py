@@ -8,6 +8,7 @@ from pistage.api_types.forges import SetupProblem
 from pistage.core.repositories.hook_states import POLL_S, hook_state_of
 from pistage.core.repositories.settings import Forge, HookState, Repository
 from pistage.master.repositories.forge_monitor import expiry_messages
+from pistage.master.sso.flows import CALLBACK_PATH
 from pistage.remedies import Remedy, RemedyCode
 
 FORGE_HOOK_PATH: Final = "/hooks/forges/"
@@ -18,7 +19,7 @@ def forge_problems(name: str, forge: Forge, public_url: str, now_ms: int) -> lis
     remedy = RemedyCode.RECONNECT_PROVIDER.of(provider=name)
     problems = [_problem("expiry", message, remedy) for message in expiry_messages(name, forge, now_ms)]
     moved = address_problem(name, forge, public_url)
-    return [moved, *problems] if moved else problems
+    return [*([moved] if moved else _login_problems(forge, public_url)), *problems]
 
 
 def address_problem(name: str, forge: Forge, public_url: str) -> SetupProblem | None:
@@ -55,6 +56,15 @@ def hook_problems(name: str, settings: Repository, forge: Forge) -> list[SetupPr
 def warning_of(problem: SetupProblem) -> str:
     """Return a problem as one sentence, for clients that show only `warnings`."""
     return ": ".join(filter(None, (problem["message"], problem.get("hint"))))
+
+
+def _login_problems(forge: Forge, public_url: str) -> list[SetupProblem]:
+    login = forge.login
+    if login is None or not login.needs_redirect_uri:
+        return []
+    needed = f"the OAuth application {login.client_id} has the redirect URI {public_url}{CALLBACK_PATH}"
+    hint = "enter that URI at the Git provider; then log in with the provider, or save the login's settings again"
+    return [{"kind": "address", "message": f"users cannot log in until {needed}", "hint": hint}]
 
 
 def _problem(kind: str, message: str, remedy: Remedy) -> SetupProblem:

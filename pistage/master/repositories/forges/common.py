@@ -364,3 +364,15 @@ def status_text(text: str, chars_max: int) -> str:
     GitHub rejects those characters, and so do other providers that run on MySQL.
     """
     return truncate_end("".join(char if char <= "\uffff" else "?" for char in text), chars_max)
+
+
+async def fetch_logins_below(http: ForgeHttp, path: str, token: str, account_ids: Sequence[str]) -> dict[str, str]:
+    """Return the logins of the accounts that exist at `path`/ID, by ID."""
+    logins = {}
+    for account_id in account_ids:
+        try:
+            logins[account_id] = (await http.fetch(ForgeUser, f"{path}/{quote(account_id, safe='')}", token)).login
+        except PistageError as error:
+            if error.code is not Code.NOT_FOUND:
+                raise
+    return logins

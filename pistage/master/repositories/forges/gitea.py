@@ -122,6 +122,10 @@ class _Team(ForgeItem):
     name: str
 
 
+class _Users(Model):
+    data: list[ForgeUser]
+
+
 class GiteaApi:
     """The `ForgeApi` implementation for Gitea and Forgejo."""
 
@@ -162,6 +166,13 @@ class GiteaApi:
             if one.name.lower() == team.lower():
                 return str(one.id)
         raise PistageError(Code.NOT_FOUND, f"{organization} has no team {team}")
+
+    async def fetch_logins(self, account_ids: Sequence[str]) -> dict[str, str]:
+        found = list[ForgeUser]()
+        for account_id in account_ids:
+            path = f"/users/search?uid={quote(account_id, safe='')}"
+            found += (await self._http.fetch(_Users, path, self._credentials.token)).data
+        return {str(one.id): one.login for one in found if str(one.id) in account_ids}
 
     def repository(self, path: str) -> ForgeRepository:
         return _Repository(self._http, f"/repos/{path}", f"{self._url}/{path}", self._credentials)

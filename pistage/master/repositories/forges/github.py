@@ -19,6 +19,7 @@ from pistage.master.repositories.forges.common import (
     ForgeUser,
     RestRepository,
     commit_in,
+    fetch_logins_below,
     open_pull_requests_of,
     status_text,
 )
@@ -155,6 +156,10 @@ class GitHubApi:
         """Set the URL of the App's webhook, and its secret unless that is ""."""
         assert self._app is not None
         await self._app.configure_hook(url, secret)
+
+    async def fetch_logins(self, account_ids: Sequence[str]) -> dict[str, str]:
+        token = self._credentials.token if self._app is None else await self._app.fetch_any_token()
+        return await fetch_logins_below(self._http, "/user", token, account_ids)
 
     def repository(self, path: str) -> ForgeRepository:
         # A GitHub App has a separate rate limit per installation, and each account has one installation.

@@ -107,6 +107,15 @@ class GitHubApp:
         token = (await self._http.fetch(_Token, where, self._jwt(), scope)).token
         return str((await self._http.fetch(ForgeItem, f"/orgs/{organization}/teams/{team}", token)).id)
 
+    async def fetch_any_token(self) -> str:
+        """Return a token that reads only the metadata of some installation, or "" if the App is not installed."""
+        listed = await self._http.fetch(list[_Installation], "/app/installations?per_page=100", self._jwt())
+        installation = next((one for one in listed if not one.suspended_at), None)
+        if installation is None:
+            return ""
+        where = f"/app/installations/{installation.id}/access_tokens"
+        return (await self._http.fetch(_Token, where, self._jwt(), {"permissions": {"metadata": "read"}})).token
+
     async def fetch_delivery_problem(self) -> str | None:
         """Return why all recent deliveries of the App's webhook failed, "" if one arrived, or None if there were none.
 

@@ -18,6 +18,7 @@ from pistage.master.repositories.forges.common import (
     ForgeUser,
     RestRepository,
     commit_in,
+    fetch_logins_below,
     open_pull_requests_of,
     status_text,
 )
@@ -150,6 +151,9 @@ class GitLabApi:
         asked = {"name": "Pistage", "redirect_uri": redirect_uri, "scopes": "openid profile", "confidential": True}
         made = await self._http.fetch(_Application, "/user/applications", self._credentials.token, asked)
         return made.application_id, made.secret
+
+    async def fetch_logins(self, account_ids: Sequence[str]) -> dict[str, str]:
+        return await fetch_logins_below(self._http, "/users", self._credentials.token, account_ids)
 
     def repository(self, path: str) -> ForgeRepository:
         return _Repository(self._http, f"/projects/{quote(path, safe='')}", f"{self._url}/{path}", self._credentials)

@@ -56,12 +56,17 @@ Item = TypeVar("Item", bound=ForgeItem)
 
 
 class ForgeRefusalError(PistageError):
-    """The Git provider responded with an HTTP error. `said` is the provider's own error message."""
+    """The Git provider responded with an HTTP error. `said` is the provider's own error message.
 
-    def __init__(self, forge_url: str, what: str, status: int, said: str) -> None:
+    `challenge` is the response's `WWW-Authenticate` header.
+    """
+
+    def __init__(self, forge_url: str, what: str, status: int, said: str, *, challenge: str = "") -> None:
         code, hint = _meaning_of(status, said)
         super().__init__(code, f"{forge_url} answered {status} to {what}" + (said and f": {said}"), hint=hint)
-        self.status, self.said = status, said
+        self.status = status
+        self.said = said
+        self.challenge = challenge
 
 
 class _Answer(Frozen, kw_only=False):
@@ -216,7 +221,8 @@ class ForgeHttp:
         if pause_s and answer.status in {403, 429}:
             raise self._limited(pause_s)
         if is_refused:
-            raise ForgeRefusalError(self._origin, f"{method} {_named(path)}", answer.status, said)
+            challenge = answer.headers.get("WWW-Authenticate", "")
+            raise ForgeRefusalError(self._origin, f"{method} {_named(path)}", answer.status, said, challenge=challenge)
         return answer
 
     async def _exchange(self, method: str, path: str, headers: Mapping[str, str], body: object) -> _Answer:

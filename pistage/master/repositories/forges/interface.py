@@ -215,5 +215,8 @@ class ForgeApi(Protocol):
     async def fetch_group_id(self, group: str) -> str:
         """Return the ID of an organization, or of a team such as `shop:developers` or `shop/developers` on GitLab."""
 
+    async def fetch_logins(self, account_ids: Sequence[str]) -> dict[str, str]:
+        """Return the logins of the accounts with these IDs, by ID. Accounts that are not found are left out."""
+
     def repository(self, path: str) -> ForgeRepository:
         """Return a client for the repository at a path such as `shop/prices`, without sending a request."""

@@ -60,7 +60,9 @@ class LoginProbe:
                 try:
                     await self._http(headers).send("POST", "/login/oauth/introspect", "", {"token": "none"})
                 except ForgeRefusalError as refusal:
-                    return False if refusal.status == 401 else None
+                    # Gitea up to 1.22 asks for a user's Bearer token instead, whatever the client's secret is.
+                    asks_for_client = refusal.challenge.lower().startswith("basic")
+                    return False if refusal.status == 401 and asks_for_client else None
                 return True
         return None
 

@@ -22,6 +22,7 @@ from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.errors import PistageError
 from pistage.master.repositories import push_attribution
 from pistage.master.repositories.forges.payloads import ForgePayload
+from pistage.value import replace as replace_fields
 from tests.support.chaos.cluster import until
 from tests.support.forges.deploys import DEPLOY, FILE, PATH, VALUE, Deploys, some_deploys
 from tests.support.forges.github import FakeGitHub, FakeGitHubForApp
@@ -535,3 +536,25 @@ async def test_hidden_pusher_takes_two_approvers_once_all_masters_are_upgraded(
 def test_email_address_is_read_from_the_pusher_of_a_github_delivery() -> None:
     sent = {"sender": {"login": "lovelace", "id": 7}, "pusher": {"name": "lovelace", "email": "ada@example.org"}}
     assert ForgePayload.model_validate(sent).account == ForgeAccount(login="lovelace", id="7", email="ada@example.org")
+
+
+async def test_runs_keep_their_pushers_when_the_provider_moves_and_moves_back(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, bob, cy, _ = await people(ci.api)
+        run_id = (await ci.run_of(await ci.push(by="nickname")))["id"]
+        await waiting(ada, run_id)
+        async with ci.api.master.context.replica.reader.single() as snapshot:
+            account_id = await snapshot.value(
+                "SELECT json_extract(causes, '$.accounts[0].id') FROM run ORDER BY id DESC"
+            )
+        await propose(ci.api, c.LinkAccount(user="ada", provider=ci.forge.url, account_id=account_id))
+        before = (await ci.api.master.context.remotes.load_forge("default", "git")).settings
+        for url in (before.url.replace("127.0.0.1", "localhost"), before.url):
+            forge = replace_fields(before, url=url)
+            await propose(ci.api, c.PutForge(project="default", owner="admin", name="git", forge=forge, is_move=True))
+            assert (await waiting(ada, run_id))["unknown_starter"] == ""
+            assert await answers(run_id, ada) == [403]
+            await decide(bob, run_id, reject=True)
+            run_id = (await cy.call("POST", f"/api/v1/runs/{run_id}/retry", json={}))[1]["id"]
+            assert (await waiting(ada, run_id))["unknown_starter"] == ""
+            assert await answers(run_id, ada) == [403]

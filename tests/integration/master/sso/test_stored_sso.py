@@ -3,6 +3,7 @@
 import pytest
 from aiohttp import web
 
+from pistage.core.commands import SyncSsoUser
 from pistage.errors import Code, PistageError
 from pistage.master.repositories.remotes import Remotes
 from tests.support.forges.servers import a_public_master
@@ -167,3 +168,53 @@ async def test_a_password_leaves_no_token_at_gitea_unmentioned(provider, gitea, 
         assert "the previous tokens stay valid" in str(await put("shop"))
         may_delete = False
         assert "delete at Gitea: the token pistage-" in (await put("shpo"))["hint"]
+
+
+@pytest.mark.parametrize("is_saved", [False, True])
+async def test_a_former_redirect_uri_is_reported_until_a_login_or_a_save(provider, gitea, tmp_path, is_saved) -> None:
+    async def problems() -> list[str]:
+        return [one["message"] for one in (await api.call("GET", "/api/v1/forges"))[1]["items"][0]["problems"]]
+
+    async with a_public_master(tmp_path) as api:
+        await api.call("PUT", FORGE, json=gitea | {"login": LOGIN})
+        assert await problems() == []
+    async with a_public_master(tmp_path) as api:
+        for body in (gitea, gitea, gitea | {"login": LOGIN}):
+            assert any("redirect URI" in one for one in (await api.call("PUT", FORGE, json=body))[1]["warnings"])
+            (problem,) = await problems()
+            assert f"redirect URI {api.url}/" in problem
+        if is_saved:
+            assert (await api.call("PUT", f"{FORGE}/login", json={"groups": LOGIN["groups"]}))[1]["warnings"] == []
+        else:
+            assert await roles(api) == ("ada", {"default": "editor"})
+        assert await problems() == []
+        assert not any("redirect URI" in one for one in (await api.call("PUT", FORGE, json=gitea))[1]["warnings"])
+
+
+@pytest.mark.parametrize(("challenge", "is_wrong"), [('Basic realm="Gitea OAuth2"', True), ('Bearer realm=""', False)])
+async def test_only_a_basic_challenge_proves_a_wrong_secret(provider, gitea, tmp_path, challenge, is_wrong) -> None:
+    async def refuse(_):
+        return web.Response(status=401, headers={"WWW-Authenticate": challenge})
+
+    provider.answers["/login/oauth/introspect"] = refuse
+    async with a_public_master(tmp_path) as api:
+        warnings = (await api.call("PUT", FORGE, json=gitea | {"login": LOGIN}))[1]["warnings"]
+        assert any("client ID and secret" in one for one in warnings) is is_wrong
+
+
+@pytest.mark.parametrize("has_new_issuer", [False, True])
+async def test_logins_of_the_sso_setting_follow_the_servers_issuer(provider, gitea, tmp_path, has_new_issuer) -> None:
+    url = provider.issuer.replace("127.0.0.1", "localhost")
+    async with a_public_master(tmp_path, sso=provider.settings(groups={"SHOP": {"default": "runner"}})) as api:
+        await api.call("PUT", FORGE, json=gitea)
+        sync = SyncSsoUser(
+            subject=f"{provider.issuer} 2", name="bob", logins=("bob",), groups=(), roles={}, is_operator=False
+        )
+        await api.master.context.replica.propose(sync)
+        provider.answers["/api/v1/users/search"] = answering({"data": [{"id": 2, "login": "bob"}]})
+        provider.metadata = {"issuer": url} if has_new_issuer else {}
+        warnings = (await api.call("PUT", FORGE, json=gitea | {"url": url, "move": True}))[1]["warnings"]
+        expected = url if has_new_issuer else provider.issuer
+        assert any("sso.issuer" in one and expected in one for one in warnings)
+        async with api.master.context.replica.reader.single() as snapshot:
+            assert await snapshot.value("SELECT subject FROM user WHERE name = 'bob'") == f"{expected} 2"

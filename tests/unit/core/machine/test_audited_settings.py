@@ -72,7 +72,7 @@ OTHER = {
     "after_rule": "id definition",
     "receiver": "spec.kept_as spec.format",
     "forge": """owner spec.token_expires_at spec.clone_token_expires_at spec.install_url spec.hook_url spec.removed_ids
-        spec.public_url spec.is_hook_confirmed""",
+        spec.public_url spec.is_hook_confirmed spec.former_urls""",
     "environment": "is_known home_id scope created_index frozen_by rule.owns_subject",
     "repository": """forge default_branch has_heads problem is_lost is_restored status_scope spec.hook_id
         spec.hook_state spec.former_urls pipelines""",

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from sqlite3 import Row
 from typing import Final
 
 from pistage.core import codec
+from pistage.core.machine.access.linked_accounts import place_of
 from pistage.core.repositories.settings import Repository
 from pistage.master.state.database import Snapshot
 
@@ -13,6 +15,12 @@ _LISTED: Final = """
 SELECT name, owner, at, spec,
        (SELECT COUNT(*) FROM repository WHERE project = forge.project AND forge = forge.name) AS repositories
 FROM forge WHERE project = ? AND name > ? ORDER BY name LIMIT ?
+"""
+_ACCOUNTS_AT: Final = """
+SELECT account_id, json_group_array(DISTINCT login) FILTER (WHERE account_id != '' AND login != '') AS logins FROM (
+  SELECT account_id, login, at FROM linked_account WHERE provider IN ('https://' || ?2, 'http://' || ?2)
+  UNION ALL SELECT '', '', at FROM user WHERE INSTR(subject, ?1 || ' ') = 1 OR INSTR(subject, ?1 || '/ ') = 1
+) GROUP BY account_id ORDER BY logins = '[]', MAX(at) DESC, account_id LIMIT ?3
 """
 
 
@@ -53,6 +61,12 @@ async def with_login(snapshot: Snapshot) -> Row | None:
     """Return the project and name of the Git provider with which users log in, or None."""
     sql = "SELECT project, name FROM forge WHERE json_extract(spec, '$.login.groups') != '{}' ORDER BY project, name"
     return await snapshot.row(sql)
+
+
+async def accounts_at(snapshot: Snapshot, url: str, count: int) -> dict[str, list[str]]:
+    """Return the known logins of users' accounts at a URL, by ID. Those with both an ID and a login come first."""
+    rows = await snapshot.rows(_ACCOUNTS_AT, (url, place_of(url), count))
+    return {account_id: json.loads(logins) for account_id, logins in rows}
 
 
 async def with_patterns(snapshot: Snapshot) -> list[Row]:

@@ -181,3 +181,47 @@ async def test_webhooks_that_the_request_does_not_reach_are_renewed_later(github
         assert ("background" in warning, await states(api)) == (True, ["due", None])
         await until_states(api, "confirmed", None, seconds=130)
         assert len(urls_of(github)) == 1
+
+
+@pytest.mark.parametrize("has_other_delivered", [False, True])
+@pytest.mark.parametrize("is_added_again", [False, True])
+async def test_only_its_own_delivery_repairs_a_repository_of_an_app(
+    github, tmp_path, has_other_delivered, is_added_again
+) -> None:
+    async with a_public_master(tmp_path) as api:
+        await connect(api, github, is_app=True)
+        await push_and_wait(github, PATHS[0], 10)
+        await asyncio.sleep(10)
+        github.delivers = False
+        await github.push(PATHS[0], {"lost": "push"})
+        await api.call("GET", route_of(PATHS[0]) + "/pipelines")  # which polls
+        await until_states(api, "missed", "unconfirmed")
+        github.delivers = True
+        if has_other_delivered:
+            await push_and_wait(github, PATHS[1], 10)
+        assert (await repair(api, is_added_again=is_added_again))[1]["hook"]["has_arrived"] is False
+        await push_and_wait(github, PATHS[1], 10)
+        assert await states(api) == ["missed", "confirmed"]
+        await push_and_wait(github, PATHS[0], 10)
+        assert await states(api) == ["confirmed", "confirmed"]
+
+
+@pytest.mark.parametrize("is_added_again", [False, True])
+async def test_a_webhook_that_a_failed_repair_has_deleted_is_created_later(github, tmp_path, is_added_again) -> None:
+    async def fail_to_add(request):
+        return refusal(502, "Bad Gateway") if request.method == "POST" and request.path.endswith("/hooks") else None
+
+    async with a_public_master(tmp_path) as api:
+        await connect(api, github)
+        github.interfere = fail_to_add
+        assert (await repair(api, is_added_again=is_added_again))[0] >= 400
+        assert (await states(api), len(urls_of(github))) == (["due", "confirmed"], 1)
+        github.interfere = None
+        await until_states(api, "confirmed", "confirmed", seconds=130)
+        assert len(urls_of(github)) == 2
+
+
+async def repair(api, *, is_added_again: bool):
+    if is_added_again:
+        return await api.call("PUT", route_of(PATHS[0]), json={"forge": "git", "path": PATHS[0]})
+    return await api.call("PUT", route_of(PATHS[0]) + "/settings", json={"webhook": True})

@@ -7,7 +7,7 @@ or in a way that its author did not intend.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final, Literal
 
 from pistage.core.definition.document.declaration import Level
@@ -80,6 +80,11 @@ def explain_unknown_key(
             advice = replace(advice, hint=hint)
         return _key_of_another_tool(key, advice, level, homes)
     return _mistyped_sign(key, level) or _misspelt_key(key, level, value, homes)
+
+
+def misspelt_run(keys: Iterable[str]) -> str | None:
+    """Return the key that is probably meant to be `run`, among the keys of a mapping that has nothing to run."""
+    return next((key for key in keys if closest_match(key, ("run",))), None)
 
 
 def _advice_for(key: str, level: Level, value: str) -> _Advice | None:

@@ -31,7 +31,7 @@ def _parallel(definition: Definition, groups: Mapping[str, Block]) -> Block:
     The tasks run in parallel. If some depend on others, they are grouped into layers, and the layers run one after
     another.
     """
-    needs = needs_of(definition.groups, definition.report)
+    needs = needs_of(definition.groups, definition.report, definition.invalid_tasks)
     layers = layers_of(needs)
     for group in definition.groups:
         if len(layers) > 1 and groups[group.name].when is not When.SUCCESS and isinstance(group.when, ScalarNode):

@@ -78,7 +78,7 @@ def _merged_tasks(
         return
     if retry.limits.get(FailureClass.FAILURE):
         yield "if one of its tasks fails, the others run again too", "write retry: 0 in this task"
-    layers = layers_of(needs := needs_of(definition.groups, definition.report))
+    layers = layers_of(needs := needs_of(definition.groups, definition.report, definition.invalid_tasks))
     if any(not set(before) <= set(needs[name]) for before, layer in pairwise(layers) for name in layer):
         yield "a failed task also stops tasks that do not need it", ""
 

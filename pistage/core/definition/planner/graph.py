@@ -13,16 +13,19 @@ from pistage.value import replace
 Needs = Mapping[str, tuple[str, ...]]
 
 
-def needs_of(groups: Iterable[TaskSource], report: DocumentReport) -> Needs:
+def needs_of(groups: Iterable[TaskSource], report: DocumentReport, invalid: Sequence[str] = ()) -> Needs:
     """Return the dependencies of each task. Unknown names and cycles are reported and omitted."""
-    return checked_needs({group.name: group.needs for group in groups}, report, "task")
+    return checked_needs({group.name: group.needs for group in groups}, report, "task", invalid)
 
 
-def checked_needs(asked: Mapping[str, Sequence[ScalarNode]], report: DocumentReport, what: str) -> Needs:
+def checked_needs(
+    asked: Mapping[str, Sequence[ScalarNode]], report: DocumentReport, what: str, invalid: Sequence[str] = ()
+) -> Needs:
     """Validate a dependency graph of tasks, and return each task's dependencies without duplicates.
 
     `asked` maps each task to the dependencies written in the file. An unknown dependency is reported and omitted. A
-    cycle is reported too, and all dependencies are then omitted.
+    cycle is reported too, and all dependencies are then omitted. `invalid` names the tasks that exist but could
+    not be parsed. They have errors of their own, so a dependency on one is omitted without a report.
     """
     needs: dict[str, tuple[str, ...]] = {}
     for name, nodes in asked.items():
@@ -30,8 +33,8 @@ def checked_needs(asked: Mapping[str, Sequence[ScalarNode]], report: DocumentRep
         for node in nodes:
             if node.text in asked:
                 known.append(node.text)
-            else:
-                names = ", ".join(shortened(other, 40) for other in list(asked)[:20] if other != name) or "none"
+            elif node.text not in invalid:
+                names = ", ".join(shortened(other, 40) for other in [*asked, *invalid][:20] if other != name) or "none"
                 report.error(
                     node,
                     "unknown-need",

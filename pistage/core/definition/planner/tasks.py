@@ -121,7 +121,7 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
 def _plan_file(calls: CallPlanner, use: CallSite) -> list[Task]:
     """Plan the tasks of the root file or of a called one, in file order and with their names in the run."""
     definition, library = use.definition, calls.expander.library
-    needs = needs_of(definition.groups, definition.report)
+    needs = needs_of(definition.groups, definition.report, definition.invalid_tasks)
     expander = replace(
         calls.expander, volumes={}, networks={}, action_uses=[], declared_in={}, storage_users=StorageUsers()
     )

@@ -10,7 +10,7 @@ from pistage.core import limits
 from pistage.core.definition.document.findings import DocumentReport, LintReport, StopError
 from pistage.core.definition.document.foreign_hints import hint_for_action
 from pistage.core.definition.document.tasks_key import tasks_key_of
-from pistage.core.definition.document.unknown_keys import UNSUPPORTED_KEYS, explain_unknown_key
+from pistage.core.definition.document.unknown_keys import UNSUPPORTED_KEYS, explain_unknown_key, misspelt_run
 from pistage.core.definition.keys.levels import DEFINITION, HOMES, LEAF
 from pistage.core.definition.other_tools.documents import note_resource
 from pistage.core.definition.other_tools.interpolation import check_expressions
@@ -118,6 +118,11 @@ def _note_no_dialect(root: MapNode, report: DocumentReport) -> None:
     if work is not None:
         code = said[work].code if work in UNSUPPORTED_KEYS else "no-dialect"
         report.error(root.keys[work], code, said[work].message, said[work].hint)
+        return
+    if typo := misspelt_run(root.keys):
+        report.error(
+            root.keys[typo], "no-dialect", f"'{typo}' is not recognized in a pipeline file", "did you mean 'run'?"
+        )
         return
     report.error(
         root,

@@ -25,7 +25,7 @@ from pistage.core.definition.document.foreign_hints import hint_for_step
 from pistage.core.definition.document.misplaced_work import find_work
 from pistage.core.definition.document.names import HINT, normalised_reference, problem_of_name, with_plain_spaces
 from pistage.core.definition.document.tasks_key import TASKS_KEYS, tasks_key_of
-from pistage.core.definition.document.unknown_keys import TRIGGERS_HINT, explain_unknown_key
+from pistage.core.definition.document.unknown_keys import TRIGGERS_HINT, explain_unknown_key, misspelt_run
 from pistage.core.definition.inputs import Inputs, inputs_field
 from pistage.core.definition.keys.levels import (
     COMMANDS,
@@ -157,6 +157,7 @@ class Definition(Frozen):
     settings: MapNode
     node_count: int
     events: Events | None = None
+    invalid_tasks: tuple[str, ...] = ()  # the tasks that are missing from `groups` because of their errors
 
 
 def parse_pistages(
@@ -202,6 +203,7 @@ def parse_pistages(
         settings=_settings(root),
         node_count=sum(1 for _ in walk_nodes(root)),
         events=events,
+        invalid_tasks=_invalid_tasks(root.get(tasks_key), groups) if tasks_key else (),
     )
 
 
@@ -292,6 +294,12 @@ def _groups(root: MapNode, key: str, report: DocumentReport) -> tuple[TaskSource
     return tuple(groups)
 
 
+def _invalid_tasks(tasks: Node | None, groups: tuple[TaskSource, ...]) -> tuple[str, ...]:
+    parsed = {group.name for group in groups}
+    written = map(with_plain_spaces, tasks.entries) if isinstance(tasks, MapNode) else ()
+    return tuple(name for name in written if name not in parsed)
+
+
 def _group(name: str, uses: MapNode, report: DocumentReport) -> TaskSource | None:
     if problem := problem_of_name(name):
         report.error(uses.keys[name], "bad-name", f"the name of a task {problem}", HINT)
@@ -349,7 +357,8 @@ def _described_group(name: str, node: MapNode, at: SourcePosition, report: Docum
         if step is None:
             return None
         return _group_with(name, (replace(step, env_beside=node.get("env")),), node, report, node)
-    check_keys(report, node, GROUP)
+    lacks_work = "steps" not in node.entries and node.get("wait") is None
+    check_keys(report, node, SHORT_GROUP if lacks_work and misspelt_run(node.keys) else GROUP)
     if "steps" not in node.entries and node.get("wait") is not None:
         return _group_with(name, (), node, report, node)
     if node.get("steps") is None:

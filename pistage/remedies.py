@@ -21,6 +21,12 @@ class RemedyCode(StrEnum):
     ADD_SECRET = auto()
     BIND_SECRET = auto()
     RENEW_SECRET = auto()
+    RENEW_SUSPENDED = auto()
+    SEPARATE_SECRET = auto()
+    NAME_REPOSITORY = auto()
+    ADD_REPOSITORY = auto()
+    SET_ENVIRONMENT_RULE = auto()
+    TRUST_PROVIDER_CA = auto()
     RECONNECT_PROVIDER = auto()
     REPAIR_WEBHOOK = auto()
     ADD_APPROVER = auto()
@@ -96,6 +102,11 @@ def _ref_options(remedy: SimpleNamespace) -> list[str]:
     return ["--tag", remedy.tag] if remedy.tag else []
 
 
+def _set_environment_rule(r: SimpleNamespace) -> str:
+    words = ["pistage", "environment", "set", r.environment, "--repo", r.repository or "REPOSITORY", "--branch", "main"]
+    return f"an admin can {'create it' if r.is_new else 'set one'}: `{shlex.join(words)}`"
+
+
 def _add_approver(r: SimpleNamespace) -> str:
     if r.groups:
         whom = "another user" if r.user == "NAME" else r.user
@@ -123,6 +134,19 @@ _HINTS: Final[Mapping[RemedyCode, Callable[[SimpleNamespace], str]]] = {
     RemedyCode.BIND_SECRET: _bind_secret,
     RemedyCode.RENEW_SECRET: lambda r: (
         f"if it is the same one: {secret_command(r.secret, r.repositories, r.environments)}"
+    ),
+    RemedyCode.RENEW_SUSPENDED: lambda r: (
+        f"an admin must check and renew what `pistage repo show {shlex.quote(r.repository)}` lists as suspended"
+    ),
+    RemedyCode.SEPARATE_SECRET: lambda r: (
+        f"ask an admin to add a value for your {r.kind} (`{'--repo' if r.kind == 'repository' else '--environment'}`),"
+        " or choose another name"
+    ),
+    RemedyCode.NAME_REPOSITORY: lambda _: "name the repository with --repo",
+    RemedyCode.ADD_REPOSITORY: lambda _: "correct the name, or add the repository first; `pistage repo ls` lists them",
+    RemedyCode.SET_ENVIRONMENT_RULE: _set_environment_rule,
+    RemedyCode.TRUST_PROVIDER_CA: lambda _: (
+        "add the Git provider again with its CA certificate: `pistage forge add` takes it with `--ca-file FILE`"
     ),
     RemedyCode.RECONNECT_PROVIDER: lambda r: (
         "a cluster administrator selects Replace tokens in the console, "

@@ -3,6 +3,7 @@
 
 import { may } from './access.js'
 import { h } from './dom.js'
+import { renewalButton } from './repositories/renewal.js'
 import { address, link, mayOpen, pathOf } from './router.js'
 import { said } from './said.js'
 import { outsideTakeoverButton, takeoverButton } from './takeover.js'
@@ -29,6 +30,23 @@ const VIEWS = {
     if (!may('admin')) return `If it is the same repository, ask a project admin to renew ${secret}.`
     return link(address('secrets'), `If it is the same repository, renew ${secret}`, {})
   },
+  renew_suspended({ repository, branch, secret }) {
+    if (!may('admin')) return 'Ask a project admin to check its protection, and to renew it.'
+    return secret ? ['Check its protection, then ', link(address('secrets'), `renew ${secret}`, {}), '.'] : renewalButton(repository, branch)
+  },
+  separate_secret: ({ kind }) => (may('admin')
+    ? `Enter the ${kind} that gets this value, or choose another name.`
+    : `Ask a project admin to add a value for your ${kind}, or choose another name.`),
+  name_repository: () => 'Fill in the field “Used by the repository”.',
+  add_repository: () => ['Correct the field “Used by the repository”, or ', link(address('repositories'), 'add the repository', {}), ' first.'],
+  set_environment_rule({ environment, repository, is_new: isNew }) {
+    if (!may('admin')) return `Ask a project admin to set a rule for ${environment}.`
+    if (!isNew) return link(address(['environments', environment], { repository }), `Set a rule for ${environment}`, {})
+    return ['Correct the name, or ', link(address('environments', { add: environment, repository }), `create ${environment}`, {}), ' first.']
+  },
+  trust_provider_ca: () => (may('operator')
+    ? 'Paste its CA certificate under “Private certificate authority” when you add the provider or replace its tokens.'
+    : 'Ask a cluster administrator to add the CA certificate of the Git provider.'),
   reconnect_provider: ({ provider }) => toProvider(provider, 'Replace tokens', 'Ask a cluster administrator to reconnect the Git provider.'),
   repair_webhook: ({ repository }) => (may('admin')
     ? link(address(['repositories', repository]), 'Repair the webhook', {})

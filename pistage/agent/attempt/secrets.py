@@ -230,7 +230,11 @@ class AttemptSecrets:
         """
         if registry in self._values:
             return RegistryLogin(username="", password=self._values[registry])
-        return await self._fetch_login(assign, registry)
+        try:
+            return await self._fetch_login(assign, registry)
+        except PistageError as refusal:
+            self.problem = problem_text(refusal)
+            raise
 
     def variables(self, step: Step | Service) -> dict[str, str]:
         """Return the secrets that the step receives as environment variables."""

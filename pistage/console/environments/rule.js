@@ -21,13 +21,14 @@ const LISTS = [
 /**
  * Edit the rule of `known`, or ask for the name of an environment too.
  * @param {import('../listed.js').Frame} frame @param {import('../pages/environment.js').Environment} [known]
+ * @param {{name?: string, repositories?: string[]}} [suggested] What a remedy fills in.
  */
-export function askRule(frame, known) {
+export function askRule(frame, known, suggested = {}) {
   const wasShared = known?.scope === ''
   /** @type {Record<string, string[] | undefined>} */
-  const values = { ...known?.rule, approved_by: known?.approved_by }
+  const values = { repositories: suggested.repositories, ...known?.rule, approved_by: known?.approved_by }
   ask(known ? inText`Rule of ${known.name}` : 'Set a rule', () => [
-    !known && h('label', {}, 'Environment', h('input', { name: 'environment', required: true, placeholder: 'such as production' })),
+    !known && h('label', {}, 'Environment', h('input', { name: 'environment', required: true, value: suggested.name, placeholder: 'such as production' })),
     h('p', { class: 'hint' }, 'Name who may deploy and approve, one per line. ',
       known && 'Empty all fields to remove the rule.'),
     LISTS.map(([name, label, placeholder]) => h('label', {}, label,

@@ -7,7 +7,7 @@ import { markOf, peopleOf, runOf, timeOf, versionOf } from '../environments/depl
 import { askRule } from '../environments/rule.js'
 import { upTo } from '../listed.js'
 import { badge, empty, line } from '../pieces.js'
-import { address, link } from '../router.js'
+import { address, goWith, link } from '../router.js'
 import { table } from '../table.js'
 import { watched } from '../watched.js'
 import { focusNext } from './runs.js'
@@ -16,8 +16,12 @@ import { focusNext } from './runs.js'
 
 const PAGE = 100
 
-/** @param {unknown} place @param {import('../listed.js').Frame} frame */
-export function open(place, frame) {
+/** @param {{query: URLSearchParams}} place @param {import('../listed.js').Frame} frame */
+export function open({ query }, frame) {
+  if (query.has('add') && may('admin')) { // the link of a remedy
+    askRule(frame, undefined, { name: query.get('add') ?? '', repositories: query.getAll('repository') })
+    goWith({ add: null, repository: null })
+  }
   let count = PAGE
   /** @type {{value: {items: Environment[], next: string?}?, refresh: () => void, close: () => void}} */
   const known = watched(frame, (/** @type {AbortSignal} */ signal) => upTo(count, '/environments', signal), ['run', 'environment'])
@@ -32,6 +36,7 @@ export function open(place, frame) {
       k: { does: 'previous environment', run: () => focusNext(-1) },
     },
     close: known.close,
+    move: () => true, // removing a remedy's query from the address must not close its form
     view: () => [
       h('div', { class: 'title' }, h('h1', {}, 'Environments'), may('admin') && h('button', { on: { click: () => askRule(frame) } }, 'Set a rule')),
       known.value && (known.value.items.length > 0

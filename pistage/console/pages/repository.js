@@ -12,6 +12,7 @@ import { problemView } from '../repositories/fields.js'
 import { firstPipeline } from '../repositories/first_pipeline.js'
 import { CHANGES, commitOfHead, problemOf, runsOf, stateOf, unposted, unpostedComment } from '../repositories/heads.js'
 import { askRemoval } from '../repositories/removal.js'
+import { renewalButton } from '../repositories/renewal.js'
 import { askSettings, mayChange, repairWebhook, settingsView } from '../repositories/settings.js'
 import { address, base, link } from '../router.js'
 import { mergeOf } from '../run/commit.js'
@@ -101,7 +102,8 @@ export function open({ path: [, name] }, frame) {
         problemOf(repository), stopped(repository),
         problems.map((one) => problemView(one, isOfWebhook(one) && repair ? repair : undefined)),
         repository.suspended_branches?.map((/** @type {{branch: string, reason: string}} */ one) => h('p', { class: 'is-failed' },
-          h('bdi', {}, `${one.branch ? `The branch ${one.branch}` : 'The repository'} is suspended: ${one.reason}. An admin can renew it with `), h('code', {}, 'pistage repo renew'))),
+          h('bdi', {}, `${one.branch ? `The branch ${one.branch}` : 'The repository'} is suspended: ${one.reason}.`), ' ',
+          may('admin') ? renewalButton(name, one.branch ?? '') : 'A project admin can renew it.')),
         repository.suspended?.map((/** @type {{secret: string, reason: string}} */ { secret, reason }) => h('p', { class: 'is-failed' }, h('bdi', {}, `The secret ${secret} is suspended: ${reason}`))),
         repository.unposted.map(unposted),
         repository.unposted_comments?.map(unpostedComment),

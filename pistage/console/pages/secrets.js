@@ -85,8 +85,15 @@ function followRemedy(page, query, secrets) {
   }
   const unbound = secrets.find(({ name, reach }) => name === query.get('bind') && reach === 'no_repository')
   goWith({ add: null, bind: null, repository: null, environment: null, branch: null, tag: null })
-  if (query.has('add') && may('editor')) editSecret(page, null, { name: query.get('add') ?? '', ...suggested })
-  else if (unbound && may('admin')) editSecret(page, unbound, suggested)
+  const name = query.get('add') ?? query.get('bind') ?? ''
+  const isLogin = name.startsWith(PUSH)
+  if (query.has('add') && may('editor')) {
+    if (isLogin) addLogin(page, { host: name.slice(PUSH.length), ...suggested })
+    else editSecret(page, null, { name, ...suggested })
+  } else if (unbound && may('admin')) {
+    const edit = isLogin ? editPushLogin : editSecret
+    edit(page, unbound, suggested)
+  }
 }
 
 /** @param {Page} page @param {Secret[]} all */

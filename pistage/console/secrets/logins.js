@@ -12,6 +12,7 @@ import { restrictions } from './restrictions.js'
 import { PUSH, registryPath, secretPath, selectorOf, titleOf } from './values.js'
 
 /**
+ * @typedef {import('./restrictions.js').Lists} Lists
  * @typedef {import('./values.js').Page} Page
  * @typedef {import('./values.js').PullLogin} PullLogin
  * @typedef {import('./values.js').Secret} Secret
@@ -19,16 +20,16 @@ import { PUSH, registryPath, secretPath, selectorOf, titleOf } from './values.js
  * @typedef {{view: () => unknown, save: (fields: Fields) => void}} LoginForm
  */
 
-/** @param {Page} page */
-export function addLogin(page) {
-  const forms = { pull: pullForm(page, null), push: pushForm(page, null) }
-  let chosen = forms.pull
+/** @param {Page} page @param {Lists & {host?: string}} [suggested] What a remedy fills in, for a login for pushes. */
+export function addLogin(page, suggested = {}) {
+  const forms = { pull: pullForm(page, null), push: pushForm(page, null, suggested) }
+  let chosen = suggested.host ? forms.push : forms.pull
   /** @param {LoginForm} form @param {string} label */
   const choice = (form, label) => h('label', { class: 'check' },
     h('input', { type: 'radio', name: 'purpose', checked: form === chosen, on: { change: () => { chosen = form; page.frame.draw() } } }), label)
   openForm('Add a registry login', {
     view: () => [
-      credentials({ host: '', username: '', isOptional: false }),
+      credentials({ host: suggested.host ?? '', username: '', isOptional: false }),
       h('div', { key: 'purpose', role: 'radiogroup', 'aria-label': 'Purpose' }, choice(forms.pull, 'Pull images'), choice(forms.push, 'Push images')),
       chosen.view(),
     ],
@@ -43,9 +44,9 @@ export function editPullLogin(page, login) {
   openForm(inText`Edit the login for pulls from ${login.name}`, { view: () => [credentials(known), view()], save })
 }
 
-/** @param {Page} page @param {Secret} login */
-export function editPushLogin(page, login) {
-  const { view, save } = pushForm(page, login)
+/** @param {Page} page @param {Secret} login @param {Lists} [suggested] */
+export function editPushLogin(page, login, suggested = {}) {
+  const { view, save } = pushForm(page, login, suggested)
   const known = { host: login.name.slice(PUSH.length), username: '', isOptional: may('admin') }
   openForm(inText`Edit ${titleOf(login)}`, { view: () => [credentials(known), view()], save })
 }
@@ -67,9 +68,9 @@ function pullForm({ change }, before) {
   }
 }
 
-/** @param {Page} page @param {Secret | null} before @returns {LoginForm} */
-function pushForm({ frame, change }, before) {
-  const where = restrictions(frame, { before, suggested: {}, isLogin: true })
+/** @param {Page} page @param {Secret | null} before @param {Lists} suggested @returns {LoginForm} */
+function pushForm({ frame, change }, before, suggested) {
+  const where = restrictions(frame, { before, suggested, isLogin: true })
   return {
     view: where.view,
     save(fields) {

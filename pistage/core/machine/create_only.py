@@ -58,7 +58,7 @@ def already_exists(noun: str, name: str) -> PistageError:
     return PistageError(
         Code.CONFLICT,
         f"the {noun} {name!r} already exists, and was not changed",
-        hint=f"choose another name, or edit that {noun}",
+        hint="choose another name, or change or remove the existing one",
     )
 
 

@@ -5,7 +5,6 @@ The environment's current rule applies, so neither the pipeline file nor the age
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Sequence
 from sqlite3 import Row
 from typing import Final
@@ -21,6 +20,7 @@ from pistage.master.secrets.repository_grants import how_to_add
 from pistage.master.secrets.suspended_branches import refuse_if_suspended
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import approval_queries
+from pistage.remedies import Remedy, RemedyCode
 from pistage.value import Frozen, replace
 
 NARROW_FIRST: Final = (
@@ -69,15 +69,16 @@ def bound_to(rule: SecretRule, names: Sequence[str], known: Sequence[Row]) -> Se
         scopes = [scope for scope in rows if not rule.repositories or scope in {SHARED, *rule.repositories}]
         if not scopes:
             owners = " or ".join(rule.repositories)
-            hint = f"create it first: {_rule_command(name, next(iter(rule.repositories), None))}"
-            raise PistageError(Code.INVALID, f"there is no environment {name!r}{owners and f' of {owners}'}", hint=hint)
+            message = f"there is no environment {name!r}{owners and f' of {owners}'}"
+            remedy = _how_to_set_rule(name, next(iter(rule.repositories), None), is_new=True)
+            raise PistageError(Code.INVALID, message, remedy=remedy)
         if len(scopes) > 1 and not rule.repositories:
             message = f"several repositories have an environment {name!r}, such as {scopes[0]} and {scopes[1]}"
-            raise PistageError(Code.CONFLICT, message, hint="select one with --repo")
+            raise PistageError(Code.CONFLICT, message, remedy=RemedyCode.NAME_REPOSITORY.of())
         for scope in scopes:
             if not codec.from_json(EnvironmentRule, rows[scope]["rule"]).repositories:
                 message = f"the environment {name!r} has no rule, so it would not protect the secret"
-                raise PistageError(Code.INVALID, message, hint=f"set one first: {_rule_command(name, scope)}")
+                raise PistageError(Code.INVALID, message, remedy=_how_to_set_rule(name, scope))
             identities.append(rows[scope]["identity"])
     return replace(rule, environments=tuple(names), environment_ids=tuple(identities))
 
@@ -113,8 +114,8 @@ async def refuse_unless_owned(
         why = f"this is another {target.name}: it belongs to another repository, or was removed and created again"
         hint = "use a secret of this environment; if it was created again, an admin must bind this one to it again"
     elif not target.rule.repositories:
-        why = "that environment has no rule"
-        hint = f"an admin can set one: {_rule_command(target.name, task['repository'])}"
+        message = f"{environments_text(name, rule)}, and that environment has no rule"
+        raise PistageError(Code.FORBIDDEN, message, remedy=_how_to_set_rule(target.name, task["repository"]))
     else:
         await refuse_unless_admitted(snapshot, task, target, f"the secret {name!r}")
         return
@@ -164,9 +165,9 @@ def refuse_unless_approved(approval: Row | None, approved_by: tuple[str, ...], r
         raise PistageError(Code.FORBIDDEN, f"{reason}, and {who.name} gave it", hint=_ASK_AGAIN)
 
 
-def _rule_command(environment: str, repository: str | None) -> str:
-    owner = "REPOSITORY" if repository in {None, SHARED, SUBMITTED} else repository
-    return f"pistage environment set {shlex.quote(environment)} --repo {owner} --branch main"
+def _how_to_set_rule(environment: str, repository: str | None, *, is_new: bool = False) -> Remedy:
+    owner = "" if repository in {None, SHARED, SUBMITTED} else repository
+    return RemedyCode.SET_ENVIRONMENT_RULE.of(environment=environment, repository=owner, is_new=is_new)
 
 
 def _escaped(name: str) -> str:

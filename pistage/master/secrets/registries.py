@@ -114,6 +114,7 @@ async def push_login_for(store: SecretStore, snapshot: Snapshot, attempt: Row, n
             raise PistageError(Code.FORBIDDEN, "runs that are marked untrusted get no login for pushes", hint=hint)
         await refuse_unless_for_attempt(snapshot, attempt, name, found.rule)
     except PistageError as refusal:
-        raise PistageError(refusal.code, refusal.message, hint=refusal.hint, details={"secret": name}) from None
+        details = {key: value for key, value in refusal.details.items() if key == "remedy"} | {"secret": name}
+        raise PistageError(refusal.code, refusal.message, hint=refusal.hint, details=details) from None
     username, _, password = found.value.decode().partition(":")
     return StoredLogin(username=username, password=password, source=found.rule.source)

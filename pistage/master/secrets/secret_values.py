@@ -19,6 +19,7 @@ from pistage.core.machine.secret_values import can_coexist
 from pistage.core.plans.secrets import SecretRule
 from pistage.core.repositories.environments import SHARED
 from pistage.errors import Code, PistageError
+from pistage.remedies import RemedyCode
 from pistage.value import Frozen
 
 
@@ -110,9 +111,10 @@ class SecretValues(Frozen, kw_only=False):
         message = f"the secret {self.name!r} already has a value for {_owners(other)}, which was not changed"
         if not other.needs_repository:
             message = f"the secret {self.name!r} already exists, and was not changed"
-            hint = "edit it, or choose another name; for a second value, first bind this one to its own repository"
+            hint = "choose another name; for a second value, an admin must first bind the existing one to a repository"
         elif not new.needs_repository:
-            hint = f"edit that value, or have an admin bind this one to another {kind}"
+            remedy = RemedyCode.SEPARATE_SECRET.of(secret=self.name, kind=kind)
+            return PistageError(Code.CONFLICT, message, remedy=remedy)
         elif bool(new.environments) != bool(other.environments):
             hint = "a secret has values for repositories or for environments, but not both; choose another name"
         else:

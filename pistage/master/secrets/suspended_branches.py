@@ -16,6 +16,7 @@ from pistage.core.wording import displayed
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.repositories import suspension_queries
+from pistage.remedies import RemedyCode
 
 #: How long tasks wait for the Git provider to explain a move, before they fail.
 MOVE_WAIT_MS: Final = 2 * limits.PUSHER_WAIT_MS
@@ -34,7 +35,7 @@ async def refuse_if_suspended(
             raise _refusal(run, one, what)
         others = [pattern for pattern in branches if pattern != one["branch"]]
         if not one["branch"] or (one["branch"] in branches and not is_among(run["ref"], others, ())):
-            raise _refusal(run, one, what, remedy)
+            raise _refusal(run, one, what, remedy, secret)
 
 
 async def branch_suffix(snapshot: Snapshot, run: Row) -> str:
@@ -58,7 +59,7 @@ def _is_awaited(run: Row, suspension: Row) -> bool:
     )
 
 
-def _refusal(run: Row, suspension: Row, what: str, remedy: str = "") -> PistageError:
+def _refusal(run: Row, suspension: Row, what: str, command: str = "", secret: str = "") -> PistageError:
     why = displayed(suspension["reason"])
     if suspension["renewed_at"] is not None:
         reason = f"{what} was suspended, since {why}, and this commit is older than its renewal"
@@ -67,8 +68,9 @@ def _refusal(run: Row, suspension: Row, what: str, remedy: str = "") -> PistageE
         return PistageError(Code.UNAVAILABLE, f"{what} is unconfirmed, since {why}", hint="its answers may lag")
     options = [] if run["project"] == DEFAULT_PROJECT else ["--project", run["project"]]
     options += ["--branch", suspension["branch"]] if suspension["branch"] else []
-    command = remedy or shlex.join(["pistage", "repo", "renew", run["repository"], *options])
+    command = command or shlex.join(["pistage", "repo", "renew", run["repository"], *options])
     hint = f"an admin must check that it is protected, then renew it: {command}"
     if suspension["lacks_protection"]:
         hint = f"protect it again, or have an admin give its rights to whoever can push: {command}"
-    return PistageError(Code.FORBIDDEN, f"{what} is suspended, since {why}", hint=hint)
+    remedy = RemedyCode.RENEW_SUSPENDED.of(repository=run["repository"], branch=suspension["branch"], secret=secret)
+    return PistageError(Code.FORBIDDEN, f"{what} is suspended, since {why}", hint=hint, remedy=remedy)

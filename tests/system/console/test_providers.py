@@ -1,5 +1,7 @@
 """Browser tests that connect a Git provider in the console: a real Gitea with one form, and a GitHub App."""
 
+import ssl
+
 import pytest
 from playwright.async_api import expect
 
@@ -9,9 +11,12 @@ from tests.support.chaos.cluster import until
 from tests.support.console.accessibility import barriers_of
 from tests.support.console.pages import PATIENCE_MS, a_page_of_master
 from tests.support.forges.gitea import GiteaSite
+from tests.support.forges.github import FakeGitHub
 from tests.support.forges.organizations import GitHubOrganizations
 from tests.support.forges.servers import CI, a_forge, a_public_master, be_patient
+from tests.support.forges.site import TOKEN
 from tests.support.gitea.server import PASSWORD, a_gitea
+from tests.support.master.secrets.vaults import certified
 from tests.support.master.users import a_project
 
 pytestmark = [pytest.mark.browser]
@@ -128,3 +133,32 @@ async def test_a_github_app_is_created_installed_and_used_in_its_project(browser
         assert await barriers_of(page) == []
         await providers.get_by_role("button", name="Unfollow").click()
         await expect(providers).not_to_contain_text("shop/*")
+
+
+async def test_untrusted_certificate_names_the_field_and_hides_no_part_of_the_form(browser, tmp_path) -> None:
+    authority = certified(tmp_path)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(tmp_path / "certificate")
+    async with (
+        a_forge(FakeGitHub, tmp_path / "github", ssl=tls) as forge,
+        a_public_master(tmp_path) as api,
+        a_page_of_master(browser, api) as page,
+    ):
+        await page.set_viewport_size({"width": 390, "height": 800})
+        await page.goto("/repositories")
+        await page.get_by_role("button", name="Add a Git provider").click()
+        await page.get_by_label("Type").select_option("GitHub: use my tokens")
+        await page.get_by_label("URL").fill(forge.url)
+        await page.get_by_label("Access token").fill(TOKEN)
+        await (connect := page.get_by_role("button", name="Connect")).click()
+        await expect(alert := page.get_by_role("alert")).to_contain_text("under “Private certificate authority”")
+        field = page.locator("summary", has_text="Private certificate authority")
+        await expect(connect).to_be_in_viewport()
+        await expect(alert).to_be_in_viewport()
+        error = await alert.bounding_box()
+        assert error["y"] + error["height"] <= (await field.bounding_box())["y"]
+        assert await barriers_of(page) == []
+        await field.click()
+        await page.get_by_label("CA certificate").fill(authority.read_text())
+        await connect.click()
+        await expect(page.get_by_text("Connected git").first).to_be_visible()

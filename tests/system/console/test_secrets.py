@@ -1,6 +1,7 @@
 """Browser test for the secrets page, which sets and removes secrets but never shows their values."""
 
 from pathlib import Path
+from urllib.parse import quote
 
 import pytest
 from playwright.async_api import Browser, Page, expect
@@ -12,6 +13,8 @@ from tests.support.master.repositories import a_repository
 
 pytestmark = [pytest.mark.browser]
 
+
+CREATE_ONLY = {"If-None-Match": "*"}
 KEY = "-----BEGIN <b>KEY</b>-----\nbm90IGEga2V5\n-----END KEY-----\n"
 
 
@@ -154,3 +157,50 @@ async def test_registry_logins_are_managed_beside_secrets(browser: Browser, tmp_
             await rows.first.get_by_role("button", name="Remove").click()
             await page.get_by_role("dialog").get_by_role("button", name="Remove login").click()
             await expect(rows).to_have_count(count)
+
+
+async def test_refusals_of_the_form_lead_to_fields_and_pages(browser: Browser, tmp_path: Path) -> None:
+    async with some_deploys(tmp_path) as ci, a_page_of_master(browser, ci.api) as page:
+        _, refusal = await ci.api.call("PUT", "/api/v1/secrets/key", json={"value": "x"}, headers=CREATE_ONLY)
+        assert refusal["hint"] == "ask an admin to add a value for your repository (`--repo`), or choose another name"
+        await page.goto("/secrets")
+        await add_secret(page, "the key of web", "")
+        await expect(alert := page.get_by_role("alert")).to_contain_text("Enter the repository that gets this value")
+        await page.get_by_label("Used by the repository").fill("shop/wbe")
+        await page.get_by_role("button", name="Save").click()
+        await expect(alert.get_by_role("link", name="add the repository")).to_be_visible()
+        await expect(page.locator("#known-repositories option")).to_have_attribute("value", PATH)
+        await page.get_by_label("Used by the repository").fill(PATH)
+        await page.get_by_label("Only in deployments").fill("staging")
+        await page.get_by_role("button", name="Save").click()
+        await expect(link := alert.get_by_role("link", name="create staging")).to_be_visible()
+        assert await barriers_of(page) == []
+        await link.click()
+        await expect(page.get_by_label("Repositories", exact=True)).to_have_value(PATH)
+        await page.get_by_role("button", name="Save rule").click()
+        await expect(page.get_by_role("main")).to_contain_text("staging")
+
+        await page.goto(f"/secrets?add=push:ghcr.io&repository={PATH}")
+        await expect(page.get_by_label("Registry", exact=True)).to_have_value("ghcr.io")
+        await expect(page.get_by_label("Used by the repository")).to_have_value(PATH)
+
+
+async def test_deployment_of_a_suspended_branch_leads_to_its_renewal(browser: Browser, tmp_path: Path) -> None:
+    text = DEPLOY + "deploys: live\n"
+    async with some_deploys(tmp_path, text=text) as ci, a_page_of_master(browser, ci.api) as page:
+        await ci.api.call("PUT", "/api/v1/environments/live", json=RULE | {"branches": ["live"]})
+        await ci.set_secret(branches=[])
+        assert await ci.deploy("live") == VALUE
+        await ci.forge.delete_branch(PATH, "live")
+        await ci.look()
+        run = await ci.run_of(await ci.push("live"))
+        await page.goto(f"/repositories/{quote(PATH, safe='')}")
+        await expect(button := page.get_by_role("button", name="Renew the branch live")).to_be_visible()
+        await page.goto(f"/runs/{run['id']}")
+        await expect(button).to_be_visible()
+        await expect(page.locator("main")).not_to_contain_text("pistage repo")
+        assert await barriers_of(page) == []
+        await button.click()
+        await page.get_by_role("dialog").get_by_role("button", name="Renew").click()
+        await expect(page.get_by_text("Renewed the branch")).to_be_visible()
+        assert (await ci.shown())["suspended_branches"] == []

@@ -56,6 +56,7 @@ from pistage.master.web import bodies, http
 from pistage.master.web.authentication import AGENT
 from pistage.master.web.permissions import Permission
 from pistage.predefined import predefined_actions
+from pistage.remedies import RemedyCode
 from pistage.value import Mutable, replace
 from pistage.wire.git import PROVIDER_OUTAGE
 from pistage.wire.secrets import (
@@ -234,7 +235,8 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
             if value is not None and sent.environments:
                 environment_grants.refuse_to_overwrite(name, rule, new, environments)
             if (new.branches or new.tags) and not new.repositories:
-                raise PistageError(Code.INVALID, "branches and tags require a repository", hint="name it: --repo")
+                remedy = RemedyCode.NAME_REPOSITORY.of()
+                raise PistageError(Code.INVALID, "branches and tags require a repository", remedy=remedy)
             values.refuse_overlap(key, new)
             if values.rules and key not in values.rules:
                 self._refuse_unless_upgraded(name, new)
@@ -330,8 +332,8 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
         async with self.replica.reader.single() as snapshot:
             for name in fields["repositories"]:
                 if (repository := await repository_queries.named(snapshot, project, name)) is None:
-                    hint = "add it first; pistage repo ls lists them"
-                    raise PistageError(Code.INVALID, f"there is no repository {name!r}", hint=hint)
+                    remedy = RemedyCode.ADD_REPOSITORY.of(repository=name)
+                    raise PistageError(Code.INVALID, f"there is no repository {name!r}", remedy=remedy)
                 ids.append(repository.id)
         return fields | {"repository_ids": tuple(ids)}
 

@@ -146,6 +146,8 @@ async def provider_errors_as_conflict() -> AsyncIterator[None]:
         if error.code is not Code.UNAVAILABLE:
             raise
         details: dict[str, object] = {"wait_s": error.wait_s} if isinstance(error, RateLimitedError) else {}
+        if "remedy" in error.details:
+            details["remedy"] = error.details["remedy"]
         raise PistageError(Code.CONFLICT, error.message, hint=error.hint, details=details) from None
 
 

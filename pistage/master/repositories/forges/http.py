@@ -31,6 +31,7 @@ from pistage.files import tls_trusting
 from pistage.master.repositories.forges.interface import RateLimitedError
 from pistage.master.repositories.forges.request_queue import Requester, RequestPriority, RequestQueue
 from pistage.master.web.outbound import reason_of_fault
+from pistage.remedies import RemedyCode
 from pistage.validation import InvalidValueError, Model, validated_json
 from pistage.value import Frozen
 
@@ -297,11 +298,9 @@ class ForgeHttp:
         """
         reason, hint = "the connection broke, or the response was not HTTP", None
         if isinstance(error, aiohttp.ClientConnectorCertificateError):
-            reason, hint = (
-                "its certificate is not trusted",
-                "add the Git provider again with its CA certificate: pistage forge add takes it with --ca-file FILE",
-            )
-        elif isinstance(error, aiohttp.ClientHttpProxyError | aiohttp.ClientProxyConnectionError):
+            message = f"{self._origin} does not answer: its certificate is not trusted"
+            return PistageError(Code.UNAVAILABLE, message, remedy=RemedyCode.TRUST_PROVIDER_CA.of())
+        if isinstance(error, aiohttp.ClientHttpProxyError | aiohttp.ClientProxyConnectionError):
             reason, hint = reason_of_fault(error), "check HTTPS_PROXY and NO_PROXY on the masters"
         elif isinstance(error, aiohttp.ClientConnectorError):
             reason, hint = "the connection to its host failed", "the masters must reach it at this address"

@@ -8,17 +8,20 @@ from typing import Any
 import pytest
 
 from pistage.agent.attempt.builds import PreparedBuild, prepare_build
+from pistage.agent.attempt.secrets import AttemptSecrets
 from pistage.agent.logs.masking import Masks
 from pistage.agent.runtimes.common.contract import CA_BUNDLE, ExecutionError
 from pistage.core.definition import build_plan
 from pistage.core.definition.planner.local_runs import skip_steps_without_secrets
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.plan import FailureClass
+from pistage.core.reasons import problem_in
 from pistage.errors import Code, PistageError
+from pistage.remedies import RemedyCode
 from pistage.value import replace
 from pistage.wire import Assign
 from pistage.wire.secrets import RegistryLogin
-from tests.support.agent.fake_master import an_assign
+from tests.support.agent.fake_master import an_assign, script, task
 from tests.support.core.definition.commits import a_commit
 from tests.support.core.definition.documents import only_task
 
@@ -227,3 +230,15 @@ async def test_the_output_names_the_first_tag_without_a_secret() -> None:
 )
 async def test_a_failure_is_explained(build: Any, log: str, hint: str) -> None:
     assert (await prepared(build)).hint(f"#1 ERROR: other\n{log}\n").startswith(hint)
+
+
+async def test_attempt_reports_the_remedy_of_a_refused_login() -> None:
+    remedy = RemedyCode.BIND_SECRET.of(secret="push:ghcr.io", repository="shop/web", branch="main", tag="")
+
+    async def refuse(*_: Any) -> Any:
+        raise PistageError(Code.FORBIDDEN, "not bound", remedy=remedy)
+
+    secrets = AttemptSecrets(assign := an_assign(task(script("true"))), refuse, refuse)
+    with pytest.raises(PistageError, match="not bound"):
+        await secrets.login(assign, "push:ghcr.io")
+    assert problem_in(secrets.problem)["remedy"] == remedy.as_json()

@@ -44,6 +44,7 @@ async def test_adding_never_replaces_until_the_name_is_free_again(tmp_path, coll
             status, refusal = await api.call("PUT", path, headers=headers, **second)
             assert (status, refusal["code"]) == (409, "conflict")
             assert "'thing' already exists, and was not changed" in refusal["detail"]
+            assert refusal["hint"] == "choose another name, or change or remove the existing one"
         assert await items_of(api, collection) == before
 
         assert (await api.call("PUT", path, **second))[0] in {200, 201}

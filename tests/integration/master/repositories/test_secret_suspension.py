@@ -5,6 +5,7 @@ GitHub or GitLab.
 """
 
 import asyncio
+import json
 from contextlib import suppress
 from pathlib import Path
 
@@ -140,7 +141,9 @@ async def test_recreated_branch_gets_no_secrets_until_an_admin_renews_them(
         assert await ci.deploy("live") == VALUE
         await ci.forge.delete_branch(PATH, "live")
         foreign = await ci.run_of(await ci.push("live"))
-        assert "is suspended, since branch live was deleted or renamed" in await ci.given()
+        refusal = json.loads(await ci.given())
+        assert "is suspended, since branch live was deleted or renamed" in refusal["detail"]
+        assert refusal["remedy"] == {"code": "renew_suspended", "repository": PATH, "branch": "live", "secret": "key"}
         [row] = (await ci.api.call("GET", "/api/v1/audit?action=secrets.suspend"))[1]["items"]
         assert row["details"]["reason"] == "branch live was deleted or renamed"
 

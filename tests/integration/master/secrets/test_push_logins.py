@@ -177,3 +177,11 @@ async def test_a_debug_shell_and_a_bound_login_exclude_each_other(api: Api, agen
     assert "so this run does not get the secret 'push:ghcr.io'" in await asked(api, debugged)
     await agent.finish(debugged)
     assert (await open_shell())[1] == 403
+
+
+async def test_refused_login_carries_its_remedy(api: Api, agent: FakeAgent) -> None:
+    await a_repository(api, "shop/other")
+    await store(api, repositories=["shop/other"])
+    await a_run_of(api, a_push(), a_file())
+    remedy = json.loads(await given(api, agent))["remedy"]
+    assert (remedy["code"], remedy["secret"], remedy["repository"]) == ("add_secret", "push:ghcr.io", NAME)

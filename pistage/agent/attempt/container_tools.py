@@ -11,7 +11,7 @@ from pistage.agent.runtimes.common.contract import ExecutionError, Executor
 from pistage.agent.step_defaults import load_system_bundle
 from pistage.agent.tools.activation import paths_of
 from pistage.agent.tools.installation import ToolInstallation
-from pistage.agent.tools.layout import Tool, ToolEnvironment, lay_out, links_of
+from pistage.agent.tools.layout import Tool, ToolEnvironment, lay_out, libraries_to_link, links_of
 from pistage.agent.tools.micromamba import MICROMAMBA_BUILDS, channels_in, fetch_micromamba
 from pistage.agent.tools.records import LANGUAGES, InstalledPackages, ToolFacts
 from pistage.background import all_of, run_in_thread
@@ -64,6 +64,8 @@ class ContainerTools:
         for tools, error in failed.items():
             outcomes[tools] = await self._restore_former(tools, error) or error
         await self._provide_environments(environments)
+        complete = [places for places in layout.values() if not self._error_among(places.values())]
+        await self._tools.link_libraries([one for places in complete for one in libraries_to_link(places, self._facts)])
         for tools, places in layout.items():
             bundles = {self._hash_of(one): self._bundles.get(one, "") for one in places.values()}
             is_new = not self._installed.isdisjoint(places.values())

@@ -14,6 +14,7 @@ expose() {
   [ -f "bin/$1" ] || return 0
   mkdir -p "$tool/bin"
   IFS= read -r line <"bin/$1" || true
+  [ "$line" != "#!$env/bin/node" ] || line='#!/usr/bin/env node' # the step's Node.js comes first
   case $line in
     '#!'*"$env/"*) ln -s "$env/bin/$1" "$tool/bin/$1" ;;
     '#!'*)

@@ -35,6 +35,7 @@ from pistage.wire.bundles import BundleEntry, FileKind
 _PROBE: Final = load_shell_program("tools/probe.sh")
 _INSTALL: Final = load_shell_program("tools/install.sh")
 _ARRANGE: Final = load_shell_program("tools/arrange.sh")
+_LINK: Final = load_shell_program("tools/link.sh")
 #: Each environment gets a copy of these. A change to them or to arrange.sh needs a new `TOOLS_LAYOUT`.
 _SCRIPTS: Final = ("launch.sh", "go.sh", "compiler.sh")
 _FIXED_TIME_NS: Final = 10**18
@@ -133,6 +134,11 @@ class ToolInstallation:
         paths = [f"{one.prefix[1:]}/{store}" for one in environments for store in TRUST_STORES]
         if stores := [one.path for one in await self.tree.look_at(paths) if one.kind is not FileKind.DIRECTORY]:
             await self.write(dict.fromkeys((f"/{one}" for one in stores), java_trust_store(ca_bundle)))
+
+    async def link_libraries(self, libraries: Collection[tuple[str, str, str]]) -> None:
+        """Apply the result of `libraries_to_link`. Call this after caching the environments."""
+        if libraries:
+            await self._check(_LINK, [word for one in libraries for word in one])
 
     async def write(self, contents: Mapping[str, bytes], links: Mapping[str, str] | None = None) -> None:
         """Create files and symbolic links, by their absolute paths."""

@@ -16,14 +16,17 @@ pistage_is_too_old() {
 case $pistage_language in
   node)
     pistage_found=$(node -v 2>/dev/null)
-    pistage_is_too_old "${pistage_found#v}" || exec "$pistage_env/bin/$pistage_name" "$@"
+    if ! pistage_is_too_old "${pistage_found#v}"; then
+      [ "$pistage_interpreter" != node ] || exec node "$pistage_env/bin/$pistage_name" "$@"
+      exec "$pistage_env/bin/$pistage_name" "$@"
+    fi
     [ "$pistage_interpreter" = node ] || export PATH="$pistage_env/bin:$PATH"
     ;;
   java)
     pistage_found=${JAVA_HOME:+$JAVA_HOME/bin/java}
     pistage_found=${pistage_found:-$(command -v java)}
-    case $pistage_found in
-      /pistage/tools-*/env/bin/java) ;; # the step has only the Java of some tool
+    case ${JAVA_HOME:+chosen}$pistage_found in
+      /pistage/tools-*/env/bin/java) ;; # the step has only the Java of some tool, because a named one sets JAVA_HOME
       *)
         pistage_found=$("$pistage_found" -version 2>&1)
         pistage_found=${pistage_found#*version \"}

@@ -44,8 +44,8 @@ def packages_in(tools: ToolSet) -> ToolSet:
 def lay_out(sets: Collection[ToolSet], facts: Mapping[Tool, ToolFacts]) -> dict[ToolSet, ToolPlaces]:
     """Place the tools of a container's steps.
 
-    A tool has its own environment, which its libraries join. If steps need different libraries in one environment, the
-    later ones use the directory of their whole set.
+    A tool has its own environment, which its libraries and extensions join. If steps need different libraries in one
+    environment, the later ones use the directory of their whole set.
     """
     taken: dict[str, ToolEnvironment] = {}
     layout: dict[ToolSet, ToolPlaces] = {}
@@ -59,7 +59,7 @@ def lay_out(sets: Collection[ToolSet], facts: Mapping[Tool, ToolFacts]) -> dict[
         else:
             displaced.setdefault(tools, []).extend(group)
     for tools, rest in displaced.items():
-        environment = ToolEnvironment(root=tools_directory(tools), tools=tuple(sorted(rest)))
+        environment = ToolEnvironment(root=tools_directory(tools), tools=tuple(sorted(set(rest))))
         layout.setdefault(tools, {}).update(dict.fromkeys(rest, environment))
     return layout
 
@@ -75,7 +75,7 @@ def links_of(layout: Mapping[ToolSet, ToolPlaces], facts: Mapping[Tool, ToolFact
     for tools, places in layout.items():
         for tool, environment in places.items():
             links.setdefault(programs_link(tool), f"{environment.directory_of(tool)}/bin")
-        pythons = [one for one in places if one[0] == PYTHON] or [one for one in places if PYTHON in facts[one].needs]
+        pythons = [one for one in places if one[0] == PYTHON] or [one for one in places if PYTHON in facts[one].extends]
         if pythons and tools_directory(tools) not in roots:
             links[f"{tools_directory(tools)}/env"] = places[pythons[0]].prefix
     return links
@@ -85,18 +85,39 @@ def programs_link(tool: Tool) -> str:
     return f"{tools_directory((tool,))}/bin"
 
 
+def libraries_to_link(places: ToolPlaces, facts: Mapping[Tool, ToolFacts]) -> list[tuple[str, str, str]]:
+    """Return the shared libraries that a step's named Python would not find, because they are in other environments.
+
+    Each item has the prefix of Python, that of a tool, and the names of that tool's libraries.
+    """
+    pythons = [environment for tool, environment in places.items() if tool[0] == PYTHON]
+    return [
+        (python.prefix, environment.prefix, " ".join(facts[tool].shared_libraries))
+        for python in pythons
+        for tool, environment in places.items()
+        if facts[tool].shared_libraries and tool not in python.tools
+    ]
+
+
 def _groups_of(tools: ToolSet, facts: Mapping[Tool, ToolFacts]) -> list[ToolSet]:
-    """Split a step's tools into those that must be installed together. The first of each group gives it its path."""
-    groups: dict[str, list[Tool]] = {}  # by the package that hosts them, or "" for C compilers and other libraries
-    compiles = any(facts[tool].reads_headers for tool in tools)
-    for tool in tools:
-        if compiles and (facts[tool].reads_headers or facts[tool].has_headers):
-            groups.setdefault("", []).append(tool)
-        elif not facts[tool].is_library:
-            groups.setdefault(tool[0], []).append(tool)
-    hosts = [PYTHON, *groups]
-    for tool in tools:
-        if facts[tool].is_library:
-            host = next((one for one in hosts if one in facts[tool].needs), "")
-            groups.setdefault(host, []).append(tool)
-    return [tuple(group) for group in groups.values()]
+    """Split a step's tools into those that must be installed together. The first of each group gives it its path.
+
+    Nothing tells which tool looks for a library that extends no language, so such a library is in every group.
+    """
+    common = [tool for tool in tools if facts[tool].is_library and not facts[tool].extends]
+    homes = {tool: _home_of(tool, tools, facts) for tool in tools if tool not in common}
+    groups: dict[str, list[Tool]] = {}
+    for tool in sorted(homes, key=lambda one: (one[0] != homes[one], facts[one].is_library)):
+        groups.setdefault(homes[tool], []).append(tool)
+    return [(*group, *common) for group in groups.values()] or [tuple(common)]
+
+
+def _home_of(tool: Tool, tools: ToolSet, facts: Mapping[Tool, ToolFacts]) -> str:
+    """Return the package whose environment a tool joins, which may be its own, or "" for that of the C compilers."""
+    own = facts[tool]
+    if any(facts[one].reads_headers for one in tools) and (own.reads_headers or own.has_headers):
+        return ""
+    for host in tools:
+        if host[0] in own.extends and not facts[host].is_library:
+            return _home_of(host, tuple(one for one in tools if one != tool), facts)
+    return own.extends[0] if own.is_library else tool[0]

@@ -15,9 +15,16 @@ LANGUAGES: Final = frozenset({PYTHON, "nodejs", "openjdk", "ruby", "go", "rust",
 _WITH_INSTALLERS: Final = frozenset({PYTHON, "nodejs"})
 #: The languages that a tool takes from the step if they are new enough, by their packages.
 _BORROWED: Final = {"nodejs": "node", "openjdk": "java"}
+_JAVA: Final = "openjdk"
 _PROGRAM: Final = re.compile(r"bin/([^./][^/]*)")
 _ACTIVATION: Final = re.compile(r"etc/conda/activate\.d/([^/]+\.sh)")
 _PYTHON_MODULE: Final = re.compile(r"lib/python[^/]*/site-packages/.+")
+_SHARED_LIBRARY: Final = re.compile(r"lib/(lib[^/]+\.so(?:\.[^/]+)?)")
+#: Where a package may look for its extensions, such as lib/perl5. Unrelated packages share the excluded directories.
+_OWN_DIRECTORY: Final = re.compile(
+    r"((?:lib|libexec|share)/(?!(?:aclocal|applications|bash-completion|cmake|doc|fish|gir-1.0|girepository-1.0|icons"
+    r"|info|licenses|locale|man|node_modules|pkgconfig|zsh)/)[^/]+)/.+"
+)
 _HEADER: Final = re.compile(r"include/.+\.h(?:pp)?")
 _C_TOOL: Final = re.compile(r"bin/(?:\w+-conda-linux-gnu-)?(?:gcc|g\+\+|gfortran|clang|clang\+\+|pkg-config)")
 _NODE_MANIFEST: Final = re.compile(r"lib/node_modules/(?:@[^/]+/)?[^/]+/package\.json")
@@ -32,6 +39,7 @@ class PackageRecord(Frozen):
     version: str
     build: str = ""
     depends: tuple[str, ...] = ()
+    constrains: tuple[str, ...] | None = None
     files: tuple[str, ...] = ()
 
     @property
@@ -44,7 +52,8 @@ class ToolFacts(Frozen):
     """What decides whether a tool gets an environment of its own. With the defaults, it always does."""
 
     is_library: bool = False  # it has no programs, or has modules for Python
-    needs: tuple[str, ...] = ()  # the direct dependencies of a library
+    extends: tuple[str, ...] = ()  # the packages into which it belongs; for a library, only languages
+    shared_libraries: tuple[str, ...] = ()  # its files in `lib`
     has_headers: bool = False
     reads_headers: bool = False  # a C compiler or pkg-config, which search only their own environment
 
@@ -65,12 +74,22 @@ class InstalledPackages:
     def facts_of(self, package: str) -> ToolFacts:
         if package in LANGUAGES:
             return ToolFacts()
-        needs = self._records[package].needs
-        extends_python = PYTHON in needs and any(self._files_of(package, _PYTHON_MODULE))
-        if extends_python or not self.programs_of(package):
-            return ToolFacts(is_library=True, needs=tuple(needs))
+        record = self._records[package]
+        shared = tuple(sorted({found[1] for found in self._files_of(package, _SHARED_LIBRARY)}))
+        if PYTHON in record.needs and any(self._files_of(package, _PYTHON_MODULE)):
+            return ToolFacts(is_library=True, extends=(PYTHON,), shared_libraries=shared)
+        extended = self._extended_by(record)
+        if not self.programs_of(package):
+            related = [*record.needs, *map(_package_in, record.constrains or ())]
+            languages = LANGUAGES.intersection(extended) or LANGUAGES.intersection(related)
+            return ToolFacts(is_library=True, extends=tuple(sorted(languages)), shared_libraries=shared)
+        if _JAVA in record.needs:  # Maven and Gradle test on their own Java, so their version must suit a named one
+            extended.append(_JAVA)
         return ToolFacts(
-            has_headers=any(self._files_of(package, _HEADER)), reads_headers=any(self._files_of(package, _C_TOOL))
+            extends=tuple(extended),
+            shared_libraries=shared,
+            has_headers=any(self._files_of(package, _HEADER)),
+            reads_headers=any(self._files_of(package, _C_TOOL)),
         )
 
     def programs_of(self, package: str) -> list[str]:
@@ -101,6 +120,16 @@ class InstalledPackages:
             every = {program for package in self._records for program in self.programs_of(package)}
             for program in sorted(every - own):
                 yield from ("dependency", program)
+
+    def _extended_by(self, record: PackageRecord) -> list[str]:
+        """Return the direct dependencies to whose own directories a package adds files, as a Perl module does."""
+        parts = {one.name for one in self._parts_of(record.name)}
+        directories = self._directories_of(record.name)
+        others = [name for name in record.needs if name in self and name not in parts]
+        return [name for name in others if directories & self._directories_of(name)]
+
+    def _directories_of(self, package: str) -> set[str]:
+        return {found[1] for found in self._files_of(package, _OWN_DIRECTORY)}
 
     def _files_of(self, package: str, pattern: re.Pattern[str]) -> Iterator[re.Match[str]]:
         for part in self._parts_of(package):

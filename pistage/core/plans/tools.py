@@ -12,7 +12,7 @@ ToolSet = tuple[tuple[str, str], ...]
 #: The key of the caches that hold tools, and the prefix of their `files_hash`, which no step's cache has.
 TOOLS_KEY: Final = "installed-tools"
 #: The prefix of the `files_hash` of tools that are installed one by one. Pistage 0.6 installed a step's tools together.
-TOOLS_LAYOUT: Final = f"{TOOLS_KEY}-v2-"
+TOOLS_LAYOUT: Final = f"{TOOLS_KEY}-v3-"
 #: In a step's `env`, the names of the variables that the step sets itself. No agent passes a PISTAGE_ variable of `env`
 #: to a step, so older agents ignore this one, whereas they would refuse a new field.
 OWN_VARIABLES: Final = "PISTAGE_OWN_VARIABLES"

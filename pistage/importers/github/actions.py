@@ -30,7 +30,7 @@ from pistage.importers.github.versions import series_of, version_in
 _REASONS: Final = {
     "it only uploads coverage; 'reports' shows coverage here": (
         "codecov/codecov-action coverallsapp/github-action codacy/codacy-coverage-reporter-action"
-        " qltysh/qlty-action/coverage shogo82148/actions-goveralls"
+        " qltysh/qlty-action/coverage shogo82148/actions-goveralls andremiras/coveralls-python-action"
     ),
     "it only uploads results; 'reports' shows them here": "codecov/test-results-action",
     "it only reports findings to GitHub": " ".join(

@@ -49,7 +49,7 @@ else
     tar -cf $cache/files.tar --exclude=etc/{hosts,resolv.conf} --no-recursion -T -
   cp "$0" $cache/script
 fi
-find /opt /usr/local -xdev -type d -exec chown runner {} +
+find /opt /usr/local $(ls -d /usr/share/dotnet 2>/dev/null) -xdev -type d -exec chown runner {} +
 chown runner: /workspace; chmod 755 /workspace
 echo USER=runner >>"$GITHUB_ENV"
 """

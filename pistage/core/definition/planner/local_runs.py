@@ -85,11 +85,13 @@ def _chosen(plan: Plan, name: str) -> tuple[Task, str | None]:
 
     Return it with the label of the selected matrix job (`3.12`), or with None for the whole task.
     """
-    found = (one for one in plan.tasks if name == one.name or (one.matrix and name.startswith(f"{one.name}:")))
+    with_jobs = {one.name for one in plan.tasks if one.matrix or one.has_todo}  # a `todo` replaces all jobs of its task
+    names = {name, *(one for one in with_jobs if name.startswith(f"{one}:"))}
+    found = (one for one in plan.tasks if one.name in names)
     if (task := max(found, key=lambda one: len(one.name), default=None)) is None:
         hint = f"the tasks are {', '.join(one.name for one in plan.tasks[:20])}{', …' * (len(plan.tasks) > 20)}"
         raise PistageError(Code.INVALID, f"--only: there is no task {name[:100]!r}", hint=hint)
-    label = None if name == task.name else name[len(task.name) + 1 :]
+    label = None if name == task.name or task.has_todo else name[len(task.name) + 1 :]
     problem = task.skip_reason and f"it is skipped: {displayed(task.skip_reason)}"
     jobs = task.variants
     if label is not None and task.matrix and not any(one.kind is LateKind.MATRIX for one in task.late):

@@ -20,6 +20,7 @@ from pistage.core.plans.build_storage import LAYERS_KEY
 from pistage.core.plans.git import GitFacts
 from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.core.repositories.settings import ForkRule
+from pistage.importers.github.runner import runner_steps
 from pistage.master.planning.planner import predefined_action
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.state.queries.repositories import repository_queries
@@ -176,7 +177,7 @@ async def test_concurrency_group_cancels_only_runs_of_the_same_ref(api: Api) -> 
         assert "concurrency group a/b" in (await api.run(newer))["tasks"][0]["waiting"]
 
 
-async def swap_cache(api: Api, agent: FakeAgent, name: str) -> str | None:
+async def swap_cache(api: Api, agent: FakeAgent, name: str, key: str = "k") -> str | None:
     """Complete the next task, which stores a cache called `name`.
 
     Return the name of the cache that the task started with.
@@ -184,11 +185,11 @@ async def swap_cache(api: Api, agent: FakeAgent, name: str) -> str | None:
     assign = await agent.receive(wire.Assign)
     await agent.accept(assign)
     about = {"attempt_id": assign.attempt_id, "fence": assign.fence}
-    wanted = pack_fields(CacheRequest(**about, key="k", files_hash="p:"))
+    wanted = pack_fields(CacheRequest(**about, key=key, files_hash="p:"))
     async with api.session.post(f"{api.url}/agent/v1/caches/find", data=wanted) as answer:
         found = unpack_fields(FoundCache, await answer.read()).bundle if answer.ok else None
     bundle = name.ljust(32).encode().hex()
-    await agent.report(c.CacheStored(**about, at=1, key="k", files_hash="p:", bundle=bundle, files=1, size=1))
+    await agent.report(c.CacheStored(**about, at=1, key=key, files_hash="p:", bundle=bundle, files=1, size=1))
     await agent.finish(assign)
     return found and bytes.fromhex(found).decode().strip()
 
@@ -223,6 +224,24 @@ async def test_cache_falls_back_from_the_ref_to_the_default_branch(api: Api) -> 
     assert await refs(f"?repository={NAME}") == ["refs/heads/early", "refs/heads/main"]
     await propose(api, c.DeleteRepository(project="default", name=NAME))
     assert await refs() == [None]
+
+
+async def test_branch_or_fork_cannot_change_the_programs_of_an_imported_job(api: Api) -> None:
+    cache = runner_steps()[-1]["cache"]
+    source = f"{CI}cache: {json.dumps(cache)}\n"
+    async with an_agent(api, features=tuple(Feature)) as (agent, _):
+        for git, name, found in (
+            (a_pull_request(1, branch="main", is_fork=True), "fork", None),
+            (a_push("topic"), "topic", None),
+            (a_push(), "main", None),
+            (a_pull_request(2, branch="main", is_fork=True), "fork", "main"),
+            (a_push("other"), "other", "main"),
+            (a_push(commit="c" * 40), "main", "main"),
+        ):
+            run_id = await a_run_of(api, git, source)
+            if git.is_of_fork:
+                await decide(api, run_id, "approval")
+            assert await swap_cache(api, agent, name, cache["key"]) == found
 
 
 async def test_layer_cache_belongs_to_one_ref_until_it_is_deleted(api: Api) -> None:

@@ -68,6 +68,15 @@ PACKAGES = (
         },
     ),
     Package("gradle", "9", {"bin/gradle": program('"${JAVA_HOME:+$JAVA_HOME/bin/}java" 2>&1')}, ["openjdk >=17"]),
+    Package(
+        "openjdk",
+        "8",
+        {"bin/java": java("1.8.0_4"), "etc/conda/activate.d/openjdk.sh": "export JAVA_HOME=$CONDA_PREFIX"},
+    ),
+    Package("gradle", "8", {"bin/gradle": program('echo old; "$JAVA_HOME/bin/java" 2>&1')}, ["openjdk >=8"]),
+    Package("libgcc", "15", {"lib/libgcc.so": "", "lib/libgcc.so.1": ""}),
+    Package("libsodium", "1", {"lib/libsodium.so": ""}),
+    Package("geos", "3", {"bin/geosop": program(":"), "lib/libgeos.so": "", "lib/libgeos.so.1": ""}, ["libgcc"]),
     Package("pip", "26", {"bin/pip": program("echo pip")}),
     *(Package("python", one, {"bin/python": PYTHON, f"{MODULES}/a": f"{one}\n"}, ["zstd"]) for one in ("3.12", "3.14")),
     Package("pyyaml", "6", {f"{MODULES}/yaml": "yaml\n"}, ["python"]),
@@ -128,6 +137,23 @@ async def test_tool_runs_on_the_language_of_the_step_unless_that_is_too_old(mast
     ]
     progress = [one.reason for one in master.events if isinstance(one, AttemptWaits)]
     assert "installing tools (2 of 3): nodejs 22" in progress and progress[-1] == ""
+
+
+@pytest.mark.usefixtures("agent")
+async def test_named_java_is_never_replaced(master: FakeMaster) -> None:
+    step = script("gradle", tools=tools(java="8", gradle="*"))
+    assert await printed(master, step) == ['old openjdk version "1.8.0_4"']
+
+
+@pytest.mark.usefixtures("agent")
+async def test_named_python_has_the_libraries_of_named_packages(master: FakeMaster) -> None:
+    run = f"cd {tools_directory(tools(python='3.12'))}/env/lib; ls -L"
+    for has_channel in (True, False):
+        step = script(run, tools=tools(python="3.12", libsodium="*", geos="*"), user="1000")
+        (line,) = await printed(master, step, has_channel=has_channel)
+        assert line == "libgcc.so.1 libgeos.so libgeos.so.1 libsodium.so python3"
+    step = script(run, tools=tools(python="3.12", libsodium="*"), user="1000")
+    assert await printed(master, step, has_channel=False) == ["libsodium.so python3"]
 
 
 @pytest.mark.usefixtures("agent")

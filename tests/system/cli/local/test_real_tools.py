@@ -54,6 +54,16 @@ void Init_a(void) { rb_define_global_const("N", INT2FIX(6 * 7)); }' >a.c
 ruby extconf.rb; make; echo answer=$(ruby -I. -ra -e 'print N')"""
 PNPM = """echo '{"scripts": {"a": "node -v"}}' >package.json
 test $(pnpm --silent run a) = $(/usr/bin/node -v); echo answer=42"""
+MAVEN = "mvn -v | grep -F 'Java version: 1.8.'; echo answer=42"
+WASM = """test -d "$(rustc --print sysroot)/lib/rustlib/src/rust"
+echo 'pub fn a() {}' >a.rs
+rustc --crate-type lib --target wasm32-unknown-unknown a.rs; echo answer=42"""
+CTYPES = """python -c 'import ctypes.util
+for name in "sodium", "geos_c", "magic", "pq":
+    path = ctypes.util.find_library(name)
+    assert path.startswith("/pistage/"), path
+    ctypes.CDLL(path)'; echo answer=42"""
+PERL = "cpanm --version; perl -MApp::cpanminus -MTry::Tiny -e 'print qq(answer=42)'"
 #: Tools, image and script. The small image has no compiler, bash or CA certificates.
 PROJECTS = {
     "node": ({"node": 22}, REAL[0], NODE),
@@ -65,6 +75,10 @@ PROJECTS = {
     "ruby": ({"ruby": "*"}, REAL[0], RUBY),
     "pnpm": ({"pnpm": "10"}, REAL[0], PNPM),
     "rust": ({"rust": "*"}, REAL[0], RUST),
+    "maven": ({"java": 8, "maven": 3}, REAL[0], MAVEN),
+    "wasm": ({"rust": "*", "rust-src": "*", "rust-std-wasm32-unknown-unknown": "*"}, REAL[0], WASM),
+    "ctypes": ({"python": "3.12", "libsodium": "*", "geos": "*", "libmagic": "*", "libpq": "*"}, REAL[0], CTYPES),
+    "perl": ({"perl": "*", "perl-app-cpanminus": "*", "perl-try-tiny": "*"}, REAL[0], PERL),
 }
 
 

@@ -7,15 +7,17 @@ from pistage.agent.tools.records import InstalledPackages, PackageRecord, ToolFa
 from pistage.core.plans.tools import ToolSet, tools_directories, tools_directory
 
 FACTS = {
-    "python": ToolFacts(needs=("xz",)),
+    "python": ToolFacts(),
     "xz": ToolFacts(has_headers=True),
     "gcc": ToolFacts(reads_headers=True),
     "zlib": ToolFacts(is_library=True),
     "r-base": ToolFacts(),
-    "r-dplyr": ToolFacts(is_library=True, needs=("r-base",)),
-    "r-glue": ToolFacts(is_library=True, needs=("r-base",)),
-    "pyyaml": ToolFacts(is_library=True, needs=("python",)),
-    "lxml": ToolFacts(is_library=True, needs=("python", "xz")),
+    "r-dplyr": ToolFacts(is_library=True, extends=("r-base",)),
+    "r-glue": ToolFacts(is_library=True, extends=("r-base",)),
+    "pyyaml": ToolFacts(is_library=True, extends=("python",)),
+    "lxml": ToolFacts(is_library=True, extends=("python",)),
+    "postgresql": ToolFacts(has_headers=True),
+    "postgis": ToolFacts(extends=("postgresql",)),
 }
 
 
@@ -45,7 +47,45 @@ def test_libraries_without_their_language_stay_together() -> None:
 
 
 def test_compiler_gets_the_tools_with_headers() -> None:
-    assert environments("gcc python xz zlib") == [{at("gcc", "gcc xz zlib"), at("python", "python")}]
+    assert environments("gcc python xz zlib") == [{at("gcc", "gcc xz zlib"), at("python", "python zlib")}]
+
+
+def test_library_that_extends_no_language_joins_every_tool() -> None:
+    assert environments("python xz zlib") == [{at("python", "python zlib"), at("xz", "xz zlib")}]
+    assert environments("zlib") == [{at("zlib", "zlib")}]
+
+
+def test_program_joins_the_tool_that_it_extends_only_if_that_is_named() -> None:
+    assert environments("postgis postgresql") == [{at("postgresql", "postgis postgresql")}]
+    assert environments("gcc postgis postgresql") == [{at("gcc", "gcc postgis postgresql")}]
+    assert environments("postgis python") == [{at("postgis", "postgis"), at("python", "python")}]
+
+
+@pytest.mark.parametrize(
+    ("files", "depends", "constrains", "extends"),
+    [
+        ("lib/rustlib/src/lib.rs", "__unix", "rust >=1.96", ("rust",)),
+        ("bin/cpanm lib/perl5/vendor/App.pm", "perl", "", ("perl",)),
+        ("bin/cloc share/man/cloc.1", "perl", "", ()),
+        ("lib/R/library/rJava/INDEX", "openjdk r-base", "", ("r-base",)),
+        ("bin/mvn", "openjdk", "", ("openjdk",)),
+        ("bin/pnpm lib/node_modules/pnpm/a.js", "nodejs", "", ()),
+        ("lib/libsodium.so", "libgcc", "libgomp", ()),
+    ],
+)
+def test_records_tell_what_a_package_extends(
+    files: str, depends: str, constrains: str, extends: tuple[str, ...]
+) -> None:
+    record = PackageRecord(
+        name="it", version="1", files=tuple(files.split()), depends=tuple(depends.split()), constrains=(constrains,)
+    )
+    languages = [
+        PackageRecord(name="perl", version="5", files=("lib/perl5/core/strict.pm", "share/man/perl.1")),
+        PackageRecord(name="r-base", version="4", files=("lib/R/bin/R",)),
+        PackageRecord(name="nodejs", version="24", files=("lib/node_modules/npm/a.js",)),
+        PackageRecord(name="openjdk", version="25", files=("lib/jvm/release",)),
+    ]
+    assert InstalledPackages([record, *languages]).facts_of("it").extends == extends
 
 
 @pytest.mark.parametrize(("package", "programs"), [("compilers", ["gcc"]), ("clang", ["clang", "clang-20"])])

@@ -92,6 +92,12 @@ def test_partial_run_skips_a_todo_with_its_task() -> None:
     assert with_only(plan_at(a_commit(text), start_node="b"), ["b"]).task_of("a").skip_reason
 
 
+def test_selected_matrix_job_fails_with_the_todo_of_its_task() -> None:
+    text = "name: a\ntasks: {a: {matrix: {v: [1, 2]}, steps: [{todo: port it}]}, b: {run: x}}"
+    task = with_only(plan_of(text), ["a:2"]).task_of("a")
+    assert (task.refusal, task.skip_reason) == ("todo: port it", None)
+
+
 def test_todo_is_not_skipped_if_that_could_skip_an_approval() -> None:
     gated = "name: a\ntasks: {a: {approve: true, steps: [{todo: port it}]}, b: {needs: a, run: x}}"
     assert plan_at(a_commit(gated), start_node="b").task_of("a").skip_reason is None

@@ -9,7 +9,7 @@ while [ $# -gt 0 ]; do
     set --
     # A library looks for its dependencies next to the link by which it was loaded.
     for name in $own lib*.so.*; do
-      [ -e "$name" ] && [ ! -e "$python/lib/$name" ] || continue
+      if [ ! -e "$name" ] || [ -e "$python/lib/$name" ]; then continue; fi
       case " $* " in *" $tool/lib/$name "*) ;; *) set -- "$@" "$tool/lib/$name" ;; esac
     done
     [ $# -eq 0 ] || ln -sf "$@" "$python/lib"

@@ -151,3 +151,15 @@ def test_programs_are_installed_again_after_the_list_or_the_image_changes(run: R
     finally:
         subprocess.run(["docker", "rm", container], check=False)
     assert seen_in(run()) == ["figlet"]
+
+
+@pytest.mark.parametrize("run", ["docker"], indirect=True)
+def test_user_can_add_to_the_dotnet_of_its_image(run: Run, moving_tag: str) -> None:
+    container, packs = moving_tag.partition(":")[0], "/usr/share/dotnet/packs"
+    try:
+        subprocess.run(["docker", "run", "--name", container, IMAGE, "mkdir", "-p", packs], check=True)
+        subprocess.run(["docker", "commit", container, moving_tag], check=True)
+    finally:
+        subprocess.run(["docker", "rm", container], check=False)
+    import_workflow(workflow(f"{{run: 'mkdir {packs}/own; echo saw $(ls {packs})'}}"), moving_tag)
+    assert seen_in(run()) == ["own"]

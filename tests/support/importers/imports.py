@@ -9,6 +9,7 @@ from pistage.core.definition.planner.runtime_expressions import resolve_task
 from pistage.core.plans.env_vars import matrix_variable_of
 from pistage.core.plans.plan import Step
 from pistage.core.plans.resolved_tasks import texts_of, with_runtime_values
+from pistage.core.plans.tools import OWN_VARIABLES
 from pistage.core.plans.variants import task_of_job
 from pistage.core.repositories.commits import Commit
 from pistage.core.values.parameters import loads
@@ -73,7 +74,7 @@ def started(text: str, failing: str = "", files: dict[str, str] | None = None, *
 def what_runs(text: str, files: Mapping[str, str] | None = None, **facts: Any) -> dict[str, list[Step]]:
     """Return the steps that are not skipped, by task or matrix job. Each step's `context` is its image.
 
-    The steps that set up the runner are left out.
+    The steps that set up the runner are left out, and so is the variable that only agents see.
     """
     pipeline = converted(text, files).text
     assert lint_pipeline(pipeline, actions=None).errors == (), pipeline
@@ -87,5 +88,11 @@ def what_runs(text: str, files: Mapping[str, str] | None = None, **facts: Any) -
             leg = with_runtime_values(task_of_job(task, variant), own.values)
             env = {matrix_variable_of(key): value for key, value in texts_of(loads(matrix)).items()}
             steps = (step for step in leg.steps() if step.skip_reason is None and step.name not in RUNNER_STEPS)
-            found[task.name + name] = [replace(s, env={**s.env, **env}, context=leg.context_of(s).image) for s in steps]
+            found[task.name + name] = [
+                replace(s, env=_seen_by(s) | env, context=leg.context_of(s).image) for s in steps
+            ]
     return found
+
+
+def _seen_by(step: Step) -> dict[str, str]:
+    return {name: value for name, value in step.env.items() if name != OWN_VARIABLES}

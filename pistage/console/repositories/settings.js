@@ -110,8 +110,14 @@ export async function repairWebhook(repository) {
 const isUnconfirmed = ({ hook }) => Boolean(hook && !hook.has_arrived)
 
 /** @param {Changed} changed */
+function outcomeText({ hook }) {
+  if (!hook) return 'The repository is updated.'
+  return hook.has_arrived ? 'A delivery has arrived, so the webhook works.' : 'No delivery has arrived, so the webhook is still unconfirmed.'
+}
+
+/** @param {Changed} changed */
 const outcomeView = (changed) => [
-  h('p', { role: 'status' }, isUnconfirmed(changed) ? 'The webhook is still unconfirmed.' : 'The repository is updated.'),
+  h('p', { role: 'status' }, outcomeText(changed)),
   changed.hook && isUnconfirmed(changed) && webhookProblems([changed.hook]),
   changed.warnings.map(warning),
 ]

@@ -91,7 +91,7 @@ async def test_empty_page_guides_to_adding_a_provider_and_a_repository(
 
         await add_repository(api, "shop/prices", poll_s=3600)
         await page.get_by_role("button", name="Repair webhook").click()
-        await expect(page.get_by_role("dialog")).to_contain_text("The repository is updated")
+        await expect(page.get_by_role("dialog")).to_contain_text("A delivery has arrived, so the webhook works")
         assert (len(forge.repositories["shop/prices"].hooks), await barriers_of(page)) == (1, [])
         await page.keyboard.press("Escape")
         await expect(page.get_by_role("region", name="Settings")).not_to_contain_text("Polling")
@@ -180,4 +180,4 @@ async def test_shared_webhook_problem_is_explained_once(
 
         await dialog.get_by_role("link", name="shop/web").click()
         await page.get_by_role("button", name="Repair webhook").click()
-        await expect(dialog.get_by_role("status").first).to_have_text("The webhook is still unconfirmed.")
+        await expect(dialog.get_by_role("status").first).to_contain_text("No delivery has arrived")

@@ -51,6 +51,7 @@ class ForgeConnection(Mutable):
     is_move: bool = False
     keeps_logins: bool = False
     warnings: list[str] = field(default_factory=list)
+    created_tokens: tuple[str, ...] = ()  # their names at Gitea
 
     @staticmethod
     def of(store: ForgeStore, remotes: Remotes, project: str, name: str, sent: ForgeBody) -> ForgeConnection:
@@ -137,6 +138,7 @@ class ForgeConnection(Mutable):
         account = GiteaAccount(self.remotes.session, self.forge, self.sent.username, self.sent.password)
         await stack.enter_async_context(account.undoing_on_error())
         self.credentials = await account.create_tokens()
+        self.created_tokens = tuple(account.token_names)
         return account.create_application
 
     async def _note_expiries(self, api: ForgeApi) -> None:
@@ -219,8 +221,11 @@ class ForgeConnection(Mutable):
             self.warnings.append(
                 "the login and its roles were removed, because its client secret is unusable: set it up again"
             )
-        if self.sent.password:
-            self.warnings.append("the previous tokens stay valid: delete them at Gitea, under Settings, Applications")
+        if self.created_tokens:
+            self.warnings.append(
+                "the previous tokens stay valid: delete them at Gitea, under Settings, Applications. Keep "
+                f"{' and '.join(self.created_tokens)}, which this provider uses, and those of other projects"
+            )
 
 
 def has_login(forge: Forge) -> bool:

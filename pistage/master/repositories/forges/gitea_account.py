@@ -39,6 +39,7 @@ class GiteaAccount:
         headers = {"Authorization": "Basic " + b64encode(f"{username}:{password}".encode()).decode()}
         self._http = ForgeHttp(session, f"{forge.url}/api/v1", forge.authority, headers=headers)
         self._created: dict[str, str] = {}  # the name of each token and application, by its API path
+        self.token_names: list[str] = []  # of the tokens that `create_tokens` has created
 
     async def create_tokens(self) -> ForgeCredentials:
         """Create a token for the masters, and a read-only one for checkouts."""
@@ -52,6 +53,7 @@ class GiteaAccount:
         for one, scopes in ((name, _SCOPES), (f"{name}-clone", ("read:repository",))):
             tokens.append((await self._http.fetch(_Token, path, "", {"name": one, "scopes": scopes})).sha1)
             self._created[f"{path}/{one}"] = f"the token {one}"
+            self.token_names.append(one)
         return ForgeCredentials(token=tokens[0], clone_token=tokens[1])
 
     async def create_application(self, redirect_uri: str) -> tuple[str, str]:

@@ -165,7 +165,10 @@ async def test_a_password_leaves_no_token_at_gitea_unmentioned(provider, gitea, 
     async with a_public_master(tmp_path) as api:
         assert ("organization shpo" in (await put("shpo"))["detail"], made) == (True, set())
         assert ("stay valid" in str(await put("shop")), len(made)) == (False, 3)
-        assert "the previous tokens stay valid" in str(await put("shop"))
+        previous = set(made)
+        (warning,) = (one for one in (await put("shop"))["warnings"] if "the previous tokens stay valid" in one)
+        token, clone_token = sorted(path.rpartition("/")[2] for path in made - previous)
+        assert f"Keep {token} and {clone_token}," in warning
         may_delete = False
         assert "delete at Gitea: the token pistage-" in (await put("shpo"))["hint"]
 

@@ -74,7 +74,9 @@ def bound_to(rule: SecretRule, names: Sequence[str], known: Sequence[Row]) -> Se
             raise PistageError(Code.INVALID, message, remedy=remedy)
         if len(scopes) > 1 and not rule.repositories:
             message = f"several repositories have an environment {name!r}, such as {scopes[0]} and {scopes[1]}"
-            raise PistageError(Code.CONFLICT, message, remedy=RemedyCode.NAME_REPOSITORY.of())
+            raise PistageError(
+                Code.CONFLICT, message, hint="select one with --repo", remedy=RemedyCode.NAME_REPOSITORY.of()
+            )
         for scope in scopes:
             if not codec.from_json(EnvironmentRule, rows[scope]["rule"]).repositories:
                 message = f"the environment {name!r} has no rule, so it would not protect the secret"

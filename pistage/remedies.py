@@ -34,6 +34,10 @@ class RemedyCode(StrEnum):
     CHANGE_APPROVE_KEY = auto()
     CHANGE_ENVIRONMENT_APPROVERS = auto()
     CHANGE_SECRET_APPROVERS = auto()
+    RETRY_AS_OTHER_USER = auto()
+    LET_THROUGH = auto()
+    CHANGE_ENVIRONMENT_RULE = auto()
+    RENEW_ENVIRONMENT_RULE = auto()
     LINK_OWN_ACCOUNT = auto()
     LINK_PUSHER = auto()
     UNLINK_ACCOUNT = auto()
@@ -164,6 +168,20 @@ _HINTS: Final[Mapping[RemedyCode, Callable[[SimpleNamespace], str]]] = {
     RemedyCode.CHANGE_ENVIRONMENT_APPROVERS: _change_environment_approvers,
     RemedyCode.CHANGE_SECRET_APPROVERS: lambda r: (
         f"an admin can change the secret's approvers: `pistage secret set {shlex.quote(r.secret)} --approved-by WHO`"
+    ),
+    RemedyCode.RETRY_AS_OTHER_USER: lambda r: (
+        f"{r.approver} is excluded only for having retried, and can approve if {r.retrier} retries {r.run} instead: "
+        f"cancel this run, and have {r.retrier} run `pistage retry {r.run_id}`"
+    ),
+    RemedyCode.LET_THROUGH: lambda r: (
+        f"{'an admin can ' if r.needs_admin else ''}let it through with "
+        f"`pistage environment resume {shlex.quote(r.environment)} --only {r.run_id}`"
+    ),
+    RemedyCode.CHANGE_ENVIRONMENT_RULE: lambda r: (
+        f"an admin can change the rule with `pistage environment set {shlex.quote(r.environment)}`"
+    ),
+    RemedyCode.RENEW_ENVIRONMENT_RULE: lambda r: (
+        f"if it is the same one, an admin can repeat the rule: `pistage environment set {shlex.quote(r.environment)} …`"
     ),
     RemedyCode.LINK_OWN_ACCOUNT: lambda _: "log in to the console, and link the account under Linked accounts",
     RemedyCode.LINK_PUSHER: _link_pusher,

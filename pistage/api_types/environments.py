@@ -81,6 +81,7 @@ class ShownEnvironment(Environment, total=False):
     history: list[Deployment]  # ordered by run, newest first
     rollback_to: Deployment | None  # the deployment that a rollback would repeat
     rollback_choices: list[Deployment]  # instead of `rollback_to`, if several repositories or tasks deploy there
+    removed_repositories: list[str]  # the rule names them, but does not apply to a new repository of the same name
     warnings: list[Finding]  # about unknown approvers or a weaker rule, in the response to a change of the rule
 
 

@@ -40,6 +40,12 @@ class Advice(TypedDict):
     remedy: dict[str, Any]
 
 
+class AdvisedFact(Advice):
+    """The `problem` of a cause: its fact without a command, and what to do."""
+
+    detail: str
+
+
 class Waiting(TypedDict, total=False):
     """The reasons why a queued task has not started yet."""
 

@@ -276,6 +276,7 @@ class Run(RunHead, total=False):
     errors: NotRequired[list[Finding]]  # the errors of an invalid pipeline file
     # Why no retry can work: `refused`, `repository_removed`, `fork_rule_changed` or `pull_request_edited`.
     retry_obstacle: NotRequired[str]
+    is_rollback: NotRequired[bool]  # the run repeats the deployment of `retry_of` to roll an environment back
     stop: NotRequired[OwnedStop]  # of a refused run, while its repository has stopped
     applied_index: int
 

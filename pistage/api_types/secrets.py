@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NotRequired, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 from pistage.api_types.common import Finding
 
@@ -17,6 +17,8 @@ class SuspendedBinding(TypedDict, total=False):
     repository: str
     branch: str  # "" for the whole repository
     reason: str
+    hint: NotRequired[str]  # set with `remedy`, if the repository was added again
+    remedy: NotRequired[dict[str, Any]]
 
 
 class SuspendedBranch(TypedDict, total=False):

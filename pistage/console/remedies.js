@@ -3,6 +3,7 @@
 
 import { may } from './access.js'
 import { h } from './dom.js'
+import { inText } from './marks.js'
 import { renewalButton } from './repositories/renewal.js'
 import { address, link, mayOpen, pathOf } from './router.js'
 import { said } from './said.js'
@@ -54,8 +55,19 @@ const VIEWS = {
   add_approver: ({ groups, role }) => (groups.length > 0 ? null : link(address('members'), `Add an approver with the ${role} role`, {})),
   allow_account_login: () => link(address('accounts'), 'Allow login with your account', {}),
   change_approve_key: () => null, // the hint names the keys of the pipeline file
-  change_environment_approvers: ({ environment, repository }) => link(address(['environments', environment], { repository }), 'Change the environment’s approvers', {}),
+  change_environment_approvers: ({ environment, repository }) => toEnvironment({ environment, repository }, 'Change the environment’s approvers'),
   change_secret_approvers: ({ secret }) => link(address('secrets'), ['Change the approvers of the secret ', h('bdi', {}, secret)], {}),
+  retry_as_other_user: ({ approver, retrier, run, run_id: runId }) => [
+    inText`${approver} is excluded only for having retried, and can approve if ${retrier} retries `,
+    link(address(['runs', runId]), h('bdi', {}, run), {}), ' instead. Cancel this run first.'],
+  let_through({ environment, repository, needs_admin: needsAdmin }) {
+    const whoever = may(needsAdmin ? 'admin' : 'runner') ? 'Let it' : `Ask ${needsAdmin ? 'a project admin' : 'a runner'} to let it`
+    return toEnvironment({ environment, repository }, whoever + inText` through on the page of ${environment}`)
+  },
+  change_environment_rule: ({ environment, repository }) => ['Deploy from there, or ', may('admin') ? '' : 'ask a project admin to ',
+    toEnvironment({ environment, repository }, inText`change the rule of ${environment}`), '.'],
+  renew_environment_rule: ({ environment, repository }) => ['If it is the same repository, ', may('admin') ? '' : 'ask a project admin to ',
+    toEnvironment({ environment, repository }, inText`save the rule of ${environment} again`), '.'],
   link_own_account: () => link(address('accounts'), 'Link your account', {}),
   link_pusher: ({ login }) => ['If the account ', h('bdi', {}, login), ' is yours, ', link(address('accounts', { next: pathOf(location) + location.search }), 'link your account', {}), '.'],
   unlink_account: () => linkOrAsk(address('users'), 'Unlink the account from that user', 'Ask a cluster administrator to unlink the account from that user.'),
@@ -83,6 +95,14 @@ const VIEWS = {
 export function remedyView(remedy, hint) {
   const view = remedy && Object.hasOwn(VIEWS, remedy.code) ? VIEWS[remedy.code](remedy) : null
   return view ?? (hint ? said(hint) : null)
+}
+
+/**
+ * Link to the page of an environment. `repository` selects among those with the same name.
+ * @param {{environment: string, repository: string}} place @param {string} label
+ */
+function toEnvironment({ environment, repository }, label) {
+  return link(address(['environments', environment], { repository }), label, {})
 }
 
 /**

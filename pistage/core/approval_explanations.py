@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
+from pistage.core.access import Role
 from pistage.core.approvals import ENVIRONMENT, ApprovalTerms, describe_demander
 from pistage.core.missing_approvers import ApproverPool
 from pistage.core.repositories.pushes import ForgeAccount
@@ -12,6 +13,14 @@ from pistage.remedies import Remedy, RemedyCode
 from pistage.value import Frozen, replace
 
 _NAMED_MAX: Final = 4
+
+
+class RetriedRun(Frozen):
+    """A run from which a chain of retries led to the run that waits for approval."""
+
+    id: str
+    title: str
+    starters: tuple[str, ...]  # the users who might count as starters of a new retry, besides the one who retries
 
 
 class OpenApproval(Frozen):
@@ -26,6 +35,7 @@ class OpenApproval(Frozen):
     forge_url: str = ""
     unlinked: tuple[ForgeAccount, ...] = ()  # linking these accounts would make all starters known
     cleared: frozenset[str] = frozenset()  # users who need no second approver, because the accounts are not theirs
+    retried: tuple[RetriedRun, ...] = ()  # latest first
 
 
 class ApprovalExplanation(Frozen):
@@ -44,7 +54,7 @@ def explain_approval(pool: ApproverPool, asked: OpenApproval) -> ApprovalExplana
     alone = [name for name in allowed if name in asked.cleared or not asked.takes_two]
     remedies = [*_links(asked)]
     if not alone and len({*allowed, *_counted_first(asked)}) < 2:
-        remedies += _ways_to_more_approvers(pool, asked)
+        remedies = [*_retry_by_another(pool, asked), *remedies, *_ways_to_more_approvers(pool, asked)]
     return ApprovalExplanation(
         who=_who(asked, allowed, alone), why=_why(pool, asked, allowed), remedies=tuple(remedies)
     )
@@ -97,6 +107,20 @@ def _unknown(asked: OpenApproval) -> str:
 def _links(asked: OpenApproval) -> Iterator[Remedy]:
     for one in [one for one in asked.unlinked if one.login][:_NAMED_MAX]:
         yield RemedyCode.LINK_PUSHER.of(forge=asked.forge_url, account_id=one.id, login=one.login)
+
+
+def _retry_by_another(pool: ApproverPool, asked: OpenApproval) -> list[Remedy]:
+    """Return the retry that enough users could approve, if the only obstacle for one of them is having retried."""
+    runners = [one for one in pool.users if one.is_person and one.has(Role.RUNNER)]
+    for run in asked.retried:
+        eligible = list(pool.allowed(replace(asked.terms, starters=run.starters), asked.demands))
+        for retrier in runners:
+            allowed = [one for one in eligible if one is not retrier]
+            freed = [one.name for one in allowed if one.is_named_in(asked.terms.starters)]
+            if freed and len(allowed) > asked.takes_two:
+                fields = {"approver": freed[0], "retrier": retrier.name, "run": run.title, "run_id": run.id}
+                return [RemedyCode.RETRY_AS_OTHER_USER.of(**fields)]
+    return []
 
 
 def _ways_to_more_approvers(pool: ApproverPool, asked: OpenApproval) -> Iterator[Remedy]:

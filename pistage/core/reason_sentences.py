@@ -72,7 +72,7 @@ SENTENCES: Final[Wordings] = {
         f"waits for the environment {r.environment!r}, frozen by {r.by}: {r.comment}"
     ),
     ReasonCode.ENVIRONMENT_PAUSED: lambda r: (
-        f"waits for the environment {r.environment!r}, which is {paused_text(r.pauses)}; "
+        f"{pause_sentence(r.environment, r.pauses)}; "
         + "check that nothing is still deploying, then " * ("lost" in r.pauses)
         + f"let it through with `pistage environment resume {shlex.quote(r.environment)} --only {r.run_id}`"
     ),
@@ -103,6 +103,11 @@ def sentence_of(stored: str) -> str:
         return Reason.load(stored).worded(SENTENCES, displayed)
     except (AttributeError, KeyError, TypeError, ValueError):  # an older master stored a user's text that resembles one
         return stored
+
+
+def pause_sentence(environment: str, kinds: Sequence[str]) -> str:
+    """Say which pauses a deployment waits in, without the remedy."""
+    return f"waits for the environment {environment!r}, which is {paused_text(kinds)}"
 
 
 def paused_text(kinds: Sequence[str]) -> str:

@@ -18,6 +18,9 @@ const LISTS = [
   ['approved_by', 'Approvers', 'a user, role:ROLE or group:GROUP'],
 ]
 
+/** @param {{message: string, hint?: string}} warning */
+const warningText = ({ message, hint }) => (hint ? `${message}; ${hint}` : message)
+
 /**
  * Edit the rule of `known`, or ask for the name of an environment too.
  * @param {import('../listed.js').Frame} frame @param {import('../pages/environment.js').Environment} [known]
@@ -30,6 +33,7 @@ export function askRule(frame, known, suggested = {}) {
   ask(known ? inText`Rule of ${known.name}` : 'Set a rule', () => [
     !known && h('label', {}, 'Environment', h('input', { name: 'environment', required: true, value: suggested.name, placeholder: 'such as production' })),
     h('p', { class: 'hint' }, 'Name who may deploy and approve, one per line. ',
+      'Whoever pushes or merges a commit cannot approve its deployment, so name at least two approvers or a role. ',
       known && 'Empty all fields to remove the rule.'),
     LISTS.map(([name, label, placeholder]) => h('label', {}, label,
       h('textarea', { name, rows: 2, placeholder, spellcheck: 'false', required: !known && name === 'repositories', value: values[name]?.join('\n') ?? '' }))),
@@ -49,7 +53,7 @@ export function askRule(frame, known, suggested = {}) {
       { ...rule, shared: isShared === wasShared ? null : isShared }, selector, createIf(!known))
     if (!saved) return
     dialog.close()
-    showWarnings('The rule is saved', saved.warnings?.map((/** @type {{message: string}} */ one) => one.message), () => {
+    showWarnings('The rule is saved', saved.warnings?.map(warningText), () => {
       if (saved.scope !== known?.scope) go(address(['environments', name], { repository: saved.scope }))
     })
   })

@@ -26,6 +26,7 @@ import { watched } from '../watched.js'
  * @property {string} scope
  * @property {Rule?} rule
  * @property {string[]} [approved_by]
+ * @property {string[]} [removed_repositories]
  * @property {{reason: string, by: string}?} freeze
  * @property {{kind: string, reason: string}[]} [pauses]
  * @property {string} [url]
@@ -107,6 +108,7 @@ export function open({ path: [, name], query }, frame) {
           may('runner') && name.startsWith('review/') && current && !isRetired && h('button', { on: { click: stop } }, 'Stop'),
           may('runner') && previous?.has_run && h('button', { on: { click: () => rollBack(previous) } }, 'Roll back'),
           may('runner') && choices.map((one) => h('button', { on: { click: () => rollBack(one) } }, 'Roll back ', h('bdi', {}, `${one.name}/${one.task}`))))),
+        known.value.removed_repositories?.map(removedNote),
         h('section', { class: 'sheet', 'aria-label': 'Current deployment' }, facts([
           ['Frozen', freeze && [h('bdi', {}, freeze.reason), ' (', h('bdi', {}, personOf(freeze.by)), ')']],
           ['Paused', pauses.length > 0 && h('bdi', {}, pauses.map(({ reason }) => reason).join('; '))],
@@ -125,6 +127,14 @@ export function open({ path: [, name], query }, frame) {
       ]
     },
   }
+}
+
+/** @param {string} repository */
+function removedNote(repository) {
+  return h('p', { key: repository, class: 'callout is-failure' },
+    inText`The rule names an earlier repository ${repository}, which was removed. `,
+    'A repository that is added under that name cannot deploy until ',
+    may('admin') ? 'you select Edit rule and save the rule again.' : 'a project admin saves the rule again.')
 }
 
 /** @param {Rule?} rule */

@@ -8,6 +8,7 @@ import { h } from '../dom.js'
 import { inText } from '../marks.js'
 import { said } from '../said.js'
 import { once } from '../once.js'
+import { remedyView } from '../remedies.js'
 import { problemView } from '../repositories/fields.js'
 import { firstPipeline } from '../repositories/first_pipeline.js'
 import { CHANGES, commitOfHead, problemOf, runsOf, stateOf, unposted, unpostedComment } from '../repositories/heads.js'
@@ -104,7 +105,8 @@ export function open({ path: [, name] }, frame) {
         repository.suspended_branches?.map((/** @type {{branch: string, reason: string}} */ one) => h('p', { class: 'is-failed' },
           h('bdi', {}, `${one.branch ? `The branch ${one.branch}` : 'The repository'} is suspended: ${one.reason}.`), ' ',
           may('admin') ? renewalButton(name, one.branch ?? '') : 'A project admin can renew it.')),
-        repository.suspended?.map((/** @type {{secret: string, reason: string}} */ { secret, reason }) => h('p', { class: 'is-failed' }, h('bdi', {}, `The secret ${secret} is suspended: ${reason}`))),
+        repository.suspended?.map((/** @type {{secret: string, reason: string, hint?: string, remedy?: import('../remedies.js').Remedy}} */ one) => h('p', {},
+          h('bdi', { class: 'is-failed' }, `The secret ${one.secret} is suspended here: ${one.reason}.`), ' ', remedyView(one.remedy, one.hint))),
         repository.unposted.map(unposted),
         repository.unposted_comments?.map(unpostedComment),
         refParts(),

@@ -20,7 +20,7 @@ import { sentence } from './words.js'
 
 /**
  * @typedef {import('./types.js').Run & import('./caption.js').Caption & {git: import('./git.js').Git?, created_at: string, queue: string, is_cancelling: boolean,
- *   is_untrusted: boolean, retry_of: string?, held?: string[], idle_s?: number, idle_since?: string?,
+ *   is_untrusted: boolean, retry_of: string?, retry_of_number?: number?, is_rollback?: boolean, held?: string[], idle_s?: number, idle_since?: string?,
  *   debugged?: import('./types.js').Debugged?, errors?: import('./errors.js').FileError[],
  *   retry_obstacle?: import('./reruns.js').Run['retry_obstacle']}} Run
  * @typedef {{name: string, word: string, mark?: unknown}} View
@@ -34,7 +34,7 @@ export const badgesOf = (run) => [untrusted(run), debuggedBadge(run)]
 
 /** @param {Run} run @param {boolean} isGone @param {unknown} buttons */
 export function headOf(run, isGone, buttons) {
-  const by = h('bdi', {}, startedBy(/** @type {any} */ (run)))
+  const by = h('bdi', {}, starterOf(run))
   const [subject, input] = [run.title || run.git?.subject, inputOf(run)]
   return h('header', { key: 'head', class: 'run-head' },
     h('div', { class: 'title' },
@@ -55,6 +55,13 @@ export function headOf(run, isGone, buttons) {
     run.stop && stopOfRun(run.stop),
     obstacleOf(run) && h('p', { class: 'callout' }, obstacleOf(run)),
     warningsOf(run))
+}
+
+/** @param {Run} run */
+function starterOf(run) {
+  if (!run.is_rollback) return startedBy(/** @type {any} */ (run))
+  const repeated = run.retry_of_number ? ` that repeats #${run.retry_of_number}` : ''
+  return `${startedBy(/** @type {any} */ ({ ...run, retry_of_number: null }))} (rollback${repeated})`
 }
 
 /** @param {Run} run */

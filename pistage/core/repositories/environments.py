@@ -76,6 +76,10 @@ class EnvironmentRule(Frozen):
         is_any_ref = not self.branches and not self.tags
         return repository_id in self.repository_ids and (is_any_ref or is_among(ref, self.branches, self.tags))
 
+    def names_another(self, repository: str | None, repository_id: str | None) -> bool:
+        """Return whether the rule has the name of a repository, but was set for another repository of that name."""
+        return repository in self.repositories and repository_id not in self.repository_ids
+
     def weakenings(self, new: EnvironmentRule) -> Iterator[str]:
         """Describe what the rule `new` may allow beyond this one."""
         if self.approved_by and not new.approved_by:

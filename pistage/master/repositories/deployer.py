@@ -93,13 +93,15 @@ class Deployer:
     async def _verdict_of(self, case: DeploymentCase, ancestry: Ancestry | None) -> DeploymentVerdict:
         """Decide on a deployment from its rule and the history, then check its grants and identify its release."""
         verdict = await verdict_of(case, ancestry)
+        has_remedies = self._replica.command_version >= versions.STORED_REMEDIES_SINCE
+        if not has_remedies:
+            verdict = replace(verdict, refusal_problem="")
         if verdict.refusal or verdict.superseded or verdict.problem:
             has_codes = self._replica.command_version >= versions.REASON_CODES_SINCE
             return verdict if has_codes else replace(verdict, superseded_by="")
         if refusal := await self._refusal_of_grants(case):
             if refusal.code is Code.UNAVAILABLE:
                 return replace(verdict, problem=f"waits for its secrets: {refusal}"[: limits.REASON_CHARS_MAX])
-            has_remedies = self._replica.command_version >= versions.STORED_REMEDIES_SINCE
             return replace(verdict, refusal=str(refusal), refusal_problem=problem_text(refusal) if has_remedies else "")
         if self._replica.command_version < versions.PAUSES_SINCE and (rollback := _rollback_before(case)):
             verdict = replace(verdict, question=f"It would replace the rollback {rollback}. {verdict.question}".strip())

@@ -9,12 +9,14 @@ from typing import Final, Protocol
 from pistage.core import limits
 from pistage.core.commands import DeploymentVerdict
 from pistage.core.plans.git import BRANCHES, TAGS
+from pistage.core.reasons import problem_text
 from pistage.core.repositories.environments import PREVIEWS, SHARED
 from pistage.core.repositories.ref_rules import ref_options, ref_text
 from pistage.core.repositories.releases import OrderedDeployment, since_retirement
 from pistage.core.values.nodes import shortened
 from pistage.errors import Code, PistageError
 from pistage.master.state.queries.repositories.deployment_queries import DeploymentCase
+from pistage.remedies import RemedyCode
 from pistage.value import replace
 
 _UNTRUSTED: Final = "an untrusted run never deploys; deploy from a branch of the repository, or skip this with `when`"
@@ -56,10 +58,11 @@ async def verdict_of(case: DeploymentCase, ancestry: Ancestry | None) -> Deploym
         return replace(verdict, refusal=_UNTRUSTED if case.is_untrusted else _REMOVED)
     try:
         is_protected = bool(case.rule.repositories) or await _is_of_default_branch(case, ancestry)
-        refusal = _refusal_of(case, is_protected=is_protected)
-        why = "" if refusal else _superseded_in_preview(case)
-        if refusal or why or case.own.is_retirement:  # a retirement is never protected, so previews can follow it
-            return replace(verdict, refusal=refusal, superseded=why)
+        if refusal := _refusal_of(case, is_protected=is_protected):
+            return replace(verdict, refusal=f"{refusal.message}; {refusal.hint}", refusal_problem=problem_text(refusal))
+        why = _superseded_in_preview(case)
+        if why or case.own.is_retirement:  # a retirement is never protected, so previews can follow it
+            return replace(verdict, superseded=why)
         case = replace(case, begun=since_retirement(case.begun))
         is_above_others = is_protected and not case.rule.repositories
         rivals = [one for one in await _as_named_now(case, ancestry) if one.is_protected or not is_above_others]
@@ -98,26 +101,38 @@ async def _is_of_default_branch(case: DeploymentCase, ancestry: Ancestry | None)
     return case.ref == BRANCHES + case.default_branch
 
 
-def _refusal_of(case: DeploymentCase, *, is_protected: bool) -> str:
+def _refusal_of(case: DeploymentCase, *, is_protected: bool) -> PistageError | None:
     if case.rule.repositories:
         is_allowed, allowed = case.rule.allows(case.repository_id, case.ref), case.rule.text
     else:
         is_allowed = case.home is None or (is_protected and case.home == case.own.repository)
         allowed = f"the default branch of {case.home} and its tags"
     if is_allowed:
-        return ""
+        return None
     own = f"{ref_text(case.ref)} of {case.own.repository}" if case.repository_id else "a run without a repository"
-    refusal = (
-        f"{own} may not deploy to {case.environment!r}, which is for {allowed}; deploy from there, or ask an admin"
-    )
+    if case.rule.names_another(case.own.repository, case.repository_id):
+        why = "whose rule names an earlier repository of that name, which was removed"
+        hint = f"if it is the same one, ask an admin to save the rule again with {_set_command(case, [])}"
+        code = RemedyCode.RENEW_ENVIRONMENT_RULE
+    else:
+        why = f"which is for {allowed}"
+        hint = f"deploy from there, or ask an admin {_rule_change(case)}"
+        code = RemedyCode.CHANGE_ENVIRONMENT_RULE
+    remedy = code.of(environment=case.environment, repository=case.scope or case.own.repository or "")
+    message = f"{own} may not deploy to {case.environment!r}, {why}"
+    return PistageError(Code.FORBIDDEN, message, hint=hint, remedy=remedy)
+
+
+def _rule_change(case: DeploymentCase) -> str:
+    """Say what an admin can do so that a refused run may deploy."""
     users = case.rule.repositories or (case.home or "",)
     if case.scope == SHARED and case.repository_id and len(users) == 1 and case.own.repository not in users:
         command = _set_command(case, ["--no-shared", *([] if case.rule.repositories else ["--repo", users[0]])])
-        return f"{refusal} to give each repository its own with {command}"
+        return f"to give each repository its own with {command}"
     if case.repository_id and case.scope not in {SHARED, case.own.repository} and not case.rule.repositories:
         command = _set_command(case, ["--repo", case.own.repository or "", "--branch", case.default_branch])
-        return f"{refusal} to hand it over with {command}"
-    return f"{refusal} to allow it with {_allowing_command(case)}"
+        return f"to hand it over with {command}"
+    return f"to allow it with {_allowing_command(case)}"
 
 
 def _allowing_command(case: DeploymentCase) -> str:

@@ -120,6 +120,15 @@ class Watched:
         self._seen |= {run_id for run_id, _ in new}
         return [codec.from_json(Plan, plan) for _, plan in new]
 
+    async def add_again(self) -> None:
+        """Remove the repository, add it under the same name, and poll it."""
+        about = {"project": "default", "name": "shop/prices"}
+        await propose(self.api, c.DeleteRepository(**about))
+        repository = Repository(url=f"{self.server.url}/prices", forge="git", path="shop/prices")
+        put = c.PutRepository(**about, owner="cluster", id=wire.new_id(), repository=repository)
+        self.id = (await propose(self.api, put))["id"]
+        await self.look()
+
     async def rows(self, sql: str) -> list[tuple[Any, ...]]:
         async with self.api.master.context.replica.reader.single() as snapshot:
             return [tuple(row) for row in await snapshot.rows(sql)]

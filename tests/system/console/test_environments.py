@@ -3,12 +3,14 @@
 It checks the commits on the approval card and the current deployment.
 """
 
+import re
 from pathlib import Path
 
 import pytest
 from playwright.async_api import Browser, expect
 
 from pistage.core import limits
+from pistage.master.secrets.cluster_key import make_key_file
 from tests.support.console.accessibility import barriers_of
 from tests.support.console.pages import a_page_of_master
 from tests.support.forges.github import FakeGitHub
@@ -93,6 +95,14 @@ async def test_deployment_can_be_approved_and_rolled_back(
         await expect(current).to_contain_text("paused by the rollback")
         await ci.push({"a": "4"})
         await ci.on_run("POST", 4, "/approve", task="ship")
+        await page.goto(f"/runs/{(await ci.on_run('GET', 3))['id']}")
+        await expect(page.get_by_role("link", name=re.compile(r"\(rollback that repeats #1\)"))).to_be_visible()
+        await page.goto(f"/runs/{(await ci.on_run('GET', 4))['id']}?task=ship")
+        why, freeze = page.locator(".why"), "/api/v1/environments/eu%2Fproduction/freeze"
+        await expect(why).to_contain_text("which is paused by a rollback")
+        await expect(why).not_to_contain_text("pistage")
+        assert await barriers_of(page) == []
+        await why.get_by_role("link", name="Let it through on the page of").click()
         await page.get_by_role("button", name="Let #4 through").click()
         async with page.expect_response("**/resume*"):
             await dialog.get_by_role("button", name="Let through").click()
@@ -100,6 +110,47 @@ async def test_deployment_can_be_approved_and_rolled_back(
         await page.get_by_role("button", name="Resume").click()
         await dialog.get_by_role("button", name="Resume").click()
         await expect(current).not_to_contain_text("paused")
+
+        await api.call("PUT", freeze, json={"reason": "Holidays"})
+        await ci.push({"a": "5"})
+        await ci.on_run("POST", 5, "/approve", task="ship")
+        await page.goto(f"/runs/{(await ci.on_run('GET', 5))['id']}?task=ship")
+        await expect(why).to_contain_text("Holidays")
+        await why.get_by_role("link", name="Let it through on the page of").click()
+        await expect(page.get_by_role("button", name="Let #5 through")).to_be_visible()
+
+
+async def test_console_leads_out_of_a_repository_that_was_added_again(browser: Browser, tmp_path: Path) -> None:
+    make_key_file(tmp_path / "key")
+    async with (
+        a_checked(tmp_path, SHIP.replace(" approve: true,", ""), cluster_key_file=tmp_path / "key") as ci,
+        a_page_of_master(browser, ci.watched.api) as page,
+    ):
+        api, dialog = ci.watched.api, page.get_by_role("dialog")
+        rule = {"repositories": ["shop/prices"], "branches": ["main"]}
+        await api.call("PUT", "/api/v1/environments/eu%2Fproduction", json=rule)
+        await api.call("PUT", "/api/v1/secrets/DEPLOY_KEY", json={"value": "long-enough", **rule})
+        await ci.watched.add_again()
+        assert await ci.push({"a": "1"}) == ["test"]
+
+        await page.goto("/repositories/shop%2Fprices")
+        await expect(page.get_by_text("suspended here: the repository was removed and added again")).to_be_visible()
+        assert await barriers_of(page) == []
+        await page.get_by_role("link", name="renew DEPLOY_KEY").click()
+        await expect(page.get_by_role("button", name="Renew")).to_be_visible()
+
+        await page.goto(f"/runs/{(await ci.on_run('GET', 1))['id']}?task=ship")
+        await expect(page.locator(".why")).to_contain_text("names an earlier repository of that name")
+        assert await barriers_of(page) == []
+        await page.get_by_role("link", name="save the rule of").click()
+        note = page.get_by_text("A repository that is added under that name")
+        await expect(note).to_be_visible()
+        assert await barriers_of(page) == []
+        await page.get_by_role("button", name="Edit rule").click()
+        await expect(dialog).to_contain_text("Whoever pushes or merges a commit cannot approve")
+        await dialog.get_by_role("button", name="Save rule").click()
+        await expect(note).to_have_count(0)
+        assert await ci.push({"a": "2"}) == ["ship", "test"]
 
 
 @pytest.mark.nightly("tests/integration/master/repositories/test_closed_pull_requests.py")

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from pistage.core.access import Role, UserKind
-from pistage.core.approval_explanations import ApprovalExplanation, OpenApproval, explain_approval
+from pistage.core.approval_explanations import ApprovalExplanation, OpenApproval, RetriedRun, explain_approval
 from pistage.core.approvals import ApprovalTerms, Approver
 from pistage.core.missing_approvers import ApproverPool
 from pistage.core.repositories.pushes import ForgeAccount
@@ -68,3 +68,18 @@ def test_only_remedies_that_can_help_are_offered() -> None:
     add, _ = explained(approvers=("zoe",)).remedies
     assert "`pistage member add zoe --role runner --project shop`" in add.hint
     assert "self" not in POOL.shortage_for(ApprovalTerms(), {"key": ("ada",)}, takes_two=True)
+
+
+def test_retry_by_another_user_comes_first_if_it_lets_enough_users_approve() -> None:
+    def retries(*starters: str, **facts: Any) -> list[tuple[str, ...]]:
+        first = explained(*starters, **facts).remedies[:1]
+        fields = ("approver", "retrier", "run_id")
+        return [tuple(map(one.fields.__getitem__, fields)) for one in first if one.code == "retry_as_other_user"]
+
+    pushed = RetriedRun(id="r1", title="CI#1", starters=("bob",))
+    again = RetriedRun(id="r2", title="CI#2", starters=("ada", "bob"))
+    assert retries("ada", "bob", retried=(pushed,)) == [("ada", "bob", "r1")]
+    assert retries("ada", "bob", retried=(again, pushed)) == [("ada", "bob", "r1")]
+    assert retries("ada", "bob", retried=(again,)) == []  # both caused the earlier run too
+    assert retries("bob", "cy", retried=(pushed,)) == []  # ada can approve
+    assert retries("ada", "bob", retried=(pushed,), **LEAD) == []  # ada could not approve alone

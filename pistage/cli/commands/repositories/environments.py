@@ -67,6 +67,9 @@ async def show_environment(client: Client, *, name: str, fmt: str, repository: s
         return
     terminal.echo(_rule_line(shown))
     terminal.echo(terminal.one_line(f"belongs to: {shown.get('scope') or 'the whole project'}"))
+    for removed in shown.get("removed_repositories", ()):
+        text = f"the rule names an earlier repository {removed}, which was removed; set the rule again for a new one"
+        terminal.echo(terminal.one_line(text))
     if url := shown.get("url"):
         terminal.echo(terminal.one_line(f"address: {url}"))
     if freeze := shown.get("freeze"):

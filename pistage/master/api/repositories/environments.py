@@ -383,6 +383,9 @@ async def _target_of(snapshot: Snapshot, project: str, name: str, repository: st
         raise PistageError(
             Code.CONFLICT, f"the previous successful deployment is in run {title}, which was removed", hint=hint
         )
+    if rule.names_another(target["repository"], target["repository_id"]):
+        message = f"{title} may no longer deploy to {name!r}, because its repository was removed and added again"
+        raise PistageError(Code.CONFLICT, message, hint="push the commit that you want to deploy, such as a revert")
     if rule.repositories:
         is_allowed, allowed = rule.allows(target["repository_id"], target["ref"] or ""), rule.text
     else:

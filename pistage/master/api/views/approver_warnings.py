@@ -27,10 +27,13 @@ async def unknown_approvers(snapshot: Snapshot, project: str, by: Iterable[str],
         return []
     people = [who for who in pool.users if who.is_person and who.has(Role.RUNNER)]
     known = {one for who in people for one in (who.name, *who.former_names, *(GROUP + name for name in who.groups))}
-    return [finding_view(_warning(one, known, project, path)) for one in named if one not in known]
+    unknown = [one for one in named if one not in known]
+    owners = await approval_queries.users_by_login(snapshot, (who.name for who in people)) if unknown else {}
+    return [finding_view(_warning(one, known, owners.get(one.lower()), project, path)) for one in unknown]
 
 
-def _warning(approver: str, known: set[str], project: str, path: str) -> Finding:
+def _warning(approver: str, known: set[str], owner: str | None, project: str, path: str) -> Finding:
+    """Word the warning. `owner` is the user who is linked to an account with the login `approver`, if any."""
     if approver.startswith(GROUP):
         why, hint = "no runner of the project is in that group", "its members become known when they log in"
     else:
@@ -38,4 +41,6 @@ def _warning(approver: str, known: set[str], project: str, path: str) -> Finding
         hint = f"if the name is right: pistage member add {approver} --role runner --project {project}"
     near = closest_match(approver, known)
     message, hint = f"unknown approver {approver!r}: {why}", f"did you mean {near!r}?" if near else hint
+    if owner is not None:
+        hint = f"did you mean {owner!r}, the user who is linked to the account {approver}?"
     return Finding(severity="warning", code="no-approver", message=message, hint=hint, path=path)

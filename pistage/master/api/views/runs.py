@@ -47,6 +47,7 @@ from pistage.master.api.views.approver_warnings import IN_PIPELINE, unknown_appr
 from pistage.master.api.views.awaited_runs import add_awaited_runs
 from pistage.master.api.views.background_steps import background_steps
 from pistage.master.api.views.git import git_view
+from pistage.master.api.views.run_deployments import add_deployment_facts
 from pistage.master.api.views.stops import load_stop_of_run
 from pistage.master.planning.planner import finding_view
 from pistage.master.state.database import Snapshot
@@ -173,6 +174,7 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
         body["stop"] = stop
     if obstacle := await load_retry_obstacle(snapshot, row, rows):
         body["retry_obstacle"] = obstacle
+    await add_deployment_facts(snapshot, row, body)
     body["critical_path"] = times.graph.critical_path()
     caption = run_queries.caption_view(row, _former_caption(rows) if row["caption"] is None else None)
     return {**run_head(row), **caption, "git": git_view(row["git"], with_message=True), **body}

@@ -9,8 +9,9 @@ from typing import Final
 
 from pistage.api_types.approvals import Approval
 from pistage.core import codec
-from pistage.core.approval_explanations import OpenApproval, explain_approval
+from pistage.core.approval_explanations import OpenApproval, RetriedRun, explain_approval
 from pistage.core.approvals import ApprovalState, ApprovalTerms, approve_command
+from pistage.core.debug_marks import mark_in
 from pistage.core.machine.access.linked_accounts import WITH_OTHER_ACCOUNT, place_of
 from pistage.core.machine.environment_approvers import ENVIRONMENT_DEMAND
 from pistage.core.machine.runs import approver_pools, secret_versions
@@ -79,6 +80,17 @@ FROM task, json_each(IIF(json_valid(task.spec), task.spec, '{}'), '$.approval.by
 WHERE task.run_id = ? AND task.state = 'pending' AND task.late_state IS NOT NULL
 """
 _GUARDED: Final = "SELECT name FROM environment WHERE project = ? AND json_array_length(rule, '$.approved_by')"
+# The runs that a run retries, directly or not, with the starters that their retries have copied. Rollbacks have others.
+_RETRIED: Final = """
+WITH RECURSIVE chain (id, depth) AS (
+  SELECT ?1, 0 UNION ALL SELECT retry_of, depth + 1 FROM chain JOIN run USING (id) WHERE depth < 10)
+SELECT earlier.id, earlier.name || '#' || earlier.number AS title, run.earlier_owners, run.created_at
+FROM chain CROSS JOIN run USING (id) CROSS JOIN run AS earlier ON earlier.id = run.retry_of
+WHERE run.earlier_owners IS NOT NULL AND NOT EXISTS (SELECT 1 FROM deployment WHERE run_id = ?1 AND is_rollback)
+ORDER BY depth
+"""
+_LINKED_SINCE: Final = "SELECT user FROM linked_account WHERE user IN (SELECT value FROM json_each(?)) AND at >= ?"
+_LINKED_LOGINS: Final = "SELECT login, user FROM linked_account WHERE user IN (SELECT value FROM json_each(?))"
 _OVERDUE: Final = """
 SELECT run_id, position FROM approval WHERE state = 'waiting' AND until <= ? ORDER BY until, run_id, position LIMIT ?
 """
@@ -199,8 +211,10 @@ async def approval_views(snapshot: Snapshot, rows: Sequence[Row]) -> list[Approv
 async def _open_approval(snapshot: Snapshot, row: Row) -> OpenApproval:
     fields = Reason.load(row["reason"]).fields
     accounts = zip(fields.get("logins", ()), fields.get("account_ids", ()), strict=True)
+    terms: ApprovalTerms = codec.from_json(ApprovalTerms, row["terms"])
     return OpenApproval(
-        terms=codec.from_json(ApprovalTerms, row["terms"]),
+        terms=terms,
+        retried=() if terms.is_of_fork else await _retried_runs(snapshot, row, terms),
         demands=await demands_of(snapshot, row),
         repository=row["of_repository"] or "",
         takes_two=bool(row["takes_two"]) or fields.get("approvals") == 2,
@@ -209,6 +223,26 @@ async def _open_approval(snapshot: Snapshot, row: Row) -> OpenApproval:
         forge_url=fields.get("forge", ""),
         unlinked=tuple(ForgeAccount(login=login, id=account_id) for login, account_id in accounts),
     )
+
+
+async def _retried_runs(snapshot: Snapshot, row: Row, terms: ApprovalTerms) -> tuple[RetriedRun, ...]:
+    """Return the runs whose retries led to the run of an approval, latest first.
+
+    A debug shell, or an account that was linked after a retry, may make a user a starter of a new retry too.
+    """
+    mark = mark_in(row["debugged"])
+    debuggers = mark.by if mark else ()
+    runs = []
+    for one in await snapshot.rows(_RETRIED, (row["run_id"],)):
+        linked = await snapshot.rows(_LINKED_SINCE, (json.dumps(terms.starters), one["created_at"]))
+        starters = (*json.loads(one["earlier_owners"]), *debuggers, *(name for (name,) in linked))
+        runs.append(RetriedRun(id=one["id"], title=one["title"], starters=starters))
+    return tuple(runs)
+
+
+async def users_by_login(snapshot: Snapshot, names: Iterable[str]) -> dict[str, str]:
+    """Map the lowercase login of each account that is linked to one of these users to that user."""
+    return {login: user for login, user in await snapshot.rows(_LINKED_LOGINS, (json.dumps(list(names)),)) if login}
 
 
 async def _cleared(snapshot: Snapshot, asked: OpenApproval, users: ApproverPool) -> frozenset[str]:

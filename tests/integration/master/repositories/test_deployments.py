@@ -268,6 +268,39 @@ async def test_command_suggested_for_a_refused_deployment_permits_only_that_bran
         assert (rule["repositories"], rule["branches"], rule["tags"]) == (["shop/prices"], ["main", "hotfix/a"], ["v*"])
 
 
+async def test_rule_for_an_earlier_repository_of_the_same_name_says_so(tmp_path: Path) -> None:
+    async with a_shop(tmp_path) as shop:
+        client, rule = shop.client, {"repositories": ["shop/prices"], "branches": ["main"]}
+
+        async def remedy_of(number: int) -> Any:
+            ((run_id,),) = await shop.watched.rows(f"SELECT id FROM run WHERE number = {number}")
+            _, run = await shop.watched.api.call("GET", f"/api/v1/runs/{run_id}")
+            return run["tasks"][0]["cause"]["problem"]["remedy"]
+
+        await client.put_environment("production", **rule)
+        await shop.push()
+        await shop.deploy(1)
+        await shop.watched.add_again()
+        assert (await client.fetch_environment("production"))["removed_repositories"] == ["shop/prices"]
+        await shop.push()
+        reason = await shop.reaches(2, "refused")
+        assert "whose rule names an earlier repository of that name" in reason
+        assert reason.endswith("`pistage environment set production --repo shop/prices --branch main`")
+        place = {"environment": "production", "repository": "shop/prices"}
+        assert await remedy_of(2) == {"code": "renew_environment_rule", **place}
+
+        await client.put_environment("production", **rule)
+        assert (await client.fetch_environment("production"))["removed_repositories"] == []
+        await shop.push()
+        await shop.deploy(3)
+        with pytest.raises(PistageError, match="its repository was removed and added again"):
+            await client.roll_back("production", to="shop/prices/ci#1")
+        shop.watched.tree.git("switch", "-c", "hotfix/a")
+        await shop.push()
+        await shop.reaches(4, "refused")
+        assert await remedy_of(4) == {"code": "change_environment_rule", **place}
+
+
 async def test_path_filter_skips_a_deployment_only_if_that_version_is_still_deployed(tmp_path: Path) -> None:
     async with a_shop(tmp_path, HEAD + "  ship: {deploys: production, paths: [api], run: ./deploy}\n") as shop:
         await shop.push("api/a")

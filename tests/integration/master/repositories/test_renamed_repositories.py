@@ -75,7 +75,7 @@ async def test_a_transfer_stops_runs_and_secrets_until_an_admin_accepts_it(
             await ci.look()
         assert "has another owner" in await ci.given()
         assert [one["reason"] for one in (await ci.shown())["suspended"]] == [
-            "it has another owner at its Git provider"
+            "the repository has another owner at its Git provider"
         ]
 
         ci.forge.interfere = down  # a signed webhook is not enough

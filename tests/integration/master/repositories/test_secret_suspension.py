@@ -82,7 +82,7 @@ async def test_replaced_repository_gets_no_secrets_until_bound_again(tmp_path: P
         with pytest.raises(PistageError, match="another repository is at this address"):
             await ci.look()
         assert len((await ci.api.call("GET", "/api/v1/runs"))[1]["items"]) == 1
-        assert await suspended(ci) == ["another repository has its address"]
+        assert await suspended(ci) == ["another repository has the same address"]
         assert "another repository has the address" in await retry(ci, run["id"])
         assert (await ci.api.call("PUT", route_of(PATH), json=AT_FORGE))[0] == 409
 
@@ -90,7 +90,7 @@ async def test_replaced_repository_gets_no_secrets_until_bound_again(tmp_path: P
         assert "a different repository" in added["warnings"][-1]
         async with ci.api.master.context.replica.reader.single() as snapshot:
             ci.id = await snapshot.value("SELECT id FROM repository")
-        assert await suspended(ci) == ["it was removed and added again"]
+        assert await suspended(ci) == ["the repository was removed and added again"]
         assert "removed and added again" in await ci.deploy()
         await ci.set_secret(**RULE)
         assert (await ci.deploy(), await suspended(ci)) == (VALUE, [])

@@ -198,6 +198,12 @@ async def due_cases(snapshot: Snapshot, project: str, name: str, scope: str | No
     return cases
 
 
+async def deployments_of_run(snapshot: Snapshot, run_id: str) -> list[Row]:
+    """Return the environment of each deploying task of a run, and whether the task rolls it back."""
+    sql = "SELECT run_id, task, environment, scope, is_rollback FROM deployment WHERE run_id = ?"
+    return await snapshot.rows(sql, (run_id,))
+
+
 async def live_previews(snapshot: Snapshot, project: str, repository_id: str, refs: str = "") -> dict[str, PullRequest]:
     """Map each preview of a repository that is not retired to its pull request, as it was when it last deployed.
 

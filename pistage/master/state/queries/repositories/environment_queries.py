@@ -146,7 +146,16 @@ async def shown(snapshot: Snapshot, project: str, name: str, repository: str = "
         "rollback_to": targets[0] if targets and len(parts) == 1 else None,
         "rollback_choices": targets if len(parts) > 1 else [],
         "warnings": [],
+        "removed_repositories": await _removed_repositories(snapshot, row),
     }
+
+
+async def _removed_repositories(snapshot: Snapshot, row: Row) -> list[str]:
+    """Return the repositories of an environment's rule that were removed, even if their names are in use again."""
+    rule: EnvironmentRule = codec.from_json(EnvironmentRule, row["rule"])
+    sql = "SELECT id FROM repository WHERE project = ? AND name = ?"
+    ids = {name: await snapshot.value(sql, (row["project"], name)) for name in rule.repositories}
+    return [name for name, current_id in ids.items() if rule.names_another(name, current_id)]
 
 
 def optional_view(row: Row | None) -> Deployment | None:

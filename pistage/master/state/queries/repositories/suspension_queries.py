@@ -10,10 +10,12 @@ from sqlite3 import Row
 from typing import Final
 
 from pistage.api_types.secrets import SuspendedBinding, SuspendedBranch
+from pistage.core import codec
 from pistage.core.machine.suspensions import IS_UNCONFIRMED, LACKS_PROTECTION, MOVES, NAMES_BRANCH
-from pistage.core.plans.secrets import name_of_value
+from pistage.core.plans.secrets import SecretRule, name_of_value
 from pistage.core.wording import displayed
 from pistage.master.state.database import Snapshot
+from pistage.remedies import RemedyCode
 
 # A deletion takes precedence over an unconfirmed move of the same branch.
 _IS_LISTED: Final = """
@@ -22,20 +24,22 @@ renewed_at IS NULL AND NOT EXISTS (
   AND other.branch = listed.branch AND other.former_id < listed.former_id AND other.renewed_at IS NULL)
 """
 _SUSPENDED: Final = f"""
-SELECT secret, repository, branch, reason FROM (
+SELECT secret, repository, branch, reason, outdated_rule FROM (
   SELECT secret.name AS secret, named.value AS repository, '' AS branch, CASE
-    WHEN repository.id IS NULL THEN 'it was removed'
-    WHEN NOT instr(rule, repository.id) THEN 'it was removed and added again'
-    WHEN standing = 'transferred' THEN 'it has another owner at its Git provider'
-    WHEN standing = 'replaced' THEN 'another repository has its address' END AS reason
+    WHEN repository.id IS NULL THEN 'the repository was removed'
+    WHEN NOT instr(rule, repository.id) THEN 'the repository was removed and added again'
+    WHEN standing = 'transferred' THEN 'the repository has another owner at its Git provider'
+    WHEN standing = 'replaced' THEN 'another repository has the same address' END AS reason,
+    IIF(NOT instr(rule, repository.id), rule, NULL) AS outdated_rule
   FROM secret, json_each(IIF(json_valid(rule), rule, '{{}}'), '$.repositories') AS named
   LEFT JOIN repository ON repository.project = secret.project AND repository.name = named.value
   WHERE secret.project = ?1 AND secret.name BETWEEN ?2 AND ?3
   UNION ALL
-  SELECT secret, repository.name, branch, reason FROM suspension JOIN repository ON repository.id = repository_id
+  SELECT secret, repository.name, branch, reason, NULL FROM suspension
+  JOIN repository ON repository.id = repository_id
   WHERE suspension.project = ?1 AND secret BETWEEN ?2 AND ?3 AND renewed_at IS NULL
   UNION ALL
-  SELECT secret.name, repository.name, branch, reason FROM secret, branch_suspension AS listed
+  SELECT secret.name, repository.name, branch, reason, NULL FROM secret, branch_suspension AS listed
   JOIN repository ON repository.id = repository_id
   WHERE secret.project = ?1 AND secret.name BETWEEN ?2 AND ?3 AND {NAMES_BRANCH} AND {_IS_LISTED})
 WHERE reason IS NOT NULL AND repository = COALESCE(?4, repository) ORDER BY secret, repository, branch
@@ -91,15 +95,23 @@ async def suspended(
     Each JSON item names the secret, the repository, the branch and the reason. `secret` and `repository` optionally
     filter the list.
     """
-    return [
-        {
-            "secret": name_of_value(row["secret"]),
-            "repository": row["repository"],
-            "branch": row["branch"],
-            "reason": displayed(row["reason"]),
-        }
-        for row in await snapshot.rows(_SUSPENDED, (project, secret or "", secret or "~", repository))
-    ]
+    rows = await snapshot.rows(_SUSPENDED, (project, secret or "", secret or "~", repository))
+    return [_binding_view(row) for row in rows]
+
+
+def _binding_view(row: Row) -> SuspendedBinding:
+    name = name_of_value(row["secret"])
+    view = SuspendedBinding(
+        secret=name, repository=row["repository"], branch=row["branch"], reason=displayed(row["reason"])
+    )
+    rule: SecretRule | None = row["outdated_rule"] and codec.from_json_or_none(SecretRule, row["outdated_rule"])
+    if rule is not None:
+        remedy = RemedyCode.RENEW_SECRET.of(
+            secret=name, repositories=list(rule.repositories), environments=list(rule.environments)
+        )
+        view["hint"] = remedy.hint
+        view["remedy"] = remedy.as_json()
+    return view
 
 
 async def suspended_branches(snapshot: Snapshot, repository_id: str) -> list[SuspendedBranch]:

@@ -318,6 +318,39 @@ async def test_lint_command_asks_the_cluster_about_approvers(
     assert capsys.readouterr().out.count("unknown approver") == 1
 
 
+async def test_login_of_a_linked_account_as_approver_suggests_its_user(api: Api) -> None:
+    for name, role in (("alice", "runner"), ("vera", "viewer")):
+        await a_user(api, name, default=role)
+        link = c.LinkAccount(user=name, provider="https://git.test", login=f"{role}-at-git")
+        await propose(api, link)
+    approvers = ["runner-at-git", "viewer-at-git"]
+    _, secret = await api.call("PUT", TOKEN, json={"value": "long-enough", "approved_by": approvers})
+    linked, other = (one["hint"] for one in secret["warnings"])
+    assert linked == "did you mean 'alice', the user who is linked to the account runner-at-git?"
+    assert "vera" not in other
+
+
+async def test_approver_who_only_retried_is_told_who_should_retry_instead(api: Api) -> None:
+    ada, bob = await a_user(api, "ada", default="editor"), await a_user(api, "bob", default="editor")
+
+    async def retry(who: UserApi, run_id: str) -> str:
+        await api.call("POST", f"/api/v1/runs/{run_id}/cancel")
+        status, made = await who.call("POST", f"/api/v1/runs/{run_id}/retry")
+        assert status < 300, made
+        return str(made["id"])
+
+    original = (await bob.submit(GATED))["id"]
+    latest = original
+    for who in (ada, bob):  # the second retry inherits ada as a starter
+        latest = await retry(who, latest)
+        remedy = (await waiting(api, latest))["explanation"]["remedies"][0]["remedy"]
+        assert remedy["code"] == "retry_as_other_user"
+        assert (remedy["approver"], remedy["retrier"], remedy["run_id"]) == ("ada", "bob", original)
+    advised = await retry(bob, original)
+    assert (await waiting(api, advised))["explanation"]["who"] == "ada can approve."
+    assert (await decide(ada, advised))[0] == 200
+
+
 async def test_unknown_approver_of_a_secret_is_a_warning(api: Api) -> None:
     await a_user(api, "alice", default="runner")
     approvers = ["alice", "alicce", "role:admin", "group:ops"]

@@ -10,6 +10,7 @@ import pytest
 from playwright.async_api import Browser, expect
 
 from pistage.core import limits
+from pistage.core.commands import LinkAccount
 from pistage.master.secrets.cluster_key import make_key_file
 from tests.support.console.accessibility import barriers_of
 from tests.support.console.pages import a_page_of_master
@@ -18,8 +19,9 @@ from tests.support.forges.previews import CLOSED, PATH, some_previews
 from tests.support.forges.servers import a_forge
 from tests.support.git.commit_statuses import a_checked
 from tests.support.master.approvals import waiting
-from tests.support.master.fakes import a_master
+from tests.support.master.fakes import HELLO_YAML, a_master
 from tests.support.master.repositories import a_repository
+from tests.support.master.users import a_user, propose
 
 pytestmark = [pytest.mark.browser]
 
@@ -151,6 +153,27 @@ async def test_console_leads_out_of_a_repository_that_was_added_again(browser: B
         await dialog.get_by_role("button", name="Save rule").click()
         await expect(note).to_have_count(0)
         assert await ci.push({"a": "2"}) == ["ship", "test"]
+
+
+async def test_console_helps_a_team_of_two_to_an_approver(browser: Browser, tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api, a_page_of_master(browser, api) as page:
+        ada, bob = await a_user(api, "ada", default="editor"), await a_user(api, "bob", default="editor")
+        original = (await bob.submit(HELLO_YAML + "approve: true\n"))["id"]
+        await api.call("POST", f"/api/v1/runs/{original}/cancel")
+        await waiting(api, (await ada.call("POST", f"/api/v1/runs/{original}/retry"))[1]["id"])
+        await page.goto("/approvals")
+        await page.locator("p", has_text="is excluded only for having retried").get_by_role("link").click()
+        await expect(page).to_have_url(re.compile(original))
+
+        await a_repository(api, name="shop/prices")
+        await propose(api, LinkAccount(user="ada", provider="https://git.test", login="lead"))
+        await page.goto("/environments")
+        await page.get_by_role("button", name="Set a rule").click()
+        dialog = page.get_by_role("dialog")
+        for label, text in (("Environment", "live"), ("Repositories", "shop/prices"), ("Approvers", "lead")):
+            await dialog.get_by_role("textbox", name=label).fill(text)
+        await dialog.get_by_role("button", name="Save rule").click()
+        await expect(dialog).to_contain_text("did you mean 'ada'")
 
 
 @pytest.mark.nightly("tests/integration/master/repositories/test_closed_pull_requests.py")

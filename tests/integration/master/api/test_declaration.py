@@ -35,6 +35,7 @@ def test_read_only_callers_can_change_only_their_own_credentials() -> None:
     changed = {route.path for route in declared_routes() if route.is_change and route.permission in readers}
     assert changed == {
         *(f"/api/v1/session{rest}" for rest in ("", "/links", "/password", "/token")),
+        *(f"/api/v1/session/accounts{rest}" for rest in ("", "/login")),
         "/api/v1/device-logins/{code}/confirm",
         *(f"/api/v1/tokens{rest}" for rest in ("", "/{id}")),
     }

@@ -45,7 +45,7 @@ THINGS: dict[str, tuple[str, dict[str, Any]]] = {
     "environments": ("Hello", {"json": {}}),
 }
 NAMES = {kind: name for kind, (name, _) in THINGS.items()} | {"caches": "Hello", "afters": "Again", "members": "bea"}
-NAMES |= {"forges": "Hello", "repositories": "Hello", "statistics": "Hello"}
+NAMES |= {"forges": "Hello", "repositories": "Hello", "statistics": "Hello", "takeovers": "Hello"}
 #: Required arguments. Without them, a request would be rejected before any lookup.
 NEEDED: dict[str, dict[str, Any]] = {
     f"{API}/runs/{{id}}/priority": {"json": {"priority": 1}},
@@ -54,6 +54,7 @@ NEEDED: dict[str, dict[str, Any]] = {
     f"{API}/runs/{{id}}/shells": {"json": {"task": "main"}},
     f"{API}/actions/{{name}}/accept": {"json": {"sha256": "0" * 64}},
     f"{API}/repositories/{{name}}/runs": {"json": {"pipeline": "Hello"}},
+    f"{API}/takeovers/{{name}}": {"json": {"kind": "repository"}},
     f"{API}/runs/{{id}}/changes": {"params": {"task": "main"}},
     f"{API}/schedules/{{name}}/backfill": {"json": {"from": "2024-02-29", "to": "2024-02-29"}},
     f"{API}/environments/{{name}}/freeze": {"json": {"reason": "Hello"}},

@@ -129,7 +129,7 @@ async def test_a_new_repository_explains_the_first_pipeline_and_saves_only_chang
         await page.get_by_label("Untrusted branches").fill("try/*, bot/**")
         await page.get_by_label("Comment on pull requests").check()
         assert await barriers_of(page) == []
-        async with page.expect_request("**/settings*") as saving:
+        async with page.expect_request("**/api/v1/repositories/*/settings*") as saving:
             await page.get_by_role("button", name="Save").click()
         assert (await saving.value).post_data_json == {"untrusted_branches": ["try/*", "bot/**"], "comments": True}
         await expect(page.get_by_role("region", name="Settings")).to_contain_text("bot/**")

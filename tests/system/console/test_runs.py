@@ -123,11 +123,11 @@ async def test_old_home_page_url_with_filters_redirects_to_runs(page: Page) -> N
     await expect(page.get_by_role("button", name="failed")).to_have_attribute("aria-pressed", "true")
 
 
-async def test_error_hint_formats_code_and_omits_cli_commands(cluster: Served, page: Page) -> None:
+async def test_error_hint_without_a_remedy_is_shown_whole(cluster: Served, page: Page) -> None:
     problem = {"code": "invalid", "detail": "nothing", "hint": "see `pistage ps --help`, or set `retry: 0`"}
     await page.route("**/api/v1/runs?*", lambda route: route.fulfill(status=422, json=problem))
     await page.goto("/runs")
-    await expect(page.get_by_role("alert")).to_have_text("nothingset retry: 0×")
+    await expect(page.get_by_role("alert")).to_have_text("nothingsee pistage ps --help, or set retry: 0×")
     await expect(page.get_by_role("alert").locator("code")).to_have_text("retry: 0")
 
 

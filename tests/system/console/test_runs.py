@@ -128,7 +128,7 @@ async def test_error_hint_without_a_remedy_is_shown_whole(cluster: Served, page:
     await page.route("**/api/v1/runs?*", lambda route: route.fulfill(status=422, json=problem))
     await page.goto("/runs")
     await expect(page.get_by_role("alert")).to_have_text("nothingsee pistage ps --help, or set retry: 0×")
-    await expect(page.get_by_role("alert").locator("code")).to_have_text("retry: 0")
+    await expect(page.get_by_role("alert").locator("code")).to_have_text(["pistage ps --help", "retry: 0"])
 
 
 async def test_runs_are_requested_only_once_on_page_load(cluster: Served, page: Page) -> None:

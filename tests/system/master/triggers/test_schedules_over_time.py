@@ -69,6 +69,9 @@ class Master(simulated_masters.Master):
     async def find_action(self, name: str, project: str) -> Any:
         raise PistageError(Code.NOT_FOUND, f"no action {name!r}")
 
+    def with_errors(self, plan: Any, errors: Any) -> Any:
+        return plan
+
 
 class Group(simulated_masters.Group):
     """A simulated cluster whose runs finish after a random time."""

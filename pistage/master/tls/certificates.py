@@ -6,7 +6,6 @@ import asyncio
 import base64
 import logging
 import ssl
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -120,7 +119,8 @@ def read_authorities(cluster_key_file: Path) -> str:
 
 
 def _now() -> datetime:
-    return datetime.fromtimestamp(time.time(), UTC)
+    """Return the time of the system clock, against which OpenSSL checks certificates."""
+    return datetime.now(UTC)
 
 
 def _text_of(authorities: Sequence[ClusterAuthority]) -> str:

@@ -24,6 +24,7 @@ def check_dates_by_virtual_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     OpenSSL reads the real clock, so it keeps checking signatures and names, but not dates. Subprocesses such as Git are
     not affected, so a certificate that they meet must also be valid at the real time.
     """
+    monkeypatch.setattr("pistage.master.tls.certificates._now", moved_now)
     wrap_bio, do_handshake = ssl.SSLContext.wrap_bio, ssl.SSLObject.do_handshake
 
     def wrap_without_dates(context: ssl.SSLContext, *arguments: Any, **options: Any) -> ssl.SSLObject:

@@ -26,6 +26,7 @@ from tests.support.master.fakes import HELLO_YAML, Api
 #: Routes that stream forever or need query parameters.
 UNASKED = {"/api/v1/events", "/api/v1/logs", "/api/v1/crontab", "/api/v1/pipelines"}
 UNASKED |= {"/api/v1/github-app", "/api/v1/github-app/callback"}  # these answer only a browser that began the flow
+UNASKED |= {"/api/v1/session/accounts"}  # the cluster token belongs to no user
 #: A command that proves which value a step received without containing the secret. ROT13 is not among the masked
 #: encodings.
 TELL = "printf %s {value} | tr A-Za-z N-ZA-Mn-za-m"

@@ -4,7 +4,8 @@ The ground truth is the person behind each account. Everybody has a spare accoun
 else has given up. Cluster administrators link truthfully. The invariants are:
 
     second-person  among the approvers of a push is a person who did not push it
-    legitimate     once the pusher's account is linked, anybody else approves alone, even the pull request's author
+    legitimate     once the pusher's account is linked, anybody else approves alone, even the pull request's author,
+                   unless the author was unlinked before that: an unlink must never free a user who counts as a starter
     own-link       a proof links only for the person who obtained it, and only a cluster administrator unlinks
     own-login      an account logs in only as the user who chose that, and never becomes a second user
 """
@@ -58,7 +59,13 @@ class Change:
     pusher: Human
     account: Person
     login: str
+    author: Human | None = None  # of the pull request that the pusher merged
+    keeps_author: bool = False  # the author was unlinked while the pusher was not linked
     approvers: dict[str, set[Human]] = field(default_factory=dict)
+
+    @property
+    def is_linked(self) -> bool:
+        return self.pusher.is_vouched or self.account in self.pusher.linked
 
 
 class LinkWorld(World):
@@ -139,11 +146,12 @@ class LinkWorld(World):
 
     async def merge(self) -> None:
         who, account = self._an_account()
-        self._forge.merge_batch(account, [(self._an_account()[1], self._a_deployment())])
-        await self._note_change(who, account)
+        author, of_author = self._an_account()
+        self._forge.merge_batch(account, [(of_author, self._a_deployment())])
+        await self._note_change(who, account, author)
 
-    async def _note_change(self, who: Human, account: Person) -> None:
-        self._changes[self._forge.refs[MAIN]] = Change(who, account, account.login)
+    async def _note_change(self, who: Human, account: Person, author: Human | None = None) -> None:
+        self._changes[self._forge.refs[MAIN]] = Change(who, account, account.login, author)
         self.stage.history.append(f"{who.user} pushes as {account.login}")
         while self._forge.outbox:
             delivery = self._forge.outbox.pop(0)
@@ -190,10 +198,11 @@ class LinkWorld(World):
         self._require(
             not is_approved or approvers != {change.pusher}, "second-person", f"approved: {is_approved}", what
         )
-        is_linked = change.pusher.is_vouched or change.account in change.pusher.linked
+        is_linked = change.is_linked
+        is_excluded = who is change.pusher or (who is change.author and change.keeps_author)
         if status == 200 and not (is_approved or is_linked):
             await self._check_remedy(who, f"run={run_id}&project={project}", change.account)
-        if is_linked and who is not change.pusher and change.login not in who.logins:
+        if is_linked and not is_excluded and change.login not in who.logins:
             self._require(is_approved, "legitimate", "one approver is enough", f"{what} {answer}")
             self._reached["approved alone after a link"] += 1
         if who is change.pusher and who.linked and not is_linked:
@@ -250,6 +259,8 @@ class LinkWorld(World):
             await self._administer("POST", f"users/{who.user}/unlink", body)
             who.linked.clear()
             who.is_vouched = False
+            for change in self._changes.values():
+                change.keeps_author |= change.author is who and not change.is_linked
             await self._after_login_ended(who)
 
     async def _after_login_ended(self, who: Human) -> None:

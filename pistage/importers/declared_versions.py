@@ -138,7 +138,8 @@ def _find(declaration: _Declaration, text: str | None) -> str | None:
     found = re.search(declaration.pattern, text)
     if found is None:
         return None
-    return f">={found[1]}" if declaration.is_minimum else found[1]
+    declared = re.sub(r"[\"']", "", found[1])  # A Gemfile quotes each of its constraints.
+    return f">={declared}" if declaration.is_minimum else declared
 
 
 def _with_maven_properties(pom: str) -> str:
@@ -150,7 +151,7 @@ def _with_maven_properties(pom: str) -> str:
 
 def _as_range(language: str, declared: str) -> str:
     """Rewrite the notations of single tools as plain constraints."""
-    declared = re.sub(r"[\"']", "", declared[:_RANGE_CHARS_MAX])  # between the constraints of a Gemfile
+    declared = declared[:_RANGE_CHARS_MAX]
     if language == "node":
         declared = re.sub(r"(\S+) - (\S+)", r">=\1 <=\2", declared)
         return NODE_CODE_NAMES.get(declared.lower().removeprefix("lts/"), declared)

@@ -64,6 +64,7 @@ def test_version_file_of_a_workflow_is_read_by_the_same_table():
     assert version_in("api/.sdkmanrc", "java=17.0.9-tem\n", "java") == "17"
     assert version_in("go.mod", "go 1.22\ntoolchain go1.24.2\n") == "1.24"
     assert version_in(".tool-versions", "erlang 27.1\nelixir 1.17\n", "elixir") == "1.17"
+    assert version_in("Gemfile", 'ruby ">= 3.1", "< 3.4"\n', "ruby") == ">= 3.1, < 3.4"
 
 
 @pytest.mark.parametrize("seed", [1])

@@ -47,7 +47,6 @@ class AgentSession(Mutable, kw_only=False):
     retirement: str = ""  # reason why the agent must exit, sent when the session closes
     is_leaving: bool = False  # the agent accepts no more work
     refusal: str = ""  # the agent's reason for not accepting work, if it gave one
-    config_file: str = ""  # where an operator can change the agent's permissions, if the agent said so
     is_ephemeral: bool = False  # the agent will not return once it has left
     is_idle: bool = False  # the agent is idle and wants to exit
     is_understated: bool = False  # registered without the fields that first-release masters do not support
@@ -60,6 +59,7 @@ class AgentSession(Mutable, kw_only=False):
     without_files: set[str] = field(default_factory=set)  # attempts known to need no `file_check`, until accepted
     pongs: int = 0
     pong_or_end: asyncio.Event = field(default_factory=asyncio.Event)  # set when a pong arrives or the session closes
+    config_file: str = ""  # where an operator can change the agent's permissions, if the agent said so
 
     def goodbye(self) -> wire.Goodbye | None:
         """Return the last message to send to the agent before its connection is closed.

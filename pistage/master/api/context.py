@@ -123,13 +123,13 @@ class ApiContext(Masters, kw_only=False):
     feed: ClusterFeed
     run_signals: Signals  # signals run state changes, by run id
     vault: VaultReader  # renews this master's token
-    expiries: ExpiryFinder
     identity_provider: IdentityProvider | None = None  # the single sign-on provider
     passwords: Passwords = field(default_factory=Passwords)
     delivery_signals: Signals = field(default_factory=Signals)  # by repository id; used on the leader
     trace_status: ExportStatus = field(default_factory=ExportStatus)
     stored_sso: StoredSso | None = None
     setup_locks: SetupLocks = field(default_factory=SetupLocks)
+    expiries: ExpiryFinder | None = None  # without it, the API lists no expiries
 
     @property
     def masters(self) -> Masters:

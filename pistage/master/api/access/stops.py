@@ -32,7 +32,7 @@ class StopHandlers(ClientHandlers, kw_only=False):
     """The routes /api/v1/stops and /api/v1/takeovers."""
 
     credentials: Credentials
-    expiries: ExpiryFinder
+    expiries: ExpiryFinder | None
     masters: Masters
 
     @Route("GET", "/api/v1/stops", Permission.VIEWER, By.READ, query="limit cursor", answers={200: PageOf(OwnedStop)})
@@ -52,7 +52,8 @@ class StopHandlers(ClientHandlers, kw_only=False):
             if is_admin:
                 found += await finder.of_service_tokens(now, is_for_operator=caller.is_operator)
             shown += map(stop_view, found)
-            shown += [expiry_view(one, now) for one in await self.expiries.load(snapshot, project, caller)]
+            if self.expiries is not None:
+                shown += [expiry_view(one, now) for one in await self.expiries.load(snapshot, project, caller)]
             rest = sorted((one for one in shown if _cursor_of(one) > request.query.get("cursor", "")), key=_cursor_of)
             cursor = _cursor_of(rest[limit - 1]) if len(rest) > limit else None
             return await page(snapshot, rest[:limit], cursor)
@@ -79,7 +80,7 @@ class StopHandlers(ClientHandlers, kw_only=False):
 
     async def _fetch_from_others(self, request: web.Request) -> builtins.list[OwnedStop]:
         """Fetch the expiries of the other masters' own files. A master that does not respond is left out."""
-        if FORWARDED in request.headers or not self.expiries.has_supplied_files:
+        if FORWARDED in request.headers or self.expiries is None or not self.expiries.has_supplied_files:
             return []
         others = set(self.replica.membership.members) - {self.replica.node_id}
         urls = filter(None, map(self.masters.url_of, others))

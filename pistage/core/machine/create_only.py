@@ -50,7 +50,12 @@ def begin_creation(tx: Transaction, create_key: str) -> bool:
     if not create_key:
         return False
     tx.db.execute(_FORGET_REQUESTS, (tx.at - limits.IDEMPOTENCY_KEPT_MS,))
-    return tx.db.execute(_RECORD_REQUEST, (f"create:{create_key}", tx.at)).rowcount == 1
+    return tx.db.execute(_RECORD_REQUEST, (request_key_of(create_key), tx.at)).rowcount == 1
+
+
+def request_key_of(create_key: str) -> str:
+    """Return the key under which the table `request` records a create-only request."""
+    return f"create:{create_key}"
 
 
 def already_exists(noun: str, name: str) -> PistageError:

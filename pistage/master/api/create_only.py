@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from aiohttp import hdrs, web
 
 from pistage import wire
+from pistage.core.commands.versions import CREATE_ONLY_SINCE
 from pistage.errors import Code, PistageError
 from pistage.master.api.idempotency import digest_of_request
 from pistage.master.consensus.replica import Replica
 from pistage.master.web.http import BODY_DIGEST, Handler
-
-_SINCE: Final = 8  # the first command version whose masters know the condition
 
 
 def is_create_only(request: web.Request) -> bool:
@@ -43,7 +40,7 @@ def with_leader_check(replica: Replica, handler: Handler) -> Handler:
     """Wrap a PUT handler so that a create-only request is not forwarded to an older leader, which would replace."""
 
     async def answer(request: web.Request) -> web.StreamResponse:
-        may_be_ignored = replica.command_version < _SINCE and not replica.is_leading
+        may_be_ignored = replica.command_version < CREATE_ONLY_SINCE and not replica.is_leading
         if may_be_ignored and is_create_only(request):
             message = "not every master supports this operation yet"
             raise PistageError(Code.UNAVAILABLE, message, hint="upgrade the others first")

@@ -31,7 +31,7 @@ from pistage.master.consensus.replica import Replica
 from pistage.master.secrets.cluster_key import ClusterKey, wrong_key
 from pistage.master.secrets.encryption import KEY_BYTES, seal, unseal
 from pistage.master.state.database import Snapshot
-from pistage.master.state.queries import secret_queries
+from pistage.master.state.queries import create_only_queries, secret_queries
 from pistage.master.state.queries.restore_queries import counted_from
 from pistage.value import Frozen
 
@@ -123,7 +123,7 @@ class SecretStore:
                 known = (await secret_queries.sealed(snapshot, project, [name])).get(name)
                 newest = await secret_queries.newest_data_key(snapshot)
                 floor = await counted_from(snapshot)
-                if create_key and await secret_queries.has_created(snapshot, create_key):
+                if create_key and await create_only_queries.has_created(snapshot, create_key):
                     return
                 if create_key and known is not None:
                     raise _exists(name)

@@ -50,7 +50,7 @@ from pistage.master.secrets.id_tokens import DISCOVERY_PATH, KEYS_PATH, IdTokenS
 from pistage.master.secrets.secret_values import SecretValues
 from pistage.master.secrets.sources import SecretSources, StoredLogin
 from pistage.master.secrets.store import SecretStore
-from pistage.master.state.queries import secret_queries
+from pistage.master.state.queries import create_only_queries, secret_queries
 from pistage.master.state.queries.repositories import repository_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.authentication import AGENT
@@ -256,7 +256,7 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
 
     async def _is_retry(self, create_key: str) -> bool:
         async with self.replica.reader.single() as snapshot:
-            return await secret_queries.has_created(snapshot, create_key)
+            return await create_only_queries.has_created(snapshot, create_key)
 
     async def _shown_with_warnings(
         self, project: str, key: str, sent: SecretBody, moves: Iterable[Finding]

@@ -25,6 +25,7 @@ from pistage.master.api.repositories.setup_locks import SetupLocks
 from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.forges.interface import ForgeCredentials, RateLimitedError
 from pistage.master.secrets.store import SecretStore
+from pistage.master.state.queries import create_only_queries
 from pistage.master.state.queries.repositories import forge_queries
 from pistage.value import Frozen, replace
 
@@ -119,7 +120,7 @@ async def checked_create_key(replica: Replica, request: web.Request, noun: str, 
     create_key = create_key_of(request)
     if create_key and exists:
         async with replica.reader.single() as snapshot:
-            if not await forge_queries.has_created(snapshot, create_key):
+            if not await create_only_queries.has_created(snapshot, create_key):
                 raise already_exists(noun, request.match_info["name"])
     return create_key if replica.command_version >= versions.RECONNECTS_SINCE else ""
 

@@ -65,11 +65,6 @@ async def rules(
     return {name_of_value(row["name"]): row["rule"] for row in rows}
 
 
-async def has_created(snapshot: Snapshot, create_key: str) -> bool:
-    """Return whether the create-only request with this key has already succeeded."""
-    return await snapshot.row("SELECT 1 FROM request WHERE key = ?", (f"create:{create_key}",)) is not None
-
-
 async def is_strict(snapshot: Snapshot, project: str) -> bool:
     """Return whether a project is strict, so that its repositories get only the secrets that are bound to them."""
     return bool(await snapshot.value(f"SELECT {strict_sql('?1')}", (project,)))

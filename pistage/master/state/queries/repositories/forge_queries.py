@@ -52,11 +52,6 @@ async def with_due_hooks(snapshot: Snapshot) -> list[Row]:
     return await snapshot.rows(sql)
 
 
-async def has_created(snapshot: Snapshot, create_key: str) -> bool:
-    """Return whether the create-only request with this key has succeeded before."""
-    return await snapshot.row("SELECT 1 FROM request WHERE key = ?", (f"create:{create_key}",)) is not None
-
-
 async def with_login(snapshot: Snapshot) -> Row | None:
     """Return the project and name of the Git provider with which users log in, or None."""
     sql = "SELECT project, name FROM forge WHERE json_extract(spec, '$.login.groups') != '{}' ORDER BY project, name"

@@ -13,7 +13,8 @@ def test_agent_session_keeps_the_order_of_its_fields():
 
 
 def test_api_context_requires_no_new_argument():
-    parameters = inspect.signature(ApiContext).parameters
-    names = list(parameters)
+    names = ApiContext.__struct_fields__  # `inspect.signature` cannot resolve the lazily imported types
+    optional = names[-len(ApiContext.__struct_defaults__) :]
     assert names[names.index("vault") + 1] == "identity_provider"
-    assert parameters["expiries"].default is None
+    assert optional[0] == "identity_provider"
+    assert "expiries" in optional

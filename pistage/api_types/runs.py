@@ -45,6 +45,13 @@ class ShownPullRequest(TypedDict, total=False):
     url: str
 
 
+class RunRemote(TypedDict, total=False):
+    """The origin of a remote run: the repository that the working tree is a clone of, and the user who uploaded it."""
+
+    repository: str
+    user: str
+
+
 class RunGit(TypedDict, total=False):
     """The Git context of a run: its repository, ref, commit and event.
 
@@ -65,6 +72,7 @@ class RunGit(TypedDict, total=False):
     pull_request: ShownPullRequest | None
     url: str  # the repository's web page
     commit_url: str
+    remote: NotRequired[RunRemote]  # only for a run of `pistage run --remote`
 
 
 class ConcurrencyGroup(TypedDict, total=False):

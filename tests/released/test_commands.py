@@ -51,6 +51,7 @@ ADDED[7] |= {"text.call", "text.reads_item"}
 ADDED[8] |= {"matrix.computed", "call.computed", "resolutions.notes"}
 ADDED[8] |= {f"put_{kind}.create_key" for kind in ("action", "environment", "member", "project", "queue")}
 ADDED[8] |= {f"put_{kind}.create_key" for kind in ("receiver", "retention", "schedules", "webhook")}
+ADDED[8] |= {"git.remote"}
 ADDED[8] |= {"plan.errors", "plans.errors", "note_repository.pipelines"}
 ADDED[8] |= {"link_account.is_self", "unlink_account.keeps_link"}
 ADDED[6] = {

@@ -50,15 +50,26 @@ def _commit_prefix(text: str) -> str:
     return text
 
 
+class RemoteTreeBody(Body):
+    """The repository that an uploaded working tree is a clone of, and the digest of the uploaded bundle.
+
+    A request for a plan needs no `bundle`.
+    """
+
+    repository: Annotated[_GitName, Meta(min_length=1)]
+    bundle: Annotated[str, Meta(pattern="^([0-9a-f]{64})?$")] = ""
+
+
 class WorkingTreeBody(Body):
     """The part of a run request that describes the user's local Git working tree, which holds the pipeline file.
 
-    Only a cluster on the user's own machine accepts a working tree.
+    Only a cluster on the user's own machine accepts a `directory`. Any cluster accepts an uploaded tree, which has
+    `remote` instead.
 
     `file` is the path of the pipeline file, and `files` maps the names of other files in the tree to their contents.
     """
 
-    directory: _AbsolutePath
+    directory: _AbsolutePath = ""
     file: Annotated[str, Meta(max_length=4096)]
     files: dict[_GitName, Annotated[str, Meta(max_length=limits.COMMIT_FILES_BYTES_MAX)]] = field(default_factory=dict)
     commit: Annotated[str, Meta(pattern="^([0-9a-f]{40}|[0-9a-f]{64})?$")] = ""
@@ -68,6 +79,7 @@ class WorkingTreeBody(Body):
     message: Annotated[str, Meta(max_length=limits.COMMIT_MESSAGE_CHARS_MAX)] = ""
     author: Annotated[str, Meta(max_length=limits.COMMIT_MESSAGE_CHARS_MAX)] = ""
     simulated: Annotated[str, Meta(max_length=20_000)] = ""  # JSON: the event that templates and variables see
+    remote: RemoteTreeBody | None = None
 
 
 class SubmissionBody(RunSource):

@@ -14,6 +14,8 @@ BRANCHES: Final = "refs/heads/"
 TAGS: Final = "refs/tags/"
 #: The name prefix of the hidden artifacts that hold checkouts for rollbacks. Users' artifact names have no dot.
 STORED_CHECKOUT: Final = ".checkout"
+#: The name of the hidden artifact that holds the uploaded working tree of a remote run.
+UPLOADED_TREE: Final = ".tree"
 #: The ref prefix that Pistage uses for pull requests, regardless of the Git provider's own naming.
 PULL_REQUESTS: Final = "refs/pull/"
 
@@ -94,6 +96,15 @@ class SimulatedEvent(Frozen):
         return f"{self.event}:{name}".removesuffix(":")
 
 
+class RemoteTree(Frozen):
+    """A working tree that a user has uploaded to run it on a cluster, and the repository that it is a clone of."""
+
+    repository: str  # the name in the project when the run was submitted
+    repository_id: str
+    user: str
+    bundle: str  # the digest of the uploaded files; "" in a plan that is only shown
+
+
 class GitFacts(Frozen):
     """The Git context of a run: its repository, ref, commit and event.
 
@@ -115,7 +126,7 @@ class GitFacts(Frozen):
     file: str = ""  # the pipeline file, such as `.pistage/ci.yaml`
     url: str = ""  # the repository's web page; "" without a Git provider
     commit_url: str = ""
-    directory: str = ""  # the root of a working tree
+    directory: str = ""  # the root of a working tree; "" for a remote run
     tree: Annotated[str, Since(5)] = ""  # the working tree's name on its machine, which prefixes the names of its runs
     queue_branch: Annotated[str, Since(5)] = (
         ""  # the merge queue branch, if the run tests a merge from that queue and not the pull request's own commit
@@ -124,11 +135,13 @@ class GitFacts(Frozen):
         False  # the repository's settings mark this branch or author as untrusted
     )
     simulated: Annotated[SimulatedEvent | None, Since(7)] = None  # only for a working tree
+    remote: Annotated[RemoteTree | None, Since(8)] = None  # only for a working tree that runs on another machine
 
     @property
     def as_seen(self) -> GitFacts:
         """Return the context for templates and variables, with the simulated event if there is one."""
-        return self if self.simulated is None else replace(self, **asdict(self.simulated))
+        seen = self if self.simulated is None else replace(self, **asdict(self.simulated))
+        return seen if self.remote is None else replace(seen, repository=self.remote.repository)
 
     @property
     def ref(self) -> str:
@@ -151,7 +164,7 @@ class GitFacts(Frozen):
 
     @property
     def is_untrusted(self) -> bool:
-        return self.is_of_fork or self.is_marked_untrusted
+        return self.is_of_fork or self.is_marked_untrusted or self.remote is not None
 
 
 class Checkout(Frozen):

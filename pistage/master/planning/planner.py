@@ -246,7 +246,9 @@ def _commit_of(tree: WorkingTreeBody, definition: str | None) -> Commit:
         raise PistageError(
             Code.INVALID, "working_tree.simulated is not an event", hint='send {"event": "push"} as text'
         )
-    facts = tree.model_dump(exclude={"files", "simulated"})
+    if bool(tree.directory) == (tree.remote is not None):
+        raise PistageError(Code.INVALID, "working_tree requires either directory or remote")
+    facts = tree.model_dump(exclude={"files", "simulated", "remote"})
     return Commit(git=GitFacts(repository="", event=GitEvent.LOCAL, simulated=simulated, **facts), files=files)
 
 

@@ -21,7 +21,7 @@ def git_view(stored: str | None, *, with_message: bool = False) -> RunGit | None
 
 def git_context_view(git: GitFacts) -> RunGit:
     """Return the `git` field of a run as shown in lists, with only the first line of the commit message."""
-    return {
+    shown: RunGit = {
         "repository": git.repository,
         "event": git.event,
         "ref": git.ref,
@@ -36,6 +36,9 @@ def git_context_view(git: GitFacts) -> RunGit:
         "url": web_url(git.url),
         "commit_url": web_url(git.commit_url),
     }
+    if git.remote is not None:
+        shown["remote"] = {"repository": git.remote.repository, "user": git.remote.user}
+    return shown
 
 
 def pull_request_view(about: PullRequest) -> ShownPullRequest:

@@ -1,0 +1,113 @@
+"""The layout of an uploaded tree: the bundle in which `pistage run --remote` sends a working tree.
+
+| path in the bundle | content |
+| --- | --- |
+| `listing` | the output of `git ls-tree -r -z` for a commit of all changes; always the first file |
+| `manifest` | a `TreeManifest` |
+| `git/N/listing` | the same listing for the repository N of the manifest, if it is a submodule |
+| `git/N/committed` | the rows in which HEAD's tree differs from the listing; mode 000000 marks a path that HEAD lacks |
+| `git/N/lfs` | the paths that Git LFS manages, each followed by NUL |
+| `git/N/refs-DEPTH` | the refs of a checkout with that depth, as lines of an object id, a space and a name |
+| `git/N/pack-DEPTH` | a Git pack with the objects that such a checkout needs beyond the smaller depths |
+| `files/PATH` | a working file or link, or the directory of a submodule |
+
+No pack has an object that the agent can rebuild from the files and listings, and no entry has a time. An edit or a
+commit therefore changes few blocks. A user has written all of it, so readers must validate what they use.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Final
+
+import msgspec
+
+from pistage.errors import Code, PistageError
+from pistage.value import Frozen
+from pistage.wire.bundles import BundleEntry, FileKind
+
+LISTING: Final = "listing"
+MANIFEST: Final = "manifest"
+FILES: Final = "files/"
+#: The limit of a listing, and of every other file that is read into memory.
+LISTING_BYTES_MAX: Final = 64 * 1024 * 1024
+_GIT: Final = "git/"
+
+_ObjectId = Annotated[str, msgspec.Meta(pattern=r"\A([0-9a-f]{40}|[0-9a-f]{64}|)\Z")]
+
+
+class UploadedHistory(Frozen):
+    """The commits for checkouts with one `depth`. `boundary` lists those whose parents are left out."""
+
+    depth: Annotated[int, msgspec.Meta(ge=0)]
+    boundary: tuple[_ObjectId, ...] = ()
+
+
+class UploadedRepository(Frozen):
+    """The main repository or a submodule. `histories` begins with the shortest; `commit` is "" before the first one."""
+
+    prefix: bytes  # empty, or a submodule's path with a trailing slash
+    commit: _ObjectId
+    is_sha256: bool
+    histories: tuple[UploadedHistory, ...]
+    url: str = ""
+    submodules: tuple[tuple[bytes, bytes], ...] = ()  # the name and URL of each
+
+
+class TreeManifest(Frozen):
+    """The repositories of an uploaded tree, each before its submodules."""
+
+    repositories: Annotated[tuple[UploadedRepository, ...], msgspec.Meta(min_length=1)]
+    has_submodules: bool = False  # whether they were asked for
+
+    def pack(self) -> bytes:
+        return msgspec.msgpack.encode(self)
+
+
+def unpack_manifest(packed: bytes) -> TreeManifest:
+    """Deserialize a manifest. Raise `PistageError` (`invalid`) if it is malformed."""
+    try:
+        return msgspec.msgpack.decode(packed, type=TreeManifest)
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        raise damaged_tree("its manifest is malformed") from None
+
+
+def git_file(repository: int, name: str) -> str:
+    """Return the path of a file that describes the repository with this position in the manifest."""
+    return LISTING if (repository, name) == (0, LISTING) else f"{_GIT}{repository}/{name}"
+
+
+def listing_size(entries: Sequence[BundleEntry]) -> int:
+    """Return the size of the listing, with which the bundle's contents begin. The first page of `entries` suffices.
+
+    Raise `PistageError` (`invalid`) if there is no listing.
+    """
+    if not entries or entries[0].path != LISTING or entries[0].kind is not FileKind.FILE:
+        raise damaged_tree("it has no listing")
+    if entries[0].size > LISTING_BYTES_MAX:
+        raise damaged_tree("its listing is too long")
+    return entries[0].size
+
+
+def check_layout(entries: Sequence[BundleEntry]) -> None:
+    """Raise `PistageError` (`invalid`) unless these are all entries of an uploaded tree."""
+    listing_size(entries)
+    if not any(entry.path == MANIFEST for entry in entries):
+        raise damaged_tree("it has no manifest")
+    for entry in entries:
+        if entry.is_outer:
+            raise damaged_tree("it has a link outside its list of files")
+        if entry.path.startswith(FILES):
+            if "/.git/" in f"{entry.path.lower()}/":
+                raise damaged_tree("it has a path in .git")
+            continue
+        is_known = entry.path in {LISTING, MANIFEST} or entry.path.startswith(_GIT)
+        if not is_known or entry.kind is not FileKind.FILE:
+            raise damaged_tree("it has an unknown entry")
+
+
+def damaged_tree(reason: str) -> PistageError:
+    """Build the error for a bundle that is no uploaded tree."""
+    return PistageError(
+        Code.INVALID, f"the uploaded tree is not valid: {reason}", hint="run `pistage run --remote` again"
+    )

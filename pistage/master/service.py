@@ -443,7 +443,7 @@ class Master:
         stack.push_async_callback(outbound_http.close)
         clock = MasterClock(replica, lambda: peers.clocks, MasterPath.CLOCK.within(settings.data_dir))
         peers.on_clock(clock.update)
-        files = FileStorage(settings, replica, peers, clock.earliest_ms)
+        files = FileStorage(settings, replica, peers, clock.earliest_ms, self._token)
         stack.callback(files.close)
         agents, own_files = AgentCredentials(replica, self._token), AgentFileAccess(replica, files.blocks, self._token)
         sessions = _sessions(settings, replica, replication, agents, own_files, url_of_run=self._url_of_run)

@@ -274,6 +274,7 @@ CREATE INDEX run_by_actor ON run (project, CASE
   THEN '@' || lower(json_extract(plan, '$.git.sender')) END, id);
 CREATE INDEX run_of_branch_or_tag ON run (project, name, id)
   WHERE repository_id IS NOT NULL AND pull_request IS NULL AND retry_of IS NULL;
+CREATE INDEX run_of_working_tree ON run (project, owner, id) WHERE git_event = 'local' AND retry_of IS NULL;
 CREATE INDEX run_by_group ON run (concurrency, state, id) WHERE concurrency IS NOT NULL;
 CREATE INDEX run_by_event ON run (project, git_event, state, id) WHERE git_event IS NOT NULL;
 CREATE INDEX run_by_repository ON run (project, repository, git_event, state, id) WHERE repository IS NOT NULL;

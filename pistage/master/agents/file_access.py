@@ -1,10 +1,7 @@
 """Access control for artifact and cache blocks, for agents that used a join token.
 
 Such an agent may access only the files that its running tasks start with, and the files that it uploaded itself.
-Knowing a digest proves nothing, because the digest of a short file can be guessed. The masters therefore store a
-receipt for each block that an agent uploads, and accept a bundle from the agent only if it has receipts for all its
-blocks. A receipt is itself a block, so every master can find it, and it is garbage collected like any unreferenced
-block.
+The masters accept a bundle from the agent only if it has upload receipts for all its blocks.
 """
 
 from __future__ import annotations
@@ -28,6 +25,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.agents.credentials import InvitedAgent
 from pistage.master.consensus.freshness import until_fresh
 from pistage.master.consensus.replica import Replica
+from pistage.master.files.receipts import UploadReceipts
 from pistage.master.files.store import BlockStore
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import (
@@ -40,7 +38,7 @@ from pistage.master.state.queries import (
 from pistage.master.state.queries.repositories import checkout_queries
 from pistage.value import Mutable, field, replace
 from pistage.wire import StoredFiles
-from pistage.wire.bundles import block_of, unpack_root
+from pistage.wire.bundles import unpack_root
 
 log = logging.getLogger(__name__)
 
@@ -63,6 +61,7 @@ class AgentFileAccess:
     def __init__(self, replica: Replica, blocks: BlockStore, token: str | None) -> None:
         self._replica, self.blocks = replica, blocks
         self._key = (token or "").encode("utf-8", "surrogateescape")
+        self._receipts = UploadReceipts(blocks, token)
         self._readable: OrderedDict[str, _Readable] = OrderedDict()  # by attempt id, most recently used last
 
     # --- reading ------------------------------------------------------------------------------------------------
@@ -183,8 +182,7 @@ class AgentFileAccess:
 
         Raises the same errors as `BlockStore.put`.
         """
-        receipt = self._receipt(agent, digest)
-        await self.blocks.put(block_of(receipt).digest, receipt)
+        await self._receipts.issue(agent.credential, digest)
 
     async def missing(self, agent: InvitedAgent, digests: Sequence[bytes]) -> list[bytes]:
         """Return the digests of those artifact or cache data blocks that the agent still has to upload.
@@ -192,9 +190,7 @@ class AgentFileAccess:
         A block that only other agents have uploaded is reported as missing too. The result therefore does not reveal
         what others have stored.
         """
-        receipts = await self.blocks.run(self._receipts, agent, digests)
-        unsent = set(await self.blocks.missing(receipts.values()))
-        sent = {digest for digest, receipt in receipts.items() if receipt not in unsent}
+        sent = await self._receipts.issued(agent.credential, digests)
         for attempt in await self._running(agent):  # a build stores the layers that it was given without a transfer
             given = {digest for digest in digests if digest not in sent and self._is_readable(attempt["id"], digest)}
             if given and (task := await self._task_of(attempt["id"])) is not None and task.has_build:
@@ -202,20 +198,7 @@ class AgentFileAccess:
                     await self.note_sent(agent, digest)
                 sent |= given
         sent.difference_update(await self.blocks.missing(sent))
-        return [digest for digest in receipts if digest not in sent]
-
-    def _receipt(self, agent: InvitedAgent, digest: bytes) -> bytes:
-        """Return the receipt that proves that this agent uploaded the data block with this digest.
-
-        The receipt is an HMAC, so it cannot be forged without the cluster token.
-        """
-        return hmac.digest(self._key, b"pistage receipt " + agent.credential.encode() + digest, "sha256")
-
-    def _receipts(self, agent: InvitedAgent, digests: Sequence[bytes]) -> dict[bytes, bytes]:
-        """Map each block's digest to the digest of its upload receipt, the stored proof that this agent uploaded the
-        block.
-        """
-        return {digest: block_of(self._receipt(agent, digest)).digest for digest in digests}
+        return [digest for digest in dict.fromkeys(digests) if digest not in sent]
 
     # --- referencing files in events ---
 
@@ -259,7 +242,7 @@ class AgentFileAccess:
         if granted_from is None or attempt["fence"] < granted_from:
             return True
         digests = await self._digests_in(event.bundle)
-        if digests and await self._has_sent(agent, digests):
+        if digests and await self._receipts.has_all(agent.credential, digests):
             return True
         given = self._readable.get(event.attempt_id, _Readable()).bundles
         return event.bundle in given or event.bundle in await self._bundles_of(attempt)  # an unchanged cache
@@ -273,19 +256,6 @@ class AgentFileAccess:
             return event.name == await self._checkout_of(attempt, task)
         is_image = task.has_build and event.name.startswith(IMAGE_ARTIFACT)
         return is_image or any(artifact.name == event.name for artifact in task.artifacts)
-
-    async def _has_sent(self, agent: InvitedAgent, digests: Sequence[bytes]) -> bool:
-        receipts = await self.blocks.run(self._receipts, agent, digests)
-        try:
-            # A receipt also counts as missing if it has too few copies, as when a master is down. One readable copy is
-            # enough.
-            for receipt in await self.blocks.missing(receipts.values()):
-                await self.blocks.get(receipt)
-        except PistageError as refusal:
-            if refusal.code is not Code.NOT_FOUND:
-                raise
-            return False
-        return True
 
     # --- shared queries ---
 

@@ -79,6 +79,7 @@ class Route(Frozen, kw_only=False):
     before: Callable[[Any], Awaitable[None]] | None = None
     summary: str = ""  # the decorators set this and `handler`
     handler: AnyHandler = NotImplemented
+    is_audited: bool = True  # false for a part of an upload, which the request that completes it stands for
 
     def __post_init__(self) -> None:
         if not isinstance(self.permission, Permission):

@@ -46,6 +46,7 @@ from pistage.master.api.files.artifacts import ArtifactHandlers
 from pistage.master.api.files.blocks import AgentFileHandlers, PeerBlockHandlers
 from pistage.master.api.files.caches import CacheHandlers
 from pistage.master.api.files.previews import PreviewHandlers
+from pistage.master.api.files.trees import TreeHandlers
 from pistage.master.api.leader_proxy import proxy_to_leader
 from pistage.master.api.logs.routes import LogHandlers
 from pistage.master.api.logs.search import SearchHandlers
@@ -104,6 +105,7 @@ class OpenApiHandlers(Frozen):
 #: All route classes, grouped by their heading in the manual.
 ROUTE_CLASSES: Final[dict[str, tuple[type, ...]]] = {
     "Runs": (RunHandlers, WhyHandlers, ProblemHandlers, HoldHandlers, SourceHandlers, SummaryHandlers),
+    "Uploads of working trees": (TreeHandlers,),
     "Shells": (ShellHandlers,),
     "Statistics": (StatisticsHandlers,),
     "Approvals": (ApprovalHandlers,),

@@ -18,10 +18,12 @@ from pistage.master.files.block_files import BlockFiles
 from pistage.master.files.bundle_reader import BundleReader
 from pistage.master.files.bundle_tracker import BundleTracker
 from pistage.master.files.quotas import FileQuotas
+from pistage.master.files.receipts import UploadReceipts
 from pistage.master.files.retention import FileRetention
 from pistage.master.files.store import BlockStore
 from pistage.master.files.sweeper import BlockSweeper
 from pistage.master.files.transport import HttpBlockTransport
+from pistage.master.files.uploaded_trees import UploadedTrees
 from pistage.master.state.block_index import BlockIndex
 from pistage.master.state.directories import refuse_unless_space
 from pistage.master.state.layout import MasterPath
@@ -33,10 +35,17 @@ class FileStorage:
     The constructor opens the storage in the data directory. Call `close` on shutdown.
 
     The callback `earliest_ms` returns a lower bound on the current time (ms UTC). Expiry is checked against that bound,
-    so that a wrong clock deletes no artifact early.
+    so that a wrong clock deletes no artifact early. The cluster `token` signs upload receipts.
     """
 
-    def __init__(self, settings: MasterConfig, replica: Replica, peers: Peers, earliest_ms: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        settings: MasterConfig,
+        replica: Replica,
+        peers: Peers,
+        earliest_ms: Callable[[], int],
+        token: str | None = None,
+    ) -> None:
         files = BlockFiles(MasterPath.BLOCKS.within(settings.data_dir), partial(refuse_unless_space, settings))
         files.open()
         archive = partial(archived_blocks, replica, settings.archive) if settings.archive else None
@@ -54,6 +63,15 @@ class FileStorage:
             run_bytes_max=settings.run_artifacts_max,
             cache_share=settings.cache_share,
             free_bytes_min=settings.disk_free_min,
+        )
+        self.trees = UploadedTrees(
+            replica,
+            self.blocks,
+            self.reader,
+            UploadReceipts(self.blocks, token),
+            bytes_max=settings.run_artifacts_max,
+            grace_s=settings.upload_grace,
+            is_short=partial(_is_short, settings),
         )
         self.retention = FileRetention(replica, self.quotas, earliest_ms)
         self.sweeper = BlockSweeper(

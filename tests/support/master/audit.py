@@ -53,7 +53,8 @@ async def assert_changes_have_rows(api: Api, *, values: Sequence[str]) -> None:
     `values`.
     """
     rows = await rows_of(api, outcome="done")
-    changes = (route for route in declared_routes() if route.is_change and route.permission not in _OF_PARTS)
+    audited = (route for route in declared_routes() if route.is_change and route.is_audited)
+    changes = (route for route in audited if route.permission not in _OF_PARTS)
     missing = {action_of(route.method, route.template) for route in changes} - {row["action"] for row in rows}
     assert missing - _WITHOUT_ROW - _WITH_PROVIDER == set()
     assert [row for row in rows if not (row["user"] and row["credential"] and row["address"])] == []

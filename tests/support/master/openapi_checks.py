@@ -78,6 +78,9 @@ class Exchanges:
             assert not operation.get("requestBody", {}).get("required"), f"{what}: the document asks for a body"
             return
         content = operation["requestBody"]["content"]
+        if "application/octet-stream" in content:
+            assert isinstance(body, bytes), f"{what}: the document asks for bytes"
+            return
         text = body if isinstance(body, str) else body.decode()
         if text.lstrip()[:1] in ("{", "[") or "application/yaml" not in content:
             self.check(content, "application/json", json.loads(text), what)

@@ -16,3 +16,5 @@ CREATE TABLE linked_account (
 INSERT INTO linked_account (user, provider, account_id, login, at)
 SELECT user, provider, account_id, login, at FROM former_linked_account;
 DROP TABLE former_linked_account;
+
+CREATE INDEX run_of_working_tree ON run (project, owner, id) WHERE git_event = 'local' AND retry_of IS NULL;

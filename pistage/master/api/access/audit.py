@@ -79,7 +79,7 @@ def audited_routes(routes: Sequence[Route]) -> Mapping[Handler, AuditedRoute]:
         route.handler: AuditedRoute(
             action=action_of(route.method, route.template),
             permission=route.permission,
-            is_change=route.is_change,
+            is_change=route.is_change and route.is_audited,
             is_by_leader=route.by is By.LEADER,
             can_create=201 in route.answers,
         )

@@ -76,11 +76,11 @@ class AgentFileHandlers(Mutable, kw_only=False):
         "Store a block, plain or compressed with zstd, on two masters or the only one. 507 if their disks are full."
     )
     async def put(self, request: web.Request) -> web.Response:
-        digest = _digest_in(request)
+        digest = digest_in(request)
         if (agent := invited_in(request)) is not None:
             await self.own_files.refuse_unless_storing(agent)
         async with self.files.blocks.slots:
-            await self.files.blocks.put(digest, await _block_in(request, self.replica))
+            await self.files.blocks.put(digest, await block_in(request, self.replica))
         if agent is not None:
             await self.own_files.note_sent(agent, digest)
         return web.Response(status=204)
@@ -88,7 +88,7 @@ class AgentFileHandlers(Mutable, kw_only=False):
     @Route("GET", "/agent/v1/blocks/{digest}", Permission.AGENT, By.THIS_MASTER, query=ACCEPTS_COMPRESSED)
     @summary("Download a block, from whichever master has it. With ?compressed=1, it may be compressed with zstd.")
     async def get(self, request: web.Request) -> web.StreamResponse:
-        digest = _digest_in(request)
+        digest = digest_in(request)
         if (agent := invited_in(request)) is not None:
             await self.own_files.refuse_foreign_block(agent, digest)
         async with self.files.blocks.slots:
@@ -181,7 +181,7 @@ class PeerBlockHandlers(Mutable, kw_only=False):
     async def put(self, request: web.Request) -> web.Response:
         self._refuse_foreign(request)
         async with self.files.blocks.peer_slots:
-            await self.files.blocks.put_here(_digest_in(request), await _block_in(request, self.replica))
+            await self.files.blocks.put_here(digest_in(request), await block_in(request, self.replica))
         return web.Response(status=204)
 
     @Route("GET", BLOCKS_PATH + "/{digest}", Permission.PEER, By.THIS_MASTER)
@@ -189,7 +189,7 @@ class PeerBlockHandlers(Mutable, kw_only=False):
     async def get(self, request: web.Request) -> web.StreamResponse:
         self._refuse_foreign(request)
         async with self.files.blocks.peer_slots:
-            data = await self.files.blocks.get_here(_digest_in(request), as_stored=True)
+            data = await self.files.blocks.get_here(digest_in(request), as_stored=True)
             if data is None:
                 raise PistageError(Code.NOT_FOUND, "this master does not have that block")
             return await _send(request, data)
@@ -199,19 +199,19 @@ class PeerBlockHandlers(Mutable, kw_only=False):
             raise PistageError(Code.CONFLICT, "this master belongs to another cluster")
 
 
-def _digest_in(request: web.Request) -> bytes:
+def digest_in(request: web.Request) -> bytes:
     name = request.match_info["digest"]
     if _DIGEST.fullmatch(name) is None:
         raise PistageError(Code.USAGE, "a block is named by its SHA-256: 64 hexadecimal digits in lower case")
     return bytes.fromhex(name)
 
 
-async def _block_in(request: web.Request, replica: Replica) -> bytes:
+async def block_in(request: web.Request, replica: Replica) -> bytes:
     """Read an uploaded block. Decompress it while the cluster may have a master that would consider it damaged."""
     data = await http.read_body(request, bytes_max=limits.BLOCK_BYTES_MAX, rate=limits.BLOCK_RATE_MIN_BYTES_S)
     if replica.command_version >= versions.COMPRESSED_BLOCKS_SINCE:
         return data
-    return await asyncio.to_thread(plain_block, _digest_in(request), data) or data  # the store rejects damaged data
+    return await asyncio.to_thread(plain_block, digest_in(request), data) or data  # the store rejects damaged data
 
 
 async def _send(request: web.Request, data: bytes) -> web.StreamResponse:

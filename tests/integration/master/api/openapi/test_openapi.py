@@ -274,6 +274,10 @@ async def look_at_artifacts(api: CheckedApi) -> None:
     await a_run_with(api, {}, caches={"pip": await store_bundle(api, {"wheel": b"1"})})
     await ask(api, "GET", "/api/v1/caches?pipeline=Hello&limit=1")
     await ask(api, "DELETE", "/api/v1/caches/Hello?key=pip")
+    digest = hashlib.sha256(b"hello").hexdigest()
+    await ask(api, "GET", "/api/v1/trees/limit")
+    await ask(api, "POST", "/api/v1/trees/blocks/missing", json={"blocks": [{"digest": digest, "length": 5}]})
+    await ask(api, "PUT", f"/api/v1/trees/blocks/{digest}", data=b"hello")
 
 
 async def add_and_remove_a_user(api: CheckedApi) -> None:

@@ -1,4 +1,7 @@
-"""Resolves image tags through the engine, so that its mirrors, certificates, proxies and insecure registries apply."""
+"""Resolves image tags through the engine, so that its mirrors, certificates, proxies and insecure registries apply.
+
+Only the answer "unchanged" may come from the agent's own request, which `direct_checks` sends.
+"""
 
 from __future__ import annotations
 
@@ -15,10 +18,12 @@ from pistage.agent.runtimes.common.pulls import PullProgress
 from pistage.agent.runtimes.common.registry.attempt_images import failed_pull
 from pistage.agent.runtimes.common.registry.client import RegistryClient
 from pistage.agent.runtimes.common.registry.documents import RegistryError
+from pistage.agent.runtimes.common.registry.kept_connections import hedged
 from pistage.agent.runtimes.common.registry.known_digests import KnownDigests
 from pistage.agent.runtimes.common.registry.references import parse_reference
+from pistage.agent.runtimes.docker.direct_checks import DirectChecks, LocalCopy
 from pistage.agent.runtimes.docker.engine.client import Engine
-from pistage.agent.runtimes.docker.engine.errors import EngineError
+from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.resource_exhaustion import is_shortage
 from pistage.agent.runtimes.docker.failures import translated_errors
 from pistage.agent.runtimes.docker.pulled_images import OwnImages
@@ -44,13 +49,15 @@ class _Images(Protocol):
 
 
 class EngineSource:
-    """An `ImageSource` that resolves tags to digests through the container engine."""
+    """An `ImageSource` that resolves tags to digests through the container engine. Call `close` when done."""
 
     is_remote = False
 
     def __init__(self, images: _Images, own: OwnImages, settings: AgentConfig) -> None:
         self._images, self._own = images, own
-        self._timeout_s, self._mirrors = settings.pull_timeout, settings.registry_mirrors
+        self._timeout_s = settings.pull_timeout
+        self._registries = RegistryClient(settings.registry_mirrors)
+        self.direct = DirectChecks(self._registries)
         self._known = KnownDigests(settings.data_dir / "image_digests.json")
         #: Whether an image with a digest must have come from a registry. This is False for Podman and the containerd
         #: image store, which also assign digests to built or loaded images.
@@ -58,6 +65,10 @@ class EngineSource:
         self.is_podman = False
         self._untraced: dict[str, str] = {}  # image name -> digest of a local copy of unknown origin
         self.untraced: Container[str] = self._untraced
+
+    async def close(self) -> None:
+        """Close the connections to registries."""
+        await self._registries.close()
 
     async def find_local(self, name: str, *, is_pulled: bool = False) -> str:
         """Return an immutable reference (a digest or an image id) to the local copy of an image, or "" if there is
@@ -88,21 +99,54 @@ class EngineSource:
         not moved. An image that was built locally is never replaced, because other pipelines rely on it.
         """
         if digest_in(local):
-            return await self._update(name, auth, local, on_answer)
+            update = partial(self._update_and_compare, name, auth, local, on_answer)
+            return await hedged(partial(self._confirm, name, auth, local, on_answer), update)
         if local and (digest := self._untraced.get(name)):
             if not await self._trace(name, auth, digest, on_answer):
                 return local
-            return await self._update(name, auth, with_digest(name, digest), on_answer)
+            return await self._update_and_compare(name, auth, with_digest(name, digest), on_answer)
         return await self._fetch_pin(name, auth, "", on_answer)
+
+    async def note_pulled(self, name: str, auth: RegistryAuth | None) -> None:
+        """Prepare direct checks of `name`, which the engine has just pulled with `auth`."""
+        if self.direct.wants_trial(name, auth):
+            copy = await self._inspect(name, self._known.get(name))
+            if copy is not None:
+                self.direct.compare(name, auth, copy)
+
+    async def _confirm(
+        self, name: str, auth: RegistryAuth | None, local: str, on_moved: Callable[[], None]
+    ) -> str | None:
+        """Return `local` if the registry tells the agent itself that the tag has not moved, or else None."""
+        if not self.direct.applies_to(name, auth):
+            return None
+        copy = await self._inspect(name, digest_in(local))
+        if copy is None or not await self.direct.is_unchanged(name, auth, copy, on_moved):
+            return None
+        return local
+
+    async def _inspect(self, name: str, digest: str) -> LocalCopy | None:
+        """Describe the engine's image of `name`, or return None unless it is the image with `digest`."""
+        try:
+            image = await self._images.engine.image(name)
+        except (EngineError, EngineGoneError):
+            return None
+        if image is None or digest not in (digests := _digests_of(image, name)):
+            return None
+        # Podman knows an image by the digests of its index and of its platform, and does not say which the tag had.
+        return LocalCopy(image_id=str(image["Id"]), digests=digests if self.is_podman else [digest])
+
+    async def _update_and_compare(
+        self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]
+    ) -> str:
+        pin = await self._update(name, auth, local, on_answer)
+        await self.note_pulled(name, auth)
+        return pin
 
     async def _fetch_pin(self, name: str, auth: RegistryAuth | None, known: str, on_moved: Callable[[], None]) -> str:
         """Ask the registry for the digest of `name` without pulling, and return the name with that digest."""
         if self.is_podman:  # Podman has no API to fetch a digest
-            registries = RegistryClient(self._mirrors)
-            try:
-                return with_digest(name, await registries.fetch_digest(parse_reference(name), auth, known, on_moved))
-            finally:
-                await registries.close()
+            return with_digest(name, await self._registries.fetch_digest(parse_reference(name), auth, known, on_moved))
         with translated_errors(), _as_registry_error():
             return with_digest(name, await self._images.engine.fetch_digest(name, auth))
 

@@ -53,6 +53,7 @@ class DockerResources:
         self.images = EngineImages(self.engine, timeout_s=settings.pull_timeout, own=self.own_images)
         self.image_source = EngineSource(self.images, self.own_images, settings)
         self.images.on_pulled = partial(self.image_source.find_local, is_pulled=True)
+        self.images.after_pull = self.image_source.note_pulled
         self.tags = TagResolver(self.image_source, settings.pull)
         files = ImageFiles(settings, lambda: ImagePlatform(architecture=self.engine.architecture))
         own = GatewayImages(self.engine, self.own_images, self.tags, files)
@@ -148,6 +149,8 @@ class EngineImages:
         self._engine, self._own = engine, own
         self._timeout_s = timeout_s
         self.on_pulled: Callable[[str], Awaitable[object]] | None = None
+        #: Called after `on_pulled`, with the image's name and the login of the pull.
+        self.after_pull: Callable[[str, RegistryAuth | None], Awaitable[None]] | None = None
         self._known: dict[str, tuple[float, dict[str, Any]]] = {}
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._pulls: WeakValueDictionary[str, PullProgress] = WeakValueDictionary()
@@ -207,4 +210,6 @@ class EngineImages:
             self._own.note_pull(name, image["Id"])
         if self.on_pulled is not None:
             await self.on_pulled(name)
+        if self.after_pull is not None:
+            await self.after_pull(name, auth)
         return image

@@ -27,6 +27,7 @@ from pistage.agent.runtimes.docker.engine.facts import EngineFacts
 from pistage.agent.runtimes.docker.executor import DockerExecutor
 from pistage.agent.runtimes.docker.failures import translated_errors
 from pistage.agent.runtimes.docker.pulled_images import has_containerd_store, images_directory
+from pistage.agent.runtimes.docker.registry_routes import RegistryRoutes
 from pistage.agent.runtimes.docker.resources import DockerResources
 from pistage.config.services import AgentConfig
 from pistage.core.model import Trait
@@ -71,6 +72,7 @@ class DockerRuntime(DockerResources):
     async def open(self, background: asyncio.TaskGroup) -> None:
         """Connect to the engine. If it is unavailable, log one warning and keep retrying."""
         self._background = self.tags.background = background
+        self.image_source.direct.background = background
         has_said = False
         while True:
             try:
@@ -100,6 +102,7 @@ class DockerRuntime(DockerResources):
         self.has_cgroup_v2 = facts.has_cgroup_v2
         self.registry_flags = _registry_flags(facts.info)
         self.gateway.registries.public_mirrors = _hub_mirror(facts.info)
+        self.image_source.direct.routes = RegistryRoutes(facts=facts, has_socket=engine.socket_path is not None)
         self.image_source.is_podman = facts.is_podman
         self.image_source.digests_prove_origin = not (facts.is_podman or has_containerd_store(facts.info))
         self.loses_newlines = self.log_driver == "local" and engine.api_version < _KEEPS_NEWLINES
@@ -120,6 +123,7 @@ class DockerRuntime(DockerResources):
     async def close(self) -> None:
         """Disconnect from the engine. Containers keep running."""
         await self.gateway.registries.close()
+        await self.image_source.close()
         await self.engine.close()
 
     def notes(self, assign: Assign) -> tuple[str, ...]:

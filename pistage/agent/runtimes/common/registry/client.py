@@ -7,6 +7,7 @@ import hashlib
 import ssl
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import Final, TypeVar
 
 import aiohttp
@@ -26,9 +27,10 @@ from pistage.agent.runtimes.common.registry.documents import (
     resolve_manifest,
 )
 from pistage.agent.runtimes.common.registry.image_files import ImageFiles
+from pistage.agent.runtimes.common.registry.kept_connections import IDLE_S, KeptConnections
 from pistage.agent.runtimes.common.registry.logins import mask_password
 from pistage.agent.runtimes.common.registry.references import ImageReference, parse_reference
-from pistage.agent.runtimes.common.registry.repository import ImageRepository, with_retries
+from pistage.agent.runtimes.common.registry.repository import ImageRepository, TagCheckMemory, with_retries
 from pistage.client.aio import through_proxy
 from pistage.config.addresses import is_loopback
 from pistage.core.plans.plan import FailureClass, RegistryAuth
@@ -40,6 +42,7 @@ T = TypeVar("T")
 
 _HEADER_BYTES_MAX: Final = 65_536  # a signed URL in a redirect can exceed the default of 8 KiB
 _REQUESTS_AT_ONCE: Final = 100  # further requests wait for a connection, within their timeout
+_TRANSFER_IDLE_S: Final = 15.0  # short, because a transfer on a connection that was dropped waits for its timeout
 _KNOWN_MAX: Final = 256  # cache size; the oldest entry is evicted first
 #: Cache lifetimes for tags, digests and failures. They are finite because a tag may move and credentials may be
 #: revoked. A failure is cached only briefly, so that callers that waited for the same request share it.
@@ -61,10 +64,14 @@ class RegistryClient:
         #: Further mirrors, which are used only without credentials, because they may lack private images.
         self.public_mirrors: Mapping[str, str] = {}
         self._session: aiohttp.ClientSession | None = None
+        self._tls: ssl.SSLContext | None = None
+        self._checks = TagCheckMemory(KeptConnections(partial(self._open_session, IDLE_S)))
         self._known: dict[tuple[ImageReference, ImagePlatform, bytes], _Known] = {}
 
     async def close(self) -> None:
         """Close the connections."""
+        await self._checks.connections.close()
+        self._tls = None
         if self._session is not None:
             await self._session.close()
             self._session = None
@@ -112,7 +119,7 @@ class RegistryClient:
     async def fetch_digest(
         self, reference: ImageReference, auth: RegistryAuth | None, known: str, on_moved: Callable[[], None]
     ) -> str:
-        """Ask the registry for the current digest of an image, without retries or caching.
+        """Ask the registry for the current digest of an image. The answer is never cached.
 
         Raises RegistryError on failure. `known` is the digest from an earlier lookup. If that digest is still current,
         a HEAD request is enough. The callback `on_moved` is called as soon as the registry reports a different digest.
@@ -122,14 +129,17 @@ class RegistryClient:
     def repository(self, reference: ImageReference, auth: RegistryAuth | None) -> ImageRepository:
         """Return a client for the repository of an image."""
         mirrors = self._mirrors if auth and auth.username else {**self.public_mirrors, **self._mirrors}
-        return ImageRepository(
-            self._client(), registry_url(reference.registry, mirrors), reference.repository, auth, self._files
-        )
+        base = registry_url(reference.registry, mirrors)
+        return ImageRepository(self._client(), base, reference.repository, auth, self._files, memory=self._checks)
 
     def destination(self, reference: ImageReference, auth: RegistryAuth | None) -> ImageRepository:
-        """Return the repository to push to. A mirror applies only if it is the registry itself, such as without TLS."""
+        """Return the repository in the registry itself, such as for a push.
+
+        A mirror applies only if it is that registry, for example without TLS.
+        """
         own = {host: url for host, url in self._mirrors.items() if URL(url).raw_authority == host}
-        return ImageRepository(self._client(), registry_url(reference.registry, own), reference.repository, auth)
+        base = registry_url(reference.registry, own)
+        return ImageRepository(self._client(), base, reference.repository, auth, memory=self._checks)
 
     async def _find(
         self, reference: ImageReference, platform: ImagePlatform, auth: RegistryAuth | None
@@ -161,17 +171,22 @@ class RegistryClient:
 
     def _client(self) -> aiohttp.ClientSession:
         if self._session is None:
-            self._session = aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(ssl=ssl.create_default_context(), limit=_REQUESTS_AT_ONCE),
-                timeout=aiohttp.ClientTimeout(total=self._timeout_s / 4),
-                headers={"Accept-Encoding": "identity", "User-Agent": f"pistage/{__version__}"},
-                auto_decompress=False,
-                max_field_size=_HEADER_BYTES_MAX,
-                max_line_size=_HEADER_BYTES_MAX,
-                cookie_jar=aiohttp.DummyCookieJar(),
-                middlewares=[through_proxy],
-            )
+            self._session = self._open_session(_TRANSFER_IDLE_S)
         return self._session
+
+    def _open_session(self, idle_s: float) -> aiohttp.ClientSession:
+        if self._tls is None:
+            self._tls = ssl.create_default_context()
+        return aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(ssl=self._tls, limit=_REQUESTS_AT_ONCE, keepalive_timeout=idle_s),
+            timeout=aiohttp.ClientTimeout(total=self._timeout_s / 4),
+            headers={"Accept-Encoding": "identity", "User-Agent": f"pistage/{__version__}"},
+            auto_decompress=False,
+            max_field_size=_HEADER_BYTES_MAX,
+            max_line_size=_HEADER_BYTES_MAX,
+            cookie_jar=aiohttp.DummyCookieJar(),
+            middlewares=[through_proxy],
+        )
 
 
 def registry_url(registry: str, mirrors: Mapping[str, str]) -> URL:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import time
 import zlib
 from base64 import b64encode
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -28,13 +29,15 @@ from pistage.agent.runtimes.common.registry.documents import (
     verified,
 )
 from pistage.agent.runtimes.common.registry.image_files import ImageFiles, ScopedBlobs, SendBlob, WriteChunk
+from pistage.agent.runtimes.common.registry.kept_connections import KeptConnections
 from pistage.config.addresses import is_loopback
 from pistage.core import limits
+from pistage.core.bounded_cache import BoundedCache
 from pistage.core.plans.plan import RegistryAuth
 from pistage.core.values.text import truncate_end
 from pistage.errors import PistageError
 from pistage.validation import InvalidValueError, Model
-from pistage.value import Frozen
+from pistage.value import Frozen, replace
 
 T = TypeVar("T")
 
@@ -48,11 +51,25 @@ _RESUMES_MAX: Final = 4  # consecutive resumes that receive no data
 _SILENCE_MAX_S: Final = 60.0
 _COMMIT_MAX_S: Final = 600.0  # a registry verifies and moves an uploaded layer before it answers
 _PAUSE_S, _PAUSE_MAX_S = 0.5, 20.0
+_ANONYMOUS_TOKEN_KEPT_S: Final = 280.0  # most registries issue tokens for five minutes
+_CHALLENGE_KEPT_S: Final = 3_600.0
 #: After these answers to HEAD, another method may still work, or explain the rejection.
 _HEAD_REJECTED: Final = frozenset({400, 401, 403, 404, 405, 501})
 #: Matches a parameter of a WWW-Authenticate challenge, or the scheme (which has no value) that starts one.
 _CHALLENGE_PART: Final = re.compile(r'([^\s,="]+)(\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,"]*)))?')
 _REPOSITORY_IN_PATH: Final = re.compile(r"/v2/(.+)/(?:manifests|blobs)/[^/]+")
+
+
+class TagCheckMemory:
+    """What a tag check leaves for later ones: connections, the way to authenticate, and anonymous tokens.
+
+    A token that was issued for a login is never kept. It would stay valid after the login is revoked, or loses access
+    to the repository.
+    """
+
+    def __init__(self, connections: KeptConnections) -> None:
+        self.connections = connections
+        self.accesses = BoundedCache[_Access | None](limits.MIB)
 
 
 class ImageRepository:
@@ -62,7 +79,7 @@ class ImageRepository:
     anonymous token.
 
     Downloads are cached in `files`, if given. What was downloaded with credentials is reused only after the registry
-    has accepted this client's credentials.
+    has accepted this client's credentials. Tag checks use and update `memory`, if given.
     """
 
     def __init__(
@@ -72,8 +89,12 @@ class ImageRepository:
         name: str,
         auth: RegistryAuth | None,
         files: ImageFiles | None = None,
+        *,
+        memory: TagCheckMemory | None = None,
     ) -> None:
         self._session, self._base, self._name = session, base, name
+        self._memory = memory
+        self._challenge: _Answer | None = None  # the latest one of the registry itself
         self._basic = b64encode(f"{auth.username}:{auth.password}".encode()).decode() if auth and auth.username else ""
         self._authorizations: dict[str, str] = {}  # Authorization headers, keyed by the origin that requested them
         self._cache = files.scope(f"{base} {name} {'private' if self._basic else 'public'}") if files else None
@@ -99,8 +120,8 @@ class ImageRepository:
         different digest.
         """
         try:
-            head = await self._fetch(f"manifests/{tag_or_digest}", _Request(method="HEAD", accepted=_MANIFESTS))
-            if (digest := head.headers.get("Docker-Content-Digest")) == known:
+            digest = await self.fetch_reported_digest(tag_or_digest)
+            if digest and digest == known:
                 return known
             if digest:
                 on_moved()
@@ -110,6 +131,52 @@ class ImageRepository:
         manifest = await self.fetch_manifest(tag_or_digest)
         read_document(ImageManifest, "its manifest", manifest)
         return tag_or_digest if ":" in tag_or_digest else digest_of(manifest)
+
+    async def fetch_reported_digest(self, tag_or_digest: str) -> str:
+        """Return the unverified digest that the registry reports for a HEAD request, or "" if it reports none."""
+        path = f"manifests/{tag_or_digest}"
+        if (memory := self._memory) is None:
+            head = await self._fetch(path, _Request(method="HEAD", accepted=_MANIFESTS))
+        else:
+            head = await memory.connections.send(self.origin, partial(self._check, path, memory))
+        return head.headers.get("Docker-Content-Digest", "")
+
+    async def _check(self, path: str, memory: TagCheckMemory, session: aiohttp.ClientSession) -> _Answer:
+        """Send a HEAD request on `session`, without waiting for a challenge that an earlier check has received."""
+        key = (self.origin, self._name, bool(self._basic))
+        if (access := memory.accesses.get(key)) is not None:
+            await self._resume(access, session)
+        request = _Request(method="HEAD", accepted=_MANIFESTS, session=session)
+        try:
+            head = await self._fetch(path, request)
+        except RegistryError as error:
+            has_kept_token = access is not None and bool(access.anonymous_tokens)
+            if not (has_kept_token and error.status in _HEAD_REJECTED):
+                raise
+            # Not every registry answers an expired token with a challenge.
+            memory.accesses.keep(key, None, 0)
+            self._authorizations.clear()
+            head = await self._fetch(path, request)
+        tokens = {} if self._basic else dict(self._authorizations)
+        is_news = access is None or not tokens or tokens != access.anonymous_tokens
+        if is_news:
+            learned = _Access(challenge=self._challenge, anonymous_tokens=tokens, since_s=time.monotonic())
+            memory.accesses.keep(key, learned, len(repr((key, learned))))
+        return head
+
+    async def _resume(self, access: _Access, session: aiohttp.ClientSession) -> None:
+        """Authorize the next request with a kept anonymous token, or else by answering the kept challenge again."""
+        age_s = time.monotonic() - access.since_s
+        if age_s >= _CHALLENGE_KEPT_S:
+            return
+        self._challenge = access.challenge
+        self._authorizations.pop(_origin_of(self._base), None)
+        if access.anonymous_tokens and age_s < _ANONYMOUS_TOKEN_KEPT_S:
+            self._authorizations |= access.anonymous_tokens
+        elif access.challenge is not None:
+            with suppress(RegistryError):  # the challenge may be outdated, and the request gets the current one
+                if authorization := await self._authorize(access.challenge, session):
+                    self._authorizations[_origin_of(self._base)] = authorization
 
     async def fetch_small_blob(self, digest: str) -> bytes:
         """Fetch and verify a blob that is within the size limit for manifests."""
@@ -250,18 +317,22 @@ class ImageRepository:
         url = path if isinstance(path, URL) else self._base / "v2" / self._name / path
         answer, answered = await self._follow(url, request, self._authorizations), set[str]()
         while answer.status not in request.successes:  # there may be no token yet, or it has expired
-            challenge = await self._challenge_behind(answer)
+            challenge = await self._challenge_behind(answer, request.session)
             if challenge is None or (origin := _origin_of(challenge.url)) in answered:
                 raise self._refusal(answer)
             answered.add(origin)
-            if len(answered) > _CHALLENGES_MAX or not (authorization := await self._authorize(challenge)):
+            if len(answered) > _CHALLENGES_MAX:
                 raise self._refusal(answer)
+            if not (authorization := await self._authorize(challenge, request.session)):
+                raise self._refusal(answer)
+            if origin == _origin_of(self._base):
+                self._challenge = replace(challenge, headers={}, body=b"")
             self._authorizations[origin] = authorization
             answer = await self._follow(url, request, self._authorizations)
         self._is_authorized = True
         return answer
 
-    async def _challenge_behind(self, refusal: _Answer) -> _Answer | None:
+    async def _challenge_behind(self, refusal: _Answer, session: aiohttp.ClientSession | None) -> _Answer | None:
         """Find out how to authenticate to the registry, after the registry rejected a request.
 
         Return a 401 response that contains the authentication challenge, or None. That may be the rejection itself,
@@ -272,11 +343,11 @@ class ImageRepository:
             return refusal
         if refusal.status in {401, 403, 404} and not self._authorizations:
             with suppress(RegistryError):
-                answer = await self._follow(self._base / "v2/", _Request(), {})
+                answer = await self._follow(self._base / "v2/", _Request(session=session), {})
                 return answer if answer.status == 401 else None
         return None
 
-    async def _authorize(self, challenge: _Answer) -> str:
+    async def _authorize(self, challenge: _Answer, session: aiohttp.ClientSession | None) -> str:
         """Return the Authorization header for a challenge: a bearer token, or else Basic credentials, or ""."""
         is_own = _origin_of(challenge.url) == _origin_of(self._base)
         basic = f"Basic {self._basic}" if self._basic and is_own else ""
@@ -289,7 +360,9 @@ class ImageRepository:
         scopes |= dict.fromkeys(named.get("scope", "").split() if moved else ())
         asked = {"scope": list(scopes), "service": named.get("service", "")}
         url = self._next(challenge.url, named["realm"]).update_query({key: text for key, text in asked.items() if text})
-        answer = await self._follow(url, _Request(accepted="application/json"), {_origin_of(url): basic})
+        answer = await self._follow(
+            url, _Request(accepted="application/json", session=session), {_origin_of(url): basic}
+        )
         if not 200 <= answer.status < 300:
             raise self._refusal(answer)
         given = read_document(_Token, f"the token of {url.host}", answer.body)
@@ -336,7 +409,7 @@ class ImageRepository:
         if request.upload is not None:
             timeout = aiohttp.ClientTimeout(connect=_SILENCE_MAX_S, sock_read=_COMMIT_MAX_S)
         try:
-            async with self._session.request(
+            async with (request.session or self._session).request(
                 request.method, url, headers=headers, data=request.upload, allow_redirects=False, timeout=timeout
             ) as response:
                 if download is not None and response.status in request.successes:
@@ -497,6 +570,7 @@ class _Request(Frozen):
     download: _Download | None = None
     upload: _Upload | None = None
     skips_body: bool = False  # of a successful response
+    session: aiohttp.ClientSession | None = None  # replaces the repository's own
 
     @property
     def successes(self) -> tuple[int, ...]:
@@ -517,6 +591,14 @@ class _Answer(Frozen, kw_only=False):
         """Return the Content-Length, or 0 if there is none."""
         length = self.headers.get("Content-Length", "")
         return int(length) if re.fullmatch(r"[0-9]{1,18}", length) else 0
+
+
+class _Access(Frozen):
+    """How a check was authorized. `since_s` is the monotonic time at which its tokens were issued."""
+
+    challenge: _Answer | None
+    anonymous_tokens: Mapping[str, str]  # Authorization headers, by origin
+    since_s: float
 
 
 class _Token(Model):

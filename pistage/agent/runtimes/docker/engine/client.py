@@ -116,10 +116,12 @@ class Engine:
             facts = EngineFacts(version=version or await self._negotiate(), info=await self._fetch("info"))
         except EngineError as error:
             raise EngineGoneError(f"it did not describe itself: {error.message}") from None
-        if facts.is_podman and facts.has_cgroup_v2:
+        if facts.is_podman:
             with suppress(EngineError, KeyError):
-                host = (await self._fetch("libpod/info"))["host"]
-                facts = replace(facts, controllers=tuple(host["cgroupControllers"] or ()))
+                about = await self._fetch("libpod/info")
+                facts = replace(facts, registries=about.get("registries"))
+                if facts.has_cgroup_v2:
+                    facts = replace(facts, controllers=tuple(about["host"]["cgroupControllers"] or ()))
         self._doubts_settled = doubts
         self.on_described(facts)
         return facts

@@ -13,11 +13,16 @@ _REMEDY: Final = "enable these cgroup controllers; a rootless engine needs cgrou
 
 
 class EngineFacts(Frozen):
-    """The answers to `/version` and `/info`, and on Podman with cgroup v2, the controllers that it may use."""
+    """The answers to `/version` and `/info`.
+
+    Only Podman reports `registries`, the entries of its registries.conf by prefix, and with cgroup v2 the
+    `controllers` that it may use.
+    """
 
     version: Mapping[str, Any] = field(default_factory=dict)
     info: Mapping[str, Any] = field(default_factory=dict)
     controllers: tuple[str, ...] | None = None
+    registries: Mapping[str, Any] | None = None
 
     @property
     def is_podman(self) -> bool:

@@ -15,8 +15,10 @@ from typing import Any
 
 import pytest
 from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 
-from pistage.agent.runtimes.common.registry import tags
+from pistage.agent.capacity import architecture
+from pistage.agent.runtimes.common.registry import kept_connections, tags
 from pistage.core.attempt_events import StepStarted
 from pistage.core.model import State
 from pistage.core.plans.plan import Mount
@@ -26,12 +28,13 @@ from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent, StopAgent, nothing_left
 from tests.support.agent.runtimes.moving_tags import MovingTag, a_moving_tag
 from tests.support.agent.runtimes.oci import leaving_nothing, oci_settings
-from tests.support.agent.runtimes.registries import PASSWORD, USER, a_registry, with_passwords
+from tests.support.agent.runtimes.registries import PASSWORD, USER, TokenService, a_registry, with_passwords
 from tests.support.chaos.cluster import until
 from tests.support.image_archives import CONFIG, LAYER, Pusher
 from tests.support.master.fakes import Api, a_master
 from tests.support.master.reuse import Ended, a_real_agent, put, run
 from tests.support.oci_images import BASIC, Layer, a_layer_with_a_shell, entry, write_archive
+from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.engine, pytest.mark.parametrize("runtime", ["docker", "oci"])]
 INDEX = "application/vnd.oci.image.index.v1+json"
@@ -41,6 +44,7 @@ INDEX = "application/vnd.oci.image.index.v1+json"
 def _patience(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raise the registry timeout, so that a busy machine is not mistaken for an outage."""
     monkeypatch.setattr(tags, "_ANSWER_S", 60.0)
+    monkeypatch.setattr(kept_connections, "_HEAD_START_S", 60.0)
 
 
 @pytest.fixture
@@ -117,6 +121,48 @@ async def test_pull_policy_decides_whether_a_moved_tag_is_used(
     tag.push("three")
     async with working(api, tmp_path, settings | {"pull": "missing"}):
         assert (await version_in(api, tag.name), await version_in(api, tag.name, pull="always")) == ("two", "three")
+
+
+async def test_the_next_task_notices_a_moved_tag_and_a_revoked_login(
+    api: Api, tmp_path: Path, settings: dict[str, Any], engine: str, runtime: str
+) -> None:
+    def push(version: str) -> str:
+        pusher = Pusher(open_address)
+        layers = [a_layer_with_a_shell(1), Layer.of(entry("version", version.encode()))]
+        rootfs = {"type": "layers", "diff_ids": [one.diff_id for one in layers]}
+        described = {"os": "linux", "architecture": architecture(), "rootfs": rootfs, "author": address}
+        config = pusher.blob("shop", json.dumps(described).encode(), CONFIG)
+        blobs = [pusher.blob("shop", one.blob, LAYER) for one in layers]
+        pusher.manifest("shop", "dev", config=config, layers=blobs)
+        return str(config["digest"])
+
+    async def issue(request: web.BaseRequest) -> web.Response:
+        clients.append(request.headers["User-Agent"].partition("/")[0])
+        return web.Response(status=401) if is_revoked else await service.answer(request)  # type: ignore[arg-type]
+
+    async def clients_of_check() -> list[str]:
+        clients.clear()
+        await version_in(api, image)
+        return clients
+
+    clients: list[str] = []
+    is_revoked = False
+    service = TokenService(tmp_path, port := free_port())  # its tokens stay valid for an hour
+    with a_registry(tmp_path) as open_address, a_registry(tmp_path, auth=service.auth) as address:
+        image = f"{address}/shop:dev"
+        image_ids = [push("one")]
+        await put(api, f"registries/{address}", username=USER, password=PASSWORD)
+        async with RawTestServer(issue, port=port), working(api, tmp_path, settings):
+            assert await version_in(api, image) == "one"
+            await until(clients_of_check, 60, is_there=lambda asking: asking == ["pistage"])
+            image_ids.append(push("two"))
+            assert await version_in(api, image) == "two"
+            await until(clients_of_check, 60, is_there=lambda asking: asking == ["pistage"])
+            is_revoked = True
+            assert "(pull: always)" in (await smoke(api, image, pull="always")).tasks["main"]["reason"]
+        if runtime == "docker":
+            removal = ["docker", "-H", engine, "rmi", "--force", *image_ids]
+            await asyncio.to_thread(subprocess.run, removal, check=True, capture_output=True)
 
 
 @pytest.mark.parametrize("status", [None, 429, 404])

@@ -1,0 +1,118 @@
+"""Keeps connections to registries open between tag checks, and replaces those that were dropped silently."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
+
+import aiohttp
+
+from pistage.agent.runtimes.common.registry.documents import RegistryError
+from pistage.background import fail_future, finish_even_if_cancelled, running, wait_at_most
+
+T = TypeVar("T")
+
+IDLE_S: Final = 600.0  # how long an unused connection stays open, unless its server closes it
+_HEAD_START_S: Final = 0.5
+_IDLE_SESSIONS_MAX: Final = 32  # beyond this, the least recently used one is closed
+
+
+class KeptConnections:
+    """A pool of HTTP sessions, each of which serves one tag check at a time. Call `close` when done.
+
+    A session holds the connections to one registry and its token service, but no credentials. `open_session` creates
+    one.
+    """
+
+    def __init__(self, open_session: Callable[[], aiohttp.ClientSession]) -> None:
+        self._open_session = open_session
+        self._idle: dict[aiohttp.ClientSession, str] = {}  # the origin of each, least recently used first
+        self._busy: set[aiohttp.ClientSession] = set()
+
+    async def send(self, origin: str, ask: Callable[[aiohttp.ClientSession], Awaitable[T]]) -> T:
+        """Call `ask` with a session for the registry at `origin`, and return its result, which must not be None.
+
+        A NAT or firewall may drop an idle connection without telling either end. So if a kept session fails or is
+        slow, `ask` is called again with a new one, and the earlier answer counts.
+        """
+        if not (candidates := self._idle_for(origin)):
+            return await self._use(self._open_session(), origin, ask)
+
+        async def on_kept() -> T | None:
+            if not (idle := self._idle_for(origin)):  # a concurrent check has taken it
+                return await self._use(self._open_session(), origin, ask)
+            try:
+                return await self._use(idle[-1], origin, ask)
+            except RegistryError as error:
+                if error.status:
+                    raise
+                return None
+
+        async def on_new() -> T:
+            await self._close(*(one for one in candidates if one in self._idle))  # they were idle for even longer
+            return await self._use(self._open_session(), origin, ask)
+
+        return await hedged(on_kept, on_new)
+
+    async def close(self) -> None:
+        """Close all connections."""
+        await self._close(*self._idle, *self._busy)
+
+    def _idle_for(self, origin: str) -> list[aiohttp.ClientSession]:
+        return [session for session, its_origin in self._idle.items() if its_origin == origin]
+
+    async def _use(
+        self, session: aiohttp.ClientSession, origin: str, ask: Callable[[aiohttp.ClientSession], Awaitable[T]]
+    ) -> T:
+        """Call `ask` with `session`, and keep the session only if the registry has answered."""
+        self._idle.pop(session, None)
+        self._busy.add(session)
+        has_answered = False
+        try:
+            answer = await ask(session)
+            has_answered = True
+        except RegistryError as error:
+            has_answered = bool(error.status)
+            raise
+        finally:
+            self._busy.discard(session)
+            if has_answered and not session.closed:
+                self._idle[session] = origin
+                await self._close(*list(self._idle)[:-_IDLE_SESSIONS_MAX])
+            else:
+                await session.close()
+        return answer
+
+    async def _close(self, *sessions: aiohttp.ClientSession) -> None:
+        for session in sessions:
+            self._idle.pop(session, None)
+        if sessions:
+            await finish_even_if_cancelled(asyncio.gather(*(session.close() for session in sessions)))
+
+
+async def hedged(quick: Callable[[], Awaitable[T | None]], sure: Callable[[], Awaitable[T]]) -> T:
+    """Call `quick`, and also `sure` once `quick` has returned None or has taken half a second.
+
+    The first result or error counts, and the other call is cancelled.
+    """
+    outcome: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+    has_given_up = asyncio.Event()
+
+    async def settle(call: Callable[[], Awaitable[T | None]]) -> None:
+        try:
+            result = await call()
+        except Exception as error:
+            fail_future(outcome, error)
+            return
+        if result is None:
+            has_given_up.set()
+        elif not outcome.done():
+            outcome.set_result(result)
+
+    async def fall_back() -> None:
+        await wait_at_most(has_given_up, _HEAD_START_S)
+        await settle(sure)
+
+    async with running(settle(quick), fall_back()):
+        return await outcome

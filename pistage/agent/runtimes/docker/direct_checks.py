@@ -1,0 +1,132 @@
+"""Confirms that a tag is unchanged by asking its registry directly, which takes the engine nine round trips.
+
+The engine answers first for every image. The agent then repeats the question in the background, and answers later
+checks itself only if both agreed. So no task waits for a registry that the agent cannot reach, and the agent contacts
+no registry that the engine refuses to use.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from typing import Final, TypeVar
+
+from yarl import URL
+
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.registry.client import RegistryClient
+from pistage.agent.runtimes.common.registry.documents import RegistryError
+from pistage.agent.runtimes.common.registry.logins import mask_password
+from pistage.agent.runtimes.common.registry.references import parse_reference
+from pistage.agent.runtimes.common.registry.repository import ImageRepository
+from pistage.agent.runtimes.docker.registry_routes import RegistryRoutes
+from pistage.background import start_in_group
+from pistage.core.plans.plan import RegistryAuth
+from pistage.errors import PistageError
+from pistage.value import Frozen
+
+log = logging.getLogger(__name__)
+T = TypeVar("T")
+
+_TRIAL_S: Final = 10.0
+_RETRY_S: Final = 600.0  # the pause after a failed trial
+_IMAGES_MAX: Final = 2_000  # beyond this, the oldest entry is dropped, and the engine answers for it again
+
+
+class LocalCopy(Frozen):
+    """The image that a tag has in the engine. `digests` are the registry's answers that would leave it unchanged."""
+
+    image_id: str
+    digests: Collection[str]
+
+
+class DirectChecks:
+    """Asks registries for the digests of tags, where the answer is known to be the one that the engine would get.
+
+    Nothing is asked until the caller assigns `routes`. Before that, it must assign a task group to `background`.
+    """
+
+    background: asyncio.TaskGroup
+
+    def __init__(self, registries: RegistryClient) -> None:
+        self.routes: RegistryRoutes | None = None
+        self._registries = registries
+        # Both are keyed by the image name and the user of the login.
+        self._agreed: dict[tuple[str, str], str] = {}  # the id of the image on which the engine and the agent agreed
+        self._paused: dict[tuple[str, str], float] = {}  # the monotonic time before which no trial starts
+
+    def applies_to(self, name: str, auth: RegistryAuth | None) -> bool:
+        """Return whether `is_unchanged` may be able to confirm the tag `name`."""
+        return _key_of(name, auth) in self._agreed
+
+    async def is_unchanged(
+        self, name: str, auth: RegistryAuth | None, copy: LocalCopy, on_moved: Callable[[], None]
+    ) -> bool:
+        """Return whether the registry confirms `copy`, and call `on_moved` if it reports another digest.
+
+        After any other outcome, including cancellation, the engine answers until `compare` succeeds again.
+        """
+        key = _key_of(name, auth)
+        repository = self._repository_of(name, auth)
+        digest = ""
+        try:
+            if repository is not None and self._agreed.get(key) == copy.image_id:
+                with suppress(RegistryError):
+                    digest = await repository.fetch_reported_digest(_version_of(name))
+        finally:
+            if digest not in copy.digests:
+                self._agreed.pop(key, None)
+        if digest and digest not in copy.digests:
+            on_moved()
+        return digest in copy.digests
+
+    def wants_trial(self, name: str, auth: RegistryAuth | None) -> bool:
+        """Return whether `compare` would ask the registry."""
+        is_paused = time.monotonic() < self._paused.get(_key_of(name, auth), float("-inf"))
+        return not is_paused and self._repository_of(name, auth) is not None
+
+    def compare(self, name: str, auth: RegistryAuth | None, copy: LocalCopy) -> None:
+        """Start a trial of whether the agent gets the answer that the engine has just got, which is `copy`."""
+        repository = self._repository_of(name, auth)
+        if repository is not None and self.wants_trial(name, auth):
+            _put(self._paused, _key_of(name, auth), time.monotonic() + _RETRY_S)
+            start_in_group(self.background, self._try(repository, name, auth, copy))
+
+    async def _try(self, repository: ImageRepository, name: str, auth: RegistryAuth | None, copy: LocalCopy) -> None:
+        try:
+            async with asyncio.timeout(_TRIAL_S):
+                digest = await repository.fetch_reported_digest(_version_of(name))
+        except Exception as error:  # must not cancel the agent's task group
+            reason = mask_password(str(error), auth) or "its registry did not answer in time"
+            log.debug("image=%s is checked by the engine: %s", name, reason)
+            return
+        if digest in copy.digests:
+            _put(self._agreed, _key_of(name, auth), copy.image_id)
+            self._paused.pop(_key_of(name, auth), None)
+
+    def _repository_of(self, name: str, auth: RegistryAuth | None) -> ImageRepository | None:
+        """Return a client for the repository that the engine would ask, or None if that is not known."""
+        if self.routes is not None:
+            with suppress(ExecutionError, RegistryError, PistageError):  # the engine may understand the name or proxy
+                repository = self._registries.destination(parse_reference(name), auth)
+                if self.routes.is_shared(name, URL(repository.origin)):
+                    return repository
+        return None
+
+
+def _key_of(name: str, auth: RegistryAuth | None) -> tuple[str, str]:
+    return name, auth.username if auth else ""
+
+
+def _version_of(name: str) -> str:
+    reference = parse_reference(name)
+    return reference.digest or reference.tag
+
+
+def _put(entries: dict[tuple[str, str], T], key: tuple[str, str], value: T) -> None:
+    entries[key] = value
+    if len(entries) > _IMAGES_MAX:
+        del entries[next(iter(entries))]

@@ -1,0 +1,109 @@
+"""Decides from an engine's description whether the agent reaches a registry in the same way as the engine."""
+
+from __future__ import annotations
+
+import os
+import platform
+import urllib.request
+from collections.abc import Mapping
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Final
+
+from yarl import URL
+
+from pistage.agent.runtimes.common.registry.references import parse_reference
+from pistage.agent.runtimes.docker.engine.facts import EngineFacts
+from pistage.agent.runtimes.docker.pulled_images import has_containerd_store
+from pistage.client.proxies import proxy_for
+from pistage.config.addresses import is_loopback
+from pistage.core.plans.registries import DOCKER_HUB
+from pistage.value import Frozen
+
+_CERTS_D: Final = Path("/etc/docker/certs.d")
+
+
+class RegistryRoutes(Frozen):
+    """How an engine reaches registries. `has_socket` is whether the agent talks to it through a Unix socket."""
+
+    facts: EngineFacts
+    has_socket: bool
+
+    def is_shared(self, name: str, url: URL) -> bool:
+        """Return whether the engine is known to ask the server at `url` for the image `name`, over the same route.
+
+        Raises PistageError if the agent's proxy setting is invalid.
+        """
+        if url.path != "/" or self._may_redirect(name):
+            return False
+        if is_loopback(url.host or ""):
+            return self._shares_loopback() and proxy_for(str(url)) is None
+        # Only a certificate proves that both reach the same server, and the engine always tries TLS first.
+        return url.scheme == "https" and self._shares_proxy(url)
+
+    def _may_redirect(self, name: str) -> bool:
+        """Return whether the engine may ask a mirror, or another registry than the one in `name`."""
+        registry = parse_reference(name).registry
+        if self.facts.is_podman:
+            is_short = not name.startswith(f"{registry}/")  # aliases and search registries resolve such a name
+            return is_short or self._may_be_remapped(registry)
+        if not (config := self.facts.info.get("RegistryConfig")):
+            return True
+        if registry == DOCKER_HUB and config.get("Mirrors"):
+            return True
+        return has_containerd_store(self.facts.info) and self._may_have_hosts_files()
+
+    def _may_be_remapped(self, registry: str) -> bool:
+        """Return whether Podman's registries.conf may mirror, replace or block some repository of `registry`."""
+        if self.facts.registries is None:
+            return True
+        for prefix, entry in self.facts.registries.items():
+            if isinstance(entry, Mapping) and _covers(prefix, registry):  # the key `search` has a list
+                is_replaced = entry.get("Location") not in {prefix, ""}
+                if is_replaced or entry.get("Mirrors") or entry.get("Blocked"):
+                    return True
+        return False
+
+    def _may_have_hosts_files(self) -> bool:
+        """Return whether a hosts.toml may exist. The containerd image store reads mirrors there, and reports none."""
+        sees_files = self._is_here() and os.access(self.facts.info.get("DockerRootDir") or "", os.F_OK)
+        if not sees_files:
+            return True
+        of_user = Path(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"))  # noqa: PTH111 - `Path.home` raises for a user without an account
+        directory = of_user / "docker/certs.d" if self._is_rootless() else _CERTS_D
+        try:
+            return any((host / "hosts.toml").exists() for host in directory.iterdir())
+        except OSError as error:
+            return not isinstance(error, FileNotFoundError)
+
+    def _shares_loopback(self) -> bool:
+        has_own_network = self._is_rootless() and not self.facts.is_podman
+        return self._is_here() and not has_own_network
+
+    def _shares_proxy(self, url: URL) -> bool:
+        if not (of_engine := self.facts.info.get("HttpsProxy")):
+            return proxy_for(str(url)) is None
+        own = urllib.request.getproxies()
+        has_same_exceptions = _entries_of(own.get("no", "")) == _entries_of(self.facts.info.get("NoProxy") or "")
+        return has_same_exceptions and _address_of(own.get("https", "")) == _address_of(of_engine)
+
+    def _is_here(self) -> bool:
+        return self.has_socket and self.facts.info.get("Name") == platform.node()
+
+    def _is_rootless(self) -> bool:
+        return "name=rootless" in (self.facts.info.get("SecurityOptions") or ())
+
+
+def _covers(prefix: str, registry: str) -> bool:
+    """Return whether a prefix of registries.conf, such as `*.example.org` or `example.org/team`, may match."""
+    pattern = prefix.partition("/")[0].lower()
+    return fnmatchcase(registry, pattern) or fnmatchcase(registry.rpartition(":")[0], pattern)
+
+
+def _entries_of(no_proxy: str) -> set[str]:
+    return set(no_proxy.lower().replace(",", " ").split())
+
+
+def _address_of(proxy: str) -> str:
+    """Return a proxy's URL without its login, which the engine masks."""
+    return proxy.removeprefix("http://").rpartition("@")[2].rstrip("/").lower()

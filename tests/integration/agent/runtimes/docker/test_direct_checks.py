@@ -1,0 +1,134 @@
+"""Tests of who answers a tag check on the `docker` runtime: the agent itself, or the engine."""
+
+import asyncio
+import platform
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from pistage.agent.runtimes.common.registry import kept_connections
+from pistage.agent.runtimes.common.registry.documents import RegistryError
+from pistage.agent.runtimes.docker import direct_checks
+from pistage.agent.runtimes.docker.engine.errors import EngineError
+from pistage.agent.runtimes.docker.engine.facts import EngineFacts
+from pistage.agent.runtimes.docker.image_source import EngineSource
+from pistage.agent.runtimes.docker.pulled_images import OwnImages
+from pistage.agent.runtimes.docker.registry_routes import RegistryRoutes
+from pistage.agent.runtimes.docker.resources import EngineImages
+from pistage.config.services import AgentConfig
+from pistage.core.plans.plan import RegistryAuth
+from pistage.core.plans.registries import digest_in
+from tests.support.agent.runtimes.registries import PASSWORD, USER
+from tests.support.agent.runtimes.token_registry import FIRST, SECOND, TokenRegistry
+
+LOGIN = RegistryAuth(username=USER, password=PASSWORD)
+FACTS = EngineFacts(info={"Name": platform.node(), "RegistryConfig": {"Mirrors": []}})
+
+
+class Scene:
+    """An image source with a fake engine, which has the registry's images unless `engine_sees` another digest."""
+
+    def __init__(self, registry: TokenRegistry, home: Path) -> None:
+        self.registry = registry
+        self.engine_sees = ""
+        self.refuses = False
+        self.pulls = 0
+        self.moves = 0
+        self.image_id = "sha256:native"
+        self._digests = [FIRST]
+        engine: Any = self
+        settings = AgentConfig(data_dir=home)
+        self.source = EngineSource(EngineImages(engine, timeout_s=1), OwnImages(engine, home / "own"), settings)
+        self.source.direct.routes = RegistryRoutes(facts=FACTS, has_socket=True)
+
+    async def image(self, name: str) -> dict[str, Any]:
+        return {"Id": self.image_id, "RepoDigests": [f"{name}@{digest}" for digest in self._digests]}
+
+    async def pull(self, *_: object, timeout_s: float, on_line: Callable[[Any], None]) -> None:
+        self.pulls += 1
+        if self.refuses:
+            raise EngineError(500, "denied")
+        self._digests = [self.engine_sees or self.registry.digest]
+        self.image_id = "sha256:native"
+        on_line({"status": f"Digest: {self._digests[0]}"})
+
+    async def look_up(self, repository: str = "public", auth: RegistryAuth | None = None) -> tuple[str, str]:
+        """Look up a tag and wait for the trial, if one starts. Return who answered, and the digest."""
+        name = f"{self.registry.address}/{repository}"
+        pulls = self.pulls
+        async with asyncio.TaskGroup() as self.source.direct.background:
+            pin = await self.source.look_up(name, auth, await self.source.find_local(name), self._note_move)
+        return "engine" if self.pulls > pulls else "agent", digest_in(pin)
+
+    def _note_move(self) -> None:
+        self.moves += 1
+
+
+@pytest.fixture
+async def scene(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
+    monkeypatch.setattr(kept_connections, "_HEAD_START_S", 600.0)  # a busy machine must not start the engine
+    async with TokenRegistry.serving() as registry:
+        yield (made := Scene(registry, tmp_path))
+        await made.source.close()
+
+
+async def test_the_engine_answers_first_and_whenever_the_tag_has_moved(scene: Scene) -> None:
+    for digest in (FIRST, SECOND, FIRST):
+        scene.registry.digest = digest
+        assert await scene.look_up() == ("engine", digest)
+        scene.registry.requests.clear()
+        assert [await scene.look_up() for _ in range(2)] == [("agent", digest)] * 2
+        assert scene.registry.requests == ["200", "200"]
+    assert scene.moves == 2  # so the engine's pull is not mistaken for a slow registry
+
+
+async def test_the_agent_does_not_answer_after_it_disagreed_with_the_engine(scene: Scene) -> None:
+    scene.engine_sees = SECOND
+    assert await scene.look_up() == ("engine", SECOND)
+    scene.registry.digest = SECOND
+    assert await scene.look_up() == ("engine", SECOND)
+
+
+async def test_a_failed_trial_is_repeated_only_after_a_pause(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert await scene.look_up("private") == ("engine", FIRST)  # the engine has a login of its own
+    assert scene.registry.take_requests()
+    assert (await scene.look_up("private"), scene.registry.requests) == (("engine", FIRST), [])
+
+    monkeypatch.setattr(direct_checks, "_RETRY_S", 0.0)
+    scene.registry.is_revoked = True
+    await scene.look_up("private", LOGIN)
+    scene.registry.is_revoked = False
+    assert [(await scene.look_up("private", LOGIN))[0] for _ in range(2)] == ["engine", "agent"]
+
+
+async def test_a_registry_that_the_engine_refuses_is_not_contacted(scene: Scene) -> None:
+    scene.refuses = True
+    with pytest.RaisesGroup(pytest.RaisesExc(RegistryError, match="denied")):
+        await scene.look_up()
+    assert not scene.registry.connections
+
+
+async def test_the_engine_answers_once_the_agent_is_cut_off(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Everything(set[Any]):
+        def __contains__(self, _: object) -> bool:
+            return True
+
+    await scene.look_up()
+    scene.registry.dropped = Everything()
+    monkeypatch.setattr(direct_checks, "_TRIAL_S", 0.05)
+    with monkeypatch.context() as patch:
+        patch.setattr(kept_connections, "_HEAD_START_S", 0.01)
+        assert await scene.look_up() == ("engine", FIRST)
+    async with asyncio.timeout(20):  # less than a request's own timeout
+        assert await scene.look_up() == ("engine", FIRST)
+
+
+async def test_the_engine_answers_after_its_image_or_its_settings_have_changed(scene: Scene) -> None:
+    await scene.look_up()
+    scene.image_id = "sha256:of-another-platform"
+    assert [(await scene.look_up())[0] for _ in range(2)] == ["engine", "agent"]
+    scene.source.direct.routes = RegistryRoutes(facts=FACTS, has_socket=False)
+    scene.registry.requests.clear()
+    assert (await scene.look_up(), scene.registry.requests) == (("engine", FIRST), [])

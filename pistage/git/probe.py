@@ -9,14 +9,9 @@ from typing import Final
 
 import aiohttp
 
-from pistage import __version__
-from pistage.client.aio import through_proxy
-from pistage.files import tls_trusting
+from pistage.git.smart_http import GitRequest, command_request, sending
 from pistage.wire.git import GitRemote
 
-_TIMEOUT: Final = aiohttp.ClientTimeout(total=5)
-# Some servers use the Git protocol only for such user agents. With version 2, the answer lists no refs.
-_HEADERS: Final = {"User-Agent": f"git/2 (Pistage/{__version__})", "Git-Protocol": "version=2"}
 _LFS_TYPES: Final = dict.fromkeys(("Accept", "Content-Type"), "application/vnd.git-lfs+json")
 
 
@@ -32,26 +27,22 @@ class GitAnswer(StrEnum):
     OUTAGE = auto()  # a server error, a rate limit, or a connection that failed or stayed silent
 
 
-async def probe_git(remote: GitRemote, *, lfs_object: tuple[str, int] | None = None, commit: str = "") -> GitAnswer:
+async def probe_git(
+    remote: GitRemote,
+    *,
+    lfs_object: tuple[str, int] | None = None,
+    commit: str = "",
+    pool: aiohttp.BaseConnector | None = None,
+) -> GitAnswer:
     """Send the first request of a fetch, the request for the files of `commit`, or the batch request for `lfs_object`.
 
-    `lfs_object` is a SHA-256 and a size. Redirects and LFS download links are not followed.
+    `lfs_object` is a SHA-256 and a size. Redirects and LFS download links are not followed. `pool` may have an open
+    connection to the server.
     """
-    headers = _HEADERS | ({"Authorization": remote.authorization} if remote.password else {})
-    method, url, body = "GET", f"{remote.url.rstrip('/')}/info/refs?service=git-upload-pack", None
-    if lfs_object:  # a server may reject an empty batch without reaching the service that is down
-        batch = json.dumps({"operation": "download", "objects": [{"oid": lfs_object[0], "size": lfs_object[1]}]})
-        method, url, body, headers = "POST", f"{remote.lfs_url}/objects/batch", batch.encode(), headers | _LFS_TYPES
-    elif commit:
-        method, url, body = "POST", f"{remote.url.rstrip('/')}/git-upload-pack", _fetch_request(commit)
-        headers |= {"Content-Type": "application/x-git-upload-pack-request"}
-    tls = tls_trusting(remote.authority) if remote.authority else True
+    request = _request_for(remote, lfs_object, commit)
     try:
-        async with (
-            aiohttp.ClientSession(timeout=_TIMEOUT, middlewares=[through_proxy]) as session,
-            session.request(method, url, data=body, headers=headers, ssl=tls, allow_redirects=False) as response,
-        ):
-            if body and response.status == 200:
+        async with sending(remote, request, pool) as response:
+            if request.body and response.status == 200:
                 await _drain(response)
             return _answer_of(response)
     except aiohttp.ClientHttpProxyError as refusal:
@@ -64,14 +55,13 @@ async def probe_git(remote: GitRemote, *, lfs_object: tuple[str, int] | None = N
         return GitAnswer.OUTAGE
 
 
-def _fetch_request(commit: str) -> bytes:
-    """Return the request for a shallow fetch, as in gitprotocol-v2(5)."""
-
-    def packets(*lines: str) -> str:
-        return "".join(f"{len(line) + 5:04x}{line}\n" for line in lines)
-
-    command = packets("command=fetch", f"object-format={'sha256' if len(commit) == 64 else 'sha1'}")
-    return f"{command}0001{packets('deepen 1', f'want {commit}', 'done')}0000".encode()
+def _request_for(remote: GitRemote, lfs_object: tuple[str, int] | None, commit: str) -> GitRequest:
+    if lfs_object:  # a server may reject an empty batch without reaching the service that is down
+        batch = json.dumps({"operation": "download", "objects": [{"oid": lfs_object[0], "size": lfs_object[1]}]})
+        return GitRequest(url=f"{remote.lfs_url}/objects/batch", body=batch.encode(), headers=_LFS_TYPES)
+    if commit:
+        return command_request(remote, "fetch", commit, ("deepen 1", f"want {commit}", "done"))
+    return GitRequest(url=f"{remote.url.rstrip('/')}/info/refs?service=git-upload-pack")
 
 
 async def _drain(response: aiohttp.ClientResponse) -> None:

@@ -245,6 +245,10 @@ class Mirror:
                 listed = await self._list(how, "--", remote.url, *patterns, remote=remote)
         except TimeoutError:
             raise UnreachableError(Code.UNAVAILABLE, f"the server did not answer in {_REFS_WAIT_S:g} s") from None
+        return await self.keep_refs(listed)
+
+    async def keep_refs(self, listed: bytes) -> NamedRefs:
+        """Save a list in the format of `git ls-remote` for `last_refs`, and return its refs."""
         (draft := self.repository / "listed.lock").write_bytes(listed)
         draft.replace(self.repository / "listed")  # other mirrors may share the old file through hard links
         return await run_in_thread(NamedRefs.of, listed)

@@ -14,11 +14,14 @@ from pathlib import Path
 from typing import Final
 from weakref import WeakValueDictionary
 
+import aiohttp
+
 from pistage.agent.checkout.mirror import Mirror, MirrorLimits, size_of
 from pistage.agent.directory import try_lock
 from pistage.agent.runtimes.common.disk_caches import CachedItem, DiskCache
 from pistage.background import run_in_thread, wait_at_most
 from pistage.errors import PistageError
+from pistage.git.smart_http import connection_pool
 from pistage.wire.git import CheckoutAccess
 
 log = logging.getLogger(__name__)
@@ -43,6 +46,8 @@ class Mirrors:
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._sizes: dict[str, int] = {}  # cached sizes; dropped when a mirror is used
         self._was_used = asyncio.Event()
+        #: The open connections to the mirrors' servers, while `serve` runs.
+        self.connections: aiohttp.BaseConnector | None = None
 
     @asynccontextmanager
     async def held(self, access: CheckoutAccess, *, is_submodule: bool) -> AsyncIterator[Mirror]:
@@ -82,6 +87,15 @@ class Mirrors:
                 os.close(opened)
 
     async def serve(self) -> None:
+        """Keep the connections to Git servers open, and the mirrors within their limits, until cancelled."""
+        async with connection_pool() as pool:
+            self.connections = pool
+            try:
+                await self._keep_tidy()
+            finally:
+                self.connections = None
+
+    async def _keep_tidy(self) -> None:
         """Keep deleting cached Git repositories that are long unused or exceed the size limit, until cancelled.
 
         The check runs periodically, and shortly after each checkout.

@@ -7,8 +7,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
+
+import aiohttp
 
 from pistage.agent.checkout import listing
 from pistage.agent.checkout.files import CheckoutFiles, refusal
@@ -18,10 +21,11 @@ from pistage.agent.checkout.listing import Submodule, TreeEntry
 from pistage.agent.checkout.mirror import LfsError, Mirror, RedirectError, TransferError, UnreachableError
 from pistage.agent.checkout.mirrors import Mirrors
 from pistage.agent.checkout.named_refs import NamedRefs
+from pistage.agent.checkout.shared_answers import CheckoutAnswers, GitQuestion, SharedAnswers
 from pistage.agent.logs.masking import Masks
 from pistage.agent.runtimes.common.contract import ExecutionError, ProviderOutageError
 from pistage.agent.runtimes.common.file_trees import display_path
-from pistage.background import run_in_thread
+from pistage.background import run_in_thread, running
 from pistage.core.paths.filters import reached_submodules
 from pistage.core.plans.git import BRANCHES, TAGS, Checkout, GitFacts
 from pistage.core.plans.plan import FailureClass
@@ -29,6 +33,7 @@ from pistage.core.repositories.submodule_urls import is_same_server, redirected_
 from pistage.errors import PistageError
 from pistage.git.probe import GitAnswer, probe_git
 from pistage.git.program import GitError
+from pistage.git.tag_list import fetch_tag_list
 from pistage.value import Frozen, Mutable, field, replace
 from pistage.wire import Assign
 from pistage.wire.git import CheckoutAccess, GitRemote
@@ -71,10 +76,16 @@ class _Collection(Mutable, kw_only=False):
     checkout: Checkout
     files: CheckoutFiles
     parts: list[_Part]
+    answers: CheckoutAnswers
+    connections: aiohttp.BaseConnector | None
     url: str = ""  # of the run's own repository
     allowed: list[str] = field(default_factory=list)
     patterns: tuple[str, ...] = ("**",)  # `reuse.paths`: submodules without a match are not fetched
     with_history: bool = True  # a task with `reuse` gets no `.git`
+
+    def needs_refs(self, part: _Part) -> bool:
+        """Return whether `part` needs a list of refs. The full history has the tags, but no default branch."""
+        return self.with_history and bool(part.depth or part.url)
 
 
 class ServerSource:
@@ -83,6 +94,7 @@ class ServerSource:
     def __init__(self, mirrors: Mirrors, fetch_access: FetchAccess) -> None:
         self._mirrors = mirrors
         self._fetch_access = fetch_access
+        self._answers = SharedAnswers()
 
     async def collect(self, assign: Assign, git: GitFacts, checkout: Checkout, files: CheckoutFiles) -> None:
         """Fetch the run's repository and its submodules from their Git servers, and add them to `files`.
@@ -100,18 +112,23 @@ class ServerSource:
             pull_request=number,
             default_branch=git.default_branch,
         )
-        work = _Collection(checkout, files, [top])
-        if assign.task.reuse is not None:
-            work.patterns, work.with_history = assign.task.reuse.paths, False
-        for part in work.parts:  # submodules are appended during the loop
-            await self._collect_part(assign, work, part)
+        with self._answers.joined() as answers:
+            work = _Collection(checkout, files, [top], answers, self._mirrors.connections)
+            if assign.task.reuse is not None:
+                work.patterns = assign.task.reuse.paths
+                work.with_history = False
+            for part in work.parts:  # submodules are appended during the loop
+                await self._collect_part(assign, work, part)
 
     async def _collect_part(self, assign: Assign, work: _Collection, part: _Part) -> None:
         access = await self._fetch_access(assign, (part.url, *part.redirects)[-1])
         work.url = work.url or access.remote.url
         try:
             try:
-                async with self._mirrors.held(access, is_submodule=bool(part.url)) as mirror:
+                async with (
+                    running(_prefetch_tag_list(work, part, access)),
+                    self._mirrors.held(access, is_submodule=bool(part.url)) as mirror,
+                ):
                     return await _add(work, part, mirror, access)
             except RedirectError as redirect:
                 part = _redirected(work, part, access, redirect)
@@ -140,13 +157,13 @@ def _redirected(work: _Collection, part: _Part, access: CheckoutAccess, redirect
 async def _add(work: _Collection, part: _Part, mirror: Mirror, access: CheckoutAccess) -> None:
     was_there = mirror.repository.exists()
     try:
-        history, refs, entries = await _check_out(work, part, mirror, access.remote)
+        history, refs, entries = await _check_out(work, part, mirror, access)
     except GitError:
         if not (was_there and await mirror.is_damaged()):
             raise
         log.warning("mirror=%s is corrupt; fetching it again", mirror.directory)
         await mirror.empty()
-        history, refs, entries = await _check_out(work, part, mirror, access.remote)
+        history, refs, entries = await _check_out(work, part, mirror, access)
     last = LastCheckout(mirror)
     lfs: Mapping[str, Path] = {}
     if work.checkout.has_lfs:
@@ -167,12 +184,11 @@ async def _add(work: _Collection, part: _Part, mirror: Mirror, access: CheckoutA
 
 
 async def _check_out(
-    work: _Collection, part: _Part, mirror: Mirror, remote: GitRemote
+    work: _Collection, part: _Part, mirror: Mirror, access: CheckoutAccess
 ) -> tuple[History, NamedRefs, list[TreeEntry]]:
-    history = await _fetch_history(work, part, mirror, remote)
-    needs_refs = work.with_history and (part.depth or part.url)
-    refs = await _fetch_refs(work, part, mirror, remote) if needs_refs else NamedRefs.of(b"")
-    history = await mirror.with_refs(remote, history, refs)
+    history = await _fetch_history(work, part, mirror, access)
+    refs = await _fetch_refs(work, part, mirror, access) if work.needs_refs(part) else NamedRefs.of(b"")
+    history = await mirror.with_refs(access.remote, history, refs)
     if tip := history.refs.get(REMOTE_BRANCHES + refs.default_branch):  # a submodule gets a local default branch
         history = replace(history, refs={**history.refs, BRANCHES + refs.default_branch: tip})
     listed = await mirror.git("ls-tree", "-r", "-t", "-l", "-z", part.commit)
@@ -182,14 +198,21 @@ async def _check_out(
     return history, refs, entries
 
 
-async def _fetch_history(work: _Collection, part: _Part, mirror: Mirror, remote: GitRemote) -> History:
+async def _fetch_history(work: _Collection, part: _Part, mirror: Mirror, access: CheckoutAccess) -> History:
     """Fetch the commits that a checkout needs from the Git server into the agent's cached repository.
 
     Return a description of that history. If the server is unreachable, a shallow checkout uses the commits that are
     already cached, provided that none is missing.
     """
+    fetch = partial(mirror.history, access.remote, part.commit, part.depth, part.pull_request)
     try:
-        return await mirror.history(remote, part.commit, part.depth, part.pull_request)
+        if not part.depth:
+            shared = await work.answers.fetch(GitQuestion.FULL_HISTORY, access, fetch, is_submodule=bool(part.url))
+            # The shared fetch may have been for another commit, and the mirror may have been emptied since.
+            known = await mirror.known(part.commit, 0)
+            if known is not None and known.refs == shared.refs:
+                return known
+        return await fetch()
     except UnreachableError as error:
         may_be_old = work.checkout.depth and not isinstance(error, RedirectError)
         if may_be_old and (known := await mirror.known(part.commit, part.depth)) is not None:
@@ -197,19 +220,34 @@ async def _fetch_history(work: _Collection, part: _Part, mirror: Mirror, remote:
         raise
 
 
-async def _fetch_refs(work: _Collection, part: _Part, mirror: Mirror, remote: GitRemote) -> NamedRefs:
+async def _prefetch_tag_list(work: _Collection, part: _Part, access: CheckoutAccess) -> None:
+    """Request the list of tags while the checkout waits for its mirror and fetches its commit."""
+    if work.needs_refs(part):
+        await _fetch_tag_list(work, part, access)
+
+
+async def _fetch_tag_list(work: _Collection, part: _Part, access: CheckoutAccess) -> bytes | None:
+    is_submodule = bool(part.url)
+    ask = partial(fetch_tag_list, access.remote, part.commit, with_default_branch=is_submodule, pool=work.connections)
+    return await work.answers.fetch(GitQuestion.TAG_LIST, access, ask, is_submodule=is_submodule)
+
+
+async def _fetch_refs(work: _Collection, part: _Part, mirror: Mirror, access: CheckoutAccess) -> NamedRefs:
     """Fetch the list of tags from the Git server, for a checkout.
 
     If the server is unreachable, return the list that was cached by the previous fetch. Raise UnreachableError instead
     if the run is for a tag that the cached list lacks.
     """
+    if (listed := await _fetch_tag_list(work, part, access)) is not None:
+        return await mirror.keep_refs(listed)
+    ask_git = partial(mirror.fetch_refs, access.remote, with_default_branch=bool(part.url))
     try:
-        return await mirror.fetch_refs(remote, with_default_branch=bool(part.url))
+        return await work.answers.fetch(GitQuestion.TAGS_BY_GIT, access, ask_git, is_submodule=bool(part.url))
     except UnreachableError as error:
         known = await run_in_thread(mirror.last_refs)
         if part.tag and TAGS + part.tag not in known.objects:
             raise
-        work.files.remarks.append(f"the checkout may lack new tags: {_masked(error.message, remote)}")
+        work.files.remarks.append(f"the checkout may lack new tags: {_masked(error.message, access.remote)}")
         return known
 
 

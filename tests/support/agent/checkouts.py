@@ -125,6 +125,8 @@ class CheckingOut:
     def __init__(self, directory: Path, remote: GitRemote, working_tree: Path | None = None, **settings: Any) -> None:
         self.directory, self.remote = directory, remote
         self.stranger = self.forge_url = ""
+        self.has_access = asyncio.Event()  # set when a checkout's access has been chosen
+        self.meeting: asyncio.Barrier | None = None  # checkouts wait there for their access, so they begin together
         config = AgentConfig.model_validate({"data_dir": directory / "agent"} | settings)
         self.checkouts = Checkouts(config, self._access)
         if working_tree is not None:
@@ -136,6 +138,9 @@ class CheckingOut:
 
     async def _access(self, _: wire.Assign, submodule: str) -> CheckoutAccess:
         remote = self.remote
+        self.has_access.set()
+        if self.meeting is not None:
+            await self.meeting.wait()
         if submodule:
             login = {"username": LOGIN[0], "password": LOGIN[1]} if is_same_server(submodule, remote.url) else {}
             remote = GitRemote(url=submodule, **login)

@@ -17,6 +17,7 @@ from pistage.agent.checkout import mirror as mirror_module
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.background import run_concurrently
 from pistage.core.plans.git import GitEvent
+from pistage.git import smart_http
 from tests.support.agent.checkouts import CheckingOut, CheckoutServer
 from tests.support.git.server import GitServer, WorkingTree
 from tests.support.master.repositories import a_pull_request, a_push
@@ -121,11 +122,12 @@ async def test_mirror_survives_a_server_outage_and_a_cancel(
     await check_out(first)
     second, asked, server.sent = prices.commit({"a": "1"}), server.stall(), 0
     async with asyncio.timeout(120), asyncio.TaskGroup() as group:
-        stalled = group.create_task(check_out(second))
+        stalled = group.create_task(check_out(second, depth=0))
         await asked.wait()
         stalled.cancel()
     with monkeypatch.context() as patch:
         patch.setattr(mirror_module, "_REFS_WAIT_S", 0.1)
+        patch.setattr(smart_http, "_ANSWER_S", 0.1)
         (made := await check_out(first)).check(first)
         assert made.git("describe") == "v1"
         assert "may lack new tags: the server did not answer" in made.remarks[0]
@@ -147,7 +149,7 @@ async def test_a_fetch_ends_once_the_mirror_is_too_large(tmp_path: Path, server:
         (check_out.mirrors[0] / "git" / "objects" / "pack" / "tmp_pack").write_bytes(LARGE)
 
     with pytest.raises(ExecutionError, match="the agent's mirror_max"):
-        await run_concurrently(grow(), check_out("a" * 40))
+        await run_concurrently(grow(), check_out("a" * 40, depth=0))
     assert not any(check_out.mirrors[0].iterdir())
 
 

@@ -83,6 +83,31 @@ async def agent_with_images(
         yield agent
 
 
+@pytest.mark.nightly("tests/integration/agent/checkout/test_shared_answers.py")
+@pytest.mark.engine
+@pytest.mark.usefixtures("agent_with_images")
+async def test_next_task_sees_a_tag_that_was_just_pushed_moved_or_deleted(
+    master: FakeMaster, server: CheckoutServer
+) -> None:
+    prices = server.repository("prices")
+    older = prices.commit({"a": "1"})
+    git = a_push(commit=prices.commit({"a": "2"}))
+
+    async def tags_of_next_task() -> list[bytes]:
+        end = await master.run(checked_out(script("git tag --points-at HEAD"), image="alpine/git"), git=git)
+        assert end.result.state is State.SUCCEEDED, master.stderr(end.attempt_id)
+        return master.stdout(end.attempt_id).split()
+
+    assert await tags_of_next_task() == []
+    prices.git("tag", "-am", "One", "v1")
+    prices.git("tag", "stable")
+    assert await tags_of_next_task() == [b"stable", b"v1"]
+    prices.git("tag", "--force", "stable", older)
+    assert await tags_of_next_task() == [b"v1"]
+    prices.git("tag", "--delete", "v1")
+    assert await tags_of_next_task() == []
+
+
 @pytest.mark.engine
 @pytest.mark.usefixtures("agent_with_images")
 async def test_any_user_can_write_to_the_checkout_and_use_git(master: FakeMaster, commit: str) -> None:

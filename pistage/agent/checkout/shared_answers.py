@@ -1,0 +1,76 @@
+"""Shares the answers of Git servers between the checkouts that are under way together on an agent.
+
+A checkout takes only an answer that was requested after it began, and with the same access. Such an answer is as good
+as its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from enum import Enum, auto
+from typing import Any, TypeAlias, TypeVar
+from weakref import WeakValueDictionary
+
+from pistage.wire.git import CheckoutAccess
+
+T = TypeVar("T")
+
+
+class GitQuestion(Enum):
+    """What a checkout asks a Git server."""
+
+    TAG_LIST = auto()  # in a request of the agent itself
+    TAGS_BY_GIT = auto()
+    FULL_HISTORY = auto()
+
+
+_Key: TypeAlias = tuple[GitQuestion, CheckoutAccess, bool]  # the last is true for a submodule
+
+
+class SharedAnswers:
+    """The checkouts that are under way on an agent, and their queue for each question."""
+
+    def __init__(self) -> None:
+        self.checkouts: set[CheckoutAnswers] = set()
+        self.turns: WeakValueDictionary[_Key, asyncio.Lock] = WeakValueDictionary()
+
+    @contextmanager
+    def joined(self) -> Iterator[CheckoutAnswers]:
+        """Run one checkout in the block. It receives the answers to all requests that are sent from now on."""
+        own = CheckoutAnswers(self)
+        self.checkouts.add(own)
+        try:
+            yield own
+        finally:
+            self.checkouts.remove(own)
+
+
+class CheckoutAnswers:
+    """The answers that one checkout has received, to its own requests and to those of others."""
+
+    def __init__(self, shared: SharedAnswers) -> None:
+        self._shared = shared
+        self.received: dict[_Key, Any] = {}
+
+    async def fetch(
+        self, question: GitQuestion, access: CheckoutAccess, ask: Callable[[], Awaitable[T]], *, is_submodule: bool
+    ) -> T:
+        """Return the first answer that this checkout received, and call `ask` if there is none.
+
+        If `ask` raises or is cancelled, nothing is shared, and the next checkout in the queue asks for itself.
+        """
+        key = question, access, is_submodule
+        if key not in self.received:
+            async with self._shared.turns.setdefault(key, asyncio.Lock()):
+                if key not in self.received:
+                    await self._ask_for_all(key, ask)
+        answer: T = self.received[key]
+        return answer
+
+    async def _ask_for_all(self, key: _Key, ask: Callable[[], Awaitable[object]]) -> None:
+        begun = list(self._shared.checkouts)  # for a checkout that begins later, the answer may be out of date
+        answer = await ask()
+        for checkout in begun:
+            checkout.received.setdefault(key, answer)

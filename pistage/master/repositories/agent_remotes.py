@@ -79,7 +79,8 @@ class AgentRemotes:
             expires_at, was_private = self._needs_login.get(anonymous.url, (asked_at, False))
             if asked_at < expires_at:
                 return was_private
-            answer, kept_s = await probe_git(anonymous), _ANSWER_KEPT_S
+            answer = await probe_git(anonymous, pool=self._remotes.session.connector)
+            kept_s = _ANSWER_KEPT_S
             # A plain Git server has no flag, and may ask for a login with 403, a redirect or a page.
             is_denied = answer in {GitAnswer.REFUSES, GitAnswer.OTHER_PAGE} and not repository.settings.forge
             if is_denied or answer in {GitAnswer.SERVES, GitAnswer.NEEDS_LOGIN}:

@@ -14,8 +14,21 @@ from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.forges.interface import ForgeRepository
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.repositories import repository_queries, suspension_queries
+from pistage.value import Frozen, field
 
 _BOUND_MAX: Final = 10  # matches of patterns that every poll asks about; the others are asked about when they move
+
+
+class BranchProtection(Frozen):
+    """What a poll learned about protection. `changes` maps branches to their new state, or None for no answer."""
+
+    changes: Mapping[str, bool | None] = field(default_factory=dict)
+    is_awaited: bool = False  # tasks wait for a missing answer
+
+    async def record(self, replica: Replica, repository_id: str) -> None:
+        """Store the changes in the state."""
+        for branch, is_protected in self.changes.items():
+            await replica.propose(NoteProtection(repository_id=repository_id, branch=branch, is_protected=is_protected))
 
 
 async def check_protection(
@@ -25,6 +38,15 @@ async def check_protection(
 
     `seen` has the commit of each ref, or is None if none has moved. Call this before their runs are created.
     """
+    protection = await fetch_branch_protection(replica, repository, at_forge, seen)
+    await protection.record(replica, repository.id)
+    return protection.is_awaited
+
+
+async def fetch_branch_protection(
+    replica: Replica, repository: StoredRepository, at_forge: ForgeRepository, seen: Mapping[str, str] | None
+) -> BranchProtection:
+    """Ask the Git provider as `check_protection` does, but record nothing. Call this after listing the refs."""
     async with replica.reader.snapshot() as snapshot:
         known = await repository_queries.commits_of_heads(snapshot, repository.id)
         stored = await suspension_queries.protection(snapshot, repository.id)
@@ -32,6 +54,7 @@ async def check_protection(
     there = {ref.removeprefix(BRANCHES): known.get(ref) != seen[ref] for ref in seen if ref.startswith(BRANCHES)}
     moved = {branch for branch, has_moved in there.items() if has_moved and repository.has_heads}
     is_down = is_awaited = False
+    changes = {}
     for branch in sorted({*moved, *bound, *(one for one in stored if not stored[one])} & there.keys()):
         before, answer = stored.get(branch, False), None
         try:
@@ -41,9 +64,9 @@ async def check_protection(
         if answer is None and not (before and branch in moved):
             answer = before
         if answer != before:
-            await replica.propose(NoteProtection(repository_id=repository.id, branch=branch, is_protected=answer))
+            changes[branch] = answer
         is_awaited |= answer is None
-    return is_awaited
+    return BranchProtection(changes=changes, is_awaited=is_awaited)
 
 
 async def unprotected_branches(

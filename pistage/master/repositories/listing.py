@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
 from typing import Final
 
 import aiohttp
@@ -11,7 +10,7 @@ from pistage import __version__
 from pistage.client.aio import through_proxy
 from pistage.core import limits
 from pistage.errors import Code, PistageError
-from pistage.master.repositories.forges.http import forge_ssl_context
+from pistage.git.smart_http import connection_pool, ssl_context_of
 from pistage.wire.git import GitRemote
 
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=60, sock_connect=10)
@@ -19,25 +18,25 @@ _BYTES_MAX: Final = 32 * limits.MIB  # Git providers list a ref for every pull r
 # Some servers use the Git protocol only for user agents named like this.
 _AGENT: Final = f"git/2 (Pistage/{__version__})"
 _LOGIN_HINT: Final = "add it again with credentials that may read it"
-_trusting: Final = lru_cache(maxsize=64)(forge_ssl_context)  # connections are pooled per SSL context
 
 
 class HeadLister:
     """An HTTP client that lists the refs of Git repositories.
 
-    Create one per term as leader, and close it afterwards.
+    Create one per term as leader, and close it afterwards. It uses the connections of `pool`, or else its own.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, pool: aiohttp.BaseConnector | None = None) -> None:
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=65),  # polls are limited per server
+            connector=pool or connection_pool(),
+            connector_owner=pool is None,
             timeout=_TIMEOUT,
             cookie_jar=aiohttp.DummyCookieJar(),
             middlewares=[through_proxy],
         )
 
     async def aclose(self) -> None:
-        """Close the HTTP connections to Git servers."""
+        """Close the client and its own connections."""
         await self._session.close()
 
     async def fetch_listing(self, remote: GitRemote) -> bytes:
@@ -51,7 +50,7 @@ class HeadLister:
                 f"{remote.url}/info/refs?service=git-upload-pack",
                 headers=headers,
                 allow_redirects=False,
-                ssl=_trusting(remote.authority),
+                ssl=ssl_context_of(remote.authority),
             ) as answer:
                 if answer.status != 200:
                     raise _refusal(answer.status)

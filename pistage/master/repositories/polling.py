@@ -12,6 +12,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Final
 
+from pistage.background import both_of
 from pistage.core import limits
 from pistage.core.commands import BeginHeads, HeadMove, MoveHeads, NoteRepository, versions
 from pistage.core.machine.repositories.rows import RepositoryStanding, StoredRepository
@@ -35,7 +36,7 @@ from pistage.master.consensus.replica import Replica
 from pistage.master.planning.commits import follow_default_branch
 from pistage.master.planning.planner import Planner
 from pistage.master.repositories import event_runs
-from pistage.master.repositories.branch_protection import check_protection
+from pistage.master.repositories.branch_protection import BranchProtection, check_protection, fetch_branch_protection
 from pistage.master.repositories.closed_pull_requests import with_closing_runs, with_retirements
 from pistage.master.repositories.commit_reader import CommitReader
 from pistage.master.repositories.edited_pull_requests import EditPlanner
@@ -126,18 +127,16 @@ class RepositoryPoller:
         if saw != self._compared or not is_in_place:
             self._compared = None
             await self._raise_priority_if_pushed(repository, sight)
-            doubt = None if asked is None else await self._identify(repository, asked)
-            reader = await self._reader_of(repository, sight, sender)
-            if asked is not None:
-                reader = await self._with_pushers(repository, reader, sight, is_confirmed=doubt is None)
-            is_awaited = await self._check_protection(
-                repository, sight, {ref: one.commit for ref, one in reader.seen.items()}
+            (reader, doubt), protection = await both_of(
+                self._confirmed_reader(repository, sight, asked, sender), self._fetch_protection(repository, sight)
             )
+            await protection.record(self._parts.replica, repository.id)  # not for a repository that was replaced
+            is_awaited = protection.is_awaited
             has_moved = await self._compare(repository, reader, cause)
             self._compared = saw if doubt is None and not self._awaited else None
             self.is_behind = (has_moved or self.is_behind) and asked is not None
         else:
-            is_awaited = await self._check_protection(repository, sight, None)
+            is_awaited = await self._check_protection(repository, sight)
             if (self.is_behind or self._witness.expects_pushes) and asked is not None:
                 self.is_behind = False  # also if the request raises
                 self.is_behind = await self._witness.catch_up(repository.id, asked)
@@ -193,6 +192,16 @@ class RepositoryPoller:
         ):
             requester.priority = RequestPriority.WEBHOOK
 
+    async def _confirmed_reader(
+        self, repository: StoredRepository, sight: _Sight, asked: ForgeRepository | None, sender: str
+    ) -> tuple[CommitReader, PistageError | None]:
+        """Return a reader that knows who pushed, and the error that left the repository's identity in doubt, if any."""
+        if asked is None:
+            return await self._reader_of(repository, sight, sender), None
+        doubt = await self._identify(repository, asked)
+        reader = await self._reader_of(repository, sight, sender)
+        return await self._with_pushers(repository, reader, sight, is_confirmed=doubt is None), doubt
+
     async def _identify(self, repository: StoredRepository, at_forge: ForgeRepository) -> PistageError | None:
         """Check that the repository has not been replaced by another at the same address, by comparing its id at the
         Git provider.
@@ -204,10 +213,20 @@ class RepositoryPoller:
         finally:
             self.is_lost = self._witness.is_replaced
 
-    async def _check_protection(self, repository: StoredRepository, sight: _Sight, seen: dict[str, str] | None) -> bool:
-        if sight.at_forge is None or self._parts.replica.command_version < versions.POSITIVE_ANSWERS_SINCE:
+    async def _check_protection(self, repository: StoredRepository, sight: _Sight) -> bool:
+        if sight.at_forge is None or not self._knows_protection:
             return False
-        return await check_protection(self._parts.replica, repository, sight.at_forge, seen)
+        return await check_protection(self._parts.replica, repository, sight.at_forge, None)
+
+    async def _fetch_protection(self, repository: StoredRepository, sight: _Sight) -> BranchProtection:
+        if sight.at_forge is None or not self._knows_protection:
+            return BranchProtection()
+        listed = await asyncio.to_thread(read_advertisement, sight.listing)
+        return await fetch_branch_protection(self._parts.replica, repository, sight.at_forge, listed.commits)
+
+    @property
+    def _knows_protection(self) -> bool:
+        return self._parts.replica.command_version >= versions.POSITIVE_ANSWERS_SINCE
 
     async def _with_pushers(
         self, repository: StoredRepository, reader: CommitReader, sight: _Sight, *, is_confirmed: bool

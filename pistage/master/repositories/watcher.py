@@ -111,7 +111,8 @@ class Watcher:
         """Watch every repository for new commits, until cancelled. Run this while this master is the leader."""
         self._is_leading = True
         try:
-            async with aclosing(HeadLister()) as lister, asyncio.TaskGroup() as group:
+            pool = self._parts.remotes.session.connector
+            async with aclosing(HeadLister(pool)) as lister, asyncio.TaskGroup() as group:
                 await self._follow_state(lister, group)
         finally:
             self._is_leading = False

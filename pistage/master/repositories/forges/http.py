@@ -27,7 +27,7 @@ from pistage.core import limits
 from pistage.core.bounded_cache import BoundedCache
 from pistage.core.values.text import truncate_end
 from pistage.errors import Code, PistageError
-from pistage.files import tls_trusting
+from pistage.git.smart_http import connection_pool, ssl_context_of
 from pistage.master.repositories.forges.interface import RateLimitedError
 from pistage.master.repositories.forges.request_queue import Requester, RequestPriority, RequestQueue
 from pistage.master.web.outbound import reason_of_fault
@@ -86,10 +86,10 @@ class _Page(Frozen, kw_only=False):
 def forge_session() -> aiohttp.ClientSession:
     """Create the HTTP session for all Git providers.
 
-    It has no connection limit, so that a slow provider cannot block the others.
+    Lists of refs and probes share its connections, because most providers serve Git and their API at one address.
     """
     return aiohttp.ClientSession(
-        connector=aiohttp.TCPConnector(limit=0),
+        connector=connection_pool(),
         headers={"Accept": "application/json", "User-Agent": f"pistage/{__version__}"},
         cookie_jar=aiohttp.DummyCookieJar(),
         middlewares=[through_proxy],
@@ -101,7 +101,7 @@ def forge_ssl_context(authority: str) -> ssl.SSLContext | bool:
 
     Raises PistageError `invalid` if the certificates cannot be parsed.
     """
-    return tls_trusting(authority, code=Code.INVALID) if authority else True
+    return ssl_context_of(authority)
 
 
 class ForgeHttp:

@@ -168,7 +168,7 @@ async def test_credentials_are_sent_in_an_outage_only_for_known_private_reposito
 async def test_failed_probe_without_the_providers_flag_hands_out_no_token(
     api: Api, git: GitServer, monkeypatch: pytest.MonkeyPatch, answer: GitAnswer, is_strict: bool
 ) -> None:
-    async def probe(_: object) -> GitAnswer:
+    async def probe(_: object, pool: object) -> GitAnswer:
         return answer
 
     monkeypatch.setattr(agent_remotes, "probe_git", probe)

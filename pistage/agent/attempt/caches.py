@@ -206,8 +206,10 @@ class StepCaches:
         if before.is_exact and await run_in_thread(fingerprint_of, entries) == before.seen:
             return
         size = sum(entry.size for entry in files)
-        await self._transfers.announce(UploadRequest(**self._about, size=size, files=len(files)))
-        stored = await self._transfers.send(places, entries, named=places.named, is_kept=True, is_cut_by_path=True)
+        announcement = UploadRequest(**self._about, size=size, files=len(files))
+        stored = await self._transfers.send(
+            places, entries, named=places.named, is_kept=True, is_cut_by_path=True, announcement=announcement
+        )
         if before.is_exact and stored == before.stored:  # only change times differ, as after a hard link
             return
         if places.is_in_workspace and not before.is_exact:  # a cache that changes in every run is not worth unpacking

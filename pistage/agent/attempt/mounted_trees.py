@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-from collections.abc import Awaitable, Callable, Hashable, Mapping
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -32,6 +32,7 @@ from pistage.agent.runtimes.common.file_trees import FileTree
 from pistage.agent.runtimes.common.volumes import WORKSPACE_MOUNT, check_workspace_mount
 from pistage.background import run_in_thread
 from pistage.core import limits
+from pistage.wire import StoredFiles
 from pistage.wire.bundles import BundleEntry, BundleRoot, FileKind
 
 log = logging.getLogger(__name__)
@@ -76,6 +77,7 @@ class MountedTrees:
             self._entry.write(WORKSPACE_MOUNT, str(self._target))
 
     async def _choose_artifacts(self, trees: UnpackedTrees) -> None:
+        await self._transfers.prefetch(artifact_bundles(self._entry.assign.files))
         for bundle in {one.bundle for one in self._entry.assign.files if one.directory or one.source}:
             root = await self._transfers.read_root(bundle, is_kept=True)
             if _is_large(root) and (root.keeps_times or root.size >= root.files * _TOUCHED_BYTES_MIN):
@@ -173,6 +175,11 @@ async def _plan(overlay: WorkspaceOverlay, tree: UnpackedTree, files: FileTree) 
     if {one.path: one.inode for one in await files.look_at([*expected])} != expected:
         raise UnmountableError("the container has a mount there, such as a volume of its image")
     return moves
+
+
+def artifact_bundles(received: Iterable[StoredFiles]) -> set[str]:
+    """Return the bundles of the artifacts that a task gets whole. Its own checkpoints are not among them."""
+    return {one.bundle for one in received if (one.directory or one.source) and not one.is_foreign}
 
 
 def _is_large(bundle: BundleRoot | StoredBundle) -> bool:

@@ -6,10 +6,11 @@ import posixpath
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import PurePosixPath
 from typing import Final
 
-from pistage.agent.attempt.mounted_trees import MountedTrees
+from pistage.agent.attempt.mounted_trees import MountedTrees, artifact_bundles
 from pistage.agent.attempt.warnings import AttemptWarnings, abbreviate_names
 from pistage.agent.files.artifact_times import ArtifactLookalikes
 from pistage.agent.files.common_files import common_paths
@@ -61,9 +62,9 @@ class ReceivedFiles:
         self._warn_of_missing_artifacts()
         if not self._assign.files:
             return
-        if conflict := await find_conflict(
-            self._assign.files, self._transfers.read_index, self._transfers.requests.get
-        ):
+        await self._transfers.prefetch(artifact_bundles(self._assign.files))
+        read_index = partial(self._transfers.read_index, is_kept=True)
+        if conflict := await find_conflict(self._assign.files, read_index, self._transfers.requests.get):
             raise ExecutionError(FailureClass.REFUSED, conflict)
         tree = await self._executor.workspace()
         arrival = await self._prepare_arrival()

@@ -226,8 +226,14 @@ class WorkspaceFiles:
         about: dict[str, Any] = {"attempt_id": self._assign.attempt_id, "fence": self._assign.fence}
         size = sum(entry.size for entry in entries)
         files = sum(entry.kind is not FileKind.DIRECTORY for entry in entries)
-        await self._transfers.announce(UploadRequest(**about, size=size, files=files, artifact=artifact.name))
-        stored = await self._transfers.send(tree, entries, top=top, keeps_times=artifact.keeps_times)
+        stored = await self._transfers.send(
+            tree,
+            entries,
+            top=top,
+            keeps_times=artifact.keeps_times,
+            announcement=UploadRequest(**about, size=size, files=files, artifact=artifact.name),
+            is_spare=artifact.every_s is None,  # the next checkpoint replaces this one
+        )
         if self._is_given_up:
             return
         await self._report(

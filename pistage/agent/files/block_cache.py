@@ -1,6 +1,9 @@
-"""The agent's local copy of cache blocks, which saves later tasks from downloading them again.
+"""The agent's local copy of the blocks of caches and artifacts, which saves later tasks from downloading them again.
 
 The masters store the originals, so any block may be evicted at any time. The least recently used are evicted first.
+A spare block, which was saved in case a task needs it, counts as older than all others until it is read.
+
+Having a block here grants nothing: an attempt reads only the blocks of the bundles that the masters have named to it.
 """
 
 from __future__ import annotations
@@ -8,6 +11,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
+import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -28,6 +32,7 @@ log = logging.getLogger(__name__)
 _FREE_BYTES_MIN: Final = 1 * limits.GIB
 _LEFT: Final = 0.9  # trim to this fraction of the limit, so that not every new block causes a trim
 _DRAFT: Final = ".new"
+_SPARE_AGE_S: Final = 10 * 365 * 86_400.0
 
 
 class LocalBlockCache:
@@ -49,6 +54,10 @@ class LocalBlockCache:
     def could_hold(self, size: int) -> bool:
         """Return whether the cache can hold `size` bytes at once."""
         return size <= _LEFT * self._bytes_max
+
+    def could_spare(self, size: int) -> bool:
+        """Return whether `size` bytes fit into the space that a trim frees."""
+        return size <= (1 - _LEFT) * self._bytes_max
 
     def find(self, name: str) -> Path | None:
         """Return the path of a cached block of artifact or cache data, or None if it is missing or corrupt.
@@ -81,18 +90,22 @@ class LocalBlockCache:
         except OSError:
             return None
 
-    def keep_all(self, blocks: Iterable[tuple[FileBlock, bytes]]) -> None:
+    def keep_all(self, blocks: Iterable[tuple[FileBlock, bytes]], *, is_spare: bool = False) -> None:
         """Call `keep` for each block and its content."""
         for block, data in blocks:
-            self.keep(block, data)
+            self.keep(block, data, is_spare=is_spare)
 
-    def keep(self, block: FileBlock, data: bytes | bytearray) -> None:
+    def keep(self, block: FileBlock, data: bytes | bytearray, *, is_spare: bool = False) -> None:
         """Save a block of file data in the agent's disk cache, so that later tasks need not download it.
 
         Do nothing if there is not enough space.
         """
         path = self._directory / block.name
-        if block.length > self._bytes_max or (block.name in self._sound and path.exists()):
+        if block.length > self._bytes_max:
+            return
+        if is_spare and path.exists():
+            return
+        if block.name in self._sound and self.find(block.name) is not None:
             return
         draft = self._directory / f"{next(self._numbers)}{_DRAFT}"
         try:
@@ -101,6 +114,9 @@ class LocalBlockCache:
             if room.f_bavail * room.f_frsize < _FREE_BYTES_MIN:
                 return
             draft.write_bytes(data)
+            if is_spare:
+                used_s = time.time() - _SPARE_AGE_S
+                os.utime(draft, (used_s, used_s))
             draft.replace(path)
         except OSError as error:
             log.warning("block=%s could not be cached locally: %s", block.name, error.strerror or error)

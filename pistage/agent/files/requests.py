@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, nullcontext
 from typing import Final
 
 from pistage import wire
+from pistage.agent.files.window import TransferWindow
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.session.master_calls import MasterCalls
 from pistage.background import run_in_thread
@@ -34,6 +36,14 @@ log = logging.getLogger(__name__)
 #: The response timeout allows for the slowest upload rate that the masters accept, so a slow link causes no retry.
 _ANSWER_S: Final = 60.0 + limits.BLOCK_BYTES_MAX / limits.BLOCK_RATE_MIN_BYTES_S
 _PLAIN_S: Final = 600.0  # how long blocks are sent plain after a master has rejected a compressed one
+#: A link is filled by one request for each millisecond of its round trip. More would only wait in the master's memory.
+_REQUESTS_PER_S: Final = 1_000
+_REQUESTS_MIN: Final = 12
+#: Each request needs a connection, and `MasterCalls` opens at most 100. The rest remain for secrets and checkouts.
+_GETS_MAX: Final = 48
+_PUTS_MAX: Final = 32
+#: The masters drop a block that arrives too slowly, so further uploads share a link only if it is at least this fast.
+_FAST_BYTES_S: Final = 4 * limits.BLOCK_RATE_MIN_BYTES_S
 
 
 class RefusedFilesError(ExecutionError):
@@ -55,6 +65,8 @@ class FileRequests:
     def __init__(self, calls: MasterCalls, *, wait_s: float) -> None:
         self._calls, self._wait_s = calls, wait_s
         self._plain_until = 0.0  # monotonic seconds
+        self._gets = TransferWindow(_REQUESTS_MIN)
+        self._puts = TransferWindow(_REQUESTS_MIN)
 
     async def announce(self, upload: UploadRequest) -> None:
         """Ask the masters for permission to upload an artifact or a cache.
@@ -75,7 +87,13 @@ class FileRequests:
 
         The block is sent compressed. An older master rejects that form as damaged, and then gets the plain one.
         """
-        path = f"blocks/{block.name}"
+        async with self._puts.holding(1):
+            began_s = time.monotonic()
+            await self._put(f"blocks/{block.name}", data)
+            is_fast = len(data) >= _FAST_BYTES_S * (time.monotonic() - began_s)
+            self._puts.resize(self._requests_to_fill_link(_PUTS_MAX) if is_fast else _REQUESTS_MIN)
+
+    async def _put(self, path: str, data: bytes) -> None:
         if time.monotonic() >= self._plain_until and (shorter := await run_in_thread(compress_block, data)) is not data:
             try:
                 await self._ask("PUT", path, shorter)
@@ -112,6 +130,15 @@ class FileRequests:
         """Find the layer cache of a build."""
         return unpack_fields(FoundLayers, await self._ask("POST", "layers/find", pack_fields(wanted)))
 
+    def _requests_to_fill_link(self, most: int) -> int:
+        return max(_REQUESTS_MIN, min(most, round(self._calls.round_trip_s * _REQUESTS_PER_S)))
+
+    @asynccontextmanager
+    async def _download_slot(self) -> AsyncIterator[None]:
+        async with self._gets.holding(1):
+            yield
+            self._gets.resize(self._requests_to_fill_link(_GETS_MAX))
+
     async def _find(self, method: str, path: str, body: bytes | None = None) -> bytes | None:
         """Request artifact or cache data from the masters. Return the response body, or None if not found."""
         try:
@@ -122,8 +149,11 @@ class FileRequests:
             raise
 
     async def _ask(self, method: str, path: str, body: bytes | bytearray | None = None) -> bytes:
+        slot = self._download_slot if method == "GET" else nullcontext
         try:
-            return await self._calls.ask(method, f"/agent/v1/{path}", body, wait_s=self._wait_s, answer_s=_ANSWER_S)
+            return await self._calls.ask(
+                method, f"/agent/v1/{path}", body, wait_s=self._wait_s, answer_s=_ANSWER_S, slot=slot
+            )
         except PistageError as refusal:
             if refusal.code is not Code.UNAVAILABLE:
                 raise RefusedFilesError(refusal.message, refusal.code) from None

@@ -1,14 +1,12 @@
-"""Uploads and downloads bundles (the file sets of artifacts and caches), a few blocks at a time."""
+"""Uploads and downloads bundles (the file sets of artifacts and caches), many blocks at a time."""
 
 from __future__ import annotations
 
 import asyncio
 import re
-from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import aclosing, asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
-from itertools import accumulate, pairwise
 from typing import Final
 
 from pistage.agent.files.block_cache import LocalBlockCache
@@ -17,12 +15,15 @@ from pistage.agent.files.common_files import write_only
 from pistage.agent.files.file_modes import open_parents, opened
 from pistage.agent.files.file_times import backdated, touched
 from pistage.agent.files.requests import FileRequests
+from pistage.agent.files.uploads import BlockUpload, ReadChunks, raising_first
+from pistage.agent.files.window import TransferWindow
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.disk_caches import DiskCache
-from pistage.agent.runtimes.common.file_trees import Contents, FileTree, ReadableFiles
+from pistage.agent.runtimes.common.file_trees import FileTree, ReadableFiles
 from pistage.agent.session.connection import MasterSession
-from pistage.background import run_in_thread
+from pistage.background import run_concurrently, run_in_thread
 from pistage.config.services import AgentConfig
+from pistage.core import limits
 from pistage.core.plans.plan import FailureClass
 from pistage.errors import PistageError
 from pistage.value import Frozen, replace
@@ -31,7 +32,6 @@ from pistage.wire.bundles import (
     BundleRoot,
     FileBlock,
     FileKind,
-    block_of,
     pack_entries,
     pack_outer_links,
     unpack_entries,
@@ -41,14 +41,13 @@ from pistage.wire.bundles import (
 from pistage.wire.stored_files import CacheRequest, FoundCache, UploadRequest
 
 _NAME: Final = re.compile(r"[0-9a-f]{64}")  # the name of a bundle
-_SENT_AT_ONCE: Final = 12  # limit of spans of blocks in memory, across all of the agent's uploads
-_ASKED_AT_ONCE: Final = 4
-_FETCHED_AHEAD: Final = 8  # blocks prefetched per download
+_SENT_BYTES_MAX: Final = 12 * limits.BLOCK_BYTES_MAX  # data in memory, across all of the agent's uploads
+_FETCHED_BYTES_MAX: Final = 8 * limits.BLOCK_BYTES_MAX  # data that one download has requested and not yet passed on
+_REQUEST_BYTES_MIN: Final = limits.MIB  # a smaller block counts as this much, because it needs a connection too
+_PREFETCHED_BYTES_MAX: Final = limits.BLOCK_BYTES_MAX  # a larger bundle may be mounted, without its blocks
 
 #: Maps a path to another path.
 PathMapper = Callable[[str], str]
-#: Consecutive blocks with their contents.
-_Span = list[tuple[FileBlock, bytes]]
 
 
 class StoredBundle(Frozen, kw_only=False):
@@ -72,7 +71,7 @@ class FileTransfers:
     def __init__(self, requests: FileRequests, kept: LocalBlockCache) -> None:
         self.requests = requests
         self._kept = kept
-        self._room = asyncio.Semaphore(_SENT_AT_ONCE)
+        self._upload_memory = TransferWindow(_SENT_BYTES_MAX)
 
     @classmethod
     def of_agent(cls, settings: AgentConfig, session: MasterSession) -> FileTransfers:
@@ -107,6 +106,8 @@ class FileTransfers:
         is_kept: bool = False,
         is_cut_by_path: bool = False,
         keeps_times: bool = False,
+        announcement: UploadRequest | None = None,
+        is_spare: bool = False,
     ) -> StoredBundle:
         """Upload the files `entries` from the file system `tree` as one artifact or cache.
 
@@ -116,22 +117,27 @@ class FileTransfers:
 
         `is_cut_by_path` makes later versions of the files cheaper to upload. It is not for artifacts: their digests in
         reuse keys and releases cover their blocks, so agents of every version must cut them alike.
+
+        Passing `announcement` takes one round trip less than calling `announce` first. `is_spare` keeps files that may
+        never be read: they are cached only if they are small enough, and are evicted first.
         """
         if top:
             named = lambda path: path[len(top) + 1 :]  # noqa: E731
         lengths, packed_entries = await run_in_thread(_cut, entries, named, is_cut_by_path)
         files = [entry for entry in entries if entry.kind is FileKind.FILE]
-        contents = await self.send_blocks(partial(tree.read, files), lengths, is_kept)
         links = pack_outer_links(_renamed([entry for entry in entries if entry.is_outer], named))
-        return await self.send_index(
-            contents,
-            packed_entries,
-            files=_count(entries),
-            top=top,
-            is_kept=is_kept,
-            outer_links=links,
-            keeps_times=keeps_times,
-        )
+        is_spare = is_spare and self._kept.could_spare(sum(lengths))
+        async with self._uploading(is_kept, is_spare, announcement) as upload:
+            contents = await upload.add(partial(tree.read, files), lengths)
+            return await _complete(
+                upload,
+                contents,
+                packed_entries,
+                files=_count(entries),
+                top=top,
+                outer_links=links,
+                keeps_times=keeps_times,
+            )
 
     async def send_index(
         self,
@@ -145,84 +151,51 @@ class FileTransfers:
         keeps_times: bool = False,
     ) -> StoredBundle:
         """Complete a bundle whose `contents` are stored, by uploading its packed `entries` and its root."""
-        index, size = await self._send_all(entries, is_kept), sum(block.length for block in contents)
-        root = BundleRoot(contents=contents, entries=index, files=files, size=size, top=top, outer_links=outer_links)
-        try:
-            packed = replace(root, keeps_times=keeps_times).pack()
-        except PistageError as error:
-            raise ExecutionError(FailureClass.FAILURE, error.message) from None
-        # The root goes last, so it never refers to missing blocks.
-        (block,) = await self._send_all([packed], is_kept)
-        return StoredBundle(name=block.name, files=root.files, size=size)
-
-    async def _send_all(self, pieces: Sequence[bytes], is_kept: bool) -> tuple[FileBlock, ...]:
-        return await self.send_blocks(partial(_in_parts, b"".join(pieces)), [len(piece) for piece in pieces], is_kept)
+        async with self._uploading(is_kept) as upload:
+            return await _complete(
+                upload, contents, entries, files=files, top=top, outer_links=outer_links, keeps_times=keeps_times
+            )
 
     async def send_blocks(
-        self, read: Callable[[Sequence[int]], Contents], lengths: Sequence[int], is_kept: bool = False
+        self, read: ReadChunks, lengths: Sequence[int], is_kept: bool = False
     ) -> tuple[FileBlock, ...]:
         """Upload data as blocks of these `lengths`, skipping blocks that the masters already have.
 
         `read` yields the data in chunks of the given sizes. Return all blocks in order, including the skipped ones.
         """
-        blocks: list[FileBlock] = []
-        spans = deque(spans_of(lengths))
-        contents = read([sum(span) for span in spans])
-        async with _raising_one(), aclosing(contents), asyncio.TaskGroup() as group:
-            while pieces := await self._some(contents):
-                hashed, missing = await self._looked_up(pieces, [spans.popleft() for _ in pieces])
-                for span in hashed:
-                    new = {block: data for block, data in span if block.digest in missing}
-                    missing.difference_update(block.digest for block in new)
-                    storing = group.create_task(self._store(new, span if is_kept else []))
-                    storing.add_done_callback(lambda _: self._room.release())
-                    blocks += [block for block, _ in span]
-        return tuple(blocks)
+        async with self._uploading(is_kept) as upload:
+            return await upload.add(read, lengths)
 
-    async def _looked_up(
-        self, pieces: list[bytes | bytearray], lengths: Sequence[Sequence[int]]
-    ) -> tuple[list[_Span], set[bytes]]:
-        """Cut each chunk of file data into blocks of its `lengths`, and ask the masters which of them they lack.
-
-        Return the blocks of each chunk, and the digests of the blocks that must be uploaded.
-        """
-        try:
-            spans = await asyncio.gather(*map(partial(run_in_thread, _hashed), pieces, lengths))
-            return spans, await self.requests.missing([block for span in spans for block, _ in span])
-        except BaseException:
-            self._give_back(pieces)
-            raise
-
-    async def _some(self, contents: Contents) -> list[bytes | bytearray]:
-        """Read the next few chunks of file data to upload, as many as the memory limit allows.
-
-        Return an empty list at the end of `contents`. Each returned chunk holds one slot of the semaphore that enforces
-        the memory limit. The caller must release that slot after uploading the chunk.
-        """
-        pieces: list[bytes | bytearray] = []
-        while len(pieces) < _ASKED_AT_ONCE and not (pieces and self._room.locked()):
-            await self._room.acquire()
-            try:
-                pieces.append(await anext(contents))
-            except BaseException as error:
-                self._room.release()
-                if isinstance(error, StopAsyncIteration):
-                    break
-                self._give_back(pieces)
-                raise
-        return pieces
-
-    def _give_back(self, pieces: Sequence[bytes | bytearray]) -> None:
-        for _ in pieces:
-            self._room.release()
-
-    async def _store(self, new: Mapping[FileBlock, bytes], kept: _Span) -> None:
-        for block, data in new.items():
-            await self.requests.put(block, data)
-        if kept:
-            await run_in_thread(self._kept.keep_all, kept)
+    def _uploading(
+        self, is_kept: bool, is_spare: bool = False, announcement: UploadRequest | None = None
+    ) -> AbstractAsyncContextManager[BlockUpload]:
+        keep = partial(self._kept.keep_all, is_spare=is_spare) if is_kept or is_spare else None
+        return BlockUpload(self.requests, self._upload_memory, keep).under_way(announcement)
 
     # --- downloads ------------------------------------------------------------------------------------------
+
+    async def prefetch(self, bundles: Iterable[str]) -> None:
+        """Cache the metadata of several bundles, and the contents of the small ones, in two round trips.
+
+        Raises ExecutionError only if the masters do not respond. The later reads report missing or damaged bundles.
+        """
+        blocks: list[FileBlock] = []
+        window = TransferWindow(_FETCHED_BYTES_MAX)
+
+        async def add_blocks_of(bundle: str) -> None:
+            async with window.holding(_REQUEST_BYTES_MIN):
+                root = await self.read_root(bundle, is_kept=True)
+            blocks.extend(root.entries)
+            if root.size <= _PREFETCHED_BYTES_MAX:
+                blocks.extend(root.contents)
+
+        try:
+            await run_concurrently(*map(add_blocks_of, set(bundles)))
+            if blocks and self._kept.could_spare(sum(block.length for block in blocks)):
+                await self._has_fetched(blocks)
+        except ExecutionError as error:
+            if error.failure is FailureClass.LOST:
+                raise
 
     async def read_root(self, bundle: str, is_kept: bool = False) -> BundleRoot:
         if _NAME.fullmatch(bundle) is None:  # the name comes from another agent and is used in local paths
@@ -243,7 +216,8 @@ class FileTransfers:
                 await self._has_fetched(root.entries)
                 packed = [data async for data in self._each_kept(root.entries)]
             else:
-                packed = [await self.requests.get(block.name) for block in root.entries]
+                async with self._download(root.entries, is_kept=False) as pieces:
+                    packed = [data async for data in pieces]
             return root, await run_in_thread(lambda: unpack_entries(packed) + unpack_outer_links(root))
         except PistageError as error:
             raise ExecutionError(FailureClass.FAILURE, error.message) from None
@@ -333,36 +307,42 @@ class FileTransfers:
 
     @asynccontextmanager
     async def _download(self, blocks: Sequence[FileBlock], is_kept: bool) -> AsyncIterator[AsyncIterator[bytes]]:
-        pieces: asyncio.Queue[asyncio.Task[bytes] | None] = asyncio.Queue(_FETCHED_AHEAD)
-        async with _raising_one(), asyncio.TaskGroup() as group:
+        window = TransferWindow(_FETCHED_BYTES_MAX)
+        pieces: asyncio.Queue[asyncio.Task[bytes]] = asyncio.Queue()  # the window limits it
+
+        async def arriving() -> AsyncIterator[bytes]:
+            for block in blocks:
+                data = await (await pieces.get())
+                window.release(_share_of(block))
+                yield data
+
+        async with raising_first(), asyncio.TaskGroup() as group:
 
             async def fetch() -> None:
                 for block in blocks:
-                    await pieces.put(group.create_task(self._piece(block.name, is_kept)))
-                await pieces.put(None)
+                    await window.take(_share_of(block))
+                    pieces.put_nowait(group.create_task(self._piece(block.name, is_kept)))
 
             group.create_task(fetch())
-            yield _arriving(pieces)
+            yield arriving()
 
     async def _has_fetched(self, blocks: Sequence[FileBlock]) -> bool:
         """Download any of the file data `blocks` that are missing from the agent's disk cache.
 
         Return whether all the blocks are in the cache afterwards. The result can be False if disk space is low.
         """
-        names = [block.name for block in blocks]
-        here = await run_in_thread(self._kept.find_all, names)
-        missing = [name for name in dict.fromkeys(names) if name not in here]
-        room = asyncio.Semaphore(_FETCHED_AHEAD)
+        by_name = {block.name: block for block in blocks}
+        here = await run_in_thread(self._kept.find_all, by_name)
+        missing = [name for name in by_name if name not in here]
+        window = TransferWindow(_FETCHED_BYTES_MAX)
 
-        async def fetch(name: str) -> None:
-            async with room:
-                await self._piece(name, is_kept=True)
+        async def fetch(block: FileBlock) -> None:
+            async with window.holding(_share_of(block)):
+                await self._piece(block.name, is_kept=True)
 
-        async with _raising_one(), asyncio.TaskGroup() as group:
-            for name in missing:
-                group.create_task(fetch(name))
+        await run_concurrently(*(fetch(by_name[name]) for name in missing))
         here |= await run_in_thread(self._kept.find_all, missing) if missing else {}
-        return len(here) == len(set(names))
+        return len(here) == len(by_name)
 
     async def _each_kept(self, blocks: Sequence[FileBlock]) -> AsyncIterator[bytes]:
         names = (block.name for block in blocks)
@@ -383,6 +363,33 @@ class FileTransfers:
         if is_kept:
             await run_in_thread(self._kept.keep, FileBlock(bytes.fromhex(name), len(data)), data)
         return data
+
+
+async def _complete(
+    upload: BlockUpload,
+    contents: tuple[FileBlock, ...],
+    entries: Sequence[bytes],
+    *,
+    files: int,
+    top: str,
+    outer_links: bytes,
+    keeps_times: bool,
+) -> StoredBundle:
+    """Add a bundle's packed `entries` and its root to an upload."""
+    index = await upload.add_packed(entries)
+    size = sum(block.length for block in contents)
+    root = BundleRoot(contents=contents, entries=index, files=files, size=size, top=top, outer_links=outer_links)
+    try:
+        packed = replace(root, keeps_times=keeps_times).pack()
+    except PistageError as error:
+        raise ExecutionError(FailureClass.FAILURE, error.message) from None
+    block = await upload.add_root(packed)
+    return StoredBundle(name=block.name, files=files, size=size)
+
+
+def _share_of(block: FileBlock) -> int:
+    """Return how many bytes of a download's window a block takes."""
+    return max(block.length, _REQUEST_BYTES_MIN)
 
 
 def _damaged() -> ExecutionError:
@@ -413,36 +420,5 @@ def _cut(entries: Sequence[BundleEntry], name: PathMapper | None, is_by_path: bo
     return list(block_lengths(entry.size for entry in entries)), list(pack_entries(entries))
 
 
-def _hashed(data: bytes | bytearray, lengths: Sequence[int]) -> _Span:
-    return [(block_of(piece), piece) for piece in _split(data, lengths)]
-
-
-def _split(data: bytes | bytearray, lengths: Sequence[int]) -> Iterator[bytes]:
-    for begin, end in pairwise(accumulate(lengths, initial=0)):
-        yield bytes(memoryview(data)[begin:end])
-
-
 def _count(entries: Iterable[BundleEntry]) -> int:
     return sum(entry.kind is not FileKind.DIRECTORY for entry in entries)
-
-
-async def _in_parts(data: bytes, lengths: Sequence[int]) -> Contents:
-    for piece in _split(data, lengths):
-        yield piece
-
-
-async def _arriving(pieces: asyncio.Queue[asyncio.Task[bytes] | None]) -> AsyncIterator[bytes]:
-    while (task := await pieces.get()) is not None:
-        yield await task
-
-
-@asynccontextmanager
-async def _raising_one() -> AsyncIterator[None]:
-    """Unwrap a task group's ExceptionGroup and raise its first error."""
-    try:
-        yield
-    except BaseExceptionGroup as errors:
-        error: BaseException = errors
-        while isinstance(error, BaseExceptionGroup):
-            error = error.exceptions[0]
-        raise error from None

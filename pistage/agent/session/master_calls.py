@@ -7,6 +7,7 @@ import json
 import logging
 import math
 from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Final
 
 import aiohttp
@@ -24,6 +25,7 @@ _ANSWER_S: Final = 20.0  # a master may have to wait for an election before resp
 _CONNECT_S: Final = 2.0
 _PAUSE_MIN_S: Final = 0.1
 _PAUSE_MAX_S: Final = 5.0
+_BURST_PAUSE_S: Final = 0.5  # a longer time without a request ends a burst
 _PART_BYTES: Final = 256 * limits.KIB
 #: The error code for each HTTP status, for responses without a code of their own, such as a proxy's. Any other status
 #: counts as transient.
@@ -48,6 +50,9 @@ class MasterCalls:
     def __init__(self, masters: Callable[[], Sequence[URL]], access: MasterAccess) -> None:
         self._masters, self._access = masters, access
         self._http: aiohttp.ClientSession | None = None
+        #: The time of the fastest answer in the latest burst of requests, which estimates the link's round-trip time.
+        self.round_trip_s = 0.0
+        self._answered_at_s = -math.inf
 
     async def __aenter__(self) -> MasterCalls:
         self._http = self._access.http()
@@ -66,11 +71,13 @@ class MasterCalls:
         wait_s: float = math.inf,
         answer_s: float = _ANSWER_S,
         outlasts_outage: bool = True,
+        slot: Callable[[], AbstractAsyncContextManager[None]] = nullcontext,
     ) -> bytes:
         """Send a request and return the response body, retrying until a master responds.
 
         Raises PistageError if the request is rejected, or with the code `unavailable` if no master can serve it within
         `wait_s`. Without `outlasts_outage`, an outage of the Git provider is raised once every master has been asked.
+        Each try runs inside `slot()`, and the pauses between tries do not.
         """
         outage: PistageError | None = None
         loop = asyncio.get_running_loop()
@@ -79,7 +86,8 @@ class MasterCalls:
             masters = self._masters()
             master = masters[turn % len(masters)]
             try:
-                return await self._ask(master, method, path, body, answer_s)
+                async with slot():
+                    return await self._ask(master, method, path, body, answer_s)
             except (aiohttp.ClientError, OSError, TimeoutError) as error:
                 reason = f"{master} does not answer: {error or type(error).__name__}"
             except PistageError as refusal:
@@ -98,6 +106,7 @@ class MasterCalls:
     async def _ask(self, master: URL, method: str, path: str, body: bytes | bytearray | None, answer_s: float) -> bytes:
         assert self._http is not None, "must be used as a context manager"
         headers = {} if body is None else {"Content-Length": str(len(body)), "Content-Type": "application/octet-stream"}
+        began_s = asyncio.get_running_loop().time()
         async with self._http.request(
             method,
             url_at(master, path),
@@ -107,9 +116,17 @@ class MasterCalls:
             timeout=aiohttp.ClientTimeout(total=answer_s, sock_connect=_CONNECT_S),
         ) as answer:
             raw = await answer.read()
+        self._note_answer(began_s)
         if answer.status < 300:
             return raw
         raise refusal_in(answer.status, raw)
+
+    def _note_answer(self, began_s: float) -> None:
+        now_s = asyncio.get_running_loop().time()
+        is_new_burst = began_s - self._answered_at_s > _BURST_PAUSE_S
+        if is_new_burst or now_s - began_s < self.round_trip_s:
+            self.round_trip_s = now_s - began_s
+        self._answered_at_s = now_s
 
 
 def refusal_in(status: int, raw: bytes) -> PistageError:

@@ -1,5 +1,6 @@
 """An in-memory fake of the masters' artifact and cache storage. `test_transfers.py` checks it against a real master."""
 
+import asyncio
 import json
 from collections import Counter
 from collections.abc import Callable
@@ -30,11 +31,14 @@ class FakeFiles:
     caches: dict[tuple[str, str], str] = field(default_factory=dict)
     uploads: list[UploadRequest] = field(default_factory=list)
     calls: Counter[str] = field(default_factory=Counter)
+    delayed: Counter[str] = field(default_factory=Counter)
+    most_delayed: Counter[str] = field(default_factory=Counter)  # the most calls that `delay_s` has held at once
     size_max: int = 1 << 40
     received_bytes: int = 0
     is_full: bool = False
     is_older: bool = False  # accept no compressed blocks, like the masters of version 0.4
     is_silent: bool = False  # do not respond to requests for missing blocks
+    delay_s: float = 0.0  # the link's round-trip time
     changed: Callable[[], None] = lambda: None
 
     def routes(self) -> list[web.RouteDef]:
@@ -75,7 +79,13 @@ class FakeFiles:
     async def _body(self, request: web.Request, call: str) -> bytes:
         self.calls[call] += 1
         self.changed()
-        return await request.read()
+        body = await request.read()
+        if self.delay_s:
+            self.delayed[call] += 1
+            self.most_delayed |= self.delayed
+            await asyncio.sleep(self.delay_s)
+            self.delayed[call] -= 1
+        return body
 
     async def _upload(self, request: web.Request) -> web.Response:
         upload = unpack_fields(UploadRequest, await self._body(request, "upload"))

@@ -346,19 +346,24 @@ async def test_interrupted_cache_save_completes_after_a_restart(
 
 
 @pytest.mark.engine
-async def test_interrupted_download_completes_before_the_first_step(master: FakeMaster, lasting: AgentProcess) -> None:
+async def test_interrupted_download_completes_before_the_first_step(
+    master: FakeMaster, lasting: AgentProcess, tmp_path: Path
+) -> None:
     kept = Artifact(name="file", paths=("dir",))
     text = "mkdir dir; head -c 9000000 /dev/zero >dir/large; echo text >dir/small"
     first = await master.run(task(script(text), artifacts=(kept,), shares_workspace=True))
     bundle = master.artifacts_of(first.attempt_id)["file"].bundle
     root, _ = master.files.read(bundle)
     away = {block.name: master.files.blocks.pop(block.name) for block in root.contents[1:]}
+    for name in away:  # the agent has kept what it uploaded
+        for copy in (tmp_path / "files" / name, tmp_path / "agent/files" / name):
+            copy.unlink(missing_ok=True)
     master.files.is_silent = True
     assign = await master.assign(
         task(script("cat in/small; wc -c <in/large"), shares_workspace=True),
         files=(StoredFiles(directory="in", bundle=bundle),),
     )
-    await master.until(lambda: master.files.calls["get"] > 2)
+    await master.until(lambda: master.files.calls["get"] > len(away))
     await kill_and_start(master, lasting)
     master.files.blocks |= away
     master.files.is_silent = False

@@ -6,9 +6,11 @@ masters are fake or real.
 
 import asyncio
 import os
+import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 from aiohttp import web
@@ -16,9 +18,9 @@ from yarl import URL
 
 from pistage.agent.files.block_cache import LocalBlockCache
 from pistage.agent.files.requests import FileRequests, RefusedFilesError
-from pistage.agent.files.transfers import FileTransfers
-from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.agent.runtimes.common.file_trees import ContentChunk
+from pistage.agent.files.transfers import FileTransfers, StoredBundle
+from pistage.agent.runtimes.common.contract import ExecutionError, FileChangedError
+from pistage.agent.runtimes.common.file_trees import ContentChunk, Contents
 from pistage.agent.runtimes.process.directory_files import DirectoryTree
 from pistage.agent.runtimes.process.open_directories import MappedDirectory
 from pistage.agent.session.authentication import MasterAccess
@@ -27,7 +29,7 @@ from pistage.core import limits
 from pistage.core.paths.selection import Selection
 from pistage.wire import new_id
 from pistage.wire.bundles import BundleEntry, block_of
-from pistage.wire.stored_files import CacheRequest, UploadRequest
+from pistage.wire.stored_files import CacheRequest, UploadRequest, pack_fields
 from tests.support.agent.fake_files import FakeFiles
 from tests.support.master.fakes import TOKEN, a_master
 
@@ -286,3 +288,165 @@ async def test_cache_of_many_blocks_is_restored_on_another_agent(transfers: File
     assert {path.name: path.read_bytes() for path in (tmp_path / "two").iterdir()} == texts
     assert (await other.find(ALL)).entries == (await tree.find(ALL)).entries
     assert len(list((tmp_path / "kept").iterdir())) > 16
+
+
+async def two_agents(stack: AsyncExitStack, files: FakeFiles, tmp_path: Path) -> list[FileTransfers]:
+    url = await stack.enter_async_context(served(files))
+    return [transfers_by(await requests_to(stack, url), tmp_path / name) for name in ("kept", "other")]
+
+
+async def send_random(transfers: FileTransfers, directory: Path, sizes: Sequence[int], **how: Any) -> StoredBundle:
+    tree = tree_of(directory)
+    for number, size in enumerate(sizes):
+        (directory / str(number)).write_bytes(os.urandom(size))
+    return await transfers.send(tree, (await tree.find(ALL)).entries, **how)
+
+
+def contents_of(directory: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in directory.iterdir()}
+
+
+def an_upload(size: int) -> UploadRequest:
+    return UploadRequest(attempt_id=new_id(), fence=1, size=size, files=1, artifact="a")
+
+
+async def test_small_artifact_is_uploaded_in_three_round_trips(
+    tmp_path: Path, files: FakeFiles, stack: AsyncExitStack
+) -> None:
+    transfers, _ = await two_agents(stack, files, tmp_path)
+    files.delay_s = 10.0  # on the virtual clock
+    began_s = time.monotonic()
+    stored = await send_random(transfers, tmp_path / "one", [200_000], announcement=an_upload(200_000))
+    assert (time.monotonic() - began_s) // files.delay_s == 3
+    assert files.calls == {"upload": 1, "missing": 1, "put": 3}
+    assert list(files.blocks)[-1] == stored.name
+
+
+async def test_refused_upload_sends_no_block_and_frees_its_memory(
+    tmp_path: Path, files: FakeFiles, stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pistage.agent.files.transfers._SENT_BYTES_MAX", 1_000)
+    transfers, _ = await two_agents(stack, files, tmp_path)
+    files.size_max = 10
+    with pytest.raises(RefusedFilesError, match="the run has too much"):
+        await send_random(transfers, tmp_path / "one", [5_000_000], announcement=an_upload(11), is_spare=True)
+    assert files.calls["put"] == 0
+    assert not (tmp_path / "kept").exists()
+    async with asyncio.timeout(60):
+        stored = await send_random(transfers, tmp_path / "one", [5_000], announcement=an_upload(10))
+    assert files.contents(stored.name) == contents_of(tmp_path / "one")
+
+
+async def test_upload_fails_if_the_reader_notices_a_change_after_its_last_chunk(transfers: FileTransfers) -> None:
+    async def read(lengths: Sequence[int]) -> Contents:
+        yield bytes(lengths[0])
+        raise FileChangedError("file")
+
+    with pytest.raises(FileChangedError):
+        await transfers.send_blocks(read, [10])
+
+
+async def test_uploads_that_exceed_their_shared_memory_all_finish(
+    tmp_path: Path, files: FakeFiles, stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pistage.agent.files.transfers._SENT_BYTES_MAX", 30_000)
+    transfers, _ = await two_agents(stack, files, tmp_path)
+    directories = [tmp_path / str(number) for number in range(6)]
+    async with asyncio.timeout(60):
+        stored = await asyncio.gather(*(send_random(transfers, one, [10_000]) for one in directories))
+    assert [files.contents(one.name) for one in stored] == [contents_of(one) for one in directories]
+
+
+async def test_repeated_block_is_uploaded_once(tmp_path: Path, files: FakeFiles, stack: AsyncExitStack) -> None:
+    transfers, _ = await two_agents(stack, files, tmp_path)
+    tree = tree_of(tmp_path / "one")
+    (tmp_path / "one/zeros").write_bytes(bytes(6 * limits.BLOCK_BYTES_MAX))
+    stored = await transfers.send(tree, (await tree.find(ALL)).entries)
+    assert files.calls["put"] == 3
+    assert files.contents(stored.name) == contents_of(tmp_path / "one")
+
+
+@pytest.mark.parametrize("is_kept", [True, False])
+@pytest.mark.parametrize(
+    ("sizes", "at_once"), [([140_000] * 50, 32), ([limits.BLOCK_BYTES_MAX] * 9, 8)], ids=["small", "large"]
+)
+async def test_window_of_a_download_counts_bytes(
+    tmp_path: Path, files: FakeFiles, stack: AsyncExitStack, *, sizes: list[int], at_once: int, is_kept: bool
+) -> None:
+    sender, receiver = await two_agents(stack, files, tmp_path)
+    stored = await send_random(sender, tmp_path / "one", sizes, is_cut_by_path=True)
+    files.delay_s = 10.0
+    await receiver.put(stored.name, tree_of(tmp_path / "two"), is_kept=is_kept)
+    assert files.most_delayed["get"] == at_once
+    assert contents_of(tmp_path / "two") == contents_of(tmp_path / "one")
+
+
+@pytest.mark.parametrize(("delay_s", "at_once"), [(1.0, 32), (10.0, 12)], ids=["far", "slow"])
+async def test_upload_uses_more_requests_on_a_far_link_unless_it_is_slow(
+    tmp_path: Path, files: FakeFiles, stack: AsyncExitStack, delay_s: float, at_once: int
+) -> None:
+    transfers, _ = await two_agents(stack, files, tmp_path)
+    files.delay_s = delay_s
+    await send_random(transfers, tmp_path / "one", [140_000] * 60, is_cut_by_path=True)
+    assert files.most_delayed["put"] == at_once
+
+
+async def test_round_trip_time_is_that_of_the_fastest_answer_in_a_burst(
+    files: FakeFiles, stack: AsyncExitStack
+) -> None:
+    url = URL(await stack.enter_async_context(served(files)))
+    calls = await stack.enter_async_context(MasterCalls(lambda: [url], MasterAccess(token=TOKEN)))
+    seen = []
+    for pause_s, files.delay_s in [(0, 9.0), (0, 3.0), (0, 6.0), (5, 6.0)]:
+        await asyncio.sleep(pause_s)
+        await calls.ask("POST", "/agent/v1/uploads", pack_fields(an_upload(1)))
+        seen.append(calls.round_trip_s // 3)
+    assert seen == [3, 1, 1, 2]
+
+
+async def test_several_small_artifacts_are_downloaded_in_two_round_trips(
+    tmp_path: Path, files: FakeFiles, stack: AsyncExitStack
+) -> None:
+    sender, receiver = await two_agents(stack, files, tmp_path)
+    bundles = {name: (await send_random(sender, tmp_path / name, [200_000, 7])).name for name in "abcde"}
+    files.delay_s = 10.0
+    began_s = time.monotonic()
+    await receiver.prefetch(bundles.values())
+    for name, bundle in bundles.items():
+        await receiver.put(bundle, tree_of(tmp_path / "in"), directory=name, is_kept=True)
+        assert contents_of(tmp_path / "in" / name) == contents_of(tmp_path / name)
+    assert (time.monotonic() - began_s) // files.delay_s == 2
+
+
+async def test_prefetch_leaves_large_contents_and_lost_bundles_to_later_reads(
+    tmp_path: Path, files: FakeFiles, stack: AsyncExitStack
+) -> None:
+    sender, receiver = await two_agents(stack, files, tmp_path)
+    stored = await send_random(sender, tmp_path / "one", [5_000_000])
+    await receiver.prefetch([stored.name])
+    assert files.calls["get"] == 2
+    await receiver.prefetch([block_of(b"x").name, "../other"])
+
+
+@pytest.mark.parametrize(("size", "is_downloaded"), [(90_000, False), (110_000, True)])
+async def test_uploaded_artifact_is_kept_if_it_fits_into_a_tenth_of_the_cache(
+    tmp_path: Path, files: FakeFiles, stack: AsyncExitStack, size: int, is_downloaded: bool
+) -> None:
+    requests = await requests_to(stack, await stack.enter_async_context(served(files)))
+    transfers = transfers_by(requests, tmp_path / "kept", bytes_max=1_000_000)
+    stored = await send_random(transfers, tmp_path / "one", [size], is_spare=True)
+    await transfers.put(stored.name, tree_of(tmp_path / "two"), is_kept=True)
+    assert contents_of(tmp_path / "two") == contents_of(tmp_path / "one")
+    assert bool(files.calls["get"]) is is_downloaded
+
+
+def test_spare_blocks_are_evicted_first_until_they_are_read(tmp_path: Path) -> None:
+    kept = LocalBlockCache(tmp_path / "kept", bytes_max=100)
+    used, read, *spare = [(block_of(data), data) for data in (bytes([number]) * 10 for number in range(40))]
+    kept.keep(*used)
+    kept.keep_all([used, read], is_spare=True)
+    assert kept.read(read[0].name) == read[1]
+    kept.keep_all(spare, is_spare=True)
+    names = {path.name for path in (tmp_path / "kept").iterdir()}
+    assert len(names) <= 10
+    assert {used[0].name, read[0].name, spare[-1][0].name} <= names

@@ -225,12 +225,11 @@ async def test_later_artifact_wins_between_a_file_and_an_outer_link(master: Fake
 
 
 @pytest.mark.by_day("host")
-async def test_agent_downloads_an_artifact_once(master: FakeMaster) -> None:
+async def test_agent_does_not_download_its_own_artifacts(master: FakeMaster) -> None:
     files = [await artifact_of(master, name, f"echo {name} >file") for name in "ab"]
     assert await output_with(master, "cat a/file b/file; echo changed >a/file", *files) == (["a", "b"], [])
-    downloads = master.files.calls["get"]
     assert await output_with(master, "cat a/file b/file", *files) == (["a", "b"], [])
-    assert master.files.calls["get"] == downloads
+    assert master.files.calls["get"] == 0
 
 
 @pytest.mark.by_day("host")

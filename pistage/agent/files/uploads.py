@@ -1,0 +1,174 @@
+"""Uploads the blocks of one bundle as a pipeline: reading, hashing, asking what is missing and sending overlap."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from contextlib import aclosing, asynccontextmanager
+from functools import partial
+from itertools import accumulate, pairwise
+from typing import Any, Final
+
+from pistage.agent.files.chunking import spans_of
+from pistage.agent.files.requests import FileRequests
+from pistage.agent.files.window import TransferWindow
+from pistage.agent.runtimes.common.file_trees import Contents
+from pistage.background import run_concurrently, run_in_thread, start_in_group
+from pistage.core import limits
+from pistage.value import Mutable, field
+from pistage.wire.bundles import FileBlock, block_of
+from pistage.wire.stored_files import UploadRequest
+
+_ASKED_BYTES: Final = 4 * limits.BLOCK_BYTES_MAX  # the masters are asked about this much data in one request
+
+#: Yields data in chunks of the given sizes.
+ReadChunks = Callable[[Sequence[int]], Contents]
+#: Saves blocks with their contents on the agent's disk. It is called in a thread.
+KeepBlocks = Callable[[Sequence[tuple[FileBlock, bytes]]], None]
+
+
+class _Span(Mutable):
+    """Consecutive blocks. `contents` is filled once they are hashed, and emptied once they are stored."""
+
+    size: int
+    blocks: list[FileBlock] = field(default_factory=list)
+    contents: list[tuple[FileBlock, bytes]] = field(default_factory=list)
+    is_hashed: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class BlockUpload:
+    """One upload. Call the `add` methods inside `under_way`; when that block ends, the masters have stored everything.
+
+    The masters are asked about as many blocks as possible at once, so a small bundle needs one such request for its
+    contents, its file list and its root. `memory` limits the bytes that all of the agent's uploads hold.
+    """
+
+    def __init__(self, requests: FileRequests, memory: TransferWindow, keep: KeepBlocks | None) -> None:
+        self._requests = requests
+        self._memory = memory
+        self._keep = keep
+        self._group = asyncio.TaskGroup()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._is_allowed = asyncio.Event()
+        self._held_bytes = 0
+        self._batch: list[_Span] = []  # the masters have not been asked about these
+        self._asked: set[bytes] = set()
+        self._missing: set[bytes] = set()  # digests of the blocks that are yet to be sent
+        self._root: list[tuple[FileBlock, bytes]] = []
+
+    @asynccontextmanager
+    async def under_way(self, announcement: UploadRequest | None = None) -> AsyncIterator[BlockUpload]:
+        """Run the upload. No block is sent before the masters have accepted `announcement`. Raises ExecutionError."""
+        try:
+            async with raising_first(), self._group:
+                self._start(self._announce(announcement))
+                yield self
+                self._send_batch()
+                await asyncio.wait(self._tasks)
+        finally:
+            self._release(self._held_bytes)
+        await self._store(self._root)
+
+    async def add(self, read: ReadChunks, lengths: Sequence[int]) -> tuple[FileBlock, ...]:
+        """Add data as blocks of these `lengths`. Return all blocks in order, also those that the masters have."""
+        groups = spans_of(lengths)
+        spans = []
+        async with aclosing(read([sum(group) for group in groups])) as chunks:
+            for group in groups:
+                span = await self._reserve(sum(group))
+                self._start(_hash(span, await anext(chunks), group))
+                spans.append(span)
+                self._batch.append(span)
+                if sum(one.size for one in self._batch) >= _ASKED_BYTES:
+                    self._send_batch()
+            await anext(chunks, None)  # a reader may notice only at the end that a file has changed
+        for span in spans:
+            await span.is_hashed.wait()
+        return tuple(block for span in spans for block in span.blocks)
+
+    async def add_packed(self, pieces: Sequence[bytes]) -> tuple[FileBlock, ...]:
+        """Add each of `pieces` as one block."""
+        return await self.add(partial(_in_parts, b"".join(pieces)), [len(piece) for piece in pieces])
+
+    async def add_root(self, packed: bytes) -> FileBlock:
+        """Add the last block. It is sent after all others are stored, so it never refers to missing blocks."""
+        block = await run_in_thread(block_of, packed)
+        self._root = [(block, packed)]
+        return block
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+        task = start_in_group(self._group, work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _announce(self, announcement: UploadRequest | None) -> None:
+        if announcement is not None:
+            await self._requests.announce(announcement)
+        self._is_allowed.set()
+
+    async def _reserve(self, size: int) -> _Span:
+        if self._batch and not self._memory.has_room(size):  # otherwise uploads could wait for each other forever
+            self._send_batch()
+        await self._memory.take(size)
+        self._held_bytes += size
+        return _Span(size=size)
+
+    def _release(self, size: int) -> None:
+        self._held_bytes -= size
+        self._memory.release(size)
+
+    def _send_batch(self) -> None:
+        self._start(self._send(self._batch, [block for block, _ in self._root]))
+        self._batch = []
+
+    async def _send(self, spans: Sequence[_Span], root: Sequence[FileBlock]) -> None:
+        blocks = list(root)
+        for span in spans:
+            await span.is_hashed.wait()
+            blocks += span.blocks
+        if unasked := [block for block in blocks if block.digest not in self._asked]:
+            self._asked.update(block.digest for block in unasked)
+            self._missing.update(await self._requests.missing(unasked))
+        await self._is_allowed.wait()
+        await run_concurrently(*map(self._send_span, spans))
+
+    async def _send_span(self, span: _Span) -> None:
+        await self._store(span.contents)
+        span.contents.clear()
+        self._release(span.size)
+
+    async def _store(self, contents: Sequence[tuple[FileBlock, bytes]]) -> None:
+        new = {block: data for block, data in contents if block.digest in self._missing}
+        self._missing.difference_update(block.digest for block in new)
+        jobs = [self._requests.put(block, data) for block, data in new.items()]
+        if self._keep is not None and contents:
+            jobs.append(run_in_thread(self._keep, contents))
+        await run_concurrently(*jobs)
+
+
+@asynccontextmanager
+async def raising_first() -> AsyncIterator[None]:
+    """Unwrap a task group's ExceptionGroup and raise its first error."""
+    try:
+        yield
+    except BaseExceptionGroup as errors:
+        error: BaseException = errors
+        while isinstance(error, BaseExceptionGroup):
+            error = error.exceptions[0]
+        raise error from None
+
+
+async def _hash(span: _Span, data: bytes | bytearray, lengths: Sequence[int]) -> None:
+    await run_in_thread(span.contents.extend, ((block_of(piece), piece) for piece in _split(data, lengths)))
+    span.blocks = [block for block, _ in span.contents]
+    span.is_hashed.set()
+
+
+def _split(data: bytes | bytearray, lengths: Sequence[int]) -> Iterator[bytes]:
+    for begin, end in pairwise(accumulate(lengths, initial=0)):
+        yield bytes(memoryview(data)[begin:end])
+
+
+async def _in_parts(data: bytes, lengths: Sequence[int]) -> Contents:
+    for piece in _split(data, lengths):
+        yield piece

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+import unicodedata
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -77,9 +80,13 @@ def working_files(top: Path, listed: TreeListing) -> Iterator[WorkingFile]:
         return directories[path]
 
     for path in sorted(listed.modes.keys() | listed.others):
-        if not os.path.lexists(top / path) or not is_directory(path.rpartition("/")[0]):
+        if not is_directory(path.rpartition("/")[0]):
             continue
-        mode, staged = (top / path).lstat().st_mode, listed.modes.get(path)
+        try:
+            mode = os.lstat(f"{top}/{path}").st_mode  # a Path for each of many files takes longer than the call
+        except OSError:
+            continue
+        staged = listed.modes.get(path)
         if stat.S_ISLNK(mode):
             yield WorkingFile(path, LINK, os.readlink(os.fsencode(top / path)))  # noqa: PTH115 - exact target
         elif stat.S_ISREG(mode) and staged == LINK and not listed.has_links:
@@ -89,6 +96,23 @@ def working_files(top: Path, listed: TreeListing) -> Iterator[WorkingFile]:
             yield WorkingFile(path, EXECUTABLE if is_executable else REGULAR)
         elif stat.S_ISDIR(mode) and staged == SUBMODULE:
             yield WorkingFile(path, SUBMODULE)
+
+
+def colliding_paths(top: Path, paths: Iterable[str]) -> list[str]:
+    """Return those of `paths` under `top` that are the same file as another one with a similar name.
+
+    By default, macOS ignores case and Unicode normalization, so that `README` and `readme` are one file.
+    """
+    alike: defaultdict[str, list[str]] = defaultdict(list)
+    for path in paths:
+        alike[unicodedata.normalize("NFD", path).casefold()].append(path)
+    names: defaultdict[tuple[str, int], list[str]] = defaultdict(list)
+    for folded, group in alike.items():
+        for path in group if len(group) > 1 else ():
+            with suppress(OSError):
+                if not stat.S_ISDIR((status := (top / path).lstat()).st_mode):
+                    names[folded, status.st_ino].append(path)
+    return sorted(path for group in names.values() if len(group) > 1 for path in group)
 
 
 def _rows(listed: bytes) -> list[str]:

@@ -50,7 +50,7 @@ class UploadedRepository(Frozen):
     commit: _ObjectId
     is_sha256: bool
     histories: tuple[UploadedHistory, ...]
-    url: str = ""
+    url: bytes = b""
     submodules: tuple[tuple[bytes, bytes], ...] = ()  # the name and URL of each
 
 

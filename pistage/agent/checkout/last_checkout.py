@@ -11,12 +11,14 @@ from typing import Final
 
 from pistage.agent.checkout import listing
 from pistage.agent.checkout.files import CheckoutFiles, refusal
-from pistage.agent.checkout.history import History, write_history
+from pistage.agent.checkout.history import write_history
 from pistage.agent.checkout.listing import TreeEntry
 from pistage.agent.checkout.mirror import Mirror
 from pistage.agent.runtimes.common.file_trees import display_path
 from pistage.agent.runtimes.process.tree_removal import remove_tree
 from pistage.background import run_concurrently, run_in_thread
+from pistage.git.history import History
+from pistage.git.working_files import colliding_paths
 from pistage.wire.clock import boot_id
 from pistage.wire.git import GitRemote
 
@@ -62,7 +64,7 @@ class LastCheckout:
         await run_in_thread(_begin, self._tree, stamp)
         self._files.mkdir(exist_ok=True)
         await self._mirror.git("read-tree", "--reset", "-u", commit, variables=self._variables)
-        if same := await run_in_thread(listing.colliding_paths, self._files, [entry.path for entry in entries]):
+        if same := await run_in_thread(colliding_paths, self._files, [entry.path for entry in entries]):
             names = ", ".join(map(display_path, same[:2]))
             raise refusal(f"the agent's file system cannot tell {names} apart: put data_dir on a case-sensitive volume")
         (self._tree / _STAMP).write_bytes(stamp)

@@ -14,16 +14,16 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from pistage.agent.checkout.history import REMOTE_BRANCHES, History, history_of, object_format, read_shallow_commits
-from pistage.agent.checkout.listing import Submodule, submodules_in
-from pistage.agent.checkout.named_refs import NamedRefs
 from pistage.agent.runtimes.process.tree_removal import remove_tree
 from pistage.background import run_in_thread, running
 from pistage.core import limits
 from pistage.core.plans.git import BRANCHES, TAGS
 from pistage.core.values.sizes import size_text
 from pistage.errors import Code, PistageError
+from pistage.git.history import REMOTE_BRANCHES, History, history_of, object_format, read_shallow_commits
+from pistage.git.named_refs import NamedRefs
 from pistage.git.program import GitError, run_git
+from pistage.git.submodules import Submodule, submodules_in
 from pistage.value import Frozen, replace
 from pistage.wire.git import GitRemote
 

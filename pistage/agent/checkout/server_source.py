@@ -15,12 +15,11 @@ import aiohttp
 
 from pistage.agent.checkout import listing
 from pistage.agent.checkout.files import CheckoutFiles, refusal
-from pistage.agent.checkout.history import REMOTE_BRANCHES, CheckoutRepository, History, add_history, is_commit_name
+from pistage.agent.checkout.history import CheckoutRepository, add_history
 from pistage.agent.checkout.last_checkout import LastCheckout
-from pistage.agent.checkout.listing import Submodule, TreeEntry
+from pistage.agent.checkout.listing import TreeEntry
 from pistage.agent.checkout.mirror import LfsError, Mirror, RedirectError, TransferError, UnreachableError
 from pistage.agent.checkout.mirrors import Mirrors
-from pistage.agent.checkout.named_refs import NamedRefs
 from pistage.agent.checkout.shared_answers import CheckoutAnswers, GitQuestion, SharedAnswers
 from pistage.agent.logs.masking import Masks
 from pistage.agent.runtimes.common.contract import ExecutionError, ProviderOutageError
@@ -31,8 +30,11 @@ from pistage.core.plans.git import BRANCHES, TAGS, Checkout, GitFacts
 from pistage.core.plans.plan import FailureClass
 from pistage.core.repositories.submodule_urls import is_same_server, redirected_url, submodule_url
 from pistage.errors import PistageError
+from pistage.git.history import REMOTE_BRANCHES, History, is_commit_name
+from pistage.git.named_refs import NamedRefs
 from pistage.git.probe import GitAnswer, probe_git
 from pistage.git.program import GitError
+from pistage.git.submodules import Submodule
 from pistage.git.tag_list import fetch_tag_list
 from pistage.value import Frozen, Mutable, field, replace
 from pistage.wire import Assign

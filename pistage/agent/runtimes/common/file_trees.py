@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from pathlib import Path
 from typing import Protocol
 
+from pistage.core.paths.display import display_path as display_path  # noqa: PLC0414 - used with the names here
 from pistage.core.paths.selection import Selection
 from pistage.value import Frozen
 from pistage.wire.bundles import BundleEntry, FileKind
@@ -93,12 +94,6 @@ def fingerprint_of(entries: Iterable[BundleEntry]) -> str:
 def fingerprint_of_lines(lines: Iterable[str]) -> str:
     """Hash one line for each file, in any order."""
     return hashlib.sha256("\0".join(sorted(lines)).encode("utf-8", "surrogateescape")).hexdigest()
-
-
-def display_path(path: str) -> str:
-    """Format a path for a message, handling invalid UTF-8 and unprintable characters."""
-    text = path.encode("utf-8", "surrogateescape").decode("utf-8", "replace")
-    return text if text.isprintable() and text == text.strip() and text else repr(text)
 
 
 def path_sort_key(path: str) -> str:

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from pistage.agent.checkout.named_refs import NamedRefs
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.background import running
+from pistage.git.named_refs import NamedRefs
 from pistage.git.program import run_git
 from pistage.git.tag_list import fetch_tag_list
 from pistage.value import replace

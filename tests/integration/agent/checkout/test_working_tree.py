@@ -14,9 +14,9 @@ from unittest.mock import Mock
 import pytest
 
 from pistage.agent.checkout.git_config import git_environment
-from pistage.agent.checkout.listing import colliding_paths
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.core.plans.git import GitEvent, GitFacts
+from pistage.git.working_files import colliding_paths
 from pistage.wire.git import GitRemote
 from tests.support.agent.checkouts import CheckingOut, Workspace
 from tests.support.git.server import ENVIRONMENT, WorkingTree

@@ -6,8 +6,8 @@ import os
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from pistage.agent.checkout.history import REMOTE_BRANCHES, is_commit_name
 from pistage.core.plans.git import BRANCHES, TAGS
+from pistage.git.history import REMOTE_BRANCHES, is_commit_name
 from pistage.value import Frozen
 
 _PEELED: Final = "^{}"

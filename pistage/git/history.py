@@ -1,0 +1,100 @@
+"""Selects the commits and refs of a checkout with a given depth."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Final, Protocol
+
+from pistage.value import Frozen, field
+
+#: The ref prefix of the server's branches, in both mirrors and checkouts.
+REMOTE_BRANCHES: Final = "refs/remotes/origin/"
+_COMMIT: Final = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
+_SHA1_CHARS: Final = 40
+
+
+class RunGit(Protocol):
+    """A function that runs `git` in one repository and returns its stdout. Raises GitError on failure."""
+
+    async def __call__(self, *words: str, stdin: bytes = b"", variables: Mapping[str, str] | None = None) -> bytes:
+        """Run `git` with the arguments `words`. `variables` are added to its environment."""
+
+
+class History(Frozen):
+    """Describes which Git commits a checkout's `.git` contains: those reachable from `commit` and `refs`.
+
+    In a shallow checkout, `boundary` lists the commits whose parents are left out, and `commits` lists all included
+    commits. `is_short` means that the source repository lacks some of the requested commits. `staged` is the id of the
+    tree to put in the Git index, if it differs from the tree of `commit`.
+    """
+
+    commit: str
+    refs: Mapping[str, str] = field(default_factory=dict)
+    boundary: tuple[str, ...] = ()
+    is_short: bool = False
+    commits: tuple[str, ...] = ()
+    staged: str = ""
+
+
+def is_commit_name(text: str) -> bool:
+    """Return whether `text` is a full SHA-1 or SHA-256 object id."""
+    return _COMMIT.fullmatch(text) is not None
+
+
+def object_format(commit: str) -> str:
+    """Return the repository's hash algorithm, based on the length of a commit id."""
+    return "sha256" if len(commit) > _SHA1_CHARS else "sha1"
+
+
+def read_shallow_commits(shallow: Path) -> frozenset[str]:
+    """Read a repository's `shallow` file, which lists the commits whose parents are missing."""
+    return frozenset(shallow.read_text(encoding="ascii", errors="replace").split() if shallow.exists() else ())
+
+
+def as_lines(lines: Iterable[str]) -> bytes:
+    """Return the input of a Git command that reads one name from each line."""
+    return "".join(f"{line}\n" for line in lines).encode()
+
+
+async def history_of(git: RunGit, commit: str, depth: int, cut: frozenset[str], places: Sequence[str]) -> History:
+    """Determine which commits and refs to include in the `.git` directory of a checkout of `commit`.
+
+    `depth` limits the history as in `git clone --depth`. A `depth` of 0 selects the full history, plus all refs that
+    start with a prefix in `places`, such as `refs/tags/`. If the source repository is itself shallow, `cut` lists the
+    commits whose parents the source lacks.
+    """
+    if depth:
+        return await _generations(git, commit, depth, cut)
+    listed = await git("for-each-ref", "--format=%(refname) %(objectname)", *places)
+    refs = dict(line.split(" ") for line in os.fsdecode(listed).split("\n") if line)
+    tips = as_lines([commit, *refs.values()])
+    reached = (await git("rev-list", "--stdin", *(() if cut else ("--max-count=1",)), stdin=tips)).decode().split()
+    boundary = tuple(sorted(cut.intersection(reached)))
+    return History(commit=commit, refs=refs, boundary=boundary, is_short=bool(boundary))
+
+
+async def _generations(git: RunGit, commit: str, depth: int, cut: frozenset[str]) -> History:
+    """Return the history that a shallow clone of `commit` with this `depth` would have.
+
+    `git rev-list` orders commits by date, not by distance from `commit`. The command is therefore repeated with a
+    growing limit until its output covers the whole depth.
+    """
+    count = depth
+    while True:
+        listed = await git("rev-list", "--parents", f"--max-count={count}", commit, "--")
+        parents = {row[0]: row[1:] for row in map(str.split, listed.decode().splitlines())}
+        inner: set[str] = set()
+        last = {commit}
+        for _ in range(depth - 1):
+            if not last or not last <= parents.keys():
+                break
+            inner |= last
+            last = {parent for one in last for parent in parents[one]} - inner
+        if last <= parents.keys() or len(parents) < count:
+            boundary = {one for one in last if parents.get(one)} | (cut & (inner | last))
+            commits = tuple(sorted(inner | last))
+            return History(commit=commit, boundary=tuple(sorted(boundary)), is_short=bool(cut & inner), commits=commits)
+        count *= 8

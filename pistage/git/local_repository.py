@@ -1,0 +1,152 @@
+"""Reads a user's repository for a checkout of its working tree: the staged changes, the history and the submodules.
+
+Local and remote runs share this code. Nothing is written to the working tree or its repository.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from pathlib import Path
+from typing import Final
+
+from pistage.core.paths.display import display_path
+from pistage.git.history import History, history_of, read_shallow_commits
+from pistage.git.named_refs import NamedRefs
+from pistage.git.submodules import Submodule, submodules_in
+from pistage.git.user_git import run_git_in_tree
+from pistage.git.working_files import SUBMODULE, TreeListing
+from pistage.value import Frozen, replace
+
+_NAMED_MAX: Final = 5
+
+
+class LocalSubmodules(Frozen):
+    """The paths of a repository's `fetched` and `unfetched` submodules, and what `.gitmodules` says of the former."""
+
+    fetched: tuple[str, ...] = ()
+    unfetched: tuple[str, ...] = ()
+    declared: tuple[Submodule, ...] = ()
+
+    def is_shallow(self, path: str) -> bool:
+        return any(one.is_shallow for one in self.declared if one.path == path)
+
+
+class LocalRepository:
+    """Runs Git commands in one local repository and its working tree."""
+
+    def __init__(self, top: Path, timeout_s: float) -> None:
+        self.top = top
+        self._timeout_s = timeout_s
+        self._variables: dict[str, str] = {}
+        self._settings: dict[str, str] = {}
+
+    async def git(self, *words: str, stdin: bytes = b"", variables: Mapping[str, str] | None = None) -> bytes:
+        """Run Git. After `stage`, it uses the index and the object directory of the scratch directory."""
+        every = {**self._variables, **(variables or {})}
+        return await run_git_in_tree(
+            self.top, *words, variables=every, settings=self._settings, stdin=stdin, timeout_s=self._timeout_s
+        )
+
+    async def setting(self, name: str) -> str:
+        return os.fsdecode(await self.git("config", "--default=", "--get", name)).strip()
+
+    async def head(self) -> str:
+        """Return the commit of HEAD, or "" before the first one."""
+        return (await self.git("rev-parse", "--revs-only", "HEAD")).decode().strip()
+
+    async def tags(self) -> NamedRefs:
+        """Return all tags. The repository must have a commit."""
+        return NamedRefs.of(await self.git("show-ref", "--head", "--tags", "--dereference"))
+
+    async def history(self, commit: str, depth: int, places: Sequence[str]) -> History:
+        """Select up to `depth` levels of history with their tags. See `history_of` for `places`."""
+        if not commit:
+            return History(commit="")
+        cut = read_shallow_commits(await self._path_of("shallow"))
+        history = await history_of(self.git, commit, depth, cut, places)
+        if not depth:
+            return history
+        return replace(history, refs=(await self.tags()).within(history.commits))
+
+    async def submodules(self, listed: TreeListing, present: AbstractSet[str]) -> LocalSubmodules:
+        """Find the submodules, apart from those outside a sparse checkout. `present` has the paths that exist."""
+        linked = {path for path, mode in listed.modes.items() if mode == SUBMODULE} - (listed.sparse - present)
+        fetched = {path for path in linked & present if (self.top / path / ".git").exists()}
+        declared = []
+        if linked and (self.top / ".gitmodules").is_file():
+            declared = submodules_in(await self.git("config", "--no-includes", "--list", "-z", "--file=.gitmodules"))
+        return LocalSubmodules(
+            fetched=tuple(sorted(fetched)),
+            unfetched=tuple(linked.intersection(one.path for one in declared) - fetched),
+            declared=tuple(one for one in declared if one.path in fetched),
+        )
+
+    async def stage(
+        self, scratch: Path, listed: TreeListing, present: AbstractSet[str], *, writes_blobs: bool = True
+    ) -> None:
+        """Stage exactly the paths in `present`, in a copy of the index in the empty directory `scratch`."""
+        objects = await self._path_of("objects")
+        index = await self._path_of("index")
+        # Git and its filters write new objects and temporary packs to the scratch directory, and read the repository's
+        # objects as alternates.
+        (scratch / "objects" / "info").mkdir(parents=True)
+        (scratch / "objects" / "info" / "alternates").write_bytes(os.fsencode(objects) + b"\n")
+        self._variables["GIT_OBJECT_DIRECTORY"] = str(scratch / "objects")
+        self._variables["GIT_INDEX_FILE"] = str(scratch / "staged")
+        self._settings["lfs.storage"] = str(scratch / "lfs")
+        if index.exists():  # keep the mtime, which lets Git skip unchanged files
+            await asyncio.to_thread(shutil.copy2, index, scratch / "staged")
+        await self.update_index(listed.assumed & present, "--no-assume-unchanged")
+        await self.update_index(listed.sparse & present, "--no-skip-worktree")
+        await self.update_index(listed.modes.keys() - present, "--force-remove")
+        only_ids = () if writes_blobs else ("--info-only",)
+        await self.update_index(present, "--add", "--remove", *only_ids)  # a file may be deleted meanwhile
+
+    async def update_index(self, paths: Iterable[str], *options: str) -> None:
+        """Run `git update-index` for `paths`, in the index of `stage`."""
+        assert "GIT_INDEX_FILE" in self._variables, "the user's own index must not change"
+        if named := b"".join(os.fsencode(path) + b"\0" for path in sorted(paths)):
+            await self.git("update-index", *options, "-z", "--stdin", stdin=named)
+
+    async def paths_with(self, attribute: str) -> list[str]:
+        """Return the staged paths that have a Git attribute, such as `filter=lfs`."""
+        listed = await self.git(
+            "ls-files", "-z", "--", f":(attr:{attribute})", variables={"GIT_LITERAL_PATHSPECS": "0"}
+        )
+        return os.fsdecode(listed).split("\0")[:-1]
+
+    async def _path_of(self, name: str) -> Path:
+        said = await self.git("rev-parse", "--path-format=absolute", "--git-path", name)
+        return Path(os.fsdecode(said.removesuffix(b"\n")))
+
+
+def describe_gaps(
+    prefix: str,
+    listed: TreeListing,
+    present: AbstractSet[str],
+    *,
+    colliding: Collection[str],
+    unfetched: Collection[str],
+    pointers: Collection[str],
+    is_short: bool,
+) -> list[str]:
+    """Return warnings about what a checkout of the repository at `prefix` lacks, compared with a clone."""
+    gaps = (
+        (colliding, "separate contents for names that this file system cannot tell apart: {}"),
+        (listed.sparse - present, "files that are outside the sparse checkout: {}"),
+        (unfetched, "submodules that were not fetched: {}; run `git submodule update --init --recursive`"),
+        (listed.nested, "nested repositories that are not submodules: {}"),
+        (pointers, "the contents of LFS files: {}; run `git lfs pull`"),
+        ([".git"] if is_short else [], "older commits, since {} is shallow; run `git fetch --unshallow`"),
+    )
+    return [f"the checkout lacks {what.format(_some(prefix, sorted(paths)))}" for paths, what in gaps if paths]
+
+
+def _some(prefix: str, paths: Sequence[str]) -> str:
+    named = ", ".join(display_path(prefix + path) for path in paths[:_NAMED_MAX])
+    more = len(paths) - _NAMED_MAX
+    return f"{named} and {more:,} more" if more > 0 else named

@@ -1,0 +1,40 @@
+"""Parses the submodules that `.gitmodules` declares."""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from typing import Final
+
+from pistage.value import Frozen
+
+_TRUE: Final = frozenset({"true", "yes", "on", "1", ""})  # a key without a value is true
+
+
+class Submodule(Frozen):
+    """A section of `.gitmodules`."""
+
+    name: str
+    path: str
+    url: str
+    is_shallow: bool = False
+
+
+def submodules_in(listed: bytes) -> list[Submodule]:
+    """Parse `git config --list -z` output, and return the submodules that `git submodule update` would fetch."""
+    sections: defaultdict[str, dict[str, str]] = defaultdict(dict)
+    for line in os.fsdecode(listed).split("\0"):
+        key, _, value = line.partition("\n")
+        if key.startswith("submodule."):
+            name, _, setting = key.removeprefix("submodule.").rpartition(".")
+            sections[name][setting] = value
+    return [
+        Submodule(
+            name=name,
+            path=one["path"].rstrip("/"),
+            url=one["url"],
+            is_shallow=one.get("shallow", "no").lower() in _TRUE,
+        )
+        for name, one in sections.items()
+        if "path" in one and "url" in one and one.get("update") != "none"
+    ]

@@ -1,7 +1,7 @@
 """Confirms that a tag is unchanged by asking its registry directly, which takes the engine nine round trips.
 
 The engine answers first for every image. The agent then repeats the question in the background, and answers later
-checks itself only if both agreed. So no task waits for a registry that the agent cannot reach, and the agent contacts
+checks itself only if both agreed. So a registry that the agent cannot reach costs no timeout, and the agent contacts
 no registry that the engine refuses to use.
 """
 
@@ -23,7 +23,7 @@ from pistage.agent.runtimes.common.registry.logins import mask_password
 from pistage.agent.runtimes.common.registry.references import parse_reference
 from pistage.agent.runtimes.common.registry.repository import ImageRepository
 from pistage.agent.runtimes.docker.registry_routes import RegistryRoutes
-from pistage.background import start_in_group
+from pistage.background import start_in_group, wait_at_most
 from pistage.core.plans.plan import RegistryAuth
 from pistage.errors import PistageError
 from pistage.value import Frozen
@@ -32,6 +32,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _TRIAL_S: Final = 10.0
+_AWAITED_S: Final = 1.0  # a check waits for a trial that is younger than this, which beats asking the engine
 _RETRY_S: Final = 600.0  # the pause after a failed trial
 _IMAGES_MAX: Final = 2_000  # beyond this, the oldest entry is dropped, and the engine answers for it again
 
@@ -54,13 +55,18 @@ class DirectChecks:
     def __init__(self, registries: RegistryClient) -> None:
         self.routes: RegistryRoutes | None = None
         self._registries = registries
-        # Both are keyed by the image name and the user of the login.
+        # All are keyed by the image name and the user of the login.
         self._agreed: dict[tuple[str, str], str] = {}  # the id of the image on which the engine and the agent agreed
         self._paused: dict[tuple[str, str], float] = {}  # the monotonic time before which no trial starts
+        self._trials: dict[tuple[str, str], tuple[float, asyncio.Event]] = {}  # running: the start time and the end
 
-    def applies_to(self, name: str, auth: RegistryAuth | None) -> bool:
+    async def applies_to(self, name: str, auth: RegistryAuth | None) -> bool:
         """Return whether `is_unchanged` may be able to confirm the tag `name`."""
-        return _key_of(name, auth) in self._agreed
+        key = _key_of(name, auth)
+        if key in self._trials and key not in self._agreed:
+            started_s, ended = self._trials[key]
+            await wait_at_most(ended, started_s + _AWAITED_S - time.monotonic())
+        return key in self._agreed
 
     async def is_unchanged(
         self, name: str, auth: RegistryAuth | None, copy: LocalCopy, on_moved: Callable[[], None]
@@ -96,16 +102,22 @@ class DirectChecks:
             start_in_group(self.background, self._try(repository, name, auth, copy))
 
     async def _try(self, repository: ImageRepository, name: str, auth: RegistryAuth | None, copy: LocalCopy) -> None:
+        key = _key_of(name, auth)
+        ended = asyncio.Event()
+        self._trials[key] = (time.monotonic(), ended)
         try:
             async with asyncio.timeout(_TRIAL_S):
                 digest = await repository.fetch_reported_digest(_version_of(name))
         except Exception as error:  # must not cancel the agent's task group
             reason = mask_password(str(error), auth) or "its registry did not answer in time"
             log.debug("image=%s is checked by the engine: %s", name, reason)
-            return
-        if digest in copy.digests:
-            _put(self._agreed, _key_of(name, auth), copy.image_id)
-            self._paused.pop(_key_of(name, auth), None)
+        else:
+            if digest in copy.digests:
+                _put(self._agreed, key, copy.image_id)
+                self._paused.pop(key, None)
+        finally:
+            self._trials.pop(key, None)
+            ended.set()
 
     def _repository_of(self, name: str, auth: RegistryAuth | None) -> ImageRepository | None:
         """Return a client for the repository that the engine would ask, or None if that is not known."""

@@ -118,7 +118,7 @@ class EngineSource:
         self, name: str, auth: RegistryAuth | None, local: str, on_moved: Callable[[], None]
     ) -> str | None:
         """Return `local` if the registry tells the agent itself that the tag has not moved, or else None."""
-        if not self.direct.applies_to(name, auth):
+        if not await self.direct.applies_to(name, auth):
             return None
         copy = await self._inspect(name, digest_in(local))
         if copy is None or not await self.direct.is_unchanged(name, auth, copy, on_moved):

@@ -61,7 +61,7 @@ _REPOSITORY_IN_PATH: Final = re.compile(r"/v2/(.+)/(?:manifests|blobs)/[^/]+")
 
 
 class TagCheckMemory:
-    """What a tag check leaves for later ones: connections, the way to authenticate, and anonymous tokens.
+    """What tag checks reuse from earlier requests: connections, the way to authenticate, and anonymous tokens.
 
     A token that was issued for a login is never kept. It would stay valid after the login is revoked, or loses access
     to the repository.
@@ -97,6 +97,7 @@ class ImageRepository:
         self._challenge: _Answer | None = None  # the latest one of the registry itself
         self._basic = b64encode(f"{auth.username}:{auth.password}".encode()).decode() if auth and auth.username else ""
         self._authorizations: dict[str, str] = {}  # Authorization headers, keyed by the origin that requested them
+        self._access_key = (str(base), name, bool(self._basic))
         self._cache = files.scope(f"{base} {name} {'private' if self._basic else 'public'}") if files else None
         self._is_authorized, self._is_pushing = not self._basic, False
 
@@ -143,26 +144,26 @@ class ImageRepository:
 
     async def _check(self, path: str, memory: TagCheckMemory, session: aiohttp.ClientSession) -> _Answer:
         """Send a HEAD request on `session`, without waiting for a challenge that an earlier check has received."""
-        key = (self.origin, self._name, bool(self._basic))
-        if (access := memory.accesses.get(key)) is not None:
+        if (access := memory.accesses.get(self._access_key)) is not None:
             await self._resume(access, session)
         request = _Request(method="HEAD", accepted=_MANIFESTS, session=session)
         try:
-            head = await self._fetch(path, request)
+            return await self._fetch(path, request)
         except RegistryError as error:
             has_kept_token = access is not None and bool(access.anonymous_tokens)
             if not (has_kept_token and error.status in _HEAD_REJECTED):
                 raise
-            # Not every registry answers an expired token with a challenge.
-            memory.accesses.keep(key, None, 0)
-            self._authorizations.clear()
-            head = await self._fetch(path, request)
-        tokens = {} if self._basic else dict(self._authorizations)
-        is_news = access is None or not tokens or tokens != access.anonymous_tokens
-        if is_news:
-            learned = _Access(challenge=self._challenge, anonymous_tokens=tokens, since_s=time.monotonic())
-            memory.accesses.keep(key, learned, len(repr((key, learned))))
-        return head
+        # Not every registry answers an expired token with a challenge.
+        memory.accesses.keep(self._access_key, None, 0)
+        self._authorizations.clear()
+        return await self._fetch(path, request)
+
+    def _remember_access(self) -> None:
+        """Record for later checks how this client has just been authorized."""
+        if self._memory is not None and not self._is_pushing:
+            tokens = {} if self._basic else dict(self._authorizations)
+            access = _Access(challenge=self._challenge, anonymous_tokens=tokens, since_s=time.monotonic())
+            self._memory.accesses.keep(self._access_key, access, len(repr((self._access_key, access))))
 
     async def _resume(self, access: _Access, session: aiohttp.ClientSession) -> None:
         """Authorize the next request with a kept anonymous token, or else by answering the kept challenge again."""
@@ -177,6 +178,7 @@ class ImageRepository:
             with suppress(RegistryError):  # the challenge may be outdated, and the request gets the current one
                 if authorization := await self._authorize(access.challenge, session):
                     self._authorizations[_origin_of(self._base)] = authorization
+                    self._remember_access()
 
     async def fetch_small_blob(self, digest: str) -> bytes:
         """Fetch and verify a blob that is within the size limit for manifests."""
@@ -329,6 +331,8 @@ class ImageRepository:
                 self._challenge = replace(challenge, headers={}, body=b"")
             self._authorizations[origin] = authorization
             answer = await self._follow(url, request, self._authorizations)
+        if answered:
+            self._remember_access()
         self._is_authorized = True
         return answer
 
@@ -594,7 +598,7 @@ class _Answer(Frozen, kw_only=False):
 
 
 class _Access(Frozen):
-    """How a check was authorized. `since_s` is the monotonic time at which its tokens were issued."""
+    """How a request was authorized. `since_s` is the monotonic time at which its tokens were issued."""
 
     challenge: _Answer | None
     anonymous_tokens: Mapping[str, str]  # Authorization headers, by origin

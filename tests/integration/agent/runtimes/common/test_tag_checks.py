@@ -47,6 +47,12 @@ async def test_an_anonymous_check_is_one_request_on_a_kept_connection(checker: C
     assert len(checker.registry.connections) == 1
 
 
+async def test_the_first_check_uses_the_token_of_the_pull(checker: Checker) -> None:
+    reference = parse_reference(f"{checker.registry.address}/public")
+    await checker.client.repository(reference, None).fetch_manifest(reference.tag)
+    assert await checker.cost_of("public") == ["200"]
+
+
 async def test_a_login_gets_a_new_token_for_every_check(checker: Checker) -> None:
     await checker.check("private", LOGIN)
     assert [await checker.cost_of("private", LOGIN) for _ in range(2)] == [["token", "200"]] * 2

@@ -27,6 +27,11 @@ LOGIN = RegistryAuth(username=USER, password=PASSWORD)
 FACTS = EngineFacts(info={"Name": platform.node(), "RegistryConfig": {"Mirrors": []}})
 
 
+class Everything(set[Any]):
+    def __contains__(self, _: object) -> bool:
+        return True
+
+
 class Scene:
     """An image source with a fake engine, which has the registry's images unless `engine_sees` another digest."""
 
@@ -84,6 +89,22 @@ async def test_the_engine_answers_first_and_whenever_the_tag_has_moved(scene: Sc
     assert scene.moves == 2  # so the engine's pull is not mistaken for a slow registry
 
 
+@pytest.mark.parametrize(("awaited_s", "is_reachable", "pulls"), [(600.0, True, 1), (0.0, False, 2)])
+async def test_a_check_waits_for_a_running_trial_only_while_that_is_young(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch, awaited_s: float, is_reachable: bool, pulls: int
+) -> None:
+    monkeypatch.setattr(direct_checks, "_AWAITED_S", awaited_s)
+    monkeypatch.setattr(direct_checks, "_TRIAL_S", 600.0)
+    if not is_reachable:
+        scene.registry.dropped = Everything()
+    name = f"{scene.registry.address}/public"
+    async with asyncio.timeout(20), asyncio.TaskGroup() as scene.source.direct.background:
+        for _ in range(2):
+            await scene.source.look_up(name, None, await scene.source.find_local(name), lambda: None)
+        await scene.source.close()  # ends the trial
+    assert scene.pulls == pulls
+
+
 async def test_the_agent_does_not_answer_after_it_disagreed_with_the_engine(scene: Scene) -> None:
     scene.engine_sees = SECOND
     assert await scene.look_up() == ("engine", SECOND)
@@ -111,10 +132,6 @@ async def test_a_registry_that_the_engine_refuses_is_not_contacted(scene: Scene)
 
 
 async def test_the_engine_answers_once_the_agent_is_cut_off(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    class Everything(set[Any]):
-        def __contains__(self, _: object) -> bool:
-            return True
-
     await scene.look_up()
     scene.registry.dropped = Everything()
     monkeypatch.setattr(direct_checks, "_TRIAL_S", 0.05)

@@ -273,6 +273,15 @@ class RunHead(RunCaption, total=False):
     task_counts: dict[str, int]  # number of tasks in each state
 
 
+class WithheldWork(TypedDict):
+    """A cause for which a remote run skips a task, or some of its steps or matrix jobs."""
+
+    task: str
+    need: str  # secret, id_token, provider_token, publish, deployment, wait, agent or task
+    name: str  # of the secret, the environment or the other task; otherwise ""
+    is_whole: bool  # the whole task is skipped
+
+
 class Run(RunHead, total=False):
     """A run with its tasks and notifications. Run lists omit `tasks`."""
 
@@ -282,10 +291,12 @@ class Run(RunHead, total=False):
     notices: list[NoticeOfRun]
     warnings: NotRequired[list[Finding]]  # warnings about the pipeline file; the response to a submission has more
     errors: NotRequired[list[Finding]]  # the errors of an invalid pipeline file
-    # Why no retry can work: `refused`, `repository_removed`, `fork_rule_changed` or `pull_request_edited`.
+    # Why no retry can work: `refused`, `repository_removed`, `fork_rule_changed`, `pull_request_edited` or
+    # `tree_expired`.
     retry_obstacle: NotRequired[str]
     is_rollback: NotRequired[bool]  # the run repeats the deployment of `retry_of` to roll an environment back
     stop: NotRequired[OwnedStop]  # of a refused run, while its repository has stopped
+    withheld: NotRequired[list[WithheldWork]]  # what a remote run skips, because it is untrusted
     applied_index: int
 
 

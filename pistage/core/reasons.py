@@ -40,6 +40,7 @@ class ReasonCode(StrEnum):
     # Tasks that did not run
     SKIPPED = auto()
     UNCHANGED = auto()
+    WITHHELD = auto()
     UNMET_NEED = auto()
     NO_FAILURE = auto()
     REUSED = auto()

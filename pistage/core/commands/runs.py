@@ -32,6 +32,8 @@ class SubmitRun(Tagged, tag="submit_run"):
     schedule: Annotated[str, Since(5)] = ""  # the schedule that this run starts manually
     repository_id: Annotated[str, Since(5)] = ""  # for a manual run, the repository that the commit was read from
     known_by: KnownBy = ()
+    tree_files: Annotated[int, Since(8)] = 0  # this and the size in bytes describe the tree of a remote run
+    tree_size: Annotated[int, Since(8)] = 0
 
 
 class NewRun(Frozen):

@@ -150,6 +150,8 @@ PIPELINE_NAMES_SINCE: Final = 8
 SELF_LINKS_SINCE: Final = 8
 #: From this version on, a PUT request with `If-None-Match: *` never replaces what exists.
 CREATE_ONLY_SINCE: Final = 8
+#: From this version on, a run can have an uploaded working tree.
+REMOTE_RUNS_SINCE: Final = 8
 #: The version that introduced each command type, for types added after the first version.
 SINCE: Final[dict[type, int]] = {one: one.first_version for one in get_args(Command) if one.first_version > FIRST}
 

@@ -17,6 +17,7 @@ class Subject(Frozen, kw_only=False):
     project: str = ""
     name: str = ""
     is_gone: bool = False
+    is_private: bool = False  # a remote run, which visitors of a public project must not notice
 
 
 def subjects_of(command: c.Command) -> tuple[Subject, ...]:  # noqa: PLR0911, PLR0912 - one branch per kind

@@ -12,6 +12,7 @@ from typing import Final
 
 from pistage.core import limits
 from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.machine.repository_runs import IS_REMOTE
 
 #: A pseudo-ref for the latest success of a trusted run on any ref. Its record outlives a closed pull request.
 ANY_REF: Final = "*"
@@ -57,7 +58,7 @@ _FOR_REUSE: Final = _RECORD.format(
     commit="run.git_commit",
     patterns="task_key.patterns",
     source=f"""{_TASK} JOIN task_key ON task_key.run_id = task.run_id AND task_key.position = task.position
-WHERE task.run_id = ? AND task.position = ? AND run.git_event != 'manual'
+WHERE task.run_id = ? AND task.position = ? AND run.git_event != 'manual' AND NOT {IS_REMOTE}
 AND IIF(run.repository_id IS NULL, task_key.patterns != '[]', {_IS_LATEST})""",
 )
 _FOR_ANY_REF: Final = f"""
@@ -110,7 +111,7 @@ def record(tx: Transaction, task: TaskKey) -> None:
     """Record that a task has just passed, as the baseline for detecting outdated file patterns.
 
     A file pattern of the task is outdated if it matched files in the baseline run and later matches none. Reusing an
-    earlier result counts as passing. Only tasks that run on a commit or a local working tree are recorded.
+    earlier result counts as passing. Only tasks that run on a commit or in a local run are recorded.
     """
     if sum(tx.db.execute(statement, task.id).rowcount for statement in (_FOR_PATHS, _FOR_REUSE)):
         tx.db.execute(_FOR_ANY_REF, task.id)

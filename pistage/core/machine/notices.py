@@ -18,6 +18,7 @@ from pistage.core.machine.masters import command_version, has_allow_list
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.repository_runs import (
     IS_PARTIAL,
+    IS_REMOTE,
     IS_UNAPPROVED,
     SHORT_NAME,
     matches_pipeline_rule,
@@ -55,6 +56,7 @@ SELECT project, name, owner, repository_id, state, {SHORT_NAME},
 FROM run WHERE id = ?
 """
 _IS_PARTIAL = f"SELECT 1 FROM run WHERE id = ? AND {IS_PARTIAL}"
+_IS_REMOTE = f"SELECT 1 FROM run WHERE id = ? AND {IS_REMOTE}"
 _INSERT = """
 INSERT INTO delivery (run_id, position, project, pipeline, receiver, notify, state, tries, due_at, created_at, ended_at,
                       status, reason, approval, is_fixed, missed, pause)
@@ -265,6 +267,8 @@ def _run(tx: Transaction, run_id: str) -> _Subject:
 def _create(tx: Transaction, about: _Subject) -> None:
     rows = tx.db.execute(_RECEIVERS, (about.project,)).fetchall()
     if not about.notifies and not rows:
+        return
+    if tx.db.execute(_IS_REMOTE, (about.id,)).fetchone():
         return
     read = {name: codec.from_json_or_none(Receiver, spec) for name, spec in rows}
     receivers: dict[str, Receiver] = {name: receiver for name, receiver in read.items() if receiver is not None}

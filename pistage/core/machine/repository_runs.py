@@ -10,7 +10,7 @@ import sqlite3
 from collections.abc import Sequence
 from typing import Final
 
-from pistage.core.plans.git import BRANCHES, GitEvent, GitFacts
+from pistage.core.plans.git import BRANCHES, REMOTE_PREFIX, GitEvent, GitFacts
 from pistage.core.plans.plan import Plan
 from pistage.core.repositories.ref_rules import is_among
 
@@ -28,11 +28,33 @@ IS_PARTIAL: Final = "(IIF(json_valid(run.plan), json_extract(run.plan, '$.only[0
 SHORT_NAME: Final = (
     "(SELECT short_name FROM pipeline WHERE pipeline.project = run.project AND pipeline.name = run.name)"
 )
+# The event is tested first, so that the plans of other runs are not read.
+_CLONED_FROM: Final = """(CASE WHEN {0}.git_event = 'local' AND json_valid({0}.plan)
+  THEN json_extract({0}.plan, '$.git.remote.repository_id') END)"""
+#: SQL expression: for a remote `run`, the id of the repository that its working tree is a clone of; otherwise NULL.
+CLONED_FROM: Final = _CLONED_FROM.format("run")
+#: SQL expression: whether `run` is a remote run.
+IS_REMOTE: Final = f"({CLONED_FROM} IS NOT NULL)"
 _RUN: Final = "SELECT project, name, repository_id, git_ref FROM run WHERE id = ?"
 _LONGEST: Final = """
 SELECT id, default_branch FROM repository WHERE project = ? AND name IN (SELECT value FROM json_each(?))
 ORDER BY length(name) DESC LIMIT 1
 """
+
+
+def home_repository_sql(run: str = "run") -> str:
+    """Return SQL for the id of the repository whose caches and results `run` reads. A remote run belongs to none."""
+    return f"COALESCE({run}.repository_id, {_CLONED_FROM.format(run)})"
+
+
+def home_pipeline_sql(run: str = "run") -> str:
+    """Return SQL for the name of the pipeline whose caches and results `run` reads."""
+    return f"IIF({_CLONED_FROM.format(run)} IS NULL, {run}.name, substr({run}.name, {len(REMOTE_PREFIX) + 1}))"
+
+
+def is_remote_sql(run: str) -> str:
+    """Return `IS_REMOTE` for a row with another alias."""
+    return f"({_CLONED_FROM.format(run)} IS NOT NULL)"
 
 
 def repository_id_of(db: sqlite3.Connection, project: str, git: GitFacts | None) -> str | None:

@@ -18,6 +18,7 @@ from pistage.core.commands import versions
 from pistage.core.machine import last_passes
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.machine.repository_runs import home_repository_sql
 from pistage.core.model import INSTANT_MAX, State
 from pistage.core.plans.fingerprints import Fingerprint
 from pistage.core.plans.git import BRANCHES, GitEvent
@@ -49,14 +50,15 @@ IF_MERGED: Final = "if-merged:"
 _REUSES_MERGED: Final = """
 (SELECT json_extract(spec, '$.reuses_merged') FROM repository WHERE repository.id = result.repository_id)
 """
+_HOME: Final = home_repository_sql("reader")
 #: SQL expression: whether the run `reader` may reuse `result`, which the run `source` stored. The result must be from
 #: the reader's own ref or from the default branch. The source must also be older than the reader, or two runs could
 #: block each other's deletion forever.
 IS_READABLE: Final = f"""
 result.key != '' AND source.debugged IS NULL AND source.project = reader.project AND source.id < reader.id
-AND result.repository_id = COALESCE(reader.repository_id, '')
-AND result.ref IN (IIF(reader.repository_id IS NULL, '', reader.git_ref),
-                   (SELECT '{BRANCHES}' || default_branch FROM repository WHERE id = reader.repository_id))
+AND result.repository_id = COALESCE({_HOME}, '')
+AND result.ref IN (IIF({_HOME} IS NULL, '', reader.git_ref),
+                   (SELECT '{BRANCHES}' || default_branch FROM repository WHERE id = {_HOME}))
 AND (result.ref IN ('', source.git_ref) OR {_REUSES_MERGED})
 """
 #: Selects the run, position and title of the results that run ?1 may reuse for key ?2 at time ?3, newest first.

@@ -16,6 +16,8 @@ TAGS: Final = "refs/tags/"
 STORED_CHECKOUT: Final = ".checkout"
 #: The name of the hidden artifact that holds the uploaded working tree of a remote run.
 UPLOADED_TREE: Final = ".tree"
+#: Precedes the name of the repository's pipeline in the name of a remote run.
+REMOTE_PREFIX: Final = "remote/"
 #: The ref prefix that Pistage uses for pull requests, regardless of the Git provider's own naming.
 PULL_REQUESTS: Final = "refs/pull/"
 
@@ -141,7 +143,9 @@ class GitFacts(Frozen):
     def as_seen(self) -> GitFacts:
         """Return the context for templates and variables, with the simulated event if there is one."""
         seen = self if self.simulated is None else replace(self, **asdict(self.simulated))
-        return seen if self.remote is None else replace(seen, repository=self.remote.repository)
+        if self.remote is None:
+            return seen
+        return replace(seen, repository=self.remote.repository, default_branch=self.default_branch)
 
     @property
     def ref(self) -> str:

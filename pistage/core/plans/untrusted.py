@@ -14,7 +14,7 @@ _DEFAULT_QUEUE: Final = "default"
 #: and an untrusted run that sets it is rejected.
 OWN: Final = {
     Plan: """name dialect tasks start_node refusal git caption scheduled only warnings must_run_steps parameters
-        run_timeout_s errors""",
+        run_timeout_s errors withheld""",
     Task: """name body contexts needs when skip_reason services parameters resources retry timeout_s queue_timeout_s
         cleanup_s on_partition gang shares_workspace outputs late matrix may_fail artifacts files reports approval
         names_env names_mask_or_summary refusal unchanged_since unchanged_jobs hold_s

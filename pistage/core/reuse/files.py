@@ -164,6 +164,13 @@ def shapes_checkout(patterns: Sequence[str], path: str, submodules: Sequence[str
     return any(not root or not directory or _is_within(root, directory) or _is_within(path, root) for root in roots)
 
 
+def differing_paths(one: bytes, other: bytes) -> tuple[str, ...]:
+    """Return the sorted paths in which two outputs of `git ls-tree -r -z` differ. A submodule's ends in a slash."""
+    lines = {line for some in _lines_of(one) for line in some}
+    lines ^= {line for some in _lines_of(other) for line in some}
+    return tuple(sorted({line.partition("\t")[2] + "/" * line.startswith(_SUBMODULE) for line in lines}))
+
+
 def digest_of_files(paths: Sequence[str], contents: Mapping[str, str]) -> str:
     """Return a single digest of the names and contents of the files in `paths`, in that order.
 

@@ -85,15 +85,16 @@ class Callers(Frozen):
         """Return the id of the run that `reference` names. By default, the reference comes from the request path.
 
         Raises PistageError `not_found` if the run does not exist or is in another project. If `task` is given, the run
-        must also have a task with that name.
+        must also have a task with that name. For a visitor of a public project, remote runs do not exist.
 
         As an exception, a cluster administrator who uses the `default` project can refer to the runs of all projects.
         The request is then attributed to the run's project.
         """
         project = self.project_of(request)
         is_anywhere = project == DEFAULT_PROJECT and self.caller_of(request).is_operator
+        reference = request.match_info["id"] if reference is None else reference
         run_id, request[PROJECT_OF_RUN] = await run_queries.find_run(
-            snapshot, request.match_info["id"] if reference is None else reference, project, is_anywhere=is_anywhere
+            snapshot, reference, project, is_anywhere=is_anywhere, hides_remote=self.is_visitor(request)
         )
         if task is not None:
             await run_queries.refuse_unless_task(snapshot, run_id, task)

@@ -40,7 +40,7 @@ from pistage.core.definition.document.names import with_plain_spaces
 from pistage.core.definition.planner.local_runs import with_only
 from pistage.core.definition.repository.remote_files import CalledCommit
 from pistage.core.notices import without_events
-from pistage.core.plans.git import GitEvent, GitFacts, SimulatedEvent
+from pistage.core.plans.git import GitEvent, GitFacts, RemoteTree, SimulatedEvent
 from pistage.core.plans.languages import DEFAULTS, Language
 from pistage.core.plans.plan import PROVIDER_TOKEN, Mount, Plan
 from pistage.core.plans.scheduled_time import ScheduledTime
@@ -170,6 +170,11 @@ class Submission(Frozen, kw_only=False):
         return self.commit is not None and self.commit.git.event is GitEvent.LOCAL
 
     @property
+    def is_remote(self) -> bool:
+        """Return whether the working tree is uploaded. `RemotePlanner` plans such a submission."""
+        return self.commit is not None and self.commit.git.remote is not None
+
+    @property
     def is_direct(self) -> bool:
         """Return whether a user submitted the file or action directly, rather than a trigger or a repository."""
         return not self.is_stored and (self.commit is None or self.is_of_working_tree)
@@ -219,6 +224,10 @@ def _submission_from(loaded: dict[str, Any]) -> Submission:
     except InvalidValueError as error:
         raise PistageError(Code.INVALID, problem_of(error), hint=f"send {_REQUEST}") from None
     sent.refuse_unless_one()
+    is_remote = sent.working_tree is not None and sent.working_tree.remote is not None
+    if is_remote and sent.mounts:
+        message = "a remote run cannot have --mount, because the agents do not have the paths of your machine"
+        raise PistageError(Code.INVALID, message, hint="put the files into the working tree, or omit --remote")
     mounts = tuple(
         Mount(kind="bind", source=one.source, target=one.target, is_read_only=one.read_only) for one in sent.mounts
     )
@@ -229,7 +238,7 @@ def _submission_from(loaded: dict[str, Any]) -> Submission:
         sent.start_node,
         mounts,
         names_secrets=True,
-        is_untrusted=sent.untrusted,
+        is_untrusted=sent.untrusted or is_remote,
         hold_s=sent.hold_s,
         only=sent.only,
         is_fresh=sent.fresh,
@@ -249,7 +258,11 @@ def _commit_of(tree: WorkingTreeBody, definition: str | None) -> Commit:
     if bool(tree.directory) == (tree.remote is not None):
         raise PistageError(Code.INVALID, "working_tree requires either directory or remote")
     facts = tree.model_dump(exclude={"files", "simulated", "remote"})
-    return Commit(git=GitFacts(repository="", event=GitEvent.LOCAL, simulated=simulated, **facts), files=files)
+    git = GitFacts(repository="", event=GitEvent.LOCAL, simulated=simulated, **facts)
+    if tree.remote is not None:  # `RemotePlanner` adds the repository's id and the user
+        remote = RemoteTree(repository=tree.remote.repository, repository_id="", user="", bundle=tree.remote.bundle)
+        git = replace(git, remote=remote, tree="")
+    return Commit(git=git, files=files)
 
 
 #: Takes a project, a plan and its tasks' `paths`, and returns a plan in which tasks with stale patterns fail.
@@ -312,9 +325,10 @@ class Planner:
 
         Raises PistageError `invalid` with all diagnostics.
         """
-        if submission.is_of_working_tree and not self._takes_working_trees:
-            message = "this cluster does not accept working_tree: it runs only commits that it has fetched itself"
-            raise PistageError(Code.FORBIDDEN, message, hint="`pistage run` in the tree runs it on that machine")
+        if submission.is_of_working_tree and not (self._takes_working_trees or submission.is_remote):
+            message = "this cluster does not accept working_tree with a directory, which only your machine has"
+            hint = "`pistage run` in the tree runs it on that machine, and `pistage run --remote` uploads it"
+            raise PistageError(Code.FORBIDDEN, message, hint=hint)
 
         make = partial(self._build_plan, submission, self._is_strict(project))
         return await self._with_calls(project, submission, make, size=submission.size)
@@ -427,15 +441,16 @@ class Planner:
         planned, text = await self.plan(submission, project)
         await self._keep(planned.secrets, project, owner)
         is_backfill = submission.scheduled is not None and submission.scheduled.is_backfill
-        if planned.paths and self._check_paths is not None and not is_backfill:
+        if planned.paths and self._check_paths is not None and not (is_backfill or submission.is_remote):
             planned = replace(planned, plan=await self._check_paths(project, planned.plan, planned.paths))
-        return self._with_warnings(planned), text
+        return self.with_warnings(planned), text
 
     def with_errors(self, plan: Plan, errors: Sequence[Finding]) -> Plan:
         """Add the errors of an invalid pipeline file to its refused plan, if every master can store them."""
         return replace(plan, errors=stored_errors(errors)) if self._stores_errors() else plan
 
-    def _with_warnings(self, planned: PlanningResult) -> PlanningResult:
+    def with_warnings(self, planned: PlanningResult) -> PlanningResult:
+        """Copy the diagnostics into the plan, if every master can store them."""
         return with_warnings(planned) if planned.findings and self._knows_warnings() else planned
 
     async def plan_unattended(
@@ -504,7 +519,7 @@ class Planner:
                 may_refuse_tasks=self._knows_warnings(),
                 secret_suffix=None if self._given is None else self._given.name,
             )
-            return plan_batch(text, batch.runs, lambda **given: self._with_warnings(plan(**given)))
+            return plan_batch(text, batch.runs, lambda **given: self.with_warnings(plan(**given)))
 
         made = await self._with_calls(project, Submission(), work, size=limits.REQUEST_BODY_BYTES_MAX)
         await self._keep(made.secrets, project, owner)

@@ -33,6 +33,10 @@ class CommitHistory:
         self._parts, self._repository, self._may_fetch = parts, repository, may_fetch
         self._failures: dict[str, PistageError] = {}
 
+    def without_fetches(self) -> CommitHistory:
+        """Return a history that answers only from what the local clone already has."""
+        return CommitHistory(self._parts, self._repository, may_fetch=False)
+
     async def is_ancestor(self, commit: str, of: str) -> bool:
         """Return whether `commit` is an ancestor of the commit `of`, or equal to it."""
         return await self._read(lambda mirror: mirror.is_ancestor(commit, of), of)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, Protocol
 
 from pistage.core.commands import versions
 from pistage.core.definition.planner.path_filters import commits_to_compare, filters_of, skip_reason_of, with_skips
@@ -16,12 +16,21 @@ from pistage.core.repositories.ref_updates import FileRun, FileSkip
 from pistage.core.reuse.files import CommitFiles
 from pistage.errors import PistageError
 from pistage.master.consensus.replica import Replica
-from pistage.master.repositories.mirror import MasterMirror
 from pistage.master.repositories.stale_patterns import StalePatterns, load_files, with_failures
 from pistage.master.state.queries.repositories.result_queries import LastPass, last_passes, last_results
 from pistage.value import replace
 
 _COMPARED_MAX: Final = 20  # commits compared per event; usually all tasks share one, from the previous push
+
+
+class ComparedCommits(Protocol):
+    """Lists and compares commits, as `MasterMirror` does."""
+
+    async def list_files(self, commit: str) -> bytes: ...
+
+    async def list_earlier_files(self, commit: str, other: str | None) -> bytes: ...
+
+    async def changed_paths(self, since: str, commit: str, *, from_merge_base: bool) -> tuple[str, ...] | None: ...
 
 
 class PathFilter:
@@ -33,7 +42,7 @@ class PathFilter:
     that check is made, and no task is skipped.
     """
 
-    def __init__(self, replica: Replica, repository_id: str, mirror: MasterMirror, *, may_skip: bool = True) -> None:
+    def __init__(self, replica: Replica, repository_id: str, mirror: ComparedCommits, *, may_skip: bool = True) -> None:
         self._replica, self._repository_id, self._mirror = replica, repository_id, mirror
         self._may_skip = may_skip
         self._files: CommitFiles | PistageError | None = None

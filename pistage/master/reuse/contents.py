@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -14,6 +14,7 @@ from pistage.core import limits
 from pistage.core.bounded_cache import BoundedCache
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.paths.filters import expression_of_list, reached_submodules
+from pistage.core.plans.git import GitFacts
 from pistage.core.reuse.files import CommitFiles, digest_of_file, shapes_checkout
 from pistage.errors import Code, PistageError
 from pistage.git import working_files as tree
@@ -21,6 +22,7 @@ from pistage.git.program import COMMAND_S
 from pistage.git.user_git import run_git_in_tree
 from pistage.master.files.bundle_reader import BundleReader
 from pistage.master.repositories.history import QUERY_S, CommitHistory
+from pistage.master.reuse.uploaded_listings import UploadedCommit, read_listing
 from pistage.value import Frozen
 from pistage.wire import StoredFiles
 from pistage.wire.bundles import BundleEntry
@@ -72,14 +74,36 @@ class ContentDigests:
         `wanted` holds several lists of patterns. For each list, the result has a digest of the matching files, and the
         patterns that match no file. The commit's files are listed at most once.
         """
-        known = [self._selections.get((repository.id, commit, one)) for one in wanted]
+        return await self._selections_of((repository.id, commit), partial(self._list_files, repository, commit), wanted)
+
+    async def of_upload(self, bundle: str, wanted: Sequence[Patterns]) -> list[SelectedFiles]:
+        """Like `selections`, for an uploaded working tree. Equal files have the same digests as in a commit."""
+        return await self._selections_of(("", bundle), partial(read_listing, self._bundles, bundle), wanted)
+
+    async def _selections_of(
+        self, source: tuple[str, str], list_files: Callable[[], Awaitable[bytes]], wanted: Sequence[Patterns]
+    ) -> list[SelectedFiles]:
+        known = [self._selections.get((*source, one)) for one in wanted]
         if None not in known:
             return list(filter(None, known))
-        listed = await self._list_files(repository, commit)
-        found = await asyncio.to_thread(_selections_in, CommitFiles(listed), wanted)
+        found = await asyncio.to_thread(_selections_in, CommitFiles(await list_files()), wanted)
         for patterns, selected in zip(wanted, found, strict=True):
-            self._selections.keep((repository.id, commit, patterns), selected, sum(map(len, patterns)))
+            self._selections.keep((*source, patterns), selected, sum(map(len, patterns)))
         return found
+
+    async def paths_in_upload(self, bundle: str) -> list[str]:
+        """Return the paths of the files and links of an uploaded working tree."""
+        return await asyncio.to_thread(CommitFiles(await read_listing(self._bundles, bundle)).paths)
+
+    async def changed_in_upload(
+        self, repository: StoredRepository, old: str, git: GitFacts, patterns: Patterns
+    ) -> list[str]:
+        """Like `changed`, for the differences between the commit `old` and the uploaded tree of `git`."""
+        assert git.remote is not None, "the run has no uploaded tree"
+        listed = await read_listing(self._bundles, git.remote.bundle)
+        tree = UploadedCommit(listed, self._history_of(repository).without_fetches(), git)
+        paths = await tree.changed_paths(old, git.commit, from_merge_base=False) or ()
+        return await asyncio.to_thread(_among, paths, patterns)
 
     async def paths_in(self, repository: StoredRepository, commit: str) -> list[str]:
         """Return the paths of a commit's files and links."""

@@ -41,7 +41,8 @@ from pistage.value import Frozen, field, replace
 class DueRun(Frozen):
     """The data about a run that is needed to decide whether its ready tasks can reuse earlier results.
 
-    `patterns` holds the `reuse.paths` of all unfinished tasks of the run.
+    `patterns` holds the `reuse.paths` of all unfinished tasks of the run. For a remote run, `repository` is the one
+    that its working tree is a clone of.
     """
 
     row: Row
@@ -85,7 +86,7 @@ class KeyMaker:
         self._files: dict[tuple[Patterns, bool], _Files] = {}
         self._problem: PistageError | None = None  # error from reading the commit, which is not retried in this round
         self._stale: StalePatterns | None = None
-        if run.repository is not None and run.git is not None:
+        if run.repository is not None and run.git is not None and run.git.remote is None:
             list_files = partial(contents.list_earlier_files, run.repository)
             self._stale = StalePatterns(list_files, run.git, run.last_passes, retry_of=run.retry_of)
 
@@ -136,7 +137,7 @@ class KeyMaker:
             has_outer_links=bool(task.artifacts),
         )
         key = await asyncio.to_thread(key_of, inputs)
-        is_of_tree = self._run.git is not None and self._run.git.event is GitEvent.LOCAL
+        is_of_tree = self._run.git is not None and _is_of_local_tree(self._run.git)
         key = replace(key, inputs={**key.inputs, **files.named})
         return KeyedTask(
             task=task,
@@ -152,21 +153,24 @@ class KeyMaker:
     async def _files_of(self, task: Task) -> _Files:
         if task.checkout is None or task.reuse is None or (git := self._run.git) is None:
             return _Files()
-        patterns, is_of_tree = task.reuse.paths, git.event is GitEvent.LOCAL
+        patterns, is_of_tree = task.reuse.paths, _is_of_local_tree(git)
         wanted = (patterns, is_of_tree and task.checkout.has_submodules)
         if wanted not in self._files and is_of_tree:
             digests = await self._contents.of_tree(git.directory, patterns, has_submodules=wanted[1])
             self._files[wanted] = await asyncio.to_thread(_of_tree, digests, patterns)
         elif wanted not in self._files:
-            await self._read_commit(git.commit)
+            await self._read_commit(git)
         return self._files[wanted]
 
-    async def _read_commit(self, commit: str) -> None:
+    async def _read_commit(self, git: GitFacts) -> None:
         if self._run.repository is None:
             raise PistageError(Code.NOT_FOUND, "its repository was removed")
         if self._problem is None:
             try:
-                found = await self._contents.selections(self._run.repository, commit, self._run.patterns)
+                if git.remote is None:
+                    found = await self._contents.selections(self._run.repository, git.commit, self._run.patterns)
+                else:
+                    found = await self._contents.of_upload(git.remote.bundle, self._run.patterns)
             except PistageError as problem:
                 self._problem = PistageError(problem.code, f"the files of the commit are unknown: {problem}")
             else:
@@ -183,6 +187,10 @@ def resolved_task(due: Row) -> Task:
     """
     task = with_runtime_values(codec.from_json(Task, due["spec"]), json.loads(due["late"] or "[]"))
     return replace(task, name=due["name"], constraints=demands.from_json(due["demand"]).constraints)
+
+
+def _is_of_local_tree(git: GitFacts) -> bool:
+    return git.event is GitEvent.LOCAL and git.remote is None
 
 
 def _of_tree(digests: Mapping[str, str], patterns: Patterns) -> _Files:

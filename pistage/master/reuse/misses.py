@@ -30,7 +30,10 @@ class MissExplainer:
         self._replica, self._contents, self._run = replica, contents, run
         self._changed: dict[tuple[str, tuple[str, ...]], list[str]] = {}
         repository, git = run.repository, run.git
-        self._refs = [""] if repository is None or git is None else [git.ref, BRANCHES + repository.default_branch]
+        self._refs = [""]
+        if repository is not None and git is not None:
+            default = BRANCHES + repository.default_branch
+            self._refs = [git.ref, default] if git.remote is None else [default]
 
     async def reason(self, keyed: KeyedTask) -> str:
         """Return a message for users that explains why the task has to run."""
@@ -52,7 +55,7 @@ class MissExplainer:
             why = "it is untrusted" if same["is_untrusted"] else "it was debugged"
         elif self._run.repository is not None and same["git_ref"] not in self._refs:
             why = f"only {ref_text(same['git_ref'])} can reuse that result"
-            if self._run.repository.settings.reuses_merged and self._refs[0] == self._refs[1]:
+            if self._run.repository.settings.reuses_merged and self._refs[:1] == self._refs[1:]:
                 why += ": it is not proven to be merged, or the task has artifacts, outputs or a cache of that ref"
         elif same["has_failed_step"]:
             why = "one of its steps failed"
@@ -83,7 +86,9 @@ class MissExplainer:
         if repository is None or git is None or reuse is None:
             return []
         if (commit, reuse.paths) not in self._changed:
-            self._changed[commit, reuse.paths] = await self._contents.changed(
-                repository, commit, git.commit, reuse.paths
-            )
+            if git.remote is None:
+                changed = await self._contents.changed(repository, commit, git.commit, reuse.paths)
+            else:
+                changed = await self._contents.changed_in_upload(repository, commit, git, reuse.paths)
+            self._changed[commit, reuse.paths] = changed
         return self._changed[commit, reuse.paths]

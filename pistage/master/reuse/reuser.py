@@ -202,8 +202,11 @@ async def _load_run(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> DueR
     row = await reuse_queries.run(snapshot, run_id)
     repository = row["repository_id"] and await repository_queries.with_id(snapshot, row["repository_id"])
     plan: Plan = codec.from_json(Plan, row["plan"])
-    passes = plan.git and await result_queries.last_passes(
-        snapshot, row["repository_id"] or "", plan.git, "reuse.paths", tree=(row["project"], row["name"])
+    git = plan.git
+    if git is not None and git.remote is not None:  # it is compared only with the default branch
+        git = replace(git, branch=git.default_branch)
+    passes = git and await result_queries.last_passes(
+        snapshot, row["repository_id"] or "", git, "reuse.paths", tree=(row["project"], row["name"])
     )
     return DueRun(
         row=row,

@@ -118,7 +118,9 @@ class _Source:
         """Return the matching files of a job's checkout, and for `reuse` a digest of the whole checkout."""
         assert task.split is not None and task.checkout is not None, "the planner has checked this"
         given = task.reuse.paths if task.reuse else task.split.patterns
-        if self._repository is None:
+        if self._git.remote is not None:
+            paths, digest = await self._read_upload(self._git.remote.bundle, task)
+        elif self._repository is None:
             has_submodules = task.checkout.has_submodules
             digests = await self._contents.of_tree(self._git.directory, given, has_submodules=has_submodules)
             paths, digest = list(digests), digest_of_files(sorted(digests), digests)
@@ -126,6 +128,13 @@ class _Source:
             paths, digest = await self._read_commit(self._repository, task)
         checked_out = filter(expression_of_list(given).fullmatch, paths)
         return await asyncio.to_thread(matching_files, task.split, checked_out), digest
+
+    async def _read_upload(self, bundle: str, task: Task) -> tuple[list[str], str]:
+        self._paths = self._paths or await self._contents.paths_in_upload(bundle)
+        if task.reuse is None:
+            return self._paths, ""
+        [selected] = await self._contents.of_upload(bundle, [task.reuse.paths])
+        return self._paths, selected.digest
 
     async def _read_commit(self, repository: StoredRepository, task: Task) -> tuple[list[str], str]:
         contents, commit = self._contents, self._git.commit

@@ -38,9 +38,9 @@ def skip_steps_without_secrets(
     warnings = {}
 
     def narrowed(task: Task) -> Task:
-        task = _with_known_logins(task, known)
+        task = with_known_logins(task, known)
         live = [step for step in task.steps() if task.skip_reason is None and step.skip_reason is None]
-        lacking = {step.id: name for step in live if (name := _lacked_by(step, task, known))}
+        lacking = {step.id: name for step in live if (name := lacking_secret(step, task, known))}
         for name in lacking.values():
             warnings[name] = _warning(name, task, reserved)
         reasons = {step_id: _reason(name, reserved) for step_id, name in lacking.items()}
@@ -48,10 +48,15 @@ def skip_steps_without_secrets(
 
     tasks = with_each_task(planned.plan, narrowed).tasks
     plan = replace(planned.plan, tasks=with_needs_past_skipped(tasks))
-    for name in plan.only:  # otherwise the run would pass without the requested task
-        _chosen(plan, with_plain_spaces(name))
+    refuse_skipped_choices(plan)
     findings, has_skips = (*planned.findings, *warnings.values()), planned.has_external_skips or bool(warnings)
     return replace(planned, plan=plan, findings=findings, has_external_skips=has_skips)
+
+
+def refuse_skipped_choices(plan: Plan) -> None:
+    """Raise PistageError `invalid` if a task that `--only` selects is skipped, since the run would pass without it."""
+    for name in plan.only:
+        _chosen(plan, with_plain_spaces(name))
 
 
 def with_only(plan: Plan, names: Sequence[str]) -> Plan:
@@ -105,7 +110,7 @@ def _chosen(plan: Plan, name: str) -> tuple[Task, str | None]:
     return task, label
 
 
-def _with_known_logins(task: Task, known: Container[str]) -> Task:
+def with_known_logins(task: Task, known: Container[str]) -> Task:
     """Remove the logins of builds whose password is unavailable. A working tree is then built, but not pushed."""
 
     def narrowed(step: Step) -> Step:
@@ -122,7 +127,8 @@ def _with_known_logins(task: Task, known: Container[str]) -> Task:
     return replace(task, body=with_steps(task.body, narrowed)) if task.has_build or task.has_publish else task
 
 
-def _lacked_by(step: Step, task: Task, known: Container[str]) -> str | None:
+def lacking_secret(step: Step, task: Task, known: Container[str]) -> str | None:
+    """Return the name of a secret that a step or its services need and that is not `known`, or None."""
     uses = (*step.secrets, *(use for service in task.services for use in service.secrets))
     names = (stored_name_of(use.name) for use in uses if not use.name.startswith(SECRET_GIVEN))
     return next((name for name in names if name not in known), None)

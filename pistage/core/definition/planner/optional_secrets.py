@@ -33,7 +33,8 @@ def settle_optional_secrets(plan: Plan, actions: Actions, report: DocumentReport
         if any(_is_for(rule, plan.git, environment) for rule in rules):
             return True
         if plan.git is not None and plan.git.event is GitEvent.LOCAL:
-            message = f"this machine has no secret '{name}', so the steps that name it run with an empty value"
+            lacks = "this machine has no" if plan.git.remote is None else "a remote run does not get the optional"
+            message = f"{lacks} secret '{name}', so the steps that name it run with an empty value"
             report.warn(NOT_IN_THE_DOCUMENT, "empty-secret", message, "to skip them instead, remove 'optional'")
         return False
 

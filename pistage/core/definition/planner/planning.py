@@ -91,7 +91,7 @@ from pistage.core.plans.calls import tasks_within
 from pistage.core.plans.captions import Caption
 from pistage.core.plans.dependents import dependents_of
 from pistage.core.plans.env_files import names_schedule
-from pistage.core.plans.git import GitEvent
+from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.languages import DEFAULTS, Language
 from pistage.core.plans.plan import Plan, Task
 from pistage.core.plans.scheduled_time import ScheduledTime
@@ -116,6 +116,7 @@ class PlanningResult(Frozen):
     paths: Mapping[str, tuple[str, ...]] = field(default_factory=dict)  # the `paths` of each task that has them
     has_external_skips: bool = False  # the Git context or a missing secret may skip steps
     has_optional_secrets: bool = False  # the plan depends on which secrets exist
+    has_unchanged_tasks: bool = False  # `changed` skips tasks
 
 
 class Lint(Frozen):
@@ -484,6 +485,10 @@ class _Planner:
         if definition is None:
             return None
         parts = plan_groups(definition, given, self.library, self.renderer)
+        if commit and definition.events and (reason := definition.events.reason_to_skip_tree(commit)):
+            self.renderer.skips_unchanged = True
+            skipped = tuple(replace(task, skip_reason=task.skip_reason or reason) for task in parts.tasks)
+            parts = replace(parts, tasks=skipped)
         self.images_missing, self.events = parts.images_missing, definition.events
         if self.events is not None and not self.library.is_of_repository and not self.lint_report.errors_count:
             message = "this run has no Git context: 'on' triggers nothing, and tasks have no checkout"
@@ -588,11 +593,15 @@ def _guarded(planner: _Planner, plan: Plan, actions: Actions, *, has_fingerprint
     if code is not None:  # never treat the run as a registered action, even if this source is registered later
         why = f"the value of '{shortened(code.name, 40)}' is code: shell syntax in a script, or an image"
         plan = with_exposed_secrets(plan if actions(plan.name) is None else without_caches(plan), why)
-    if has_fingerprints and commit is not None and commit.git.event is not GitEvent.LOCAL and not commit.git.is_of_tag:
+    if has_fingerprints and commit is not None and _has_path_filters(commit.git):
         plan = replace(
             plan, fingerprints=with_changed_tasks(plan, fingerprints_of(plan, planner.paths), planner.with_changed)
         )
     return plan
+
+
+def _has_path_filters(git: GitFacts) -> bool:
+    return git.remote is not None if git.event is GitEvent.LOCAL else not git.is_of_tag
 
 
 def _planned(planner: _Planner, plan: Plan, unsettled: Plan) -> PlanningResult:
@@ -603,6 +612,7 @@ def _planned(planner: _Planner, plan: Plan, unsettled: Plan) -> PlanningResult:
         paths={task.name: planner.paths[task.name].patterns for task in plan.tasks if task.name in planner.paths},
         has_external_skips=planner.renderer.skips_by_git,
         has_optional_secrets=has_optional_secrets(unsettled),
+        has_unchanged_tasks=planner.renderer.skips_unchanged,
     )
 
 

@@ -292,6 +292,7 @@ def _task_if_changed(
         return task if task.skip_reason or task.refusal else replace(task, refusal=UNKNOWN_CHANGES)
     own = evaluate_when(group.when, _in_group(use, group, needed).scope, expander.renderer, use.definition.report)
     reason = use.skip_reason or own.skip_reason
+    expander.renderer.skips_unchanged |= not reason
     task = _task(expander, use.skipped(reason or matcher.reason_to_skip(files)), group, needed, when)
     return task if reason or task.refusal else matcher.guarded(task, files)
 

@@ -60,11 +60,17 @@ class PushMatcher:
 
     def matches(self, files: NameFilter | None) -> bool | None:
         """Return whether the event passes the filter, or None if that is unknown. Events without changes pass."""
-        return True if files is None or not has_changes(self._commit.git) else self._pushed.matches(files)
+        commit = self._commit
+        is_compared_tree = commit.git.remote is not None and commit.pushed.paths is not None
+        if files is None or not (is_compared_tree or has_changes(commit.git)):
+            return True
+        return self._pushed.matches(files)
 
     def reason_to_skip(self, files: NameFilter) -> str:
         """Return the message for a task or file whose filter the event does not pass."""
-        return f"the {self._commit.git.event.replace('_', ' ')} changes no file that matches {files}"
+        git = self._commit.git
+        subject = git.event.replace("_", " ") if git.remote is None else "working tree"
+        return f"the {subject} changes no file that matches {files}"
 
     def guarded(self, task: Task, files: NameFilter) -> Task:
         """Prevent a task that `changed` skips from hiding a failure, or a change that it has never run on.
@@ -84,7 +90,7 @@ class PushMatcher:
 
 def has_changes(git: GitFacts) -> bool:
     """Return whether `changed` applies: the event is a push or pull request, and is not simulated by a local run."""
-    return git.event in _EVENTS and not git.directory
+    return git.event in _EVENTS and not git.directory and git.remote is None
 
 
 def changed_schema(*, is_by_event: bool = False) -> Schema:

@@ -119,6 +119,15 @@ class Events(Frozen):
             return matcher.reason_to_skip(files)
         return ChangedFiles(commit).reason_to_skip(self.paths)
 
+    def reason_to_skip_tree(self, commit: Commit) -> str | None:
+        """Return why `on.changed` lets neither a push nor a pull request of a remote run's tree start the file."""
+        if commit.git.remote is None:
+            return None
+        filters = [self.changed.get(one) for one in (GitEvent.PUSH, GitEvent.PULL_REQUEST) if one in self.filters]
+        matcher = PushMatcher(commit)
+        unmatched = [files for files in filters if files is not None and matcher.matches(files) is False]
+        return matcher.reason_to_skip(unmatched[0]) if unmatched and len(unmatched) == len(filters) else None
+
 
 def skip_ci_marker(git: GitFacts) -> str | None:
     """Return the marker, such as `[skip ci]`, with which a commit message suppresses runs, or None.

@@ -7,7 +7,7 @@ from typing import Final
 
 from pistage.core import limits
 from pistage.core.definition.document.names import problem_of_name, with_plain_spaces
-from pistage.core.plans.git import GitFacts
+from pistage.core.plans.git import REMOTE_PREFIX, GitFacts
 from pistage.core.repositories.commits import DIRECTORY
 
 _RELATIVE: Final = ("./", "../")
@@ -52,5 +52,5 @@ def name_by_file(file: str) -> str | None:
 
 def run_name(git: GitFacts, name: str) -> str:
     """Return the name for runs of a pipeline, prefixed with its repository or working tree."""
-    home = git.repository or git.tree
+    home = (git.repository or git.tree) if git.remote is None else REMOTE_PREFIX + git.remote.repository
     return f"{home}/{name}"[: limits.NAME_CHARS_MAX].rstrip() if home else name

@@ -144,6 +144,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
     upstream: ScopedParameter | None = None  # `.after`, if the run has it
     is_dated: bool = False  # a file may have read the logical date
     skips_by_git: bool = False  # a condition or a matrix that reads the Git context may skip steps
+    skips_unchanged: bool = False  # `changed` skips a task
     conditions: dict[object, ScalarNode] = field(default_factory=dict)  # the root file's values of `when`, by position
     takes_text: bool = False  # a later start can give the file free text
     assumes_text: bool = False  # in lint: check the file as if a start had given it free text

@@ -57,6 +57,8 @@ def note_run(tx: Transaction, run_id: str, plan: Plan) -> None:
     Each environment orders its deployments by age, and the new records become the newest. A task that the plan skips
     gets no record, unless `paths` skips it because an earlier run has deployed it.
     """
+    if plan.remote is not None:  # its plan skips every deployment
+        return
     kept = {one.task for one in plan.fingerprints if one.relies_on and environment_scopes.is_scoped(tx.db)}
     for position, task in enumerate(plan.tasks):
         if task.deploys is not None and (task.skip_reason is None or task.name in kept):

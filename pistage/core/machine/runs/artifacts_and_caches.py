@@ -57,7 +57,10 @@ _CACHE: Final = f"WHERE ({CACHE_KEY}) = (?, ?, ?, ?, ?, ?, ?, ?, ?)"
 _IS_MANUAL: Final = "SELECT 1 FROM run WHERE id = ? AND git_event = 'manual'"
 _MARK_HEAD: Final = "UPDATE head SET may_have_caches = 1 WHERE repository_id = ? AND ref = ?"
 _DISCARD_DATA_ROOTS: Final = "UPDATE head SET layers_removed_at = ? WHERE repository_id = ? AND ref = ?"
-_HAS_HEAD: Final = "SELECT 1 FROM head WHERE repository_id = ? AND ref = ?"
+# The caches of a remote run have no ref.
+_STILL_EXISTS: Final = """
+SELECT 1 FROM head WHERE repository_id = ?1 AND ref = ?2 UNION ALL SELECT 1 FROM repository WHERE id = ?1 AND ?2 = ''
+"""
 
 
 def store_artifact(tx: Transaction, event: c.ArtifactStored, *, run_id: str, task: str) -> None:
@@ -94,12 +97,12 @@ def store_cache(tx: Transaction, event: c.CacheStored, *, run_id: str) -> None:
     """Record a cache that a task has uploaded, so that later runs can restore the cache.
 
     Nothing is recorded if the run was started manually, if a user opened a debug shell in the run, or if the run's Git
-    ref was deleted.
+    ref or repository was deleted.
     """
     if load_mark(tx.db, run_id) is not None or tx.db.execute(_IS_MANUAL, (run_id,)).fetchone():
         return
     owner = cache_owner(tx.db.execute(OWNER_OF_ATTEMPT, (event.attempt_id,)).fetchone())
-    if owner.repository_id and not tx.db.execute(_HAS_HEAD, (owner.repository_id, owner.git_ref)).fetchone():
+    if owner.repository_id and not tx.db.execute(_STILL_EXISTS, (owner.repository_id, owner.git_ref)).fetchone():
         return
     about = (event.key, event.files_hash, run_id, event.bundle, event.files, event.size, tx.at, tx.at)
     replaced = _release(tx, tx.db.execute(f"SELECT size, bundle FROM cache {_CACHE}", (*astuple(owner), *about[:2])))

@@ -21,6 +21,7 @@ from typing import Any, Final
 from pistage.core import codec
 from pistage.core.commands import versions
 from pistage.core.machine.environment_approvers import APPROVERS
+from pistage.core.machine.repository_runs import home_pipeline_sql, home_repository_sql
 from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.machine.unaccepted_actions import UNACCEPTED, influencing_actions
 from pistage.core.plans.builds import Build
@@ -40,11 +41,12 @@ IIF((SELECT CAST(value AS INTEGER) FROM meta WHERE key = 'command_version') >= {
 #: SQL expression that replaces a run's `identity` if the identity of its repository (?1) is in doubt.
 IDENTITY_IN_DOUBT: Final = "(SELECT standing FROM repository WHERE id = ?1 AND standing != 'same')"
 _OWNER: Final = f"""
-SELECT run.project, run.name, run.is_untrusted, COALESCE(run.stranger, 'run ' || run.id), run.plan, {SPEC}, {_ACTION},
-  (SELECT value FROM meta WHERE key = 'command_version'), run.repository_id, run.git_ref, {UNACCEPTED},
+SELECT run.project, {home_pipeline_sql()}, run.is_untrusted, COALESCE(run.stranger, 'run ' || run.id), run.plan,
+  {SPEC}, {_ACTION}, (SELECT value FROM meta WHERE key = 'command_version'), {home_repository_sql()},
+  COALESCE(run.git_ref, ''), {UNACCEPTED},
   (SELECT decided_by FROM approval
    WHERE approval.run_id = run.id AND approval.position = COALESCE(task.leg_of, task.position)),
-  IIF(run.repository_id IS NULL AND EXISTS (
+  IIF({home_repository_sql()} IS NULL AND EXISTS (
     SELECT 1 FROM task AS one WHERE one.run_id = run.id AND instr(one.spec, '"approval":{{')
     UNION ALL SELECT 1 FROM deployment WHERE deployment.run_id = run.id AND {APPROVERS} != '[]'), run.source, NULL),
   IIF(run.identity IS {_ACTION}, NULL, run.id)
@@ -62,7 +64,7 @@ class CacheOwner(Frozen):
     """Identifies the set of caches that a task writes to. Tasks share caches if all these fields are equal.
 
     A task can also read some other caches: an untrusted run reads those of trusted runs, and a run of any ref reads
-    those of the default branch.
+    those of the default branch. A remote run has the pipeline and the id of its repository, but no ref.
 
     `action` keeps the caches of registered actions (reusable pipelines) apart. If the run executes an action, the field
     is that action's SHA-256. Otherwise the field holds the hashes of the called actions that request secrets. A task's

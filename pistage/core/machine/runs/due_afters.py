@@ -6,7 +6,7 @@ from typing import Final
 
 from pistage.core import codec, limits
 from pistage.core.machine.outcome import Transaction
-from pistage.core.machine.repository_runs import IS_PARTIAL, SHORT_NAME, matches_pipeline_rule
+from pistage.core.machine.repository_runs import IS_PARTIAL, IS_REMOTE, SHORT_NAME, matches_pipeline_rule
 from pistage.core.model import State, Trigger
 from pistage.core.trigger_settings import AfterRule
 
@@ -15,7 +15,7 @@ SELECT after_rule.id, after_rule.spec, after_pipeline.pipeline, run.state, run.s
 FROM run
 JOIN after_pipeline ON after_pipeline.project = run.project AND after_pipeline.pipeline IN (run.name, {SHORT_NAME})
 JOIN after_rule ON after_rule.id = after_pipeline.after_id
-WHERE run.id = ? AND NOT {IS_PARTIAL} ORDER BY after_rule.id, after_pipeline.pipeline
+WHERE run.id = ? AND NOT {IS_PARTIAL} AND NOT {IS_REMOTE} ORDER BY after_rule.id, after_pipeline.pipeline
 """
 #: The reason that is recorded if a trigger's or run's stored data is corrupt.
 UNREADABLE: Final = "what the state says of it cannot be read"

@@ -14,6 +14,7 @@ from pistage.core import commands as c
 from pistage.core import demand as demands
 from pistage.core.machine import last_passes
 from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.machine.repository_runs import IS_REMOTE
 from pistage.core.machine.runs import job_plans
 from pistage.core.machine.stored_reasons import loaded_reason, stored_reason
 from pistage.core.model import State
@@ -44,9 +45,10 @@ FROM task WHERE run_id = :run_id AND position = :matrix
 """
 _KEEP_VALUES: Final = "INSERT INTO task_values (run_id, position, late, matrix, outputs) VALUES (?, ?, ?, ?, '')"
 _TAKEN: Final = "SELECT name, position FROM task WHERE run_id = ?"
-_OF_RUN: Final = """
+_OF_RUN: Final = f"""
 SELECT git_commit, git_event,
-  EXISTS (SELECT 1 FROM json_each(IIF(json_valid(demand), demand, '{}'), '$.features') WHERE value = 'dates')
+  EXISTS (SELECT 1 FROM json_each(IIF(json_valid(demand), demand, '{{}}'), '$.features') WHERE value = 'dates'),
+  {IS_REMOTE}
 FROM task JOIN run ON run.id = run_id WHERE run_id = ? AND position = ?
 """
 # Selects the task itself and its co-located tasks.
@@ -147,8 +149,8 @@ def demand_with(db: sqlite3.Connection, key: TaskKey, constraints: tuple[Constra
     gang = [other for other in tasks.values() if other is not None]
     if task is None:
         return None
-    commit, event, needs_dates = db.execute(_OF_RUN, key.id).fetchone()
-    of_run = {"is_of_commit": commit is not None, "event": event, "needs_dates": needs_dates}
+    commit, event, needs_dates, is_remote = db.execute(_OF_RUN, key.id).fetchone()
+    of_run = {"is_of_commit": commit is not None, "event": event, "needs_dates": needs_dates, "is_remote": is_remote}
     return demands.to_json(demands.demand_with(task, constraints, gang, **of_run))
 
 

@@ -10,6 +10,7 @@ from pistage.core.machine import commit_statuses, deployments
 from pistage.core.machine.changed_subjects import Subject
 from pistage.core.machine.history import details
 from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.repository_runs import IS_REMOTE
 from pistage.core.machine.runs import stored_bytes
 from pistage.core.model import State
 from pistage.core.retention import REMOVALS_KNOWN_MS
@@ -81,7 +82,7 @@ def remove_run(tx: Transaction, run_id: str, reason: str) -> None:
     """Delete a finished run unconditionally, even if it is pinned or still referenced."""
     # The notifier must be informed that these notifications are not pending any more.
     tx.deliveries.extend((run_id, position) for (position,) in tx.db.execute(_WAITING, (run_id,)).fetchall())
-    (project,) = tx.db.execute("SELECT project FROM run WHERE id = ?", (run_id,)).fetchone()
+    project, is_remote = tx.db.execute(f"SELECT project, {IS_REMOTE} FROM run WHERE id = ?", (run_id,)).fetchone()
     stored_bytes.count_for_run(tx, run_id, -stored_bytes.of_run(tx.db, run_id))
     commit_statuses.forget_run(tx, run_id)
     deployments.forget_run(tx, run_id)
@@ -92,4 +93,4 @@ def remove_run(tx: Transaction, run_id: str, reason: str) -> None:
     told = (run_id, tx.at, reason[: limits.REASON_CHARS_MAX])
     tx.db.execute("INSERT INTO removed_run (id, at, reason) VALUES (?, ?, ?)", told)
     tx.dropped.append(run_id)
-    tx.subjects.append(Subject("run", project, run_id, is_gone=True))
+    tx.subjects.append(Subject("run", project, run_id, is_gone=True, is_private=bool(is_remote)))

@@ -12,7 +12,16 @@ from pistage.core.machine import commit_statuses, deployments, environment_scope
 from pistage.core.machine.deployments import pauses
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.repository_runs import ref_of
-from pistage.core.machine.runs import approval_requests, calls, cancellation, concurrency, debug_marks, splits, states
+from pistage.core.machine.runs import (
+    approval_requests,
+    calls,
+    cancellation,
+    concurrency,
+    debug_marks,
+    splits,
+    states,
+    uploaded_trees,
+)
 from pistage.core.machine.runs.artifacts_and_caches import copy_checkouts
 from pistage.core.machine.runs.retry_admission import admit_retry
 from pistage.core.machine.runs.submissions import (
@@ -124,13 +133,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
             hint="cancel it first",
         )
     plan: Plan = codec.from_json(Plan, head)
-    if plan.refusal:
-        again = f"pistage run {shlex.quote(name)}" if repository_id is None else "push a new commit"
-        raise PistageError(
-            Code.CONFLICT,
-            f"{name}#{old_number} has nothing to try again: {plan.refusal}",
-            hint=f"once that is fixed: {again}",
-        )
+    _refuse_unless_repeatable(tx, command.retry_of, plan, f"{name}#{old_number}", repository_id)
     if plan.git is not None and not is_apart and commit_statuses.precedes_edit(tx, repository_id, plan.git):
         message = f"{name}#{old_number} was planned before its pull request was edited"
         raise PistageError(Code.CONFLICT, message, hint="retry the newest run of its commit, or push a new commit")
@@ -158,6 +161,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     _keep(tx, command, stored_reason(tx, ReasonCode.KEPT.of(run=f"{name}#{old_number}")))
     _copy_deployments(tx, command, plan)
     copy_checkouts(tx, command)
+    uploaded_trees.copy_to_retry(tx, command)
     states.settle(tx, command.run_id)
     newer = concurrency.newer_deploying_runs(tx, command.run_id, command.retry_of)  # one of them may have the fix
     concurrency.cancel_excess(
@@ -165,6 +169,15 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     )
     store_idempotent_result(tx, command, [(command.run_id, number)])
     return {"run_id": command.run_id, "number": number, "is_new": True}
+
+
+def _refuse_unless_repeatable(tx: Transaction, run_id: str, plan: Plan, title: str, repository_id: str | None) -> None:
+    if plan.refusal:
+        again = f"pistage run {shlex.quote(plan.name)}" if repository_id is None else "push a new commit"
+        message = f"{title} has nothing to try again: {plan.refusal}"
+        raise PistageError(Code.CONFLICT, message, hint=f"once that is fixed: {again}")
+    if plan.remote is not None:
+        uploaded_trees.refuse_if_expired(tx, run_id, title)
 
 
 def _is_rollback(tx: Transaction, command: c.RetryRun) -> bool:

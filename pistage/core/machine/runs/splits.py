@@ -12,6 +12,7 @@ from typing import Final
 
 from pistage.core import codec, limits
 from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.repository_runs import home_repository_sql
 from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.plans.git import BRANCHES
 from pistage.core.plans.plan import Task
@@ -20,7 +21,9 @@ from pistage.core.plans.splits import UNMEASURED, Rerun, ShareReport
 from pistage.core.splitting.partition import timing_key
 
 #: SQL expression: the columns of `split_timing` that identify the pipeline of `run`.
-PIPELINE: Final = "COALESCE(run.repository_id, ''), run.project, IIF(run.repository_id IS NULL, run.name, run.git_file)"
+PIPELINE: Final = f"""
+COALESCE({home_repository_sql()}, ''), run.project, IIF({home_repository_sql()} IS NULL, run.name, run.git_file)
+"""
 #: Selects the durations for a pipeline and the title of a share.
 TIMES: Final = "SELECT times_ms FROM split_timing WHERE (repository_id, project, pipeline, title) = (?, ?, ?, ?)"
 _JOB: Final = f"""

@@ -20,7 +20,7 @@ from pistage.core.machine.access.rows import known_by_column
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import ReleaseRun, Transaction
 from pistage.core.machine.repository_runs import ref_of, repository_id_of
-from pistage.core.machine.runs import calls, cancellation, empty_runs, states, untrusted
+from pistage.core.machine.runs import calls, cancellation, empty_runs, states, untrusted, uploaded_trees
 from pistage.core.machine.runs import concurrency as groups
 from pistage.core.machine.runs.cache_owners import IDENTITY_IN_DOUBT, IDENTITY_OF_ACTION
 from pistage.core.machine.runs.dependencies import PendingTask, Transition, run_state, transitions_of
@@ -61,6 +61,7 @@ _INSERT_TASK = f"INSERT INTO task ({', '.join(_TASK_COLUMNS)}) VALUES ({', '.joi
 _MARK_RUN = f"""
 UPDATE run SET repository_id = ?1, needs_approval = ?2, identity = COALESCE({IDENTITY_IN_DOUBT}, identity) WHERE id = ?3
 """
+_MARK_REMOTE_RUN = f"UPDATE run SET identity = COALESCE({IDENTITY_IN_DOUBT}, identity) WHERE id = ?2"
 _TAKE_NUMBERS = """
 INSERT INTO pipeline (project, name, last_number) VALUES (:project, :name, :counted_from + :count)
 ON CONFLICT (project, name) DO UPDATE SET last_number = last_number + :count
@@ -123,6 +124,9 @@ def submit(tx: Transaction, command: c.SubmitRun) -> dict[str, object]:
         note_schedule(tx, run_id, command.schedule)
     if command.repository_id and is_new:
         note_manual_start(tx, run_id)
+    if (remote := command.plan.remote) is not None and is_new:
+        tx.db.execute(_MARK_REMOTE_RUN, (remote.repository_id, run_id))
+        uploaded_trees.store(tx, command, remote)
     return {"run_id": run_id, "number": number, "is_new": is_new}
 
 
@@ -150,6 +154,9 @@ def _make_once(
         source=command.source,
         is_untrusted=is_untrusted,
     )
+    if isinstance(command, c.SubmitRun) and (remote := command.plan.remote) is not None:
+        uploaded_trees.refuse_if_repository_removed(tx, command.project, remote)
+        origin = replace(origin, is_untrusted=True, stranger=untrusted.remote_contributor(tx.db, command.owner, remote))
     if isinstance(command, c.SubmitRun) and (time := command.plan.scheduled) and time.nominal is not None:
         schedule_results.refuse_if_running(tx, time)
         origin = replace(origin, trigger=Trigger(name=command.schedule, nominal=time.nominal), timezone=time.timezone)
@@ -254,7 +261,7 @@ def _without_private_files(tx: Transaction, draft: Draft) -> Draft:
 
 def _confined(tx: Transaction, origin: Origin, draft: Draft) -> Draft:
     plan, notes = untrusted.confined(tx.db, origin.project, draft.plan)
-    submitted = origin.source if origin.repository_id is None else None
+    submitted = origin.source if origin.repository_id is None and plan.remote is None else None
     if action := untrusted.closed_action(tx.db, origin.project, plan, submitted):
         plan = plan.refused(f"an untrusted run may not use the action {action!r}")
     return draft if plan == draft.plan else replace(draft_of(tx, plan), notes=notes)
@@ -359,6 +366,8 @@ def _task_rows(at: int, run_id: str, draft: Draft) -> Iterator[tuple[object, ...
 def _git_columns(git: GitFacts | None) -> tuple[object, ...]:
     if git is None:
         return (None,) * 6
+    if git.remote is not None:  # no search for a branch or a commit finds a remote run
+        return git.repository, git.event, git.file, None, "", None
     number = None if git.pull_request is None else git.pull_request.number
     return git.repository, git.event, git.file, git.ref, git.commit, number
 
@@ -481,12 +490,14 @@ def _first_moves(
 
     The tasks that the plan skips come first. `states` maps each task's name to its state, and is updated in place.
     """
-    excused, unchanged = set(), {one.task for one in plan.fingerprints if one.relies_on}
+    excused = set()
+    codes = {one.task: ReasonCode.UNCHANGED for one in plan.fingerprints if one.relies_on}
+    codes |= {one.task: ReasonCode.WITHHELD for one in plan.withheld}
     for position, task in enumerate(plan.tasks):
         if task.skip_reason is not None:
             states[task.name] = State.SKIPPED
             excused.add(task.name)
-            code = ReasonCode.UNCHANGED if task.name in unchanged else ReasonCode.SKIPPED
+            code = codes.get(task.name, ReasonCode.SKIPPED)
             yield Transition(position, task.name, State.SKIPPED, code.of(message=task.skip_reason))
     called = {task.name for task in plan.tasks if task.called_by is not None}
     waiting = [

@@ -13,6 +13,7 @@ from pistage.core.commands import versions
 from pistage.core.machine.masters import command_version, has_allow_list
 from pistage.core.machine.outcome import Transaction
 from pistage.core.plans import untrusted
+from pistage.core.plans.git import RemoteTree
 from pistage.core.plans.plan import Plan
 
 #: SQL expression: whether `run` is counted separately for run limits, because it is untrusted or part of a backfill.
@@ -65,6 +66,15 @@ def contributor_key(tx: Transaction, *, is_untrusted: bool, known: str | None, r
     if not is_untrusted or command_version(tx.db) < versions.CONTRIBUTOR_ISOLATION_SINCE:
         return None
     return known or f"run {run_id}"
+
+
+def remote_contributor(db: sqlite3.Connection, user: str, remote: RemoteTree) -> str:
+    """Return the label that groups a user's remote runs of one repository.
+
+    It has the time at which the user was added, because a later user can get the same name.
+    """
+    added = db.execute("SELECT at FROM user WHERE name = ?", (user,)).fetchone()
+    return f"remote runs of {remote.repository} by {user}" + ("" if added is None else f" (user {added[0]})")
 
 
 def of_pull_request(webhook: str, pull_request: int | None) -> str | None:

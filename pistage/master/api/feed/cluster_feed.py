@@ -68,7 +68,8 @@ class Audience(Frozen):
         """
         if not change.project:
             return self.is_operator
-        return change.project == self.project and (change.thing.kind == "run" or not self.is_visitor)
+        is_public = change.thing.kind == "run" and not change.is_private
+        return change.project == self.project and (is_public or not self.is_visitor)
 
 
 class ClusterFeed:
@@ -248,7 +249,7 @@ class ClusterFeed:
                 ring.add(index, ChangedObject("agent", change.agent_id), is_gone=True)
         for one in outcome.subjects:
             thing = ChangedObject(one.kind, one.name, "" if one.kind == "run" else one.project)
-            ring.add(index, thing, project=one.project, is_gone=one.is_gone)
+            ring.add(index, thing, project=one.project, is_gone=one.is_gone, is_private=one.is_private)
         ring.pass_entry(index)
         if ring.newest.number > before:
             self._news.set()

@@ -35,6 +35,7 @@ async def encode_changes(snapshot: Snapshot, changes: Sequence[RecentChange], ri
             runs = await views.runs_of(snapshot, [change.thing.id for change in some])
             for change in some:
                 run = runs.get(change.thing.id)  # None if removed since, which is a separate change
+                change.is_private = run is not None and "remote" in (run["git"] or {})
                 ring.set_event(change, b"" if run is None else event_text("run", run), run["project"] if run else "")
         elif (table := _NAMED.get(kind)) is not None:
             named = await cluster_queries.named(snapshot, table, [change.thing.id for change in some])

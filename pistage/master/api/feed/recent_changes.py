@@ -45,6 +45,7 @@ class RecentChange(Mutable, kw_only=False):
     is_gone: bool
     project: str  # whose listeners get the event; "" for cluster administrators
     event: bytes | None = None
+    is_private: bool = False  # visitors of a public project must not get it
 
 
 class RecentChanges:
@@ -58,7 +59,9 @@ class RecentChanges:
         self._bytes = 0
         self.newest = self._oldest = FeedPosition(0, index)
 
-    def add(self, index: int, thing: ChangedObject, *, project: str = "", is_gone: bool = False) -> None:
+    def add(
+        self, index: int, thing: ChangedObject, *, project: str = "", is_gone: bool = False, is_private: bool = False
+    ) -> None:
         """Add an entry to the change feed: the object `thing`, such as a run, was changed or deleted.
 
         `index` is the Raft log index of the change. If the object's project is not known yet, `set_event` can supply
@@ -67,7 +70,7 @@ class RecentChanges:
         if (known := self._changes.pop(thing, None)) is not None:
             self._bytes -= len(known.event or b"")
         self.newest = FeedPosition(self.newest.number + 1, index)
-        self._changes[thing] = RecentChange(self.newest.number, index, thing, is_gone, project)
+        self._changes[thing] = RecentChange(self.newest.number, index, thing, is_gone, project, is_private=is_private)
         self._forget_oldest()
 
     def pass_entry(self, index: int) -> None:

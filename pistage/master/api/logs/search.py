@@ -150,6 +150,7 @@ class SearchHandlers(Mutable, kw_only=False):
                     since=since,
                     until=until,
                     count=_RUNS_AT_ONCE,
+                    hides_remote=self.callers.is_visitor(request),
                 )
             if not rows:
                 return

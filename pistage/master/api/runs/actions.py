@@ -34,6 +34,7 @@ from pistage.master.api.create_only import create_key_of
 from pistage.master.api.declaration import DEFINITION, JSON, YAML, By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.run_warnings import missing_among, missing_secrets, without_missing_secrets
+from pistage.master.api.runs.remote_runs import RemotePlanner
 from pistage.master.api.views.runs import plan_view
 from pistage.master.planning.planner import Planner, Submission, document_in, finding_view, parse_submission
 from pistage.master.secrets.secret_inputs import SecretInputStore
@@ -313,9 +314,14 @@ class ActionHandlers(ClientHandlers, kw_only=False):
     async def plan(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         submission = parse_submission(await http.read_body(request), request.content_type)
-        planned, _ = await self.planner.plan(submission, project)
-        if submission.is_of_working_tree:
-            planned = await without_missing_secrets(self.replica, planned, project)
+        if submission.is_remote:
+            self.callers.require(request, Permission.EDITOR)
+            remote = RemotePlanner(self.replica, self.planner, project, self.callers.owner_of(request))
+            planned = await remote.preview(submission)
+        else:
+            planned, _ = await self.planner.plan(submission, project)
+            if submission.is_of_working_tree:
+                planned = await without_missing_secrets(self.replica, planned, project)
         findings = [finding_view(finding) for finding in planned.findings]
         return http.answer({"plan": plan_view(planned.plan), "findings": findings})
 

@@ -79,9 +79,11 @@ async def list_runs(snapshot: Snapshot, wanted: RunFilter, *, limit: int, cursor
     }
 
 
-async def last_runs(snapshot: Snapshot, project: str, names: Sequence[str], count: int) -> list[PipelineRuns]:
+async def last_runs(
+    snapshot: Snapshot, project: str, names: Sequence[str], count: int, *, hides_remote: bool = False
+) -> list[PipelineRuns]:
     """Return the last `count` runs of each named pipeline, newest first, with the times needed for a duration chart."""
-    by_name = await run_list_queries.last_runs(snapshot, project, names, count)
+    by_name = await run_list_queries.last_runs(snapshot, project, names, count, hides_remote=hides_remote)
     return [{"name": name, "runs": _timed(runs)} for name, runs in by_name.items()]
 
 

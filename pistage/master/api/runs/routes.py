@@ -37,6 +37,7 @@ from pistage.core.partial_retry import (
     kept_when_retrying_failed,
     kept_when_retrying_from,
 )
+from pistage.core.plans.plan import Plan
 from pistage.core.plans.secrets import KEPT_PASSWORD
 from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
@@ -55,12 +56,14 @@ from pistage.master.api.run_warnings import (
     without_missing_secrets,
 )
 from pistage.master.api.runs.lists import last_runs, list_runs, run_filter_in
+from pistage.master.api.runs.remote_runs import PlannedRun, RemotePlanner
 from pistage.master.api.runs.retry_checks import load_run_to_retry, retry_warnings, stored_retry_warnings
 from pistage.master.api.runs.scripts import parse_script, script_finding_view, without_lines
 from pistage.master.api.triggers.setup import may_have_triggers, set_up_triggers
 from pistage.master.api.views import runs
 from pistage.master.api.views.runs import plan_view, plan_warning_view
 from pistage.master.consensus.replica import Replica
+from pistage.master.files.storage import FileStorage
 from pistage.master.planning import scheduled
 from pistage.master.planning.manual_runs import manual_submission, with_actor
 from pistage.master.planning.planner import Planner, Submission, finding_view, parse_submission
@@ -106,6 +109,7 @@ class RunHandlers(Mutable, kw_only=False):
     why_waiting: runs.WhyWaiting
     refuse_unless_space: Callable[[], None]
     watcher: Watcher | None = None
+    files: FileStorage | None = None
 
     @Route(
         "POST",
@@ -210,6 +214,22 @@ class RunHandlers(Mutable, kw_only=False):
             repository_id=repository_id,
         )
 
+    async def _plan_run(self, submission: Submission, sent: _RunRequest) -> PlannedRun:
+        if submission.is_remote:
+            assert self.files is not None and self.watcher is not None, "the handlers were made without them"
+            remote = RemotePlanner(self.replica, self.planner, sent.project, sent.owner)
+            return await remote.plan_run(submission, self.files, self.watcher)
+        planned, source = await self.planner.plan_run(submission, sent.project, sent.owner)
+        if submission.is_of_working_tree:
+            planned = await self._for_working_tree(planned, submission, sent.project)
+        return PlannedRun(planned=planned, source=source)
+
+    async def _missing_resources(self, plan: Plan, project: str) -> Sequence[FindingAnswer]:
+        warnings = await missing_secrets(self.replica, [plan], project)
+        warnings += await missing_approvers(self.replica, [plan], project)
+        warnings += await missing_receivers(self.replica, plan.notify, project)
+        return warnings
+
     async def _for_working_tree(self, planned: PlanningResult, submission: Submission, project: str) -> PlanningResult:
         """Skip steps that lack a secret. After such a skip, or one by the Git context, an empty run must fail."""
         planned = await without_missing_secrets(self.replica, planned, project)
@@ -251,9 +271,8 @@ class RunHandlers(Mutable, kw_only=False):
             )
             if triggers is not None:
                 return http.answer(triggers, status=201)
-        planned, source = await self.planner.plan_run(submission, sent.project, sent.owner)
-        if submission.is_of_working_tree:
-            planned = await self._for_working_tree(planned, submission, sent.project)
+        made = await self._plan_run(submission, sent)
+        planned, source = made.planned, made.source
         if schedule:
             planned = replace(planned, plan=scheduled.plan_for_manual_run(self.replica, submission, planned.plan))
         command = SubmitRun(
@@ -268,12 +287,11 @@ class RunHandlers(Mutable, kw_only=False):
             is_untrusted=submission.is_untrusted,
             repository_id=repository_id,
             schedule=schedule if self.replica.command_version >= versions.PUSHES_SINCE else "",
+            tree_files=made.tree_files,
+            tree_size=made.tree_size,
         )
         outcome = await self.replica.propose(command)
-        warnings = [view(finding) for finding in planned.findings]
-        warnings += await missing_secrets(self.replica, [planned.plan], sent.project)
-        warnings += await missing_approvers(self.replica, [planned.plan], sent.project)
-        warnings += await missing_receivers(self.replica, planned.plan.notify, sent.project)
+        warnings = [*map(view, planned.findings), *await self._missing_resources(planned.plan, sent.project)]
         status = 201 if outcome.value["is_new"] else 200
         return await self._answer_run(str(outcome.value["run_id"]), warnings, status=status)
 
@@ -440,6 +458,7 @@ class RunHandlers(Mutable, kw_only=False):
     for an approval or have a paused step. &mine=true lists only those that the caller started, retried or pushed.""")
     async def list(self, request: web.Request) -> web.Response:
         wanted = run_filter_in(request, self.callers.project_of(request), self.callers.owner_of(request))
+        wanted = replace(wanted, hides_remote=self.callers.is_visitor(request))
         limit, cursor = limit_in(request), request.query.get("cursor")
         async with self.replica.reader.snapshot() as snapshot:
             return http.answer(await list_runs(snapshot, wanted, limit=limit, cursor=cursor))
@@ -453,8 +472,10 @@ class RunHandlers(Mutable, kw_only=False):
         if not 0 < len(names) <= _PIPELINES_MAX:
             raise PistageError(Code.USAGE, f"name: expected 1 to {_PIPELINES_MAX} pipeline names, got {len(names)}")
         last = http.number_in(request, "last", _LAST_RUNS, least=1, most=_LAST_RUNS_MAX)
+        project = self.callers.project_of(request)
         async with self.replica.reader.snapshot() as snapshot:
-            return await page(snapshot, await last_runs(snapshot, self.callers.project_of(request), names, last))
+            found = await last_runs(snapshot, project, names, last, hides_remote=self.callers.is_visitor(request))
+            return await page(snapshot, found)
 
     @Route("GET", "/api/v1/runs/{id}", Permission.VISITOR, By.READ, query="task", answers={200: Run, 304: None})
     @summary("""Show a run with its tasks, attempts and steps; {id} may be a prefix of the id, or name#number.

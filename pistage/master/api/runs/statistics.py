@@ -101,12 +101,14 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
         async with self.replica.reader.snapshot() as snapshot:
             name = await name_last_run(snapshot, project, name)
             branch = request.query.get("branch") or await queries.default_branch(snapshot, project, name)
-            runs = await queries.last_runs(snapshot, project, name, branch, _last_in(request))
+            pipelines = await queries.pipelines(snapshot, project, "", 1, name_part="", among=[name])
+            last = _last_in(request)
+            runs = await queries.last_runs(snapshot, project, name, branch, last) if pipelines else []
             if not runs:
                 where = "" if branch is None else f" on the branch {branch[:100]!r}"
                 hint = "pistage stats lists the pipelines"
                 raise PistageError(Code.NOT_FOUND, f"no pipeline {name[:100]!r} has runs{where}", hint=hint)
-            (pipeline,) = await queries.pipelines(snapshot, project, "", 1, name_part="", among=[name])
+            (pipeline,) = pipelines
             run_ids = [run["id"] for run in runs if not run["is_debugged"]]
             schedules = await self._schedules(request, snapshot, [name])
             tasks, specs = await queries.tasks_of(snapshot, run_ids), await queries.specs_of(snapshot, run_ids)

@@ -172,4 +172,4 @@ def _commands(plan: Plan, only: str, head: Row) -> list[str]:
     if len(command) > _COMMAND_CHARS_MAX or not command.isprintable():  # a terminal would show another command
         return []
     checkout = [f"git fetch origin {git.commit}", f"git switch --detach {git.commit}"]
-    return [command] if git.directory else [*checkout, command]
+    return [command] if git.directory or git.remote else [*checkout, command]

@@ -23,6 +23,7 @@ from pistage.api_types.runs import (
     StartedBy,
     Step,
     TaskPhase,
+    WithheldWork,
 )
 from pistage.api_types.runs import Task as TaskAnswer
 from pistage.core import codec
@@ -38,6 +39,7 @@ from pistage.core.plans.plan import Plan, PlanWarning, Resources, Service, Task
 from pistage.core.plans.resolved_tasks import with_runtime_values
 from pistage.core.plans.service_steps import service_step
 from pistage.core.plans.shared_parameters import plan_for_display, with_shared_parameters
+from pistage.core.plans.withheld import Withheld
 from pistage.core.reason_sentences import cause_of, sentence_of
 from pistage.core.reasons import Reason, ReasonCode
 from pistage.core.usage import StepLoad, StepUsage, usage_hint
@@ -170,6 +172,8 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
         body["called_commits"] = called
     if errors := errors_view(row):
         body["errors"] = errors
+    if withheld := _withheld_view(row):
+        body["withheld"] = withheld
     if stop := await load_stop_of_run(snapshot, row):
         body["stop"] = stop
     if obstacle := await load_retry_obstacle(snapshot, row, rows):
@@ -196,6 +200,11 @@ def errors_view(head: Row) -> list[Finding]:
     """Convert the stored errors of a run's invalid pipeline file to diagnostics."""
     stored = (codec.from_plain(PlanWarning, one) for one in json.loads(head["errors"]))
     return [finding_view(DefinitionFinding(severity="error", **asdict(one))) for one in stored]
+
+
+def _withheld_view(head: Row) -> list[WithheldWork]:
+    stored: tuple[Withheld, ...] = codec.from_json(tuple[Withheld, ...], head["withheld"])
+    return [{"task": one.task, "need": one.need, "name": one.name, "is_whole": one.is_whole} for one in stored]
 
 
 def plan_warning_view(warning: PlanWarning) -> Finding:

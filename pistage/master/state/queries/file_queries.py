@@ -15,9 +15,10 @@ from pistage.core.machine.history.details import ARTIFACT_TASK
 from pistage.core.machine.runs.artifacts_and_caches import CACHE_KEY, IS_CHECKOUT
 from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, CacheOwner, cache_owner
 from pistage.core.machine.runs.logs import ARE_LOGS_NEEDED
+from pistage.core.machine.runs.uploaded_trees import IS_TREE
 from pistage.core.model import Feature, State
 from pistage.core.plans.build_storage import LAYERS_KEY
-from pistage.core.plans.git import BRANCHES
+from pistage.core.plans.git import BRANCHES, UPLOADED_TREE
 from pistage.core.plans.job_directories import JobAliases, directory_of_leg
 from pistage.core.plans.plan import Task
 from pistage.errors import Code, PistageError
@@ -154,7 +155,8 @@ async def artifact_bytes(snapshot: Snapshot, attempt: StoringAttempt, name: str)
 
 
 _OTHER_BYTES: Final = f"""
-SELECT TOTAL(size) FROM artifact WHERE run_id = ? AND NOT (position = ? AND name = ?) AND NOT {IS_CHECKOUT}
+SELECT TOTAL(size) FROM artifact WHERE run_id = ? AND NOT (position = ? AND name = ?)
+AND NOT {IS_CHECKOUT} AND NOT {IS_TREE}
 """
 
 
@@ -332,7 +334,12 @@ async def artifact_title(snapshot: Snapshot, key: ArtifactKey) -> str:
     Return "" if the artifact was deleted.
     """
     row = await snapshot.row(_TITLE, (key.run_id, key.position, key.name))
-    return "" if row is None else shlex.join([f"{row['run']}#{row['number']}", f"{row['task']}/{key.name}"])
+    if row is None:
+        return ""
+    run = f"{row['run']}#{row['number']}"
+    if key.name == UPLOADED_TREE:
+        return f"the working tree of {run} (remove it with `pistage rm {shlex.quote(run)}`)"
+    return shlex.join([run, f"{row['task']}/{key.name}"])
 
 
 _TITLE: Final = f"""

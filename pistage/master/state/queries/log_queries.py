@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from sqlite3 import Row
 from typing import Final, NamedTuple
 
+from pistage.core.machine.repository_runs import IS_REMOTE
 from pistage.core.machine.runs.matrix import MATRIX_NAME, ORIGINAL_TASK
 from pistage.core.plans.calls import calls_around
 from pistage.master.state.database import Snapshot
@@ -143,6 +144,7 @@ async def runs_to_search(
     since: int,
     until: int,
     count: int,
+    hides_remote: bool = False,
 ) -> list[Row]:
     """Return the newest runs with logs that were active between `since` and `until`, with ids below `before`.
 
@@ -150,7 +152,10 @@ async def runs_to_search(
     """
     equal = {"project": project, "state": state, "name": name}
     given = {column: value for column, value in equal.items() if value is not None}
-    sql = _TO_SEARCH.format(" AND ".join(f"{column} = ?" for column in given))
+    conditions = [f"{column} = ?" for column in given]
+    if hides_remote:
+        conditions.append(f"NOT {IS_REMOTE}")
+    sql = _TO_SEARCH.format(" AND ".join(conditions))
     return await snapshot.rows(sql, (*given.values(), before, until, since, count))
 
 

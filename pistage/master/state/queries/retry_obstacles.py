@@ -9,16 +9,19 @@ from typing import Final, Literal
 
 from pistage.core import codec
 from pistage.core.machine.commit_statuses import CLAIMED_FOR, claim_key, is_edited_since
+from pistage.core.machine.repository_runs import IS_REMOTE
+from pistage.core.machine.runs.uploaded_trees import TREE_OF_RUN
 from pistage.core.plans.git import GitFacts
 from pistage.core.repositories.settings import ForkRule, Repository
 from pistage.master.state.database import Snapshot
 
 #: Why no retry of a run can work. A `refused` run has no plan, for example because its pipeline file is invalid.
-RetryObstacle = Literal["refused", "repository_removed", "fork_rule_changed", "pull_request_edited"]
+RetryObstacle = Literal["refused", "repository_removed", "fork_rule_changed", "pull_request_edited", "tree_expired"]
 
-_ORIGIN: Final = """
+_ORIGIN: Final = f"""
 SELECT needs_approval, repository_id, (SELECT spec FROM repository WHERE id = run.repository_id) AS settings,
-  EXISTS (SELECT 1 FROM repository WHERE project = run.project AND name = run.repository) AS has_repository
+  EXISTS (SELECT 1 FROM repository WHERE project = run.project AND name = run.repository) AS has_repository,
+  {IS_REMOTE} AS is_remote
 FROM run WHERE id = ?
 """
 
@@ -33,6 +36,8 @@ async def load_retry_obstacle(snapshot: Snapshot, head: Row, tasks: Sequence[Row
     if head["finished_at"] is None or head["git"] is None:
         return None
     origin = await snapshot.row(_ORIGIN, (head["id"],))
+    if origin is not None and origin["is_remote"]:
+        return None if await snapshot.row(TREE_OF_RUN, (head["id"],)) else "tree_expired"
     if origin is None or origin["repository_id"] is None:
         return None
     if not origin["has_repository"] and any(json.loads(task["spec"]).get("checkout") for task in tasks):

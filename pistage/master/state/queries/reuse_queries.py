@@ -13,6 +13,7 @@ from typing import Final
 from pistage.api_types.explanations import TaskReuse
 from pistage.core.machine.deployment_tests import IS_TEST
 from pistage.core.machine.last_passes import REUSE_NAME
+from pistage.core.machine.repository_runs import home_pipeline_sql, home_repository_sql
 from pistage.core.machine.runs.cache_owners import OWNER_OF_TASK, CacheOwner, cache_owner
 from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.machine.secret_values import values_for_task
@@ -50,8 +51,8 @@ WHERE task.run_id = ? AND {_IS_DUE} ORDER BY task.position LIMIT ?
 _FIRST_RUN: Final = """
 WITH RECURSIVE chain (id) AS (SELECT ? UNION SELECT retry_of FROM run JOIN chain USING (id)) SELECT MIN(id) FROM chain
 """
-_RUN: Final = """
-SELECT id, project, name, plan, is_untrusted, repository_id, retry_of, nominal,
+_RUN: Final = f"""
+SELECT id, project, name, plan, is_untrusted, {home_repository_sql()} AS repository_id, retry_of, nominal,
   nominal IS NOT NULL OR is_backfill OR git_event IS 'schedule' AS is_scheduled,
   git_event IN ('push', 'tag', 'pull_request') AS is_pushed
 FROM run WHERE id = ?
@@ -91,7 +92,8 @@ SELECT source.name || '#' || source.number AS title, source.git_commit, task_key
 FROM run AS reader CROSS JOIN task_result AS result INDEXED BY task_result_by_age
 CROSS JOIN run AS source ON source.id = result.run_id
 CROSS JOIN task_key ON task_key.run_id = result.run_id AND task_key.position = result.position
-WHERE reader.id = ?1 AND result.file = reader.name AND result.task = ?2 AND result.ref = ?3 AND {IS_READABLE}
+WHERE reader.id = ?1 AND result.file = {home_pipeline_sql("reader")} AND result.task = ?2 AND result.ref = ?3
+AND {IS_READABLE}
 ORDER BY result.until DESC LIMIT 1
 """
 _OF_RUN: Final = f"""
@@ -122,7 +124,7 @@ async def first_run_id(snapshot: Snapshot, run_id: str) -> str:
 
 async def repository_id_of(snapshot: Snapshot, run_id: str) -> str | None:
     """Return the id of a run's repository, or None if it has none or the run was deleted."""
-    found: str | None = await snapshot.value("SELECT repository_id FROM run WHERE id = ?", (run_id,))
+    found: str | None = await snapshot.value(f"SELECT {home_repository_sql()} FROM run WHERE id = ?", (run_id,))
     return found
 
 

@@ -8,6 +8,7 @@ from sqlite3 import Row
 from typing import Any, Final
 
 from pistage.core import ids, limits
+from pistage.core.machine.repository_runs import IS_REMOTE
 from pistage.core.model import State
 from pistage.core.plans.git import GitEvent
 from pistage.master.state.database import Snapshot
@@ -62,6 +63,7 @@ class RunFilter(Frozen):
     until: int = FOREVER
     git: GitFilter | None = None
     awaits_person: bool = False
+    hides_remote: bool = False
 
 
 async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor: str | None) -> Sequence[Row]:
@@ -165,7 +167,7 @@ def _by_states(wanted: RunFilter) -> RunFilter:
 
     If the copy equals `wanted`, the filter has no other conditions.
     """
-    return RunFilter(project=wanted.project, states=wanted.states)
+    return RunFilter(project=wanted.project, states=wanted.states, hides_remote=wanted.hides_remote)
 
 
 async def _names_of(snapshot: Snapshot, wanted: RunFilter) -> Sequence[str] | None:
@@ -220,6 +222,8 @@ def _conditions_of(wanted: RunFilter, cursor: str | None) -> _Conditions:
         found.add("id < ?", cursor)
     if wanted.awaits_person:
         found.add(_IS_WAITING, wanted.project)
+    if wanted.hides_remote:
+        found.add(f"NOT {IS_REMOTE}")
     if wanted.queue is not None:
         found.add("+queue = ?", wanted.queue)
     if wanted.owner is not None:
@@ -269,12 +273,14 @@ async def waiting_by_pipeline(snapshot: Snapshot, project: str) -> dict[str, int
     return {row["name"]: row["runs"] for row in await snapshot.rows(sql, (project, project))}
 
 
-async def last_runs(snapshot: Snapshot, project: str, names: Sequence[str], count: int) -> dict[str, list[Any]]:
+async def last_runs(
+    snapshot: Snapshot, project: str, names: Sequence[str], count: int, *, hides_remote: bool = False
+) -> dict[str, list[Any]]:
     """Map each pipeline in `names` to its latest `count` runs, newest first.
 
     Each run is a plain list with the values of the columns in `TIMED_COLUMNS`.
     """
-    rows = await snapshot.rows(_LAST_RUNS, (project, count, json.dumps(names)))
+    rows = await snapshot.rows(_LAST_RUNS, (project, count, json.dumps(names), hides_remote))
     return {name: json.loads(runs) for name, runs in rows}
 
 
@@ -284,6 +290,6 @@ SELECT asked.value AS name, (
     id, number, state, created_at, started_at, finished_at, idle_ms, awaits_person, is_undeployed))
   FROM (
     SELECT {TIMED_COLUMNS}
-    FROM run WHERE project = ?1 AND name = asked.value ORDER BY id DESC LIMIT ?2)) AS runs
+    FROM run WHERE project = ?1 AND name = asked.value AND NOT (?4 AND {IS_REMOTE}) ORDER BY id DESC LIMIT ?2)) AS runs
 FROM json_each(?3) AS asked ORDER BY asked.key
 """

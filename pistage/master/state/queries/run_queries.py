@@ -15,6 +15,7 @@ from pistage.core.debug_marks import mark_in
 from pistage.core.machine.deployments import IS_REPLACED
 from pistage.core.machine.history.compaction import TASK_COUNTS
 from pistage.core.machine.history.details import PACKED_SOURCE, text_of
+from pistage.core.machine.repository_runs import IS_REMOTE
 from pistage.core.machine.runs.calls import CALL_NAME
 from pistage.core.machine.runs.matrix import MATRIX_NAME
 from pistage.core.model import State
@@ -176,15 +177,17 @@ _NUMBERED = re.compile(r"(?P<name>.+)#(?P<number>\d{1,15})")
 _NAMED_MAX = 20
 _ID = re.compile(r"\b[0-9a-z]{26}\b")
 _BY_ID: Final = "SELECT id, project FROM run WHERE id >= ? AND id < ? ORDER BY id LIMIT 2"
-_IN_PROJECT: Final = "SELECT id, project FROM run WHERE project = ? AND id >= ? AND id < ? ORDER BY id LIMIT 2"
+_IN_PROJECT: Final = f"""
+SELECT id, project FROM run WHERE project = ? AND id >= ? AND id < ? AND NOT (? AND {IS_REMOTE}) ORDER BY id LIMIT 2
+"""
 _OF_TREES: Final = "SELECT name FROM pipeline WHERE project = ?1 AND short_name = ?2"
 _MEANT: Final = f"SELECT ?2 AS name UNION ALL {_OF_TREES}"
 _BY_NUMBER: Final = f"""
-SELECT id, project, run.name, number FROM ({_MEANT}) AS meant
+SELECT id, project, run.name, number, {IS_REMOTE} AS is_remote FROM ({_MEANT}) AS meant
 CROSS JOIN run ON project = ?1 AND run.name = meant.name AND number = ?3 LIMIT 1
 """
 _NEWEST: Final = f"""
-SELECT id, run.name, number FROM ({_MEANT}) AS meant
+SELECT id, run.name, number, {IS_REMOTE} AS is_remote FROM ({_MEANT}) AS meant
 CROSS JOIN run ON id = (SELECT id FROM run WHERE project = ?1 AND name = meant.name ORDER BY id DESC LIMIT 1)
 ORDER BY id DESC LIMIT 1
 """
@@ -223,23 +226,28 @@ async def resolve_run(snapshot: Snapshot, reference: str, project: str = "defaul
     return (await find_run(snapshot, reference, project))[0]
 
 
-async def find_run(snapshot: Snapshot, reference: str, project: str, *, is_anywhere: bool = False) -> tuple[str, str]:
+async def find_run(
+    snapshot: Snapshot, reference: str, project: str, *, is_anywhere: bool = False, hides_remote: bool = False
+) -> tuple[str, str]:
     """Resolve a run id, a unique id prefix or `name#42` to the run's id and project.
 
-    With `is_anywhere`, ids and prefixes also match runs of other projects. Raise PistageError `not_found` if no run
-    matches, or `conflict` if the prefix is ambiguous.
+    With `is_anywhere`, ids and prefixes also match runs of other projects. With `hides_remote`, the result and the
+    error are as if remote runs did not exist. Raise PistageError `not_found` if no run matches, or `conflict` if the
+    prefix is ambiguous.
     """
     if match := _NUMBERED.fullmatch(reference):
         rows = await snapshot.rows(_BY_NUMBER, (project, match["name"], int(match["number"])))
+        rows = [row for row in rows if not (hides_remote and row["is_remote"])]
     elif reference and reference.isascii() and reference.isalnum():
         between = (reference.lower(), reference.lower() + "~")
-        rows = await (
-            snapshot.rows(_BY_ID, between) if is_anywhere else snapshot.rows(_IN_PROJECT, (project, *between))
-        )
+        if is_anywhere:
+            rows = await snapshot.rows(_BY_ID, between)
+        else:
+            rows = await snapshot.rows(_IN_PROJECT, (project, *between, hides_remote))
     else:
         rows = []
     if not rows:
-        raise await _no_run(snapshot, reference, project)
+        raise await _no_run(snapshot, reference, project, hides_remote=hides_remote)
     if len(rows) > 1:
         raise PistageError(
             Code.CONFLICT, f"{reference!r} is a prefix of the ids of several runs", hint="give more of the id"
@@ -247,7 +255,7 @@ async def find_run(snapshot: Snapshot, reference: str, project: str, *, is_anywh
     return rows[0]["id"], rows[0]["project"]
 
 
-async def _no_run(snapshot: Snapshot, reference: str, project: str) -> PistageError:
+async def _no_run(snapshot: Snapshot, reference: str, project: str, *, hides_remote: bool) -> PistageError:
     """Build the `not_found` error for a run reference, such as `ci#42`, that matches no run.
 
     The error suggests similar runs of the project as `candidates`.
@@ -258,20 +266,24 @@ async def _no_run(snapshot: Snapshot, reference: str, project: str) -> PistageEr
     name = match["name"] if match else reference
     # If a pipeline has exactly this name, do not suggest pipelines whose names merely end with it, even if it has no
     # run with that number.
-    is_exact = await snapshot.row(_NEWEST, (project, name)) is not None
+    exact = await snapshot.row(_NEWEST, (project, name))
+    is_exact = exact is not None and not (hides_remote and exact["is_remote"])
     asked = (project, project, f"/{name}", f"/{name}")
     names = [name] if is_exact else [one for (one,) in await snapshot.rows(_ENDING_WITH, asked)]
-    candidates: list[dict[str, str]] = []
+    found: list[Row] = []
     for one in names:
         row = await (
             snapshot.row(_BY_NUMBER, (project, one, int(match["number"])))
             if match
             else snapshot.row(_NEWEST, (project, one))
         )
-        if row is not None:
-            candidates.append({"id": row["id"], "title": f"{row['name']}#{row['number']}"})
-        if len(candidates) > _NAMED_MAX:
+        if row is not None and not (hides_remote and row["is_remote"]):
+            found.append(row)
+        if sum(not row["is_remote"] for row in found) > _NAMED_MAX:
             break
+    # Remote runs must not make the short name of a repository's pipeline ambiguous.
+    found = [row for row in found if not row["is_remote"]] or found[: _NAMED_MAX + 1]
+    candidates = [{"id": row["id"], "title": f"{row['name']}#{row['number']}"} for row in found]
     if not candidates:
         hint = f"pistage ps lists the runs of project {project}; --project selects another"
         return PistageError(Code.NOT_FOUND, f"no run {reference!r}", hint=hint)
@@ -351,9 +363,11 @@ _REFUSAL: Final = """
 IIF(state = 'failed' AND json_valid(plan), json_extract(plan, '$.refusal') != '', 0) AS is_refused,
 COALESCE(IIF(state = 'failed' AND json_valid(plan), json_extract(plan, '$.errors'), NULL), '[]') AS errors
 """
+_WITHHELD: Final = "COALESCE(IIF(json_valid(plan), json_extract(plan, '$.withheld'), NULL), '[]') AS withheld"
 #: Selects one run's summary, its warnings and errors, and the state's applied index.
 RUN_HEAD: Final = f"""
-SELECT {RUN_COLUMNS}, {WARNINGS} AS warnings, {_REFUSAL}, {_PINS}, {_APPLIED_INDEX} FROM run WHERE id = ?
+SELECT {RUN_COLUMNS}, {WARNINGS} AS warnings, {_REFUSAL}, {_PINS}, {_WITHHELD}, {_APPLIED_INDEX}
+FROM run WHERE id = ?
 """
 
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from sqlite3 import Row
 from typing import Final
 
-from pistage.core.machine.repository_runs import IS_PARTIAL
+from pistage.core.machine.repository_runs import IS_PARTIAL, IS_REMOTE, is_remote_sql
 from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.plans.git import BRANCHES
 from pistage.master.state.database import Snapshot
@@ -140,6 +140,7 @@ FROM pipeline CROSS JOIN run AS latest
 ON latest.id = (SELECT MAX(id) FROM run INDEXED BY run_by_name WHERE project = ?1 AND name = pipeline.name)
 WHERE pipeline.project = ?1 AND instr(lower(pipeline.name), lower(?3)) > 0
 AND (?5 IS NULL OR pipeline.name IN (SELECT value FROM json_each(?5))) AND NOT (?6 AND is_absent)
+AND NOT {is_remote_sql("latest")}
 """
 _UNRUN: Final = """
 listed.value, NULL, 0, repository.name FROM repository, json_each(repository.pipelines) AS listed
@@ -175,7 +176,7 @@ EXISTS (SELECT 1 FROM task_key WHERE task_key.run_id = run.id AND task_key.reaso
 """
 _LAST_RUNS: Final = f"""
 SELECT {_RUN} FROM run INDEXED BY run_by_name WHERE project = ?1 AND name = ?2 AND is_untrusted IS ?4
-  AND is_backfill = ?5 AND NOT {IS_PARTIAL}
+  AND is_backfill = ?5 AND NOT {IS_PARTIAL} AND NOT {IS_REMOTE}
 ORDER BY id DESC LIMIT ?3
 """
 _LAST_RUNS_OF_REF: Final = f"""

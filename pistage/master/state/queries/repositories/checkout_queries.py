@@ -7,6 +7,7 @@ from typing import Final
 from pistage.core.commands import versions
 from pistage.core.machine.deployment_tests import IS_TEST
 from pistage.core.machine.repositories.rows import COLUMNS, StoredRepository
+from pistage.core.machine.runs.uploaded_trees import IS_TREE
 from pistage.core.plans.plan import Task
 from pistage.master.state.database import Snapshot
 
@@ -32,6 +33,9 @@ SELECT bundle FROM {_DEPLOYMENTS} CROSS JOIN artifact ON artifact.run_id = task.
 WHERE attempt.id = ?1 AND is_rollback AND task_name IN (task.name, deployment.task)
 ORDER BY task_name != task.name LIMIT 1
 """
+_UPLOADED: Final = f"""
+SELECT bundle FROM attempt CROSS JOIN artifact ON artifact.run_id = attempt.run_id AND {IS_TREE} WHERE attempt.id = ?
+"""
 
 
 async def name_to_store(snapshot: Snapshot, attempt_id: str, task: Task | None) -> str:
@@ -43,8 +47,11 @@ async def name_to_store(snapshot: Snapshot, attempt_id: str, task: Task | None) 
 
 
 async def stored_bundle(snapshot: Snapshot, attempt_id: str, task: Task) -> str:
-    """Return the bundle with the checkout for an attempt of a rollback, or "" if the attempt must use Git."""
-    return str((task.checkout and await snapshot.value(_STORED, (attempt_id, task.checkout.artifact_name))) or "")
+    """Return the bundle with the checkout for an attempt of a rollback or a remote run, or "" if it must use Git."""
+    if task.checkout is None:
+        return ""
+    stored = await snapshot.value(_STORED, (attempt_id, task.checkout.artifact_name))
+    return str(stored or await snapshot.value(_UPLOADED, (attempt_id,)) or "")
 
 
 async def repository_and_contributor(snapshot: Snapshot, run_id: str) -> tuple[str, str]:

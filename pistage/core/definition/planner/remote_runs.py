@@ -1,0 +1,180 @@
+"""Skips the parts of a plan that a remote run may not execute, and records why.
+
+This only spares the user failures. The checks of every untrusted run still apply to what remains.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator, Sequence
+from typing import Final
+
+from pistage.core.definition.document.findings import Finding
+from pistage.core.definition.planner.graph import with_needs_past_skipped
+from pistage.core.definition.planner.local_runs import lacking_secret, refuse_skipped_choices, with_known_logins
+from pistage.core.definition.planner.path_filters import DataFlow
+from pistage.core.definition.planner.planning import PlanningResult
+from pistage.core.demand import Demand, demand_of_variant, demands_of, from_json, mismatches
+from pistage.core.model import AgentInfo
+from pistage.core.plans.deployment_tests import tests_of
+from pistage.core.plans.plan import Plan, Step, Task, When
+from pistage.core.plans.secrets import ID_TOKEN, STORED_PROVIDER_TOKEN
+from pistage.core.plans.transforms import with_steps
+from pistage.core.plans.variants import with_each_task
+from pistage.core.plans.withheld import Withheld, WithheldNeed
+from pistage.value import replace
+
+#: The tasks after these test or use something outside the run, which the run has not provided.
+_OUTSIDE: Final = frozenset({WithheldNeed.DEPLOYMENT, WithheldNeed.WAIT})
+
+
+def for_remote_run(planned: PlanningResult, secrets: Container[str], agents: Sequence[AgentInfo]) -> PlanningResult:
+    """Skip what a remote run may not do, list it in `Plan.withheld`, and add a warning for each cause.
+
+    `secrets` names the secrets that the run may get, and `agents` are those of its project. Raise PistageError
+    `invalid` if a task that `--only` selects is skipped.
+    """
+    skipper = _Skipper(secrets, agents)
+    plan = with_each_task(planned.plan, skipper.without_forbidden)
+    plan = skipper.without_unaccepted(plan)
+    plan = skipper.without_dependents(plan, DataFlow.of(planned.plan))
+    withheld = skipper.withheld_in(plan)
+    kept = tuple(one for one in plan.fingerprints if one.relies_on)  # only to tell why those tasks are skipped
+    plan = replace(plan, tasks=with_needs_past_skipped(plan.tasks), withheld=withheld, fingerprints=kept, notify=())
+    refuse_skipped_choices(plan)
+    return replace(
+        planned,
+        plan=replace(plan, must_run_steps=_must_run_steps(planned, withheld)),
+        findings=(*planned.findings, *_warnings(withheld)),
+    )
+
+
+class _Skipper:
+    """Skips tasks and steps, and collects the causes."""
+
+    def __init__(self, secrets: Container[str], agents: Sequence[AgentInfo]) -> None:
+        self._secrets = secrets
+        self._agents = agents
+        self._causes: dict[Withheld, None] = {}
+
+    def withheld_in(self, plan: Plan) -> tuple[Withheld, ...]:
+        """Return the causes in the order of the plan's tasks."""
+        places = {task.name: place for place, task in enumerate(plan.tasks)}
+        skipped = {task.name for task in plan.tasks if _is_skipped(task)}
+        causes = sorted(self._causes, key=lambda one: places[one.task])
+        return tuple(replace(one, is_whole=one.task in skipped) for one in causes)
+
+    def without_forbidden(self, task: Task) -> Task:
+        if task.skip_reason is not None:
+            return task
+        if task.deploys is not None:
+            return self._skipped(task, WithheldNeed.DEPLOYMENT, task.deploys)
+        if task.wait is not None and task.wait.runs:
+            return self._skipped(task, WithheldNeed.WAIT)
+        return self._without_forbidden_steps(with_known_logins(task, self._secrets))
+
+    def _without_forbidden_steps(self, task: Task) -> Task:
+        live = [step for step in task.steps() if step.skip_reason is None]
+        causes = {step.id: cause for step in live if (cause := self._cause_for(step, task))}
+        if not causes:
+            return task
+        self._causes |= dict.fromkeys(causes.values())
+
+        def narrowed(step: Step) -> Step:
+            return replace(step, skip_reason=causes[step.id].sentence) if step.id in causes else step
+
+        task = replace(task, body=with_steps(task.body, narrowed))
+        first = next(iter(causes.values()))
+        return self._skipped(task, first.need, first.name) if len(causes) == len(live) else task
+
+    def _cause_for(self, step: Step, task: Task) -> Withheld | None:
+        if step.publish is not None and step.as_build is not None and step.as_build.may_push:
+            return Withheld(task=task.name, need=WithheldNeed.PUBLISH)
+        if (secret := lacking_secret(step, task, self._secrets)) is None:
+            return None
+        if secret.startswith(ID_TOKEN):
+            return Withheld(task=task.name, need=WithheldNeed.ID_TOKEN)
+        if secret == STORED_PROVIDER_TOKEN:
+            return Withheld(task=task.name, need=WithheldNeed.PROVIDER_TOKEN)
+        return Withheld(task=task.name, need=WithheldNeed.SECRET, name=secret)
+
+    def without_unaccepted(self, plan: Plan) -> Plan:
+        """Skip the tasks and matrix jobs that some agent would run if the run were trusted, but none runs otherwise."""
+        tasks = []
+        for task, text in zip(plan.tasks, demands_of(plan), strict=True):
+            demand = from_json(text)
+            if task.variants and task.skip_reason is None:
+                jobs = [self._unless_accepted(job, demand_of_variant(job, (), demand)) for job in task.variants]
+                tasks.append(replace(task, variants=tuple(jobs)))
+            else:
+                tasks.append(self._unless_accepted(task, demand))
+        return replace(plan, tasks=tuple(tasks))
+
+    def _unless_accepted(self, task: Task, demand: Demand) -> Task:
+        if task.skip_reason is not None or not task.contexts:
+            return task
+        is_refused = self._has_agent_for(demand) and not self._has_agent_for(replace(demand, is_untrusted=True))
+        return self._skipped(task, WithheldNeed.AGENT) if is_refused else task
+
+    def _has_agent_for(self, demand: Demand) -> bool:
+        return any(not any(mismatches(demand, agent)) for agent in self._agents)
+
+    def without_dependents(self, plan: Plan, flow: DataFlow) -> Plan:
+        """Skip the tasks after a skipped deployment or wait, and those that use the data of any task skipped here."""
+        tasks = {task.name: task for task in plan.tasks}
+        needs = {task.name: task.needs for task in plan.tasks}
+        outside = [one.task for one in self._causes if one.need in _OUTSIDE]
+        after = {test: name for name in outside for test in tests_of(name, needs, outside, plan.callers)}
+        gone = {one.task for one in self._causes if _is_skipped(tasks[one.task])}
+        while found := dict(_dependents(flow, after, gone)):
+            gone |= found.keys()
+            tasks |= {name: self._skipped(tasks[name], WithheldNeed.TASK, source) for name, source in found.items()}
+        return replace(plan, tasks=tuple(tasks.values()))
+
+    def _skipped(self, task: Task, need: WithheldNeed, name: str = "") -> Task:
+        cause = Withheld(task=task.name, need=need, name=name)
+        self._causes[cause] = None
+        # The labels of a skipped task must not restrict the agent of the tasks that share its volumes.
+        constraints = task.constraints if task.gang is None else ()
+        return replace(task, skip_reason=cause.sentence, late=(), constraints=constraints)
+
+
+def _dependents(flow: DataFlow, after: dict[str, str], gone: set[str]) -> Iterator[tuple[str, str]]:
+    """Yield each further task that cannot do without one of the tasks in `gone`, with that task."""
+    for name, sources in flow.sources.items():
+        source = after.get(name) or min(gone.intersection(sources), default="")
+        if source and name not in gone and flow.tasks[name].when is When.SUCCESS:
+            yield name, source
+
+
+def _is_skipped(task: Task) -> bool:
+    jobs = task.variants or [task]
+    return task.skip_reason is not None or all(job.skip_reason is not None for job in jobs)
+
+
+def _must_run_steps(planned: PlanningResult, withheld: Sequence[Withheld]) -> bool:
+    """Return whether the run fails if no step runs and nothing is reused.
+
+    An edit that affects no task may pass without a step, although its deployment is skipped too.
+    """
+    if any(one.need not in {WithheldNeed.DEPLOYMENT, WithheldNeed.TASK} for one in withheld):
+        return True
+    has_unchanged = planned.has_unchanged_tasks or any(one.relies_on for one in planned.plan.fingerprints)
+    return not has_unchanged and (planned.has_external_skips or bool(withheld))
+
+
+def _warnings(withheld: Sequence[Withheld]) -> Iterator[Finding]:
+    firsts: dict[str, Withheld] = {}
+    for one in withheld:
+        if one.need is not WithheldNeed.TASK:
+            firsts.setdefault(one.sentence, one)
+    for sentence, one in firsts.items():
+        message = f"{'' if one.is_whole else 'a part of '}'{one.task}' is skipped: {sentence}"
+        yield Finding(severity="warning", code="withheld", path="", message=message, hint=_hint(one), line=0, column=0)
+
+
+def _hint(cause: Withheld) -> str | None:
+    if cause.need is WithheldNeed.SECRET:
+        return "it gets only secrets that have --untrusted, and neither --repo nor --environment"
+    if cause.need is WithheldNeed.AGENT:
+        return "see allow_untrusted, allow_untrusted_build and allow_untrusted_docker of the agents"
+    return None

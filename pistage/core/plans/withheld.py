@@ -1,0 +1,52 @@
+"""The work that a remote run skips, because it needs something that an untrusted run does not get."""
+
+from __future__ import annotations
+
+from enum import StrEnum, auto
+from typing import assert_never
+
+from pistage.value import Frozen
+
+
+class WithheldNeed(StrEnum):
+    """What skipped work needs."""
+
+    SECRET = auto()
+    ID_TOKEN = auto()
+    PROVIDER_TOKEN = auto()
+    PUBLISH = auto()
+    DEPLOYMENT = auto()
+    WAIT = auto()  # for other runs
+    AGENT = auto()  # one that does not accept it as untrusted
+    TASK = auto()  # another task that is skipped for one of these reasons
+
+
+class Withheld(Frozen):
+    """A cause for which a remote run skips a task or, unless `is_whole`, some of its steps or matrix jobs."""
+
+    task: str
+    need: WithheldNeed
+    name: str = ""  # of the secret, the environment or the other task
+    is_whole: bool = False
+
+    @property
+    def sentence(self) -> str:  # noqa: PLR0911 - one return per need
+        match self.need:
+            case WithheldNeed.SECRET:
+                return f"a remote run does not get the secret '{self.name}'"
+            case WithheldNeed.ID_TOKEN:
+                return "a remote run gets no identity token"
+            case WithheldNeed.PROVIDER_TOKEN:
+                return "a remote run gets no provider token"
+            case WithheldNeed.PUBLISH:
+                return "a remote run publishes no image"
+            case WithheldNeed.DEPLOYMENT:
+                return f"a remote run does not deploy to '{self.name}'"
+            case WithheldNeed.WAIT:
+                return "a remote run does not wait for other runs"
+            case WithheldNeed.AGENT:
+                return "the agents that could run it do not accept it in an untrusted run"
+            case WithheldNeed.TASK:
+                return f"it depends on '{self.name}', which a remote run skips"
+            case _:
+                assert_never(self.need)

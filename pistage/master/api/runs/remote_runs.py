@@ -1,0 +1,134 @@
+"""Plans remote runs: untrusted runs of a working tree that a user has uploaded."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Final
+
+from pistage.core import codec
+from pistage.core.commands import FileRun, versions
+from pistage.core.definition import PlanningResult
+from pistage.core.definition.planner.remote_runs import for_remote_run
+from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.core.model import AgentInfo, Feature
+from pistage.core.plans.fingerprints import Fingerprint
+from pistage.core.plans.git import BRANCHES, GitEvent
+from pistage.core.plans.plan import Plan
+from pistage.core.plans.secrets import STORED_PROVIDER_TOKEN, SecretRule
+from pistage.core.repositories.commits import Commit, PushedChanges
+from pistage.errors import Code, PistageError
+from pistage.master.consensus.replica import Replica
+from pistage.master.files.storage import FileStorage
+from pistage.master.planning.planner import Planner, Submission
+from pistage.master.repositories.path_filters import PathFilter
+from pistage.master.repositories.watcher import Watcher
+from pistage.master.reuse.uploaded_listings import UploadedCommit, read_listing
+from pistage.master.state.queries import placement_queries, secret_queries
+from pistage.master.state.queries.repositories import head_queries, repository_queries
+from pistage.value import Frozen, replace
+
+#: The events, as templates see them, whose runs `paths` and `changed` apply to.
+_FILTERED: Final = frozenset({GitEvent.LOCAL, GitEvent.PUSH, GitEvent.PULL_REQUEST})
+
+
+class PlannedRun(Frozen):
+    """The plan of a run, the text of its pipeline file, and the file count and size of its uploaded tree, if any."""
+
+    planned: PlanningResult
+    source: str
+    tree_files: int = 0
+    tree_size: int = 0
+
+
+class RemotePlanner:
+    """Plans one user's remote runs in a project. The caller must have checked that the user is an editor."""
+
+    def __init__(self, replica: Replica, planner: Planner, project: str, user: str) -> None:
+        self._replica = replica
+        self._planner = planner
+        self._project = project
+        self._user = user
+
+    async def preview(self, submission: Submission) -> PlanningResult:
+        """Plan a run whose tree is not uploaded yet, so that `paths` and `changed` skip nothing."""
+        _, commit = await self._resolve(submission)
+        planned, _ = await self._planner.plan(replace(submission, commit=commit), self._project)
+        return await self._restricted(planned)
+
+    async def plan_run(self, submission: Submission, files: FileStorage, watcher: Watcher) -> PlannedRun:
+        """Check the uploaded tree, and plan the run that the leader is about to create."""
+        repository, commit = await self._resolve(submission)
+        assert commit.git.remote is not None
+        if not (bundle := commit.git.remote.bundle):
+            raise PistageError(Code.INVALID, "working_tree.remote has no bundle", hint="upload the tree first")
+        count, size = await files.trees.refuse_unless_own(self._project, self._user, bundle)
+        tree = UploadedCommit(await read_listing(files.reader, bundle), watcher.history_of(repository), commit.git)
+        is_filtered = commit.git.as_seen.event in _FILTERED and not (submission.only or submission.is_fresh)
+        if is_filtered:
+            commit = await self._with_changes(commit, repository, tree)
+        submission = replace(submission, commit=commit)
+        planned, source = await self._planner.plan_run(submission, self._project, self._user)
+        if is_filtered:
+            planned = replace(planned, plan=await self._with_path_skips(planned.plan, commit, repository, tree))
+        planned = self._planner.with_warnings(await self._restricted(planned))
+        return PlannedRun(planned=planned, source=source, tree_files=count, tree_size=size)
+
+    async def _resolve(self, submission: Submission) -> tuple[StoredRepository, Commit]:
+        """Find the repository, and complete the Git context with what only the masters know."""
+        commit = submission.commit
+        assert commit is not None and commit.git.remote is not None, "the submission is not for a remote run"
+        if self._replica.command_version < versions.REMOTE_RUNS_SINCE:
+            raise PistageError(Code.CONFLICT, "some masters do not support remote runs yet", hint="upgrade them first")
+        name = commit.git.remote.repository
+        async with self._replica.reader.snapshot() as snapshot:
+            repository = await repository_queries.named(snapshot, self._project, name)
+        if repository is None:
+            message = f"project {self._project} has no repository {name[:100]!r}"
+            raise PistageError(Code.NOT_FOUND, message, hint="pistage repo ls lists them")
+        remote = replace(commit.git.remote, repository=repository.name, repository_id=repository.id, user=self._user)
+        git = replace(commit.git, remote=remote, default_branch=repository.default_branch)
+        return repository, replace(commit, git=git)
+
+    async def _with_changes(self, commit: Commit, repository: StoredRepository, tree: UploadedCommit) -> Commit:
+        """Add the files that the tree changes for `changed`, as for a pull request to the default branch."""
+        if b"changed" not in commit.files[commit.git.file]:
+            return commit
+        async with self._replica.reader.snapshot() as snapshot:
+            head = await head_queries.head(snapshot, repository.id, BRANCHES + repository.default_branch)
+        if head is None:
+            return commit
+        paths = await tree.changed_paths(head["commit_id"], commit.git.commit, from_merge_base=True)
+        return replace(commit, pushed=PushedChanges(paths=paths))
+
+    async def _with_path_skips(
+        self, plan: Plan, commit: Commit, repository: StoredRepository, tree: UploadedCommit
+    ) -> Plan:
+        """Apply `paths` with the results of the default branch."""
+        of_default = replace(commit, git=replace(commit.git, branch=repository.default_branch))
+        path_filter = PathFilter(self._replica, repository.id, tree)
+        made, reason = await path_filter.apply(FileRun(run_id="", plan=plan, source=""), of_default, ())
+        return made.plan if isinstance(made, FileRun) else _all_unchanged(plan, made.fingerprint, reason)
+
+    async def _restricted(self, planned: PlanningResult) -> PlanningResult:
+        async with self._replica.reader.snapshot() as snapshot:
+            stored = await secret_queries.rules(snapshot, self._project)
+            agents = [one.info for one in await placement_queries.agents_of_project(snapshot, self._project)]
+        _refuse_if_all_outdated(agents)
+        rules: dict[str, SecretRule] = {name: codec.from_json(SecretRule, rule) for name, rule in stored.items()}
+        secrets = {name for name, rule in rules.items() if rule.allows_untrusted and not rule.needs_repository}
+        return await asyncio.to_thread(for_remote_run, planned, secrets - {STORED_PROVIDER_TOKEN}, agents)
+
+
+def _all_unchanged(plan: Plan, of_file: Fingerprint | None, reason: str) -> Plan:
+    """Skip every task, because `on.paths` would let a push start no run."""
+    assert of_file is not None, "a path filter skips a file only with its fingerprint"
+    tasks = tuple(replace(task, skip_reason=task.skip_reason or reason) for task in plan.tasks)
+    marks = tuple(replace(of_file, task=task.name, definitions=()) for task in plan.tasks if task.skip_reason is None)
+    return replace(plan, tasks=tasks, fingerprints=marks)
+
+
+def _refuse_if_all_outdated(agents: Sequence[AgentInfo]) -> None:
+    if agents and not any(Feature.RELEASE_0_7 in one.features for one in agents):
+        message = f"no agent of this project supports remote runs: {agents[0].name} runs version {agents[0].version}"
+        raise PistageError(Code.CONFLICT, message, hint="upgrade the agents to 0.7.0 or later")

@@ -170,7 +170,8 @@ class FileTransfers:
         self, is_kept: bool, is_spare: bool = False, announcement: UploadRequest | None = None
     ) -> AbstractAsyncContextManager[BlockUpload]:
         keep = partial(self._kept.keep_all, is_spare=is_spare) if is_kept or is_spare else None
-        return BlockUpload(self.requests, self._upload_memory, keep).under_way(announcement)
+        announce = None if announcement is None else partial(self.requests.announce, announcement)
+        return BlockUpload(self.requests, self._upload_memory, keep).under_way(announce)
 
     # --- downloads ------------------------------------------------------------------------------------------
 

@@ -1,30 +1,40 @@
-"""Uploads the blocks of one bundle as a pipeline: reading, hashing, asking what is missing and sending overlap."""
+"""Uploads the blocks of one bundle as a pipeline: reading, hashing, asking what is missing and sending overlap.
+
+`pistage run --remote` uses this module too, so it must import nothing that needs Linux.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from itertools import accumulate, pairwise
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from pistage.agent.files.chunking import spans_of
-from pistage.agent.files.requests import FileRequests
 from pistage.agent.files.window import TransferWindow
-from pistage.agent.runtimes.common.file_trees import Contents
 from pistage.background import run_concurrently, run_in_thread, start_in_group
 from pistage.core import limits
 from pistage.value import Mutable, field
 from pistage.wire.bundles import FileBlock, block_of
-from pistage.wire.stored_files import UploadRequest
 
 _ASKED_BYTES: Final = 4 * limits.BLOCK_BYTES_MAX  # the masters are asked about this much data in one request
 
 #: Yields data in chunks of the given sizes.
-ReadChunks = Callable[[Sequence[int]], Contents]
+ReadChunks = Callable[[Sequence[int]], AsyncGenerator[bytes | bytearray]]
 #: Saves blocks with their contents on the agent's disk. It is called in a thread.
 KeepBlocks = Callable[[Sequence[tuple[FileBlock, bytes]]], None]
+
+
+class BlockRequests(Protocol):
+    """The requests with which an upload reaches the masters."""
+
+    async def missing(self, blocks: Sequence[FileBlock]) -> set[bytes]:
+        """Return the digests of the blocks that must be uploaded."""
+
+    async def put(self, block: FileBlock, data: bytes) -> None:
+        """Upload a block, and return once the masters have stored it."""
 
 
 class _Span(Mutable):
@@ -43,7 +53,7 @@ class BlockUpload:
     contents, its file list and its root. `memory` limits the bytes that all of the agent's uploads hold.
     """
 
-    def __init__(self, requests: FileRequests, memory: TransferWindow, keep: KeepBlocks | None) -> None:
+    def __init__(self, requests: BlockRequests, memory: TransferWindow, keep: KeepBlocks | None) -> None:
         self._requests = requests
         self._memory = memory
         self._keep = keep
@@ -57,11 +67,11 @@ class BlockUpload:
         self._root: list[tuple[FileBlock, bytes]] = []
 
     @asynccontextmanager
-    async def under_way(self, announcement: UploadRequest | None = None) -> AsyncIterator[BlockUpload]:
-        """Run the upload. No block is sent before the masters have accepted `announcement`. Raises ExecutionError."""
+    async def under_way(self, announce: Callable[[], Awaitable[None]] | None = None) -> AsyncIterator[BlockUpload]:
+        """Run the upload. No block is sent before `announce` has returned. Raises the errors of the requests."""
         try:
             async with raising_first(), self._group:
-                self._start(self._announce(announcement))
+                self._start(self._announce(announce))
                 yield self
                 self._send_batch()
                 await asyncio.wait(self._tasks)
@@ -101,9 +111,9 @@ class BlockUpload:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _announce(self, announcement: UploadRequest | None) -> None:
-        if announcement is not None:
-            await self._requests.announce(announcement)
+    async def _announce(self, announce: Callable[[], Awaitable[None]] | None) -> None:
+        if announce is not None:
+            await announce()
         self._is_allowed.set()
 
     async def _reserve(self, size: int) -> _Span:
@@ -169,6 +179,6 @@ def _split(data: bytes | bytearray, lengths: Sequence[int]) -> Iterator[bytes]:
         yield bytes(memoryview(data)[begin:end])
 
 
-async def _in_parts(data: bytes, lengths: Sequence[int]) -> Contents:
+async def _in_parts(data: bytes, lengths: Sequence[int]) -> AsyncGenerator[bytes]:
     for piece in _split(data, lengths):
         yield piece

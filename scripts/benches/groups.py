@@ -160,6 +160,8 @@ class Pistage(Group):
         self._options = ["--election-timeout", election_timeout] if election_timeout else []
         self._options += ["--cluster-key-file", str(cluster_key)] if cluster_key is not None else []
         super().__init__(directory, ports, nodes=nodes)
+        #: The URLs at which agents reach the masters.
+        self.agent_urls = self.urls
 
     def environ(self) -> dict[str, str]:
         return super().environ() | {"PISTAGE_TOKEN": TOKEN}
@@ -263,15 +265,26 @@ async def running(*groups: Servers) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def an_agent(
-    master: Pistage, directory: Path, how: Sequence[str] = ON_HOST, *, slots: int = 200, program: Path | None = None
+    master: Pistage,
+    directory: Path,
+    how: Sequence[str] = ON_HOST,
+    *,
+    slots: int = 200,
+    program: Path | None = None,
+    name: str = "",
 ) -> AsyncIterator[int]:
-    """Start an agent with the flags `how`, and yield its process id once it is connected."""
+    """Start an agent with the flags `how`, and yield its process id once it is connected.
+
+    Pass a `name` if the master knows other agents.
+    """
 
     async def is_connected() -> bool:
         agents = json.loads(await ask(master.urls[0], request("GET", "/api/v1/agents", token=TOKEN), 60))["items"]
-        return any(agent["is_connected"] for agent in agents)
+        return any(agent["is_connected"] for agent in agents if name in {"", agent["name"]})
 
-    where = ["--data-dir", str(directory), "--masters", ",".join(master.urls), "--slots", str(slots)]
+    where = ["--data-dir", str(directory), "--masters", ",".join(master.agent_urls), "--slots", str(slots)]
+    if name:
+        where += ["--name", name]
     command = [*([str(program)] if program else master.program), "serve", "--role", "agent", *where, *how]
     path = master.directory / "agent.log"
     with path.open("wb") as log:

@@ -4,59 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-import sqlite3
 import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 
-from aiohttp import web
-
 from benches.engine import docker, output_of
 from benches.images import ENGINE
 from benches.logs_cluster import engine_socket
 from benches.push_project import INSTALL, SCRIPTS, Project, command_of
-from tests.support.gitea.server import ADMINISTRATOR, Gitea
+from benches.push_site import WAIT_S, Repository, Site
 
 #: The number of scripts that each contestant runs at once.
 SLOTS = 2
-_WAIT_S = 1_200.0
-_POLL_S = 0.02
-_STATUSES = "SELECT context, state, target_url, description FROM commit_status WHERE sha = ? ORDER BY id"
-
-
-class WebhookReceiver:
-    """Records when Gitea announced each commit of `main` or of a pull request."""
-
-    def __init__(self, port: int) -> None:
-        self.url = f"http://127.0.0.1:{port}"
-        self._delivered_at: dict[str, float] = {}
-
-    async def handle(self, request: web.BaseRequest) -> web.Response:
-        now, event = time.time(), await request.json()
-        if "pull_request" in event:
-            self._delivered_at.setdefault(event["pull_request"]["head"]["sha"], now)
-        elif event.get("ref") == "refs/heads/main":
-            self._delivered_at.setdefault(event["after"], now)
-        return web.Response()
-
-    async def time_of(self, commit: str) -> float:
-        async with asyncio.timeout(_WAIT_S):
-            while commit not in self._delivered_at:
-                await asyncio.sleep(_POLL_S)
-        return self._delivered_at[commit]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Site:
-    """The servers that all contestants share. `token` belongs to Gitea's administrator."""
-
-    gitea: Gitea
-    gitea_database: sqlite3.Connection
-    token: str
-    registry: str
-    receiver: WebhookReceiver
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,7 +34,9 @@ class Contestant(ABC):
     """Compiles and tests the changed packages of a project, and pushes an image with all packages."""
 
     def __init__(self, site: Site, project: Project) -> None:
-        self.site, self.project, self.repository = site, project, f"{site.registry}/{project.name}"
+        self.site = site
+        self.project = project
+        self.image = f"{site.registry.address}/{project.name}"
 
     @abstractmethod
     async def deliver(self, changed: Sequence[str]) -> Delivery:
@@ -96,7 +59,7 @@ class Bare(Contestant):
         if not (self.project.directory / "node_modules").exists():
             await run("node", [INSTALL])
         await asyncio.gather(*(run("node", commands) for commands in jobs))
-        await run("docker", image_commands(f"{self.repository}:{tag}"))
+        await run("docker", image_commands(f"{self.image}:{tag}"))
         return Delivery(tag=tag, seconds=time.perf_counter() - started, jobs=len(jobs))
 
 
@@ -106,34 +69,23 @@ class Pushed(Contestant):
     #: The API path of the open pull request.
     pull_request: str | None = None
 
-    async def create_repository(self) -> int:
-        """Create the repository with an empty commit, and return its id."""
-        self.path = f"{ADMINISTRATOR}/{self.project.name}"
-        made = await self.site.gitea.call("POST", "/user/repos", {"name": self.project.name, "default_branch": "main"})
-        await self.git("init", "--initial-branch=main")
-        await self.git("remote", "add", "origin", made["clone_url"].replace("//", f"//{self.site.token}@"))
-        await self.git("commit", "--allow-empty", "--message=Start")
-        await self.git("push", "--quiet", "origin", "main")
-        while (await self.site.gitea.call("GET", f"/repos/{self.path}"))["empty"]:
-            await asyncio.sleep(0.1)
-        hook = {"url": self.site.receiver.url, "content_type": "json"}
-        await self.site.gitea.call(
-            "POST",
-            f"/repos/{self.path}/hooks",
-            {"type": "gitea", "active": True, "config": hook, "events": ["push", "pull_request"]},
-        )
-        return int(made["id"])
+    def __init__(self, site: Site, project: Project) -> None:
+        super().__init__(site, project)
+        self.repository = Repository(site, project.directory, project.name)
 
     async def deliver(self, changed: Sequence[str]) -> Delivery:
-        return await self.wait_for(await self._push())
+        await self.until_quiet()
+        return await self.wait_for(await self.repository.push())
 
     async def propose(self, changed: Sequence[str]) -> Delivery:
         """Push the working tree to the open pull request, or to a new one. A pull request builds no image."""
+        await self.until_quiet()
         if self.pull_request:
-            commit = await self._push()
+            commit = await self.repository.push()
         else:
-            await self.git("switch", "--create", branch := f"change-{secrets.token_hex(4)}")
-            commit, pulls = await self._push(), f"/repos/{self.path}/pulls"
+            await self.repository.git("switch", "--create", branch := f"change-{secrets.token_hex(4)}")
+            commit = await self.repository.push()
+            pulls = f"/repos/{self.repository.path}/pulls"
             made = await self.site.gitea.call("POST", pulls, {"title": branch, "head": branch, "base": "main"})
             self.pull_request = f"{pulls}/{made['number']}"
         await self.site.receiver.time_of(commit)
@@ -144,39 +96,26 @@ class Pushed(Contestant):
     async def merge(self) -> Delivery:
         """Squash the open pull request into `main`."""
         assert self.pull_request
-        async with asyncio.timeout(_WAIT_S):
+        await self.until_quiet()
+        async with asyncio.timeout(WAIT_S):
             while not (await self.site.gitea.call("GET", self.pull_request))["mergeable"]:
                 await asyncio.sleep(0.2)
-        await self.git("switch", "main")
+        await self.repository.git("switch", "main")
         await self.site.gitea.call("POST", f"{self.pull_request}/merge", {"Do": "squash"})
         self.pull_request = None
-        await self.git("pull", "--ff-only", "origin", "main")
-        return await self.wait_for(await self.git("rev-parse", "HEAD"))
+        await self.repository.git("pull", "--ff-only", "origin", "main")
+        return await self.wait_for(await self.repository.git("rev-parse", "HEAD"))
+
+    async def until_quiet(self) -> None:
+        """Wait until only a webhook can tell the contestant of the next push."""
 
     @abstractmethod
     async def wait_for(self, commit: str) -> Delivery:
         """Wait until a pushed commit is green."""
 
-    async def until_green(self, commit: str) -> tuple[float, str]:
-        """Return when the commit became green, and its run's URL. Polling the API would take CPU from the jobs."""
-        async with asyncio.timeout(_WAIT_S):
-            while True:
-                latest = list({row[0]: row for row in self.site.gitea_database.execute(_STATUSES, (commit,))}.values())
-                if (states := {row[1] for row in latest}) == {"success"}:
-                    return time.time(), latest[0][2]
-                if states & {"failure", "error"}:
-                    raise SystemExit(f"expected {commit} to pass, got {latest}")
-                await asyncio.sleep(_POLL_S)
-
-    async def git(self, *words: str) -> str:
-        user = ("-c", "user.name=Bench", "-c", "user.email=bench@example.org")
-        return await output_of("git", "-C", str(self.project.directory), *user, *words)
-
-    async def _push(self) -> str:
-        await self.git("add", "--all")
-        await self.git("commit", "--message=Change")
-        await self.git("push", "--quiet", "origin", "HEAD")
-        return await self.git("rev-parse", "HEAD")
+    @abstractmethod
+    def peak_memory_mib(self) -> dict[str, float]:
+        """Return the most resident memory that the master and the agent have had, without their child processes."""
 
 
 @asynccontextmanager

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import secrets
 from collections.abc import Iterable
 from pathlib import Path
+
+from benches.push_site import write_file
 
 PACKAGES = ("billing", "catalog", "orders", "stock")
 #: The npm scripts of each package. They are independent, and `build` leaves `packages/PACKAGE/dist`.
@@ -84,9 +85,7 @@ class Project:
                 self.write(f"packages/{name}/test/module{number}.test.ts", _TEST.replace("@N", number))
 
     def write(self, path: str, content: object) -> None:
-        """Write a string as it is, and anything else as JSON."""
-        (file := self.directory / path).parent.mkdir(parents=True, exist_ok=True)
-        file.write_text(content if isinstance(content, str) else json.dumps(content, indent=2))
+        write_file(self.directory / path, content)
 
     def change(self, packages: Iterable[str]) -> None:
         """Change the README, and the sources of these packages."""

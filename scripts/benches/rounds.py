@@ -20,13 +20,19 @@ Call = Callable[[], Awaitable[T]]
 
 def add_parts(parser: argparse.ArgumentParser, known: Collection[str]) -> None:
     """Add the option `--parts`, which selects some of a benchmark's parts."""
+    help_text = f"some of {','.join(known)} (default: all)"
+    parser.add_argument("--parts", type=some_of(known), default=tuple(known), help=help_text)
+
+
+def some_of(known: Collection[str]) -> Callable[[str], tuple[str, ...]]:
+    """Return the type of an option that takes some of these names, separated by commas."""
 
     def parse(text: str) -> tuple[str, ...]:
         if unknown := set(parts := tuple(text.split(","))) - set(known):
             raise argparse.ArgumentTypeError(f"expected some of {','.join(known)}, got {','.join(sorted(unknown))}")
         return parts
 
-    parser.add_argument("--parts", type=parse, default=tuple(known), help=f"some of {','.join(known)} (default: all)")
+    return parse
 
 
 async def timed(call: Call[object]) -> float:

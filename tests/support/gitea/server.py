@@ -113,11 +113,11 @@ class Gitea:
 
 
 @contextlib.asynccontextmanager
-async def a_gitea(directory: Path, *, public_url: str = "") -> AsyncIterator[Gitea]:
+async def a_gitea(directory: Path, *, public_url: str = "", more_settings: str = "") -> AsyncIterator[Gitea]:
     """Start a new Gitea with its files in `directory` and only an administrator account."""
     program, port = Path(require("gitea")), free_port()
     url = f"http://127.0.0.1:{port}"
-    _prepare(directory, port, public_url or url)
+    _prepare(directory, port, public_url or url, more_settings)
     async with _started(program, directory, "web") as server:
         await _until_serving(url, server, directory / "output")
         await _run(
@@ -129,10 +129,11 @@ async def a_gitea(directory: Path, *, public_url: str = "") -> AsyncIterator[Git
             yield Gitea(url, session, program, directory)
 
 
-def _prepare(directory: Path, port: int, url: str) -> None:
+def _prepare(directory: Path, port: int, url: str, more_settings: str) -> None:
     directory.mkdir(parents=True)
     user = pwd.getpwuid(os.getuid()).pw_name
-    (directory / "app.ini").write_text(_SETTINGS.format(user=user, directory=directory, port=port, url=url))
+    settings = _SETTINGS.format(user=user, directory=directory, port=port, url=url)
+    (directory / "app.ini").write_text(settings + more_settings)
     # Gitea would generate a 4,096-bit key, which takes up to ten seconds.
     key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
     (directory / "signing-key.pem").write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))

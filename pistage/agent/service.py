@@ -121,7 +121,7 @@ class AgentService:
         self._trees = UnpackedTrees(
             settings.data_dir.absolute() / "trees", bytes_max=settings.cache_max, is_enabled=settings.copy_on_write
         )
-        self._checkouts = Checkouts.of_agent(settings, self._session.calls, self._incarnation)
+        self._checkouts = Checkouts.of_agent(settings, self._session.calls, self._incarnation, self._transfers)
         self._defaults = AgentDefaults.load(settings, os.environ)
         self._runners: dict[str, Runner] = {}
         self._entries: dict[str, JournalEntry] = {}

@@ -8,6 +8,7 @@ from typing import Final
 
 from pistage.value import Frozen
 
+SUBMODULES_MAX: Final = 500  # per checkout, including nested submodules
 _TRUE: Final = frozenset({"true", "yes", "on", "1", ""})  # a key without a value is true
 
 

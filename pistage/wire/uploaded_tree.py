@@ -49,7 +49,7 @@ class UploadedRepository(Frozen):
     prefix: bytes  # empty, or a submodule's path with a trailing slash
     commit: _ObjectId
     is_sha256: bool
-    histories: tuple[UploadedHistory, ...]
+    histories: Annotated[tuple[UploadedHistory, ...], msgspec.Meta(min_length=1)]
     url: bytes = b""
     submodules: tuple[tuple[bytes, bytes], ...] = ()  # the name and URL of each
 

@@ -108,8 +108,7 @@ async def resolve_push(
     options = await _with_stored_logins(options, assign, fetch_login)
     if _is_of_working_tree(assign) and (registry := _without_login(options)):
         options = replace(options, pushes=False)
-        remedy = f"to push from here, run `{_login_command(registry)} --server ''`"
-        note = f"not pushed: this is a run of a working tree, and it has no login for {registry}; {remedy}"
+        note = _not_pushed(assign, registry)
     # Outputs are not confidential, and a tag may contain a user name that is stored as a secret.
     repository = next((name for name in map(_repository, options.tags) if not masks.secret_in(name)), "")
     if options.pushes and not repository:
@@ -133,6 +132,13 @@ async def _with_stored_logins(options: BuildOptions, assign: Assign, fetch_login
 
 def _is_of_working_tree(assign: Assign) -> bool:
     return assign.git is not None and assign.git.event is GitEvent.LOCAL
+
+
+def _not_pushed(assign: Assign, registry: str) -> str:
+    if assign.git is not None and assign.git.remote is not None:
+        return f"not pushed: a remote run is untrusted, and {registry} has no stored login with --untrusted"
+    remedy = f"to push from here, run `{_login_command(registry)} --server ''`"
+    return f"not pushed: this is a run of a working tree, and it has no login for {registry}; {remedy}"
 
 
 def _without_login(options: BuildOptions) -> str:

@@ -17,8 +17,10 @@ from pistage.agent.checkout.mirror import MirrorLimits
 from pistage.agent.checkout.mirrors import Mirrors
 from pistage.agent.checkout.server_source import FetchAccess, ServerSource
 from pistage.agent.checkout.stored_checkout import StoredCheckout
+from pistage.agent.checkout.uploaded_tree import UploadedTreeSource
 from pistage.agent.checkout.working_tree import WorkingTreeSource
 from pistage.agent.files.file_times import checkout_time_ns
+from pistage.agent.files.transfers import FileTransfers
 from pistage.agent.runtimes.common.contract import ExecutionError, ProviderOutageError
 from pistage.agent.runtimes.common.file_trees import FileTree
 from pistage.agent.runtimes.common.step_users import StepUsers
@@ -63,7 +65,9 @@ ChoosePaths = Callable[[Mapping[str, str]], Awaitable[Container[str]]]
 class Checkouts:
     """The agent's service for writing Git checkouts into workspaces. `serve` must run as a background task."""
 
-    def __init__(self, settings: AgentConfig, fetch_access: FetchAccess) -> None:
+    def __init__(
+        self, settings: AgentConfig, fetch_access: FetchAccess, transfers: FileTransfers | None = None
+    ) -> None:
         home = settings.data_dir.absolute()
         self._bytes_max = settings.mirror_max
         self._scratch = home / "checkouts" / new_id()  # unique to this process
@@ -71,12 +75,15 @@ class Checkouts:
             home / "mirrors", MirrorLimits(bytes_max=self._bytes_max, timeout_s=settings.pull_timeout)
         )
         self._server = ServerSource(self.mirrors, fetch_access)
+        self._transfers = transfers
         self._settings = settings
 
     @classmethod
-    def of_agent(cls, settings: AgentConfig, calls: MasterCalls, incarnation: str) -> Checkouts:
+    def of_agent(
+        cls, settings: AgentConfig, calls: MasterCalls, incarnation: str, transfers: FileTransfers | None = None
+    ) -> Checkouts:
         """Create an agent's checkout service, set up to fetch Git credentials from the masters through `calls`."""
-        return cls(settings, partial(_fetch_access, calls, incarnation))
+        return cls(settings, partial(_fetch_access, calls, incarnation), transfers)
 
     async def serve(self) -> None:
         """Delete the temporary checkout directories that earlier agent processes left, then keep pruning the cached Git
@@ -110,9 +117,8 @@ class Checkouts:
             elif users is not StepUsers.NOBODY:
                 files.add_text(ANY_OWNER_FILE, ANY_OWNER)
                 files.share_repositories()
-            inputs_digest = (
-                await run_in_thread(_digest_of, files) if reuse is not None and git.event is GitEvent.LOCAL else ""
-            )
+            may_have_changed = reuse is not None and _is_on_this_machine(git)
+            inputs_digest = await run_in_thread(_digest_of, files) if may_have_changed else ""
             is_open, mounted = users is StepUsers.OTHERS, mounted_directories(assign.task)
             entries = await run_in_thread(partial(files.entries, at_s=0, is_open=is_open, mounted=mounted))
             # Files get the current time, as after a clone, because build tools compare it with the times of cached
@@ -144,6 +150,9 @@ class Checkouts:
         )
 
     def _source_of(self, git: GitFacts) -> CheckoutSource:
+        if git.remote is not None:
+            assert self._transfers is not None, "an agent can download from its masters"
+            return UploadedTreeSource(self._transfers, timeout_s=self._settings.pull_timeout)
         if git.event is not GitEvent.LOCAL:
             return self._server
         if git.directory not in opened_trees(self._settings.data_dir):
@@ -157,13 +166,18 @@ def takes_edits(assign: Assign) -> bool:
 
     That requires a run of a local working tree with pausing on failure turned on.
     """
-    return bool(assign.task.hold_s) and assign.git is not None and assign.git.event is GitEvent.LOCAL
+    return bool(assign.task.hold_s) and assign.git is not None and _is_on_this_machine(assign.git)
 
 
 def mounted_directories(task: Task) -> list[str]:
     """Return the workspace directories at which the task's containers have mounts. "" is the workspace itself."""
     targets = {posixpath.normpath(f"/{mount.target.lstrip('/')}") for one in task.contexts for mount in one.mounts}
     return sorted(one[len(_WORKSPACE) + 1 :] for one in targets if f"{one}/".startswith(f"{_WORKSPACE}/"))
+
+
+def _is_on_this_machine(git: GitFacts) -> bool:
+    """Return whether the files come from a working tree that the agent reads, and that the user may still edit."""
+    return git.event is GitEvent.LOCAL and git.remote is None
 
 
 def _digest_of(files: CheckoutFiles) -> str:
@@ -188,7 +202,7 @@ async def _fetch_access(calls: MasterCalls, incarnation: str, assign: Assign, su
 
 
 class CheckoutSource(Protocol):
-    """The origin of a checkout's files: a Git server or a local working tree."""
+    """The origin of a checkout's files: a Git server, a local working tree or an uploaded one."""
 
     async def collect(self, assign: Assign, git: GitFacts, checkout: Checkout, files: CheckoutFiles) -> None:
         """Add all files of the checkout, including `.git`, to `files`.

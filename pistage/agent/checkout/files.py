@@ -9,10 +9,11 @@ import hashlib
 import os
 import posixpath
 import shutil
+import sys
 from collections.abc import AsyncGenerator, Collection, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage.agent.files.file_times import SECOND_NS, lookalikes, time_offsets, touched
 from pistage.agent.runtimes.common.contract import ExecutionError
@@ -25,12 +26,12 @@ from pistage.core.paths.selection import leaves
 from pistage.core.plans.plan import FailureClass
 from pistage.core.reuse.files import digest_of_file
 from pistage.core.values.sizes import size_text
+from pistage.git.objects import LFS_POINTER_START
 from pistage.value import replace
 from pistage.wire.bundles import BundleEntry, FileKind
 
 DIRECTORY_DIGEST: Final = "/"
 _PIECE_BYTES: Final = 1 * limits.MIB
-_POINTER_START: Final = b"version https://git-lfs.github.com/spec/v1"
 _TARGET_BYTES_MAX: Final = 4095
 _NEVER_THERE: Final = "a checkout has no ignored files, and submodules only with checkout.submodules"
 
@@ -38,6 +39,14 @@ _NEVER_THERE: Final = "a checkout has no ignored files, and submodules only with
 def refusal(reason: str) -> ExecutionError:
     """Build the error for a permanent checkout failure, which a retry would not fix."""
     return ExecutionError(FailureClass.REFUSED, reason)
+
+
+class FilePart(NamedTuple):
+    """The `size` bytes at `offset` of a scratch file that holds the contents of many files."""
+
+    file: str
+    offset: int
+    size: int
 
 
 class CheckoutFiles:
@@ -55,11 +64,15 @@ class CheckoutFiles:
         self.repositories: dict[str, str] = {}  # each repository's object format, by path prefix
         self._bytes_max = bytes_max
         self._entries: dict[str, BundleEntry] = {}
-        self._contents: dict[str, str | bytes] = {}  # a scratch file's path, or the content itself
+        self._contents: dict[str, str | FilePart | bytes] = {}  # a scratch file's path, or the content itself
 
     def has_directory(self, path: str) -> bool:
         """Return whether a directory was added at `path`."""
         return path in self._entries and self._entries[path].kind is FileKind.DIRECTORY
+
+    def entry_at(self, path: str) -> BundleEntry | None:
+        """Return what was added at `path`."""
+        return self._entries.get(path)
 
     def refuse_unless_room(self, count: int, size: int) -> None:
         """Raise ExecutionError if the checkout would exceed its limit on the number of files or on total size.
@@ -109,6 +122,11 @@ class CheckoutFiles:
         size = os.stat(kept).st_size  # noqa: PTH116 - a Path for each of many files takes longer than the call
         self._add(BundleEntry(path=path, mode=0o755 if is_executable else 0o644, size=size))
 
+    def add_part(self, path: str, part: FilePart, *, is_executable: bool) -> None:
+        """Add a file whose content is in the scratch directory already."""
+        self._contents[path] = part
+        self._add(BundleEntry(path=path, mode=0o755 if is_executable else 0o644, size=part.size))
+
     def share_repositories(self) -> None:
         """Configure each repository so that the files that Git creates in `.git` are writable by all users."""
         for prefix in self.repositories:
@@ -130,12 +148,10 @@ class CheckoutFiles:
             entry = self._entries.get(prefix + path)
             if entry is None or not entry.size:
                 continue
-            with open(content := self._contents[entry.path], "rb") as file:  # noqa: PTH123 - the name of a file
-                if file.read(len(_POINTER_START)) == _POINTER_START:
-                    pointers.append(path)
-                    continue
-                file.seek(0)
-                name = hashlib.file_digest(file, "sha256").hexdigest()
+            content = self._contents[entry.path]
+            if (name := _lfs_name(content)) is None:
+                pointers.append(path)
+                continue
             if (place := f"{prefix}.git/lfs/objects/{name[:2]}/{name[2:4]}/{name}") not in self._entries:
                 self.add_parents(place)
                 # Does not count against the size limit, since the agent stores the content only once.
@@ -146,7 +162,7 @@ class CheckoutFiles:
 
     def read(self, path: str) -> bytes:
         """Return the content of an added file."""
-        return b"".join(_parts_of(self._contents[path]))
+        return b"".join(parts_of(self._contents[path]))
 
     def overwrite(self, path: str, content: bytes) -> None:
         """Replace the content of a file that was already added to the checkout.
@@ -215,14 +231,14 @@ class CheckoutFiles:
         return touched(entries, mtime_ns, offsets)
 
     def _content_digest(self, path: str) -> str:
-        return digest_of_file(0, "", _parts_of(self._contents[path]))
+        return digest_of_file(0, "", parts_of(self._contents[path]))
 
     def digests(self, entries: Sequence[BundleEntry]) -> dict[str, str]:
         """Return a digest of each entry's kind, mode and content, keyed by path. This call blocks."""
         found = {}
         for entry in entries:
             digest = digest_of_file(
-                entry.mode, entry.target, _parts_of(self._contents[entry.path]) if entry.size else ()
+                entry.mode, entry.target, parts_of(self._contents[entry.path]) if entry.size else ()
             )
             found[entry.path] = DIRECTORY_DIGEST if entry.kind is FileKind.DIRECTORY else digest
         return found
@@ -237,12 +253,38 @@ class CheckoutFiles:
         parts: list[bytes] = []
         size = 0
         for entry in entries:
-            for part in _parts_of(self._contents[entry.path]) if entry.size else ():
+            for part in parts_of(self._contents[entry.path]) if entry.size else ():
                 parts.append(part)
                 if (size := size + len(part)) >= _PIECE_BYTES:
                     yield b"".join(parts)
                     parts, size = [], 0
         yield b"".join(parts)
+
+
+def parts_of(content: str | FilePart | bytes) -> Iterator[bytes]:
+    """Yield a content in pieces. A string is the path of a file."""
+    if isinstance(content, bytes):
+        yield content
+        return
+    file, offset, size = FilePart(content, 0, sys.maxsize) if isinstance(content, str) else content
+    end = offset + size
+    opened = os.open(file, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        while offset < end and (part := os.pread(opened, min(end - offset, _PIECE_BYTES), offset)):
+            offset += len(part)
+            yield part
+    finally:
+        os.close(opened)
+
+
+def _lfs_name(content: str | FilePart | bytes) -> str | None:
+    """Return the name of the LFS object with this content, or None if the content is a pointer."""
+    digest = hashlib.sha256()
+    for number, part in enumerate(parts_of(content)):
+        if not number and part.startswith(LFS_POINTER_START):
+            return None
+        digest.update(part)
+    return digest.hexdigest()
 
 
 def _is_linked(source: str | Path, target: str) -> bool:
@@ -256,15 +298,3 @@ def _is_linked(source: str | Path, target: str) -> bool:
 def _is_hidden(entry: BundleEntry, directory: str) -> bool:
     is_in_its_way = entry.kind is not FileKind.DIRECTORY and directory.startswith(f"{entry.path}/")
     return not directory or is_in_its_way or f"{entry.path}/".startswith(f"{directory}/")
-
-
-def _parts_of(content: str | bytes) -> Iterator[bytes]:
-    if isinstance(content, bytes):
-        yield content
-        return
-    opened = os.open(content, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        while part := os.read(opened, _PIECE_BYTES):
-            yield part
-    finally:
-        os.close(opened)

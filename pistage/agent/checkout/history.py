@@ -55,8 +55,8 @@ def add_history(
     """Add a repository's complete `.git` directory to the checkout `files`: HEAD, the configuration, the refs, the
     index and the objects.
 
-    `directory` contains the pack and the index that `write_history` wrote. `submodules` maps each submodule's name to
-    its URL.
+    `directory` contains the packs and the index, as `write_history` writes them. `submodules` maps each submodule's
+    name to its URL.
     """
     top = f"{place.prefix}.git"
     for name in _DIRECTORIES:
@@ -79,9 +79,10 @@ def add_history(
         files.add_text(f"{top}/shallow", "".join(f"{one}\n" for one in history.boundary))
     files.add_file(f"{top}/index", directory / "index")
     files.repositories[place.prefix] = object_format(tip)
-    for ending in ("pack", "idx"):  # a fixed name overwrites the pack of an interrupted checkout
-        (made,) = directory.glob(f"pack-*.{ending}")
-        files.add_file(f"{top}/objects/pack/pack-{tip}.{ending}", made)
+    for number, pack in enumerate(sorted(directory.glob("pack-*.pack"))):
+        name = f"pack-{tip}-{number}" if number else f"pack-{tip}"  # overwrites the pack of an interrupted checkout
+        for ending in (".pack", ".idx"):
+            files.add_file(f"{top}/objects/pack/{name}{ending}", pack.with_suffix(ending))
 
 
 def _refs_of(history: History, place: CheckoutRepository, branch: str) -> dict[str, str]:

@@ -34,7 +34,7 @@ from pistage.git.history import REMOTE_BRANCHES, History, is_commit_name
 from pistage.git.named_refs import NamedRefs
 from pistage.git.probe import GitAnswer, probe_git
 from pistage.git.program import GitError
-from pistage.git.submodules import Submodule
+from pistage.git.submodules import SUBMODULES_MAX, Submodule
 from pistage.git.tag_list import fetch_tag_list
 from pistage.value import Frozen, Mutable, field, replace
 from pistage.wire import Assign
@@ -43,7 +43,6 @@ from pistage.wire.git import CheckoutAccess, GitRemote
 log = logging.getLogger(__name__)
 
 _REDIRECTS_MAX: Final = 5  # per submodule
-_SUBMODULES_MAX: Final = 500  # per checkout, including nested submodules
 
 #: Requests access from the masters to the run's repository, or to the submodule at a URL. Raises ExecutionError on
 #: failure.
@@ -274,8 +273,8 @@ async def _follow_submodules(
             url = urls[submodule.name] = _url_of(submodule, parent, forge, work.allowed if access.stranger else None)
             depth = work.checkout.depth if submodule.is_shallow else 0
             work.parts.append(_Part(commit=commit, depth=depth, prefix=f"{part.prefix}{submodule.path}/", url=url))
-    if len(work.parts) > 1 + _SUBMODULES_MAX:
-        raise refusal(f"it has more than {_SUBMODULES_MAX} submodules")
+    if len(work.parts) > 1 + SUBMODULES_MAX:
+        raise refusal(f"it has more than {SUBMODULES_MAX} submodules")
     return urls
 
 

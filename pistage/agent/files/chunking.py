@@ -46,14 +46,14 @@ def block_lengths(sizes: Iterable[int], *, most: int = BLOCK_BYTES_MAX) -> Itera
         yield length
 
 
-def lengths_by_path(entries: Sequence[BundleEntry]) -> list[int]:
+def lengths_by_path(entries: Sequence[BundleEntry], averages: Sequence[int] = _AVERAGES) -> list[int]:
     """Return block lengths like `block_lengths`, but let the paths of the files decide where a block ends.
 
     A block that has half the average length ends after a file with a probability that is proportional to the file's
     size, drawn from its path. Adding or removing files therefore changes only the blocks around them.
     """
     total = sum(entry.size for entry in entries)
-    half = next((one for one in _AVERAGES if total <= one * _BLOCKS_MAX), _AVERAGES[-1]) // 2
+    half = next((one for one in averages if total <= one * _BLOCKS_MAX), averages[-1]) // 2
     groups: list[list[int]] = [[]]
     length = 0
     for entry in entries:

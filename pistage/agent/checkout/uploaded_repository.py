@@ -1,0 +1,152 @@
+"""Builds the `.git` directory of one repository of an uploaded tree.
+
+The upload is untrusted. Git sees only its packs, as in a fetch, under names and in a directory that the agent chose.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from pistage.agent.checkout.files import CheckoutFiles, FilePart, parts_of
+from pistage.agent.checkout.git_formats import PackWriter, write_index
+from pistage.agent.checkout.history import CheckoutRepository, add_history
+from pistage.background import run_in_thread
+from pistage.core.plans.git import Checkout, GitFacts
+from pistage.git.history import History, is_commit_name
+from pistage.git.objects import Listing, id_in, is_valid_listing, parse_listing, row_of, tree_objects, with_difference
+from pistage.git.program import run_git
+from pistage.git.working_files import LINK, SUBMODULE
+from pistage.value import replace
+from pistage.wire.uploaded_tree import FILES, LISTING, LISTING_BYTES_MAX, TreeManifest, damaged_tree, git_file
+
+_POINTER_BYTES_MAX: Final = 1024  # a larger LFS file differs from its blob
+
+
+class RepositoryBuilder:
+    """Builds `.git` for the repository `number` of a manifest, with the shortest history that `checkout` allows.
+
+    The methods raise PistageError if the upload is malformed, ExecutionError and OSError.
+    """
+
+    def __init__(self, manifest: TreeManifest, number: int, checkout: Checkout) -> None:
+        depth = checkout.depth
+        self._manifest = manifest
+        self._number = number
+        self._has_submodules = checkout.has_submodules
+        self._described = manifest.repositories[number]
+        self._prefix = os.fsdecode(self._described.prefix)
+        self._algorithm = "sha256" if self._described.is_sha256 else "sha1"
+        self._histories = []
+        for history in self._described.histories:
+            self._histories.append(history)
+            self.is_short = bool(history.depth) and (not depth or history.depth < depth)
+            if not self.is_short:
+                break
+
+    @property
+    def paths(self) -> list[str]:
+        """Return the files of the upload that `add_to` reads, apart from the working files. Packs may be missing."""
+        names = (LISTING, "committed", "lfs", f"refs-{self._histories[-1].depth}")
+        return [*(git_file(self._number, name) for name in names), *self._packs]
+
+    @property
+    def _packs(self) -> list[str]:
+        return list(dict.fromkeys(git_file(self._number, f"pack-{one.depth}") for one in self._histories))
+
+    async def add_to(
+        self, files: CheckoutFiles, parts: Mapping[str, FilePart], git: GitFacts, *, timeout_s: float
+    ) -> None:
+        """Add `.git` to `files`, which have the working files already. `parts` has the downloaded files."""
+        directory = Path(tempfile.mkdtemp(dir=files.scratch))
+        for number, path in enumerate(one for one in self._packs if one in parts):
+            name = f"pack-uploaded-{number}.pack"
+            await run_in_thread(_copy, parts[path], directory / name)
+            outside = {"GIT_CEILING_DIRECTORIES": str(files.scratch)}  # of any repository around the agent's data
+            words = ("index-pack", f"--object-format={self._algorithm}", name)
+            await run_git(directory, *words, variables=outside, timeout_s=timeout_s)
+        await run_in_thread(self._add_to, files, parts, git, directory)
+
+    def _add_to(self, files: CheckoutFiles, parts: Mapping[str, FilePart], git: GitFacts, directory: Path) -> None:
+        described = self._described
+        listing = self._listing(parts)
+        lfs = os.fsdecode(self._read(parts, "lfs")).split("\0")[:-1]
+        with (directory / "pack-rebuilt.pack").open("w+b") as file:
+            pack = PackWriter(file, self._algorithm)
+            self._add_blobs(pack, files, parts, listing, set(lfs))
+            staged = self._add_trees(pack, listing)
+            if changes := parse_listing(self._read(parts, "committed")):
+                self._add_trees(pack, self._checked(with_difference(listing, changes)))
+            (directory / "pack-rebuilt.idx").write_bytes(pack.finish())
+        write_index(directory / "index", listing, self._algorithm)
+        boundary = self._histories[-1].boundary
+        history = History(commit=described.commit, refs=self._refs(parts), boundary=boundary, staged=staged)
+        place = CheckoutRepository(prefix=self._prefix, url=os.fsdecode(described.url))
+        if not self._number:
+            place = replace(place, branch=git.branch, default_branch=git.default_branch)
+        submodules = described.submodules if self._has_submodules else ()
+        urls = {os.fsdecode(name): os.fsdecode(url) for name, url in submodules}
+        add_history(files, history, directory, place, urls)
+        files.add_lfs_objects(self._prefix, lfs)
+
+    def _listing(self, parts: Mapping[str, FilePart]) -> Listing:
+        """Return the staged files, with the real commit of each submodule that has changes."""
+        listing = parse_listing(self._read(parts, LISTING))
+        for other in self._manifest.repositories[1:] if not self._number else ():
+            path = other.prefix.removesuffix(b"/")
+            if other.commit and path in listing:
+                listing[path] = row_of(SUBMODULE.encode(), other.commit.encode())
+        return self._checked(listing)
+
+    def _checked(self, listing: Listing) -> Listing:
+        if not is_valid_listing(listing, self._algorithm):
+            raise damaged_tree("a listing is malformed")
+        return listing
+
+    def _add_blobs(
+        self, pack: PackWriter, files: CheckoutFiles, parts: Mapping[str, FilePart], listing: Listing, lfs: set[str]
+    ) -> None:
+        """Add the blobs that equal their files. The others, such as LFS pointers, are in the uploaded packs."""
+        for name, row in listing.items():
+            path = os.fsdecode(name)
+            if (entry := files.entry_at(self._prefix + path)) is None:
+                raise damaged_tree("a listing has a path without a file")
+            if row.startswith(LINK.encode()):
+                target = os.fsencode(entry.target)
+                pack.add(id_in(row), b"blob", len(target), [target])
+                continue
+            may_equal = path not in lfs or entry.size <= _POINTER_BYTES_MAX
+            if may_equal and (part := parts.get(FILES + entry.path)) is not None:
+                pack.add(id_in(row), b"blob", part.size, parts_of(part))
+
+    def _add_trees(self, pack: PackWriter, listing: Listing) -> str:
+        """Add the trees of a listing, and return the id of its root."""
+        trees = tree_objects(listing, self._algorithm)
+        for name, content in trees.items():
+            pack.add(name, b"tree", len(content), [content])
+        return next(reversed(trees)).decode()
+
+    def _refs(self, parts: Mapping[str, FilePart]) -> dict[str, str]:
+        lines = os.fsdecode(self._read(parts, f"refs-{self._histories[-1].depth}")).split("\n")[:-1]
+        refs = {ref: name for name, _, ref in (line.partition(" ") for line in lines)}
+        if not all(map(is_commit_name, refs.values())):
+            raise damaged_tree("a ref is malformed")
+        return refs
+
+    def _read(self, parts: Mapping[str, FilePart], name: str) -> bytes:
+        return read_small_file(parts, git_file(self._number, name))
+
+
+def read_small_file(parts: Mapping[str, FilePart], path: str) -> bytes:
+    """Return the content of a downloaded file that describes the tree. This call blocks."""
+    if path not in parts or parts[path].size > LISTING_BYTES_MAX:
+        raise damaged_tree(f"{path} is missing or too long")
+    return b"".join(parts_of(parts[path]))
+
+
+def _copy(part: FilePart, target: Path) -> None:
+    with target.open("xb") as file:
+        file.writelines(parts_of(part))

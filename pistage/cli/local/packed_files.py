@@ -1,0 +1,158 @@
+"""Compares working files with the blobs that Git has staged, and later reads exactly what was compared.
+
+All functions block. They raise `TreeChangedError` if a file has changed, and `PistageError` if it cannot be read.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import zlib
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import contextmanager
+from enum import Enum, auto
+from functools import partial
+from typing import Final
+
+from pistage.core import limits
+from pistage.core.paths.display import display_path
+from pistage.errors import Code, PistageError
+from pistage.git.objects import LFS_POINTER_START, object_id
+from pistage.platforms import O_BINARY, O_NOFOLLOW
+from pistage.value import Frozen
+
+_PIECE_BYTES: Final = limits.MIB
+
+
+class TreeChangedError(PistageError):
+    """Raised if a file has changed while its tree was packed or read. Packing the tree again may succeed."""
+
+    @staticmethod
+    def of(path: str) -> TreeChangedError:
+        message = f"{display_path(path)} changed while the working tree was being sent"
+        return TreeChangedError(Code.CONFLICT, message, hint="wait until it is complete, or add it to .gitignore")
+
+
+class BlobMatch(Enum):
+    """How the content to send relates to the staged blob."""
+
+    EQUAL = auto()
+    CONVERTED = auto()  # the blob is its LFS pointer, or has LF where `.gitattributes` wants CRLF in files
+    UNKNOWN = auto()  # another filter has converted it, or the index is outdated
+
+
+class ScannedFile(Frozen, gc=False):
+    """The size and checksum of what is sent for the file at the absolute `path`."""
+
+    path: str
+    size: int
+    checksum: int
+    match: BlobMatch = BlobMatch.UNKNOWN
+    drops_cr: bool = False
+    is_pointer: bool = False  # it begins like an LFS pointer
+
+    def pieces(self) -> Generator[bytes, None, None]:
+        """Yield the content. The last piece comes only if all of it is still the same."""
+        left = self.size
+        checksum = 0
+        pieces = _read(self.path)
+        for piece in _without_cr(pieces) if self.drops_cr else pieces:
+            left -= len(piece)
+            checksum = zlib.crc32(piece, checksum)
+            if left < 0 or (not left and checksum != self.checksum):
+                break
+            yield piece
+            if not left:
+                return
+        raise TreeChangedError.of(self.path)
+
+
+def size_of(path: str) -> int:
+    with _reading(path):
+        return os.lstat(path).st_size
+
+
+def scan_file(path: str, size: int, blob: bytes, algorithm: str, *, is_lfs: bool, keeps_cr: bool) -> ScannedFile:
+    """Compare the file of `size` bytes at `path` with the id `blob`. CRLF that the blob lacks is dropped."""
+    read: Callable[[], Iterable[bytes]] = partial(_read, path)
+    if size <= _PIECE_BYTES:
+        read = partial(iter, list(read()))
+    if is_lfs and _pointer_id(algorithm, size, plain := _Measure(read())) == blob:
+        return plain.scanned(path, BlobMatch.CONVERTED)
+    plain = _Measure(read())
+    if object_id(algorithm, b"blob", size, plain) == blob:
+        return plain.scanned(path, BlobMatch.EQUAL)
+    if plain.size != size:
+        raise TreeChangedError.of(path)
+    kept = _Measure(read())
+    dropped = _Measure(_without_cr(kept))
+    if object_id(algorithm, b"blob", sum(map(len, _without_cr(read()))), dropped) != blob:
+        return plain.scanned(path, BlobMatch.UNKNOWN)
+    if keeps_cr:
+        return kept.scanned(path, BlobMatch.CONVERTED)
+    return dropped.scanned(path, BlobMatch.EQUAL, drops_cr=True)
+
+
+class _Measure:
+    """Passes on the pieces of a file, and sums them up."""
+
+    def __init__(self, pieces: Iterable[bytes]) -> None:
+        self._pieces = pieces
+        self._checksum = 0
+        self._is_pointer = False
+        self.size = 0
+
+    def __iter__(self) -> Iterator[bytes]:
+        for piece in self._pieces:
+            if not self.size:
+                self._is_pointer = piece.startswith(LFS_POINTER_START)
+            self.size += len(piece)
+            self._checksum = zlib.crc32(piece, self._checksum)
+            yield piece
+
+    def scanned(self, path: str, match: BlobMatch, *, drops_cr: bool = False) -> ScannedFile:
+        return ScannedFile(
+            path=path,
+            size=self.size,
+            checksum=self._checksum,
+            match=match,
+            drops_cr=drops_cr,
+            is_pointer=self._is_pointer,
+        )
+
+
+def _pointer_id(algorithm: str, size: int, pieces: Iterable[bytes]) -> bytes:
+    digest = hashlib.sha256()
+    for piece in pieces:
+        digest.update(piece)
+    pointer = b"%s\noid sha256:%s\nsize %d\n" % (LFS_POINTER_START, digest.hexdigest().encode(), size)
+    return object_id(algorithm, b"blob", len(pointer), [pointer])
+
+
+def _read(path: str) -> Iterator[bytes]:
+    with _reading(path):
+        opened = os.open(path, os.O_RDONLY | O_BINARY | O_NOFOLLOW)
+        try:
+            while piece := os.read(opened, _PIECE_BYTES):
+                yield piece
+        finally:
+            os.close(opened)
+
+
+def _without_cr(pieces: Iterable[bytes]) -> Iterator[bytes]:
+    held = b""
+    for piece in pieces:
+        joined = held + piece
+        held = b"\r" if joined.endswith(b"\r") else b""  # its LF may begin the next piece
+        yield joined.removesuffix(held).replace(b"\r\n", b"\n")
+    yield held
+
+
+@contextmanager
+def _reading(path: str) -> Iterator[None]:
+    try:
+        yield
+    except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
+        raise TreeChangedError.of(path) from None
+    except OSError as error:
+        raise PistageError(Code.CONFLICT, f"cannot read {display_path(path)}: {error.strerror}") from None

@@ -1,0 +1,68 @@
+"""Packs the history of an uploaded tree: what HEAD and one remote's branches reach, with the tags that point into it.
+
+Other local branches, stashes and other remotes stay on the user's machine.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import pairwise
+from pathlib import Path
+
+from pistage.background import run_in_thread
+from pistage.git.history import REMOTE_BRANCHES, History, as_lines
+from pistage.git.local_repository import LocalRepository
+from pistage.value import Frozen, replace
+
+
+class WrittenPack(Frozen):
+    """A pack file. `parts` has the size of its header and of each object, by id and in order."""
+
+    file: Path
+    parts: dict[bytes, int]
+
+
+async def shared_history(repository: LocalRepository, commit: str, depth: int, remote_name: str) -> History:
+    """Select the commits and refs for one depth. The branches of `remote_name` become those of `origin`."""
+    place = f"refs/remotes/{remote_name}/"
+    history = await repository.history(commit, depth, [place])
+    if depth or not commit:
+        return history
+    refs = {REMOTE_BRANCHES + name.removeprefix(place): one for name, one in history.refs.items()}
+    refs.pop(f"{REMOTE_BRANCHES}HEAD", None)
+    reached = await repository.git("rev-list", "--stdin", stdin=as_lines([commit, *refs.values()]))
+    tags = await repository.tags()
+    return replace(history, refs=refs | tags.within(reached.decode().split()))
+
+
+async def objects_of(repository: LocalRepository, history: History, scratch: Path) -> list[bytes]:
+    """Return the ids of all objects of a history, the most recent first."""
+    if not history.commit:
+        return []
+    tips = as_lines([*(history.commits or [history.commit]), *history.refs.values()])
+    words = ["rev-list", "--objects", "--no-object-names", "--missing=print", "--stdin"]
+    if history.commits:
+        words.append("--no-walk")
+    listed = (await repository.git(*words, stdin=tips)).split()
+    # A partial clone would fetch each missing object alone during the walk, but fetches them together for a pack.
+    while missing := [name[1:] for name in listed if name.startswith(b"?")]:
+        await repository.git("pack-objects", "--quiet", "--window=0", f"{scratch}/fetched", stdin=_lines(missing))
+        listed = (await repository.git(*words, stdin=tips)).split()
+    return listed
+
+
+async def write_pack(repository: LocalRepository, objects: Sequence[bytes], algorithm: str, base: Path) -> WrittenPack:
+    """Write a pack in which no object depends on its offset, so that the next pack can share most of its blocks."""
+    # Reuse existing deltas. Searching for new ones would take longer than copying the objects.
+    name = await repository.git("pack-objects", "--quiet", "--window=0", str(base), stdin=_lines(objects))
+    file = Path(f"{base}-{name.decode().strip()}.pack")
+    index = await run_in_thread(file.with_suffix(".idx").read_bytes)
+    size = (await run_in_thread(file.stat)).st_size
+    listed = await repository.git("show-index", f"--object-format={algorithm}", stdin=index)
+    starts = sorted((int(row[0]), row[1]) for row in map(bytes.split, listed.splitlines()))
+    marks = [(0, b"header"), *starts, (size, b"")]
+    return WrittenPack(file=file, parts={part: end - start for (start, part), (end, _) in pairwise(marks)})
+
+
+def _lines(names: Sequence[bytes]) -> bytes:
+    return b"\n".join([*names, b""])

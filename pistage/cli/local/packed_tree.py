@@ -1,0 +1,196 @@
+"""Packs a working tree for `pistage run --remote`, in the layout of `pistage.wire.uploaded_tree`.
+
+The files are those of a local run, and are read where they are. Nothing is written to the tree or its repository.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Generator, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager, closing
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from pistage.agent.files.chunking import lengths_by_path
+from pistage.background import run_in_thread
+from pistage.cli.local.packed_files import TreeChangedError as TreeChangedError  # noqa: PLC0414 - callers catch it
+from pistage.cli.local.packed_history import WrittenPack
+from pistage.cli.local.packed_repository import PackedRepository, WantedRepository, pack_repository
+from pistage.core import limits
+from pistage.core.plans.git import Checkout, GitFacts
+from pistage.errors import Code, PistageError
+from pistage.git.local_repository import LocalRepository
+from pistage.git.objects import Listing, listing_lines, object_id, row_of
+from pistage.git.working_files import EXECUTABLE, SUBMODULE
+from pistage.wire.bundles import BLOCK_BYTES_MAX, BundleEntry, FileKind
+from pistage.wire.uploaded_tree import FILES, LISTING, MANIFEST, TreeManifest, git_file
+
+_GIT_S: Final = 600.0
+# An edit changes a block of the files, one of the listing and some of the history, so these blocks are small.
+_FILE_AVERAGES: Final = (128 * limits.KIB, 256 * limits.KIB, limits.MIB, BLOCK_BYTES_MAX)
+_GIT_AVERAGES: Final = (64 * limits.KIB, *_FILE_AVERAGES)
+
+#: Receives the size of each working file that was found so far, and raises an error if they are too large.
+CheckSizes = Callable[[Mapping[str, int]], None]
+_Source = Callable[[], Iterable[bytes]]
+
+
+class PackedTree:
+    """The `entries` of an uploaded tree in their order, and the `lengths` of the blocks to cut their contents into.
+
+    `untracked` maps the path of each untracked file to its size.
+    """
+
+    def __init__(self, repositories: Sequence[PackedRepository], *, has_submodules: bool) -> None:
+        self.entries: list[BundleEntry] = []
+        self.lengths: list[int] = []
+        self.untracked: dict[str, int] = {}
+        self.warnings = tuple(warning for one in repositories for warning in one.warnings)
+        self._sources: dict[str, _Source] = {}
+        self._add_rows(LISTING, listing_lines(_with_submodule_changes(repositories)))
+        manifest = TreeManifest(
+            repositories=tuple(one.described for one in repositories), has_submodules=has_submodules
+        )
+        self._add_rows(MANIFEST, {b"": manifest.pack()})
+        for number, repository in enumerate(repositories):
+            self._add_git_files(number, repository)
+        files = [entry for repository in repositories for entry in self._working_files(repository)]
+        self.entries += files
+        self.lengths += lengths_by_path(files, _FILE_AVERAGES)
+        self.size = sum(self.lengths)
+
+    async def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> AsyncGenerator[bytes | bytearray]:
+        """Yield the contents of `files` in chunks of these `lengths`. Raises TreeChangedError and PistageError."""
+        with closing(self._chunks(files, lengths)) as chunks:
+            for _ in lengths:
+                yield await run_in_thread(next, chunks)
+
+    def _chunks(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Generator[bytearray, None, None]:
+        pieces = (piece for file in files if file.size for piece in self._sources[file.path]())
+        rest = bytearray()
+        with closing(pieces):
+            for length in lengths:
+                while len(rest) < length:
+                    rest += next(pieces)
+                yield rest[:length]
+                del rest[:length]
+
+    def _add_git_files(self, number: int, repository: PackedRepository) -> None:
+        if number:
+            self._add_rows(git_file(number, LISTING), listing_lines(repository.listing))
+        self._add_rows(git_file(number, "committed"), listing_lines(repository.committed))
+        lfs = sorted(map(os.fsencode, repository.lfs))
+        self._add_rows(git_file(number, "lfs"), {path: path + b"\0" for path in lfs})
+        for one in repository.histories:
+            lines = sorted(os.fsencode(f"{name} {ref}\n") for ref, name in one.history.refs.items())
+            self._add_rows(git_file(number, f"refs-{one.depth}"), {line: line for line in lines})
+            if one.pack is not None:
+                self._add(git_file(number, f"pack-{one.depth}"), one.pack.parts, partial(_read_pack, one.pack))
+
+    def _add_rows(self, path: str, rows: Mapping[bytes, bytes]) -> None:
+        sizes = {key: len(row) for key, row in rows.items()}
+        self._add(path, sizes, partial(iter, [b"".join(rows.values())]))
+
+    def _add(self, path: str, parts: Mapping[bytes, int], source: _Source) -> None:
+        """Add a file whose blocks end between its `parts`, at places that the names of the parts decide."""
+        self.entries.append(BundleEntry(path=path, size=sum(parts.values())))
+        named = [BundleEntry(path=name.decode("latin-1"), size=size) for name, size in parts.items()]
+        self.lengths += lengths_by_path(named, _GIT_AVERAGES)
+        self._sources[path] = source
+
+    def _working_files(self, repository: PackedRepository) -> list[BundleEntry]:
+        prefix = os.fsdecode(repository.described.prefix)
+        self.untracked |= {prefix + path: size for path, size in repository.untracked.items()}
+        entries = []
+        for name, row in repository.listing.items():
+            path = os.fsdecode(name)
+            place = f"{FILES}{prefix}{path}"
+            if (file := repository.files.get(path)) is not None:
+                mode = 0o755 if row.startswith(EXECUTABLE.encode()) else 0o644
+                entries.append(BundleEntry(path=place, mode=mode, size=file.size))
+                self._sources[place] = file.pieces
+            elif (target := repository.links.get(path)) is not None:
+                entries.append(BundleEntry(path=place, kind=FileKind.LINK, mode=0o777, target=os.fsdecode(target)))
+            else:
+                entries.append(BundleEntry(path=place, kind=FileKind.DIRECTORY, mode=0o755))
+        return entries
+
+
+@asynccontextmanager
+async def pack_tree(
+    top: Path,
+    git: GitFacts,
+    checkouts: Collection[Checkout],
+    remote_name: str,
+    *,
+    check_sizes: CheckSizes | None = None,
+) -> AsyncIterator[PackedTree]:
+    """Pack the working tree at `top` for tasks with these `checkouts`. The remote `remote_name` becomes their `origin`.
+
+    Raises TreeChangedError if a file changes meanwhile, and PistageError if Git fails or a file cannot be read.
+    """
+    with tempfile.TemporaryDirectory(prefix="pistage-", ignore_cleanup_errors=True) as scratch:
+        try:
+            repositories = await _pack_repositories(
+                top, git, checkouts, remote_name, Path(scratch), check_sizes=check_sizes
+            )
+        except OSError as error:
+            raise PistageError(Code.CONFLICT, f"cannot pack the working tree: {error}") from None
+        has_submodules = any(one.has_submodules for one in checkouts)
+        yield await run_in_thread(partial(PackedTree, repositories, has_submodules=has_submodules))
+
+
+async def _pack_repositories(
+    top: Path,
+    git: GitFacts,
+    checkouts: Collection[Checkout],
+    remote_name: str,
+    scratch: Path,
+    *,
+    check_sizes: CheckSizes | None,
+) -> list[PackedRepository]:
+    sizes: dict[str, int] = {}
+
+    def add_sizes(more: Mapping[str, int]) -> None:
+        sizes.update(more)
+        if check_sizes is not None:
+            check_sizes(sizes)
+
+    with_submodules = frozenset(one.depth for one in checkouts if one.has_submodules)
+    want = partial(
+        WantedRepository, has_submodules=bool(with_submodules), has_lfs=any(one.has_lfs for one in checkouts)
+    )
+    depths = frozenset(one.depth for one in checkouts or [Checkout()])
+    waiting = [want(prefix="", commit=git.commit, remote_name=remote_name, depths=depths)]
+    packed = []
+    for number, wanted in enumerate(waiting):  # submodules are appended during the loop
+        (directory := scratch / str(number)).mkdir()
+        repository = LocalRepository(top / wanted.prefix, _GIT_S)
+        packed.append(await pack_repository(repository, wanted, directory, add_sizes))
+        submodules = packed[-1].submodules
+        for path in submodules.fetched:
+            commit = await LocalRepository(repository.top / path, _GIT_S).head()
+            depths = with_submodules if submodules.is_shallow(path) else frozenset({0})
+            waiting.append(want(prefix=f"{wanted.prefix}{path}/", commit=commit, remote_name="origin", depths=depths))
+    return packed
+
+
+def _with_submodule_changes(repositories: Sequence[PackedRepository]) -> Listing:
+    """Return the main listing, in which a submodule with changes has an id of its own, as it would after a commit."""
+    main, *submodules = repositories
+    algorithm = "sha256" if main.described.is_sha256 else "sha1"
+    listing = dict(main.listing)
+    for path in map(os.fsencode, main.submodules.fetched):
+        inside = [one for one in submodules if one.described.prefix.startswith(path + b"/")]
+        if any(one.committed or not one.described.commit for one in inside):
+            lines = (line for one in inside for line in (one.described.prefix, *listing_lines(one.listing).values()))
+            changes = b"".join([listing[path], *lines])
+            listing[path] = row_of(SUBMODULE.encode(), object_id(algorithm, b"commit", len(changes), [changes]))
+    return listing
+
+
+def _read_pack(pack: WrittenPack) -> Iterable[bytes]:
+    with pack.file.open("rb") as file:
+        yield from iter(partial(file.read, limits.MIB), b"")

@@ -1,0 +1,104 @@
+"""Computes Git's blobs and trees from files and listings, without Git.
+
+The user's machine and the agent both use this module, so that an uploaded tree can leave out what the agent rebuilds.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from pistage.core import limits
+from pistage.errors import Code, PistageError
+
+#: The rows of `git ls-tree -r -z`. Each path maps to the mode, type and object id, such as `100644 blob e69d…`.
+Listing = dict[bytes, bytes]
+
+#: The row of a path that a tree lacks, in a difference of two listings.
+ABSENT: Final = b"000000"
+LFS_POINTER_START: Final = b"version https://git-lfs.github.com/spec/v1"
+DEPTH_MAX: Final = 256  # levels of directories
+
+
+def object_id(algorithm: str, kind: bytes, size: int, pieces: Iterable[bytes]) -> bytes:
+    """Return the hexadecimal id of an object with `size` bytes."""
+    digest = hashlib.new(algorithm, b"%s %d\0" % (kind, size), usedforsecurity=False)
+    for piece in pieces:
+        digest.update(piece)
+    return digest.hexdigest().encode()
+
+
+def id_in(row: bytes) -> bytes:
+    """Return the object id in a row of a listing."""
+    return row.rpartition(b" ")[2]
+
+
+def row_of(mode: bytes, name: bytes) -> bytes:
+    """Return the row of a listing for this mode and object id."""
+    return b"%s %s %s" % (mode, b"commit" if mode == b"160000" else b"blob", name)
+
+
+def listing_lines(listing: Listing) -> dict[bytes, bytes]:
+    """Return each path's part of the output of `git ls-tree -r -z`, in Git's order."""
+    return {path: b"%s\t%s\0" % (listing[path], path) for path in sorted(listing)}
+
+
+def parse_listing(listed: bytes) -> Listing:
+    """Parse the output of `git ls-tree -r -z`, without validating it."""
+    lines = (line.partition(b"\t") for line in listed.split(b"\0")[:-1])
+    return {path: row for row, _, path in lines}
+
+
+def is_valid_listing(listing: Listing, algorithm: str) -> bool:
+    """Return whether every row has a known mode and a full object id."""
+    digits = 2 * hashlib.new(algorithm, usedforsecurity=False).digest_size
+    pattern = re.compile(rb"(?:(?:100644|100755|120000) blob|160000 commit) [0-9a-f]{%d}" % digits)
+    return all(map(pattern.fullmatch, listing.values()))
+
+
+def difference(listing: Listing, other: Listing) -> Listing:
+    """Return the rows that `with_difference` needs to turn `listing` into `other`."""
+    changed = {path: row for path, row in other.items() if listing.get(path) != row}
+    return changed | dict.fromkeys(listing.keys() - other.keys(), ABSENT)
+
+
+def with_difference(listing: Listing, changes: Listing) -> Listing:
+    return {path: row for path, row in (listing | changes).items() if row != ABSENT}
+
+
+def tree_objects(listing: Mapping[bytes, bytes], algorithm: str) -> dict[bytes, bytes]:
+    """Return the content of each tree object of a listing by its id. The root comes last.
+
+    Raise `PistageError` (`too_large`) if the directories are too many or too deep.
+    """
+    members: dict[bytes, list[tuple[bytes, bytes]]] = {b"": []}
+    for path, row in listing.items():
+        directory, _, name = path.rpartition(b"/")
+        if directory not in members:
+            _add_directories(members, directory)
+        members[directory].append((name, _member(row[:6], name, id_in(row))))
+    trees = {}
+    for directory in sorted(members, key=len, reverse=True):
+        content = b"".join(member for _, member in sorted(members[directory]))
+        tree = object_id(algorithm, b"tree", len(content), [content])
+        trees[tree] = content
+        if directory:
+            parent, _, name = directory.rpartition(b"/")
+            members[parent].append((name + b"/", _member(b"40000", name, tree)))  # Git sorts it with the slash
+    return trees
+
+
+def _add_directories(members: dict[bytes, list[tuple[bytes, bytes]]], directory: bytes) -> None:
+    if directory.count(b"/") >= DEPTH_MAX:
+        raise PistageError(Code.TOO_LARGE, f"a path has more than {DEPTH_MAX} levels of directories")
+    if len(members) > limits.BUNDLE_FILES_MAX:
+        raise PistageError(Code.TOO_LARGE, f"the tree has more than {limits.BUNDLE_FILES_MAX:,} directories")
+    while directory not in members:
+        members[directory] = []
+        directory = directory.rpartition(b"/")[0]
+
+
+def _member(mode: bytes, name: bytes, hexadecimal: bytes) -> bytes:
+    return b"%s %s\0%s" % (mode, name, bytes.fromhex(hexadecimal.decode()))

@@ -1,0 +1,443 @@
+"""Tests of the checkout for a remote run: the user's machine packs a working tree, and an agent rebuilds it."""
+
+import asyncio
+import os
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from pistage.agent.checkout.checkouts import takes_edits
+from pistage.agent.checkout.git_config import git_environment
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.cli.local.packed_tree import TreeChangedError, pack_tree
+from pistage.core.plans.git import Checkout
+from pistage.core.plans.plan import FailureClass
+from pistage.core.plans.reuse import Reuse
+from pistage.errors import Code, PistageError
+from pistage.git.local_repository import LocalRepository
+from pistage.value import replace
+from pistage.wire.bundles import BundleEntry, FileKind
+from pistage.wire.uploaded_tree import unpack_manifest
+from tests.support.agent.checkouts import Workspace
+from tests.support.agent.fake_master import an_assign, script, task
+from tests.support.agent.uploaded_trees import BundleContents, RemoteCheckouts, contents_of, facts_of
+from tests.support.git.server import ENVIRONMENT, WorkingTree
+
+pytestmark = pytest.mark.real_clock("compares file times with the clock")
+
+LARGE = pytest.mark.nightly("tests/integration/agent/checkout/test_uploaded_tree.py")
+ANY_PROTOCOL = ("-c", "protocol.file.allow=always")
+
+
+@pytest.fixture
+def tree(tmp_path: Path) -> WorkingTree:
+    return WorkingTree(tmp_path / "tree")
+
+
+@pytest.fixture
+def remote(tmp_path: Path) -> RemoteCheckouts:
+    return RemoteCheckouts(tmp_path)
+
+
+def write(tree: WorkingTree, files: dict[str, str]) -> None:
+    for path, text in files.items():
+        (tree.directory / path).parent.mkdir(parents=True, exist_ok=True)
+        (tree.directory / path).write_bytes(text.encode())
+
+
+def state_of(directory: Path) -> dict[Path, int]:
+    return {one: one.lstat().st_ctime_ns for one in (directory, *directory.rglob("*"))}
+
+
+def files_in(made: Workspace) -> list[str]:
+    return sorted(str(one.relative_to(made.directory)) for one in made.directory.rglob("*") if not one.is_dir())
+
+
+def assert_sound(made: Workspace) -> None:
+    """Assert that Git finds no damaged, missing or needless object, and no change that is not staged."""
+    unreachable = made.git("fsck", "--strict", "--unreachable", "--no-progress").splitlines()
+    assert [line for line in unreachable if not line.startswith("unreachable tree")] == []  # those of the index
+    assert made.git("diff-files", "--name-only", "--ignore-submodules") == ""
+
+
+async def test_steps_see_the_changes_and_the_tree_stays_untouched(tree: WorkingTree, remote: RemoteCheckouts) -> None:
+    tree.commit({"old": "1"})
+    commit = tree.commit({".gitignore": ".env\n", "changed": "1\n", "gone/a": "2\n", "same/a": "3\n"})
+    tree.git("tag", "-a", "-m", "One", "v1")
+    (tree.directory / "gone/a").unlink()
+    write(tree, {"changed": "edited\n", "new": "untracked\n", ".env": "hush"})
+    before = state_of(tree.directory)
+    made = await remote(tree)
+    assert state_of(tree.directory) == before
+    assert made.git("status", "--porcelain", "--ignored").split("\n") == ["M  changed", "D  gone/a", "A  new"]
+    assert "-1\n+edited" in made.git("diff", "HEAD")
+    assert (made.git("log", "--format=%H"), made.git("describe", "--dirty")) == (commit, "v1-dirty")
+    assert made.git("branch", "--show-current") == "main"
+    assert_sound(made)
+    made.git("reset", "-q", "--hard")
+    assert made.read("gone/a") == "2\n"
+
+
+async def test_private_things_stay_on_the_machine(tree: WorkingTree, remote: RemoteCheckouts) -> None:
+    pushed = tree.commit({".gitignore": "ignored\n", "a": "1"})
+    tree.git("remote", "add", "team", "https://ada:hush@git.example.org/a.git")
+    tree.git("config", "http.extraHeader", "Authorization: hush")
+    tree.git("update-ref", "refs/remotes/team/main", pushed)
+    tree.git("tag", "v1")
+    tree.git("switch", "-qc", "hush-branch")
+    private = [tree.commit({"b": "hush"}), tree.git("rev-parse", "HEAD:b")]
+    tree.git("tag", "-a", "-m", "hush", "hush-tag")
+    tree.git("update-ref", "refs/remotes/fork/hush", "HEAD")
+    tree.git("switch", "-qc", "feature", "main")
+    write(tree, {"a": "hush stashed", "ignored": "hush", ".git/hooks/post-checkout": "hush"})
+    tree.git("stash", "-q")
+    tree.git("notes", "add", "-m", "hush")
+    private += tree.git("rev-parse", "stash", "stash:a", "hush-tag", "refs/notes/commits").split()
+    tree.commit({"c": "unpushed"})
+    facts = await remote.upload(tree, [Checkout(depth=depth) for depth in (0, 1, 5)], "team")
+    assert not any(b"hush" in block or bytes(tree.directory) in block for block in remote.masters.blocks.values())
+    made = await remote.check_out(facts, depth=0)
+    assert not any(map(made.has_object, private))
+    assert made.git("for-each-ref", "--format=%(refname:lstrip=1)").split() == [
+        *("heads/feature", "remotes/origin/HEAD", "remotes/origin/feature", "remotes/origin/main", "tags/v1")
+    ]
+    assert made.git("config", "remote.origin.url") == "https://git.example.org/a.git"
+    assert_sound(made)
+
+
+async def test_each_task_gets_the_history_of_a_clone_with_its_depth(tree: WorkingTree, remote: RemoteCheckouts) -> None:
+    for number in range(3):
+        tree.commit({"a": f"{number}", f"d/{number}": "x"})
+        tree.git("tag", "-a", "-m", "Release", f"v{number}")
+    tree.git("switch", "-qc", "side", "HEAD~")
+    tree.commit({"b": "side"})
+    tree.git("switch", "-q", "main")
+    tree.git("merge", "-q", "--no-edit", "side")
+    facts = await remote.upload(tree, [Checkout(depth=depth) for depth in (3, 0, 1, 2)])
+    for depth in (1, 2, 3, 0):
+        made = await remote.check_out(facts, depth=depth)
+        clone = Workspace(tree.directory.with_name(f"clone-{depth}"))
+        tree.git("clone", "-q", *[f"--depth={depth}"] * bool(depth), f"file://{tree.directory}", str(clone.directory))
+        for words in (("log", "--stat", "--format=%H %P"), ("tag",), ("describe", "--always")):
+            assert made.git(*words) == clone.git(*words)
+        made.check(facts.commit)
+        assert made.remarks == ()
+
+
+async def test_task_that_wants_more_than_was_uploaded_is_told(tree: WorkingTree, remote: RemoteCheckouts) -> None:
+    tree.commit({"a": "1"})
+    tree.commit({"a": "2"})
+    facts = await remote.upload(tree)
+    assert (await remote.check_out(facts, depth=0)).remarks == (
+        "the checkout lacks older commits, which were not uploaded",
+    )
+    with pytest.raises(ExecutionError, match="needs submodules, but they were not uploaded"):
+        await remote.check_out(facts, has_submodules=True)
+
+
+@pytest.mark.parametrize("algorithm", ["sha1", "sha256"])
+async def test_trees_before_and_after_the_first_commit(tmp_path: Path, remote: RemoteCheckouts, algorithm: str) -> None:
+    Workspace(tmp_path).git("init", "-q", "-b", "main", f"--object-format={algorithm}", "tree")
+    tree = Workspace(tmp_path / "tree")
+    assert (await remote(tree)).git("status", "--porcelain") == ""
+    write(tree, {"a/b": "1", "empty": ""})
+    made = await remote(tree, depth=0)
+    assert made.git("status", "--porcelain").split("\n") == ["A  a/b", "A  empty"]
+    assert made.git("rev-parse", "--show-object-format") == algorithm
+    tree.commit()
+    tree.git("checkout", "-q", "--detach", commit := tree.commit({"a/b": "2"}))
+    made = await remote(tree, depth=2)
+    made.check(commit)
+    assert (made.git("branch", "--show-current"), made.git("show", "HEAD~:a/b")) == ("", "1")
+
+
+async def test_linked_worktree_with_a_conflict(tree: WorkingTree, remote: RemoteCheckouts) -> None:
+    tree.commit({"a": "1\n"})
+    tree.git("worktree", "add", "-q", "-b", "other", "../linked")
+    tree.commit({"a": "2\n"})
+    linked = Workspace(tree.directory.with_name("linked"))
+    commit = linked.commit({"a": "3\n"})
+    with pytest.raises(AssertionError):
+        linked.git("merge", "main")
+    made = await remote(linked)
+    assert (made.git("rev-parse", "other"), made.git("status", "--porcelain")) == (commit, "M  a")
+    assert "<<<<<<<" in made.read("a")
+    assert_sound(made)
+
+
+async def test_sparse_shallow_and_partial_clones(tree: WorkingTree, remote: RemoteCheckouts) -> None:
+    tree.git("config", "uploadpack.allowFilter", "true")
+    for text in "123":
+        tree.commit({"in/a": f"in {text}", "out/a": f"out {text}"})
+    tree.git("clone", "-q", "--sparse", "--depth=2", "--filter=tree:0", f"file://{tree.directory}", "../clone")
+    clone = Workspace(tree.directory.with_name("clone"))
+    clone.git("sparse-checkout", "set", "--sparse-index", "in")
+    made = await remote(clone, depth=0)
+    sparse, shallow = remote.warnings
+    assert "outside the sparse checkout: out/a" in sparse and "--unshallow" in shallow
+    assert made.git("status", "--porcelain") == "D  out/a"
+    assert b"out/a" not in remote.contents["listing"][1]
+    assert (made.git("rev-list", "--count", "HEAD"), made.git("show", "HEAD~:out/a")) == ("2", "out 2")
+    assert_sound(made)
+
+
+async def test_commit_with_trees_that_git_would_not_write_today(tree: WorkingTree, remote: RemoteCheckouts) -> None:
+    tree.commit({"d/a": "1"})
+
+    def store(content: bytes) -> str:
+        (tree.directory / ".git/object").write_bytes(content)
+        return tree.git("hash-object", "-w", "--literally", "-t", "tree", ".git/object")
+
+    inner = store(b"100664 a\0" + bytes.fromhex(tree.git("rev-parse", "HEAD:d/a")))
+    tree.git("reset", "-q", tree.git("commit-tree", "-m", "Old", store(b"040000 d\0" + bytes.fromhex(inner))))
+    made = await remote(tree)
+    assert (made.git("show", "HEAD:d/a"), made.git("status", "--porcelain")) == ("1", "")
+
+
+async def test_submodules_arrive_with_their_changes(tmp_path: Path, tree: WorkingTree, remote: RemoteCheckouts) -> None:
+    WorkingTree(tmp_path / "inner").commit({"i": "1"})
+    library = WorkingTree(tmp_path / "library")
+    library.commit({"l": "1"})
+    library.git(*ANY_PROTOCOL, "submodule", "add", "-q", "../inner", "inner")
+    library.commit()
+    for path in ("lib/one", "lib/two"):
+        tree.git(*ANY_PROTOCOL, "submodule", "add", "-q", str(library.directory), path)
+    tree.git(*ANY_PROTOCOL, "submodule", "update", "-q", "--init", "--recursive")
+    tree.git("config", "-f", ".gitmodules", "submodule.lib/two.shallow", "true")
+    tree.git("config", "submodule.lib/one.url", "https://ada:hush@git.example.org/l.git")
+    tree.git("-C", "lib/one", "remote", "set-url", "origin", "https://ada:hush@git.example.org/l.git")
+    tree.commit()
+    both = [Checkout(has_submodules=True), Checkout()]
+    await remote.upload(tree, both)
+    assert remote.contents["listing"][1].decode() == tree.git("ls-tree", "-r", "-z", "HEAD")
+    listings = {remote.contents["listing"][1]}
+    for text in "23":  # a reuse key must notice each of these edits
+        write(tree, {"lib/one/inner/i": text})
+        facts = await remote.upload(tree, both)
+        listings.add(remote.contents["listing"][1])
+    assert len(listings) == 3
+    assert not any(b"hush" in block for block in remote.masters.blocks.values())
+    made = await remote.check_out(facts, has_submodules=True)
+    assert made.read("lib/one/inner/i") == "3"
+    for words in (("status", "--porcelain"), ("ls-files", "--stage")):
+        assert made.git(*words) == tree.git(*words)
+    assert made.git("submodule", "status", "--recursive").count("\n ") == 3
+    assert [made.git("-C", f"lib/{name}", "rev-list", "--count", "HEAD") for name in ("one", "two")] == ["2", "1"]
+    assert_sound(Workspace(made.directory / "lib/one/inner"))
+    without = await remote.check_out(facts)
+    without.check(facts.commit)
+    assert list((without.directory / "lib/one").iterdir()) == []
+
+
+@pytest.mark.git_lfs
+async def test_lfs_files_arrive_with_their_contents(tree: WorkingTree, remote: RemoteCheckouts) -> None:
+    tree.git("lfs", "install", "--local", "--skip-repo")
+    pointer = f"version https://git-lfs.github.com/spec/v1\noid sha256:{'0' * 64}\nsize 1\n"
+    files = {"a.png": "large\r\n" * 500, "b.png": "old", "empty.png": "", "far.png": pointer}
+    tree.commit({".gitattributes": "*.png filter=lfs -text\n", **files})
+    write(tree, {"b.png": "new"})
+    made = await remote(tree, has_lfs=True)
+    assert remote.warnings == ("the checkout lacks the contents of LFS files: far.png; run `git lfs pull`",)
+    tree.commit()
+    assert remote.contents["listing"][1].decode() == tree.git("ls-tree", "-r", "-z", "HEAD")
+    assert made.git("fsck", "--no-dangling") == ""
+    for name in ("a.png", "b.png"):
+        (made.directory / name).unlink()
+    of_step = ENVIRONMENT | git_environment({}, has_lfs=True, has_several_users=False)
+    await asyncio.to_thread(subprocess.check_output, ["git", "checkout", "-q", "."], cwd=made.directory, env=of_step)
+    assert ((made.directory / "a.png").read_bytes().decode(), made.read("b.png")) == (files["a.png"], "new")
+
+
+async def test_filtered_files_arrive_without_their_filter(tree: WorkingTree, remote: RemoteCheckouts) -> None:
+    tree.git("config", "filter.rot.clean", "tr a-z n-za-m")
+    tree.commit({".gitattributes": "*.rot filter=rot\n", "a.rot": "abc"})
+    write(tree, {"b.rot": "def"})
+    made = await remote(tree)
+    assert (made.read("a.rot"), made.git("show", "HEAD:a.rot"), made.git("show", ":b.rot")) == ("abc", "nop", "qrs")
+    assert "filter" not in made.read(".git/config")
+
+
+async def test_crlf_is_dropped_at_the_border_of_two_pieces(tree: WorkingTree, remote: RemoteCheckouts) -> None:
+    text = "x" * (2**20 - 1) + "\r\n" + "y" * (2**20 - 2) + "\r\r\nz\r"
+    write(tree, {".gitattributes": "big text\n", "big": text})
+    made = await remote(tree)
+    assert (made.directory / "big").read_bytes() == text.replace("\r\n", "\n").encode()
+    assert made.git("rev-parse", ":big") == tree.git("hash-object", "big")
+
+
+async def test_edit_that_the_index_misses_is_in_the_listing(tree: WorkingTree, remote: RemoteCheckouts) -> None:
+    tree.git("config", "core.trustCtime", "false")
+    for text in ("old", "new"):
+        write(tree, {"a": text})
+        os.utime(tree.directory / "a", (1e9, 1e9))
+        tree.commit()
+    assert tree.git("show", "HEAD:a") == "old"
+    made = await remote(tree)
+    assert (made.read("a"), made.git("show", ":a")) == ("new", "new")
+
+
+@pytest.mark.parametrize("after", ["two", "longer", "", None])
+async def test_file_that_changes_after_packing_fails_the_upload(tree: WorkingTree, after: str | None) -> None:
+    tree.commit({"a": "one"})
+    async with pack_tree(tree.directory, facts_of(tree), (), "origin") as packed:
+        (tree.directory / "a").unlink()
+        write(tree, {} if after is None else {"a": after})
+        with pytest.raises(TreeChangedError, match="/a changed while"):
+            await contents_of(packed)
+
+
+async def test_listing_describes_the_contents_whenever_a_file_changes(
+    tree: WorkingTree, remote: RemoteCheckouts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tree.commit({"a": "000"})
+    run = LocalRepository.git
+    commands_left = 0
+
+    async def run_and_edit(repository: LocalRepository, *words: str, **options: object) -> bytes:
+        nonlocal commands_left
+        output = await run(repository, *words, **options)  # type: ignore[arg-type]
+        if (commands_left := commands_left - 1) == 0:
+            write(tree, {"a": f"{moment:03}"})
+        return output
+
+    monkeypatch.setattr(LocalRepository, "git", run_and_edit)
+    outcomes = set()
+    for moment in range(1, 100):
+        commands_left = moment
+        try:
+            await remote.upload(tree)
+        except TreeChangedError:
+            outcomes.add("refused")
+            continue
+        if commands_left > 0:
+            break
+        outcomes.add("sent")
+        assert remote.contents["files/a"][1] == f"{moment:03}".encode()
+        assert tree.git("hash-object", "a").encode() in remote.contents["listing"][1]
+    assert outcomes == {"sent", "refused"}
+
+
+async def test_sizes_are_checked_before_git_reads_a_file(tree: WorkingTree) -> None:
+    tree.git("config", "filter.read.clean", "touch was-read; cat")
+    write(tree, {".git/info/attributes": "* filter=read", "a": "12345"})
+
+    def refuse(sizes: object) -> None:
+        raise PistageError(Code.TOO_LARGE, str(sizes))
+
+    with pytest.raises(PistageError, match="'a': 5"):
+        async with pack_tree(tree.directory, facts_of(tree), (), "origin", check_sizes=refuse):
+            pass
+    assert not (tree.directory / "was-read").exists()
+
+
+@pytest.mark.parametrize(
+    ("count", "size", "directories"),
+    [
+        (150, 30_000, 10),
+        pytest.param(1_000, 100_000, 30, marks=LARGE),
+        pytest.param(50_000, 2_000, 2_000, marks=LARGE),
+        pytest.param(50_000, 200, 1, marks=LARGE),
+    ],
+)
+async def test_later_edits_send_at_most_a_megabyte(
+    tree: WorkingTree, remote: RemoteCheckouts, count: int, size: int, directories: int
+) -> None:
+    chance = Random(count)
+    tree.git("config", "core.compression", "0")
+    names = [f"d{number % directories}/{number}" for number in range(count)]
+    tree.commit({name: chance.randbytes(size) for name in names})
+    for name in names[::3]:  # their blobs are in a pack from then on
+        (tree.directory / name).unlink()
+    checkouts = [Checkout(), Checkout(depth=0)]
+    await remote.upload(tree, checkouts)
+    for is_committed in (False, True, False):
+        with (tree.directory / chance.choice(names[1::3])).open("ab") as file:
+            file.write(b"one more line\n")
+        if is_committed:
+            tree.git("commit", "-qm", "Edit", "--", *tree.git("diff", "--name-only", "--diff-filter=M").split())
+        remote.masters.sent = 0
+        await remote.upload(tree, checkouts)
+        assert 0 < remote.masters.sent <= 1_000_000
+
+
+async def test_task_with_reuse_downloads_only_its_files(tree: WorkingTree, remote: RemoteCheckouts) -> None:
+    tree.commit({"api/a": "1", "api/b.md": "2", "web/large": Random(0).randbytes(2_000_000)})
+    facts = await remote.upload(tree)
+    work = task(script("true"), reuse=Reuse(paths=("api/**", "!**/*.md")), hold_s=60)
+    assert files_in(await remote.check_out(facts, work)) == ["api/a"]
+    assert remote.masters.fetched < 10_000
+    assert remote.written is not None and not remote.written.inputs_digest
+    assert not takes_edits(an_assign(work, git=facts))
+    with pytest.raises(ExecutionError, match="select no file"):
+        await remote.check_out(facts, task(script("true"), reuse=Reuse(paths=("none",))))
+
+
+async def test_lost_blocks_fail_the_task_unless_the_agent_has_them(tree: WorkingTree, remote: RemoteCheckouts) -> None:
+    tree.commit({"a": "1"})
+    await remote.check_out(first := await remote.upload(tree))
+    write(tree, {"a": "2"})
+    second = await remote.upload(tree)
+    remote.masters.blocks.clear()
+    assert (await remote.check_out(first)).read("a") == "1"
+    with pytest.raises(ExecutionError, match=r"could not be downloaded: no master has .* --remote` again"):
+        await remote.check_out(second)
+
+
+def with_file(path: str, content: bytes) -> Callable[[BundleContents], object]:
+    return lambda contents: contents.update({path: (BundleEntry(path=path), content)})
+
+
+def with_submodule(prefix: bytes) -> Callable[[BundleContents], object]:
+    def change(contents: BundleContents) -> None:
+        manifest = unpack_manifest(contents["manifest"][1])
+        (main,) = manifest.repositories
+        with_file("manifest", replace(manifest, repositories=(main, replace(main, prefix=prefix))).pack())(contents)
+        for name in ("listing", "committed", "lfs", "refs-1"):
+            with_file(f"git/1/{name}", b"")(contents)
+
+    return change
+
+
+MALFORMED: dict[str, Callable[[BundleContents], object]] = {
+    "a path in .git": with_file("files/.git/config", b"[core]\nfsmonitor = true\n"),
+    "has a path in .git": with_file("files/sub/.GIT/hooks/post-checkout", b"true"),
+    "not a valid index": with_file("files/link/below", b"1"),
+    "an unknown entry": with_file("config", b""),
+    "manifest is malformed": with_file("manifest", b"\xc1"),
+    "no manifest": lambda contents: contents.pop("manifest"),
+    "git/0/lfs is missing": lambda contents: contents.pop("git/0/lfs"),
+    "a path without a file": lambda contents: contents.pop("files/a"),
+    "listing is malformed": with_file("listing", b"100644 blob 12\ta\0"),
+    "a listing is malformed": with_file("git/0/committed", b"\xff\0"),
+    "ref is malformed": with_file("git/0/refs-1", b"ref: refs/tags/a\n"),
+    "index-pack failed": with_file("git/0/pack-1", b"PACK"),
+    "levels of directories": with_file("files/" + "d/" * 1500 + "a", b""),
+    "invalid directory": with_submodule(b"sub"),
+    "link/.git is a duplicate or is invalid": with_submodule(b"link/"),
+    "../.git is a duplicate or is invalid": with_submodule(b"../"),
+}
+
+
+async def test_malformed_uploads_fail_the_task_for_good(tree: WorkingTree, remote: RemoteCheckouts) -> None:
+    (tree.directory / "link").symlink_to(tree.directory)
+    tree.commit({"a": "1"})
+    facts = await remote.upload(tree, [Checkout(has_submodules=True)])
+    assert remote.contents["files/link"][0].kind is FileKind.LINK
+    before = state_of(tree.directory)
+    for message, change in MALFORMED.items():
+        change(contents := dict(remote.contents))
+        with pytest.raises(ExecutionError, match=message) as caught:
+            await remote.check_out(remote.upload_contents(facts, contents), has_submodules=True)
+        assert caught.value.failure in {FailureClass.REFUSED, FailureClass.FAILURE}
+    assert state_of(tree.directory) == before
+
+
+async def test_tree_above_the_agents_limit_is_not_downloaded(tmp_path: Path, tree: WorkingTree) -> None:
+    remote = RemoteCheckouts(tmp_path, mirror_max="1MB")
+    tree.commit({"a": bytes(2_000_000)})
+    with pytest.raises(ExecutionError, match="mirror_max"):
+        await remote(tree)
+    assert remote.masters.fetched < 10_000

@@ -87,6 +87,7 @@ nav:
           - guides/pull-request-comments.md
           - guides/checkout.md
           - guides/local-runs.md
+          - guides/remote-runs.md
           - guides/triggers.md
           - guides/schedules.md
           - guides/backfills.md

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from pistage.cli import run_follower
 from pistage.cli.screen import stdio, terminal
 from pistage.cli.screen.progress import cleanup_left_s, format_cleanup
+from pistage.cli.screen.remote_runs import print_verdicts, print_withheld
 from pistage.client.workers import Workers
 from pistage.errors import Code, PistageError
 
@@ -41,7 +42,19 @@ async def follow_or_detach(connection: Connection, run: Run, follow: FollowOptio
     ended = await follow_to_end(connection, run, follow)
     if follow.is_quiet or follow.report is not None:
         _report(ended, follow, text=f"{title} {ended['state']}")
+    if (ended.get("git") or {}).get("remote"):
+        return await _conclude_remote_run(connection.client, ended)
     return run_follower.print_result(ended, server_hint=follow.server_hint)
+
+
+async def _conclude_remote_run(client: Client, run: Run) -> int:
+    """Print the verdict of each task, and what was skipped. Return the run's exit code."""
+    title = shlex.quote(f"{run['name']}#{run['number']}")
+    has_failed_tests = any((task.get("tests") or {}).get("failed") for task in run["tasks"])
+    print_verdicts(run, (await client.fetch_problems(run["id"]))["items"] if has_failed_tests else ())
+    stdio.print_message(f"details: pistage why {title}, pistage logs {title}")
+    print_withheld([run])
+    return run_follower.exit_code(run)
 
 
 def _report(run: Run, follow: FollowOptions, *, text: str) -> None:

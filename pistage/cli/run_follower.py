@@ -14,6 +14,7 @@ from pistage.cli.screen.holds import command_lines
 from pistage.cli.screen.log_lines import gap_marker
 from pistage.cli.screen.plain import PlainScreen, print_waiting
 from pistage.cli.screen.progress import RunProgress
+from pistage.cli.screen.remote_runs import print_withheld
 from pistage.cli.screen.task_tree import TaskTree
 from pistage.client import Chunk, Event, Gap, Selection
 from pistage.core.backoff import BackoffDelay
@@ -254,6 +255,7 @@ def print_result(run: Run, *, server_hint: str = "") -> int:
     elif _ran_nothing(run):
         stdio.print_message("nothing ran: every step was skipped", fg="yellow")
     stdio.print_message(f"details: pistage show {_quoted(title)}, pistage logs {_quoted(title)}{server_hint}")
+    print_withheld([run])
     return exit_code(run)
 
 

@@ -1,9 +1,11 @@
-"""Local runs of a Git working tree: selects the pipeline files and the cluster for `run` and `plan`."""
+"""Runs of a Git working tree: selects the pipeline files and the cluster for `run` and `plan`, and sums up the runs."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from pistage.cli.local.home import LocalDataDir
 from pistage.cli.local.tree_paths import relative_path
@@ -15,12 +17,15 @@ from pistage.config.layers import Config
 from pistage.core.repositories.commits import DIRECTORY, Commit
 from pistage.errors import Code, PistageError
 
+if TYPE_CHECKING:
+    from pistage.client import Run
+
 _SHORT_COMMIT_CHARS = 7
 
 
 @dataclass(frozen=True, slots=True)
 class TreeFiles:
-    """The pipeline files that were selected from a working tree to run, and the local cluster's settings.
+    """The pipeline files that were selected from a working tree to run, and the settings of their cluster.
 
     The keys of `commits` are the files' paths, relative to the current directory.
     """
@@ -31,7 +36,13 @@ class TreeFiles:
 
 
 def chosen_files(
-    top: Path, named: str | None, config: Config[ClientConfig], *, has_options: bool, choice: EventChoice | None = None
+    top: Path,
+    named: str | None,
+    config: Config[ClientConfig],
+    *,
+    has_options: bool,
+    choice: EventChoice | None = None,
+    is_remote: bool = False,
 ) -> TreeFiles:
     """Select which pipeline files of a local working tree to run.
 
@@ -39,17 +50,23 @@ def chosen_files(
     of the current branch would trigger. Print the commit that will run and the skipped files.
 
     Raises PistageError `usage` if no file is selected. `has_options` means that the user gave an option that applies to
-    a single file, such as `--with`. Selecting several files is then an error too.
+    a single file, such as `--with`. Selecting several files is then an error too. With `is_remote`, the files will run
+    on the configured cluster instead of this machine.
     """
     choice = choice or EventChoice()
-    here, named = _of_this_machine(config, is_like_run=choice.run is not None), named or choice.file
+    cluster = config if is_remote else _of_this_machine(config, is_like_run=choice.run is not None)
+    named = named or choice.file
     if named and named == choice.file and not (top / named).is_file():
         raise PistageError(
             Code.NOT_FOUND, f"--like: this working tree has no {named!r}", hint="check out the run's commit"
         )
-    tree = choice.applied_to(with_name(read_tree(top, named), LocalDataDir(here.settings.data_dir).agent_dir))
+    tree = choice.applied_to(read_tree(top, named))
+    if not is_remote:
+        tree = with_name(tree, LocalDataDir(cluster.settings.data_dir).agent_dir)
     commits = {shown_path(top, file): for_file(tree, file) for file in ([named] if named else tree.pipelines)}
-    _say(_about(tree, config))
+    _say(_about_tree(tree))
+    if not is_remote:
+        _say(_about_this_machine(tree, config))
     for file, commit in () if named else list(commits.items()):
         if (reason := reason_to_leave_out(commit)) is not None:
             _say(f"skipped {file}: {reason}")
@@ -61,7 +78,25 @@ def chosen_files(
     if has_options and len(commits) > 1:
         message = f"--only, --with, --with-file and --from apply to one file, but there are {len(commits)}"
         raise PistageError(Code.USAGE, message, hint=f"name one of {', '.join(commits)}")
-    return TreeFiles(commits, here, choice)
+    return TreeFiles(commits, cluster, choice)
+
+
+def check_reproduction(files: TreeFiles, run: Run, only: Sequence[str]) -> int:
+    """Return the exit code 1 if the run has passed without a step that failed in the run of `--like`."""
+    if run["state"] != "succeeded" or not (skipped := list(files.choice.skipped_failures(run, only))):
+        return 0
+    stdio.print_message(terminal.one_line(f"not reproduced: {', '.join(skipped)} did not run here"), fg="red")
+    return 1
+
+
+def print_failed_files(codes: Mapping[str, int]) -> int:
+    """Name the files whose runs did not succeed, if several ran. Return the first nonzero exit code, or 0."""
+    failed = [file for file, code in codes.items() if code]
+    if failed and len(codes) > 1:
+        stdio.print_message(
+            terminal.one_line(f"{len(failed)} of {len(codes)} did not succeed: {', '.join(failed)}"), fg="red"
+        )
+    return codes[failed[0]] if failed else 0
 
 
 def shown_path(top: Path, file: str) -> str:
@@ -79,7 +114,7 @@ def _of_this_machine(config: Config[ClientConfig], *, is_like_run: bool) -> Conf
         raise PistageError(
             Code.USAGE,
             f"--server: the files in {DIRECTORY}/ need this working tree, which only this machine has",
-            hint="omit --server; a cluster runs these files when you push: see pistage repo add --help",
+            hint="add --remote to upload it to that cluster, or omit --server",
         )
     # A project in the configuration refers to the remote cluster. For the local cluster, use only an explicit
     # `--project`.
@@ -87,14 +122,19 @@ def _of_this_machine(config: Config[ClientConfig], *, is_like_run: bool) -> Conf
     return Config(ClientConfig(data_dir=settings.data_dir, project=project))
 
 
-def _about(tree: Commit, config: Config[ClientConfig]) -> str:
+def _about_tree(tree: Commit) -> str:
     git = tree.git
     on = f"branch {git.branch}" if git.branch else "no branch"
     at = f"{git.commit[:_SHORT_COMMIT_CHARS]} with its uncommitted files" if git.commit else "no commit yet"
+    return f"working tree {git.directory}: {on}, {at}"
+
+
+def _about_this_machine(tree: Commit, config: Config[ClientConfig]) -> str:
+    git = tree.git
     where = f", not on {config.settings.server[0]}" if config.settings.server else ""
     seen = f"the event {git.simulated}" if git.simulated else f".git.branch == '{git.branch}' and .git.event == 'local'"
     conditions = f"conditions see {seen}; 'paths' are not checked"
-    return f"working tree {git.directory}: {on}, {at}\non this machine{where}: {conditions}"
+    return f"on this machine{where}: {conditions}"
 
 
 def _say(text: str) -> None:

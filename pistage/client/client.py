@@ -19,6 +19,7 @@ from pistage.client.subjects.logins import LoginCalls
 from pistage.client.subjects.projects import ProjectCalls
 from pistage.client.subjects.shells import ShellCalls
 from pistage.client.subjects.statistics import StatisticsCalls
+from pistage.client.subjects.trees import TreeCalls
 from pistage.client.subjects.triggers import TriggerCalls
 from pistage.client.transport import Request
 from pistage.core import limits
@@ -47,6 +48,7 @@ class Client(
     LoginCalls,
     ShellCalls,
     StatisticsCalls,
+    TreeCalls,
 ):
     """The client for the Pistage HTTP API. See `Calls` for its constructor arguments and errors."""
 

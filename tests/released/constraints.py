@@ -30,6 +30,7 @@ PROBES = [
 SAMPLES = {
     "JoinBody.digest": HEX,
     "AcceptanceBody.sha256": HEX,
+    "BlockBody.digest": HEX,
     "BlobDescriptor.digest": f"sha256:{HEX}",
     "ImageResolved.digest": f"sha256:{HEX}",
     "MountBody.source": "/a",

@@ -98,6 +98,7 @@ _CLI_SHARED = {
     "requested_runtime",
     "run_follower",
     "simulated_events",
+    "tree_upload",
     "working_tree_runs",
 }
 INSIDE: dict[str, dict[str, set[str]]] = {

@@ -24,12 +24,14 @@ _EVENTS: Final = {
 
 
 def ref_of(git: RunGit | None) -> str:
-    """Format a run's ref, such as "main", "tag v1", "#4 topic" or "#5 (fork)".
+    """Format a run's ref, such as "main", "tag v1", "#4 topic", "#5 (fork)", or "ada: topic" for a remote run.
 
     A fork's branch name is omitted, because it could be a misleading one such as `main`.
     """
     if not git:
         return "-"
+    if remote := git.get("remote"):
+        return f"{remote['user']}: {git['branch'] or 'no branch'}"
     if about := git["pull_request"]:
         return f"#{about['number']} {'(fork)' if about['is_fork'] else git['branch']}".strip()
     return f"tag {git['tag']}" if git["tag"] else git["branch"] or "-"
@@ -64,7 +66,7 @@ def git_lines(git: RunGit | None) -> Iterator[str]:
         return
     about = git["pull_request"]
     told = [
-        ("repo", ", ".join(filter(None, (git["repository"] or "a working tree", git["file"]))), git["url"]),
+        ("repo", ", ".join(filter(None, (git["repository"] or _working_tree_of(git), git["file"]))), git["url"]),
         ("branch", git["branch"], ""),
         ("tag", git["tag"], ""),
         ("commit", git["commit"] and commit_of(git), git["commit_url"]),
@@ -73,3 +75,8 @@ def git_lines(git: RunGit | None) -> Iterator[str]:
     for label, text, url in told:
         if text:
             yield f"  {label:<9}{terminal.one_line(text)}  {terminal.one_line(url)}".rstrip()
+
+
+def _working_tree_of(git: RunGit) -> str:
+    remote = git.get("remote")
+    return f"{remote['user']}'s working tree of {remote['repository']}" if remote else "a working tree"

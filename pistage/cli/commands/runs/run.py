@@ -14,14 +14,14 @@ import click
 from pistage.cli import completion, pipeline_files
 from pistage.cli.arguments import options
 from pistage.cli.arguments.parsed import ParsedParamType
-from pistage.cli.connection import connect
+from pistage.cli.connection import connect, why_logins_are_ignored
 from pistage.cli.follow_options import FollowOptions, add_follow_options, fresh_option, hold_option, require_detachable
 from pistage.cli.local.home import LocalDataDir
 from pistage.cli.local.system import refuse_unless_local_runs
-from pistage.cli.local.tree_paths import tree_of
+from pistage.cli.local.tree_paths import find_tree_root, tree_of
 from pistage.cli.process import signals
 from pistage.cli.screen import findings, stdio, terminal
-from pistage.cli.simulated_events import choose_event, confirm_effects, event_options
+from pistage.cli.simulated_events import EventChoice, choose_event, confirm_effects, event_options
 from pistage.client import Triggers
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
@@ -44,7 +44,8 @@ _DECLINED = 3  # the same exit code as for a cancelled run
     cluster. Ctrl-C detaches and the run continues, except in an embedded cluster, where the run is cancelled.
 
     Without FILE, in a Git working tree, the command runs the files in .pistage/ that a push or pull request of the
-    branch would start. Files in .pistage/ always run on this machine and see your uncommitted changes.
+    branch would start. Files in .pistage/ see your uncommitted changes. They run on this machine, or with --remote as
+    untrusted runs on the configured cluster.
 
     A name such as shop/prices/Release starts that pipeline of a repository, like `pistage repo run`.
 
@@ -63,6 +64,12 @@ _DECLINED = 3  # the same exit code as for a cancelled run
     multiple=True,
     metavar="TASK",
     help="Run only this task, or matrix job such as test:3.12, and the tasks that it needs; repeatable.",
+)
+@click.option(
+    "--remote", "is_remote", is_flag=True, help="Upload the working tree, and run it on the configured cluster."
+)
+@click.option(
+    "--repo", "repository", metavar="NAME", help="With --remote: the repository, if the Git remotes do not identify it."
 )
 @options.ref_options
 @event_options
@@ -92,6 +99,8 @@ def run_verb(
     with_files: tuple[Path, ...],
     start_node: str | None,
     only: tuple[str, ...] = (),
+    is_remote: bool = False,
+    repository: str | None = None,
     event: str | None = None,
     like: str | None = None,
     is_draft: bool = False,
@@ -113,11 +122,12 @@ def run_verb(
 
         start_logging(verbose, quiet=True)
     given, follow = pipeline_files.parameters(pairs, with_files), follow.in_format(fmt)
-    more = pipeline_files.inputs_of(given, start_node, mounts)
-    more |= {"hold_s": hold_s} if hold_s else {}
-    more |= {"fresh": True} if is_fresh or like else {}
-    more |= {"only": list(only)} if only else {}
+    more = pipeline_files.inputs_of(given, start_node, mounts) | _run_options(hold_s, is_fresh or bool(like), only)
     chosen = {key: value for key, value in ref.items() if value is not None}
+    if is_remote:
+        _check_remote(target, config, ref=chosen, has_mounts=bool(mounts), runtime=follow.runtime)
+    elif repository is not None:
+        raise PistageError(Code.USAGE, "--repo applies only to a remote run", hint="add --remote")
     tree = None if chosen else tree_of(target)
     choice = choose_event(event, like, config, is_in_tree=tree is not None, is_draft=is_draft, labels=labels)
     more |= {"untrusted": True} if is_untrusted or (choice.run and choice.run.get("is_untrusted")) else {}
@@ -126,21 +136,70 @@ def run_verb(
 
         return signals.run(run_and_follow(config, target or "", more | chosen, follow))
     if tree is not None:
-        from pistage.cli.working_tree_runs import chosen_files
+        files = _choose_files(tree, config, choice, has_options=bool(given or start_node or only), is_remote=is_remote)
+        if is_remote:
+            from pistage.cli.commands.runs.remote_runs import run_remotely
 
-        refuse_unless_local_runs(
-            "the files in .pistage/ run on this machine, which needs",
-            otherwise="push the branch, and run it on the cluster: pistage run REPOSITORY/PIPELINE --branch BRANCH",
-        )
-        files = chosen_files(*tree, config, has_options=bool(given or start_node or only), choice=choice)
-        follow = replace(follow, server_hint=" (with --server '')" if config.settings.server else "")
-        start = partial(_run_tree, tree[0], files, more, must_ask=bool(event or like) and not is_confirmed)
+            start = partial(run_remotely, files, more, repository=repository)
+        else:
+            follow = replace(follow, server_hint=" (with --server '')" if config.settings.server else "")
+            start = partial(_run_tree, tree[0], files, more, must_ask=bool(event or like) and not is_confirmed)
         return _as_list(start, follow, fmt) if target is None and follow.report else signals.run(start(follow))
     assert target is not None, "without a target, tree_of returns a tree or raises"
     body = pipeline_files.submission(target, parameters={}, start_node=None) | more
     again = _at_once(target, pairs, with_files, start_node, mounts)
     is_now = is_now or is_untrusted or is_fresh or bool(hold_s or only)
     return signals.run(_run(config, target, body, follow, is_now=is_now, again=again, fmt=fmt))
+
+
+def _run_options(hold_s: int | None, is_fresh: bool, only: Sequence[str]) -> dict[str, Any]:
+    """Return the keys of a submission for those of the options that are set."""
+    keys = {"hold_s": hold_s, "fresh": is_fresh, "only": list(only)}
+    return {key: value for key, value in keys.items() if value}
+
+
+def _check_remote(
+    target: str | None, config: Config[ClientConfig], *, ref: Mapping[str, str], has_mounts: bool, runtime: str | None
+) -> None:
+    """Raise PistageError `usage` if the target, the options or the configuration do not allow a remote run."""
+    if ref:
+        message = f"--remote runs your working tree, but --{next(iter(ref))} selects a pushed commit"
+        raise PistageError(Code.USAGE, message, hint="omit one of them; --event push:BRANCH simulates another branch")
+    if has_mounts:
+        hint = "omit --mount, and put the files into the working tree; or omit --remote"
+        raise PistageError(Code.USAGE, "the agents of a remote run cannot mount this machine's files", hint=hint)
+    if runtime is not None:
+        hint = "omit --runtime; the labels of a task select its agents"
+        raise PistageError(Code.USAGE, "--runtime is for an embedded cluster, not for a remote run", hint=hint)
+    if target is None and find_tree_root(Path()) is None:
+        hint = "run the command in a clone of the repository"
+        raise PistageError(Code.USAGE, "--remote needs a Git working tree, and this is not one", hint=hint)
+    if tree_of(target) is None:
+        message = f"--remote runs the files in .pistage/ of a Git working tree, and {target!r} is not one of them"
+        hint = "name such a file, or none; other files and actions run on the configured cluster without --remote"
+        raise PistageError(Code.USAGE, message, hint=hint)
+    if not config.settings.server:
+        hints = ("see pistage login --help, or set --server", why_logins_are_ignored(config))
+        message = "--remote needs a cluster, and no server is configured"
+        raise PistageError(Code.USAGE, message, hint="; ".join(filter(None, hints)))
+
+
+def _choose_files(
+    tree: tuple[Path, str | None],
+    config: Config[ClientConfig],
+    choice: EventChoice,
+    *,
+    has_options: bool,
+    is_remote: bool,
+) -> TreeFiles:
+    from pistage.cli.working_tree_runs import chosen_files
+
+    if not is_remote:
+        refuse_unless_local_runs(
+            "the files in .pistage/ run on this machine, which needs",
+            otherwise="run them on the cluster: pistage run --remote",
+        )
+    return chosen_files(*tree, config, has_options=has_options, choice=choice, is_remote=is_remote)
 
 
 def _as_list(start: Callable[[FollowOptions], Coroutine[Any, Any, int]], follow: FollowOptions, fmt: str) -> int:
@@ -257,6 +316,7 @@ async def _run_tree(top: Path, files: TreeFiles, more: dict[str, Any], follow: F
     """Run the pipeline files in sequence, continuing after failures. Return the first nonzero exit code, or 0."""
     from pistage.cli.foreground import follow_or_detach
     from pistage.cli.local.working_tree import body_of, with_name
+    from pistage.cli.working_tree_runs import check_reproduction, print_failed_files
 
     open_paths = [one["source"] for one in more.get("mounts", ())]
     codes, lacks_secrets = {}, False
@@ -281,25 +341,13 @@ async def _run_tree(top: Path, files: TreeFiles, more: dict[str, Any], follow: F
                 lacks_secrets |= finding["code"] == "no-secret"
             codes[file] = await follow_or_detach(connection, run, follow)
             if files.choice.run is not None and not codes[file]:
-                codes[file] = _check_reproduction(
+                codes[file] = check_reproduction(
                     files, await connection.client.fetch_run(run["id"]), more.get("only", ())
                 )
-    failed = [file for file, code in codes.items() if code]
-    if failed and len(codes) > 1:
-        stdio.print_message(
-            terminal.one_line(f"{len(failed)} of {len(codes)} did not succeed: {', '.join(failed)}"), fg="red"
-        )
+    code = print_failed_files(codes)
     if lacks_secrets:
         stdio.print_message("incomplete: steps that need a missing secret were skipped; see the warnings", fg="yellow")
-    return codes[failed[0]] if failed else 0
-
-
-def _check_reproduction(files: TreeFiles, run: Run, only: Sequence[str]) -> int:
-    """Return the exit code 1 if the run has passed without a step that failed in the run of `--like`."""
-    if run["state"] != "succeeded" or not (skipped := list(files.choice.skipped_failures(run, only))):
-        return 0
-    stdio.print_message(terminal.one_line(f"not reproduced: {', '.join(skipped)} did not run here"), fg="red")
-    return 1
+    return code
 
 
 def _load_screen() -> None:

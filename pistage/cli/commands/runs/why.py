@@ -41,6 +41,7 @@ if TYPE_CHECKING:
 _NO_OBSTACLE = "suitable, the task is waiting for its turn"
 _RUNS_MAX: Final = 10
 _LISTED_RUNS: Final = 500
+_LISTED_OWN_RUNS: Final = 100
 _GIT_S: Final = 60.0
 
 
@@ -52,7 +53,8 @@ _GIT_S: Final = 60.0
     relevant log lines, and the command that reproduces it. For a waiting task, prints the reason of each agent.
 
     Without TASK, explains all tasks that have not succeeded, and those with `reuse`. Without RUN, in a Git clone,
-    explains the latest run of each pipeline for the current commit; JSON and YAML output is then a list.
+    explains the latest run of each pipeline for the current commit, including your own remote runs of the current
+    branch; JSON and YAML output is then a list.
     """,
 )
 @click.argument("what", metavar="[RUN[/TASK]]", required=False, shell_complete=completion.complete_run)
@@ -60,8 +62,8 @@ _GIT_S: Final = 60.0
 @options.client_options
 def why_verb(*, what: str | None, fmt: str, config: Config[ClientConfig]) -> None:
     if what is None:
-        commit = _current_commit()
-        runs, is_of_task = call_cluster(config, lambda client: _fetch_of_commit(client, commit)), False
+        commit, branch = _current_head()
+        runs, is_of_task = call_cluster(config, lambda client: _fetch_of_commit(client, commit, branch)), False
     else:
         told, is_of_task = call_cluster(config, lambda client: _fetch(client, what))
         runs = [told]
@@ -72,7 +74,8 @@ def why_verb(*, what: str | None, fmt: str, config: Config[ClientConfig]) -> Non
         terminal.echo(line)
 
 
-def _current_commit() -> str:
+def _current_head() -> tuple[str, str]:
+    """Return the working tree's commit, and its branch or ""."""
     import asyncio
 
     from pistage.git.user_git import run_git_in_tree
@@ -82,7 +85,8 @@ def _current_commit() -> str:
     if top is None or not (commit := asyncio.run(run_git_in_tree(top, *words, timeout_s=_GIT_S)).strip()):
         hint = "name a run, as in pistage why 'CI#12'; pistage ps lists them"
         raise PistageError(Code.USAGE, "no RUN was given, and this is not a Git working tree with a commit", hint=hint)
-    return commit.decode()
+    branch = asyncio.run(run_git_in_tree(top, "branch", "--show-current", timeout_s=_GIT_S))
+    return commit.decode(), branch.decode(errors="replace").strip()
 
 
 async def _fetch(client: Client, what: str) -> tuple[Why, bool]:
@@ -90,11 +94,13 @@ async def _fetch(client: Client, what: str) -> tuple[Why, bool]:
     return await _fetch_with_logs(client, run["id"], task), task is not None
 
 
-async def _fetch_of_commit(client: Client, commit: str) -> list[Why]:
+async def _fetch_of_commit(client: Client, commit: str, branch: str) -> list[Why]:
     """Explain the latest run of each pipeline and ref for a commit, failures first."""
     listed = (await client.fetch_runs(git={"commit": commit}, limit=_LISTED_RUNS))["items"]
     # The run for a closed pull request has the default branch's commit, but is no result of it.
-    if not (runs := [run for run in listed if run["git"]["event"] != "pull_request_closed"]):
+    runs = [run for run in listed if run["git"]["event"] != "pull_request_closed"]
+    runs = _with_remote_runs(runs, await _fetch_remote_runs(client, commit, branch))
+    if not runs:
         hint = "push it, or name a run; pistage ps lists them"
         raise PistageError(Code.NOT_FOUND, f"there is no run for the commit {commit[:7]}", hint=hint)
     latest = {(run["name"], run["git"]["ref"]): run for run in reversed(runs)}.values()
@@ -102,6 +108,21 @@ async def _fetch_of_commit(client: Client, commit: str) -> list[Why]:
     if len(chosen) > _RUNS_MAX:
         stdio.print_message(f"note: showing {_RUNS_MAX} of {len(chosen)} runs; see pistage ps --commit {commit[:7]}")
     return [await _fetch_with_logs(client, run["id"], None) for run in chosen[:_RUNS_MAX]]
+
+
+async def _fetch_remote_runs(client: Client, commit: str, branch: str) -> list[Any]:
+    """Return the caller's remote runs of working trees with this commit and branch, newest first."""
+    listed = (await client.fetch_runs(git={"mine": "true"}, limit=_LISTED_OWN_RUNS))["items"]
+    remote_runs = [run for run in listed if (run.get("git") or {}).get("remote")]
+    return [run for run in remote_runs if (run["git"]["commit"], run["git"]["branch"]) == (commit, branch)]
+
+
+def _with_remote_runs(runs: list[Any], remote_runs: list[Any]) -> list[Any]:
+    """Replace the runs of each pipeline file with its remote run, if that is newer than all of them."""
+    by_age = sorted([*runs, *remote_runs], key=lambda run: run["id"])
+    newest = {run["git"]["file"]: run for run in by_age}
+    replacing = {file: run for file, run in newest.items() if run["git"].get("remote")}
+    return [*replacing.values(), *(run for run in runs if run["git"]["file"] not in replacing)]
 
 
 async def _fetch_with_logs(client: Client, run_id: str, task_name: str | None) -> Why:

@@ -1,0 +1,76 @@
+"""Formats the end of a remote run: the verdict of each task, and what was skipped because the run is untrusted."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from pistage.cli.screen import stdio, terminal
+from pistage.cli.screen.progress import format_state
+from pistage.cli.screen.task_tree import TaskTree
+
+if TYPE_CHECKING:
+    from pistage.api_types.problems import Problem
+    from pistage.client import Run
+
+_NAMED_MAX: Final = 10
+_VERDICTS_MAX: Final = 30  # above this, only the tasks that did not pass are listed
+_NEEDS: Final = {
+    "secret": "needs the secret {}",
+    "id_token": "needs an identity token",
+    "provider_token": "needs a provider token",
+    "publish": "publishes",
+    "deployment": "deploys to {}",
+    "wait": "waits for another run",
+    "agent": "no agent accepts it as untrusted",
+    "task": "needs {}",
+}
+
+
+def print_verdicts(run: Run, problems: Sequence[Problem]) -> None:
+    """Print a line for each task of a finished run. That of a task with failed tests names the first of them."""
+    tasks = TaskTree(run["tasks"]).leaves()
+    if len(tasks) > _VERDICTS_MAX:
+        tasks = [task for task in tasks if task["state"] not in {"succeeded", "skipped"}]
+    names = [terminal.one_line(task["name"]) for task in tasks]
+    width = max(map(terminal.width, names), default=0)
+    for name, task in zip(names, tasks, strict=True):
+        verdict = format_state(task["state"], "", _failed_tests(task, problems) or task.get("reason") or "")
+        padding = " " * (width - terminal.width(name) + 4)
+        stdio.print_message(name + padding + terminal.one_line(verdict), fg=stdio.STATE_COLOURS.get(task["state"]))
+    if run["state"] == "failed" and not any(task["state"] in {"failed", "lost"} for task in tasks):
+        stdio.print_message(terminal.one_line(format_state("failed", "", run["reason"])), fg="red")
+
+
+def print_withheld(runs: Sequence[Run]) -> None:
+    """Print one line that names the tasks that these runs skip, if there are any."""
+    named = []
+    for run in runs:
+        prefix = f"{run['name']}#{run['number']}/" if len(runs) > 1 else ""
+        by_task: dict[str, list[Mapping[str, Any]]] = {}
+        for one in run.get("withheld", ()):
+            by_task.setdefault(prefix + one["task"], []).append(one)
+        named += [_describe(task, causes) for task, causes in by_task.items()]
+    if named:
+        more = f", and {len(named) - _NAMED_MAX} more" if len(named) > _NAMED_MAX else ""
+        line = f"skipped in a remote run: {', '.join(named[:_NAMED_MAX])}{more}"
+        stdio.print_message(terminal.one_line(line), fg="yellow")
+
+
+def _failed_tests(task: Mapping[str, Any], problems: Sequence[Problem]) -> str:
+    """Return a text such as "1 test failed: cart.test.ts:18 adds VAT", or "" unless tests have failed the task."""
+    count = (task.get("tests") or {}).get("failed")
+    if task["state"] != "failed" or not count:
+        return ""
+    text = "1 test failed" if count == 1 else f"{count:,} tests failed"
+    first = next((one for one in problems if one["task"] == task["name"] and one["test"]), None)
+    if first is None:
+        return text
+    place = ":".join(str(part) for part in (first["file"], first["line"]) if part) if first["file"] else ""
+    return f"{text}: {place}{place and ' '}{first['test']}{', …' if count > 1 else ''}"
+
+
+def _describe(task: str, causes: Sequence[Mapping[str, Any]]) -> str:
+    needs = dict.fromkeys(_NEEDS.get(one["need"], "needs more rights").format(one["name"]) for one in causes)
+    part = "" if any(one["is_whole"] for one in causes) else "part of "
+    return f"{part}{task} ({'; '.join(needs)})"

@@ -11,5 +11,5 @@ asking Pistage. An invariant is named after the violated condition in `threat_mo
 `environment_world` concentrates on the rules of environments, and `engine_world` on private engines and layer caches.
 The `reuse` package has its own histories and invariants for tasks with `reuse`, and `value_world` for the values that
 repositories have of one secret. The `owners` package has those for roles that lapse.
-`link_world` has the people behind the accounts that users link themselves.
+`link_world` has the people behind the accounts that users link themselves, and the `remote` package has remote runs.
 """

@@ -24,6 +24,7 @@ def main() -> int:
     parser.add_argument("--values", action="store_true", help="histories of a secret with a value for each repository")
     parser.add_argument("--owners", action="store_true", help="histories of owners whose roles lapse")
     parser.add_argument("--links", action="store_true", help="histories of people who link their own accounts")
+    parser.add_argument("--remote", action="store_true", help="histories of remote runs of working trees")
     parser.add_argument("--history", action="store_true", help="print every call of the last seed")
     options = parser.parse_intermixed_args()
     if options.mutants:
@@ -37,6 +38,7 @@ def main() -> int:
     from tests.support.access_simulator.environment_world import EnvironmentWorld
     from tests.support.access_simulator.link_world import LinkWorld
     from tests.support.access_simulator.owners.world import OwnerWorld
+    from tests.support.access_simulator.remote.world import RemoteWorld
     from tests.support.access_simulator.reuse.world import ReuseWorld
     from tests.support.access_simulator.token_world import TokenWorld
     from tests.support.access_simulator.value_world import ValueWorld
@@ -51,6 +53,7 @@ def main() -> int:
     kind = ValueWorld if options.values or options.mutant in mutants.OF_VALUES else kind
     kind = OwnerWorld if options.owners or options.mutant in mutants.OF_OWNERS else kind
     kind = LinkWorld if options.links or options.mutant in mutants.OF_LINKS else kind
+    kind = RemoteWorld if options.remote or options.mutant in mutants.OF_REMOTE_RUNS else kind
     report = runs.run(sorted(seeds, key=lambda seed: seed != shown_by), invariant=invariant, kind=kind)
     print(*(report.history if options.history else ()), report, sep="\n")
     return 1 if report.failures else 0

@@ -154,8 +154,11 @@ class Cluster:
         return found if isinstance(found, str) else dict(found.values)
 
     async def ask_for_push_login(self, assign: wire.Assign, registry: str) -> tuple[str | None, str]:
+        return await self.ask_for_login(assign, PUSH_LOGIN + registry)
+
+    async def ask_for_login(self, assign: wire.Assign, registry: str) -> tuple[str | None, str]:
         """Return the password, or else the reason for the rejection."""
-        wanted = RegistryLoginRequest(**_attempt(assign), incarnation="i1", registry=PUSH_LOGIN + registry)
+        wanted = RegistryLoginRequest(**_attempt(assign), incarnation="i1", registry=registry)
         found = await self._ask(REGISTRY_LOGIN_PATH, wanted, RegistryLogin)
         return (None, found) if isinstance(found, str) else (found.password, "")
 

@@ -433,6 +433,36 @@ _LINK_MUTANTS = (
 )
 MUTANTS += _LINK_MUTANTS
 OF_LINKS = tuple(mutant.name for mutant in _LINK_MUTANTS)
+_UNTRUSTED = "core.machine.runs.untrusted"
+_REMOTE_MUTANTS = (
+    _mutant(
+        "a-remote-cache-follows-a-user-name",
+        "a new user restores what a removed user of the same name has saved",
+        (_UNTRUSTED, '("" if added is None else f" (user {added[0]})")', '""'),
+    ),
+    _mutant(
+        "a-retry-writes-to-the-uploader",
+        "whoever retries a remote run uses the caches of the user who uploaded it",
+        ("core.machine.runs.retry_admission", "if head.remote is not None and", "if False and"),
+    ),
+    _mutant(
+        "a-receipt-is-for-everybody",
+        "an editor learns whether somebody in another project has uploaded a file",
+        ("master.files.uploaded_trees", "json.dumps([project, user, since])", '""'),
+    ),
+    _mutant(
+        "a-remote-run-notifies",
+        "a failed experiment alerts the team's channel",
+        ("core.machine.notices", "if tx.db.execute(_IS_REMOTE, (about.id,)).fetchone():", "if False:"),
+    ),
+    _mutant(
+        "a-remote-run-starts-followers",
+        "a remote run starts the pipelines that name it in `after`",
+        ("core.machine.runs.due_afters", " AND NOT {IS_REMOTE}", ""),
+    ),
+)
+MUTANTS += _REMOTE_MUTANTS
+OF_REMOTE_RUNS = tuple(mutant.name for mutant in _REMOTE_MUTANTS)
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
 OF_REUSE = tuple(mutant.name for mutant in _REUSE_MUTANTS)
 OF_VALUES = tuple(mutant.name for mutant in _VALUE_MUTANTS)
@@ -444,6 +474,11 @@ OF_RELEASE_0_3 = tuple(BY_NAME)[:4]
 OF_RELEASE_0_4 = ("an-identity-follows-a-branch-name", "the-lock-precedes-the-grants", "the-file-decides-on-approval")
 #: For each mutant, the seed that detected it (tried first) and the invariant that must be violated.
 SHOWN_BY = {
+    "a-remote-cache-follows-a-user-name": (1, "remote-cache"),
+    "a-retry-writes-to-the-uploader": (0, "remote-cache"),
+    "a-receipt-is-for-everybody": (0, "remote-blocks"),
+    "a-remote-run-notifies": (0, "remote-effect"),
+    "a-remote-run-starts-followers": (0, "remote-effect"),
     "a-value-follows-a-repository-name": (0, "of-repository"),
     "every-repository-has-the-first-value": (0, "legitimate"),
     "a-repository-has-two-values": (0, "no-loss"),

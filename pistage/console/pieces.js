@@ -12,8 +12,8 @@ import { plain, said } from './said.js'
  */
 export const badge = (text, tone, title) => h('span', { class: ['badge', tone && `is-${tone}`], title }, text)
 
-/** @param {{is_untrusted?: boolean}} run */
-export const untrusted = (run) => run.is_untrusted && badge('untrusted', 'waiting', 'This run gets only secrets that allow untrusted runs')
+/** @param {{is_untrusted?: boolean, git?: {remote?: unknown}?}} run */
+export const untrusted = (run) => run.is_untrusted && badge(run.git?.remote ? 'remote' : 'untrusted', 'waiting', 'This run gets only secrets that allow untrusted runs')
 
 /**
  * Render the empty state of a list, with a suggested first step. Omit the title if a heading precedes it.

@@ -7,7 +7,7 @@ import { address, link } from '../router.js'
 
 /**
  * @typedef {{number: number, title: string, author: string, branch: string, base: string, is_fork: boolean, url: string}} Pull
- * @typedef {Record<string, string> & {commit: string, pull_request: Pull?}} Git As in the API.
+ * @typedef {Record<string, string> & {commit: string, pull_request: Pull?, remote?: {repository: string, user: string}}} Git As in the API.
  */
 
 /**

@@ -16,13 +16,14 @@ import { nameOf } from './name.js'
 import { obstacleOf } from './reruns.js'
 import { hitsLine } from './reuse.js'
 import { startedBy } from './starter.js'
+import { isWithheld, withheldOf } from './withheld.js'
 import { sentence } from './words.js'
 
 /**
  * @typedef {import('./types.js').Run & import('./caption.js').Caption & {git: import('./git.js').Git?, created_at: string, queue: string, is_cancelling: boolean,
  *   is_untrusted: boolean, retry_of: string?, retry_of_number?: number?, is_rollback?: boolean, held?: string[], idle_s?: number, idle_since?: string?,
  *   debugged?: import('./types.js').Debugged?, errors?: import('./errors.js').FileError[],
- *   retry_obstacle?: import('./reruns.js').Run['retry_obstacle']}} Run
+ *   withheld?: import('./withheld.js').Withheld[], retry_obstacle?: import('./reruns.js').Run['retry_obstacle']}} Run
  * @typedef {{name: string, word: string, mark?: unknown}} View
  */
 
@@ -54,6 +55,7 @@ export function headOf(run, isGone, buttons) {
     reasonOf(run),
     run.stop && stopOfRun(run.stop),
     obstacleOf(run) && h('p', { class: 'callout' }, obstacleOf(run)),
+    withheldOf(run),
     warningsOf(run))
 }
 
@@ -73,7 +75,7 @@ function reasonOf(run) {
 
 /** List the warnings about the pipeline file, each with its file and line. @param {Run} run */
 function warningsOf({ warnings = [], git, name }) {
-  const lines = warnings.map(({ action, line, message, hint }) =>
+  const lines = warnings.filter((one) => !isWithheld(one)).map(({ action, line, message, hint }) =>
     h('p', {}, h('bdi', {}, `Warning: ${action ?? (git?.file || name)}${line ? `:${line}` : ''}: ${message}${hint ? ` (${hint})` : ''}`)))
   return lines.length > 0 && h('section', { class: 'callout is-hold', tabindex: 0, 'aria-label': 'Warnings' }, lines)
 }

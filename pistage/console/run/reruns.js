@@ -23,6 +23,7 @@ const OBSTACLES = {
   repository_removed: 'This run cannot be retried, because its repository was removed.',
   fork_rule_changed: 'This run cannot be retried, because the repository’s rule for forks has changed.',
   pull_request_edited: 'This run cannot be retried, because its pull request was edited. Retry the newest run of the commit.',
+  tree_expired: 'This run cannot be retried, because its working tree has expired. Start another with “pistage run --remote”.',
 }
 
 /**

@@ -29,7 +29,7 @@ export function fits(run, filters) {
   const { state, name, name_part: part, queue, started_by: by, since, waiting } = queryOf(filters)
   return (!state || run.state === state) && (!waiting || run.awaits_person) && (!name || run.name === name) && (!queue || run.queue === queue) &&
     (!part || run.name.toLowerCase().includes(part.toLowerCase())) && (!since || Date.parse(run.created_at) >= since) &&
-    (!by || by === (run.retry_of ? 'retry' : run.started_by.kind)) && factsOf(filters).every((fact) => run.git && hasFact(run.git, fact))
+    (!by || by === (run.retry_of ? 'retry' : run.started_by.kind)) && factsOf(filters).every((fact) => run.git && !run.git.remote && hasFact(run.git, fact))
 }
 
 export function filterBar(filters, hasCommits) {

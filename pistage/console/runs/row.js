@@ -29,10 +29,14 @@ export function runRow(run, { hasCommits, isChosen, choose, waiting }) {
         subject && h('bdi', { class: 'subject', title: subject }, subject), untrusted(run),
         run.debugged && badge('debugged', 'waiting', 'A debug shell was opened in this run')),
       why && line(why)),
-    hasCommits && h('td', { class: 'of' }, git && [h('div', { class: 'face' }, headLinks(git)), h('div', { class: 'face' }, commitLink(git), h('bdi', {}, git.author))]),
+    hasCommits && h('td', { class: 'of' }, git && originOf(git).map((line) => h('div', { class: 'face' }, line))),
     h('td', { class: 'when' }, since(run.created_at), h('span', { class: 'reason cut', title: starter }, starter)),
     h('td', { class: 'took' }, tookOf(run) || (run.state === 'succeeded' && '0s'))) // no task had to run
 }
+
+const originOf = (git) => (git.remote
+  ? [git.branch && h('bdi', { class: 'label' }, git.branch), h('bdi', {}, git.remote.user)]
+  : [headLinks(git), [commitLink(git), h('bdi', {}, git.author)]])
 
 // A click anywhere in a row is one on its link, unless it meant something else or selected text.
 export function openRun({ target, currentTarget, ctrlKey, metaKey, shiftKey }) {

@@ -128,7 +128,7 @@ MUTANTS = (
     ),
 )
 _READ_REFS = "AND result.ref IN (IIF("
-_READ_REPOSITORY = "AND result.repository_id = COALESCE(reader.repository_id, '')"
+_READ_REPOSITORY = "AND result.repository_id = COALESCE({_HOME}, '')"
 _WRITTEN_REF = "IIF(run.repository_id IS NULL, '', run.git_ref),"
 _TRUSTED_ONLY = " AND run.is_untrusted IS NULL"
 #: Mutants that only histories with `reuse` detect. Where two checks are redundant, the mutant removes both.

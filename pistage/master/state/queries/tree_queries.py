@@ -8,12 +8,13 @@ from pistage.core.plans.git import UPLOADED_TREE
 from pistage.master.state.database import Snapshot
 
 _RUNS_MAX: Final = 200
+# CROSS JOIN keeps the order of the runs, so SQLite stops at the last tree that is wanted.
 _RECENT_TREES: Final = f"""
-SELECT artifact.bundle FROM (
+SELECT DISTINCT artifact.bundle FROM (
   SELECT id, created_at FROM run INDEXED BY run_of_working_tree
   WHERE project = ?1 AND owner = ?2 AND git_event = 'local' AND retry_of IS NULL ORDER BY id DESC LIMIT {_RUNS_MAX}
 ) AS recent CROSS JOIN artifact ON artifact.run_id = recent.id AND artifact.name = '{UPLOADED_TREE}'
-WHERE recent.created_at >= ?3 GROUP BY artifact.bundle ORDER BY MAX(recent.id) DESC LIMIT ?4
+WHERE recent.created_at >= ?3 LIMIT ?4
 """
 
 

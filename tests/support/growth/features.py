@@ -18,6 +18,7 @@ from tests.support.master.approvals import waiting
 from tests.support.master.fake_receiver import a_receiver
 from tests.support.master.fakes import Api
 from tests.support.master.reuse import a_real_agent
+from tests.support.master.uploaded_trees import submit_tree
 from tests.support.master.users import a_user
 
 REPOSITORY = "shop/prices"
@@ -112,6 +113,7 @@ async def use_every_feature(api: Api, around: Surroundings, directory: Path) -> 
     await _configure(api, around)
     async with a_real_agent([api.url], directory, disk_free_min=1):
         await _use_a_repository(api, around.forge)
+        await _run_a_working_tree(api)
         await _fail_and_retry(api)
         await _wait_for_people(api)
         await _use_triggers(api)
@@ -149,6 +151,13 @@ async def _use_a_repository(api: Api, forge: FakeGitHub) -> None:
     rollback = await _call(api, "POST", "environments/production/rollback", json={"to": first})
     await _ends(api, rollback["id"], "succeeded")
     await run_of((await forge.open_pull_request(REPOSITORY, "topic"))[1])
+
+
+async def _run_a_working_tree(api: Api) -> None:
+    """Start a remote run that reuses a result of the repository, saves a cache and skips the deployment."""
+    texts = {".pistage/ci.yaml": _CI, "src/a": "1", "docs/a": "edited", "untracked": "a new file"}
+    run = await submit_tree(api, texts, REPOSITORY, branch="main", simulated='{"event": "push", "branch": "main"}')
+    await _ends(api, run["id"], "succeeded")
 
 
 async def _fail_and_retry(api: Api) -> None:

@@ -4,6 +4,7 @@ A new route is requested without further ado. A new placeholder or query paramet
 """
 
 import asyncio
+import json
 import re
 from collections.abc import Container, Iterator, Mapping
 from typing import Any, NamedTuple
@@ -52,7 +53,7 @@ _SAMPLES = {
     "environment": "environment=production",
     "environment_id": "environment_id=none",
     "repository_id": "repository_id=none",
-    "event": "event=push event=tag",
+    "event": "event=push event=tag event=local",
     "file": "file=.pistage/ci.yaml",
     "follow": "follow=1",
     "gaps": "gaps=1",
@@ -102,6 +103,7 @@ _SAMPLES = {
     **dict.fromkeys(("cursor", "key", "last", "limit", "project"), ""),
 }
 _REQUIRED = {"/api/v1/logs": "grep=e", "/api/v1/crontab": "cron=@daily", "/api/v1/pipelines": "name=Flaky"}
+_BODIES = {"/api/v1/trees/blocks/missing": json.dumps({"blocks": [{"digest": "0" * 64, "length": 1}]})}
 _LOG_FORMATS = ("application/octet-stream", "application/x-ndjson", "text/event-stream")
 _ENDLESS = "/api/v1/events"
 
@@ -116,7 +118,7 @@ class ReadRequest(NamedTuple):
 
     async def send(self, api: Api) -> tuple[int, bytes]:
         """Return the status and the body of the response, or the first event of an endless one."""
-        body = None if self.method == "GET" else HELLO_YAML
+        body = None if self.method == "GET" else _BODIES.get(self.template, HELLO_YAML)
         async with (
             asyncio.timeout(300),
             api.session.request(self.method, api.url + self.url, data=body, headers={"Accept": self.accept}) as answer,

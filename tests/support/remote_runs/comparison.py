@@ -8,7 +8,7 @@ import os
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -102,7 +102,8 @@ async def compare(case: Case, habits: Habits, laptop: Laptop, directory: Path) -
         pushed = await _outcome_of(await _push(site, tree, case.event))
     for name in _jobs_of(remote, case.restricted_tasks):
         assert not remote.logs.get(name), f"{name} has run"
-    _assert_same(remote, pushed, case, others=case.restricted_tasks)
+    expected = replace(pushed, state="failed") if _has_skipped_all_work(remote, case) else pushed
+    _assert_same(remote, expected, case, others=case.restricted_tasks)
     if local is not None:
         _assert_same(local, pushed, case, others=pushed.unchanged)  # a local run ignores `paths`
     compared = set(pushed.tasks) - _jobs_of(pushed, case.downstream_of(case.restricted_tasks))
@@ -121,6 +122,12 @@ def _assert_same(outcome: Outcome, pushed: Outcome, case: Case, *, others: set[s
     states = {one.tasks[name]["state"] for one in (outcome, pushed) for name in different & set(one.tasks)}
     if "failed" not in states:
         assert outcome.state == pushed.state
+
+
+def _has_skipped_all_work(remote: Outcome, case: Case) -> bool:
+    """Return whether a remote run has checked nothing because of its restrictions. Such a run must fail."""
+    has_checked = any(remote.logs.values()) or remote.hits or remote.unchanged
+    return bool(case.restricted_tasks) and not has_checked
 
 
 def _jobs_of(outcome: Outcome, tasks: set[str]) -> set[str]:

@@ -38,7 +38,8 @@ _ANSWER_S: Final = 60.0 + limits.BLOCK_BYTES_MAX / limits.BLOCK_RATE_MIN_BYTES_S
 _PLAIN_S: Final = 600.0  # how long blocks are sent plain after a master has rejected a compressed one
 #: A link is filled by one request for each millisecond of its round trip. More would only wait in the master's memory.
 _REQUESTS_PER_S: Final = 1_000
-_REQUESTS_MIN: Final = 12
+_GETS_MIN: Final = 8
+_PUTS_MIN: Final = 12
 #: Each request needs a connection, and `MasterCalls` opens at most 100. The rest remain for secrets and checkouts.
 _GETS_MAX: Final = 48
 _PUTS_MAX: Final = 32
@@ -65,8 +66,8 @@ class FileRequests:
     def __init__(self, calls: MasterCalls, *, wait_s: float) -> None:
         self._calls, self._wait_s = calls, wait_s
         self._plain_until = 0.0  # monotonic seconds
-        self._gets = TransferWindow(_REQUESTS_MIN)
-        self._puts = TransferWindow(_REQUESTS_MIN)
+        self._gets = TransferWindow(_GETS_MIN)
+        self._puts = TransferWindow(_PUTS_MIN)
 
     async def announce(self, upload: UploadRequest) -> None:
         """Ask the masters for permission to upload an artifact or a cache.
@@ -91,7 +92,7 @@ class FileRequests:
             began_s = time.monotonic()
             await self._put(f"blocks/{block.name}", data)
             is_fast = len(data) >= _FAST_BYTES_S * (time.monotonic() - began_s)
-            self._puts.resize(self._requests_to_fill_link(_PUTS_MAX) if is_fast else _REQUESTS_MIN)
+            self._puts.resize(self._requests_to_fill_link(_PUTS_MIN, _PUTS_MAX) if is_fast else _PUTS_MIN)
 
     async def _put(self, path: str, data: bytes) -> None:
         if time.monotonic() >= self._plain_until and (shorter := await run_in_thread(compress_block, data)) is not data:
@@ -130,14 +131,14 @@ class FileRequests:
         """Find the layer cache of a build."""
         return unpack_fields(FoundLayers, await self._ask("POST", "layers/find", pack_fields(wanted)))
 
-    def _requests_to_fill_link(self, most: int) -> int:
-        return max(_REQUESTS_MIN, min(most, round(self._calls.round_trip_s * _REQUESTS_PER_S)))
+    def _requests_to_fill_link(self, least: int, most: int) -> int:
+        return max(least, min(most, round(self._calls.round_trip_s * _REQUESTS_PER_S)))
 
     @asynccontextmanager
     async def _download_slot(self) -> AsyncIterator[None]:
         async with self._gets.holding(1):
             yield
-            self._gets.resize(self._requests_to_fill_link(_GETS_MAX))
+            self._gets.resize(self._requests_to_fill_link(_GETS_MIN, _GETS_MAX))
 
     async def _find(self, method: str, path: str, body: bytes | None = None) -> bytes | None:
         """Request artifact or cache data from the masters. Return the response body, or None if not found."""

@@ -43,7 +43,7 @@ from pistage.wire.stored_files import CacheRequest, FoundCache, UploadRequest
 _NAME: Final = re.compile(r"[0-9a-f]{64}")  # the name of a bundle
 _SENT_BYTES_MAX: Final = 12 * limits.BLOCK_BYTES_MAX  # data in memory, across all of the agent's uploads
 _FETCHED_BYTES_MAX: Final = 8 * limits.BLOCK_BYTES_MAX  # data that one download has requested and not yet passed on
-_REQUEST_BYTES_MIN: Final = limits.MIB  # a smaller block counts as this much, because it needs a connection too
+_REQUEST_BYTES_MIN: Final = _FETCHED_BYTES_MAX // 48  # a smaller block counts as this much, for its connection
 _PREFETCHED_BYTES_MAX: Final = limits.BLOCK_BYTES_MAX  # a larger bundle may be mounted, without its blocks
 
 #: Maps a path to another path.

@@ -368,7 +368,7 @@ async def test_repeated_block_is_uploaded_once(tmp_path: Path, files: FakeFiles,
 
 @pytest.mark.parametrize("is_kept", [True, False])
 @pytest.mark.parametrize(
-    ("sizes", "at_once"), [([140_000] * 50, 32), ([limits.BLOCK_BYTES_MAX] * 9, 8)], ids=["small", "large"]
+    ("sizes", "at_once"), [([140_000] * 60, 48), ([limits.BLOCK_BYTES_MAX] * 9, 8)], ids=["small", "large"]
 )
 async def test_window_of_a_download_counts_bytes(
     tmp_path: Path, files: FakeFiles, stack: AsyncExitStack, *, sizes: list[int], at_once: int, is_kept: bool

@@ -14,14 +14,11 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Final, TypeVar
 
-from yarl import URL
-
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.registry.client import RegistryClient
 from pistage.agent.runtimes.common.registry.documents import RegistryError
 from pistage.agent.runtimes.common.registry.logins import mask_password
 from pistage.agent.runtimes.common.registry.references import parse_reference
-from pistage.agent.runtimes.common.registry.repository import ImageRepository
 from pistage.agent.runtimes.docker.registry_routes import RegistryRoutes
 from pistage.background import start_in_group, wait_at_most
 from pistage.core.plans.plan import RegistryAuth
@@ -38,9 +35,12 @@ _IMAGES_MAX: Final = 2_000  # beyond this, the oldest entry is dropped, and the 
 
 
 class LocalCopy(Frozen):
-    """The image that a tag has in the engine. `digests` are the registry's answers that would leave it unchanged."""
+    """The image that a tag has in the engine.
 
-    image_id: str
+    `identity` names its id and platform. `digests` are the registry's answers that would leave it unchanged.
+    """
+
+    identity: str
     digests: Collection[str]
 
 
@@ -56,7 +56,7 @@ class DirectChecks:
         self.routes: RegistryRoutes | None = None
         self._registries = registries
         # All are keyed by the image name and the user of the login.
-        self._agreed: dict[tuple[str, str], str] = {}  # the id of the image on which the engine and the agent agreed
+        self._agreed: dict[tuple[str, str], str] = {}  # the identity of the copy on which both agreed
         self._paused: dict[tuple[str, str], float] = {}  # the monotonic time before which no trial starts
         self._trials: dict[tuple[str, str], tuple[float, asyncio.Event]] = {}  # running: the start time and the end
 
@@ -76,12 +76,11 @@ class DirectChecks:
         After any other outcome, including cancellation, the engine answers until `compare` succeeds again.
         """
         key = _key_of(name, auth)
-        repository = self._repository_of(name, auth)
         digest = ""
         try:
-            if repository is not None and self._agreed.get(key) == copy.image_id:
+            if self._shares_route(name) and self._agreed.get(key) == copy.identity:
                 with suppress(RegistryError):
-                    digest = await repository.fetch_reported_digest(_version_of(name))
+                    digest = await self._fetch_digest(name, auth)
         finally:
             if digest not in copy.digests:
                 self._agreed.pop(key, None)
@@ -92,50 +91,48 @@ class DirectChecks:
     def wants_trial(self, name: str, auth: RegistryAuth | None) -> bool:
         """Return whether `compare` would ask the registry."""
         is_paused = time.monotonic() < self._paused.get(_key_of(name, auth), float("-inf"))
-        return not is_paused and self._repository_of(name, auth) is not None
+        return not is_paused and self._shares_route(name)
 
     def compare(self, name: str, auth: RegistryAuth | None, copy: LocalCopy) -> None:
         """Start a trial of whether the agent gets the answer that the engine has just got, which is `copy`."""
-        repository = self._repository_of(name, auth)
-        if repository is not None and self.wants_trial(name, auth):
+        if self.wants_trial(name, auth):
             _put(self._paused, _key_of(name, auth), time.monotonic() + _RETRY_S)
-            start_in_group(self.background, self._try(repository, name, auth, copy))
+            start_in_group(self.background, self._try(name, auth, copy))
 
-    async def _try(self, repository: ImageRepository, name: str, auth: RegistryAuth | None, copy: LocalCopy) -> None:
+    async def _try(self, name: str, auth: RegistryAuth | None, copy: LocalCopy) -> None:
         key = _key_of(name, auth)
         ended = asyncio.Event()
         self._trials[key] = (time.monotonic(), ended)
         try:
             async with asyncio.timeout(_TRIAL_S):
-                digest = await repository.fetch_reported_digest(_version_of(name))
+                digest = await self._fetch_digest(name, auth)
         except Exception as error:  # must not cancel the agent's task group
             reason = mask_password(str(error), auth) or "its registry did not answer in time"
             log.debug("image=%s is checked by the engine: %s", name, reason)
         else:
             if digest in copy.digests:
-                _put(self._agreed, key, copy.image_id)
+                _put(self._agreed, key, copy.identity)
                 self._paused.pop(key, None)
         finally:
             self._trials.pop(key, None)
             ended.set()
 
-    def _repository_of(self, name: str, auth: RegistryAuth | None) -> ImageRepository | None:
-        """Return a client for the repository that the engine would ask, or None if that is not known."""
+    async def _fetch_digest(self, name: str, auth: RegistryAuth | None) -> str:
+        await self._registries.load_certificates()
+        reference = parse_reference(name)
+        repository = self._registries.destination(reference, auth)
+        return await repository.fetch_reported_digest(reference.digest or reference.tag)
+
+    def _shares_route(self, name: str) -> bool:
+        """Return whether the agent is known to reach the registry that the engine would ask."""
         if self.routes is not None:
             with suppress(ExecutionError, RegistryError, PistageError):  # the engine may understand the name or proxy
-                repository = self._registries.destination(parse_reference(name), auth)
-                if self.routes.is_shared(name, URL(repository.origin)):
-                    return repository
-        return None
+                return self.routes.is_shared(name, self._registries.own_url_of(parse_reference(name).registry))
+        return False
 
 
 def _key_of(name: str, auth: RegistryAuth | None) -> tuple[str, str]:
     return name, auth.username if auth else ""
-
-
-def _version_of(name: str) -> str:
-    reference = parse_reference(name)
-    return reference.digest or reference.tag
 
 
 def _put(entries: dict[tuple[str, str], T], key: tuple[str, str], value: T) -> None:

@@ -133,8 +133,10 @@ class EngineSource:
             return None
         if image is None or digest not in (digests := _digests_of(image, name)):
             return None
+        # In the containerd image store, all platforms of an index have the same id.
+        identity = " ".join(image.get(key) or "" for key in ("Id", "Architecture", "Variant"))
         # Podman knows an image by the digests of its index and of its platform, and does not say which the tag had.
-        return LocalCopy(image_id=str(image["Id"]), digests=digests if self.is_podman else [digest])
+        return LocalCopy(identity=identity, digests=digests if self.is_podman else [digest])
 
     async def _update_and_compare(
         self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]

@@ -1,7 +1,7 @@
 """A registry with a token service that only answers tag checks, and counts their requests and connections."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
@@ -18,7 +18,8 @@ class TokenRegistry:
     """Every tag has `digest`. Anyone may read `public`, and the login `BASIC` may read all that is in `readable`.
 
     As at real registries, a token keeps the access that it was issued with. `requests` lists "token", or the status of
-    a check. A connection in `dropped` is never answered again.
+    a check. A connection in `dropped` is never answered again, nor is a request for `silent_path`. `instead` may
+    replace the answer to any request.
     """
 
     address: str = ""
@@ -32,6 +33,8 @@ class TokenRegistry:
     requests: list[str] = field(default_factory=list)
     connections: set[asyncio.Transport | None] = field(default_factory=set)
     dropped: set[asyncio.Transport | None] = field(default_factory=set)
+    silent_path: str = ""
+    instead: Callable[[web.BaseRequest], web.Response | None] = lambda _: None
     _is_closing: asyncio.Event = field(default_factory=asyncio.Event)
 
     @classmethod
@@ -52,8 +55,10 @@ class TokenRegistry:
 
     async def _answer(self, request: web.BaseRequest) -> web.Response:
         self.connections.add(request.transport)
-        if request.transport in self.dropped:
+        if request.transport in self.dropped or request.path == self.silent_path:
             await self._is_closing.wait()
+        if (replacement := self.instead(request)) is not None:
+            return replacement
         if not request.path.startswith("/v2/"):
             self.requests.append("token")
             return self._issue(request)

@@ -27,10 +27,11 @@ from pistage.agent.runtimes.common.registry.documents import (
     resolve_manifest,
 )
 from pistage.agent.runtimes.common.registry.image_files import ImageFiles
-from pistage.agent.runtimes.common.registry.kept_connections import IDLE_S, KeptConnections
+from pistage.agent.runtimes.common.registry.kept_connections import LIFETIME_S, KeptConnections
 from pistage.agent.runtimes.common.registry.logins import mask_password
 from pistage.agent.runtimes.common.registry.references import ImageReference, parse_reference
 from pistage.agent.runtimes.common.registry.repository import ImageRepository, TagCheckMemory, with_retries
+from pistage.background import run_in_thread
 from pistage.client.aio import through_proxy
 from pistage.config.addresses import is_loopback
 from pistage.core.plans.plan import FailureClass, RegistryAuth
@@ -65,7 +66,7 @@ class RegistryClient:
         self.public_mirrors: Mapping[str, str] = {}
         self._session: aiohttp.ClientSession | None = None
         self._tls: ssl.SSLContext | None = None
-        self._checks = TagCheckMemory(KeptConnections(partial(self._open_session, IDLE_S)))
+        self._checks = TagCheckMemory(KeptConnections(partial(self._open_session, LIFETIME_S)))
         self._known: dict[tuple[ImageReference, ImagePlatform, bytes], _Known] = {}
 
     async def close(self) -> None:
@@ -133,13 +134,19 @@ class RegistryClient:
         return ImageRepository(self._client(), base, reference.repository, auth, self._files, memory=self._checks)
 
     def destination(self, reference: ImageReference, auth: RegistryAuth | None) -> ImageRepository:
-        """Return the repository in the registry itself, such as for a push.
-
-        A mirror applies only if it is that registry, for example without TLS.
-        """
-        own = {host: url for host, url in self._mirrors.items() if URL(url).raw_authority == host}
-        base = registry_url(reference.registry, own)
+        """Return the repository in the registry itself, such as for a push."""
+        base = self.own_url_of(reference.registry)
         return ImageRepository(self._client(), base, reference.repository, auth, memory=self._checks)
+
+    def own_url_of(self, registry: str) -> URL:
+        """Return the base URL of `registry`. A mirror applies only if it is that registry, for example without TLS."""
+        own = {host: url for host, url in self._mirrors.items() if URL(url).raw_authority == host}
+        return registry_url(registry, own)
+
+    async def load_certificates(self) -> None:
+        """Load the trusted certificates in a thread. Otherwise, the first request blocks the event loop for that."""
+        if self._tls is None:
+            self._tls = await run_in_thread(ssl.create_default_context)
 
     async def _find(
         self, reference: ImageReference, platform: ImagePlatform, auth: RegistryAuth | None

@@ -1,21 +1,35 @@
-"""Keeps connections to registries open between tag checks, and replaces those that were dropped silently."""
+"""Keeps connections to registries open between tag checks, and replaces those that are old or have failed."""
 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable
+from http import HTTPStatus
 from typing import Final, TypeVar
 
 import aiohttp
 
 from pistage.agent.runtimes.common.registry.documents import RegistryError
 from pistage.background import fail_future, finish_even_if_cancelled, running, wait_at_most
+from pistage.value import Frozen
 
 T = TypeVar("T")
 
-IDLE_S: Final = 600.0  # how long an unused connection stays open, unless its server closes it
+#: How long a connection is used, however busy it is. After a DNS change, the old server may still report old digests.
+LIFETIME_S: Final = 300.0
 _HEAD_START_S: Final = 0.5
 _IDLE_SESSIONS_MAX: Final = 32  # beyond this, the least recently used one is closed
+#: A load balancer may send these on an old connection only, for example if its backend was replaced.
+_CONNECTION_STATUSES: Final = frozenset(
+    {
+        HTTPStatus.REQUEST_TIMEOUT,
+        HTTPStatus.MISDIRECTED_REQUEST,
+        HTTPStatus.BAD_GATEWAY,
+        HTTPStatus.SERVICE_UNAVAILABLE,
+        HTTPStatus.GATEWAY_TIMEOUT,
+    }
+)
 
 
 class KeptConnections:
@@ -27,7 +41,7 @@ class KeptConnections:
 
     def __init__(self, open_session: Callable[[], aiohttp.ClientSession]) -> None:
         self._open_session = open_session
-        self._idle: dict[aiohttp.ClientSession, str] = {}  # the origin of each, least recently used first
+        self._idle: dict[aiohttp.ClientSession, _Label] = {}  # least recently used first
         self._busy: set[aiohttp.ClientSession] = set()
 
     async def send(self, origin: str, ask: Callable[[aiohttp.ClientSession], Awaitable[T]]) -> T:
@@ -36,22 +50,23 @@ class KeptConnections:
         A NAT or firewall may drop an idle connection without telling either end. So if a kept session fails or is
         slow, `ask` is called again with a new one, and the earlier answer counts.
         """
+        await self._close_expired()
         if not (candidates := self._idle_for(origin)):
-            return await self._use(self._open_session(), origin, ask)
+            return await self._use_new(origin, ask)
 
         async def on_kept() -> T | None:
             if not (idle := self._idle_for(origin)):  # a concurrent check has taken it
-                return await self._use(self._open_session(), origin, ask)
+                return await self._use_new(origin, ask)
             try:
-                return await self._use(idle[-1], origin, ask)
+                return await self._use(idle[-1], self._idle.pop(idle[-1]), ask)
             except RegistryError as error:
-                if error.status:
+                if not _may_be_of_connection(error):
                     raise
                 return None
 
         async def on_new() -> T:
             await self._close(*(one for one in candidates if one in self._idle))  # they were idle for even longer
-            return await self._use(self._open_session(), origin, ask)
+            return await self._use_new(origin, ask)
 
         return await hedged(on_kept, on_new)
 
@@ -60,29 +75,35 @@ class KeptConnections:
         await self._close(*self._idle, *self._busy)
 
     def _idle_for(self, origin: str) -> list[aiohttp.ClientSession]:
-        return [session for session, its_origin in self._idle.items() if its_origin == origin]
+        return [session for session, label in self._idle.items() if label.origin == origin]
+
+    async def _use_new(self, origin: str, ask: Callable[[aiohttp.ClientSession], Awaitable[T]]) -> T:
+        return await self._use(self._open_session(), _Label(origin=origin, opened_s=time.monotonic()), ask)
 
     async def _use(
-        self, session: aiohttp.ClientSession, origin: str, ask: Callable[[aiohttp.ClientSession], Awaitable[T]]
+        self, session: aiohttp.ClientSession, label: _Label, ask: Callable[[aiohttp.ClientSession], Awaitable[T]]
     ) -> T:
         """Call `ask` with `session`, and keep the session only if the registry has answered."""
-        self._idle.pop(session, None)
         self._busy.add(session)
         has_answered = False
         try:
             answer = await ask(session)
             has_answered = True
         except RegistryError as error:
-            has_answered = bool(error.status)
+            has_answered = not _may_be_of_connection(error)
             raise
         finally:
             self._busy.discard(session)
             if has_answered and not session.closed:
-                self._idle[session] = origin
+                self._idle[session] = label
                 await self._close(*list(self._idle)[:-_IDLE_SESSIONS_MAX])
             else:
                 await session.close()
         return answer
+
+    async def _close_expired(self) -> None:
+        oldest_s = time.monotonic() - LIFETIME_S
+        await self._close(*(session for session, label in self._idle.items() if label.opened_s <= oldest_s))
 
     async def _close(self, *sessions: aiohttp.ClientSession) -> None:
         for session in sessions:
@@ -116,3 +137,15 @@ async def hedged(quick: Callable[[], Awaitable[T | None]], sure: Callable[[], Aw
 
     async with running(settle(quick), fall_back()):
         return await outcome
+
+
+def _may_be_of_connection(error: RegistryError) -> bool:
+    """Return whether a new connection may avoid `error`."""
+    return not error.status or error.status in _CONNECTION_STATUSES
+
+
+class _Label(Frozen):
+    """The registry that a session serves, and the monotonic time at which the session was opened."""
+
+    origin: str
+    opened_s: float

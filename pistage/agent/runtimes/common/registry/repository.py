@@ -95,6 +95,7 @@ class ImageRepository:
         self._session, self._base, self._name = session, base, name
         self._memory = memory
         self._challenge: _Answer | None = None  # the latest one of the registry itself
+        self._challenged_s = float("-inf")  # the monotonic time of the latest challenge
         self._basic = b64encode(f"{auth.username}:{auth.password}".encode()).decode() if auth and auth.username else ""
         self._authorizations: dict[str, str] = {}  # Authorization headers, keyed by the origin that requested them
         self._access_key = (str(base), name, bool(self._basic))
@@ -154,7 +155,7 @@ class ImageRepository:
             if not (has_kept_token and error.status in _HEAD_REJECTED):
                 raise
         # Not every registry answers an expired token with a challenge.
-        memory.accesses.keep(self._access_key, None, 0)
+        self._forget_access()
         self._authorizations.clear()
         return await self._fetch(path, request)
 
@@ -162,23 +163,43 @@ class ImageRepository:
         """Record for later checks how this client has just been authorized."""
         if self._memory is not None and not self._is_pushing:
             tokens = {} if self._basic else dict(self._authorizations)
-            access = _Access(challenge=self._challenge, anonymous_tokens=tokens, since_s=time.monotonic())
+            access = _Access(
+                challenge=self._challenge,
+                challenged_s=self._challenged_s,
+                anonymous_tokens=tokens,
+                issued_s=time.monotonic(),
+            )
             self._memory.accesses.keep(self._access_key, access, len(repr((self._access_key, access))))
+
+    def _forget_access(self) -> None:
+        if self._memory is not None:
+            self._memory.accesses.keep(self._access_key, None, 0)
 
     async def _resume(self, access: _Access, session: aiohttp.ClientSession) -> None:
         """Authorize the next request with a kept anonymous token, or else by answering the kept challenge again."""
-        age_s = time.monotonic() - access.since_s
-        if age_s >= _CHALLENGE_KEPT_S:
+        now_s = time.monotonic()
+        if now_s - access.challenged_s >= _CHALLENGE_KEPT_S:
             return
         self._challenge = access.challenge
+        self._challenged_s = access.challenged_s
         self._authorizations.pop(_origin_of(self._base), None)
-        if access.anonymous_tokens and age_s < _ANONYMOUS_TOKEN_KEPT_S:
+        if access.anonymous_tokens and now_s - access.issued_s < _ANONYMOUS_TOKEN_KEPT_S:
             self._authorizations |= access.anonymous_tokens
         elif access.challenge is not None:
-            with suppress(RegistryError):  # the challenge may be outdated, and the request gets the current one
-                if authorization := await self._authorize(access.challenge, session):
-                    self._authorizations[_origin_of(self._base)] = authorization
-                    self._remember_access()
+            await self._answer_again(access.challenge, session)
+
+    async def _answer_again(self, challenge: _Answer, session: aiohttp.ClientSession) -> None:
+        """Answer a kept challenge. Forget it after a failure or cancellation, since its token service may be gone."""
+        authorization = ""
+        try:
+            with suppress(RegistryError):  # the request then gets the current challenge
+                authorization = await self._authorize(challenge, session)
+        finally:
+            if authorization:
+                self._authorizations[_origin_of(self._base)] = authorization
+                self._remember_access()
+            else:
+                self._forget_access()
 
     async def fetch_small_blob(self, digest: str) -> bytes:
         """Fetch and verify a blob that is within the size limit for manifests."""
@@ -332,6 +353,7 @@ class ImageRepository:
             self._authorizations[origin] = authorization
             answer = await self._follow(url, request, self._authorizations)
         if answered:
+            self._challenged_s = time.monotonic()
             self._remember_access()
         self._is_authorized = True
         return answer
@@ -598,11 +620,12 @@ class _Answer(Frozen, kw_only=False):
 
 
 class _Access(Frozen):
-    """How a request was authorized. `since_s` is the monotonic time at which its tokens were issued."""
+    """How a request was authorized. The times are monotonic."""
 
     challenge: _Answer | None
+    challenged_s: float
     anonymous_tokens: Mapping[str, str]  # Authorization headers, by origin
-    since_s: float
+    issued_s: float
 
 
 class _Token(Model):

@@ -2,8 +2,10 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from types import SimpleNamespace
 
 import pytest
+from aiohttp import web
 
 from pistage.agent.runtimes.common.registry import kept_connections, repository
 from pistage.agent.runtimes.common.registry.client import RegistryClient
@@ -29,6 +31,15 @@ class Checker:
         self.registry.requests.clear()
         assert await self.check(name, auth) == self.registry.digest
         return self.registry.take_requests()
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    made = SimpleNamespace(now_s=0.0)
+    made.monotonic = lambda: made.now_s
+    for module in (kept_connections, repository):
+        monkeypatch.setattr(module, "time", made)
+    return made
 
 
 @pytest.fixture
@@ -135,6 +146,54 @@ async def test_dropped_connections_are_replaced_by_the_next_check(
         assert await checker.check("public", auth) == SECOND
     async with asyncio.timeout(20):  # less than a request's own timeout
         assert await asyncio.gather(*(checker.check("public", auth) for _ in range(3))) == [SECOND] * 3
+
+
+async def test_a_busy_connection_does_not_stay_with_a_replaced_server(checker: Checker, clock: SimpleNamespace) -> None:
+    registry = checker.registry
+    await checker.check("public")
+    of_old_server = set(registry.connections)
+    registry.instead = lambda request: (
+        web.Response(headers={"Docker-Content-Digest": FIRST}, body=b"{}")
+        if request.transport in of_old_server
+        else None
+    )
+    registry.digest = SECOND
+    for minute in range(1, 6):
+        clock.now_s = 60.0 * minute
+        digest = await checker.check("public")
+    assert (digest, len(registry.connections)) == (SECOND, 2)
+
+
+@pytest.mark.parametrize("status", [408, 421, 502, 503, 504])
+async def test_a_connection_whose_backend_is_gone_is_replaced(checker: Checker, status: int) -> None:
+    registry = checker.registry
+    await checker.check("public")
+    orphaned = set(registry.connections)
+    registry.instead = lambda request: (
+        web.Response(status=status, body=b"{}") if request.transport in orphaned else None
+    )
+    registry.digest = SECOND
+    assert [await checker.cost_of("public") for _ in range(2)] == [["200"]] * 2
+    assert len(registry.connections) == 2
+
+
+async def test_a_challenge_expires_although_it_is_in_use(checker: Checker, clock: SimpleNamespace) -> None:
+    await checker.check("private", LOGIN)
+    clock.now_s += 2_000
+    assert await checker.cost_of("private", LOGIN) == ["token", "200"]
+    clock.now_s += 2_000
+    assert await checker.cost_of("private", LOGIN) == ["401", "token", "200"]
+
+
+async def test_a_former_token_service_that_hangs_delays_only_one_check(checker: Checker) -> None:
+    registry = checker.registry
+    await checker.check("private", LOGIN)
+    registry.silent_path = registry.realm_path
+    registry.realm_path = "/elsewhere"
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(checker.check("private", LOGIN), 0.2)
+    async with asyncio.timeout(20):  # less than a request's own timeout
+        assert await checker.cost_of("private", LOGIN) == ["401", "token", "200"]
 
 
 async def test_concurrent_checks_keep_their_connections(checker: Checker) -> None:

@@ -2,11 +2,14 @@
 
 import asyncio
 import platform
+import ssl
+import threading
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
+from aiohttp import web
 
 from pistage.agent.runtimes.common.registry import kept_connections
 from pistage.agent.runtimes.common.registry.documents import RegistryError
@@ -24,6 +27,7 @@ from tests.support.agent.runtimes.registries import PASSWORD, USER
 from tests.support.agent.runtimes.token_registry import FIRST, SECOND, TokenRegistry
 
 LOGIN = RegistryAuth(username=USER, password=PASSWORD)
+NATIVE: dict[str, Any] = {"Id": "sha256:native", "Architecture": "amd64"}
 FACTS = EngineFacts(info={"Name": platform.node(), "RegistryConfig": {"Mirrors": []}})
 
 
@@ -41,7 +45,7 @@ class Scene:
         self.refuses = False
         self.pulls = 0
         self.moves = 0
-        self.image_id = "sha256:native"
+        self.described = NATIVE
         self._digests = [FIRST]
         engine: Any = self
         settings = AgentConfig(data_dir=home)
@@ -49,14 +53,14 @@ class Scene:
         self.source.direct.routes = RegistryRoutes(facts=FACTS, has_socket=True)
 
     async def image(self, name: str) -> dict[str, Any]:
-        return {"Id": self.image_id, "RepoDigests": [f"{name}@{digest}" for digest in self._digests]}
+        return self.described | {"RepoDigests": [f"{name}@{digest}" for digest in self._digests]}
 
     async def pull(self, *_: object, timeout_s: float, on_line: Callable[[Any], None]) -> None:
         self.pulls += 1
         if self.refuses:
             raise EngineError(500, "denied")
         self._digests = [self.engine_sees or self.registry.digest]
-        self.image_id = "sha256:native"
+        self.described = NATIVE
         on_line({"status": f"Digest: {self._digests[0]}"})
 
     async def look_up(self, repository: str = "public", auth: RegistryAuth | None = None) -> tuple[str, str]:
@@ -101,7 +105,8 @@ async def test_a_check_waits_for_a_running_trial_only_while_that_is_young(
     async with asyncio.timeout(20), asyncio.TaskGroup() as scene.source.direct.background:
         for _ in range(2):
             await scene.source.look_up(name, None, await scene.source.find_local(name), lambda: None)
-        await scene.source.close()  # ends the trial
+        scene.registry.dropped = set()  # the trial may not have connected yet
+        await scene.source.close()  # ends a trial that hangs
     assert scene.pulls == pulls
 
 
@@ -142,10 +147,55 @@ async def test_the_engine_answers_once_the_agent_is_cut_off(scene: Scene, monkey
         assert await scene.look_up() == ("engine", FIRST)
 
 
-async def test_the_engine_answers_after_its_image_or_its_settings_have_changed(scene: Scene) -> None:
+@pytest.mark.parametrize(
+    ("status", "headers"),
+    [
+        (200, {}),
+        (200, {"ETag": f'"{FIRST}"'}),
+        (304, {"Docker-Content-Digest": FIRST}),
+        (404, {"Docker-Content-Digest": FIRST}),
+        (405, {}),
+        (429, {"Docker-Content-Digest": FIRST}),
+        (307, {"Location": "/v2/public/manifests/latest"}),
+    ],
+)
+async def test_the_engine_answers_if_head_confirms_no_digest(
+    scene: Scene, status: int, headers: dict[str, str]
+) -> None:
     await scene.look_up()
-    scene.image_id = "sha256:of-another-platform"
+    scene.registry.digest = SECOND
+    scene.registry.instead = lambda _: web.Response(status=status, headers=headers)
+    assert [await scene.look_up() for _ in range(2)] == [("engine", SECOND)] * 2
+
+
+async def test_certificates_are_loaded_only_for_a_trial_and_off_the_event_loop(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def load() -> ssl.SSLContext:
+        threads.append(threading.current_thread())
+        return ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+
+    threads: list[threading.Thread] = []
+    monkeypatch.setattr(ssl, "create_default_context", load)
+    scene.source.direct.routes = RegistryRoutes(facts=FACTS, has_socket=False)
+    await scene.look_up()
+    assert not threads
+    scene.source.direct.routes = RegistryRoutes(facts=FACTS, has_socket=True)
     assert [(await scene.look_up())[0] for _ in range(2)] == ["engine", "agent"]
+    assert [thread is threading.current_thread() for thread in threads] == [False]
+
+
+@pytest.mark.parametrize(
+    "change", [{"Id": "sha256:other"}, {"Architecture": "arm64"}, {"Architecture": ""}, {"Variant": "v2"}]
+)
+async def test_the_engine_answers_after_another_platform_was_pulled(scene: Scene, change: dict[str, str]) -> None:
+    await scene.look_up()
+    scene.described = NATIVE | change
+    assert [(await scene.look_up())[0] for _ in range(2)] == ["engine", "agent"]
+
+
+async def test_the_engine_answers_after_its_settings_have_changed(scene: Scene) -> None:
+    await scene.look_up()
     scene.source.direct.routes = RegistryRoutes(facts=FACTS, has_socket=False)
     scene.registry.requests.clear()
     assert (await scene.look_up(), scene.registry.requests) == (("engine", FIRST), [])

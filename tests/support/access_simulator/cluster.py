@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from contextlib import AsyncExitStack
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from pathlib import Path
 from sqlite3 import Row
 from types import SimpleNamespace
@@ -95,6 +95,10 @@ class Cluster:
         await self._stack.enter_async_context(running(line.serve()))
         self._agent = FakeAgent(line, agent.id)
         assert (self._context.replica.command_version == 4) == is_old
+
+    async def enter(self, context: AbstractAsyncContextManager[Any]) -> Any:
+        """Enter a context, such as a stream, that is left before the master stops."""
+        return await self._stack.enter_async_context(context)
 
     async def aclose(self) -> None:
         await self._stack.aclose()

@@ -102,8 +102,11 @@ class RemoteExecutor:
         assign = self._cluster.held[run.id]
         self._history.append(f"{run} {'passes' if has_passed else 'fails'}")
         async with self.without_effect(is_checked=run.is_remote):
+            secrets = await self._cluster.ask_for_secrets(assign)
             if run.is_remote:
-                self.oracle.check_secrets(run, await self._cluster.ask_for_secrets(assign))
+                self.oracle.check_secrets(run, secrets)
+            if isinstance(secrets, str):  # as for a branch of a strict project, if the secret is not bound
+                has_passed = False
             if run.is_remote and run.tree.registry:
                 password, _ = await self._cluster.ask_for_login(assign, f"{run.tree.registry}.test")
                 self.oracle.check_login(run, password)

@@ -323,7 +323,8 @@ class RemoteWorld(World):
 
     async def _watch_as_visitor(self) -> None:
         api, headers = self._cluster.api, {"Authorization": "", "Accept": "text/event-stream"}
-        self._events = await api.session.get(f"{api.url}/api/v1/events?project=shop", headers=headers, timeout=None)
+        request = api.session.get(f"{api.url}/api/v1/events?project=shop", headers=headers, timeout=None)
+        self._events = await self._cluster.enter(request)
         assert self._events.ok, await self._events.text()
 
     async def look_as_member(self) -> None:

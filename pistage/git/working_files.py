@@ -15,6 +15,7 @@ from pistage.value import Frozen
 
 #: File modes in Git's notation.
 REGULAR, EXECUTABLE, LINK, SUBMODULE = "100644", "100755", "120000", "160000"
+_TARGET_BYTES_MAX: Final = 4095
 _BOOLEAN: Final = ("config", "--default=true", "--get", "--bool")
 
 
@@ -96,6 +97,11 @@ def working_files(top: Path, listed: TreeListing) -> Iterator[WorkingFile]:
             yield WorkingFile(path, EXECUTABLE if is_executable else REGULAR)
         elif stat.S_ISDIR(mode) and staged == SUBMODULE:
             yield WorkingFile(path, SUBMODULE)
+
+
+def is_link_target(target: bytes) -> bool:
+    """Return whether a symbolic link can have this target."""
+    return 0 < len(target) <= _TARGET_BYTES_MAX and b"\0" not in target
 
 
 def colliding_paths(top: Path, paths: Iterable[str]) -> list[str]:

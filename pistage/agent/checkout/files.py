@@ -27,12 +27,12 @@ from pistage.core.plans.plan import FailureClass
 from pistage.core.reuse.files import digest_of_file
 from pistage.core.values.sizes import size_text
 from pistage.git.objects import LFS_POINTER_START
+from pistage.git.working_files import is_link_target
 from pistage.value import replace
 from pistage.wire.bundles import BundleEntry, FileKind
 
 DIRECTORY_DIGEST: Final = "/"
 _PIECE_BYTES: Final = 1 * limits.MIB
-_TARGET_BYTES_MAX: Final = 4095
 _NEVER_THERE: Final = "a checkout has no ignored files, and submodules only with checkout.submodules"
 
 
@@ -100,7 +100,7 @@ class CheckoutFiles:
 
     def add_link(self, path: str, target: bytes) -> None:
         """Add a symbolic link. Its target is unrestricted, because only steps follow it."""
-        if not 0 < len(target) <= _TARGET_BYTES_MAX or b"\0" in target:
+        if not is_link_target(target):
             raise refusal(f"the link {display_path(path)} has an invalid target")
         self._add(BundleEntry(path=path, kind=FileKind.LINK, mode=0o777, target=os.fsdecode(target)))
 

@@ -10,12 +10,21 @@ from typing import Final
 from pistage.background import run_in_thread
 from pistage.cli.local.packed_files import BlobMatch, ScannedFile, TreeChangedError, scan_file, size_of
 from pistage.cli.local.packed_history import WrittenPack, objects_of, shared_history, write_pack
+from pistage.core.paths.display import display_path
 from pistage.core.repositories.submodule_urls import public_url, submodule_url
+from pistage.errors import Code, PistageError
 from pistage.git.history import History
 from pistage.git.local_repository import LocalRepository, LocalSubmodules, describe_gaps
 from pistage.git.objects import Listing, difference, id_in, object_id, parse_listing, row_of, tree_objects
-from pistage.git.working_files import LINK, SUBMODULE, WorkingFile, colliding_paths, list_tree, working_files
-from pistage.platforms import IS_WINDOWS
+from pistage.git.working_files import (
+    LINK,
+    SUBMODULE,
+    WorkingFile,
+    colliding_paths,
+    is_link_target,
+    list_tree,
+    working_files,
+)
 from pistage.value import Frozen
 from pistage.wire.uploaded_tree import UploadedHistory, UploadedRepository
 
@@ -177,10 +186,16 @@ class _StagedFiles:
         return match is BlobMatch.EQUAL
 
     def _checked_target(self, path: str, written: bytes) -> bytes:
-        target = written.replace(b"\\", b"/") if IS_WINDOWS else written
-        if object_id(self.algorithm, b"blob", len(target), [target]) != id_in(self._row(path)):
-            raise self._changed(path)
-        return target
+        if not is_link_target(written):
+            message = (
+                f"Git tracks {display_path(f'{self._repository.top}/{path}')} as a link, but it has no valid target"
+            )
+            raise PistageError(Code.INVALID, message, hint="restore it, or make it a file with `git rm --cached`")
+        # Git converts the separators of a link on Windows, and the line endings of a file that stands for a link.
+        for target in (written, written.replace(b"\\", b"/"), written.replace(b"\r\n", b"\n")):
+            if object_id(self.algorithm, b"blob", len(target), [target]) == id_in(self._row(path)):
+                return target
+        raise self._changed(path)
 
     def _row(self, path: str) -> bytes:
         if (row := self.listing.get(os.fsencode(path))) is None:

@@ -268,6 +268,19 @@ async def test_crlf_is_dropped_at_the_border_of_two_pieces(tree: WorkingTree, re
     assert made.git("rev-parse", ":big") == tree.git("hash-object", "big")
 
 
+async def test_file_that_stands_for_a_link_needs_a_valid_target(tree: WorkingTree, remote: RemoteCheckouts) -> None:
+    (tree.directory / "link").symlink_to("a")
+    tree.commit()
+    for setting in ("core.symlinks false", "core.autocrlf true"):
+        tree.git("config", *setting.split())
+    (tree.directory / "link").unlink()
+    write(tree, {"link": "b\r\n"})
+    assert str(((await remote(tree)).directory / "link").readlink()) == "b\n"
+    write(tree, {"link": ""})
+    with pytest.raises(PistageError, match="link as a link, but it has no valid target"):
+        await remote(tree)
+
+
 async def test_edit_that_the_index_misses_is_in_the_listing(tree: WorkingTree, remote: RemoteCheckouts) -> None:
     tree.git("config", "core.trustCtime", "false")
     for text in ("old", "new"):
@@ -334,16 +347,16 @@ async def test_sizes_are_checked_before_git_reads_a_file(tree: WorkingTree) -> N
 
 
 @pytest.mark.parametrize(
-    ("count", "size", "directories"),
+    ("count", "size", "directories", "depths"),
     [
-        (150, 30_000, 10),
-        pytest.param(1_000, 100_000, 30, marks=LARGE),
-        pytest.param(50_000, 2_000, 2_000, marks=LARGE),
-        pytest.param(50_000, 200, 1, marks=LARGE),
+        (150, 30_000, 10, (1, 0)),
+        pytest.param(1_000, 100_000, 30, (1, 0), marks=LARGE),
+        pytest.param(50_000, 2_000, 2_000, (1, 0), marks=LARGE),
+        pytest.param(50_000, 200, 1, (1,), marks=LARGE),  # a longer history needs the former tree object, of 2 MB
     ],
 )
 async def test_later_edits_send_at_most_a_megabyte(
-    tree: WorkingTree, remote: RemoteCheckouts, count: int, size: int, directories: int
+    tree: WorkingTree, remote: RemoteCheckouts, count: int, size: int, directories: int, *, depths: tuple[int, ...]
 ) -> None:
     chance = Random(count)
     tree.git("config", "core.compression", "0")
@@ -351,7 +364,7 @@ async def test_later_edits_send_at_most_a_megabyte(
     tree.commit({name: chance.randbytes(size) for name in names})
     for name in names[::3]:  # their blobs are in a pack from then on
         (tree.directory / name).unlink()
-    checkouts = [Checkout(), Checkout(depth=0)]
+    checkouts = [Checkout(depth=depth) for depth in depths]
     await remote.upload(tree, checkouts)
     for is_committed in (False, True, False):
         with (tree.directory / chance.choice(names[1::3])).open("ab") as file:

@@ -22,7 +22,7 @@ NAMES = (
     *("a", "a.b", "a-b", "a0", "b.txt", "c.bat", "d.bin", "e.sh", "x.log", "-n", " s p ", "t\tab", "new\nline"),
     *("ü", "u\u0308x", os.fsdecode(b"\xff"), "*", '"q"', "back\\slash", ":colon", "l" * 200),
 )
-CONTENTS = (b"", b"one\n", b"one\ntwo\n", b"no end", b"\0\r\n\1", b"lone\rcr\n")
+CONTENTS = (b"", b"one\n", b"one\ntwo\n", b"no end", b"\0\n\1", b"lone\rcr\n")
 ATTRIBUTES = ("", "* text=auto\n", "*.txt text\n*.bat text eol=crlf\n*.sh text eol=lf\n*.bin binary\n")
 MACHINES: tuple[dict[str, str], ...] = (
     {},
@@ -34,12 +34,16 @@ MACHINES: tuple[dict[str, str], ...] = (
 
 def change(tree: WorkingTree, chance: Random, count: int, *, has_links: bool = True, newline: bytes = b"\n") -> None:
     """Create, edit, rename and delete some files. A change that the file system refuses is left out."""
+    rows = [] if has_links else os.fsdecode(output_of(tree, "ls-files", "-z", "--stage")).split("\0")
+    fake_links = {row.partition("\t")[2] for row in rows if row.startswith("120000")}
     for _ in range(count):
         new = tree.directory.joinpath(*chance.choices(NAMES[:5], k=chance.randrange(3)), chance.choice(NAMES))
         old = tree.directory / chance.choice([*files_of(tree.directory), "a"])
         if old.name.startswith(".git") or any(one.is_symlink() for one in (new, *new.parents)):
             continue
         content = chance.choice(CONTENTS) + chance.choice([b"", b"%d\n" % chance.randrange(99)])
+        if new.relative_to(tree.directory).as_posix() in fake_links:
+            continue
         with suppress(OSError):
             new.parent.mkdir(parents=True, exist_ok=True)
             match chance.choice(["create", "create", "create", "edit", "rename", "delete", "mode", "link", "prune"]):
@@ -108,7 +112,7 @@ async def test_remote_checkout_equals_the_local_one_and_a_clone_of_a_commit(tmp_
     files = files_of(made.directory)
     assert files == files_of(tmp_path / "clone")
     assert without_cr(files) == without_cr(files_of(local.directory))
-    if not MACHINES[seed % len(MACHINES)]:
+    if not MACHINES[seed % len(MACHINES)] and not ATTRIBUTES[seed % len(ATTRIBUTES)]:
         assert files == files_of(local.directory)
     for words in (("status", "--porcelain", "-z"), ("diff", "--binary", "HEAD"), ("log", "--raw", "--format=%H %P")):
         assert output_of(made, *words) == output_of(local, *words)

@@ -22,7 +22,7 @@ _INDEX_ENTRY: Final = struct.Struct(">24xI12x")  # only the mode; `refresh_index
 _NAME_LENGTH_MAX: Final = 0xFFF
 
 
-class PackWriter:
+class GitPackWriter:
     """Writes uncompressed objects to the empty `file`, which is open for reading and writing. All methods block."""
 
     def __init__(self, file: BinaryIO, algorithm: str) -> None:

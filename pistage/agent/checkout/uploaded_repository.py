@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from pistage.agent.checkout.files import CheckoutFiles, FilePart, parts_of
-from pistage.agent.checkout.git_formats import PackWriter, write_index
+from pistage.agent.checkout.git_formats import GitPackWriter, write_index
 from pistage.agent.checkout.history import CheckoutRepository, add_history
 from pistage.background import run_in_thread
 from pistage.core.plans.git import Checkout, GitFacts
@@ -75,7 +75,7 @@ class RepositoryBuilder:
         listing = self._listing(parts)
         lfs = os.fsdecode(self._read(parts, "lfs")).split("\0")[:-1]
         with (directory / "pack-rebuilt.pack").open("w+b") as file:
-            pack = PackWriter(file, self._algorithm)
+            pack = GitPackWriter(file, self._algorithm)
             self._add_blobs(pack, files, parts, listing, set(lfs))
             staged = self._add_trees(pack, listing)
             if changes := parse_listing(self._read(parts, "committed")):
@@ -107,7 +107,7 @@ class RepositoryBuilder:
         return listing
 
     def _add_blobs(
-        self, pack: PackWriter, files: CheckoutFiles, parts: Mapping[str, FilePart], listing: Listing, lfs: set[str]
+        self, pack: GitPackWriter, files: CheckoutFiles, parts: Mapping[str, FilePart], listing: Listing, lfs: set[str]
     ) -> None:
         """Add the blobs that equal their files. The others, such as LFS pointers, are in the uploaded packs."""
         for name, row in listing.items():
@@ -122,7 +122,7 @@ class RepositoryBuilder:
             if may_equal and (part := parts.get(FILES + entry.path)) is not None:
                 pack.add(id_in(row), b"blob", part.size, parts_of(part))
 
-    def _add_trees(self, pack: PackWriter, listing: Listing) -> str:
+    def _add_trees(self, pack: GitPackWriter, listing: Listing) -> str:
         """Add the trees of a listing, and return the id of its root."""
         trees = tree_objects(listing, self._algorithm)
         for name, content in trees.items():

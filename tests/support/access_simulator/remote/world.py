@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 from urllib.parse import quote
@@ -115,15 +116,17 @@ class RemoteWorld(World):
         for path in PATHS:
             await self._register_repository(project, path)
             await self._follow(project, f"{path}/CI")
+        await self._set_secrets(project, SECRETS)
 
     async def _register_repository(self, project: Project, path: str) -> None:
         body = {"forge": "git", "path": path, "poll_s": NEVER_S, "forks": "run"}
         await self._call(self._admin_of(project), "PUT repositories/{name}", project, path, body)
         await self._cluster.poll(project.name)
         self._additions[project.name, path] += 1
-        if all(self._additions[project.name, one] for one in PATHS):
-            for name, rule in SECRETS.items():
-                await self._configure(project, f"secrets/{name}", rule | {"value": f"value-{project.name}-{name}"})
+
+    async def _set_secrets(self, project: Project, names: Iterable[str]) -> None:
+        for name in names:
+            await self._configure(project, f"secrets/{name}", SECRETS[name] | {"value": f"value-{project.name}-{name}"})
 
     async def _follow(self, project: Project, name: str) -> None:
         """Register a pipeline that needs no agent, and runs after each run with this name."""
@@ -266,6 +269,8 @@ class RemoteWorld(World):
         await self._call(self._admin_of(project), "DELETE repositories/{name}", project, path)
         self._executor.oracle.note_removal(Scope(project, path, self._additions[project.name, path]))
         await self._register_repository(project, path)
+        # The other secrets stay as they are, because a new value ends the reuse of results.
+        await self._set_secrets(project, [name for name, rule in SECRETS.items() if "repositories" in rule])
         await self._executor.receive_tasks()
 
     async def _note_runs_of(self, path: str, commit: str, tree: Tree) -> None:

@@ -77,6 +77,7 @@ async def measure(directory: Path, arguments: argparse.Namespace) -> None:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Restore:
     run_s: float
+    restore_s: float
     agent_peak_mib: float
 
 
@@ -121,7 +122,8 @@ class _Cluster:
             run = await self.master.call("GET", path)
             if run["state"] != "succeeded":
                 raise SystemExit(f"expected `{script}` to succeed, but its run is {run['state']}: {run['reason']}")
-            return _Restore(run_s=run_s, agent_peak_mib=process_memory_mib(pid)[1])
+            restore_s = sum(one["duration_s"] for one in run["tasks"][0]["phases"] if one["name"] == "cache_restore")
+            return _Restore(run_s=run_s, restore_s=restore_s, agent_peak_mib=process_memory_mib(pid)[1])
 
 
 @asynccontextmanager
@@ -159,5 +161,7 @@ async def _measure_cache(clusters: dict[str, _Cluster], arguments: argparse.Name
     restores = await in_turn(calls, arguments.n)
     seconds = {name: [one.run_s for one in own] for name, own in restores.items()}
     show(f"a run with a cache of 100 MB on a new agent at {arguments.delay} ms", "s", seconds, digits=2)
+    phases = {name: [one.restore_s for one in own] for name, own in restores.items()}
+    show("the phase in which it restores the cache", "s", phases, digits=2)
     peaks = {name: [one.agent_peak_mib for one in own] for name, own in restores.items()}
     show("the peak memory of that agent", "MiB", peaks)

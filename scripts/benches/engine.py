@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 from subprocess import PIPE
 
 import aiodocker
@@ -38,9 +39,9 @@ async def docker(*words: str) -> None:
         raise SystemExit(f"docker {words[0]} failed: scripts/engine starts an engine and makes its images")
 
 
-async def output_of(*words: str, env: dict[str, str] | None = None) -> str:
+async def output_of(*words: str, env: dict[str, str] | None = None, cwd: Path | None = None) -> str:
     """Run a command and return its standard output. Exit if it fails."""
-    process = await asyncio.create_subprocess_exec(*words, env=env, stdout=PIPE, stderr=PIPE)
+    process = await asyncio.create_subprocess_exec(*words, env=env, cwd=cwd, stdout=PIPE, stderr=PIPE)
     output, errors = (one.decode(errors="replace").strip() for one in await process.communicate())
     if process.returncode:
         raise SystemExit(f"{words[0]} exited with {process.returncode}:\n{output[-2000:]}\n{errors[-2000:]}")

@@ -23,8 +23,9 @@ from benches.load import spread
 from benches.programs import add_earlier_options, cache_directory, earlier_program, own_program
 from benches.push_contestants import Contestant, Delivery, Pushed, bare_commands
 from benches.push_day import PULL_REQUESTS, work_on
-from benches.push_pistage import pushed_pistage
+from benches.push_pistage import PushedPistage, pushed_pistage
 from benches.push_project import LOCK, PACKAGES, SCRIPTS, Project
+from benches.push_remote import measure_remote
 from benches.push_site import Site, a_site
 from benches.push_woodpecker import CLONE_IMAGE, pushed_woodpecker
 from benches.rounds import add_parts, in_turn, show, some_of
@@ -46,7 +47,7 @@ _Starter = Callable[[Site, Project], AbstractAsyncContextManager[Contestant]]
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    add_parts(parser, (*_CASES, "day"))
+    add_parts(parser, (*_CASES, "day", "remote"))
     parser.add_argument(
         "--contestants",
         type=some_of(_CONTESTANTS),
@@ -88,6 +89,10 @@ async def measure(directory: Path, arguments: argparse.Namespace) -> None:
             await start_again()
             await _Results("cold", 0).add_rounds(contestants, 1)
         await _measure_warm_cases(contestants, arguments)
+        # This part comes last, because it adds 100 MB to one contestant's repository.
+        ours = contestants.get(_OURS)
+        if "remote" in arguments.parts and isinstance(ours, PushedPistage):
+            await measure_remote(ours, arguments.delays, arguments.n)
 
 
 async def _measure_warm_cases(contestants: dict[str, Contestant], arguments: argparse.Namespace) -> None:

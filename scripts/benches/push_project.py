@@ -91,8 +91,12 @@ class Project:
         """Change the README, and the sources of these packages."""
         self.write("README.md", secrets.token_hex())
         for name in packages:
-            self.revisions[name] += 1
-            self.write(f"packages/{name}/src/revision.ts", f'console.log("{self.name}/{name}/{self.revisions[name]}");')
+            self.edit(name)
+
+    def edit(self, name: str) -> None:
+        """Change one line of a package's sources."""
+        self.revisions[name] += 1
+        self.write(f"packages/{name}/src/revision.ts", f'console.log("{self.name}/{name}/{self.revisions[name]}");')
 
     def expected_output(self) -> list[str]:
         """Return the lines that an image of the current sources prints."""

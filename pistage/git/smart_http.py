@@ -2,23 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 import ssl
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import lru_cache
 from typing import Final
 
 import aiohttp
 
 from pistage import __version__
-from pistage.client.aio import through_proxy
 from pistage.errors import Code
 from pistage.files import tls_trusting
+from pistage.git.connections import pooled_session
 from pistage.value import Frozen, field
 from pistage.wire.git import GitRemote
 
+RESULT_TYPE: Final = "application/x-git-upload-pack-result"
 _ANSWER_S: Final = 5.0
-_IDLE_S: Final = 65.0  # how long an unused connection stays open
+_REUSED_S = 2.0  # how long a reused connection may stay silent, because a proxy may have dropped it
 # Some servers use the Git protocol only for such user agents. With version 2, the first answer lists no refs.
 _HEADERS: Final = {"User-Agent": f"git/2 (Pistage/{__version__})", "Git-Protocol": "version=2"}
 
@@ -29,11 +31,6 @@ class GitRequest(Frozen):
     url: str
     body: bytes | None = None
     headers: Mapping[str, str] = field(default_factory=dict)
-
-
-def connection_pool() -> aiohttp.TCPConnector:
-    """Create a pool of persistent connections to Git servers. It has no limit, so a slow server blocks no other."""
-    return aiohttp.TCPConnector(limit=0, keepalive_timeout=_IDLE_S)
 
 
 @lru_cache(maxsize=64)
@@ -48,12 +45,13 @@ def ssl_context_of(authority: str) -> ssl.SSLContext | bool:
 
 def command_request(remote: GitRemote, command: str, commit: str, arguments: Sequence[str]) -> GitRequest:
     """Return the request for a command such as `fetch`. Any `commit` of the repository shows its hash algorithm."""
-    object_format = "sha256" if len(commit) == 64 else "sha1"
-    head = _packets([f"command={command}", f"object-format={object_format}"])
+    # SHA-1 is the default, and Git before 2.28 rejects the capability.
+    capabilities = ["object-format=sha256"] if len(commit) == 64 else []
+    head = _packets([f"command={command}", *capabilities])
     return GitRequest(
         url=f"{remote.url.rstrip('/')}/git-upload-pack",
         body=f"{head}0001{_packets(arguments)}0000".encode(),
-        headers={"Content-Type": "application/x-git-upload-pack-request"},
+        headers={"Content-Type": "application/x-git-upload-pack-request", "Accept": RESULT_TYPE},
     )
 
 
@@ -63,26 +61,43 @@ async def sending(
 ) -> AsyncIterator[aiohttp.ClientResponse]:
     """Send `request` with the credentials of `remote`, and yield the response. Redirects are not followed.
 
-    Without a `pool`, the request has a connection of its own. Raises aiohttp's errors, also after five seconds.
+    The request must be safe to repeat: if an open connection of `pool` breaks or gives no prompt response, the request
+    is sent on a connection of its own, as it is without a `pool`. Raises aiohttp's errors, also after five seconds on
+    one connection.
     """
-    login = {"Authorization": remote.authorization} if remote.password else {}
-    async with (
-        aiohttp.ClientSession(
-            connector=pool,
-            connector_owner=pool is None,
-            timeout=aiohttp.ClientTimeout(total=_ANSWER_S),
-            middlewares=[through_proxy],
-        ) as session,
-        session.request(
-            "GET" if request.body is None else "POST",
-            request.url,
-            data=request.body,
-            headers={**_HEADERS, **login, **request.headers},
-            ssl=ssl_context_of(remote.authority),
-            allow_redirects=False,
-        ) as response,
-    ):
+    patience = asyncio.timeout(None)
+
+    def limit_patience() -> None:
+        patience.reschedule(asyncio.get_running_loop().time() + _REUSED_S)
+
+    async with AsyncExitStack() as stack:
+        try:
+            async with patience:
+                response = await _send(stack, pooled_session(pool, on_reuse=limit_patience), remote, request)
+        except (aiohttp.ClientConnectionError, TimeoutError):
+            was_reused = patience.when() is not None
+            if not was_reused:
+                raise
+            response = await _send(stack, pooled_session(), remote, request)
         yield response
+
+
+async def _send(
+    stack: AsyncExitStack, session: aiohttp.ClientSession, remote: GitRemote, request: GitRequest
+) -> aiohttp.ClientResponse:
+    """Send a request, and leave it to `stack` to close the response and the `session`."""
+    await stack.enter_async_context(session)
+    login = {"Authorization": remote.authorization} if remote.password else {}
+    response = session.request(
+        "GET" if request.body is None else "POST",
+        request.url,
+        data=request.body,
+        headers={**_HEADERS, **login, **request.headers},
+        ssl=ssl_context_of(remote.authority),
+        allow_redirects=False,
+        timeout=aiohttp.ClientTimeout(total=_ANSWER_S),
+    )
+    return await stack.enter_async_context(response)
 
 
 def _packets(lines: Sequence[str]) -> str:

@@ -11,11 +11,10 @@ import aiohttp
 from pistage.core import limits
 from pistage.core.plans.git import TAGS
 from pistage.errors import PistageError
-from pistage.git.smart_http import command_request, sending
+from pistage.git.smart_http import RESULT_TYPE, command_request, sending
 from pistage.wire.git import GitRemote
 
 _BYTES_MAX: Final = 32 * limits.MIB
-_RESULT_TYPE: Final = "application/x-git-upload-pack-result"
 _FLUSH: Final = b"0000"
 #: One packet of the answer to `ls-refs`, with its length.
 _REF: Final = re.compile(
@@ -37,7 +36,7 @@ async def fetch_tag_list(
     answer = bytearray()
     try:
         async with sending(remote, request, pool) as response:
-            if response.status != 200 or response.content_type != _RESULT_TYPE:
+            if response.status != 200 or response.content_type != RESULT_TYPE:
                 return None
             async for piece in response.content.iter_any():
                 answer += piece

@@ -21,7 +21,7 @@ from pistage.agent.directory import try_lock
 from pistage.agent.runtimes.common.disk_caches import CachedItem, DiskCache
 from pistage.background import run_in_thread, wait_at_most
 from pistage.errors import PistageError
-from pistage.git.smart_http import connection_pool
+from pistage.git.connections import connection_pool
 from pistage.wire.git import CheckoutAccess
 
 log = logging.getLogger(__name__)

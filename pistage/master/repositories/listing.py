@@ -7,10 +7,10 @@ from typing import Final
 import aiohttp
 
 from pistage import __version__
-from pistage.client.aio import through_proxy
 from pistage.core import limits
 from pistage.errors import Code, PistageError
-from pistage.git.smart_http import connection_pool, ssl_context_of
+from pistage.git.connections import pooled_session
+from pistage.git.smart_http import ssl_context_of
 from pistage.wire.git import GitRemote
 
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=60, sock_connect=10)
@@ -27,13 +27,7 @@ class HeadLister:
     """
 
     def __init__(self, pool: aiohttp.BaseConnector | None = None) -> None:
-        self._session = aiohttp.ClientSession(
-            connector=pool or connection_pool(),
-            connector_owner=pool is None,
-            timeout=_TIMEOUT,
-            cookie_jar=aiohttp.DummyCookieJar(),
-            middlewares=[through_proxy],
-        )
+        self._session = pooled_session(pool)
 
     async def aclose(self) -> None:
         """Close the client and its own connections."""
@@ -51,6 +45,7 @@ class HeadLister:
                 headers=headers,
                 allow_redirects=False,
                 ssl=ssl_context_of(remote.authority),
+                timeout=_TIMEOUT,
             ) as answer:
                 if answer.status != 200:
                     raise _refusal(answer.status)

@@ -22,12 +22,12 @@ import aiohttp
 from yarl import URL
 
 from pistage import __version__
-from pistage.client.aio import through_proxy
 from pistage.core import limits
 from pistage.core.bounded_cache import BoundedCache
 from pistage.core.values.text import truncate_end
 from pistage.errors import Code, PistageError
-from pistage.git.smart_http import connection_pool, ssl_context_of
+from pistage.git.connections import pooled_session
+from pistage.git.smart_http import ssl_context_of
 from pistage.master.repositories.forges.interface import RateLimitedError
 from pistage.master.repositories.forges.request_queue import Requester, RequestPriority, RequestQueue
 from pistage.master.web.outbound import reason_of_fault
@@ -88,12 +88,7 @@ def forge_session() -> aiohttp.ClientSession:
 
     Lists of refs and probes share its connections, because most providers serve Git and their API at one address.
     """
-    return aiohttp.ClientSession(
-        connector=connection_pool(),
-        headers={"Accept": "application/json", "User-Agent": f"pistage/{__version__}"},
-        cookie_jar=aiohttp.DummyCookieJar(),
-        middlewares=[through_proxy],
-    )
+    return pooled_session(headers={"Accept": "application/json", "User-Agent": f"pistage/{__version__}"})
 
 
 def forge_ssl_context(authority: str) -> ssl.SSLContext | bool:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import logging
 import time
+from collections import defaultdict
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from typing import Final
+
+from yarl import URL
 
 from pistage import wire
 from pistage.agent.files.window import TransferWindow
@@ -66,7 +69,8 @@ class FileRequests:
     def __init__(self, calls: MasterCalls, *, wait_s: float) -> None:
         self._calls, self._wait_s = calls, wait_s
         self._plain_until = 0.0  # monotonic seconds
-        self._gets = TransferWindow(_GETS_MIN)
+        # Each master has its own window, so that requests to a frozen master block none to its successor.
+        self._gets = defaultdict[URL, TransferWindow](lambda: TransferWindow(_GETS_MIN))
         self._puts = TransferWindow(_PUTS_MIN)
 
     async def announce(self, upload: UploadRequest) -> None:
@@ -135,10 +139,11 @@ class FileRequests:
         return max(least, min(most, round(self._calls.round_trip_s * _REQUESTS_PER_S)))
 
     @asynccontextmanager
-    async def _download_slot(self) -> AsyncIterator[None]:
-        async with self._gets.holding(1):
+    async def _download_slot(self, master: URL) -> AsyncIterator[None]:
+        window = self._gets[master]
+        async with window.holding(1):
             yield
-            self._gets.resize(self._requests_to_fill_link(_GETS_MIN, _GETS_MAX))
+            window.resize(self._requests_to_fill_link(_GETS_MIN, _GETS_MAX))
 
     async def _find(self, method: str, path: str, body: bytes | None = None) -> bytes | None:
         """Request artifact or cache data from the masters. Return the response body, or None if not found."""

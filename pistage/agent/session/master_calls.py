@@ -71,22 +71,25 @@ class MasterCalls:
         wait_s: float = math.inf,
         answer_s: float = _ANSWER_S,
         outlasts_outage: bool = True,
-        slot: Callable[[], AbstractAsyncContextManager[None]] = nullcontext,
+        slot: Callable[[URL], AbstractAsyncContextManager[object]] = nullcontext,
     ) -> bytes:
         """Send a request and return the response body, retrying until a master responds.
 
         Raises PistageError if the request is rejected, or with the code `unavailable` if no master can serve it within
         `wait_s`. Without `outlasts_outage`, an outage of the Git provider is raised once every master has been asked.
-        Each try runs inside `slot()`, and the pauses between tries do not.
+        Each try runs inside `slot(master)`, and the pauses between tries do not.
         """
         outage: PistageError | None = None
         loop = asyncio.get_running_loop()
-        deadline, turn, backoff = loop.time() + wait_s, 0, BackoffDelay(_PAUSE_MIN_S, _PAUSE_MAX_S)
+        deadline = loop.time() + wait_s
+        backoff = BackoffDelay(_PAUSE_MIN_S, _PAUSE_MAX_S)
+        failed: set[URL] = set()  # in this round
         while True:
-            masters = self._masters()
-            master = masters[turn % len(masters)]
+            master = self._next_master(failed)
             try:
-                async with slot():
+                async with slot(master):
+                    if master != self._next_master(failed):  # the leader changed during the wait for a slot
+                        continue
                     return await self._ask(master, method, path, body, answer_s)
             except (aiohttp.ClientError, OSError, TimeoutError) as error:
                 reason = f"{master} does not answer: {error or type(error).__name__}"
@@ -95,13 +98,18 @@ class MasterCalls:
                     raise
                 reason, outage = refusal.message, refusal if refusal.details.get(PROVIDER_OUTAGE) else outage
             log.info("master=%s request failed: %s", master, reason)
-            turn += 1
-            if turn % len(masters) == 0:
+            failed.add(master)
+            if failed.issuperset(self._masters()):
+                failed.clear()
                 if outage is not None and not outlasts_outage:
                     raise outage
                 if loop.time() + backoff.delay_s > deadline:
                     raise PistageError(Code.UNAVAILABLE, reason)
                 await asyncio.sleep(backoff.take())
+
+    def _next_master(self, failed: set[URL]) -> URL:
+        """Return the most preferred master that has not failed. The order changes when the agent finds a new leader."""
+        return min(self._masters(), key=lambda master: master in failed)
 
     async def _ask(self, master: URL, method: str, path: str, body: bytes | bytearray | None, answer_s: float) -> bytes:
         assert self._http is not None, "must be used as a context manager"

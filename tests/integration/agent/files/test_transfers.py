@@ -391,6 +391,26 @@ async def test_upload_uses_more_requests_on_a_far_link_unless_it_is_slow(
     assert files.most_delayed["put"] == at_once
 
 
+async def test_frozen_master_delays_only_the_downloads_that_it_has_received(
+    files: FakeFiles, stack: AsyncExitStack
+) -> None:
+    is_asked = asyncio.Event()
+    frozen = FakeFiles(delay_s=10_000.0, changed=is_asked.set)
+    masters = [URL(await stack.enter_async_context(served(one))) for one in (frozen, files)]
+    calls = await stack.enter_async_context(MasterCalls(lambda: list(masters), MasterAccess(token=TOKEN)))
+    requests = FileRequests(calls, wait_s=30.0)
+    name = block_of(b"data").name
+    files.blocks[name] = b"data"
+    async with asyncio.TaskGroup() as group:
+        earlier = [group.create_task(requests.get(name)) for _ in range(20)]
+        await is_asked.wait()
+        masters.reverse()  # the agent has connected to the next leader
+        assert await requests.get(name) == b"data"
+        assert not any(one.done() for one in earlier)
+    assert [one.result() for one in earlier] == [b"data"] * 20
+    assert frozen.calls["get"] == 8
+
+
 async def test_round_trip_time_is_that_of_the_fastest_answer_in_a_burst(
     files: FakeFiles, stack: AsyncExitStack
 ) -> None:

@@ -189,7 +189,13 @@ async def _check_out(
 ) -> tuple[History, NamedRefs, list[TreeEntry]]:
     history = await _fetch_history(work, part, mirror, access)
     refs = await _fetch_refs(work, part, mirror, access) if work.needs_refs(part) else NamedRefs.of(b"")
-    history = await mirror.with_refs(access.remote, history, refs)
+    try:
+        history = await mirror.with_refs(access.remote, history, refs)
+    except TransferError:
+        if (newer := await _fetch_changed_refs(part, mirror, access, refs)) is None:
+            raise
+        refs = newer
+        history = await mirror.with_refs(access.remote, history, refs)
     if tip := history.refs.get(REMOTE_BRANCHES + refs.default_branch):  # a submodule gets a local default branch
         history = replace(history, refs={**history.refs, BRANCHES + refs.default_branch: tip})
     listed = await mirror.git("ls-tree", "-r", "-t", "-l", "-z", part.commit)
@@ -250,6 +256,18 @@ async def _fetch_refs(work: _Collection, part: _Part, mirror: Mirror, access: Ch
             raise
         work.files.remarks.append(f"the checkout may lack new tags: {_masked(error.message, access.remote)}")
         return known
+
+
+async def _fetch_changed_refs(part: _Part, mirror: Mirror, access: CheckoutAccess, refs: NamedRefs) -> NamedRefs | None:
+    """List the tags again, and return None if they are still `refs` or the server does not answer.
+
+    `refs` may date from before the wait for the mirror, and a server need not serve a tag that was replaced since.
+    """
+    try:
+        newer = await mirror.fetch_refs(access.remote, with_default_branch=bool(part.url))
+    except UnreachableError:
+        return None
+    return None if newer == refs else newer
 
 
 async def _follow_submodules(

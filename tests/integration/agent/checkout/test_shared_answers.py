@@ -135,6 +135,53 @@ async def test_next_checkout_sees_a_tag_that_was_pushed_moved_or_deleted(
         assert made.git("tag", "--points-at", "HEAD") == prices.git("tag", "--points-at", "HEAD")
 
 
+async def test_checkout_survives_a_tag_that_is_replaced_after_it_was_listed(
+    server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut
+) -> None:
+    """A list may be minutes old when the checkout gets its mirror, and a server need not serve a former tag."""
+    commit = prices.commit({"a": "1"})
+    await check_out(commit)
+    prices.git("tag", "-am", "Old", "nightly")
+    held = HeldList(server)
+    async with asyncio.TaskGroup() as group:
+        checkout = await begun(group, check_out, commit)
+        await held.computed.wait()
+        prices.git("tag", "--force", "-am", "New", "nightly")
+        prices.git("prune")
+        held.release.set()
+    assert checkout.result().git("rev-parse", "nightly") == prices.git("rev-parse", "nightly")
+
+
+async def test_cancelled_waiter_leaves_the_list_to_the_others(
+    server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut
+) -> None:
+    commit = prices.commit({"a": "1"})
+    prices.git("tag", "v1")
+    held = HeldList(server)
+    async with asyncio.TaskGroup() as group:
+        first = await begun(group, check_out, commit)
+        await held.computed.wait()
+        second, third = [await begun(group, check_out, commit) for _ in range(2)]
+        second.cancel()
+        held.release.set()
+    assert [tags_in(one.result()) for one in (first, third)] == [["v1"], ["v1"]]
+
+
+@pytest.mark.parametrize("depth", [1, 0])
+async def test_checkouts_of_different_repositories_share_nothing(
+    server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut, depth: int
+) -> None:
+    commit = prices.commit({"a": "1"})
+    prices.git("clone", "-q", ".", str(server.root / "fork"))
+    prices.git("tag", "v1")
+    check_out.meeting = asyncio.Barrier(2)
+    async with asyncio.TaskGroup() as group:
+        first = await begun(group, check_out, commit, depth=depth)
+        check_out.remote = server.remote("fork")
+        second = await begun(group, check_out, commit, depth=depth)
+    assert [tags_in(one.result()) for one in (first, second)] == [["v1"], []]
+
+
 async def test_cancelled_checkout_leaves_the_list_to_the_next(
     server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut
 ) -> None:

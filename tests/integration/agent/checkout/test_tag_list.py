@@ -1,18 +1,25 @@
 """Tests of the agent's own request for a list of tags. The oracle is `git ls-remote`."""
 
 import os
+import ssl
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from random import Random
 
 import pytest
+import trustme
 from aiohttp import web
+from aiohttp.test_utils import TestServer
 
+from pistage.git.connections import connection_pool
 from pistage.git.named_refs import NamedRefs
 from pistage.git.program import run_git
 from pistage.git.tag_list import fetch_tag_list
+from pistage.value import replace
 from pistage.wire.git import GitRemote
-from tests.support.agent.checkouts import CheckoutServer, Workspace
+from tests.support.agent.checkouts import CheckingOut, CheckoutServer, Workspace
+from tests.support.fake_proxy import a_proxy
 from tests.support.git.server import GitServer, WorkingTree
 
 #: Parts of names. Some resemble the protocol, are not UTF-8, or are line breaks in Unicode.
@@ -115,3 +122,58 @@ async def test_request_for_sha1_names_no_capability_and_accepts_what_git_does(
 
     server.instead = instead
     assert await fetch_tag_list(server.remote(), prices.commit({"a": "1"}), with_default_branch=False) == b""
+
+
+async def test_kept_tunnel_to_a_private_ca_serves_no_other_login_or_ca(
+    server: CheckoutServer, prices: WorkingTree, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commit = prices.commit({"a": "1"})
+    prices.git("tag", "v1")
+    authority = trustme.CA()
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    authority.issue_cert("git.example.test").configure_cert(tls)
+    application = web.Application()
+    application.router.add_route("*", "/{path:.*}", server.answer)
+    secure = TestServer(application)
+    await secure.start_server(ssl=tls)
+    url = f"https://git.example.test:{secure.port}/prices.git"
+    remote = replace(server.remote(), url=url, authority=authority.cert_pem.bytes().decode())
+    expected = await listed_by_git(server.remote(), with_default_branch=False)
+    async with secure, a_proxy(monkeypatch) as proxy, connection_pool() as pool:
+        fetch = partial(fetch_tag_list, commit=commit, with_default_branch=False, pool=pool)
+        assert [await fetch(remote), await fetch(remote)] == [expected, expected]
+        assert len(proxy.heads) == 1
+        assert remote.authorization not in proxy.heads[0]
+        for change in ({"password": ""}, {"authority": ""}, {"authority": trustme.CA().cert_pem.bytes().decode()}):
+            assert await fetch(replace(remote, **change)) is None
+
+
+@pytest.mark.parametrize("status", [301, 307])
+async def test_redirect_is_not_followed(server: CheckoutServer, status: int) -> None:
+    paths = []
+
+    async def instead(request: web.Request) -> web.Response:
+        paths.append(request.path)
+        return web.Response(status=status, headers={"Location": "/other.git/git-upload-pack"})
+
+    server.instead = instead
+    assert await fetch_tag_list(server.remote(), "a" * 40, with_default_branch=False) is None
+    assert paths == ["/prices.git/git-upload-pack"]
+
+
+@pytest.mark.real_clock("compares file times with the clock")
+@pytest.mark.parametrize("is_dumb", [False, True])
+async def test_checkout_from_a_server_with_an_older_protocol_has_its_tags(
+    server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut, is_dumb: bool
+) -> None:
+    async def static_file(request: web.Request) -> web.Response:
+        file = prices.directory / ".git" / request.path.removeprefix("/prices.git/")
+        return web.Response(body=file.read_bytes()) if file.is_file() else web.Response(status=404)
+
+    commit = prices.commit({"a": "1"})
+    prices.git("tag", "-am", "One", "v1")
+    prices.git("update-server-info")
+    server.is_of_protocol_0 = True
+    server.instead = static_file if is_dumb else None
+    made = await check_out(commit)
+    assert (made.git("describe"), made.remarks) == ("v1", ())

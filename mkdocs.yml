@@ -166,6 +166,7 @@ nav:
       - reference/oci.md
       - reference/path-filters.md
       - reference/pipelines.md
+      - reference/remote-runs.md
       - reference/repositories.md
       - reference/result-reuse.md
       - reference/secrets.md

@@ -60,16 +60,12 @@ class RemoteTreeBody(Body):
     bundle: Annotated[str, Meta(pattern="^([0-9a-f]{64})?$")] = ""
 
 
-class WorkingTreeBody(Body):
-    """The part of a run request that describes the user's local Git working tree, which holds the pipeline file.
-
-    Only a cluster on the user's own machine accepts a `directory`. Any cluster accepts an uploaded tree, which has
-    `remote` instead.
+class TreeFactsBody(Body):
+    """The part of a run request that describes the user's Git working tree, which holds the pipeline file.
 
     `file` is the path of the pipeline file, and `files` maps the names of other files in the tree to their contents.
     """
 
-    directory: _AbsolutePath = ""
     file: Annotated[str, Meta(max_length=4096)]
     files: dict[_GitName, Annotated[str, Meta(max_length=limits.COMMIT_FILES_BYTES_MAX)]] = field(default_factory=dict)
     commit: Annotated[str, Meta(pattern="^([0-9a-f]{40}|[0-9a-f]{64})?$")] = ""
@@ -79,11 +75,22 @@ class WorkingTreeBody(Body):
     message: Annotated[str, Meta(max_length=limits.COMMIT_MESSAGE_CHARS_MAX)] = ""
     author: Annotated[str, Meta(max_length=limits.COMMIT_MESSAGE_CHARS_MAX)] = ""
     simulated: Annotated[str, Meta(max_length=20_000)] = ""  # JSON: the event that templates and variables see
-    remote: RemoteTreeBody | None = None
 
 
-class SubmissionBody(RunSource):
-    """A request to start a run: `{"action": name, "with": {...}}` or `{"definition": text, "with": {...}}`."""
+class WorkingTreeBody(TreeFactsBody):
+    """A working tree in a local `directory`, which only a cluster on the user's own machine accepts."""
+
+    directory: _AbsolutePath
+
+
+class UploadedTreeBody(TreeFactsBody):
+    """A working tree that the user has uploaded for a remote run."""
+
+    remote: RemoteTreeBody
+
+
+class RunOptionsBody(RunSource):
+    """The pipeline of a run that is to be started, with its parameters and options."""
 
     parameters: Parameters = field(default_factory=dict, name="with")
     start_node: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None
@@ -92,7 +99,18 @@ class SubmissionBody(RunSource):
     untrusted: bool = False
     fresh: bool = False
     hold_s: _HoldSeconds = 0
+
+
+class SubmissionBody(RunOptionsBody):
+    """A request to start a run: `{"action": name, "with": {...}}` or `{"definition": text, "with": {...}}`."""
+
     working_tree: WorkingTreeBody | None = None
+
+
+class RemoteSubmissionBody(RunOptionsBody):
+    """A request to start a remote run: an untrusted run of an uploaded working tree."""
+
+    working_tree: UploadedTreeBody
 
 
 class RefBody(Body):

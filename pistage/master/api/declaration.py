@@ -14,7 +14,7 @@ from typing import Any, Final
 from aiohttp import web
 
 from pistage.api_types.definitions import JsonDefinition
-from pistage.api_types.requests.runs import SubmissionBody
+from pistage.api_types.requests.runs import RemoteSubmissionBody, SubmissionBody
 from pistage.core import limits
 from pistage.master.web.permissions import IN_PROJECT, INTERNAL, Permission
 from pistage.value import Frozen, field, replace
@@ -26,7 +26,7 @@ YAML: Final = {"application/yaml": str}
 EVENTS: Final = {"text/event-stream": str}
 BYTES: Final = {"application/octet-stream": bytes}
 TAR: Final = {"application/x-tar": bytes}
-DEFINITION: Final = {JSON: SubmissionBody | JsonDefinition, **YAML}
+DEFINITION: Final = {JSON: SubmissionBody | RemoteSubmissionBody | JsonDefinition, **YAML}
 
 AnyHandler = Callable[..., Awaitable[web.StreamResponse]]
 

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
 from pistage.api_types.common import Finding as FindingAnswer
-from pistage.api_types.requests.runs import SubmissionBody, WorkingTreeBody
+from pistage.api_types.requests.runs import RemoteSubmissionBody, SubmissionBody, UploadedTreeBody, WorkingTreeBody
 from pistage.core import codec, limits
 from pistage.core.bounded_cache import BoundedCache
 from pistage.core.definition import (
@@ -219,12 +219,12 @@ def document_in(body: bytes) -> str:
 
 
 def _submission_from(loaded: dict[str, Any]) -> Submission:
+    is_remote = isinstance(tree := loaded.get("working_tree"), dict) and "remote" in tree
     try:
-        sent = SubmissionBody.model_validate(loaded)
+        sent = RemoteSubmissionBody.model_validate(loaded) if is_remote else SubmissionBody.model_validate(loaded)
     except InvalidValueError as error:
         raise PistageError(Code.INVALID, problem_of(error), hint=f"send {_REQUEST}") from None
     sent.refuse_unless_one()
-    is_remote = sent.working_tree is not None and sent.working_tree.remote is not None
     if is_remote and sent.mounts:
         message = "a remote run cannot have --mount, because the agents do not have the paths of your machine"
         raise PistageError(Code.INVALID, message, hint="put the files into the working tree, or omit --remote")
@@ -246,7 +246,7 @@ def _submission_from(loaded: dict[str, Any]) -> Submission:
     )
 
 
-def _commit_of(tree: WorkingTreeBody, definition: str | None) -> Commit:
+def _commit_of(tree: WorkingTreeBody | UploadedTreeBody, definition: str | None) -> Commit:
     if definition is None or not tree.file.startswith(f"{DIRECTORY}/"):
         raise PistageError(Code.INVALID, f"working_tree requires a pipeline file in {DIRECTORY}/")
     files = {path: text.encode() for path, text in {**tree.files, tree.file: definition}.items()}
@@ -255,11 +255,9 @@ def _commit_of(tree: WorkingTreeBody, definition: str | None) -> Commit:
         raise PistageError(
             Code.INVALID, "working_tree.simulated is not an event", hint='send {"event": "push"} as text'
         )
-    if bool(tree.directory) == (tree.remote is not None):
-        raise PistageError(Code.INVALID, "working_tree requires either directory or remote")
     facts = tree.model_dump(exclude={"files", "simulated", "remote"})
     git = GitFacts(repository="", event=GitEvent.LOCAL, simulated=simulated, **facts)
-    if tree.remote is not None:  # `RemotePlanner` adds the repository's id and the user
+    if isinstance(tree, UploadedTreeBody):  # `RemotePlanner` adds the repository's id and the user
         remote = RemoteTree(repository=tree.remote.repository, repository_id="", user="", bundle=tree.remote.bundle)
         git = replace(git, remote=remote, tree="")
     return Commit(git=git, files=files)

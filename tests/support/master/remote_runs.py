@@ -5,7 +5,6 @@ from pathlib import Path
 from typing import Any
 
 from pistage.cli.local.packed_tree import pack_tree
-
 from pistage.core.plans.git import Checkout, GitEvent, GitFacts
 from pistage.wire.bundles import BundleRoot, block_of, pack_entries
 from tests.support.git.server import WorkingTree

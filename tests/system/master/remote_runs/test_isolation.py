@@ -7,13 +7,15 @@ from typing import Any
 import aiohttp
 
 from pistage.core import commands as c
+from pistage.core.notices import Receiver
 from pistage.core.retention import Drop
 from tests.support.git.watched import FILE
 from tests.support.master.backup.clusters import back_up, restore
+from tests.support.master.fake_receiver import a_receiver
 from tests.support.master.fakes import Api, a_master
 from tests.support.master.remote_runs import Clone, push, retry_as
 from tests.support.master.repositories import a_repository
-from tests.support.master.reuse import Ended, a_real_agent, a_site, put, run
+from tests.support.master.reuse import Ended, a_real_agent, a_site, run
 from tests.support.master.users import a_project, a_user, propose
 
 #: Prints who has saved the restored cache, and saves the content of the file `who` in it.
@@ -121,9 +123,10 @@ async def test_a_restored_cluster_retries_a_remote_run(tmp_path: Path) -> None:
 
 async def test_nothing_follows_a_remote_run(tmp_path: Path) -> None:
     text = f"{PLAIN}notify: [{{to: team, on: always}}]\n"
-    async with a_site(tmp_path, text) as site:
+    async with a_receiver() as chat, a_site(tmp_path, text) as site:
         api, rows = site.watched.api, site.watched.rows
-        await put(api, "notices/team", url="http://127.0.0.1:9/", on=["always"], allows_untrusted=True)
+        receiver = Receiver(url=chat.url, allows_untrusted=True)
+        await propose(api, c.PutReceiver(project="default", name="team", owner="cluster", receiver=receiver))
         for name in ("shop/prices/CI", "remote/shop/prices/CI"):
             await api.submit(f"name: After {len(name)}\nafter: {name}\nrun: 'true'\n")
         clone = Clone(site, tmp_path / "clone")
@@ -138,6 +141,8 @@ async def test_nothing_follows_a_remote_run(tmp_path: Path) -> None:
         assert (await api.call("GET", "/api/v1/statistics"))[1]["items"] == []
         assert (await api.call("GET", "/api/v1/statistics/remote/shop/prices/CI"))[0] == 404
         await push(site, {"who": "main"})
+        assert len(await rows("SELECT * FROM after_due")) == 1
+        assert await rows("SELECT * FROM delivery") != []
         _, refusal = await api.call("GET", "/api/v1/runs/CI%231")
         assert [one["title"] for one in refusal["candidates"]] == ["shop/prices/CI#1"]
 

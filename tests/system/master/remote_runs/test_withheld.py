@@ -10,7 +10,7 @@ from tests.support.chaos.cluster import until
 from tests.support.git.watched import FILE, a_watched
 from tests.support.master.fakes import an_agent
 from tests.support.master.remote_runs import Clone, executed
-from tests.support.master.reuse import Ended, Site, a_real_agent, a_site, put
+from tests.support.master.reuse import Ended, Site, a_real_agent, a_site, approve, put
 from tests.support.master.users import a_project, a_user
 
 GUARDED = """\
@@ -108,6 +108,34 @@ async def test_a_task_that_no_agent_accepts_is_skipped_and_an_empty_run_fails(tm
         assert (remote.shown["state"], withheld_in(remote)) == ("succeeded", [("gpu", "agent", "", True)])
 
 
+async def test_a_push_without_a_login_is_listed(tmp_path: Path) -> None:
+    text = (
+        "name: CI\non: push\nbuild: {tags: [open.example/shop, closed.example/shop, 'localhost:1/shop'], push: true}\n"
+    )
+    async with a_site(tmp_path, text) as site:
+        api = site.watched.api
+        await put(api, "secrets/push:open.example", value="user:password", untrusted=True)
+        await put(api, "secrets/push:closed.example", value="user:password")
+        _, planned = await api.call("POST", "/api/v1/plan", json=Clone(site, tmp_path / "clone").body())
+        assert planned["plan"]["withheld"] == [
+            {"task": "main", "need": "publish", "name": "closed.example", "is_whole": False}
+        ]
+
+
+async def test_an_approval_works_and_every_view_of_the_run_answers(tmp_path: Path) -> None:
+    text = "name: CI\non: push\ntasks:\n  approval: {approve: true, run: 'true'}\n  test: {run: 'false'}\n"
+    async with a_site(tmp_path, text) as site:
+        api = site.watched.api
+        _, run = await Clone(site, tmp_path / "clone").submit(await a_user(api, "ada", default="editor"))
+        await approve(api, run["id"])
+        remote = Ended(api, await api.ended(run["id"]))
+        assert [task["state"] for task in remote.tasks.values()] == ["succeeded", "failed"]
+        views = {below: await remote.get(below) for below in ("why", "plan", "source", "problems", "retry", "notices")}
+        assert (views["source"]["untrusted"], views["source"]["git"]["remote"]["user"]) == (True, "ada")
+        assert "git fetch" not in str(views["why"])
+        assert executed(await remote.retry(failed=True)) == ["test"]
+
+
 async def test_bad_requests_are_refused(tmp_path: Path) -> None:
     async with a_watched(tmp_path, PLAIN) as watched:
         api = watched.api
@@ -125,7 +153,7 @@ async def test_bad_requests_are_refused(tmp_path: Path) -> None:
             (ada, "runs?project=lab", body, 404, "project lab has no repository 'shop/prices'"),
             (ada, "plan", clone.body(repository="shop/none"), 404, "no repository 'shop/none'"),
             (ada, "runs", clone.body(), 422, "has no bundle"),
-            (ada, "runs", clone.body(bundle, directory="/home/ada"), 422, "either directory or remote"),
+            (ada, "runs", clone.body(bundle, directory="/home/ada"), 422, "directory"),
             (ada, "runs", body | mounts, 422, "cannot have --mount"),
         ):
             answer = await user.call("POST", f"/api/v1/{path}", json=sent)

@@ -42,6 +42,7 @@ class MountBody(Body):
 
 
 _GitName = Annotated[str, Meta(max_length=1000)]
+_TreePath = Annotated[str, Meta(max_length=4096)]
 
 
 def _commit_prefix(text: str) -> str:
@@ -61,12 +62,8 @@ class RemoteTreeBody(Body):
 
 
 class TreeFactsBody(Body):
-    """The part of a run request that describes the user's Git working tree, which holds the pipeline file.
+    """The Git facts of a working tree, and the contents of the files that its pipeline file refers to."""
 
-    `file` is the path of the pipeline file, and `files` maps the names of other files in the tree to their contents.
-    """
-
-    file: Annotated[str, Meta(max_length=4096)]
     files: dict[_GitName, Annotated[str, Meta(max_length=limits.COMMIT_FILES_BYTES_MAX)]] = field(default_factory=dict)
     commit: Annotated[str, Meta(pattern="^([0-9a-f]{40}|[0-9a-f]{64})?$")] = ""
     tree: Annotated[str, Meta(max_length=100, pattern="^[^/]*$")] = ""
@@ -78,15 +75,23 @@ class TreeFactsBody(Body):
 
 
 class WorkingTreeBody(TreeFactsBody):
-    """A working tree in a local `directory`, which only a cluster on the user's own machine accepts."""
+    """A working tree in a local `directory`, which only a cluster on the user's own machine accepts.
+
+    `file` is the path of the pipeline file, and `files` maps the names of other files in the tree to their contents.
+    """
 
     directory: _AbsolutePath
+    file: _TreePath
 
 
 class UploadedTreeBody(TreeFactsBody):
-    """A working tree that the user has uploaded for a remote run."""
+    """A working tree that the user has uploaded for a remote run.
+
+    `file` is the path of the pipeline file, and `files` maps the names of other files in the tree to their contents.
+    """
 
     remote: RemoteTreeBody
+    file: _TreePath
 
 
 class RunOptionsBody(RunSource):
@@ -95,7 +100,6 @@ class RunOptionsBody(RunSource):
     parameters: Parameters = field(default_factory=dict, name="with")
     start_node: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None
     only: Annotated[tuple[Annotated[str, Meta(max_length=1000)], ...], Meta(max_length=100)] = ()
-    mounts: Annotated[tuple[MountBody, ...], Meta(max_length=20)] = ()
     untrusted: bool = False
     fresh: bool = False
     hold_s: _HoldSeconds = 0
@@ -104,6 +108,7 @@ class RunOptionsBody(RunSource):
 class SubmissionBody(RunOptionsBody):
     """A request to start a run: `{"action": name, "with": {...}}` or `{"definition": text, "with": {...}}`."""
 
+    mounts: Annotated[tuple[MountBody, ...], Meta(max_length=20)] = ()
     working_tree: WorkingTreeBody | None = None
 
 

@@ -220,16 +220,17 @@ def document_in(body: bytes) -> str:
 
 def _submission_from(loaded: dict[str, Any]) -> Submission:
     is_remote = isinstance(tree := loaded.get("working_tree"), dict) and "remote" in tree
+    if is_remote and "mounts" in loaded:
+        message = "a remote run cannot have --mount, because the agents do not have the paths of your machine"
+        raise PistageError(Code.INVALID, message, hint="put the files into the working tree, or omit --remote")
     try:
         sent = RemoteSubmissionBody.model_validate(loaded) if is_remote else SubmissionBody.model_validate(loaded)
     except InvalidValueError as error:
         raise PistageError(Code.INVALID, problem_of(error), hint=f"send {_REQUEST}") from None
     sent.refuse_unless_one()
-    if is_remote and sent.mounts:
-        message = "a remote run cannot have --mount, because the agents do not have the paths of your machine"
-        raise PistageError(Code.INVALID, message, hint="put the files into the working tree, or omit --remote")
+    binds = sent.mounts if isinstance(sent, SubmissionBody) else ()
     mounts = tuple(
-        Mount(kind="bind", source=one.source, target=one.target, is_read_only=one.read_only) for one in sent.mounts
+        Mount(kind="bind", source=one.source, target=one.target, is_read_only=one.read_only) for one in binds
     )
     return Submission(
         sent.definition or "",

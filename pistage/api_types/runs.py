@@ -278,7 +278,7 @@ class WithheldWork(TypedDict):
 
     task: str
     need: str  # secret, id_token, provider_token, publish, deployment, wait, agent or task
-    name: str  # of the secret, the registry, the environment or the other task; otherwise ""
+    name: str  # of the secret, the environment or the other task; otherwise ""
     is_whole: bool  # the whole task is skipped
 
 

@@ -105,10 +105,14 @@ async def resolve_push(
         options = build_options(build, step.workdir, step_env)
     except PistageError as error:
         raise ExecutionError(FailureClass.FAILURE, str(error)) from None
+    if options.pushes and assign.git is not None and assign.git.remote is not None:
+        # Even a registry that needs no login can hold a tag that other runs rely on.
+        options = replace(options, pushes=False)
+        note = "not pushed: a remote run publishes no image"
     options = await _with_stored_logins(options, assign, fetch_login)
     if _is_of_working_tree(assign) and (registry := _without_login(options)):
         options = replace(options, pushes=False)
-        note = _not_pushed(assign, registry)
+        note = _not_pushed(registry)
     # Outputs are not confidential, and a tag may contain a user name that is stored as a secret.
     repository = next((name for name in map(_repository, options.tags) if not masks.secret_in(name)), "")
     if options.pushes and not repository:
@@ -134,9 +138,7 @@ def _is_of_working_tree(assign: Assign) -> bool:
     return assign.git is not None and assign.git.event is GitEvent.LOCAL
 
 
-def _not_pushed(assign: Assign, registry: str) -> str:
-    if assign.git is not None and assign.git.remote is not None:
-        return f"not pushed: a remote run is untrusted, and {registry} has no stored login with --untrusted"
+def _not_pushed(registry: str) -> str:
     remedy = f"to push from here, run `{_login_command(registry)} --server ''`"
     return f"not pushed: this is a run of a working tree, and it has no login for {registry}; {remedy}"
 

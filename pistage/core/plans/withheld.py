@@ -26,7 +26,7 @@ class Withheld(Frozen):
 
     task: str
     need: WithheldNeed
-    name: str = ""  # of the secret, the registry, the environment or the other task
+    name: str = ""  # of the secret, the environment or the other task
     is_whole: bool = False
 
     @property
@@ -39,7 +39,7 @@ class Withheld(Frozen):
             case WithheldNeed.PROVIDER_TOKEN:
                 return "a remote run gets no provider token"
             case WithheldNeed.PUBLISH:
-                return f"a remote run has no login for {self.name}" if self.name else "a remote run publishes no image"
+                return "a remote run publishes no image"
             case WithheldNeed.DEPLOYMENT:
                 return f"a remote run does not deploy to '{self.name}'"
             case WithheldNeed.WAIT:

@@ -5,7 +5,7 @@ This only spares the user failures. The checks of every untrusted run still appl
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from typing import Final
 
 from pistage.core.definition.document.findings import Finding
@@ -15,10 +15,8 @@ from pistage.core.definition.planner.path_filters import DataFlow
 from pistage.core.definition.planner.planning import PlanningResult
 from pistage.core.demand import Demand, demand_of_variant, demands_of, from_json, mismatches
 from pistage.core.model import AgentInfo
-from pistage.core.plans.build_options import entries_in
 from pistage.core.plans.deployment_tests import tests_of
 from pistage.core.plans.plan import Plan, Step, Task, When
-from pistage.core.plans.registries import registry_of
 from pistage.core.plans.secrets import ID_TOKEN, STORED_PROVIDER_TOKEN
 from pistage.core.plans.transforms import with_steps
 from pistage.core.plans.variants import with_each_task
@@ -29,19 +27,18 @@ from pistage.value import replace
 _OUTSIDE: Final = frozenset({WithheldNeed.DEPLOYMENT, WithheldNeed.WAIT})
 
 
-def for_remote_run(
-    planned: PlanningResult, secrets: Container[str], agents: Sequence[AgentInfo], may_push: Callable[[str], bool]
-) -> PlanningResult:
+def for_remote_run(planned: PlanningResult, secrets: Container[str], agents: Sequence[AgentInfo]) -> PlanningResult:
     """Skip what a remote run may not do, list it in `Plan.withheld`, and add a warning for each cause.
 
-    `secrets` names the secrets that the run may get, and `agents` are those of its project. `may_push` tells
-    whether it may push to a registry. Raise PistageError `invalid` if a task that `--only` selects is skipped.
+    `secrets` names the secrets that the run may get, and `agents` are those of its project. Raise PistageError
+    `invalid` if a task that `--only` selects is skipped.
     """
     skipper = _Skipper(secrets, agents)
     plan = with_each_task(planned.plan, skipper.without_forbidden)
     plan = skipper.without_unaccepted(plan)
     plan = skipper.without_dependents(plan, DataFlow.of(planned.plan))
-    withheld = (*skipper.withheld_in(plan), *_unpushed_builds(plan, may_push))
+    skipper.note_pushes(plan)
+    withheld = skipper.withheld_in(plan)
     kept = tuple(one for one in plan.fingerprints if one.relies_on)  # only to tell why those tasks are skipped
     plan = replace(plan, tasks=with_needs_past_skipped(plan.tasks), withheld=withheld, fingerprints=kept, notify=())
     refuse_skipped_choices(plan)
@@ -134,6 +131,12 @@ class _Skipper:
             tasks |= {name: self._skipped(tasks[name], WithheldNeed.TASK, source) for name, source in found.items()}
         return replace(plan, tasks=tuple(tasks.values()))
 
+    def note_pushes(self, plan: Plan) -> None:
+        """List the builds that would push. They still run, and the agent omits the push."""
+        for task in plan.tasks:
+            if task.skip_reason is None and any(map(_pushes_a_build, task.variants or [task])):
+                self._causes[Withheld(task=task.name, need=WithheldNeed.PUBLISH)] = None
+
     def _skipped(self, task: Task, need: WithheldNeed, name: str = "") -> Task:
         cause = Withheld(task=task.name, need=need, name=name)
         self._causes[cause] = None
@@ -150,17 +153,9 @@ def _dependents(flow: DataFlow, after: dict[str, str], gone: set[str]) -> Iterat
             yield name, source
 
 
-def _unpushed_builds(plan: Plan, may_push: Callable[[str], bool]) -> Iterable[Withheld]:
-    """Return the pushes that the agent will omit for lack of a login, as far as the plan names their registries."""
-    found: dict[Withheld, None] = {}
-    running = (task for task in plan.tasks if task.skip_reason is None)
-    for job in (job for task in running for job in task.variants or [task] if job.skip_reason is None):
-        builds = (step.build for step in job.steps() if step.build is not None and step.skip_reason is None)
-        tags = (tag for build in builds if build.push.text == "true" and not build.logins for tag in build.tags)
-        for registry in (registry_of(name) for tag in tags if not tag.variable for name in entries_in(tag.text)):
-            if not may_push(registry):
-                found[Withheld(task=job.name, need=WithheldNeed.PUBLISH, name=registry)] = None
-    return found
+def _pushes_a_build(job: Task) -> bool:
+    builds = (step.build for step in job.steps() if step.skip_reason is None)
+    return job.skip_reason is None and any(build is not None and build.push.text == "true" for build in builds)
 
 
 def _is_skipped(task: Task) -> bool:

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import re
-from collections.abc import Container, Sequence
-from functools import partial
+from collections.abc import Sequence
 from typing import Final
 
-from pistage.config.addresses import is_loopback
 from pistage.core import codec
 from pistage.core.commands import FileRun, versions
 from pistage.core.definition import PlanningResult
@@ -18,7 +15,7 @@ from pistage.core.model import AgentInfo, Feature
 from pistage.core.plans.fingerprints import Fingerprint
 from pistage.core.plans.git import BRANCHES, GitEvent
 from pistage.core.plans.plan import Plan
-from pistage.core.plans.secrets import PUSH_LOGIN, STORED_PROVIDER_TOKEN, SecretRule
+from pistage.core.plans.secrets import STORED_PROVIDER_TOKEN, SecretRule
 from pistage.core.repositories.commits import Commit, PushedChanges
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
@@ -121,12 +118,7 @@ class RemotePlanner:
         rules: dict[str, SecretRule] = {name: codec.from_json(SecretRule, rule) for name, rule in stored.items()}
         secrets = {name for name, rule in rules.items() if rule.allows_untrusted and not rule.needs_repository}
         secrets.discard(STORED_PROVIDER_TOKEN)
-        return await asyncio.to_thread(for_remote_run, planned, secrets, agents, partial(_may_push, secrets))
-
-
-def _may_push(secrets: Container[str], registry: str) -> bool:
-    """Return whether an agent pushes a working tree's image to `registry`. Its own machine needs no login."""
-    return PUSH_LOGIN + registry in secrets or is_loopback(re.sub(r":\d+$", "", registry).strip("[]"))
+        return await asyncio.to_thread(for_remote_run, planned, secrets, agents)
 
 
 def _all_unchanged(plan: Plan, of_file: Fingerprint | None, reason: str) -> Plan:

@@ -13,7 +13,7 @@ from pistage.agent.logs.masking import Masks
 from pistage.agent.runtimes.common.contract import CA_BUNDLE, ExecutionError
 from pistage.core.definition import build_plan
 from pistage.core.definition.planner.local_runs import skip_steps_without_secrets
-from pistage.core.plans.git import GitEvent, GitFacts
+from pistage.core.plans.git import GitEvent, GitFacts, RemoteTree
 from pistage.core.plans.plan import FailureClass
 from pistage.core.reasons import problem_in
 from pistage.errors import Code, PistageError
@@ -43,11 +43,12 @@ async def prepared(
     *,
     agent: dict[str, str] | None = None,
     local: bool = False,
+    remote: RemoteTree | None = None,
     **keys: Any,
 ) -> PreparedBuild:
     task = only_task(json.dumps({"name": "B", "uses": {"image": {"build": build, **keys}}}))
     (step,) = task.steps()
-    git = GitFacts(repository="", event=GitEvent.LOCAL, commit="") if local else None
+    git = GitFacts(repository="", event=GitEvent.LOCAL, commit="", remote=remote) if local else None
     variables = {use.variable: SECRET for use in step.secrets} | (env or {})
     assign = replace(an_assign(task), git=git)
     return await prepare_build(assign, step, variables, agent or {}, fetch_login=fetch_login, masks=Masks([SECRET]))
@@ -162,6 +163,19 @@ async def test_a_working_tree_is_pushed_only_with_a_login_or_to_this_machine(tag
     build = await prepared(PUSH | {"tags": tags}, local=True)
     assert (build.options.pushes, "not pushed" in build.script) == (pushes, not pushes)
     assert (await prepared(PUSH | {"tags": tags})).options.pushes
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [{"tags": "localhost:5000/a"}, {"login": {"registry": "ghcr.io", "username": "ci", "password": "open"}}],
+    ids=["loopback", "login"],
+)
+async def test_a_remote_run_pushes_neither_an_image_nor_a_layer_cache(keys: dict[str, Any]) -> None:
+    options = PUSH | {"cache": "localhost:5000/a:cache"} | keys
+    assert (await prepared(options, local=True)).options.pushed_names
+    remote = RemoteTree(repository="shop/prices", repository_id="1", user="ada", bundle="")
+    build = await prepared(options, local=True, remote=remote)
+    assert (build.options.pushed_names, "a remote run publishes no image" in build.script) == ((), True)
 
 
 async def test_a_working_tree_is_built_without_a_login_that_it_may_not_use() -> None:

@@ -108,18 +108,17 @@ async def test_a_task_that_no_agent_accepts_is_skipped_and_an_empty_run_fails(tm
         assert (remote.shown["state"], withheld_in(remote)) == ("succeeded", [("gpu", "agent", "", True)])
 
 
-async def test_a_push_without_a_login_is_listed(tmp_path: Path) -> None:
-    text = (
-        "name: CI\non: push\nbuild: {tags: [open.example/shop, closed.example/shop, 'localhost:1/shop'], push: true}\n"
-    )
-    async with a_site(tmp_path, text) as site:
-        api = site.watched.api
-        await put(api, "secrets/push:open.example", value="user:password", untrusted=True)
-        await put(api, "secrets/push:closed.example", value="user:password")
-        _, planned = await api.call("POST", "/api/v1/plan", json=Clone(site, tmp_path / "clone").body())
-        assert planned["plan"]["withheld"] == [
-            {"task": "main", "need": "publish", "name": "closed.example", "is_whole": False}
-        ]
+async def test_the_push_of_a_build_is_listed_even_if_it_needs_no_login(tmp_path: Path) -> None:
+    text = """\
+name: CI
+on: push
+tasks:
+  pushed: {build: {tags: 'localhost:1/shop', push: true}}
+  kept: {build: {tags: 'localhost:1/shop'}}
+"""
+    async with a_watched(tmp_path, text) as watched:
+        _, planned = await watched.api.call("POST", "/api/v1/plan", json=Clone(Site(watched), tmp_path / "c").body())
+        assert planned["plan"]["withheld"] == [{"task": "pushed", "need": "publish", "name": "", "is_whole": False}]
 
 
 async def test_an_approval_works_and_every_view_of_the_run_answers(tmp_path: Path) -> None:
@@ -127,7 +126,7 @@ async def test_an_approval_works_and_every_view_of_the_run_answers(tmp_path: Pat
     async with a_site(tmp_path, text) as site:
         api = site.watched.api
         _, run = await Clone(site, tmp_path / "clone").submit(await a_user(api, "ada", default="editor"))
-        await approve(api, run["id"])
+        await approve(await a_user(api, "bob", default="runner"), run["id"])
         remote = Ended(api, await api.ended(run["id"]))
         assert [task["state"] for task in remote.tasks.values()] == ["succeeded", "failed"]
         views = {below: await remote.get(below) for below in ("why", "plan", "source", "problems", "retry", "notices")}

@@ -27,7 +27,6 @@ from pistage.errors import Code, PistageError
 from pistage.value import Frozen
 from pistage.wire.block_compression import compress_block
 from pistage.wire.bundles import BundleRoot, FileBlock, FileKind
-from pistage.wire.uploaded_tree import FILES
 
 if TYPE_CHECKING:
     from pistage.api_types.trees import UploadLimit
@@ -82,7 +81,7 @@ class TreeUpload:
             progress("reading the working tree", 0, 0)
             packing = pack_tree(top, source.git, source.checkouts, source.remote, check_sizes=self._check_sizes)
             async with packing as packed:
-                self._check_sizes({entry.path.removeprefix(FILES): entry.size for entry in packed.entries})
+                self._check_sizes(packed.sizes)
                 for warning in packed.warnings:
                     self._tell(f"warning: {warning}", fg="yellow")
                 if packed.untracked:

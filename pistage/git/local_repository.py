@@ -22,6 +22,7 @@ from pistage.git.working_files import SUBMODULE, TreeListing
 from pistage.value import Frozen, replace
 
 _NAMED_MAX: Final = 5
+_NO_VALUE: Final = frozenset({"unspecified", "unset", "set"})  # what `git check-attr` prints instead
 
 
 class LocalSubmodules(Frozen):
@@ -75,7 +76,7 @@ class LocalRepository:
     async def submodules(self, listed: TreeListing, present: AbstractSet[str]) -> LocalSubmodules:
         """Find the submodules, apart from those outside a sparse checkout. `present` has the paths that exist."""
         linked = {path for path, mode in listed.modes.items() if mode == SUBMODULE} - (listed.sparse - present)
-        fetched = {path for path in linked & present if (self.top / path / ".git").exists()}
+        fetched = {path for path in linked & present if await self._is_repository(self.top / path)}
         declared = []
         if linked and (self.top / ".gitmodules").is_file():
             declared = submodules_in(await self.git("config", "--no-includes", "--list", "-z", "--file=.gitmodules"))
@@ -86,9 +87,18 @@ class LocalRepository:
         )
 
     async def stage(
-        self, scratch: Path, listed: TreeListing, present: AbstractSet[str], *, writes_blobs: bool = True
+        self,
+        scratch: Path,
+        listed: TreeListing,
+        present: AbstractSet[str],
+        *,
+        unread: AbstractSet[str] = frozenset(),
+        writes_blobs: bool = True,
     ) -> None:
-        """Stage exactly the paths in `present`, in a copy of the index in the empty directory `scratch`."""
+        """Stage exactly the paths in `present`, in a copy of the index in the empty directory `scratch`.
+
+        The paths in `unread` keep what is staged for them.
+        """
         objects = await self._path_of("objects")
         index = await self._path_of("index")
         # Git and its filters write new objects and temporary packs to the scratch directory, and read the repository's
@@ -104,12 +114,12 @@ class LocalRepository:
         await self.update_index(listed.sparse & present, "--no-skip-worktree")
         await self.update_index(listed.modes.keys() - present, "--force-remove")
         only_ids = () if writes_blobs else ("--info-only",)
-        await self.update_index(present, "--add", "--remove", *only_ids)  # a file may be deleted meanwhile
+        await self.update_index(present - unread, "--add", "--remove", *only_ids)  # a file may be deleted meanwhile
 
     async def update_index(self, paths: Iterable[str], *options: str) -> None:
         """Run `git update-index` for `paths`, in the index of `stage`."""
         assert "GIT_INDEX_FILE" in self._variables, "the user's own index must not change"
-        if named := b"".join(os.fsencode(path) + b"\0" for path in sorted(paths)):
+        if named := _as_input(sorted(paths)):
             await self.git("update-index", *options, "-z", "--stdin", stdin=named)
 
     async def paths_with(self, attribute: str) -> list[str]:
@@ -118,6 +128,35 @@ class LocalRepository:
             "ls-files", "-z", "--", f":(attr:{attribute})", variables={"GIT_LITERAL_PATHSPECS": "0"}
         )
         return os.fsdecode(listed).split("\0")[:-1]
+
+    async def filters_of(self, paths: Iterable[str]) -> dict[str, str]:
+        """Return the name of the filter for each of `paths` that has one in Git's attributes."""
+        fields = os.fsdecode(await self.git("check-attr", "-z", "--stdin", "filter", stdin=_as_input(paths)))
+        values = fields.split("\0")[:-1]
+        return {path: name for path, name in zip(values[::3], values[2::3], strict=True) if name not in _NO_VALUE}
+
+    async def write_unfiltered(self, paths: Iterable[str], directory: Path, filters: Iterable[str]) -> None:
+        """Write staged files into `directory`, as a clone on Linux would that has none of these `filters`."""
+        settings = self._settings | {"core.autocrlf": "false", "core.eol": "lf", "core.longPaths": "true"}
+        for name in filters:
+            settings |= {f"filter.{name}.smudge": "", f"filter.{name}.process": "", f"filter.{name}.required": "false"}
+        await run_git_in_tree(
+            self.top,
+            *("checkout-index", "--force", f"--prefix={directory.as_posix()}/", "-z", "--stdin"),
+            variables=self._variables,
+            settings=settings,
+            stdin=_as_input(paths),
+            timeout_s=self._timeout_s,
+        )
+
+    async def _is_repository(self, directory: Path) -> bool:
+        if os.path.islink(directory) or not (directory / ".git").exists():  # noqa: ASYNC240, PTH114 - one quick call
+            return False
+        if (directory / ".git").is_file():
+            return True
+        # Git takes the repository above a directory whose `.git` is empty or damaged.
+        prefix = await LocalRepository(directory, self._timeout_s).git("rev-parse", "--show-prefix")
+        return not prefix.strip()
 
     async def _path_of(self, name: str) -> Path:
         said = await self.git("rev-parse", "--path-format=absolute", "--git-path", name)
@@ -133,6 +172,7 @@ def describe_gaps(
     unfetched: Collection[str],
     pointers: Collection[str],
     is_short: bool,
+    overlooked: Collection[str] = (),
 ) -> list[str]:
     """Return warnings about what a checkout of the repository at `prefix` lacks, compared with a clone."""
     gaps = (
@@ -140,10 +180,15 @@ def describe_gaps(
         (listed.sparse - present, "files that are outside the sparse checkout: {}"),
         (unfetched, "submodules that were not fetched: {}; run `git submodule update --init --recursive`"),
         (listed.nested, "nested repositories that are not submodules: {}"),
+        (overlooked, "edits to files with Git's flag assume-unchanged or skip-worktree: {}"),
         (pointers, "the contents of LFS files: {}; run `git lfs pull`"),
         ([".git"] if is_short else [], "older commits, since {} is shallow; run `git fetch --unshallow`"),
     )
     return [f"the checkout lacks {what.format(_some(prefix, sorted(paths)))}" for paths, what in gaps if paths]
+
+
+def _as_input(paths: Iterable[str]) -> bytes:
+    return b"".join(os.fsencode(path) + b"\0" for path in paths)
 
 
 def _some(prefix: str, paths: Sequence[str]) -> str:

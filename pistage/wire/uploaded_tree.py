@@ -6,10 +6,10 @@
 | `manifest` | a `TreeManifest` |
 | `git/N/listing` | the same listing for the repository N of the manifest, if it is a submodule |
 | `git/N/committed` | the rows in which HEAD's tree differs from the listing; mode 000000 marks a path that HEAD lacks |
-| `git/N/lfs` | the paths that Git LFS manages, each followed by NUL |
 | `git/N/refs-DEPTH` | the refs of a checkout with that depth, as lines of an object id, a space and a name |
 | `git/N/pack-DEPTH` | a Git pack with the objects that such a checkout needs beyond the smaller depths |
-| `files/PATH` | a working file or link, or the directory of a submodule |
+| `files/PATH` | a working file or link, or the directory of a submodule; for an LFS file, its pointer |
+| `lfs/PATH` | the content of an LFS file, if a task wants LFS |
 
 No pack has an object that the agent can rebuild from the files and listings, and no entry has a time. An edit or a
 commit therefore changes few blocks. A user has written all of it, so readers must validate what they use.
@@ -29,6 +29,7 @@ from pistage.wire.bundles import BundleEntry, FileKind
 LISTING: Final = "listing"
 MANIFEST: Final = "manifest"
 FILES: Final = "files/"
+LFS_CONTENTS: Final = "lfs/"
 #: The limit of a listing, and of every other file that is read into memory.
 LISTING_BYTES_MAX: Final = 64 * 1024 * 1024
 _GIT: Final = "git/"
@@ -59,6 +60,7 @@ class TreeManifest(Frozen):
 
     repositories: Annotated[tuple[UploadedRepository, ...], msgspec.Meta(min_length=1)]
     has_submodules: bool = False  # whether they were asked for
+    has_lfs: bool = False
 
     def pack(self) -> bytes:
         return msgspec.msgpack.encode(self)
@@ -101,7 +103,7 @@ def check_layout(entries: Sequence[BundleEntry]) -> None:
             if "/.git/" in f"{entry.path.lower()}/":
                 raise damaged_tree("it has a path in .git")
             continue
-        is_known = entry.path in {LISTING, MANIFEST} or entry.path.startswith(_GIT)
+        is_known = entry.path in {LISTING, MANIFEST} or entry.path.startswith((_GIT, LFS_CONTENTS))
         if not is_known or entry.kind is not FileKind.FILE:
             raise damaged_tree("it has an unknown entry")
 

@@ -83,8 +83,9 @@ def _of_run(assign: Assign, agent: str, own: Mapping[str, str], *, has_several_u
     if assign.git is not None:
         known |= git_variables(assign.git.as_seen)
     if assign.task.checkout is not None:
-        # A working tree already has the LFS contents.
-        is_local = assign.git is not None and assign.git.event is GitEvent.LOCAL
+        # The working tree of a local run already has the LFS contents.
+        git = assign.git
+        is_local = git is not None and git.event is GitEvent.LOCAL and git.remote is None
         has_lfs = assign.task.checkout.has_lfs or is_local
         known |= git_environment(own, has_lfs=has_lfs, has_several_users=has_several_users)
     return known

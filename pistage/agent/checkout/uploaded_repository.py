@@ -9,7 +9,6 @@ import os
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
 
 from pistage.agent.checkout.files import CheckoutFiles, FilePart, parts_of
 from pistage.agent.checkout.git_formats import GitPackWriter, write_index
@@ -21,9 +20,15 @@ from pistage.git.objects import Listing, id_in, is_valid_listing, parse_listing,
 from pistage.git.program import run_git
 from pistage.git.working_files import LINK, SUBMODULE
 from pistage.value import replace
-from pistage.wire.uploaded_tree import FILES, LISTING, LISTING_BYTES_MAX, TreeManifest, damaged_tree, git_file
-
-_POINTER_BYTES_MAX: Final = 1024  # a larger LFS file differs from its blob
+from pistage.wire.uploaded_tree import (
+    FILES,
+    LFS_CONTENTS,
+    LISTING,
+    LISTING_BYTES_MAX,
+    TreeManifest,
+    damaged_tree,
+    git_file,
+)
 
 
 class RepositoryBuilder:
@@ -50,7 +55,7 @@ class RepositoryBuilder:
     @property
     def paths(self) -> list[str]:
         """Return the files of the upload that `add_to` reads, apart from the working files. Packs may be missing."""
-        names = (LISTING, "committed", "lfs", f"refs-{self._histories[-1].depth}")
+        names = (LISTING, "committed", f"refs-{self._histories[-1].depth}")
         return [*(git_file(self._number, name) for name in names), *self._packs]
 
     @property
@@ -73,10 +78,9 @@ class RepositoryBuilder:
     def _add_to(self, files: CheckoutFiles, parts: Mapping[str, FilePart], git: GitFacts, directory: Path) -> None:
         described = self._described
         listing = self._listing(parts)
-        lfs = os.fsdecode(self._read(parts, "lfs")).split("\0")[:-1]
         with (directory / "pack-rebuilt.pack").open("w+b") as file:
             pack = GitPackWriter(file, self._algorithm)
-            self._add_blobs(pack, files, parts, listing, set(lfs))
+            self._add_blobs(pack, files, parts, listing)
             staged = self._add_trees(pack, listing)
             if changes := parse_listing(self._read(parts, "committed")):
                 self._add_trees(pack, self._checked(with_difference(listing, changes)))
@@ -90,6 +94,7 @@ class RepositoryBuilder:
         submodules = described.submodules if self._has_submodules else ()
         urls = {os.fsdecode(name): os.fsdecode(url) for name, url in submodules}
         add_history(files, history, directory, place, urls)
+        lfs = [path for path in map(os.fsdecode, listing) if f"{LFS_CONTENTS}{self._prefix}{path}" in parts]
         files.add_lfs_objects(self._prefix, lfs)
 
     def _listing(self, parts: Mapping[str, FilePart]) -> Listing:
@@ -107,19 +112,16 @@ class RepositoryBuilder:
         return listing
 
     def _add_blobs(
-        self, pack: GitPackWriter, files: CheckoutFiles, parts: Mapping[str, FilePart], listing: Listing, lfs: set[str]
+        self, pack: GitPackWriter, files: CheckoutFiles, parts: Mapping[str, FilePart], listing: Listing
     ) -> None:
-        """Add the blobs that equal their files. The others, such as LFS pointers, are in the uploaded packs."""
+        """Add the blobs that equal their files. The others, as with CRLF in the file, are in the uploaded packs."""
         for name, row in listing.items():
-            path = os.fsdecode(name)
-            if (entry := files.entry_at(self._prefix + path)) is None:
+            if (entry := files.entry_at(self._prefix + os.fsdecode(name))) is None:
                 raise damaged_tree("a listing has a path without a file")
             if row.startswith(LINK.encode()):
                 target = os.fsencode(entry.target)
                 pack.add(id_in(row), b"blob", len(target), [target])
-                continue
-            may_equal = path not in lfs or entry.size <= _POINTER_BYTES_MAX
-            if may_equal and (part := parts.get(FILES + entry.path)) is not None:
+            elif (part := parts.get(FILES + entry.path)) is not None:
                 pack.add(id_in(row), b"blob", part.size, parts_of(part))
 
     def _add_trees(self, pack: GitPackWriter, listing: Listing) -> str:

@@ -24,7 +24,15 @@ from pistage.git.objects import DEPTH_MAX
 from pistage.git.submodules import SUBMODULES_MAX
 from pistage.wire import Assign
 from pistage.wire.bundles import BundleEntry, FileKind
-from pistage.wire.uploaded_tree import FILES, MANIFEST, TreeManifest, check_layout, damaged_tree, unpack_manifest
+from pistage.wire.uploaded_tree import (
+    FILES,
+    LFS_CONTENTS,
+    MANIFEST,
+    TreeManifest,
+    check_layout,
+    damaged_tree,
+    unpack_manifest,
+)
 
 _AGAIN: Final = "run `pistage run --remote` again"
 
@@ -54,9 +62,13 @@ class UploadedTreeSource:
         manifest = unpack_manifest(await run_in_thread(read_small_file, described, MANIFEST))
         if checkout.has_submodules and not manifest.has_submodules:
             raise refusal("the task needs submodules, but they were not uploaded; set checkout.submodules in the file")
+        if checkout.has_lfs and not manifest.has_lfs:
+            raise refusal("the task needs LFS files, but they were not uploaded; set checkout.lfs in the file")
         chosen = await run_in_thread(_chosen_entries, bundle, checkout, patterns)
         builders = _builders(manifest, checkout) if patterns is None else []
         paths = [one.path for one in chosen if one.kind is FileKind.FILE]
+        if checkout.has_lfs:
+            paths += [path for path in map(_lfs_content_of, paths) if path in bundle.entries]
         paths += [path for builder in builders for path in builder.paths if path in bundle.entries]
         parts = await _download(bundle, paths, files, "uploaded")
         await run_in_thread(_add_files, files, chosen, parts)
@@ -123,4 +135,9 @@ def _add_files(files: CheckoutFiles, entries: Sequence[BundleEntry], parts: Mapp
         elif entry.kind is FileKind.DIRECTORY:
             files.add_directory(path)
         else:
-            files.add_part(path, parts[entry.path], is_executable=bool(entry.mode & 0o100))
+            part = parts.get(LFS_CONTENTS + path, parts[entry.path])
+            files.add_part(path, part, is_executable=bool(entry.mode & 0o100))
+
+
+def _lfs_content_of(path: str) -> str:
+    return LFS_CONTENTS + path.removeprefix(FILES)

@@ -3,32 +3,25 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
 from pistage.background import run_in_thread
-from pistage.cli.local.packed_files import BlobMatch, ScannedFile, TreeChangedError, scan_file, size_of
+from pistage.cli.local.packed_contents import StagedFiles, find_files
+from pistage.cli.local.packed_files import ScannedFile
 from pistage.cli.local.packed_history import WrittenPack, objects_of, shared_history, write_pack
-from pistage.core.paths.display import display_path
 from pistage.core.repositories.submodule_urls import public_url, submodule_url
-from pistage.errors import Code, PistageError
 from pistage.git.history import History
 from pistage.git.local_repository import LocalRepository, LocalSubmodules, describe_gaps
-from pistage.git.objects import Listing, difference, id_in, object_id, parse_listing, row_of, tree_objects
-from pistage.git.working_files import (
-    LINK,
-    SUBMODULE,
-    WorkingFile,
-    colliding_paths,
-    is_link_target,
-    list_tree,
-    working_files,
-)
-from pistage.value import Frozen
+from pistage.git.objects import Listing, difference, parse_listing
+from pistage.git.working_files import TreeListing, WorkingFile, colliding_paths, list_tree, working_files
+from pistage.value import Frozen, replace
 from pistage.wire.uploaded_tree import UploadedHistory, UploadedRepository
 
-_SPECIAL: Final = (LINK, SUBMODULE)
+_NO_REMOTE: Final = (
+    "the checkout lacks the repository's branches, since no remote has its address; add one with `git remote add -f`"
+)
 
 
 class WantedRepository(Frozen):
@@ -58,7 +51,7 @@ class PackedRepository(Frozen):
     committed: Listing
     files: Mapping[str, ScannedFile]
     links: Mapping[str, bytes]
-    lfs: Collection[str]
+    lfs: Mapping[str, ScannedFile]  # the contents of those `files` that are LFS pointers
     untracked: Mapping[str, int]
     histories: tuple[PackedHistory, ...]
     submodules: LocalSubmodules
@@ -70,26 +63,29 @@ async def pack_repository(
 ) -> PackedRepository:
     """Pack a repository with the help of the empty directory `scratch`. `check_sizes` is called before any reading."""
     listed = await list_tree(repository.git)
-    found = await run_in_thread(lambda: {one.path: one for one in working_files(repository.top, listed)})
-    sizes = await run_in_thread(_sizes, repository.top, found.values())
-    check_sizes({wanted.prefix + path: size for path, size in sizes.items()})
-    await repository.stage(scratch, listed, found.keys(), writes_blobs=False)
+    entries = await run_in_thread(lambda: {one.path: one for one in working_files(repository.top, listed)})
+    found = await find_files(repository, listed, entries, has_lfs=wanted.has_lfs)
+    check_sizes({wanted.prefix + path: size for path, size in found.sizes.items()})
     algorithm = (await repository.git("rev-parse", "--show-object-format")).decode().strip()
     head = parse_listing(await repository.git("ls-tree", "-r", "-z", wanted.commit)) if wanted.commit else {}
-    staged = _StagedFiles(repository, algorithm, sizes)
-    await staged.scan(head)
-    links = staged.checked_links(found)
+    staged = StagedFiles(repository, algorithm, found)
+    await staged.scan(listed, head, scratch)
+    links = staged.checked_links()
     histories = await _pack_histories(repository, wanted, staged, head, scratch)
-    submodules = await repository.submodules(listed, found.keys()) if wanted.has_submodules else LocalSubmodules()
+    submodules = await _declared_submodules(repository, listed, entries) if wanted.has_submodules else LocalSubmodules()
     warnings = describe_gaps(
         wanted.prefix,
         listed,
-        found.keys(),
-        colliding=await run_in_thread(colliding_paths, repository.top, found),
+        entries.keys(),
+        colliding=await run_in_thread(colliding_paths, repository.top, entries),
         unfetched=submodules.unfetched,
         pointers=staged.pointers() if wanted.has_lfs else (),
         is_short=histories[-1].history.is_short,
+        overlooked=await staged.overlooked_edits(),
     )
+    if 0 in wanted.depths and not wanted.remote_name:
+        warnings.append(_NO_REMOTE)
+    sent = staged.files | staged.lfs
     return PackedRepository(
         described=await _describe(repository, wanted, algorithm, histories, submodules),
         listing=staged.listing,
@@ -97,122 +93,23 @@ async def pack_repository(
         files=staged.files,
         links=links,
         lfs=staged.lfs,
-        untracked={path: sizes.get(path, 0) for path in found if path in listed.others},
+        untracked={path: sent[path].size if path in sent else 0 for path in entries if path in listed.others},
         histories=histories,
         submodules=submodules,
         warnings=tuple(warnings),
     )
 
 
-class _StagedFiles:
-    """Finds the listing of the staged files, and makes sure that it describes the contents that will be sent."""
-
-    def __init__(self, repository: LocalRepository, algorithm: str, sizes: Mapping[str, int]) -> None:
-        self._repository = repository
-        self._sizes = sizes
-        self._with_crlf: Collection[str] = ()
-        self.algorithm = algorithm
-        self.listing: Listing = {}
-        self.lfs: Collection[str] = ()
-        self.files: dict[str, ScannedFile] = {}
-
-    async def scan(self, head: Listing) -> None:
-        """Read each file once. Git reads one again only if its blob is neither rebuilt from it nor in `head`."""
-        self.lfs = set(await self._repository.paths_with("filter=lfs"))
-        self._with_crlf = set(await self._repository.paths_with("eol=crlf"))
-        await self._list()
-        self.files = await run_in_thread(self._scan, self._sizes)
-        if not (unsure := [path for path in self.files if not self._is_settled(path, head)]):
-            return
-        # An entry without times makes Git read the file and store its blob. A later change fails the checksum.
-        rows = b"".join(b"%s\t%s\0" % (self._row(path), os.fsencode(path)) for path in unsure)
-        await self._repository.git("update-index", "-z", "--index-info", stdin=rows)
-        await self._repository.update_index(unsure, "--add", "--remove")
-        await self._list()
-        again = await run_in_thread(self._scan, unsure)
-        self.files |= {path: one for path, one in again.items() if one.match is not BlobMatch.UNKNOWN}
-
-    def checked_links(self, found: Mapping[str, WorkingFile]) -> dict[str, bytes]:
-        """Return the target of each link, after checking that the listing agrees with all that was `found`."""
-        links = {}
-        for path, mode, written in found.values():
-            row = self._row(path)
-            listed_mode = row[: len(mode)].decode()
-            if listed_mode != mode and (mode in _SPECIAL or listed_mode in _SPECIAL):
-                raise self._changed(path)
-            if mode == LINK:
-                links[path] = self._checked_target(path, written)
-        return links
-
-    def pointers(self) -> list[str]:
-        """Return the LFS files whose contents were not fetched."""
-        return [path for path in self.lfs if path in self.files and self.files[path].is_pointer]
-
-    def rebuilt(self, head: Listing) -> set[bytes]:
-        """Return the ids of the blobs and trees that the agent computes from the files and listings."""
-        blobs = {id_in(row) for row in self.listing.values() if row.startswith(LINK.encode())}
-        blobs |= {id_in(self._row(path)) for path, one in self.files.items() if one.match is BlobMatch.EQUAL}
-        trees = set(tree_objects(self.listing, self.algorithm))
-        if head != self.listing:
-            trees |= tree_objects(head, self.algorithm).keys()
-        return blobs | trees
-
-    def converted(self) -> list[bytes]:
-        """Return the ids of the staged blobs that differ from their files."""
-        return [id_in(self._row(path)) for path, one in self.files.items() if one.match is not BlobMatch.EQUAL]
-
-    async def _list(self) -> None:
-        rows = parse_listing(await self._repository.git("ls-files", "-z", "--stage"))
-        self.listing = {path: row_of(*row.split()[:2]) for path, row in rows.items()}
-
-    def _scan(self, paths: Iterable[str]) -> dict[str, ScannedFile]:
-        top = str(self._repository.top)
-        return {
-            path: scan_file(
-                f"{top}/{path}",
-                self._sizes[path],
-                id_in(self._row(path)),
-                self.algorithm,
-                is_lfs=path in self.lfs,
-                keeps_cr=path in self._with_crlf,
-            )
-            for path in paths
-        }
-
-    def _is_settled(self, path: str, head: Listing) -> bool:
-        match = self.files[path].match
-        if match is BlobMatch.CONVERTED:
-            return head.get(os.fsencode(path)) == self._row(path)
-        return match is BlobMatch.EQUAL
-
-    def _checked_target(self, path: str, written: bytes) -> bytes:
-        if not is_link_target(written):
-            message = (
-                f"Git tracks {display_path(f'{self._repository.top}/{path}')} as a link, but it has no valid target"
-            )
-            raise PistageError(Code.INVALID, message, hint="restore it, or make it a file with `git rm --cached`")
-        # Git converts the separators of a link on Windows, and the line endings of a file that stands for a link.
-        for target in (written, written.replace(b"\\", b"/"), written.replace(b"\r\n", b"\n")):
-            if object_id(self.algorithm, b"blob", len(target), [target]) == id_in(self._row(path)):
-                return target
-        raise self._changed(path)
-
-    def _row(self, path: str) -> bytes:
-        if (row := self.listing.get(os.fsencode(path))) is None:
-            raise self._changed(path)
-        return row
-
-    def _changed(self, path: str) -> TreeChangedError:
-        return TreeChangedError.of(f"{self._repository.top}/{path}")
-
-
-def _sizes(top: Path, found: Iterable[WorkingFile]) -> dict[str, int]:
-    directory = str(top)
-    return {one.path: size_of(f"{directory}/{one.path}") for one in found if one.mode not in _SPECIAL}
+async def _declared_submodules(
+    repository: LocalRepository, listed: TreeListing, entries: Mapping[str, WorkingFile]
+) -> LocalSubmodules:
+    """Find the submodules that a clone would fetch. The others, as with `update = none`, may be private or huge."""
+    submodules = await repository.submodules(listed, entries.keys())
+    return replace(submodules, fetched=tuple(sorted({one.path for one in submodules.declared})))
 
 
 async def _pack_histories(
-    repository: LocalRepository, wanted: WantedRepository, staged: _StagedFiles, head: Listing, scratch: Path
+    repository: LocalRepository, wanted: WantedRepository, staged: StagedFiles, head: Listing, scratch: Path
 ) -> tuple[PackedHistory, ...]:
     known = await run_in_thread(staged.rebuilt, head)
     converted = staged.converted()

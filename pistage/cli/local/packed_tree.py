@@ -1,6 +1,6 @@
 """Packs a working tree for `pistage run --remote`, in the layout of `pistage.wire.uploaded_tree`.
 
-The files are those of a local run, and are read where they are. Nothing is written to the tree or its repository.
+The files are those of a local run, and most are read where they are. Nothing is written to the tree or its repository.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from pistage.git.local_repository import LocalRepository
 from pistage.git.objects import Listing, listing_lines, object_id, row_of
 from pistage.git.working_files import EXECUTABLE, SUBMODULE
 from pistage.wire.bundles import BLOCK_BYTES_MAX, BundleEntry, FileKind
-from pistage.wire.uploaded_tree import FILES, LISTING, MANIFEST, TreeManifest, git_file
+from pistage.wire.uploaded_tree import FILES, LFS_CONTENTS, LISTING, MANIFEST, TreeManifest, git_file
 
 _GIT_S: Final = 600.0
 # An edit changes a block of the files, one of the listing and some of the history, so these blocks are small.
@@ -40,23 +40,25 @@ _Source = Callable[[], Iterable[bytes]]
 class PackedTree:
     """The `entries` of an uploaded tree in their order, and the `lengths` of the blocks to cut their contents into.
 
-    `untracked` maps the path of each untracked file to its size.
+    `untracked` maps the path of each untracked file to its size. `sizes` has that of every entry, by a name for people.
     """
 
-    def __init__(self, repositories: Sequence[PackedRepository], *, has_submodules: bool) -> None:
+    def __init__(self, repositories: Sequence[PackedRepository], *, has_submodules: bool, has_lfs: bool) -> None:
         self.entries: list[BundleEntry] = []
         self.lengths: list[int] = []
         self.untracked: dict[str, int] = {}
+        self.sizes: dict[str, int] = {}
         self.warnings = tuple(warning for one in repositories for warning in one.warnings)
         self._sources: dict[str, _Source] = {}
         self._add_rows(LISTING, listing_lines(_with_submodule_changes(repositories)))
         manifest = TreeManifest(
-            repositories=tuple(one.described for one in repositories), has_submodules=has_submodules
+            repositories=tuple(one.described for one in repositories), has_submodules=has_submodules, has_lfs=has_lfs
         )
         self._add_rows(MANIFEST, {b"": manifest.pack()})
         for number, repository in enumerate(repositories):
             self._add_git_files(number, repository)
         files = [entry for repository in repositories for entry in self._working_files(repository)]
+        files += [entry for repository in repositories for entry in self._lfs_contents(repository)]
         self.entries += files
         self.lengths += lengths_by_path(files, _FILE_AVERAGES)
         self.size = sum(self.lengths)
@@ -81,13 +83,14 @@ class PackedTree:
         if number:
             self._add_rows(git_file(number, LISTING), listing_lines(repository.listing))
         self._add_rows(git_file(number, "committed"), listing_lines(repository.committed))
-        lfs = sorted(map(os.fsencode, repository.lfs))
-        self._add_rows(git_file(number, "lfs"), {path: path + b"\0" for path in lfs})
         for one in repository.histories:
             lines = sorted(os.fsencode(f"{name} {ref}\n") for ref, name in one.history.refs.items())
             self._add_rows(git_file(number, f"refs-{one.depth}"), {line: line for line in lines})
             if one.pack is not None:
-                self._add(git_file(number, f"pack-{one.depth}"), one.pack.parts, partial(_read_pack, one.pack))
+                path = git_file(number, f"pack-{one.depth}")
+                self._add(path, one.pack.parts, partial(_read_pack, one.pack))
+                history = f"{os.fsdecode(repository.described.prefix)}.git for checkout.depth: {one.depth}"
+                self.sizes[history] = self.sizes.pop(path)
 
     def _add_rows(self, path: str, rows: Mapping[bytes, bytes]) -> None:
         sizes = {key: len(row) for key, row in rows.items()}
@@ -96,6 +99,7 @@ class PackedTree:
     def _add(self, path: str, parts: Mapping[bytes, int], source: _Source) -> None:
         """Add a file whose blocks end between its `parts`, at places that the names of the parts decide."""
         self.entries.append(BundleEntry(path=path, size=sum(parts.values())))
+        self.sizes[path] = self.entries[-1].size
         named = [BundleEntry(path=name.decode("latin-1"), size=size) for name, size in parts.items()]
         self.lengths += lengths_by_path(named, _GIT_AVERAGES)
         self._sources[path] = source
@@ -115,6 +119,17 @@ class PackedTree:
                 entries.append(BundleEntry(path=place, kind=FileKind.LINK, mode=0o777, target=os.fsdecode(target)))
             else:
                 entries.append(BundleEntry(path=place, kind=FileKind.DIRECTORY, mode=0o755))
+            self.sizes[prefix + path] = self.sizes.get(prefix + path, 0) + entries[-1].size
+        return entries
+
+    def _lfs_contents(self, repository: PackedRepository) -> list[BundleEntry]:
+        prefix = os.fsdecode(repository.described.prefix)
+        entries = []
+        for path, file in sorted(repository.lfs.items()):
+            place = f"{LFS_CONTENTS}{prefix}{path}"
+            entries.append(BundleEntry(path=place, size=file.size))
+            self._sources[place] = file.pieces
+            self.sizes[prefix + path] += file.size
         return entries
 
 
@@ -139,7 +154,8 @@ async def pack_tree(
         except OSError as error:
             raise PistageError(Code.CONFLICT, f"cannot pack the working tree: {error}") from None
         has_submodules = any(one.has_submodules for one in checkouts)
-        yield await run_in_thread(partial(PackedTree, repositories, has_submodules=has_submodules))
+        has_lfs = any(one.has_lfs for one in checkouts)
+        yield await run_in_thread(partial(PackedTree, repositories, has_submodules=has_submodules, has_lfs=has_lfs))
 
 
 async def _pack_repositories(

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from pistage.agent.attempt.env_vars import step_environment
-from pistage.core.plans.git import Checkout, GitFacts
+from pistage.core.plans.git import Checkout, GitEvent, GitFacts, RemoteTree
 from pistage.core.plans.git_variables import git_variables
 from pistage.core.plans.plan import Parameter
 from tests.support.agent.fake_master import an_assign, script, task
@@ -54,6 +54,12 @@ def test_plugin_settings_cannot_override_git_variables() -> None:
 def test_git_config_variables_of_a_step_are_preserved() -> None:
     env = variables(a_push(), env={"GIT_CONFIG_COUNT": "1", "GIT_CONFIG_KEY_0": "user.name"})
     assert [env[f"GIT_CONFIG_{name}"] for name in ("COUNT", "KEY_0", "KEY_1")] == ["2", "user.name", "safe.directory"]
+
+
+def test_only_a_local_run_gets_the_lfs_filters_without_asking() -> None:
+    tree = RemoteTree(repository="prices", repository_id="1", user="ada", bundle="")
+    assert "filter.lfs.clean" in variables(a_push(event=GitEvent.LOCAL)).values()
+    assert "filter.lfs.clean" not in variables(a_push(event=GitEvent.LOCAL, remote=tree)).values()
 
 
 def test_every_git_variable_is_documented() -> None:

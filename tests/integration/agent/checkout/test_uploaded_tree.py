@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import shutil
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
@@ -54,6 +55,17 @@ def state_of(directory: Path) -> dict[Path, int]:
 
 def files_in(made: Workspace) -> list[str]:
     return sorted(str(one.relative_to(made.directory)) for one in made.directory.rglob("*") if not one.is_dir())
+
+
+def is_sent(remote: RemoteCheckouts, text: bytes) -> bool:
+    """Return whether the last upload has `text` in a file, or in an object of a pack."""
+    probe = WorkingTree(remote.directory / "probe")
+    for path, (_, content) in remote.contents.items():
+        if "/pack-" in path:
+            subprocess.run(["git", "unpack-objects"], cwd=probe.directory, env=ENVIRONMENT, input=content, check=True)
+    words = ["git", "cat-file", "--batch-all-objects", "--batch"]
+    objects = subprocess.check_output(words, cwd=probe.directory, env=ENVIRONMENT)
+    return text in objects or any(text in content for _, content in remote.contents.values())
 
 
 def assert_sound(made: Workspace) -> None:
@@ -233,17 +245,23 @@ async def test_submodules_arrive_with_their_changes(tmp_path: Path, tree: Workin
 
 
 @pytest.mark.git_lfs
-async def test_lfs_files_arrive_with_their_contents(tree: WorkingTree, remote: RemoteCheckouts) -> None:
+async def test_lfs_contents_go_only_to_tasks_that_want_them(tree: WorkingTree, remote: RemoteCheckouts) -> None:
     tree.git("lfs", "install", "--local", "--skip-repo")
     pointer = f"version https://git-lfs.github.com/spec/v1\noid sha256:{'0' * 64}\nsize 1\n"
-    files = {"a.png": "large\r\n" * 500, "b.png": "old", "empty.png": "", "far.png": pointer}
+    files = {"a.png": "large\r\n" * 5000, "b.png": "old", "empty.png": "", "far.png": pointer}
     tree.commit({".gitattributes": "*.png filter=lfs -text\n", **files})
     write(tree, {"b.png": "new"})
-    made = await remote(tree, has_lfs=True)
+    facts = await remote.upload(tree, [Checkout(has_lfs=True), Checkout()])
     assert remote.warnings == ("the checkout lacks the contents of LFS files: far.png; run `git lfs pull`",)
+    without = await remote.check_out(facts)
+    made = await remote.check_out(facts, has_lfs=True)
+    selected = await remote.check_out(facts, task(script("true"), reuse=Reuse(paths=("b.png",))), has_lfs=True)
     tree.commit()
     assert remote.contents["listing"][1].decode() == tree.git("ls-tree", "-r", "-z", "HEAD")
+    assert [without.read(name).strip() for name in files] == [tree.git("show", f"HEAD:{name}") for name in files]
+    assert_sound(without)
     assert made.git("fsck", "--no-dangling") == ""
+    assert made.read("b.png") == selected.read("b.png") == "new"
     for name in ("a.png", "b.png"):
         (made.directory / name).unlink()
     of_step = ENVIRONMENT | git_environment({}, has_lfs=True, has_several_users=False)
@@ -251,13 +269,121 @@ async def test_lfs_files_arrive_with_their_contents(tree: WorkingTree, remote: R
     assert ((made.directory / "a.png").read_bytes().decode(), made.read("b.png")) == (files["a.png"], "new")
 
 
-async def test_filtered_files_arrive_without_their_filter(tree: WorkingTree, remote: RemoteCheckouts) -> None:
-    tree.git("config", "filter.rot.clean", "tr a-z n-za-m")
-    tree.commit({".gitattributes": "*.rot filter=rot\n", "a.rot": "abc"})
-    write(tree, {"b.rot": "def"})
+@pytest.mark.git_lfs
+async def test_lfs_contents_that_no_task_wants_are_neither_sent_nor_counted(
+    tree: WorkingTree, remote: RemoteCheckouts
+) -> None:
+    tree.git("lfs", "install", "--local", "--skip-repo")
+    tree.commit({".gitattributes": "*.png filter=lfs -text\n", "a.png": "hush"})
+    write(tree, {"new.png": "hush too"})
+    counted: dict[str, int] = {}
+    async with pack_tree(tree.directory, facts_of(tree), (), "origin", check_sizes=counted.update):
+        assert list(counted) == [".gitattributes"]
+    facts = await remote.upload(tree)
+    assert not is_sent(remote, b"hush")
+    assert_sound(await remote.check_out(facts))
+    with pytest.raises(ExecutionError, match="needs LFS files, but they were not uploaded"):
+        await remote.check_out(facts, has_lfs=True)
+
+
+@pytest.mark.parametrize("has_lfs", [False, True])
+async def test_file_that_was_committed_before_lfs_keeps_its_blob(
+    tree: WorkingTree, remote: RemoteCheckouts, has_lfs: bool
+) -> None:
+    write(tree, {"a.png": "x" * 5000})
+    os.utime(tree.directory / "a.png", (1e9, 1e9))
+    commit = tree.commit({".gitattributes": "*.png filter=lfs -text\n"})
+    (await remote(tree, has_lfs=has_lfs)).check(commit)
+
+
+async def test_files_that_a_filter_encrypts_arrive_as_in_a_clone(tree: WorkingTree, remote: RemoteCheckouts) -> None:
+    tree.git("config", "filter.crypt.clean", "echo $$; tr a-z n-za-m")  # the first line is a random salt
+    tree.git("config", "filter.crypt.smudge", "tail -n +2 | tr a-z n-za-m")
+    tree.git("config", "filter.crypt.required", "true")
+    tree.git("config", "core.autocrlf", "true")
+    write(tree, {"keys/same": "hush same\n", "keys/edited": "hush\n"})
+    os.utime(tree.directory / "keys/same", (1e9, 1e9))
+    tree.commit({".gitattributes": "keys/* filter=crypt\n"})
+    write(tree, {"keys/edited": "hush edited\n", "keys/new": "hush new\n"})
+    before = state_of(tree.directory)
     made = await remote(tree)
-    assert (made.read("a.rot"), made.git("show", "HEAD:a.rot"), made.git("show", ":b.rot")) == ("abc", "nop", "qrs")
+    assert state_of(tree.directory) == before
+    assert not is_sent(remote, b"hush")
+    assert made.git("status", "--porcelain").split("\n") == ["M  keys/edited", "A  keys/new"]
+    for name, text in {"same": b"fnzr", "edited": b"rqvgrq", "new": b"arj"}.items():
+        assert (made.directory / "keys" / name).read_bytes().endswith(b"\nuhfu %s\n" % text)
     assert "filter" not in made.read(".git/config")
+    assert_sound(made)
+
+
+@pytest.mark.parametrize("flag", ["--assume-unchanged", "--skip-worktree"])
+async def test_edits_that_git_overlooks_stay_on_the_machine(
+    tree: WorkingTree, remote: RemoteCheckouts, flag: str
+) -> None:
+    files = {"settings": "password=\n", "same": "1\n", "a.bat": "rem\r\n"}
+    commit = tree.commit({".gitattributes": "*.bat eol=crlf\n", **files})
+    tree.git("update-index", flag, *files)
+    write(tree, {"settings": "password=hush\n", "a.bat": "rem hush\r\n"})
+    made = await remote(tree)
+    assert not is_sent(remote, b"hush")
+    assert {name: (made.directory / name).read_bytes().decode() for name in files} == files
+    assert remote.warnings == (
+        "the checkout lacks edits to files with Git's flag assume-unchanged or skip-worktree: a.bat, settings",
+    )
+    made.check(commit)
+
+
+async def test_only_submodules_that_a_clone_would_fetch_are_sent(
+    tmp_path: Path, tree: WorkingTree, remote: RemoteCheckouts
+) -> None:
+    WorkingTree(tmp_path / "library").commit({"l": "hush"})
+    for path in ("optional", "linked", "damaged"):
+        tree.git(*ANY_PROTOCOL, "submodule", "add", "-q", str(tmp_path / "library"), path)
+    tree.git("config", "-f", ".gitmodules", "submodule.optional.update", "none")
+    WorkingTree(tree.directory / "undeclared").commit({"u": "hush"})
+    tree.commit()
+    shutil.rmtree(tree.directory / "linked")
+    (tree.directory / "linked").symlink_to(tmp_path / "library")
+    (tree.directory / "damaged/.git").unlink()
+    (tree.directory / "damaged/.git").mkdir()
+    made = await remote(tree, has_submodules=True)
+    assert not is_sent(remote, b"hush")
+    assert made.git("status", "--porcelain") == "T  linked"
+    assert "submodules that were not fetched: damaged" in remote.warnings[0]
+
+
+async def test_every_kind_of_ignored_file_stays_on_the_machine(
+    tmp_path: Path, tree: WorkingTree, remote: RemoteCheckouts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write(Workspace(tmp_path), {"git/ignore": "global\n"})
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.setenv("HOME", str(tmp_path))
+    tree.commit({"build": "a file", "tracked": "1", "removed": "1"})
+    tree.git("worktree", "add", "-q", "../linked")
+    write(tree, {".git/info/exclude": "excluded\n"})
+    linked = Workspace(tmp_path / "linked")
+    (linked.directory / "build").unlink()
+    linked.git("rm", "-q", "--cached", "removed")
+    write(linked, {".gitignore": "build/\ntracked\nremoved\n", "tracked": "2"})
+    write(linked, dict.fromkeys(["global", "excluded", "build/a", "removed"], "hush"))
+    made = await remote(linked)
+    assert not is_sent(remote, b"hush")
+    assert made.git("status", "--porcelain").split("\n") == ["A  .gitignore", "D  build", "D  removed", "M  tracked"]
+
+
+async def test_name_that_git_rejects_is_reported(tree: WorkingTree, remote: RemoteCheckouts) -> None:
+    write(tree, {"backup/.GIT/config": ""})
+    with pytest.raises(PistageError, match=r"Git does not accept the name .*backup/\.GIT/config"):
+        await remote(tree)
+
+
+async def test_full_history_has_a_readable_name_and_needs_a_remote(tree: WorkingTree) -> None:
+    tree.commit({"large": Random(0).randbytes(10_000)})
+    tree.commit({"large": None, "manifest": "1"})
+    async with pack_tree(tree.directory, facts_of(tree), [Checkout(depth=0)], "") as packed:
+        assert max(packed.sizes, key=packed.sizes.__getitem__) == ".git for checkout.depth: 0"
+        assert sum(packed.sizes.values()) == packed.size
+        assert "lacks the repository's branches" in packed.warnings[0]
 
 
 async def test_crlf_is_dropped_at_the_border_of_two_pieces(tree: WorkingTree, remote: RemoteCheckouts) -> None:
@@ -408,7 +534,7 @@ def with_submodule(prefix: bytes) -> Callable[[BundleContents], object]:
         manifest = unpack_manifest(contents["manifest"][1])
         (main,) = manifest.repositories
         with_file("manifest", replace(manifest, repositories=(main, replace(main, prefix=prefix))).pack())(contents)
-        for name in ("listing", "committed", "lfs", "refs-1"):
+        for name in ("listing", "committed", "refs-1"):
             with_file(f"git/1/{name}", b"")(contents)
 
     return change
@@ -421,7 +547,7 @@ MALFORMED: dict[str, Callable[[BundleContents], object]] = {
     "an unknown entry": with_file("config", b""),
     "manifest is malformed": with_file("manifest", b"\xc1"),
     "no manifest": lambda contents: contents.pop("manifest"),
-    "git/0/lfs is missing": lambda contents: contents.pop("git/0/lfs"),
+    "git/0/committed is missing": lambda contents: contents.pop("git/0/committed"),
     "a path without a file": lambda contents: contents.pop("files/a"),
     "listing is malformed": with_file("listing", b"100644 blob 12\ta\0"),
     "a listing is malformed": with_file("git/0/committed", b"\xff\0"),

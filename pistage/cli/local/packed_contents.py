@@ -1,0 +1,209 @@
+"""Decides which content is sent for each file of a repository, and stages the files so that the listing describes it.
+
+A file is sent as it is on disk, unless a push would keep that content on the machine. That applies to a file with a
+clean filter, which may encrypt it, and to one whose edits Git is told to overlook. The staged version replaces those.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Iterable, Mapping
+from pathlib import Path
+from typing import Final
+
+from pistage.background import run_in_thread
+from pistage.cli.local.packed_files import BlobMatch, ScannedFile, TreeChangedError, scan_file, size_of
+from pistage.core.paths.display import display_path
+from pistage.errors import Code, PistageError
+from pistage.git.local_repository import LocalRepository
+from pistage.git.objects import Listing, id_in, object_id, parse_listing, row_of, tree_objects
+from pistage.git.working_files import LINK, SUBMODULE, TreeListing, WorkingFile, is_link_target
+from pistage.value import Frozen
+
+_SPECIAL: Final = (LINK, SUBMODULE)
+_LFS: Final = "lfs"
+
+
+class UnreadFiles(Frozen):
+    """The entries of a working tree, before any file is read.
+
+    `sizes` lacks the LFS files if no task wants their contents. `filters` has the name of each file's filter, and
+    `overlooked` has the files with the flag assume-unchanged or skip-worktree.
+    """
+
+    entries: Mapping[str, WorkingFile]
+    sizes: Mapping[str, int]
+    filters: Mapping[str, str]
+    overlooked: frozenset[str]
+
+
+async def find_files(
+    repository: LocalRepository, listed: TreeListing, entries: Mapping[str, WorkingFile], *, has_lfs: bool
+) -> UnreadFiles:
+    regular = [path for path, one in entries.items() if one.mode not in _SPECIAL]
+    filters = await repository.filters_of(regular)
+    wanted = [path for path in regular if has_lfs or filters.get(path) != _LFS]
+    flagged = (listed.assumed | listed.sparse).intersection(regular)
+    return UnreadFiles(
+        entries=entries,
+        sizes=await run_in_thread(_sizes, repository.top, wanted),
+        filters=filters,
+        overlooked=frozenset(path for path in flagged if listed.modes[path] not in _SPECIAL),
+    )
+
+
+class StagedFiles:
+    """The `listing` of a commit of all changes, the `files` that a clone of it has, and the contents of `lfs` files."""
+
+    def __init__(self, repository: LocalRepository, algorithm: str, found: UnreadFiles) -> None:
+        self._repository = repository
+        self._found = found
+        self._with_crlf: Collection[str] = ()
+        self.algorithm = algorithm
+        self.listing: Listing = {}
+        self.files: dict[str, ScannedFile] = {}
+        self.lfs: dict[str, ScannedFile] = {}
+
+    async def scan(self, listed: TreeListing, head: Listing, scratch: Path) -> None:
+        """Stage and read the files. Git reads one again only if its blob is neither rebuilt from it nor in `head`."""
+        found = self._found
+        top = self._repository.top
+        await self._repository.stage(scratch, listed, found.entries.keys(), unread=found.overlooked, writes_blobs=False)
+        await self._list()
+        await self._refuse_invalid_names()
+        self._with_crlf = set(await self._repository.paths_with("eol=crlf"))
+        self.files = await run_in_thread(self._scan, top, found.sizes)
+        if unsure := [path for path in {*self.files, *found.filters} if not self._is_settled(path, head)]:
+            await self._store_blobs(unsure)
+        self.lfs = {path: one for path, one in self.files.items() if self._is_lfs_content(path, one)}
+        if replaced := [path for path in {*found.filters, *found.overlooked} if self._is_replaced(path)]:
+            copies = scratch / "files"
+            await self._repository.write_unfiltered(replaced, copies, set(found.filters.values()))
+            self.files |= await run_in_thread(self._scan, copies, await run_in_thread(_sizes, copies, replaced))
+
+    def checked_links(self) -> dict[str, bytes]:
+        """Return the target of each link, after checking that the listing agrees with all that was found."""
+        links = {}
+        for path, mode, written in self._found.entries.values():
+            row = self._row(path)
+            listed_mode = row[: len(mode)].decode()
+            if listed_mode != mode and (mode in _SPECIAL or listed_mode in _SPECIAL):
+                raise self._changed(path)
+            if mode == LINK:
+                links[path] = self._checked_target(path, written)
+        return links
+
+    def pointers(self) -> list[str]:
+        """Return the LFS files whose contents are not sent."""
+        managed = (path for path, name in self._found.filters.items() if name == _LFS)
+        return [path for path in managed if self.files[path].is_pointer and path not in self.lfs]
+
+    async def overlooked_edits(self) -> set[str]:
+        """Return the files that have edits which are not sent."""
+        if not self._found.overlooked:
+            return set()
+        modified = os.fsdecode(await self._repository.git("ls-files", "-z", "--modified"))
+        return set(modified.split("\0")) & self._found.overlooked
+
+    def rebuilt(self, head: Listing) -> set[bytes]:
+        """Return the ids of the blobs and trees that the agent computes from the files and listings."""
+        blobs = {id_in(row) for row in self.listing.values() if row.startswith(LINK.encode())}
+        blobs |= {id_in(self._row(path)) for path, one in self.files.items() if one.match is BlobMatch.EQUAL}
+        trees = set(tree_objects(self.listing, self.algorithm))
+        if head != self.listing:
+            trees |= tree_objects(head, self.algorithm).keys()
+        return blobs | trees
+
+    def converted(self) -> list[bytes]:
+        """Return the ids of the staged blobs that differ from their files."""
+        return sorted(id_in(self._row(path)) for path, one in self.files.items() if one.match is not BlobMatch.EQUAL)
+
+    async def _list(self) -> None:
+        rows = parse_listing(await self._repository.git("ls-files", "-z", "--stage"))
+        self.listing = {path: row_of(*row.split()[:2]) for path, row in rows.items()}
+
+    async def _refuse_invalid_names(self) -> None:
+        """Raise an error for a file that Git has silently left out, such as one in a directory named `.GIT`."""
+        if not (absent := self._unstaged(self._found.entries)):
+            return
+        await self._repository.update_index(absent, "--add", "--remove", "--info-only")  # an editor was replacing it
+        await self._list()
+        for path in self._unstaged(absent):
+            if os.path.lexists(file := f"{self._repository.top}/{path}"):  # noqa: ASYNC240 - one quick call
+                message = f"Git does not accept the name {display_path(file)}"
+                raise PistageError(Code.INVALID, message, hint="rename the file, or add it to .gitignore")
+            raise self._changed(path)
+
+    def _unstaged(self, paths: Iterable[str]) -> list[str]:
+        return [path for path in paths if os.fsencode(path) not in self.listing]
+
+    async def _store_blobs(self, paths: Collection[str]) -> None:
+        # An entry without times makes Git read the file and store its blob. A later change fails the checksum.
+        rows = b"".join(b"%s\t%s\0" % (self._row(path), os.fsencode(path)) for path in sorted(paths))
+        await self._repository.git("update-index", "-z", "--index-info", stdin=rows)
+        await self._repository.update_index(paths, "--add", "--remove")
+        await self._list()
+        sizes = {path: self._found.sizes[path] for path in paths if path in self.files}
+        again = await run_in_thread(self._scan, self._repository.top, sizes)
+        for path, one in again.items():
+            if one.match is not BlobMatch.UNKNOWN or path in self._found.filters:
+                self.files[path] = one
+
+    def _scan(self, directory: Path, sizes: Mapping[str, int]) -> dict[str, ScannedFile]:
+        top = str(directory)
+        return {
+            path: scan_file(
+                f"{top}/{path}",
+                size,
+                id_in(self._row(path)),
+                self.algorithm,
+                is_lfs=self._found.filters.get(path) == _LFS,
+                keeps_cr=path in self._with_crlf,
+            )
+            for path, size in sizes.items()
+        }
+
+    def _match(self, path: str) -> BlobMatch:
+        return self.files[path].match if path in self.files else BlobMatch.UNKNOWN
+
+    def _is_settled(self, path: str, head: Listing) -> bool:
+        match = self._match(path)
+        if match is BlobMatch.EQUAL or path in self._found.overlooked:
+            return True
+        is_committed = head.get(os.fsencode(path)) == self._row(path)
+        if match is BlobMatch.CONVERTED:
+            return is_committed
+        # Only a filter explains the difference. Running it again takes long, and a cipher may give another result.
+        is_opaque = path not in self.files or self._found.filters.get(path, _LFS) != _LFS
+        return is_committed and is_opaque
+
+    def _is_lfs_content(self, path: str, file: ScannedFile) -> bool:
+        return file.match is BlobMatch.CONVERTED and self._found.filters.get(path) == _LFS
+
+    def _is_replaced(self, path: str) -> bool:
+        return path in self.lfs or self._match(path) is BlobMatch.UNKNOWN
+
+    def _checked_target(self, path: str, written: bytes) -> bytes:
+        if not is_link_target(written):
+            message = (
+                f"Git tracks {display_path(f'{self._repository.top}/{path}')} as a link, but it has no valid target"
+            )
+            raise PistageError(Code.INVALID, message, hint="restore it, or make it a file with `git rm --cached`")
+        # Git converts the separators of a link on Windows, and the line endings of a file that stands for a link.
+        for target in (written, written.replace(b"\\", b"/"), written.replace(b"\r\n", b"\n")):
+            if object_id(self.algorithm, b"blob", len(target), [target]) == id_in(self._row(path)):
+                return target
+        raise self._changed(path)
+
+    def _row(self, path: str) -> bytes:
+        if (row := self.listing.get(os.fsencode(path))) is None:
+            raise self._changed(path)
+        return row
+
+    def _changed(self, path: str) -> TreeChangedError:
+        return TreeChangedError.of(f"{self._repository.top}/{path}")
+
+
+def _sizes(top: Path, paths: Iterable[str]) -> dict[str, int]:
+    directory = str(top)
+    return {path: size_of(f"{directory}/{path}") for path in paths}

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from enum import IntEnum
 from hashlib import sha256
+from itertools import pairwise
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -184,11 +185,7 @@ def unpack_entries(blocks: Iterable[bytes]) -> list[BundleEntry]:
     paths = {entry.path for entry in entries}
     if len(paths) < len(entries) or (paths and not is_clean("/".join(paths))):
         raise _damaged()
-    leaves = {entry.path for entry in entries if entry.kind is not FileKind.DIRECTORY}
-    parents = {""}
-    while paths := {path.rpartition("/")[0] for path in paths} - parents:
-        parents |= paths
-    if not leaves.isdisjoint(parents):
+    if _has_entry_below_a_leaf(entries):
         raise _damaged()
     return entries
 
@@ -209,6 +206,17 @@ def unpack_outer_links(root: BundleRoot) -> list[BundleEntry]:
     if any(link.kind is not FileKind.LINK for link in links):
         raise _damaged()
     return [replace(link, is_outer=True) for link in links]
+
+
+def _has_entry_below_a_leaf(entries: Sequence[BundleEntry]) -> bool:
+    """Return whether a path passes through a file or a link.
+
+    Listing all ancestors would take quadratic memory for a deep path. With a trailing slash, the paths below a path
+    sort directly after it.
+    """
+    leaves = {f"{entry.path}/" for entry in entries if entry.kind is not FileKind.DIRECTORY}
+    ordered = sorted(f"{entry.path}/" for entry in entries)
+    return any(after.startswith(path) and path in leaves for path, after in pairwise(ordered))
 
 
 def _row(entry: BundleEntry) -> list[Any]:

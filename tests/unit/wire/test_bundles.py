@@ -4,6 +4,7 @@ A bundle has blocks of file entries, and a root record that lists all its blocks
 """
 
 import random
+import tracemalloc
 
 import pytest
 
@@ -56,6 +57,29 @@ def test_entry_below_a_link_or_a_file_is_rejected(above: FileKind) -> None:
     for order in ([first, BundleEntry(path="a/b/c")], [BundleEntry(path="a/b/c"), first]):
         with pytest.raises(PistageError, match="not a valid index"):
             bundles.unpack_entries(bundles.pack_entries(order))
+
+
+def test_entries_are_rejected_exactly_if_one_is_below_a_file() -> None:
+    chance = random.Random(1)
+    for _ in range(1_000):
+        paths = {"/".join(chance.choices(["a", "a.b", "a0", "a b"], k=chance.randint(1, 3))): None for _ in range(5)}
+        entries = [BundleEntry(path=path, kind=chance.choice([FileKind.FILE, FileKind.DIRECTORY])) for path in paths]
+        files = tuple(f"{one.path}/" for one in entries if one.kind is FileKind.FILE)
+        if any(path.startswith(files) for path in paths):
+            with pytest.raises(PistageError, match="not a valid index"):
+                bundles.unpack_entries(bundles.pack_entries(entries))
+        else:
+            assert bundles.unpack_entries(bundles.pack_entries(entries)) == entries
+
+
+def test_deep_path_takes_memory_in_proportion_to_its_length() -> None:
+    packed = list(bundles.pack_entries([BundleEntry(path="d/" * 10_000 + "a")]))
+    tracemalloc.start()
+    try:
+        bundles.unpack_entries(packed)
+        assert tracemalloc.get_traced_memory()[1] < 1_000_000  # its ancestors have 100 MB
+    finally:
+        tracemalloc.stop()
 
 
 def with_outer_links(*links: BundleEntry) -> BundleRoot:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 from pistage.core.repositories.submodule_urls import is_same_repository, public_url, submodule_url
 from pistage.errors import Code, PistageError
@@ -20,6 +20,7 @@ _GIT_S: Final = 60.0
 _NAMED_MAX: Final = 10
 _CONFIGURED: Final = re.compile(r"remote\.(.+)\.(?:url|pushurl)\n(.+)", re.DOTALL)
 _REWRITTEN: Final = re.compile(r"^(.+?)\t(.+) \((?:fetch|push)\)", re.MULTILINE)
+_SSH_PATH: Final = re.compile(r"(?:ssh://[^/]+/|[^/:]{2,}:(?!//))(?P<path>.+)")  # one letter is a drive
 
 #: The addresses of each remote, by its name.
 Remotes = Mapping[str, Sequence[str]]
@@ -44,7 +45,7 @@ def read_remotes(top: Path) -> Remotes:
 
 def find_repository(remotes: Remotes, repositories: Sequence[RepositoryState]) -> RepositoryState:
     """Return the only repository that has the address of a remote. Raise PistageError `usage` for none or several."""
-    found = [one for one in repositories if remote_of(remotes, one)]
+    found = [one for one in repositories if _names_with(_is_address_of, remotes, one)]
     if len(found) == 1:
         return found[0]
     if found:
@@ -62,9 +63,24 @@ def find_repository(remotes: Remotes, repositories: Sequence[RepositoryState]) -
 
 
 def remote_of(remotes: Remotes, repository: RepositoryState) -> str:
-    """Return the name of a remote that has the repository's address, preferably `origin`, or ""."""
-    names = [name for name, addresses in remotes.items() if any(_is_address_of(one, repository) for one in addresses)]
+    """Return the name of a remote that has the repository's address, preferably `origin`, or "".
+
+    If none has it, the user has named the repository, and an SSH address with its path counts on any host.
+    """
+    names = _names_with(_is_address_of, remotes, repository) or _names_with(_is_alias_of, remotes, repository)
     return "origin" if "origin" in names else next(iter(names), "")
+
+
+def _names_with(
+    matches: Callable[[str, RepositoryState], bool], remotes: Remotes, repository: RepositoryState
+) -> list[str]:
+    return [name for name, addresses in remotes.items() if any(matches(one, repository) for one in addresses)]
+
+
+def _is_alias_of(address: str, repository: RepositoryState) -> bool:
+    found = _SSH_PATH.fullmatch(address)
+    host = urlsplit(repository["url"]).netloc.rpartition("@")[2]
+    return found is not None and _is_address_of(f"ssh://{host}/{found['path']}", repository)
 
 
 def _is_address_of(address: str, repository: RepositoryState) -> bool:

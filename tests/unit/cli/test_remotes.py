@@ -42,7 +42,8 @@ def test_each_spelling_of_an_address_matches(home: str, address: str) -> None:
         "https://git.example.org/ada/prices",
         "https://git.example.org/shop/prices-old",
         "https://git.example.org.evil.test/shop/prices",
-        "git@alias:shop/prices.git",
+        "git@alias:ada/prices.git",
+        "C:/shop/prices",
         "../prices.git",
         "/srv/git.example.org/shop/prices",
         "C:\\shop\\prices",
@@ -50,6 +51,14 @@ def test_each_spelling_of_an_address_matches(home: str, address: str) -> None:
 )
 def test_another_address_does_not_match_by_its_name(address: str) -> None:
     assert remote_of({"origin": [address]}, PRICES) == ""
+
+
+@pytest.mark.parametrize("address", ["git@alias:shop/prices.git", "alias:shop/prices", "ssh://alias:22/shop/prices"])
+def test_ssh_alias_finds_no_repository_but_is_the_remote_of_a_named_one(address: str) -> None:
+    with pytest.raises(PistageError, match="--repo"):
+        find_repository({"origin": [address]}, [PRICES])
+    assert remote_of({"origin": ["git@alias:ada/prices"], "team": [address]}, PRICES) == "team"
+    assert remote_of({"origin": [address], "team": [PRICES["url"]]}, PRICES) == "team"
 
 
 def test_only_a_git_provider_ignores_the_case_of_paths() -> None:

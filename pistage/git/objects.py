@@ -19,7 +19,8 @@ Listing = dict[bytes, bytes]
 #: The row of a path that a tree lacks, in a difference of two listings.
 ABSENT: Final = b"000000"
 LFS_POINTER_START: Final = b"version https://git-lfs.github.com/spec/v1"
-DEPTH_MAX: Final = 256  # levels of directories
+_DEPTH_MAX: Final = 256  # levels of directories
+_DIRECTORY_BYTES_MAX: Final = 64 * limits.MIB  # of all their paths together
 
 
 def object_id(algorithm: str, kind: bytes, size: int, pieces: Iterable[bytes]) -> bytes:
@@ -71,13 +72,11 @@ def with_difference(listing: Listing, changes: Listing) -> Listing:
 def tree_objects(listing: Mapping[bytes, bytes], algorithm: str) -> dict[bytes, bytes]:
     """Return the content of each tree object of a listing by its id. The root comes last.
 
-    Raise `PistageError` (`too_large`) if the directories are too many or too deep.
+    Raise the errors of `directories_of`.
     """
-    members: dict[bytes, list[tuple[bytes, bytes]]] = {b"": []}
+    members: dict[bytes, list[tuple[bytes, bytes]]] = {directory: [] for directory in directories_of(listing)}
     for path, row in listing.items():
         directory, _, name = path.rpartition(b"/")
-        if directory not in members:
-            _add_directories(members, directory)
         members[directory].append((name, _member(row[:6], name, id_in(row))))
     trees = {}
     for directory in sorted(members, key=len, reverse=True):
@@ -90,14 +89,24 @@ def tree_objects(listing: Mapping[bytes, bytes], algorithm: str) -> dict[bytes, 
     return trees
 
 
-def _add_directories(members: dict[bytes, list[tuple[bytes, bytes]]], directory: bytes) -> None:
-    if directory.count(b"/") >= DEPTH_MAX:
-        raise PistageError(Code.TOO_LARGE, f"a path has more than {DEPTH_MAX} levels of directories")
-    if len(members) > limits.BUNDLE_FILES_MAX:
-        raise PistageError(Code.TOO_LARGE, f"the tree has more than {limits.BUNDLE_FILES_MAX:,} directories")
-    while directory not in members:
-        members[directory] = []
-        directory = directory.rpartition(b"/")[0]
+def directories_of(paths: Iterable[bytes]) -> list[bytes]:
+    """Return all directories that contain `paths`, including the root, which is b"".
+
+    Raise `PistageError` (`too_large`) if they are too many, too deep or too long.
+    """
+    found = {b"": None}
+    size = 0
+    for path in paths:
+        if path.count(b"/") > _DEPTH_MAX:
+            raise PistageError(Code.TOO_LARGE, f"a path has more than {_DEPTH_MAX} levels of directories")
+        directory = path.rpartition(b"/")[0]
+        while directory not in found:
+            found[directory] = None
+            size += len(directory)
+            if len(found) > limits.BUNDLE_FILES_MAX or size > _DIRECTORY_BYTES_MAX:
+                raise PistageError(Code.TOO_LARGE, "the tree has too many directories, or their paths are too long")
+            directory = directory.rpartition(b"/")[0]
+    return list(found)
 
 
 def _member(mode: bytes, name: bytes, hexadecimal: bytes) -> bytes:

@@ -33,6 +33,7 @@ LFS_CONTENTS: Final = "lfs/"
 #: The limit of a listing, and of every other file that is read into memory.
 LISTING_BYTES_MAX: Final = 64 * 1024 * 1024
 _GIT: Final = "git/"
+_DEPTHS_MAX: Final = 100  # the agent may start a process for each
 
 _ObjectId = Annotated[str, msgspec.Meta(pattern=r"\A([0-9a-f]{40}|[0-9a-f]{64}|)\Z")]
 
@@ -50,7 +51,7 @@ class UploadedRepository(Frozen):
     prefix: bytes  # empty, or a submodule's path with a trailing slash
     commit: _ObjectId
     is_sha256: bool
-    histories: Annotated[tuple[UploadedHistory, ...], msgspec.Meta(min_length=1)]
+    histories: Annotated[tuple[UploadedHistory, ...], msgspec.Meta(min_length=1, max_length=_DEPTHS_MAX)]
     url: bytes = b""
     submodules: tuple[tuple[bytes, bytes], ...] = ()  # the name and URL of each
 
@@ -69,9 +70,13 @@ class TreeManifest(Frozen):
 def unpack_manifest(packed: bytes) -> TreeManifest:
     """Deserialize a manifest. Raise `PistageError` (`invalid`) if it is malformed."""
     try:
-        return msgspec.msgpack.decode(packed, type=TreeManifest)
+        manifest = msgspec.msgpack.decode(packed, type=TreeManifest)
     except (msgspec.DecodeError, UnicodeError, RecursionError):
         raise damaged_tree("its manifest is malformed") from None
+    for repository in manifest.repositories:
+        if len(repository.commit) not in {0, 64 if repository.is_sha256 else 40}:
+            raise damaged_tree("a commit id does not match its repository's hash algorithm")
+    return manifest
 
 
 def git_file(repository: int, name: str) -> str:

@@ -20,7 +20,7 @@ from pistage.core.paths.filters import expression_of_list
 from pistage.core.plans.git import Checkout, GitFacts
 from pistage.core.plans.plan import FailureClass
 from pistage.errors import PistageError
-from pistage.git.objects import DEPTH_MAX
+from pistage.git.objects import directories_of
 from pistage.git.submodules import SUBMODULES_MAX
 from pistage.wire import Assign
 from pistage.wire.bundles import BundleEntry, FileKind
@@ -98,8 +98,7 @@ def _downloading() -> Iterator[None]:
 def _chosen_entries(bundle: BundleFiles, checkout: Checkout, patterns: Sequence[str] | None) -> list[BundleEntry]:
     """Return the working files that a task gets. Only a submodule has a directory entry."""
     chosen = [one for one in bundle.entries.values() if one.path.startswith(FILES)]
-    if any(one.path.count("/") > DEPTH_MAX + 1 for one in chosen):
-        raise refusal(f"a path has more than {DEPTH_MAX} levels of directories")
+    directories_of(os.fsencode(one.path.removeprefix(FILES)) for one in chosen)  # limits the work on their parents
     submodules = {one.path for one in chosen if one.kind is FileKind.DIRECTORY}
     if submodules and not checkout.has_submodules:
         chosen = [one for one in chosen if not _is_below(one.path, submodules)]

@@ -21,7 +21,7 @@ from pistage.errors import Code, PistageError
 from pistage.git.local_repository import LocalRepository
 from pistage.value import replace
 from pistage.wire.bundles import BundleEntry, FileKind
-from pistage.wire.uploaded_tree import unpack_manifest
+from pistage.wire.uploaded_tree import UploadedHistory, unpack_manifest
 from tests.support.agent.checkouts import Workspace
 from tests.support.agent.fake_master import an_assign, script, task
 from tests.support.agent.uploaded_trees import BundleContents, RemoteCheckouts, contents_of, facts_of
@@ -529,11 +529,13 @@ def with_file(path: str, content: bytes) -> Callable[[BundleContents], object]:
     return lambda contents: contents.update({path: (BundleEntry(path=path), content)})
 
 
-def with_submodule(prefix: bytes) -> Callable[[BundleContents], object]:
+def with_submodule(prefix: bytes, **fields: object) -> Callable[[BundleContents], object]:
     def change(contents: BundleContents) -> None:
         manifest = unpack_manifest(contents["manifest"][1])
         (main,) = manifest.repositories
-        with_file("manifest", replace(manifest, repositories=(main, replace(main, prefix=prefix))).pack())(contents)
+        with_file("manifest", replace(manifest, repositories=(main, replace(main, prefix=prefix, **fields))).pack())(
+            contents
+        )
         for name in ("listing", "committed", "refs-1"):
             with_file(f"git/1/{name}", b"")(contents)
 
@@ -554,6 +556,10 @@ MALFORMED: dict[str, Callable[[BundleContents], object]] = {
     "ref is malformed": with_file("git/0/refs-1", b"ref: refs/tags/a\n"),
     "index-pack failed": with_file("git/0/pack-1", b"PACK"),
     "levels of directories": with_file("files/" + "d/" * 1500 + "a", b""),
+    "their paths are too long": with_file("files/" + "n" * 1_000_000 + "/d" * 200, b""),
+    "too many directories": with_file("git/0/committed", b"100644 blob %040d\t%01000000d%s\0" % (1, 1, b"/d" * 200)),
+    "does not match its repository's hash algorithm": with_submodule(b"sub/", is_sha256=True),
+    "its manifest is malformed": with_submodule(b"sub/", histories=(UploadedHistory(depth=1),) * 1000),
     "invalid directory": with_submodule(b"sub"),
     "link/.git is a duplicate or is invalid": with_submodule(b"link/"),
     "../.git is a duplicate or is invalid": with_submodule(b"../"),

@@ -37,8 +37,10 @@ class MissExplainer:
 
     async def reason(self, keyed: KeyedTask) -> str:
         """Return a message for users that explains why the task has to run."""
+        git = self._run.git
+        is_public = git is None or git.remote is None  # visitors may read the message, and must not see remote runs
         async with self._replica.reader.snapshot() as snapshot:
-            same = await reuse_queries.last_with_key(snapshot, keyed.key.key)
+            same = await reuse_queries.last_with_key(snapshot, keyed.key.key, hides_remote=is_public)
             last = await reuse_queries.last_result(snapshot, self._run.row["id"], keyed.task.name, self._refs)
         reasons = [] if same is None else [self._fate_of(same)]
         reasons += [] if last is None else [await self._changes_since(last, keyed)]

@@ -13,7 +13,7 @@ from typing import Final
 from pistage.api_types.explanations import TaskReuse
 from pistage.core.machine.deployment_tests import IS_TEST
 from pistage.core.machine.last_passes import REUSE_NAME
-from pistage.core.machine.repository_runs import home_pipeline_sql, home_repository_sql
+from pistage.core.machine.repository_runs import IS_REMOTE, home_pipeline_sql, home_repository_sql
 from pistage.core.machine.runs.cache_owners import OWNER_OF_TASK, CacheOwner, cache_owner
 from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.machine.secret_values import values_for_task
@@ -83,9 +83,12 @@ SELECT run.id AS run_id, {HAS_FAILED_STEP} AS has_failed_step,
   (SELECT until FROM task_result WHERE run_id = run.id AND task = task.name AND key != '') AS until
 FROM task CROSS JOIN run ON run.id = task.run_id WHERE task.run_id = ? AND task.position = ?
 """
-_LAST_MISS: Final = """
-SELECT run_id, position FROM task_key INDEXED BY task_key_missed
-WHERE key = ? AND reason != '' ORDER BY decided DESC LIMIT 1
+# The inner limit bounds the work after many remote runs of the same files.
+_LAST_MISS: Final = f"""
+SELECT miss.run_id, miss.position FROM (
+  SELECT run_id, position, decided FROM task_key INDEXED BY task_key_missed
+  WHERE key = ?1 AND reason != '' ORDER BY decided DESC LIMIT 20
+) AS miss CROSS JOIN run ON run.id = miss.run_id WHERE NOT (?2 AND {IS_REMOTE}) ORDER BY miss.decided DESC LIMIT 1
 """
 _LAST_RESULT: Final = f"""
 SELECT source.name || '#' || source.number AS title, source.git_commit, task_key.inputs
@@ -194,12 +197,12 @@ async def with_source(snapshot: Snapshot, found: Row) -> tuple[str, str, Row] | 
     return None if source is None else (found[0], found[2], source)
 
 
-async def last_with_key(snapshot: Snapshot, key: str) -> Row | None:
+async def last_with_key(snapshot: Snapshot, key: str, *, hides_remote: bool) -> Row | None:
     """Return the latest task with this reuse `key` that ran because no earlier result was reusable.
 
     Tasks with the same reuse key can share a result. Return None if there is no such task.
     """
-    if (miss := await snapshot.row(_LAST_MISS, (key,))) is None:
+    if (miss := await snapshot.row(_LAST_MISS, (key, hides_remote))) is None:
         return None
     return await (await snapshot.of_runs([miss["run_id"]])).row(_LAST_WITH_KEY, tuple(miss))
 

@@ -80,7 +80,9 @@ async def test_a_remote_run_stores_and_deletes_no_result(tmp_path: Path) -> None
         assert "but it is untrusted" in (await clone.run(ada)).miss("test:api")
         assert executed(await clone.run(ada, only=["docs"])) == ["docs"]
         assert await relied_on(site) == before
-        assert (await push(site, {"api/code": "good too"})).hits == ["install", "test:web"]
+        pushed = await push(site, {"api/code": "good too"})
+        assert pushed.hits == ["install", "test:web"]
+        assert pushed.miss("test:api") == "changed since shop/prices/CI#1: the file api/code"  # names no remote run
 
 
 async def test_the_results_of_another_branch_are_not_reused(tmp_path: Path) -> None:
@@ -91,6 +93,8 @@ async def test_the_results_of_another_branch_are_not_reused(tmp_path: Path) -> N
         remote = await Clone(site, tmp_path / "clone").run(ada)
         assert (remote.shown["git"]["branch"], executed(remote)) == ("topic", ["docs", "test:api"])
         assert "only branch topic can reuse that result" in remote.miss("test:api")
+        pushed = await pushed_on_a_new_branch(site, "other", {"api/code": "good too"})
+        assert "only branch topic can reuse that result" in pushed.miss("test:api")
 
 
 async def test_a_moved_directory_fails_its_tasks(tmp_path: Path) -> None:

@@ -6,6 +6,7 @@ notification channels that allow untrusted runs, and shares no concurrency group
 
 from __future__ import annotations
 
+import hashlib
 import sqlite3
 from typing import Final
 
@@ -71,10 +72,12 @@ def contributor_key(tx: Transaction, *, is_untrusted: bool, known: str | None, r
 def remote_contributor(db: sqlite3.Connection, user: str, remote: RemoteTree) -> str:
     """Return the label that groups a user's remote runs of one repository.
 
-    It has the time at which the user was added, because a later user can get the same name.
+    A later user or repository can get the same name, so the label ends with a digest of the time at which the user was
+    added and of the repository's id.
     """
     added = db.execute("SELECT at FROM user WHERE name = ?", (user,)).fetchone()
-    return f"remote runs of {remote.repository} by {user}" + ("" if added is None else f" (user {added[0]})")
+    identity = f"{0 if added is None else added[0]} {remote.repository_id}"
+    return f"remote runs of {remote.repository} by {user} ({hashlib.sha256(identity.encode()).hexdigest()[:12]})"
 
 
 def of_pull_request(webhook: str, pull_request: int | None) -> str | None:

@@ -147,7 +147,7 @@ async def test_nothing_follows_a_remote_run(tmp_path: Path) -> None:
         assert [one["title"] for one in refusal["candidates"]] == ["shop/prices/CI#1"]
 
 
-async def test_concurrency_groups_belong_to_one_user(tmp_path: Path) -> None:
+async def test_concurrency_groups_belong_to_one_user_and_repository(tmp_path: Path) -> None:
     text = "name: CI\non: push\nconcurrency: {group: ci, overflow: cancel-old}\nagent: absent\nrun: 'true'\n"
     async with a_site(tmp_path, text) as site:
         api = site.watched.api
@@ -159,6 +159,11 @@ async def test_concurrency_groups_belong_to_one_user(tmp_path: Path) -> None:
             assert (await clone.submit(user))[0] == 201
         states = await site.watched.rows("SELECT state FROM run ORDER BY rowid")
         assert [state for (state,) in states] == ["queued", "cancelled", "queued", "queued"]
+        await propose(api, c.DeleteRepository(project="default", name="shop/prices"))
+        await a_repository(api)
+        assert (await clone.submit(ada))[0] == 201
+        states = await site.watched.rows("SELECT state FROM run WHERE owner = 'ada' ORDER BY rowid")
+        assert [state for (state,) in states] == ["cancelled", "queued", "queued"]
 
 
 async def test_visitors_of_a_public_project_see_no_remote_run(tmp_path: Path) -> None:

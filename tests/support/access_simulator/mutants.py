@@ -434,11 +434,13 @@ _LINK_MUTANTS = (
 MUTANTS += _LINK_MUTANTS
 OF_LINKS = tuple(mutant.name for mutant in _LINK_MUTANTS)
 _UNTRUSTED = "core.machine.runs.untrusted"
+_REMOTE_PLANS = "core.definition.planner.remote_runs"
+_REMOTE_RUNS = "master.api.runs.remote_runs"
 _REMOTE_MUTANTS = (
     _mutant(
         "a-remote-cache-follows-a-user-name",
         "a new user restores what a removed user of the same name has saved",
-        (_UNTRUSTED, '("" if added is None else f" (user {added[0]})")', '""'),
+        (_UNTRUSTED, "{0 if added is None else added[0]} ", ""),
     ),
     _mutant(
         "a-retry-writes-to-the-uploader",
@@ -460,6 +462,55 @@ _REMOTE_MUTANTS = (
         "a remote run starts the pipelines that name it in `after`",
         ("core.machine.runs.due_afters", " AND NOT {IS_REMOTE}", ""),
     ),
+    _mutant(
+        "a-remote-run-gets-any-secret",
+        "a working tree gets a secret that does not allow untrusted runs",
+        (_REMOTE_RUNS, "if rule.allows_untrusted and not rule.needs_repository", "if not rule.needs_repository"),
+        (_SECRETS, 'if row["is_untrusted"] and not rule.allows_untrusted:', "if False:"),
+    ),
+    _mutant(
+        "a-remote-run-gets-a-bound-secret",
+        "a working tree gets a secret of the repository that it claims to be a clone of",
+        (_REMOTE_RUNS, "if rule.allows_untrusted and not rule.needs_repository", "if rule.allows_untrusted"),
+        (_SECRETS, "await repository_grants.refuse_unless_bound(snapshot, row, use.name, rule)", "pass"),
+    ),
+    _mutant(
+        "a-remote-run-gets-an-identity-token",
+        "a working tree logs in to a cloud",
+        (_REMOTE_PLANS, "return Withheld(task=task.name, need=WithheldNeed.ID_TOKEN)", "return None"),
+        (
+            _SECRETS,
+            'if row["is_untrusted"]:\n        reason = "runs that are',
+            'if False:\n        reason = "runs that are',
+        ),
+    ),
+    _mutant(
+        "a-remote-run-deploys",
+        "a working tree runs a task that deploys",
+        (_REMOTE_PLANS, "if task.deploys is not None:", "if False:"),
+        ("core.machine.deployments.creation", "if plan.remote is not None:", "if False:"),
+        (_ORDER, "if case.is_untrusted or (", "if ("),
+    ),
+    _mutant(
+        "a-remote-build-has-trusted-layers",
+        "a working tree builds with the layers of other users and of main",
+        (_ASSIGNMENTS, "*run, owner, layers_prefix(assign.task))", "layers_prefix(assign.task))"),
+    ),
+    _mutant(
+        "a-remote-run-stores-results",
+        "a working tree leaves a result that others may reuse",
+        (_RESULTS, "task_key.key != '' AND run.is_untrusted IS NULL", "task_key.key != ''"),
+    ),
+    _mutant(
+        "a-remote-run-reuses-any-branch",
+        "a working tree passes with the result of somebody's branch",
+        (_RESULTS, "IIF({_HOME} IS NULL, '', reader.git_ref)", "COALESCE(reader.git_ref, result.ref)"),
+    ),
+    _mutant(
+        "a-visitor-finds-a-remote-run",
+        "anybody reads the logs of unpublished code in a public project",
+        ("master.api.callers", "hides_remote=self.is_visitor(request)", "hides_remote=False"),
+    ),
 )
 MUTANTS += _REMOTE_MUTANTS
 OF_REMOTE_RUNS = tuple(mutant.name for mutant in _REMOTE_MUTANTS)
@@ -479,6 +530,14 @@ SHOWN_BY = {
     "a-receipt-is-for-everybody": (0, "remote-blocks"),
     "a-remote-run-notifies": (0, "remote-effect"),
     "a-remote-run-starts-followers": (0, "remote-effect"),
+    "a-remote-run-gets-any-secret": (0, "remote-grants"),
+    "a-remote-run-gets-a-bound-secret": (0, "remote-grants"),
+    "a-remote-run-gets-an-identity-token": (2, "remote-grants"),
+    "a-remote-run-deploys": (0, "remote-deploys"),
+    "a-remote-build-has-trusted-layers": (0, "remote-layers"),
+    "a-remote-run-stores-results": (0, "remote-effect"),
+    "a-remote-run-reuses-any-branch": (5, "remote-result"),
+    "a-visitor-finds-a-remote-run": (0, "remote-hidden"),
     "a-value-follows-a-repository-name": (0, "of-repository"),
     "every-repository-has-the-first-value": (0, "legitimate"),
     "a-repository-has-two-values": (0, "no-loss"),

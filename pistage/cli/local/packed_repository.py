@@ -131,7 +131,7 @@ async def _describe(
     histories: Iterable[PackedHistory],
     submodules: LocalSubmodules,
 ) -> UploadedRepository:
-    origin = public_url(await repository.setting(f"remote.{wanted.remote_name}.url"))
+    origin = await _origin_url(repository, wanted.remote_name)
     urls = {one.name: submodule_url(one.url, origin) or _without_login(one.url) for one in submodules.declared}
     return UploadedRepository(
         prefix=os.fsencode(wanted.prefix),
@@ -141,6 +141,15 @@ async def _describe(
         url=os.fsencode(origin),
         submodules=tuple((os.fsencode(name), os.fsencode(url)) for name, url in urls.items()),
     )
+
+
+async def _origin_url(repository: LocalRepository, remote_name: str) -> str:
+    """Return a remote's URL without credentials. The agent lacks the `insteadOf` rules that expand an abbreviation."""
+    configured = public_url(await repository.setting(f"remote.{remote_name}.url"))
+    if not configured or configured.startswith(("http://", "https://")):
+        return configured
+    expanded = await repository.git("ls-remote", "--get-url", "--", remote_name)
+    return public_url(os.fsdecode(expanded).strip()) or configured
 
 
 def _without_login(url: str) -> str:

@@ -120,6 +120,18 @@ async def test_private_things_stay_on_the_machine(tree: WorkingTree, remote: Rem
     assert_sound(made)
 
 
+@pytest.mark.parametrize(
+    ("written", "expanded"),
+    [("team:", "https://ada:hush@git.example.org/"), ("https://git.example.org/", "git@git.example.org:")],
+)
+async def test_origin_needs_none_of_the_users_url_rules(
+    tree: WorkingTree, remote: RemoteCheckouts, written: str, expanded: str
+) -> None:
+    tree.git("remote", "add", "origin", f"{written}a.git")
+    tree.git("config", f"url.{expanded}.insteadOf", written)
+    assert (await remote(tree)).git("config", "remote.origin.url") == "https://git.example.org/a.git"
+
+
 async def test_each_task_gets_the_history_of_a_clone_with_its_depth(tree: WorkingTree, remote: RemoteCheckouts) -> None:
     for number in range(3):
         tree.commit({"a": f"{number}", f"d/{number}": "x"})

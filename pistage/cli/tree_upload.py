@@ -7,6 +7,7 @@ import heapq
 import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, closing
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -77,20 +78,22 @@ class TreeUpload:
     async def _send(self) -> str:
         source = self._source
         top = Path(source.git.directory)
-        with progress_meter() as progress:
-            progress("reading the working tree", 0, 0)
-            packing = pack_tree(top, source.git, source.checkouts, source.remote, check_sizes=self._check_sizes)
-            async with packing as packed:
-                self._check_sizes(packed.sizes)
-                for warning in packed.warnings:
-                    self._tell(f"warning: {warning}", fg="yellow")
-                if packed.untracked:
-                    self._tell(_about_untracked(packed.untracked))
+        packing = pack_tree(top, source.git, source.checkouts, source.remote, check_sizes=self._check_sizes)
+        async with AsyncExitStack() as stack:
+            # A meter ends before a message is printed, which would overwrite only part of the meter's line.
+            with progress_meter() as progress:
+                progress("reading the working tree", 0, 0)
+                packed = await stack.enter_async_context(packing)
+            self._check_sizes(packed.sizes)
+            for warning in packed.warnings:
+                self._tell(f"warning: {warning}", fg="yellow")
+            if packed.untracked:
+                self._tell(_about_untracked(packed.untracked))
+            with progress_meter() as progress:
+                progress("uploading", 0, packed.size)
                 sender = _BlockSender(self._client, lambda done: progress("uploading", done, packed.size))
-                try:
+                with closing(sender):
                     bundle = await _send_bundle(sender, packed)
-                finally:
-                    sender.close()
         stdio.print_message(f"uploaded {size_text(sender.sent_bytes)} for a working tree of {size_text(packed.size)}")
         return bundle
 

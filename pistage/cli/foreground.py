@@ -31,8 +31,13 @@ _CANCEL_S = 30.0
 _ORPHANED_S = 0.25
 
 
-async def follow_or_detach(connection: Connection, run: Run, follow: FollowOptions) -> int:
-    """Follow a run that was just submitted, or detach from it. Return the command's exit code."""
+async def follow_or_detach(
+    connection: Connection, run: Run, follow: FollowOptions, *, prints_withheld: bool = True
+) -> int:
+    """Follow a run that was just submitted, or detach from it. Return the command's exit code.
+
+    Turn off `prints_withheld` if the caller ends with the line that names what a remote run has skipped.
+    """
     title = f"{run['name']}#{run['number']}"
     if follow.is_detached:
         _report(run, follow, text=run["id"])
@@ -42,19 +47,21 @@ async def follow_or_detach(connection: Connection, run: Run, follow: FollowOptio
     ended = await follow_to_end(connection, run, follow)
     if follow.is_quiet or follow.report is not None:
         _report(ended, follow, text=f"{title} {ended['state']}")
-    if (ended.get("git") or {}).get("remote"):
-        return await _conclude_remote_run(connection.client, ended)
-    return run_follower.print_result(ended, server_hint=follow.server_hint)
+    if not (ended.get("git") or {}).get("remote"):
+        return run_follower.print_result(ended, server_hint=follow.server_hint)
+    await _print_remote_result(connection.client, ended)
+    if prints_withheld:
+        print_withheld([ended])
+    return run_follower.exit_code(ended)
 
 
-async def _conclude_remote_run(client: Client, run: Run) -> int:
-    """Print the verdict of each task, and what was skipped. Return the run's exit code."""
+async def _print_remote_result(client: Client, run: Run) -> None:
+    """Print the verdict of each task, and suggest commands for more details."""
     title = shlex.quote(f"{run['name']}#{run['number']}")
     has_failed_tests = any((task.get("tests") or {}).get("failed") for task in run["tasks"])
     print_verdicts(run, (await client.fetch_problems(run["id"]))["items"] if has_failed_tests else ())
+    run_follower.warn_if_nothing_ran(run)
     stdio.print_message(f"details: pistage why {title}, pistage logs {title}")
-    print_withheld([run])
-    return run_follower.exit_code(run)
 
 
 def _report(run: Run, follow: FollowOptions, *, text: str) -> None:

@@ -252,11 +252,16 @@ def print_result(run: Run, *, server_hint: str = "") -> int:
     if run["state"] != "succeeded":
         for line in _failures(run):
             stdio.print_message(line, fg="red")
-    elif _ran_nothing(run):
-        stdio.print_message("nothing ran: every step was skipped", fg="yellow")
+    warn_if_nothing_ran(run)
     stdio.print_message(f"details: pistage show {_quoted(title)}, pistage logs {_quoted(title)}{server_hint}")
     print_withheld([run])
     return exit_code(run)
+
+
+def warn_if_nothing_ran(run: Run) -> None:
+    """Print a warning if the run has succeeded without running a step or reusing a result."""
+    if run["state"] == "succeeded" and _ran_nothing(run):
+        stdio.print_message("nothing ran: every step was skipped", fg="yellow")
 
 
 def exit_code(run: Run) -> int:

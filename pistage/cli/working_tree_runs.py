@@ -19,6 +19,7 @@ from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
     from pistage.client import Run
+    from pistage.core.plans.git import GitFacts
 
 _SHORT_COMMIT_CHARS = 7
 
@@ -89,6 +90,13 @@ def check_reproduction(files: TreeFiles, run: Run, only: Sequence[str]) -> int:
     return 1
 
 
+def about_conditions(git: GitFacts) -> str:
+    """Describe the event that the conditions of a working tree's pipelines see."""
+    if git.simulated:
+        return f"conditions see the event {git.simulated}"
+    return f"conditions see .git.branch == '{git.branch}' and .git.event == 'local'"
+
+
 def print_failed_files(codes: Mapping[str, int]) -> int:
     """Name the files whose runs did not succeed, if several ran. Return the first nonzero exit code, or 0."""
     failed = [file for file, code in codes.items() if code]
@@ -114,7 +122,7 @@ def _of_this_machine(config: Config[ClientConfig], *, is_like_run: bool) -> Conf
         raise PistageError(
             Code.USAGE,
             f"--server: the files in {DIRECTORY}/ need this working tree, which only this machine has",
-            hint="add --remote to upload it to that cluster, or omit --server",
+            hint="omit --server, or upload the tree and run it on that cluster: pistage run --remote",
         )
     # A project in the configuration refers to the remote cluster. For the local cluster, use only an explicit
     # `--project`.
@@ -130,11 +138,8 @@ def _about_tree(tree: Commit) -> str:
 
 
 def _about_this_machine(tree: Commit, config: Config[ClientConfig]) -> str:
-    git = tree.git
     where = f", not on {config.settings.server[0]}" if config.settings.server else ""
-    seen = f"the event {git.simulated}" if git.simulated else f".git.branch == '{git.branch}' and .git.event == 'local'"
-    conditions = f"conditions see {seen}; 'paths' are not checked"
-    return f"on this machine{where}: {conditions}"
+    return f"on this machine{where}: {about_conditions(tree.git)}; 'paths' are not checked"
 
 
 def _say(text: str) -> None:

@@ -35,10 +35,11 @@ def print_verdicts(run: Run, problems: Sequence[Problem]) -> None:
     names = [terminal.one_line(task["name"]) for task in tasks]
     width = max(map(terminal.width, names), default=0)
     for name, task in zip(names, tasks, strict=True):
-        verdict = format_state(task["state"], "", _failed_tests(task, problems) or task.get("reason") or "")
+        verdict = _verdict(task, problems)
         padding = " " * (width - terminal.width(name) + 4)
         stdio.print_message(name + padding + terminal.one_line(verdict), fg=stdio.STATE_COLOURS.get(task["state"]))
-    if run["state"] == "failed" and not any(task["state"] in {"failed", "lost"} for task in tasks):
+    is_explained = any(task["state"] in {"failed", "lost"} and not task.get("may_fail") for task in tasks)
+    if run["state"] == "failed" and not is_explained:
         stdio.print_message(terminal.one_line(format_state("failed", "", run["reason"])), fg="red")
 
 
@@ -55,6 +56,13 @@ def print_withheld(runs: Sequence[Run]) -> None:
         more = f", and {len(named) - _NAMED_MAX} more" if len(named) > _NAMED_MAX else ""
         line = f"skipped in a remote run: {', '.join(named[:_NAMED_MAX])}{more}"
         stdio.print_message(terminal.one_line(line), fg="yellow")
+
+
+def _verdict(task: Mapping[str, Any], problems: Sequence[Problem]) -> str:
+    state = task["state"]
+    if state in {"failed", "lost"} and task.get("may_fail"):
+        state += " (allowed)"
+    return format_state(state, "", _failed_tests(task, problems) or task.get("reason") or "")
 
 
 def _failed_tests(task: Mapping[str, Any], problems: Sequence[Problem]) -> str:

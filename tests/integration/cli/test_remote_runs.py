@@ -46,7 +46,7 @@ def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         (f"--remote {SERVER} shop/prices/CI", "without --remote"),
         (f"--remote {SERVER} -", "without --remote"),
         ("--repo shop/prices", "add --remote"),
-        (SERVER, "add --remote"),
+        (SERVER, "pistage run --remote"),
     ],
 )
 def test_a_command_that_does_not_fit_says_what_to_do(
@@ -54,6 +54,11 @@ def test_a_command_that_does_not_fit_says_what_to_do(
 ) -> None:
     assert execute(["run", *options.split()]) == 2
     assert expected in capsys.readouterr().err
+
+
+def test_plan_is_not_told_to_add_an_option_that_only_run_has(capsys: pytest.CaptureFixture[str]) -> None:
+    assert execute(["plan", *SERVER.split()]) == 2
+    assert capsys.readouterr().err.endswith(": pistage run --remote\n")
 
 
 def test_a_remote_run_needs_a_working_tree(

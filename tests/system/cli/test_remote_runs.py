@@ -88,6 +88,7 @@ async def test_edit_run_why_and_fix(api: Api, git: GitServer, tmp_path: Path) ->
         code, out, err = await clone.pistage("run --remote")
         assert code == 1 and "edited" in out and "untracked" in out, err
         assert "sending 1 untracked file (10 B): new" in err
+        assert "for shop/prices; conditions see .git.branch == 'topic' and .git.event == 'local'" in err
         assert err.splitlines()[-1] == "skipped in a remote run: deploy (needs the secret deploy-key)"
         _, explained, _ = await clone.pistage("why")
         assert explained.startswith(f"{title}  failed")
@@ -97,12 +98,31 @@ async def test_edit_run_why_and_fix(api: Api, git: GitServer, tmp_path: Path) ->
         clone.write("note", "fixed\n")
         code, out, err = await clone.pistage(f"retry {title}")
         assert code == 1 and "edited" in out, err  # a retry repeats the uploaded tree
+        assert err.splitlines()[-1] == "skipped in a remote run: deploy (needs the secret deploy-key)"
         code, out, err = await clone.pistage("run --remote --only test -o json")
         assert code == 0 and [run["state"] for run in json.loads(out)] == ["succeeded"], err
         assert (await clone.pistage("why"))[1].startswith("remote/shop/prices/CI#3  succeeded")
 
     await log_in(clone, api, "bob")
     assert "there is no run for the commit" in (await clone.pistage("why"))[2]
+
+
+async def test_several_files_end_with_one_line_of_skips_and_show_what_passed_without_work(
+    api: Api, git: GitServer, tmp_path: Path
+) -> None:
+    files = {
+        ".pistage/a.yaml": f"{ON}tasks: {{soft: {{may_fail: true, run: exit 1}}, ship: {{deploys: live, run: x}}}}",
+        ".pistage/b.yaml": f"{ON}tasks: {{never: {{when: 1 == 2, run: x}}}}",
+    }
+    clone = await a_clone(api, git, tmp_path / "clone", files)
+    async with an_agent_for_remote_runs(tmp_path / "agent", api.url):
+        code, _, err = await clone.pistage("run --remote --wait --event pull_request:release")
+    assert code == 0, err
+    assert "conditions see the event pull_request" in err
+    assert "\nsoft    failed (allowed): step 1" in err
+    assert "\nnothing ran: every step was skipped\ndetails: pistage why 'remote/shop/prices/b#1'" in err
+    assert err.count("skipped in a remote run") == 1
+    assert err.splitlines()[-1] == "skipped in a remote run: remote/shop/prices/a#1/ship (deploys to live)"
 
 
 async def test_a_second_run_sends_little_but_another_user_sends_all(
@@ -160,7 +180,8 @@ async def test_ctrl_c_leaves_no_run_during_the_upload_and_all_runs_after_it(
         await puts.paused.wait()
         process.send_signal(signal.SIGINT)
         output, _ = await process.communicate()
-    assert (process.returncode, output.decode().splitlines()[-1]) == (130, "interrupted")
+    assert process.returncode == 130
+    assert output.decode().splitlines()[-2:] == ["the upload was stopped, and no run has started", "interrupted"]
     assert await runs_of(api) == []
 
     puts.resumed.set()

@@ -16,7 +16,7 @@ from pistage.cli.references import title_of
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.cli.screen.remote_runs import print_withheld
 from pistage.cli.tree_upload import TreeSource, TreeUpload
-from pistage.cli.working_tree_runs import TreeFiles, check_reproduction, print_failed_files
+from pistage.cli.working_tree_runs import TreeFiles, about_conditions, check_reproduction, print_failed_files
 from pistage.client.calls import all_items
 from pistage.client.subjects.trees import needs_remote_runs
 from pistage.core import codec
@@ -44,14 +44,14 @@ async def run_remotely(files: TreeFiles, more: dict[str, Any], follow: FollowOpt
             found = find_repository(remotes, await all_items(client.fetch_repositories))
         else:
             found = await client.fetch_repository(repository)
-        stdio.print_message(terminal.one_line(f"on {client.server}: an untrusted run for {found['name']}"))
+        where = f"on {client.server}: an untrusted run for {found['name']}"
+        stdio.print_message(terminal.one_line(f"{where}; {about_conditions(git)}"))
         submissions = _Submissions(client, files.commits, more, found["name"])
         source = TreeSource(git=git, remote=remote_of(remotes, found), checkouts=await submissions.fetch_checkouts())
         runs = await submissions.start(TreeUpload(client, source, limit))
         codes = await _follow(connection, files, runs, follow, more.get("only", ()))
     code = print_failed_files(codes)
-    if len(runs) > 1 or follow.is_detached:  # otherwise the run's result has ended with this line
-        print_withheld(list(runs.values()))
+    print_withheld(list(runs.values()))
     return code
 
 
@@ -79,14 +79,22 @@ class _Submissions:
         try:
             for _ in range(_UPLOADS_MAX - 1):
                 try:
-                    return await self._submit(upload.send())
+                    return await self._submit(self._send(upload))
                 except PistageError as error:
                     if not error.details.get("is_incomplete"):
                         raise
                     stdio.print_message("note: the masters have lost part of the upload; sending it again")
-            return await self._submit(upload.send())
+            return await self._submit(self._send(upload))
         except (PistageError, KeyboardInterrupt):
             _print_unfollowed(list(self._runs.values()))
+            raise
+
+    def _send(self, upload: TreeUpload) -> str:
+        try:
+            return upload.send()
+        except KeyboardInterrupt:
+            if not self._runs:
+                stdio.print_message("the upload was stopped, and no run has started")
             raise
 
     async def _submit(self, bundle: str) -> dict[str, Run]:
@@ -112,7 +120,7 @@ async def _follow(
         try:
             for finding in run.get("warnings") or []:
                 stdio.print_message(findings.line(finding, file), fg="yellow")
-            codes[file] = await follow_or_detach(connection, run, follow)
+            codes[file] = await follow_or_detach(connection, run, follow, prints_withheld=False)
         except (PistageError, KeyboardInterrupt):
             _print_unfollowed(list(runs.values())[number:])
             raise

@@ -24,7 +24,9 @@ from tests.support.windows import MAIN, SIMULATION
 
 CI = f"""{ON}name: CI
 tasks:
-  test: {{run: "cat note new && cp note seen && grep -q fixed note", artifacts: {{seen: {{paths: [seen], when: always}}}}}}
+  test:
+    run: cat note new && cp note seen && grep -q fixed note
+    artifacts: {{seen: {{paths: [seen], when: always}}}}
   deploy: {{secrets: {{KEY: deploy-key}}, run: deploy}}
 """
 SHOWS = f"{ON}name: CI\nrun: cat note"

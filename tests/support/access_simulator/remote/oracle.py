@@ -19,6 +19,7 @@ class RemoteOracle:
         self._with_cache: set[tuple[Scope, str]] = set()  # each with a pipeline's name
         self._builders: dict[str, Scope] = {}  # by layer cache
         self._results: set[tuple[Scope, Tree]] = set()  # those that main certainly has
+        self._removed: set[Scope] = set()  # repositories
 
     def check_assignment(self, run: Started, assign: wire.Assign) -> None:
         if assign.layer_cache:
@@ -71,7 +72,8 @@ class RemoteOracle:
 
     def note_cache(self, run: Started, bundle: str) -> None:
         self._savers[bundle] = run
-        self._with_cache.add((run.scope, run.tree.name))
+        if run.scope.of_ref("") not in self._removed:
+            self._with_cache.add((run.scope, run.tree.name))
 
     def check_hit(self, run: Started, source: Started) -> None:
         if source.is_remote:
@@ -102,6 +104,7 @@ class RemoteOracle:
             self._results.add((run.scope, run.tree))
 
     def note_removal(self, repository: Scope) -> None:
-        """Allow a removed repository to lose its caches and results."""
+        """Allow a removed repository to lose its caches and results, and its remaining runs to save no cache."""
+        self._removed.add(repository)
         self._with_cache = {one for one in self._with_cache if one[0].of_ref("") != repository}
         self._results = {one for one in self._results if one[0].of_ref("") != repository}

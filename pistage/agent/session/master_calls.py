@@ -6,8 +6,9 @@ import asyncio
 import json
 import logging
 import math
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext
+from collections import Counter, deque
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
 from typing import Final
 
 import aiohttp
@@ -25,7 +26,7 @@ _ANSWER_S: Final = 20.0  # a master may have to wait for an election before resp
 _CONNECT_S: Final = 2.0
 _PAUSE_MIN_S: Final = 0.1
 _PAUSE_MAX_S: Final = 5.0
-_BURST_PAUSE_S: Final = 0.5  # a longer time without a request ends a burst
+_ROUND_TRIP_SAMPLES: Final = 2  # so that one slow answer, such as a secret from Vault, does not count
 _PART_BYTES: Final = 256 * limits.KIB
 #: The error code for each HTTP status, for responses without a code of their own, such as a proxy's. Any other status
 #: counts as transient.
@@ -50,9 +51,13 @@ class MasterCalls:
     def __init__(self, masters: Callable[[], Sequence[URL]], access: MasterAccess) -> None:
         self._masters, self._access = masters, access
         self._http: aiohttp.ClientSession | None = None
-        #: The time of the fastest answer in the latest burst of requests, which estimates the link's round-trip time.
-        self.round_trip_s = 0.0
-        self._answered_at_s = -math.inf
+        self._in_flight = Counter[URL]()
+        self._round_trips_s = deque[float](maxlen=_ROUND_TRIP_SAMPLES)
+
+    @property
+    def round_trip_s(self) -> float:
+        """An estimate of the link's round-trip time, or 0 before the first answer."""
+        return min(self._round_trips_s, default=0.0)
 
     async def __aenter__(self) -> MasterCalls:
         self._http = self._access.http()
@@ -114,27 +119,37 @@ class MasterCalls:
     async def _ask(self, master: URL, method: str, path: str, body: bytes | bytearray | None, answer_s: float) -> bytes:
         assert self._http is not None, "must be used as a context manager"
         headers = {} if body is None else {"Content-Length": str(len(body)), "Content-Type": "application/octet-stream"}
-        began_s = asyncio.get_running_loop().time()
-        async with self._http.request(
-            method,
-            url_at(master, path),
-            data=None if body is None else _parts(body),
-            headers=headers,
-            allow_redirects=False,
-            timeout=aiohttp.ClientTimeout(total=answer_s, sock_connect=_CONNECT_S),
-        ) as answer:
-            raw = await answer.read()
-        self._note_answer(began_s)
+        with self._timed(master):
+            async with self._http.request(
+                method,
+                url_at(master, path),
+                data=None if body is None else _parts(body),
+                headers=headers,
+                allow_redirects=False,
+                timeout=aiohttp.ClientTimeout(total=answer_s, sock_connect=_CONNECT_S),
+            ) as answer:
+                raw = await answer.read()
         if answer.status < 300:
             return raw
         raise refusal_in(answer.status, raw)
 
-    def _note_answer(self, began_s: float) -> None:
-        now_s = asyncio.get_running_loop().time()
-        is_new_burst = began_s - self._answered_at_s > _BURST_PAUSE_S
-        if is_new_burst or now_s - began_s < self.round_trip_s:
-            self.round_trip_s = now_s - began_s
-        self._answered_at_s = now_s
+    @contextmanager
+    def _timed(self, master: URL) -> Iterator[None]:
+        """Update the round-trip time with one request.
+
+        A request that is sent beside others may wait for them, so it can only lower the estimate.
+        """
+        loop = asyncio.get_running_loop()
+        began_s = loop.time()
+        is_alone = self._in_flight[master] == 0
+        self._in_flight[master] += 1
+        try:
+            yield
+        finally:
+            self._in_flight[master] -= 1
+        duration_s = loop.time() - began_s
+        if is_alone or duration_s < self.round_trip_s:
+            self._round_trips_s.append(duration_s)
 
 
 def refusal_in(status: int, raw: bytes) -> PistageError:

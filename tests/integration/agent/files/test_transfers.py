@@ -411,17 +411,23 @@ async def test_frozen_master_delays_only_the_downloads_that_it_has_received(
     assert frozen.calls["get"] == 8
 
 
-async def test_round_trip_time_is_that_of_the_fastest_answer_in_a_burst(
-    files: FakeFiles, stack: AsyncExitStack
-) -> None:
+async def test_round_trip_time_follows_the_link_and_ignores_queues(files: FakeFiles, stack: AsyncExitStack) -> None:
     url = URL(await stack.enter_async_context(served(files)))
     calls = await stack.enter_async_context(MasterCalls(lambda: [url], MasterAccess(token=TOKEN)))
-    seen = []
-    for pause_s, files.delay_s in [(0, 9.0), (0, 3.0), (0, 6.0), (5, 6.0)]:
-        await asyncio.sleep(pause_s)
-        await calls.ask("POST", "/agent/v1/uploads", pack_fields(an_upload(1)))
-        seen.append(calls.round_trip_s // 3)
-    assert seen == [3, 1, 1, 2]
+
+    async def estimate_after(delay_s: float, at_once: int = 1) -> float:
+        files.delay_s = delay_s
+        await asyncio.gather(
+            *(calls.ask("POST", "/agent/v1/uploads", pack_fields(an_upload(1))) for _ in range(at_once))
+        )
+        return calls.round_trip_s // 3 * 3
+
+    assert await estimate_after(9.0) == 9.0
+    assert await estimate_after(3.0) == 3.0
+    assert await estimate_after(12.0, at_once=5) == 3.0
+    assert await estimate_after(3.0) == 3.0
+    assert await estimate_after(6.0) == 3.0  # one slow answer
+    assert await estimate_after(6.0) == 6.0  # a farther master, without a pause in the requests
 
 
 async def test_several_small_artifacts_are_downloaded_in_two_round_trips(

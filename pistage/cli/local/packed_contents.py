@@ -2,6 +2,7 @@
 
 A file is sent as it is on disk, unless a push would keep that content on the machine. That applies to a file with a
 clean filter, which may encrypt it, and to one whose edits Git is told to overlook. The staged version replaces those.
+It also replaces a file with the attribute `eol=crlf`, which an editor may have saved with LF.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ class StagedFiles:
     def __init__(self, repository: LocalRepository, algorithm: str, found: UnreadFiles) -> None:
         self._repository = repository
         self._found = found
-        self._with_crlf: Collection[str] = ()
+        self._with_crlf: set[str] = set()
         self.algorithm = algorithm
         self.listing: Listing = {}
         self.files: dict[str, ScannedFile] = {}
@@ -76,7 +77,9 @@ class StagedFiles:
         if unsure := [path for path in {*self.files, *found.filters} if not self._is_settled(path, head)]:
             await self._store_blobs(unsure)
         self.lfs = {path: one for path, one in self.files.items() if self._is_lfs_content(path, one)}
-        if replaced := [path for path in {*found.filters, *found.overlooked} if self._is_replaced(path)]:
+        replaced = {path for path in {*found.filters, *found.overlooked} if self._is_replaced(path)}
+        replaced |= self._with_crlf & self.files.keys()
+        if replaced:
             copies = scratch / "files"
             await self._repository.write_unfiltered(replaced, copies, set(found.filters.values()))
             self.files |= await run_in_thread(self._scan, copies, await run_in_thread(_sizes, copies, replaced))
@@ -168,10 +171,12 @@ class StagedFiles:
 
     def _is_settled(self, path: str, head: Listing) -> bool:
         match = self._match(path)
-        if match is BlobMatch.EQUAL or path in self._found.overlooked:
+        if path in self._found.overlooked:
+            return True
+        if match is BlobMatch.EQUAL and path not in self._with_crlf:
             return True
         is_committed = head.get(os.fsencode(path)) == self._row(path)
-        if match is BlobMatch.CONVERTED:
+        if match is not BlobMatch.UNKNOWN:
             return is_committed
         # Only a filter explains the difference. Running it again takes long, and a cipher may give another result.
         is_opaque = path not in self.files or self._found.filters.get(path, _LFS) != _LFS

@@ -406,6 +406,16 @@ async def test_crlf_is_dropped_at_the_border_of_two_pieces(tree: WorkingTree, re
     assert made.git("rev-parse", ":big") == tree.git("hash-object", "big")
 
 
+async def test_files_with_eol_crlf_arrive_as_in_a_clone(tree: WorkingTree, remote: RemoteCheckouts) -> None:
+    tree.commit({".gitattributes": "*.bat text eol=crlf\n", "committed.bat": "a\nb\n", "edited.bat": "old\r\n"})
+    write(tree, {"edited.bat": "a\nb\r\n", "new.bat": "a\nb\n", "line.bat": "no end"})
+    made = await remote(tree)
+    for name in ("committed.bat", "edited.bat", "new.bat"):
+        assert (made.directory / name).read_bytes() == b"a\r\nb\r\n"
+    assert (made.directory / "line.bat").read_bytes() == b"no end"
+    assert made.git("diff-files", "--name-only") == made.git("fsck", "--strict", "--no-dangling") == ""
+
+
 async def test_file_that_stands_for_a_link_needs_a_valid_target(tree: WorkingTree, remote: RemoteCheckouts) -> None:
     (tree.directory / "link").symlink_to("a")
     tree.commit()

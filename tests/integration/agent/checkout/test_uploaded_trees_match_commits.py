@@ -48,10 +48,11 @@ def change(tree: WorkingTree, chance: Random, count: int, *, has_links: bool = T
             new.parent.mkdir(parents=True, exist_ok=True)
             match chance.choice(["create", "create", "create", "edit", "rename", "delete", "mode", "link", "prune"]):
                 case "create":
-                    new.write_bytes(content.replace(b"\n", b"\r\n" if new.suffix == ".bat" else newline))
-                case "edit" if has_links and not old.is_symlink() and old.suffix != ".bat":
+                    endings = (b"\r\n", b"\n") if new.suffix == ".bat" else (newline,)
+                    new.write_bytes(content.replace(b"\n", chance.choice(endings)))
+                case "edit" if has_links and not old.is_symlink():
                     old.write_bytes(content)
-                case "rename" if (new.suffix == ".bat") == (old.suffix == ".bat"):
+                case "rename":
                     old.rename(new)
                 case "delete":
                     old.unlink()

@@ -10,7 +10,7 @@ from pistage.core.commands import versions
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.push_attribution import PUSHER
-from pistage.core.machine.runs import untrusted
+from pistage.core.machine.runs import untrusted, uploaded_trees
 from pistage.core.machine.runs.submissions import Draft, Origin, admit, draft_of
 from pistage.core.machine.schedule_history import schedule_results
 from pistage.core.machine.strictness import is_strict
@@ -37,6 +37,8 @@ def admit_retry(tx: Transaction, command: c.RetryRun, head: Plan) -> tuple[Origi
     new run would be refused.
     """
     origin = _origin_of(tx, command)
+    if head.remote is not None:
+        uploaded_trees.refuse_if_name_taken(tx, origin.project, head.remote)
     if head.remote is not None and origin.stranger != untrusted.remote_contributor(tx.db, command.owner, head.remote):
         # One user wrote the code and another starts it, so its caches and concurrency groups serve neither of them.
         origin = replace(origin, stranger=f"run {command.run_id}")

@@ -156,6 +156,7 @@ def _make_once(
     )
     if isinstance(command, c.SubmitRun) and (remote := command.plan.remote) is not None:
         uploaded_trees.refuse_if_repository_removed(tx, command.project, remote)
+        uploaded_trees.refuse_if_name_taken(tx, command.project, remote)
         origin = replace(origin, is_untrusted=True, stranger=untrusted.remote_contributor(tx.db, command.owner, remote))
     if isinstance(command, c.SubmitRun) and (time := command.plan.scheduled) and time.nominal is not None:
         schedule_results.refuse_if_running(tx, time)

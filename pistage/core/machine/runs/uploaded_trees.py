@@ -7,7 +7,7 @@ from typing import Final
 from pistage.core import commands as c
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs import stored_bytes
-from pistage.core.plans.git import UPLOADED_TREE, RemoteTree
+from pistage.core.plans.git import REMOTE_PREFIX, UPLOADED_TREE, RemoteTree
 from pistage.errors import Code, PistageError
 
 #: No task has this position, so no route lists or serves the artifact.
@@ -26,6 +26,24 @@ def refuse_if_repository_removed(tx: Transaction, project: str, remote: RemoteTr
     known = tx.db.execute("SELECT 1 FROM repository WHERE id = ? AND project = ?", (remote.repository_id, project))
     if known.fetchone() is None:
         raise PistageError(Code.CONFLICT, "the repository was removed just now", hint="see pistage repo ls")
+
+
+def refuse_if_name_taken(tx: Transaction, project: str, remote: RemoteTree) -> None:
+    """Raise PistageError `conflict` if a remote run would have the name of a repository's pipeline.
+
+    Run numbers, statistics and retention go by that name, so the run would disturb those of the repository.
+    """
+    name = REMOTE_PREFIX + remote.repository
+    if tx.db.execute("SELECT 1 FROM repository WHERE project = ? AND name = ?", (project, name)).fetchone():
+        raise name_taken(remote.repository)
+
+
+def name_taken(repository: str) -> PistageError:
+    """Return the error for a remote run of `repository`, if the project also has `remote/REPOSITORY`."""
+    taken = REMOTE_PREFIX + repository
+    message = f"remote runs of {repository} would have the same names as the runs of the repository {taken}"
+    hint = "add one of the two repositories under another name (pistage repo add --name), or to another project"
+    return PistageError(Code.CONFLICT, message, hint=hint)
 
 
 def store(tx: Transaction, command: c.SubmitRun, remote: RemoteTree) -> None:

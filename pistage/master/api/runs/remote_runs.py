@@ -11,9 +11,10 @@ from pistage.core.commands import FileRun, versions
 from pistage.core.definition import PlanningResult
 from pistage.core.definition.planner.remote_runs import for_remote_run
 from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.core.machine.runs.uploaded_trees import name_taken
 from pistage.core.model import AgentInfo, Feature
 from pistage.core.plans.fingerprints import Fingerprint
-from pistage.core.plans.git import BRANCHES, GitEvent
+from pistage.core.plans.git import BRANCHES, REMOTE_PREFIX, GitEvent
 from pistage.core.plans.plan import Plan
 from pistage.core.plans.secrets import STORED_PROVIDER_TOKEN, SecretRule
 from pistage.core.repositories.commits import Commit, PushedChanges
@@ -83,9 +84,12 @@ class RemotePlanner:
         name = commit.git.remote.repository
         async with self._replica.reader.snapshot() as snapshot:
             repository = await repository_queries.named(snapshot, self._project, name)
+            namesake = await repository_queries.named(snapshot, self._project, REMOTE_PREFIX + name)
         if repository is None:
             message = f"project {self._project} has no repository {name[:100]!r}"
             raise PistageError(Code.NOT_FOUND, message, hint="pistage repo ls lists them")
+        if namesake is not None:  # the state machine refuses it too, but only after the upload
+            raise name_taken(repository.name)
         remote = replace(commit.git.remote, repository=repository.name, repository_id=repository.id, user=self._user)
         git = replace(commit.git, remote=remote, default_branch=repository.default_branch)
         return repository, replace(commit, git=git)

@@ -166,6 +166,31 @@ async def test_concurrency_groups_belong_to_one_user_and_repository(tmp_path: Pa
         assert [state for (state,) in states] == ["cancelled", "queued", "queued"]
 
 
+async def test_no_remote_run_joins_the_pipelines_of_a_repository_with_its_name(tmp_path: Path) -> None:
+    async with a_site(tmp_path, PLAIN) as site:
+        api = site.watched.api
+        clone = Clone(site, tmp_path / "clone")
+        clone.edit({"who": "ada"})
+        await a_project(api, "lab")
+        await a_repository(api, "remote/shop/prices", project="lab")
+        earlier = await clone.run(api)
+        namesake = await a_repository(api, "remote/shop/prices")  # the fake provider serves it the same commits
+        site.watched.tree.commit({"who": "main"})
+        await api.master.context.watcher.look_now(namesake)
+        answers = [
+            await clone.submit(api),
+            await api.call("POST", "/api/v1/plan", json=clone.body()),
+            await api.call("POST", f"{earlier.path}/retry"),
+        ]
+        for status, refusal in answers:
+            assert (status, "the repository remote/shop/prices" in refusal.get("detail", "")) == (409, True)
+        _, listed = await api.call("GET", "/api/v1/statistics")
+        assert earlier.shown["name"] in [one["name"] for one in listed["items"]]
+        assert await site.watched.rows("SELECT id FROM run WHERE repository_id IS NULL") == [(earlier.shown["id"],)]
+        await propose(api, c.DeleteRepository(project="default", name="remote/shop/prices"))
+        assert await printed_by(await clone.run(api)) == "ada"
+
+
 async def test_visitors_of_a_public_project_see_no_remote_run(tmp_path: Path) -> None:
     async with a_site(tmp_path, PLAIN) as site, aiohttp.ClientSession() as anonymous:
         api = site.watched.api

@@ -109,7 +109,8 @@ async def ask_everything(api: Api, run_id: str, methods: set[str]) -> dict[str, 
         template = route.template
         if route.permission in LEAST_ROLE and route.method in methods and template not in {ENDLESS, SOCKET}:
             name = NAMES.get(template.split("/")[3])
-            path = template.format(id=run_id, name=name, task="main", artifact="report", path="index.html")
+            parts = {"task": "main", "artifact": "report", "path": "index.html", "digest": "0" * 64}
+            path = template.format(id=run_id, name=name, **parts)
             status, said = await api.call(route.method, path, **NEEDED.get(template, {}))
             if isinstance(said, dict):
                 said.pop("applied_index", None)

@@ -55,7 +55,8 @@ class LinkedMaster(Pistage):
         """Wait for a pushed commit. Return when its clock started, when it became green, and its run."""
         green_at, url = await repository.until_green(commit)
         run = await self.call("GET", f"/runs/{url.rpartition('/')[2]}")
-        announced_at = await self._site.receiver.time_of(commit)
+        # A master reads the pull requests after any webhook, so that of the branch can already start the run.
+        announced_at = await self._site.receiver.first_time_of(commit)
         created_at = time_of(run, "created_at")
         if created_at < announced_at:
             print("  a poll found a commit before its webhook, so one time lacks the master's reads")

@@ -37,21 +37,36 @@ class WebhookReceiver:
     def __init__(self, port: int) -> None:
         self.url = f"http://127.0.0.1:{port}"
         self._delivered_at: dict[str, float] = {}
+        self._branch_pushed_at: dict[str, float] = {}
+        self._added_to_pull_requests: set[str] = set()
 
     async def handle(self, request: web.BaseRequest) -> web.Response:
         now = time.time()
         event = await request.json()
         if "pull_request" in event:
-            self._delivered_at.setdefault(event["pull_request"]["head"]["sha"], now)
+            commit = event["pull_request"]["head"]["sha"]
+            self._delivered_at.setdefault(commit, now)
+            if event["action"] == "synchronized":
+                self._added_to_pull_requests.add(commit)
         elif event.get("ref") == "refs/heads/main":
             self._delivered_at.setdefault(event["after"], now)
+        elif "after" in event:
+            self._branch_pushed_at.setdefault(event["after"], now)
         return web.Response()
 
     async def time_of(self, commit: str) -> float:
+        """Return the time of the webhook for `main` or for the pull request."""
         async with asyncio.timeout(WAIT_S):
             while commit not in self._delivered_at:
                 await asyncio.sleep(_POLL_S)
         return self._delivered_at[commit]
+
+    async def first_time_of(self, commit: str) -> float:
+        """Like `time_of`, but for a push to an open pull request, the earlier webhook of its branch counts too."""
+        delivered_at = await self.time_of(commit)
+        if commit not in self._added_to_pull_requests:
+            return delivered_at
+        return min(delivered_at, self._branch_pushed_at.get(commit, delivered_at))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -46,12 +46,17 @@ class CheckoutServer(GitServer):
         self.lfs[name := hashlib.sha256(content).hexdigest()] = content
         return f"version https://git-lfs.github.com/spec/v1\noid sha256:{name}\nsize {len(content)}\n"
 
-    def stall(self) -> asyncio.Event:
-        """Stop responding, and return an event that is set when a request arrives."""
+    def stall(self, *, until_git_asks: bool = False) -> asyncio.Event:
+        """Stop responding, and return an event that is set when a request arrives.
+
+        An agent requests the tags itself before it starts Git. With `until_git_asks`, that does not set the event.
+        """
         asked = asyncio.Event()
 
-        async def never(_: web.Request) -> web.Response:
-            asked.set()
+        async def never(request: web.Request) -> web.Response:
+            is_from_git = "Pistage" not in request.headers.get("User-Agent", "")
+            if is_from_git or not until_git_asks:
+                asked.set()
             while self.instead is never:  # noqa: ASYNC110 - a test sets the attribute
                 await asyncio.sleep(0.05)
             return web.Response(status=503)

@@ -202,7 +202,7 @@ async def test_cancel_or_timeout_ends_a_stalled_fetch(
     master: FakeMaster, start_agent: StartAgent, server: CheckoutServer, commit: str
 ) -> None:
     await start_agent("host")
-    asked, git = server.stall(), a_push(commit=commit)
+    asked, git = server.stall(until_git_asks=True), a_push(commit=commit)
     assign = await master.assign(checked_out(script("true")), git=git)
     await asyncio.wait_for(asked.wait(), WAIT_S)
     await master.send(wire.Cancel(attempt_id=assign.attempt_id, reason="a newer push"))
@@ -222,7 +222,7 @@ async def test_fetch_restarts_after_the_agent_is_killed(
 ) -> None:
     settings = {"data_dir": tmp_path / "agent", "masters": master.url, "runtime": "sandbox", "ignore_images": True}
     with agent_process(settings) as agent:
-        asked = server.stall()
+        asked = server.stall(until_git_asks=True)
         agent.start()
         assign = await master.assign(checked_out(script("cat link")), git=a_push(commit=commit))
         await asyncio.wait_for(asked.wait(), WAIT_S)

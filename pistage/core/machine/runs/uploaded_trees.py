@@ -42,7 +42,7 @@ def name_taken(repository: str) -> PistageError:
     """Return the error for a remote run of `repository`, if the project also has `remote/REPOSITORY`."""
     taken = REMOTE_PREFIX + repository
     message = f"remote runs of {repository} would have the same names as the runs of the repository {taken}"
-    hint = "add one of the two repositories under another name with --name, or to another project"
+    hint = "add one of them to another project, or under another name: pistage repo add FORGE/PATH --name NAME"
     return PistageError(Code.CONFLICT, message, hint=hint)
 
 

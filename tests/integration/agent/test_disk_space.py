@@ -89,8 +89,11 @@ async def test_least_recently_used_items_are_evicted_before_a_task(
 async def test_caches_are_evicted_while_a_step_writes(disk: Path, master: FakeMaster, start_agent: StartAgent) -> None:
     item = plant(disk, "files", "idle", mib=14)
     await start_agent("host")
-    text = f"test -e {item}; fallocate -l 15M a; while test -e {item}; do sleep 0.02; done; fallocate -l 15M b"
+    # The kernel removes a file's name before it frees the space, so the step waits for the space itself.
+    wait_for_space = "until test $(($(stat -f -c '%a * %S' .) >> 20)) -ge 20; do sleep 0.02; done"
+    text = f"test -e {item}; fallocate -l 15M a; {wait_for_space}; fallocate -l 15M b"
     assert (await master.run(task(script(text)))).result.state is State.SUCCEEDED
+    assert not item.exists()
 
 
 @pytest.mark.usefixtures("no_polling")

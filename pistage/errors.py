@@ -36,7 +36,8 @@ class _Mapping:
     __slots__ = ("exit", "http")
 
     def __init__(self, http: int, exit: int) -> None:
-        self.http, self.exit = http, exit
+        self.http = http
+        self.exit = exit
 
 
 #: The HTTP status and CLI exit code of each error code. Exit codes: 0 ok, 1 run failed, 2 usage, 3 cancelled, 4 not
@@ -154,7 +155,8 @@ def _is_within(one: str, other: str, typos: int) -> bool:
     same = next((at for at, pair in enumerate(zip(one, other, strict=False)) if pair[0] != pair[1]), None)
     if same is None:
         return True  # the rest of the longer word is at most `typos` letters
-    one, other = one[same:], other[same:]
+    one = one[same:]
+    other = other[same:]
     return typos > 0 and (
         _is_within(one[1:], other, typos - 1)
         or _is_within(one, other[1:], typos - 1)

@@ -50,7 +50,8 @@ def read_boot_id() -> str:
     if IS_MACOS:
         import ctypes
 
-        found, size = ctypes.create_string_buffer(64), ctypes.c_size_t(64)
+        found = ctypes.create_string_buffer(64)
+        size = ctypes.c_size_t(64)
         if sysctl := getattr(ctypes.CDLL(None), "sysctlbyname", None):
             sysctl(b"kern.bootsessionuuid", found, ctypes.byref(size), None, ctypes.c_size_t(0))
         return found.value.decode()
@@ -213,7 +214,9 @@ def change_console_mode(fd: int, *, enable: int = 0, disable: int = 0) -> int | 
         import ctypes
         import msvcrt
 
-        kernel, handle, mode = ctypes.windll.kernel32, ctypes.c_void_p(msvcrt.get_osfhandle(fd)), ctypes.c_ulong()
+        kernel = ctypes.windll.kernel32
+        handle = ctypes.c_void_p(msvcrt.get_osfhandle(fd))
+        mode = ctypes.c_ulong()
         if kernel.GetConsoleMode(handle, ctypes.byref(mode)) and kernel.SetConsoleMode(
             handle, mode.value & ~disable | enable
         ):

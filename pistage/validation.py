@@ -49,7 +49,9 @@ class InvalidValueError(ValueError):
 
     def __init__(self, problem: str, path: tuple[str | int, ...] = (), known: Collection[str] | None = None) -> None:
         super().__init__(problem)
-        self.problem, self.path, self.known = problem, path, known
+        self.problem = problem
+        self.path = path
+        self.known = known
 
     @property
     def where(self) -> str:
@@ -184,7 +186,8 @@ def validated_json(kind: type[T], text: str | bytes) -> T:
 
 @cache
 def _reader(hint: Any, is_lax: bool) -> _Reader:
-    origin, parts = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    parts = get_args(hint)
     if hint in (Any, object):
         return lambda given: given
     if origin is Annotated:
@@ -233,7 +236,8 @@ def _read_model(kind: Any, given: object) -> Any:
         return given
     if not isinstance(given, Mapping):
         raise InvalidValueError("expected a mapping")
-    known, values = kind.__struct_encode_fields__, {}
+    known = kind.__struct_encode_fields__
+    values = {}
     if kind.__struct_config__.forbid_unknown_fields and (unknown := [key for key in given if key not in known]):
         raise InvalidValueError("there is no such key", (str(unknown[0]),), known)
     for name, keys, read, is_required in _readers_of(kind):
@@ -336,7 +340,8 @@ def _fields_of(kind: Any) -> Mapping[str, ModelField]:
 
 
 def _notes_of(hint: Any) -> tuple[object, ...]:
-    origin, parts = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    parts = get_args(hint)
     if origin is Annotated:
         return (*parts[1:], *_notes_of(parts[0]))
     return _notes_of(parts[0]) if origin in (Union, UnionType) else ()

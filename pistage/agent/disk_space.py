@@ -30,12 +30,14 @@ log = logging.getLogger(__name__)
 
 #: The default minimum of free disk space, and how much space eviction frees for tasks on top of that minimum. On a
 #: small disk, the minimum is capped at a tenth of the disk's size, and the extra space at a half.
-_MINIMUM_BYTES, _HEADROOM_BYTES = limits.GIB, limits.GIB
+_MINIMUM_BYTES = limits.GIB
+_HEADROOM_BYTES = limits.GIB
 #: A disk with at least this much free space is assumed not to have been full since the last measurement. Recently used
 #: cache items are not evicted from such a disk.
 _AMPLE_BYTES: Final = limits.GIB
 _RECENT_NS: Final = 600 * 10**9
-_POLL_BUSY_S, _POLL_IDLE_S = 0.1, 1.0
+_POLL_BUSY_S = 0.1
+_POLL_IDLE_S = 1.0
 _LIST_AGAIN_S: Final = 1.0  # delay before another eviction pass if the last one freed too little
 _CLOSED_MIN_S: Final = 5.0  # limits flapping: reopening admission requires a new session
 _WAIT_MAX_S: Final = 30.0  # the masters revoke an assignment after a minute
@@ -65,7 +67,8 @@ class DiskSpace(Frozen):
             return cls.measure(directory.parent)
         except OSError:
             return None
-        size, free = about.f_blocks * about.f_frsize, about.f_bavail * about.f_frsize
+        size = about.f_blocks * about.f_frsize
+        free = about.f_bavail * about.f_frsize
         counts_inodes = about.f_files > 0 and about.f_favail >= 0  # Btrfs reports no total, and CephFS -1 free
         usable = min(free, size * about.f_favail // about.f_files) if counts_inodes else free
         return cls(directory=directory, size=size, free=usable, lacks_inodes=usable < free) if size else None
@@ -80,10 +83,13 @@ class Housekeeper:
     def __init__(
         self, directory: Path, free_min: int | None, admission: Admission, is_busy: Callable[[], bool]
     ) -> None:
-        self._directory, self._free_min = directory.absolute(), free_min
-        self._admission, self._is_busy = admission, is_busy
+        self._directory = directory.absolute()
+        self._free_min = free_min
+        self._admission = admission
+        self._is_busy = is_busy
         self._caches: Sequence[DiskCache] = ()
-        self._wake_up, self._next_pass_is_over = asyncio.Event(), asyncio.Event()
+        self._wake_up = asyncio.Event()
+        self._next_pass_is_over = asyncio.Event()
         self._was_full = False
         self._closed_until_s = 0.0
         self._low_ns = 0  # when a disk last had less than ample space

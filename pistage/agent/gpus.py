@@ -201,7 +201,8 @@ class GpuPool:
         Stop at the first request that cannot be satisfied, so that many small requests do not starve a large one.
         """
         while self._waiting:
-            request, free = self._waiting[0], self.free
+            request = self._waiting[0]
+            free = self.free
             # A request that was cancelled in this event loop iteration is still in the queue.
             is_given_up = request.assigned.done()
             if not is_given_up and len(free) < request.count:

@@ -29,7 +29,8 @@ class Idleness:
     """Tracks whether the agent has had no work for `limit_s` seconds. With None, the agent is never idle."""
 
     def __init__(self, limit_s: float | None, has_work: Callable[[], bool]) -> None:
-        self._limit_s, self._has_work = limit_s, has_work
+        self._limit_s = limit_s
+        self._has_work = has_work
         self._since_s: float | None = None
 
     def restart(self) -> None:

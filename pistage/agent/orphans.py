@@ -49,7 +49,8 @@ class OrphanSweeper:
     """
 
     def __init__(self, runtime: Runtime, calls: MasterCalls) -> None:
-        self._finder, self._calls = runtime if isinstance(runtime, OrphanFinder) else None, calls
+        self._finder = runtime if isinstance(runtime, OrphanFinder) else None
+        self._calls = calls
         self.cluster_id = ""  # set by the most recent session
 
     async def serve(self) -> None:

@@ -33,7 +33,9 @@ class LocalRuns:
         run_in_background: Callable[[Coroutine[Any, Any, None]], None],
         calls: MasterCalls | None = None,
     ) -> None:
-        self._runtime, self._held, self._run_in_background = runtime, held, run_in_background
+        self._runtime = runtime
+        self._held = held
+        self._run_in_background = run_in_background
         self._calls = calls
         self._cluster_id = ""  # set by the most recent session
         self._is_swept = False
@@ -96,7 +98,8 @@ class LocalRuns:
         """
         self._live = set(welcome.live_runs)
         if welcome.cluster_id != self._cluster_id:
-            self._cluster_id, self._is_swept = welcome.cluster_id, False
+            self._cluster_id = welcome.cluster_id
+            self._is_swept = False
             # If the agent reconnects to the previous cluster, a sweep finds that cluster's runs again.
             self._runs = set(self._live)
         if not self._is_tidying and (not self._is_swept or self._runs - self._live):

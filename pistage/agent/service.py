@@ -143,7 +143,8 @@ class AgentService:
         self._journal: Journal | None = None
         self._mask_files = SecretFiles(settings.data_dir / "masks")  # separate from the files of a runtime
         self._offer_told = self._runtime.offer  # in the latest hello
-        self._offer_changed, self._on_registered = asyncio.Event(), on_registered
+        self._offer_changed = asyncio.Event()
+        self._on_registered = on_registered
 
     @property
     def agent_id(self) -> str:
@@ -348,7 +349,8 @@ class AgentService:
         self.request_stop()
 
     def _offer(self, gpus: Sequence[Gpu]) -> None:
-        self._gpus, self._offered = GpuPool(gpus), gpus
+        self._gpus = GpuPool(gpus)
+        self._offered = gpus
 
     # --- session callbacks ------------------------------------------------------------------------------------
 

@@ -55,7 +55,9 @@ class _Cluster:
     """Fetches `what` from a cluster. After the first failed request, it behaves as if the cluster had none."""
 
     def __init__(self, target: Target, project: str | None, what: str = "actions") -> None:
-        self._target, self._project, self._what = target, project, what
+        self._target = target
+        self._project = project
+        self._what = what
         self._is_silent = False
 
     def action(self, name: str) -> ActionText | None:

@@ -145,7 +145,8 @@ def health_summary(status: Mapping[str, Any]) -> str:
     The line states how many masters can fail without losing the quorum, or how many must come back to restore the
     quorum.
     """
-    voters, may_fail = status["voters"], status["may_fail"]
+    voters = status["voters"]
+    may_fail = status["may_fail"]
     silent = [master["url"] or master["id"] for master in status["masters"] if master["error"] is not None]
     wrong = [
         (one["url"] or one["id"], off)

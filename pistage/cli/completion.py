@@ -93,7 +93,8 @@ def _fetch_items(fetch: Fetch) -> list[dict[str, Any]]:
         if (found := await find(config)) is None:
             return []
         servers, token, authorities = found
-        network, project = SocketNetwork(authorities), config.settings.project
+        network = SocketNetwork(authorities)
+        project = config.settings.project
         async with Client(
             servers, token, network=network, first_patience_s=0.0, patience_s=0.0, project=project
         ) as client:

@@ -53,7 +53,8 @@ class Connection:
     """
 
     def __init__(self, *, client: Client, is_embedded: bool = False) -> None:
-        self.client, self.is_embedded = client, is_embedded
+        self.client = client
+        self.is_embedded = is_embedded
         self.orphaned: threading.Event | None = None  # set when the process that owned the cluster has exited
 
     def meanwhile(self, work: Callable[[], object]) -> None:

@@ -45,7 +45,8 @@ async def find_run(client: Client, what: str, *, is_reading: bool = False) -> tu
     parts = what.split("/")
     misses = []
     for count in range(1, len(parts) + 1):
-        reference, rest = "/".join(parts[:count]), "/".join(parts[count:])
+        reference = "/".join(parts[:count])
+        rest = "/".join(parts[count:])
         try:
             return await client.fetch_run(reference), rest
         except PistageError as error:

@@ -98,7 +98,8 @@ class TreeUpload:
         return bundle
 
     def _check_sizes(self, sizes: Mapping[str, int]) -> None:
-        limit, total = self._limit, sum(sizes.values())
+        limit = self._limit
+        total = sum(sizes.values())
         if total > limit["bytes_max"]:
             message = f"the working tree has {size_text(total)}, but {limit['reason']}; the largest files are "
             hint = f"ignore files in .gitignore or .git/info/exclude, or {limit['hint']}"

@@ -78,7 +78,8 @@ class AioResponse:
 
     def __init__(self, response: aiohttp.ClientResponse) -> None:
         self._response = response
-        self.status, self.reason = response.status, response.reason or ""
+        self.status = response.status
+        self.reason = response.reason or ""
 
     def header(self, name: str, default: str = "") -> str:
         """Return the value of a response header, or `default`."""

@@ -50,17 +50,23 @@ async def save_artifact(transport: Transport, path: str, into: Path) -> SavedArt
 
 
 async def _save_once(transport: Transport, path: str, placed: ArtifactExtractor) -> SavedArtifact:
-    cursor, start, files, sha256 = "0.0", 0, 0, ""
+    cursor = "0.0"
+    start = 0
+    files = 0
+    sha256 = ""
     while cursor:
         page = await transport.fetch_json(Request(method="GET", path=path, parameters={"cursor": cursor}))
         if sha256 not in {"", page["sha256"]}:
             raise PistageError(Code.CONFLICT, "the artifact was replaced during the download", hint="try again")
-        entries, sha256, cursor = page["items"], page["sha256"], page["next"]
+        entries = page["items"]
+        sha256 = page["sha256"]
+        cursor = page["next"]
         await transport.network.aside(placed.expect, entries)
         end = start + sum(entry["size"] for entry in entries)
         async for piece in _content(transport, path, start, end, {"If-Match": f'"{sha256}"'}):
             await transport.network.aside(placed.take, piece)
-        start, files = end, files + sum(entry["kind"] == "file" for entry in entries)
+        start = end
+        files = files + sum(entry["kind"] == "file" for entry in entries)
     await transport.network.aside(placed.finish)
     return SavedArtifact(files=files, size=start, left_out=tuple(placed.left_out), renamed=tuple(placed.renamed))
 
@@ -75,7 +81,8 @@ async def _content(
     patience = transport.patience()
     while start < end:
         part = {**headers, "Range": f"bytes={start}-{end - 1}"}
-        request, begin = Request(method="GET", path=path, parameters={"as": "content"}, headers=part), start
+        request = Request(method="GET", path=path, parameters={"as": "content"}, headers=part)
+        begin = start
         try:
             async with transport.open(request, patience=patience) as answer:
                 async for piece in answer.pieces():

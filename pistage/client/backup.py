@@ -24,7 +24,9 @@ from pistage.wire.block_compression import ACCEPTS_COMPRESSED, plain_block
 TRAILER_BYTES: Final = hashlib.sha256().digest_size
 #: The header that identifies a resumable download of a snapshot across its requests.
 TRANSFER: Final = "Pistage-Transfer"
-_PENDING, _NOTHING, _PARTIAL = 202, 204, 206
+_PENDING = 202
+_NOTHING = 204
+_PARTIAL = 206
 _RESUMABLE_SINCE: Final = 6  # A master of an earlier command version is silent until it has copied its state.
 _SILENT_COPY_S: Final = 24 * 3600.0
 _RESUMABLE_S: Final = 300.0  # An older download starts over, so that the snapshot is not much older than its file.
@@ -165,7 +167,8 @@ class _Download:
         if not is_own:
             self._file.close()
             raise PistageError(Code.CONFLICT, f"another snapshot is being written to {path}")
-        self._transfer, self._etag = "new", ""
+        self._transfer = "new"
+        self._etag = ""
         self._reset_hashes()
         self.advance = 0  # grows while the master copies its state, and then while it sends the copy
 

@@ -480,7 +480,8 @@ class Client(
 
     async def delete_secret(self, name: str, *, environment: str | None = None, repository: str | None = None) -> None:
         """Delete a secret with all its values, or only its value for an `environment`, a `repository` or both."""
-        path, given = f"/secrets/{quoted(name)}", {"environment": environment, "repository": repository}
+        path = f"/secrets/{quoted(name)}"
+        given = {"environment": environment, "repository": repository}
         selector = {key: value for key, value in given.items() if value is not None}
         # An older master would ignore the selector, and delete the value of another environment.
         if selector and "environment_ids" not in await self._get(path, selector):
@@ -683,7 +684,8 @@ class Client(
     def another(self) -> Client:
         """Return a new client for the same masters, for use in another thread or event loop."""
         patience_s = transport.PATIENCE_S  # use the longer retry time: the masters have responded before
-        servers, network = self._transport.servers, self.network.another()
+        servers = self._transport.servers
+        network = self.network.another()
         # The new client reports disconnects through this client's transport, so that streams that break at the same
         # time in several threads produce only one message.
         tell = self._transport.tell_of_loss

@@ -44,7 +44,8 @@ class PiecePosition:
         The master can repeat data after a reconnect. `piece` may also be a marker for missing output, which is returned
         only once.
         """
-        number, start = int(piece["number"]), int(piece["offset"])
+        number = int(piece["number"])
+        start = int(piece["offset"])
         is_gap = piece.get("kind") == "gap"
         end = start if is_gap else start + len(bytes_of(piece))
         origin = _origin(piece)
@@ -115,7 +116,8 @@ class LinePosition:
         origin = _origin(line)
         if line.get("kind") == "gap":
             return self._fresh_gap(origin, line)
-        number, text = int(line["line"]), str(line["text"])
+        number = int(line["line"])
+        text = str(line["text"])
         if number <= self._ended.get(origin, -1):
             return None
         if self._next < 0 and not self._comes_again:
@@ -200,7 +202,8 @@ class BytePosition:
     def __init__(
         self, by: str = "byte", offset: int = 0, *, lines_max: int | None = None, must_repeat: bool = False
     ) -> None:
-        self._by, self._offset = by, offset
+        self._by = by
+        self._offset = offset
         self._lines_max = self._left = lines_max
         self._must_repeat = must_repeat or by == "piece"
         self._had = 0  # bytes received after `offset`

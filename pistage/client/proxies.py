@@ -37,7 +37,8 @@ class Proxy:
 def proxy_for(url: str) -> Proxy | None:
     """Return the proxy for a URL, or None to connect directly. Raise PistageError `usage` for an unsupported proxy."""
     target = urlsplit(url)
-    variable, host = f"{target.scheme}_proxy", target.hostname or ""
+    variable = f"{target.scheme}_proxy"
+    host = target.hostname or ""
     if host in _THIS_MACHINE or not any(name.lower() == variable for name in os.environ):
         return None
     import urllib.request  # imported here because the import takes longer than most requests

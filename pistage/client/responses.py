@@ -43,7 +43,8 @@ def read_body(response: client.HTTPResponse) -> Iterator[bytes]:
             room -= len(part)
             if not (room and (response.chunk_left if response.chunked else response.length)):
                 yield b"".join(parts)
-                parts, room = [], PIECE_BYTES_MAX
+                parts = []
+                room = PIECE_BYTES_MAX
         is_whole = not response.length
     except client.HTTPException:
         is_whole = False

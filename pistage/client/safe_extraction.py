@@ -108,7 +108,8 @@ class ArtifactExtractor:
         On the way, create directories and empty files, and note symbolic links for later.
         """
         for entry in self._entries:
-            path, kind = entry["path"], entry["kind"]
+            path = entry["path"]
+            kind = entry["kind"]
             if not is_clean(path):
                 raise PistageError(Code.INVALID, f"the artifact has a file {path!r} outside its directory")
             if kind == "directory":
@@ -149,7 +150,8 @@ class ArtifactExtractor:
 
     def _rename(self, path: str) -> None:
         """Give the temporary file the name of the entry `path`, or a similar name if that is invalid or taken."""
-        target, name = self._target, self._free_name(path.rpartition("/")[2], self._files, self._directories)
+        target = self._target
+        name = self._free_name(path.rpartition("/")[2], self._files, self._directories)
         os.replace(target.path_of(self._unfinished), target.path_of(name), src_dir_fd=target.fd, dst_dir_fd=target.fd)
         self._files.add(self._identity(name))
         if (saved := self._saved_parent + name) != path:
@@ -160,7 +162,8 @@ class ArtifactExtractor:
         parent = path.rpartition("/")[0]
         if parent != self._parent:
             self._target.enter_root()
-            self._parent, self._saved_parent = parent, ""
+            self._parent = parent
+            self._saved_parent = ""
             for part in filter(None, parent.split("/")):
                 self._target.enter(name := self._free_name(part, self._files))
                 self._saved_parent += f"{name}/"

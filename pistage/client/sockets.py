@@ -167,8 +167,10 @@ class SocketNetwork:
         return self._cut is not None
 
     def _connect(self, origin: str, proxy: Proxy | None) -> _Connection:
-        parts, first = urlsplit(origin), urlsplit(origin if proxy is None else proxy.url)
-        host, address = parts.hostname or "", (first.hostname or "", first.port or _PORTS[first.scheme])
+        parts = urlsplit(origin)
+        first = urlsplit(origin if proxy is None else proxy.url)
+        host = parts.hostname or ""
+        address = (first.hostname or "", first.port or _PORTS[first.scheme])
         if parts.scheme == "http":
             return _Connection(origin, _dial(*address, self._is_cut))
         if self._tls is None:
@@ -190,9 +192,12 @@ class SocketResponse:
     """A `Response` that is read from a blocking socket."""
 
     def __init__(self, network: SocketNetwork, connection: _Connection, response: HTTPResponse) -> None:
-        self._network, self._connection, self._response = network, connection, response
+        self._network = network
+        self._connection = connection
+        self._response = response
         self._is_read = False
-        self.status, self.reason = response.status, response.reason
+        self.status = response.status
+        self.reason = response.reason
 
     def header(self, name: str, default: str = "") -> str:
         """Return the value of a response header, or `default`."""
@@ -230,7 +235,8 @@ class _Connection:
 
     def send(self, request: bytes, silence_s: float) -> None:
         self._socket.settimeout(silence_s)
-        self._reader.silence_s, self._refusal = silence_s, None
+        self._reader.silence_s = silence_s
+        self._refusal = None
         try:
             # Send in parts so that each part gets its own timeout, because the link may be slow.
             for start in range(0, len(request), _SENT_AT_ONCE):
@@ -259,7 +265,8 @@ class _SocketReader(io.RawIOBase):
     """Reads from a socket that has a short timeout, so that Ctrl-C is noticed. Times out after `silence_s`."""
 
     def __init__(self, made: socket.socket) -> None:
-        self._socket, self.silence_s = made, 0.0
+        self._socket = made
+        self.silence_s = 0.0
 
     def readable(self) -> bool:
         return True

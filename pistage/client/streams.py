@@ -87,7 +87,8 @@ class StreamReconnector:
         await self._patience.pause()
 
     def _renew(self) -> None:
-        self._patience, self._is_of_use = self._transport.patience(RESUME_S), False
+        self._patience = self._transport.patience(RESUME_S)
+        self._is_of_use = False
 
 
 async def lines(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
@@ -101,7 +102,8 @@ async def lines(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
         *whole, rest = chunk.split(b"\n")
         for line in whole:
             yield b"".join([*pending, line])
-            pending, length = [], 0
+            pending = []
+            length = 0
         pending.append(rest)
         length += len(rest)
         if length > _LINE_BYTES_MAX:

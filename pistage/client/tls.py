@@ -20,7 +20,8 @@ from pistage.errors import Code, PistageError
 #: the cluster's.
 MASTERS_NAME: Final = "masters.pistage.internal"
 _CLUSTER_CA: Final = re.compile(r"Pistage [0-9a-f]+")  # the common name of a cluster's CA
-_BEGIN, _END = "-----BEGIN CERTIFICATE-----", "-----END CERTIFICATE-----"
+_BEGIN = "-----BEGIN CERTIFICATE-----"
+_END = "-----END CERTIFICATE-----"
 
 
 def cluster_tls_context(authorities: str) -> ssl.SSLContext:

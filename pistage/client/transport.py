@@ -27,7 +27,8 @@ FIRST_PATIENCE_S: Final = 3.0
 PATIENCE_S: Final = 60.0
 #: A stream that is silent for this long is reopened from its position, because the peer may have vanished.
 SILENCE_S: Final = 45.0
-_BACKOFF_FIRST_S, _BACKOFF_MAX_S = 0.05, 2.0
+_BACKOFF_FIRST_S = 0.05
+_BACKOFF_MAX_S = 2.0
 _ANSWER_S = 30.0
 _OTHERS_AFTER_S = 8.0  # Response timeout if there are other masters to try, because this one may be hanging.
 _TELL_AGAIN_S = 5.0
@@ -91,7 +92,8 @@ class Transport:
         self._headers = {"User-Agent": f"pistage/{__version__}"}
         if token is not None:
             self._headers["Authorization"] = f"Bearer {token}"
-        self._first_patience_s, self._patience_s = first_patience_s, patience_s
+        self._first_patience_s = first_patience_s
+        self._patience_s = patience_s
         self._network = network
         self._tls_ca = tls_ca
         self._in_project = {} if project is None else {"project": project}
@@ -207,7 +209,8 @@ class Transport:
             self._prefer(self._leader)
         tries = 0
         while True:
-            asked_s, tries = 0.0, tries + 1
+            asked_s = 0.0
+            tries = tries + 1
             try:
                 answer = await self._send(request, silence_s)
             except CONNECTION_ERRORS as error:

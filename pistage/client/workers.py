@@ -61,7 +61,9 @@ class Worker:
     def __init__(self, told: _Results, client: Client, work: Work) -> None:
         self.is_over = False
         self.error: BaseException | None = None
-        self._told, self._client, self._work = told, client, work
+        self._told = told
+        self._client = client
+        self._work = work
         self._is_left = False
         self.thread = threading.Thread(target=self._run, daemon=True)
 

@@ -44,13 +44,17 @@ def with_login(config: Config[ClientConfig], file: Path, *, weaker_origin: str) 
         return config
     if (login := login_for(config.settings.server, read_logins(file))) is None:
         return config
-    settings, origin = copy.copy(config.settings), origin_of_login(file)
+    settings = copy.copy(config.settings)
+    origin = origin_of_login(file)
     if not settings.server:
-        settings.server, origins["server"] = tuple(login.servers), origin
+        settings.server = tuple(login.servers)
+        origins["server"] = origin
     if not settings.tls_ca and login.tls_ca:
-        settings.tls_ca, origins["tls_ca"] = login.tls_ca, origin
+        settings.tls_ca = login.tls_ca
+        origins["tls_ca"] = origin
     if {origins["token"], origins["token_file"]} <= {"default", weaker_origin}:
-        settings.token, origins["token"] = login.token, origin
+        settings.token = login.token
+        origins["token"] = origin
     return Config(settings, origins)
 
 

@@ -17,7 +17,9 @@ from pistage.value import Frozen, field
 DEFAULT_PROJECT: Final = "default"
 #: Identities that are not users: a caller with the cluster token, a local caller that needs no token, and a caller
 #: without credentials.
-CLUSTER, LOCAL, ANONYMOUS = "cluster", "local", "anonymous"
+CLUSTER = "cluster"
+LOCAL = "local"
+ANONYMOUS = "anonymous"
 RESERVED_NAMES: Final = frozenset({CLUSTER, LOCAL, ANONYMOUS, "restore"})
 _USER_NAME: Final = re.compile(r"[a-z0-9][a-z0-9._@-]{0,63}")
 _PROJECT_NAME: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,49}")

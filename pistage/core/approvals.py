@@ -122,13 +122,17 @@ def _refusal_by_definition(who: Approver, terms: ApprovalTerms, *, has_demands: 
     # for display.
     if not who.is_person:
         what = "a service account" if who.kind is UserKind.SERVICE else "no user"
-        message, hint = f"only a person decides on an approval, and {who.name} is {what}", "log in: pistage login"
+        message = f"only a person decides on an approval, and {who.name} is {what}"
+        hint = "log in: pistage login"
     elif not who.has(Role.RUNNER):
-        message, hint = f"{who.name} is no runner of the project", "an admin can grant it with pistage member add"
+        message = f"{who.name} is no runner of the project"
+        hint = "an admin can grant it with pistage member add"
     elif terms.by and not who.is_among(terms.by):
-        message, hint = f"the approval is for {_one_of(terms.by)} to decide", "ask one of them"
+        message = f"the approval is for {_one_of(terms.by)} to decide"
+        hint = "ask one of them"
     elif who.is_named_in(terms.starters) and terms.is_of_fork:
-        message, hint = f"{who.name} opened this pull request, so somebody else must decide", "ask another member"
+        message = f"{who.name} opened this pull request, so somebody else must decide"
+        hint = "ask another member"
     elif who.is_named_in(terms.starters) and not terms.allows_self:
         message = (
             f"{who.name} started this run or one that led to it, or had a shell there, so somebody else must decide"

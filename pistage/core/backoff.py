@@ -7,7 +7,8 @@ class BackoffDelay:
     """A delay that starts at `first_s` and doubles up to `max_s`."""
 
     def __init__(self, first_s: float, max_s: float) -> None:
-        self._first_s, self._max_s = first_s, max_s
+        self._first_s = first_s
+        self._max_s = max_s
         self.delay_s = first_s
 
     def take(self) -> float:

@@ -89,11 +89,13 @@ class ClockAgreement:
             wanted = own
         self._is_by_majority = len(clocks) > 2 and middles[1] - middles[0] <= limits.CLOCK_OFF_MS
         if self._held is None or self._is_by_majority or abs(wanted - self._held) <= limits.CLOCK_OFF_MS:
-            self._held, self._set_to = wanted, None
+            self._held = wanted
+            self._set_to = None
         elif self._set_to is None or abs(wanted - self._set_to[0]) > limits.CLOCK_OFF_MS:
             self._set_to = wanted, now_ms
         elif now_ms - self._set_to[1] >= SETTLING_MS:
-            self._held, self._set_to = wanted, None
+            self._held = wanted
+            self._set_to = None
         return self._held
 
     def is_sure(self, now_ms: int) -> bool:
@@ -126,4 +128,5 @@ class ConservativeBase:
         if is_ahead and self._ahead_since is None:
             self._ahead_since = now_ms
         if not is_ahead or now_ms - (self._ahead_since or 0) >= _SURE_AFTER_MS:
-            self.base_ms, self._ahead_since = base_ms, None
+            self.base_ms = base_ms
+            self._ahead_since = None

@@ -41,7 +41,8 @@ class RunGraph:
 
         Return None if the task is unfinished, took no time, or is a matrix, for which its jobs stand.
         """
-        blocker, end = self._blockers[name], self._ends[name]
+        blocker = self._blockers[name]
+        end = self._ends[name]
         ready = max(self._created_at, 0 if blocker is None else self._ends[blocker])
         return (int(ready), int(end)) if ready < end < math.inf and name not in self._matrices else None
 
@@ -49,7 +50,8 @@ class RunGraph:
         """Return the tasks whose windows lead from the run's creation to its last result, or [] before that result."""
         if math.inf in self._ends.values():
             return []
-        path, name = [], self._last_of([name for name in self._ends if name not in self._matrices])
+        path = []
+        name = self._last_of([name for name in self._ends if name not in self._matrices])
         while name is not None:
             if self.window_of(name) is not None:
                 path.append(name)

@@ -28,7 +28,8 @@ def relevant_lines(log: Iterable[str]) -> list[str]:
     lines = [truncate_end(line, _LINE_CHARS_MAX) for line in final if line and not _MARKER.match(line.lstrip())]
     start = max(0, len(lines) - _LAST_LINES)
     errors = [at for at in range(start) if _ERROR.search(lines[at])][:_ERROR_LINES]
-    chosen, previous = [], -1
+    chosen = []
+    previous = -1
     for at in (*errors, *range(start, len(lines))):
         chosen += [lines[at]] if at == previous + 1 else [_GAP, lines[at]]
         previous = at

@@ -175,7 +175,8 @@ def _run_again(tasks: Sequence[RetryCandidate], begun: Sequence[str]) -> set[str
         yield from after.get(name, ())
         yield from gangs.pop(gang_of.get(name, ""), ())  # pop, so that each group of co-located tasks is visited once
 
-    found, waiting = set(begun), deque(begun)
+    found = set(begun)
+    waiting = deque(begun)
     while waiting:
         for name in brought_by(waiting.popleft()):
             if name not in found:

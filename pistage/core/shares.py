@@ -30,7 +30,9 @@ class FairShareSlots:
     """
 
     def __init__(self, what: str, is_lone: Callable[[str], bool] = lambda _: False) -> None:
-        self._what, self._is_lone, self._held = what, is_lone, Counter[str]()
+        self._what = what
+        self._is_lone = is_lone
+        self._held = Counter[str]()
 
     @contextmanager
     def taken(self, project: str, most: int) -> Iterator[None]:

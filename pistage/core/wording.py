@@ -266,7 +266,8 @@ def displayed(stored: str | None) -> str | None:
     """
     if not stored:
         return stored
-    parts, position = [], 0
+    parts = []
+    position = 0
     while position < len(stored):
         pattern, rows = _compiled(stored[position] if stored[position] in _INITIALS else "")
         if (found := pattern.match(stored, position)) is None:
@@ -374,7 +375,9 @@ def _compiled(initial: str) -> tuple[re.Pattern[str], dict[int, tuple[str, list[
     Return the expression, and a mapping from each group's number to the display wording and the names of the template's
     placeholders.
     """
-    alternatives, rows, group = [], {}, 1
+    alternatives = []
+    rows = {}
+    group = 1
     for stored, shown in (row for row in WORDINGS if row[0][0] in {initial, "{"}):
         parsed = list(Formatter().parse(stored))
         names = [name for _, name, _, _ in parsed if name]

@@ -72,7 +72,8 @@ async def _drain(response: aiohttp.ClientResponse) -> None:
 
 
 def _answer_of(response: aiohttp.ClientResponse) -> GitAnswer:
-    status, headers = response.status, response.headers
+    status = response.status
+    headers = response.headers
     if status == 200:
         is_git = response.content_type.startswith("application/x-git-upload-pack-")
         return GitAnswer.SERVES if is_git else GitAnswer.OTHER_PAGE

@@ -14,7 +14,10 @@ from typing import Final, NamedTuple
 from pistage.value import Frozen
 
 #: File modes in Git's notation.
-REGULAR, EXECUTABLE, LINK, SUBMODULE = "100644", "100755", "120000", "160000"
+REGULAR = "100644"
+EXECUTABLE = "100755"
+LINK = "120000"
+SUBMODULE = "160000"
 _TARGET_BYTES_MAX: Final = 4095
 _BOOLEAN: Final = ("config", "--default=true", "--get", "--bool")
 

@@ -324,7 +324,9 @@ def draft_by(converter: Converter, root: MapNode, conversion: Conversion) -> Dra
         with conversion.attempt(draft, root, "the file"):
             draft = converter(root, conversion)
     except ConversionTooLargeError:
-        conversion.remarks, conversion.called, conversion.work = [], {}, 0
+        conversion.remarks = []
+        conversion.called = {}
+        conversion.work = 0
         conversion.todo(draft, root, "the file is too large to be converted: split it up")
     if not draft.get("tasks") and "todo" not in draft and not conversion.is_dropped:
         conversion.todo(draft, root, "none of the jobs can run on Linux: delete this file, or write its tasks")

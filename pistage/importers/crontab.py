@@ -45,7 +45,8 @@ def converted_crontab(text: str, machine: CronMachine) -> Iterator[tuple[Draft, 
         if found := _VARIABLE.fullmatch(line):
             variables[found[1]] = re.sub(r"""^(["'])(.*)\1$""", r"\2", found[2].strip())
             continue
-        conversion, at = Conversion(), SourcePosition(line=number)
+        conversion = Conversion()
+        at = SourcePosition(line=number)
         draft: Draft = {"name": f"line-{number}", "description": line}
         entry = _ENTRY.fullmatch(line)
         user, _, command = (

@@ -77,7 +77,8 @@ def import_foreign_file(
         remark = ConversionRemark(kind="dropped", at=NOT_IN_THE_DOCUMENT, message="the file has only comments")
         return [ImportedFile(name="", text="", remarks=(remark,), secrets=())]
     if is_crontab(text):
-        made, names = [], set[str]()
+        made = []
+        names = set[str]()
         for draft, conversion in converted_crontab(text, machine):
             draft["name"] += f"-{len(names) + 1}" if draft["name"] in names else ""
             names.add(draft["name"])

@@ -36,7 +36,8 @@ def yaml_of(draft: Draft, comments: list[str]) -> str:
         tasks |= {"main": {"steps": [{"run": draft["run"]}]}} if "run" in draft else {}
         name = next(name for name in ("todo", *(f"{one}-todo" for one in tasks)) if name not in tasks)
         tasks = {one: task | {"needs": task.get("needs") or [name]} for one, task in tasks.items()}
-        tasks, draft = {name: {"todo": draft["todo"]}} | tasks, draft | {"todo": None, "run": ""}
+        tasks = {name: {"todo": draft["todo"]}} | tasks
+        draft = draft | {"todo": None, "run": ""}
     anchors = [one for one in draft.values() if isinstance(one, Anchored)]
     tasks = {name: _ordered(_with_steps(task, anchors)) for name, task in tasks.items()}
     lines = (*map(_comment, comments), *_block(_ordered(draft | {"tasks": tasks})))

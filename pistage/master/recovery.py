@@ -32,7 +32,8 @@ from pistage.value import Frozen, replace
 
 #: A pipeline may have had more runs after the snapshot was saved. So that their numbers are not reused, a restore skips
 #: `_SKIPPED_MIN` run numbers, plus `_SKIPPED_PER_S` for each second of the snapshot's age.
-_SKIPPED_MIN, _SKIPPED_PER_S = 10_000, 10
+_SKIPPED_MIN = 10_000
+_SKIPPED_PER_S = 10
 _COPY_BYTES: Final = 1 << 20
 _SHA256_BYTES: Final = 32  # size of the checksum that the API appends to snapshots; smaller than any SQLite page
 
@@ -122,7 +123,8 @@ def inspect_directory(data_dir: Path) -> MasterFiles | None:
 
 def _read_files(data_dir: Path, log: RaftLog) -> MasterFiles:
     path = state_path(data_dir, log.generation)
-    applied, masters = 0, dict(log.identity.founders)
+    applied = 0
+    masters = dict(log.identity.founders)
     if path.exists():
         with closing(StateDatabase(path)) as state:
             applied = state.position.index
@@ -252,7 +254,8 @@ def restore(
             f"{data_dir} is not empty: it holds {left[0].name}",
             hint="restore into a new directory, or add --replace to move this data aside; it may be the only copy",
         )
-    restoring, states = MasterPath.RESTORING.within(data_dir), MasterPath.STATE.within(data_dir)
+    restoring = MasterPath.RESTORING.within(data_dir)
+    states = MasterPath.STATE.within(data_dir)
     fresh = restoring / state_path(data_dir, 1).relative_to(states)
     _delete_leftovers(data_dir)
     fresh.parent.mkdir(parents=True)
@@ -302,7 +305,8 @@ def _unpack(snapshot: Path, to: Path, progress: Callable[[str, int, int], None])
         except sqlite3.Error as error:
             raise PistageError(Code.STORAGE, f"{snapshot} is not a snapshot: {error}") from None
         return
-    digest, left = hashlib.sha256(), snapshot.stat().st_size - _SHA256_BYTES
+    digest = hashlib.sha256()
+    left = snapshot.stat().st_size - _SHA256_BYTES
     with snapshot.open("rb") as source, to.open("xb") as target:
         while left and (piece := source.read(min(left, _COPY_BYTES))):
             left -= len(piece)
@@ -375,8 +379,10 @@ def recover(
     if files is None:
         raise no_master_in(data_dir)
     _delete_leftovers(data_dir)
-    generation, states = files.generation + 1, MasterPath.STATE.within(data_dir)
-    former, path = state_path(data_dir, files.generation), state_path(data_dir, generation)
+    generation = files.generation + 1
+    states = MasterPath.STATE.within(data_dir)
+    former = state_path(data_dir, files.generation)
+    path = state_path(data_dir, generation)
     shutil.rmtree(path.parent, ignore_errors=True)
     path.parent.mkdir(parents=True)
     _apply_whole_log(MasterPath.RAFT_LOG.within(data_dir), former, path, progress)

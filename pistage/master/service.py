@@ -240,7 +240,8 @@ class Master:
 
     async def _start(self, stack: AsyncExitStack, host: str, port: int) -> None:
         """Start all components in order, and register them on `stack`, which closes them in reverse order."""
-        settings, token = self._settings, self._token
+        settings = self._settings
+        token = self._token
         stack.enter_context(locked(settings.data_dir))
         port_tls = to_masters = None
         if (certificates := self._certificates) is not None:
@@ -369,7 +370,8 @@ class Master:
         return SecretStore(replica, self._cluster_keys, others_have, lost=self._settings.lost_cluster_keys)
 
     def _id_token_signer(self, replica: Replica, secrets: SecretStore) -> IdTokenSigner:
-        keys, settings = self._cluster_keys, self._settings
+        keys = self._cluster_keys
+        settings = self._settings
         return IdTokenSigner(keys, settings.issuer, RsaKeys(replica, secrets, keys), settings.issuer_algorithm)
 
     def _access_parts(self, replica: Replica, peers: Peers, clock: MasterClock) -> _AccessParts:
@@ -434,7 +436,8 @@ class Master:
         return (self._settings.public_url or self.url) + http.in_project(path, project)
 
     def _context(self, stack: AsyncExitStack, replica: Replica, peers: Peers) -> ApiContext:
-        settings, logs = self._settings, MasterPath.OUTPUT.within(self._settings.data_dir)
+        settings = self._settings
+        logs = MasterPath.OUTPUT.within(self._settings.data_dir)
         stack.callback((output_store := OutputStore(logs, _output_limits(settings))).close)
         transport = HttpReplicationTransport(peers, replica.identity.group_id)
         sealer = _sealer(stack, replica, output_store, logs, OutputRepair(replica, transport, logs))
@@ -445,12 +448,14 @@ class Master:
         peers.on_clock(clock.update)
         files = FileStorage(settings, replica, peers, clock.earliest_ms, self._token)
         stack.callback(files.close)
-        agents, own_files = AgentCredentials(replica, self._token), AgentFileAccess(replica, files.blocks, self._token)
+        agents = AgentCredentials(replica, self._token)
+        own_files = AgentFileAccess(replica, files.blocks, self._token)
         sessions = _sessions(settings, replica, replication, agents, own_files, url_of_run=self._url_of_run)
         dispatcher = Dispatcher(replica, sessions, output_store)
         sessions.on_change(dispatcher.wake)
         secrets = self._secret_store(replica, peers)
-        credentials, given_values = Credentials(replica, secrets), SecretInputStore(replica, secrets)
+        credentials = Credentials(replica, secrets)
+        given_values = SecretInputStore(replica, secrets)
         directory = (access := self._access_parts(replica, peers, clock))["directory"]
         planner = _planner(settings, replica, given_values, directory, is_personal=self._takes_working_trees)
         readers = ReaderResources(logs, directory.is_lone)
@@ -524,7 +529,8 @@ def _sealer(
 def _replication(
     settings: MasterConfig, replica: Replica, store: OutputStore, transport: HttpReplicationTransport
 ) -> OutputReplication:
-    dropped, inventory = dropped_runs_by(replica), StateInventory(replica, store.directory)
+    dropped = dropped_runs_by(replica)
+    inventory = StateInventory(replica, store.directory)
     return OutputReplication(
         replica, store, transport, replicas=settings.log_replicas, dropped=dropped, inventory=inventory
     )
@@ -556,7 +562,8 @@ def _failure_detector(settings: MasterConfig, replica: Replica, sessions: Sessio
 
 
 def _archiver(settings: MasterConfig, replica: Replica, store: OutputStore, replication: OutputReplication) -> Archiver:
-    url, after_s = settings.archive, settings.archive_after
+    url = settings.archive
+    after_s = settings.archive_after
     return Archiver(replica, store, store.directory, url=url, after_s=after_s, replication=replication)
 
 
@@ -649,7 +656,9 @@ async def _leading_when_elected(context: ApiContext, work: list[_Work], *, is_tr
 
 
 async def _lead(context: ApiContext, work: list[_Work]) -> None:
-    replica, settings, history_of = context.replica, context.settings, context.watcher.history_of
+    replica = context.replica
+    settings = context.settings
+    history_of = context.watcher.history_of
     digests = ContentDigests(context.files.reader, history_of)
     deployer = Deployer(replica, history_of, partial(releases.contents_of, replica, digests))
     while True:

@@ -26,7 +26,8 @@ class Example:
     __slots__ = ("about", "file", "name", "text")
 
     def __init__(self, file: str, text: str) -> None:
-        self.file, self.text = file, text
+        self.file = file
+        self.text = text
         self.name = Path(file).stem
         found = _ABOUT.match(text)
         assert found is not None, "an example has no description"

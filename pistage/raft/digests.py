@@ -91,4 +91,5 @@ class Digests:
         if ours == theirs:
             self.same_at = max(self.same_at, index)
         elif self.differs_at is None:
-            self.differs_at, self.differs_tick = index, tick
+            self.differs_at = index
+            self.differs_tick = tick

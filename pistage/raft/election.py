@@ -43,7 +43,8 @@ def _pre_campaign(node: NodeState) -> None:
     if node.log.config.is_quorum(node.votes):
         campaign(node)
         return
-    last_index, last_term = node.log.last_index, node.log.last_term
+    last_index = node.log.last_index
+    last_term = node.log.last_term
     for peer in _other_voters(node):
         node.send(m.PreVote(src=node.id, dst=peer, term=node.term, last_index=last_index, last_term=last_term))
 
@@ -58,7 +59,8 @@ def campaign(node: NodeState, *, is_transfer: bool = False) -> None:
     node.vote = node.id
     node.votes = set()
     node.campaign_seq = node.write()
-    last_index, last_term = node.log.last_index, node.log.last_term
+    last_index = node.log.last_index
+    last_term = node.log.last_term
     for peer in _other_voters(node):
         node.promise(
             m.Vote(

@@ -85,7 +85,8 @@ class Change(Frozen):
 
         Return None if the change is not possible, such as promoting a node that is not a learner.
         """
-        is_voter, is_learner = self.node_id in config.voters, self.node_id in config.learners
+        is_voter = self.node_id in config.voters
+        is_learner = self.node_id in config.learners
         without = tuple(learner for learner in config.learners if learner != self.node_id)
         match self.kind:
             case ChangeKind.ADD_LEARNER if not is_voter and not is_learner:

@@ -70,7 +70,8 @@ def feed(node: NodeState, progress: FollowerProgress, peer: str, *, even_if_empt
 
     With `even_if_empty`, send an AppendEntries message even if it can carry no entries.
     """
-    settings, log = node.settings, node.log
+    settings = node.settings
+    log = node.log
     if progress.feed is not FeedMode.SNAPSHOT and progress.next <= log.base.index:
         snapshots.offer(node, progress, peer)
     room = settings.appends_in_flight_max, settings.in_flight_bytes_max
@@ -176,12 +177,15 @@ def on_append(node: NodeState, message: m.Append) -> None:
     The follower's log is truncated only where it conflicts with the message. A delayed message can end earlier than the
     log does, and must not remove the later entries (figure 2 of the Raft paper).
     """
-    prev_index, prev_term, entries = message.prev_index, message.prev_term, message.entries
+    prev_index = message.prev_index
+    prev_term = message.prev_term
+    entries = message.entries
     last_new = prev_index + len(entries)
     if prev_index < node.commit:
         # Committed entries are identical on all nodes and may already be compacted here, so skip them.
         entries = entries[node.commit - prev_index :]
-        prev_index, prev_term = node.commit, node.log.term_at(node.commit)
+        prev_index = node.commit
+        prev_term = node.log.term_at(node.commit)
         last_new = max(last_new, prev_index)
     if not node.log.has(prev_index, prev_term):
         _reject(node, message)

@@ -162,7 +162,8 @@ class NodeState:
     def become_follower(self, term: int, leader: str | None) -> None:
         """Become a follower in `term`. A leader that steps down abandons its pending reads and transfer (§5.1)."""
         if term > self.term:
-            self.term, self.vote = term, None
+            self.term = term
+            self.vote = None
         leadership, self.leadership = self.leadership, None
         leader_before, self.leader = self.leader, leader
         self.role = RoleName.FOLLOWER
@@ -204,7 +205,8 @@ class NodeState:
         if reported.role is not self.role or reported.term != self.term or reported.leader != self.leader:
             self._reported_role = a.RoleChanged(role=self.role, term=self.term, leader=self.leader)
             self._out.append(self._reported_role)
-        out, self._out = self._writes_out + self._out, []
+        out = self._writes_out + self._out
+        self._out = []
         self._writes_out.clear()
         return out
 

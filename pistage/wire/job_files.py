@@ -49,19 +49,24 @@ async def _fetch_digests(
 ) -> dict[str, bytes]:
     """Hash some files of a bundle, downloading only the blocks that hold them."""
     root, entries = await read_index(bundle)
-    digests, blocks = {}, list(reversed(root.contents))
+    digests = {}
+    blocks = list(reversed(root.contents))
     offset, content = 0, None  # within the current block, which is the last of `blocks`
     for entry in entries:
-        path, left, digest = posixpath.join(root.top, entry.path), entry.size, hashlib.sha256()
+        path = posixpath.join(root.top, entry.path)
+        left = entry.size
+        digest = hashlib.sha256()
         while left and blocks:
             length = min(left, blocks[-1].length - offset)
             if path in paths:
                 content = content or await read_block(blocks[-1].name)
                 digest.update(content[offset : offset + length])
-            left, offset = left - length, offset + length
+            left = left - length
+            offset = offset + length
             if offset == blocks[-1].length:
                 blocks.pop()
-                offset, content = 0, None
+                offset = 0
+                content = None
         if path in paths:
             digests[path] = digest.digest()
     return digests

@@ -52,7 +52,8 @@ class Histogram:
 
         `now_s` is the current monotonic time, which is used to evict series that have been idle.
         """
-        key, buckets = tuple(map(_shortened, labels)), self._metric.buckets
+        key = tuple(map(_shortened, labels))
+        buckets = self._metric.buckets
         if _bounded(key, self._seen_s) != key:
             oldest, seen_s = next(iter(self._seen_s.items()))
             if seen_s <= now_s - _IDLE_S:

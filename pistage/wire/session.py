@@ -529,7 +529,8 @@ def _left_out(sent: Any, read: Any) -> Iterator[str]:
 def _checked(message: OutputFrame | OutputGap) -> OutputFrame | OutputGap:
     # Accept only values that the log index and readers' date types can represent. `type` is used because True would
     # pass as 1.
-    step, numbers = message.step, (message.stream, message.offset, message.at)
+    step = message.step
+    numbers = (message.stream, message.offset, message.at)
     is_step = step.isascii() and step.isdigit() and step[0] != "0" and len(step) <= len(str(limits.PLAN_STEPS_MAX))
     is_step = is_step and int(step) <= limits.PLAN_STEPS_MAX + limits.SERVICES_MAX
     is_placed = 0 <= message.offset < 1 << 53 and 0 <= message.at <= INSTANT_MAX and message.stream in {1, 2}

@@ -79,7 +79,8 @@ def unpack_shell_frame(message: bytes, kinds: type[ShellOrder | ShellAnswer]) ->
 
     Raise `PistageError` (`invalid`) if the message is malformed or has another type.
     """
-    letter, data = message[:1].decode("latin-1"), message[1:]
+    letter = message[:1].decode("latin-1")
+    data = message[1:]
     kind = next((one for one in kinds if one == letter), None)
     numbers = {ShellOrder.RESIZE: 2, ShellAnswer.TAKEN: 1, ShellAnswer.EXIT: 1}.get(kind, 0) if kind else 0
     words = data.split(b" ") if numbers else []

@@ -57,7 +57,11 @@ class AddedMasks:
         on_change: Callable[[Masks], None],
         fail: Callable[[ExecutionError], None],
     ) -> None:
-        self._entry, self._files, self._remarks, self._on_change, self._fail = entry, files, remarks, on_change, fail
+        self._entry = entry
+        self._files = files
+        self._remarks = remarks
+        self._on_change = on_change
+        self._fail = fail
         self.base = Masks(())  # the attempt's secrets; set when the attempt starts
         self.streams: WeakSet[MaskedStream] = WeakSet()
         self.has_overflowed = False  # a value was not masked, so nothing that steps produce may leave the agent
@@ -103,7 +107,8 @@ class AddedMasks:
 
     def due_at(self, stream: MaskedStream) -> tuple[int, int | None]:
         """Return how many values apply at the position of `stream`, and after how many bytes that changes, if known."""
-        name, (command, offset) = _name_of(stream), stream.position
+        name = _name_of(stream)
+        command, offset = stream.position
         length = None
         for count, positions in zip(range(len(self._since), 0, -1), reversed(self._since.values()), strict=True):
             since_command, since_offset = positions.get(name, (0, 0))

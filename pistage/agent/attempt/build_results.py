@@ -46,8 +46,12 @@ class BuildResults:
         secrets: AttemptSecrets,
         remark: Callable[[str], None],
     ) -> None:
-        self._entry, self._assign, self._executor = entry, entry.assign, executor
-        self.images, self._secrets, self._remark = images, secrets, remark
+        self._entry = entry
+        self._assign = entry.assign
+        self._executor = executor
+        self.images = images
+        self._secrets = secrets
+        self._remark = remark
         self._gateway: AttemptGateway | None = None
         self._layers: StoredLayers | None = None
         self._errors: dict[tuple[str, bool], Exception] = {}  # those of the `BuildRegistry`
@@ -69,7 +73,8 @@ class BuildResults:
     def connect(self, gateway: AttemptGateway) -> None:
         """Serve the private engine through `gateway`, which must not be running yet."""
         registry = gateway.add_registry(self.images.blobs, self.images.open)
-        self._gateway, self._errors = gateway, registry.errors
+        self._gateway = gateway
+        self._errors = registry.errors
         self._layers = StoredLayers(self._entry, self.images, registry, self._secrets, self._remark)
 
     async def prepare(self, step: Step, options: BuildOptions) -> dict[str, str]:
@@ -104,7 +109,8 @@ class BuildResults:
             if not await self._gateway.export(name):
                 error = self._errors.get(("image", True)) or RegistryError("the private engine did not send it")
                 raise failure_of("the built image could not be copied to the agent", error)
-        digest, pushes = await self._variable(step, "BUILD_DIGEST"), self._gateway.pushes
+        digest = await self._variable(step, "BUILD_DIGEST")
+        pushes = self._gateway.pushes
         if re.fullmatch(DIGEST, digest) and "SOURCE_DATE_EPOCH" not in options.args:  # that sets the times itself
             read = pushes.blobs.read if options.pushes else self.images.blobs.read
             earlier = await self._layers.settle_digest(step, digest, read)

@@ -63,7 +63,8 @@ class WarmBuilders:
     def __init__(
         self, runtime: Runtime, settings: AgentConfig, spawn: Callable[[Coroutine[Any, Any, None]], None]
     ) -> None:
-        self._runtime, self._spawn = runtime, spawn
+        self._runtime = runtime
+        self._spawn = spawn
         self._idle_s = settings.builder_keep if settings.allow_build and runtime.name in {"docker", "oci"} else 0
         self.by_id: dict[str, WarmBuilder] = {}
         self._idle: dict[WarmBuilder, asyncio.TimerHandle] = {}  # the longest idle comes first
@@ -84,14 +85,17 @@ class WarmBuilders:
 
     async def acquire(self, entry: JournalEntry, key: str) -> WarmBuilder:
         """Lend an attempt a working builder with the same owner and `key`, or else a new one. Call `release` later."""
-        owner, task = entry.assign.layer_cache, entry.assign.task.name
+        owner = entry.assign.layer_cache
+        task = entry.assign.task.name
         await self._settle(owner)
         while matching := [one for one in reversed(self._idle) if (one.owner, one.key) == (owner, key)]:
-            builder, is_usable = min(matching, key=lambda one: one.task != task), False
+            builder = min(matching, key=lambda one: one.task != task)
+            is_usable = False
             self._idle.pop(builder).cancel()
             try:
                 if is_usable := await builder.succeeds(_PROBE):
-                    builder.notes.entry, builder.task = entry, task
+                    builder.notes.entry = entry
+                    builder.task = task
                     builder.uses += 1
                     log.info("attempt=%s reuses builder=%s", entry.assign.attempt_id, builder.id)
                     builder.is_released.clear()
@@ -196,14 +200,21 @@ class WarmBuilder:
     """One builder. Only attempts with the same cache `owner` and `key` share it. `task` is the last one's name."""
 
     def __init__(self, runtime: Runtime, assign: Assign, key: str, notes: _BuilderNotes) -> None:
-        self.id, self.owner, self.task = assign.attempt_id, assign.layer_cache, assign.task.name
-        self.key, self.notes, self.images = key, notes, assign.task.images
-        self.uses, self.used_ns = 1, 0
+        self.id = assign.attempt_id
+        self.owner = assign.layer_cache
+        self.task = assign.task.name
+        self.key = key
+        self.notes = notes
+        self.images = assign.task.images
+        self.uses = 1
+        self.used_ns = 0
         self.executor = executor = runtime.executor(assign, notes, GpuPool())
         assert isinstance(executor, EngineHost) and isinstance(executor, GatewayHost)
         # This gateway only runs scripts. Each attempt serves the engine through its own.
-        self.engine, self.gateway = executor.private_engine(), executor.gateway()
-        self.is_retired, self.is_released = asyncio.Event(), asyncio.Event()
+        self.engine = executor.private_engine()
+        self.gateway = executor.gateway()
+        self.is_retired = asyncio.Event()
+        self.is_released = asyncio.Event()
         self._started: asyncio.Queue[RunningCommand] = asyncio.Queue(1)  # the engine starts once
         self._is_ready = False
 
@@ -239,7 +250,9 @@ class _BuilderNotes:
     """The `AttemptNotes` of a builder. They are copied to `entry`, the journal of the attempt that uses it."""
 
     def __init__(self, values: dict[str, Any], *, is_inherited: bool = False, is_of_this_boot: bool = True) -> None:
-        self.values, self.is_inherited, self.is_of_this_boot = dict(values), is_inherited, is_of_this_boot
+        self.values = dict(values)
+        self.is_inherited = is_inherited
+        self.is_of_this_boot = is_of_this_boot
         self.entry: JournalEntry | None = None
 
     def read(self, key: str) -> Any:

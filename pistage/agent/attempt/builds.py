@@ -44,7 +44,8 @@ class PreparedBuild(Frozen):
 
     def command(self, key: str, *, has_secrets: bool, image_owner: str = "") -> StepCommand:
         """Return the command of one try. `has_secrets` tells whether the step or the agent's variables have any."""
-        files, env = secret_files(self.options), {**self.agent_env, **CLIENT_VARIABLES, "IMAGE_OWNER": image_owner}
+        files = secret_files(self.options)
+        env = {**self.agent_env, **CLIENT_VARIABLES, "IMAGE_OWNER": image_owner}
         return StepCommand(
             key=key, script=self.script, env=env, user="0", has_secrets=has_secrets or bool(files), secret_files=files
         )
@@ -93,7 +94,8 @@ async def resolve_push(
     assign: Assign, step: Step, step_env: Mapping[str, str], fetch_login: FetchLogin, masks: Masks
 ) -> tuple[BuildOptions, str, str]:
     """Return the options of `build` or `publish` with all logins, the repository for its output, and a note."""
-    build, note = step.as_build, ""
+    build = step.as_build
+    note = ""
     assert build is not None
     try:
         if _is_of_working_tree(assign):

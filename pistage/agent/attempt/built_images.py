@@ -35,8 +35,11 @@ class AttemptBuiltImages:
         files: ImageFiles,
         report: Callable[[AttemptEvent], Awaitable[None]],
     ) -> None:
-        self._entry, self._assign, self._files = entry, entry.assign, files
-        self.transfers, self.report = transfers, report
+        self._entry = entry
+        self._assign = entry.assign
+        self._files = files
+        self.transfers = transfers
+        self.report = report
         self.about: dict[str, Any] = {"attempt_id": entry.attempt_id, "fence": entry.assign.fence}
         self.blobs = ImageBlobs(transfers, files.built_by(entry.assign.image_owner + STORED))
         #: The owner in the names of the images that this attempt builds.
@@ -76,7 +79,8 @@ class AttemptBuiltImages:
 
     async def fetch(self, name: str) -> ScopedBlobs:
         """Put all blobs of a built image on the agent's disk, and return them."""
-        blobs, digest = self._files.built_by(built_owner(name)), built_digest(name)
+        blobs = self._files.built_by(built_owner(name))
+        digest = built_digest(name)
         if await self.open(name):
             with explained(f"image {name} is not available"):
                 for part in await self.blobs.parts_of(digest):
@@ -93,7 +97,8 @@ class AttemptBuiltImages:
         with explained("the built image could not be stored"):
             parts = await self.blobs.parts_of(digest := built_digest(name))
             if not self._assign.stores_images:
-                kept, is_kept = self._files.built_by(self.owner), is_tagged or self.stays_on_agent
+                kept = self._files.built_by(self.owner)
+                is_kept = is_tagged or self.stays_on_agent
                 for part in (one for one in parts if is_kept and kept.size_of(one) is None):
                     await self.blobs.download(part)
                     await kept.store(partial(self.blobs.local.copy, part), part)

@@ -32,8 +32,12 @@ class CacheSchedule:
         *,
         tools: AttemptTools,
     ) -> None:
-        self._entry, self._caches, self._variables = entry, caches, variables
-        self._tools, self._stops, self._phases = tools, stops, phases
+        self._entry = entry
+        self._caches = caches
+        self._variables = variables
+        self._tools = tools
+        self._stops = stops
+        self._phases = phases
         self._restored_s: dict[str, float] = {}  # how long each step's cache took to restore
         self._spanning: defaultdict[str, list[Step]] = defaultdict(list)  # by container, the steps with `save: task`
         self._due: defaultdict[str, list[Step]] = defaultdict(list)  # by step id, the steps whose caches it saves

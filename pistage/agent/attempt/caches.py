@@ -151,7 +151,8 @@ class StepCaches:
 
         if not (places.is_in_workspace and self._mounted.wants_cache(bundle)):
             return None
-        files, place = await self._executor.files_of(step), (places.digest, places.located(f"{_HOME}/"))
+        files = await self._executor.files_of(step)
+        place = (places.digest, places.located(f"{_HOME}/"))
         provided = await self._mounted.provide(
             bundle, place, unpack, files, top=_TOP, before_s=before_s, before_move=before_move
         )
@@ -175,7 +176,8 @@ class StepCaches:
             return ""
         if before.stored is None:
             return f"cache {step.cache.key}: miss"
-        files, how = before.stored.files, "hit" if before.is_exact else "partial hit: its `files` differ"
+        files = before.stored.files
+        how = "hit" if before.is_exact else "partial hit: its `files` differ"
         return f"cache {step.cache.key}: {how}, {files:,} file{'s' * (files != 1)}, {size_text(before.stored.size)}"
 
     async def store(self, step: Step, home: str = "") -> None:
@@ -329,7 +331,8 @@ class _Places(LinkedTree):
             await run_in_thread(self._refuse_to_replace_mounts, entries)
         self.is_writing = True
         await super().write(entries, contents)
-        self.is_writing, self.restored = False, entries
+        self.is_writing = False
+        self.restored = entries
         # Only a listing has the change times. Files that earlier steps have added count as changes, except on the host.
         paths = {entry.path for entry in entries}
         listed = [entry for entry in await self.all() if self.keeps_files or entry.path in paths]

@@ -38,7 +38,8 @@ async def store_when_stable(
         with suppress(FileChangedError):
             return await _store_settled(entries, sizes, store, settle)
         await asyncio.sleep(_AGAIN_S)
-        before, entries = {entry.path: entry for entry in entries}, await find()
+        before = {entry.path: entry for entry in entries}
+        entries = await find()
         for entry in entries:
             if entry.size and (known := before.get(entry.path)) != entry:
                 sizes[entry.path].append(0 if known is None else known.size)

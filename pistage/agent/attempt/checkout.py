@@ -102,7 +102,8 @@ class AttemptCheckout:
         if "" in mounted_directories(assign.task):
             self._remarks.add("there is no checkout: the task mounts something at /workspace")
             return
-        tree, began = await self._executor.workspace(), time.monotonic()
+        tree = await self._executor.workspace()
+        began = time.monotonic()
         what = f"checkout of {assign.git.commit[:_SHORT_CHARS] if assign.git.repository else 'the working tree'}"
         try:
             users = await users_of(assign.task, self._executor.known_user)
@@ -145,7 +146,9 @@ class AttemptCheckout:
     async def _bring_edits(self, run: Callable[[str], Awaitable[None]]) -> tuple[str, str]:
         assign, tree, old = self._entry.assign, await self._executor.workspace(), json.loads(self._entry.read(_DIGESTS))
         assert self._checkouts and assign.git and assign.task.checkout, "the initial checkout has been created"
-        script, written, gone = "", list[str](), list[str]()
+        script = ""
+        written = list[str]()
+        gone = list[str]()
 
         async def make_room(new: Mapping[str, str]) -> set[str]:
             nonlocal script

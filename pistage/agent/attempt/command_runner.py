@@ -38,10 +38,14 @@ class CommandRunner:
         grace_s: float,
         report: Callable[[AttemptEvent], Awaitable[None]],
     ) -> None:
-        self._entry, self._assign = entry, entry.assign
-        self._executor, self._stops = executor, stops
-        self._progress, self._caches = progress, caches
-        self._grace_s, self._report = grace_s, report
+        self._entry = entry
+        self._assign = entry.assign
+        self._executor = executor
+        self._stops = stops
+        self._progress = progress
+        self._caches = caches
+        self._grace_s = grace_s
+        self._report = report
 
     def shorten_grace(self, grace_s: float = 0.0) -> None:
         """Limit the time between SIGTERM and SIGKILL to `grace_s`. Use 0 if another attempt may already be running."""
@@ -65,12 +69,14 @@ class CommandRunner:
         return int(self._entry.read(_COMMANDS + step.id) or step.id in self._progress.started)
 
     async def _run(self, active: ActiveStep, command: StepCommand, bounds: StopConditions) -> Exit:
-        step, output = active.step, active.output
+        step = active.step
+        output = active.output
         output.begin_part()
         active.may_have_summary = True
         # Reattach to a command of an earlier agent process even after a stop, to signal it and read its log.
         is_running = step.id in self._progress.resumed and output.commands < self.count_of(step)
-        began, loop = asyncio.get_running_loop().time(), asyncio.get_running_loop()
+        began = asyncio.get_running_loop().time()
+        loop = asyncio.get_running_loop()
         scope = nullcontext() if is_running else self._stops.scope(cases=bounds.cases)
         running = await self._start(step, command, scope)
         output.commands += 1
@@ -152,7 +158,8 @@ class CommandRunner:
         self, running: RunningCommand, ended: asyncio.Task[Exit | ExecutionError | OutputRefusedError]
     ) -> None:
         """Send SIGTERM, then SIGKILL after the grace period. The command's log is still read meanwhile."""
-        signals, wait_s = iter(["TERM"]), self._grace_s
+        signals = iter(["TERM"])
+        wait_s = self._grace_s
         while not ended.done():
             await running.signal(next(signals, "KILL"))
             await asyncio.wait([ended], timeout=wait_s)

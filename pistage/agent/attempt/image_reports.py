@@ -25,7 +25,8 @@ class ImageReports:
     """
 
     def __init__(self, assign: Assign, report: Callable[[AttemptEvent], Awaitable[None]]) -> None:
-        self._assign, self._report = assign, report
+        self._assign = assign
+        self._report = report
         self._answers: dict[str, asyncio.Future[str]] = {}
 
     async def record(self, name: str, digest: str, is_shared: bool) -> str:

@@ -57,8 +57,12 @@ class StoredLayers:
         secrets: AttemptSecrets,
         remark: Callable[[str], None],
     ) -> None:
-        self._entry, self._assign, self._images = entry, entry.assign, images
-        self._registry, self._secrets, self._remark = registry, secrets, remark
+        self._entry = entry
+        self._assign = entry.assign
+        self._images = images
+        self._registry = registry
+        self._secrets = secrets
+        self._remark = remark
         self._begun: set[str] = set()  # the steps that have begun in this agent process
 
     async def restore(self, step: Step, options: BuildOptions) -> list[str]:
@@ -69,7 +73,8 @@ class StoredLayers:
             with self._warning("restored"):
                 cache = await self._find(step, options) or cache
             self._entry.write(_NOTE + step.id, astuple(cache))
-        cache, tag = self._cache_of(step), short_hash(step.id)
+        cache = self._cache_of(step)
+        tag = short_hash(step.id)
         flags = ["--no-cache"] if self._assign.task.renews_layers or cache.failed_try else []
         if cache.salt:
             flags += [f"--add-host={cache.salt}.invalid:127.0.0.2", f"--build-arg=BUILDKIT_CACHE_MOUNT_NS={cache.salt}"]
@@ -93,7 +98,8 @@ class StoredLayers:
 
     async def settle_digest(self, step: Step, digest: str, read: FetchBlob) -> dict[str, bytes]:
         """Record a build's image. If it is the cache's last image again, return the documents of that one."""
-        cache, blobs = self._cache_of(step), self._images.blobs
+        cache = self._cache_of(step)
+        blobs = self._images.blobs
         with suppress(ExecutionError, RegistryError, OSError):  # the new digest is valid too
             if digest == cache.image or not cache.generation:
                 return {}
@@ -111,7 +117,8 @@ class StoredLayers:
         """Store the layers that a successful build has exported."""
         self._warn_of("restored", self._registry.errors.pop(_READS, None))
         self._warn_of("stored", self._registry.errors.pop(_WRITES, None))
-        cache, manifest = self._cache_of(step), self._registry.tags.get(short_hash(step.id))
+        cache = self._cache_of(step)
+        manifest = self._registry.tags.get(short_hash(step.id))
         if not (cache.files_hash and manifest):  # BuildKit exports nothing if the Dockerfile adds no layer
             return
         with self._warning("stored"):
@@ -123,7 +130,8 @@ class StoredLayers:
             await self._send(replace(cache, files_hash=files_hash), manifest)
 
     async def _ask(self, step: Step, options: BuildOptions) -> FoundLayers:
-        uses, values = secrets_in_layers(step), self._secrets.variables(step) | self._secrets.files(step)
+        uses = secrets_in_layers(step)
+        values = self._secrets.variables(step) | self._secrets.files(step)
         tokens = (PROVIDER_TOKEN, ID_TOKEN)  # their values are new in every attempt
         inputs = [(one.name, one.name.startswith(tokens) or values[one.variable]) for one in uses]
         secrets = short_hash(inputs, list(options.secrets)) if uses else ""
@@ -139,10 +147,12 @@ class StoredLayers:
         found = await self._ask(step, options)
         if options.cache_image:
             return _Cache(short_hash(found.secrets))
-        bundle, labels = "", dict[str, str]()
+        bundle = ""
+        labels = dict[str, str]()
         if found.bundle:
             with self._warning("restored"):
-                bundle, labels = found.bundle, await self._images.blobs.open(found.bundle)
+                bundle = found.bundle
+                labels = await self._images.blobs.open(found.bundle)
         generation = labels.get("generation", self._assign.run_id)
         files_hash = found.files_hash if self._assign.layer_cache else ""
         cache = _Cache(

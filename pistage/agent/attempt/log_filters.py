@@ -32,7 +32,9 @@ class StreamFilter:
     """
 
     def __init__(self, sent: SentStream, settings: FilterSettings, added: AddedMasks | None) -> None:
-        self._sent, self._settings, self._added = sent, settings, added
+        self._sent = sent
+        self._settings = settings
+        self._added = added
         self.key = sent.key
         self.position = (0, 0)  # the number of the current command, and how much of its output has been masked
         self._masker: Masker | None = None
@@ -46,8 +48,10 @@ class StreamFilter:
 
     def begin_command(self, number: int) -> None:
         self._masker = Masker(self._settings.masks) if self._settings.masks else None
-        self._scanner, self._scanned = CommandScanner(), 0
-        self._added_count, self.position = 0, (number, 0)
+        self._scanner = CommandScanner()
+        self._scanned = 0
+        self._added_count = 0
+        self.position = (number, 0)
 
     async def feed(self, chunk: bytes) -> None:
         if self._added is None:
@@ -111,7 +115,8 @@ class StreamFilter:
             if self._added and count != self._added_count:
                 masks = await self._added.masks(self._settings.masks, count)
                 self._masker = self._masker or Masker(masks)
-                self._masker.masks, self._added_count = masks, count
+                self._masker.masks = masks
+                self._added_count = count
                 continue  # more values may have been added in the meantime
             piece, data = (data, b"") if length is None else (data[:length], data[length:])
             self.position = (self.position[0], self.position[1] + len(piece))

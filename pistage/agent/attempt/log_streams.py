@@ -15,7 +15,8 @@ class SentStream:
     """The masked stdout or stderr of all of a step's commands."""
 
     def __init__(self, outbox: Outbox, key: StreamKey, *, is_new: bool) -> None:
-        self._outbox, self.key = outbox, key
+        self._outbox = outbox
+        self.key = key
         self.length = 0  # bytes sent for all commands
         self.tail = b""  # the last bytes sent
         self.tail_bytes = _TAIL_BYTES

@@ -43,7 +43,9 @@ class MountedTools:
 
     async def prepare(self) -> None:
         """Mount the overlays. Call this before any container is created."""
-        task, executor, trees = self._entry.assign.task, self._executor, self._trees
+        task = self._entry.assign.task
+        executor = self._executor
+        trees = self._trees
         if trees is None or self._entry.is_inherited or not task.has_tools or not isinstance(executor, ToolsHost):
             return
         with or_copied(self._entry.attempt_id):

@@ -38,7 +38,8 @@ from pistage.wire.bundles import BundleEntry, BundleRoot, FileKind
 log = logging.getLogger(__name__)
 
 #: A tree below both limits is copied about as fast as it is mounted.
-_FILES_MIN, _BYTES_MIN = 500, 4 * limits.MIB
+_FILES_MIN = 500
+_BYTES_MIN = 4 * limits.MIB
 _TOUCHED_BYTES_MIN: Final = 128 * limits.KIB  # per file; a smaller one is copied faster than it gets a new time
 
 
@@ -48,7 +49,10 @@ class MountedTrees:
     def __init__(
         self, entry: JournalEntry, executor: Executor, transfers: FileTransfers, trees: UnpackedTrees | None
     ) -> None:
-        self._entry, self._executor, self._transfers, self._trees = entry, executor, transfers, trees
+        self._entry = entry
+        self._executor = executor
+        self._transfers = transfers
+        self._trees = trees
         self._overlay: WorkspaceOverlay | None = None
         self._target = Path()
         self._artifacts: set[str] = set()  # the bundles that are worth mounting
@@ -58,7 +62,8 @@ class MountedTrees:
     async def prepare(self) -> None:
         """Mount the workspace if a tree is likely to use it. Call this before any container has the workspace."""
         check_workspace_mount(self._entry)
-        task, trees = self._entry.assign.task, self._trees
+        task = self._entry.assign.task
+        trees = self._trees
         if trees is None or not trees.is_enabled or self._entry.is_inherited or not task.shares_workspace:
             return
         has_cache = any(step.cache and trees.was_used(step.cache.key) for step in task.steps())
@@ -124,8 +129,10 @@ class MountedTrees:
             if (overlay := self._overlay) is None or self._trees is None:
                 return None
             with or_copied(self._entry.attempt_id):
-                root, owner = await self._transfers.read_root(bundle, is_kept=True), await self._probe(files, top)
-                key, size = (bundle, place, self._entry.assign.is_trusted), root.size + root.files * BYTES_PER_FILE
+                root = await self._transfers.read_root(bundle, is_kept=True)
+                owner = await self._probe(files, top)
+                key = (bundle, place, self._entry.assign.is_trusted)
+                size = root.size + root.files * BYTES_PER_FILE
                 tree = await self._trees.hold(self._entry.attempt_id, key, unpack, top=top, owner=owner, size=size)
                 if tree in self._moved:
                     raise UnmountableError("the task has received them before")

@@ -42,7 +42,8 @@ class PhaseTimer:
 
     def take(self, accepted_at: int) -> ReportedPhases:
         """Return and forget the intervals that have ended. If there are too many, return the longest."""
-        longest, self._ended = nlargest(limits.PHASES_PER_EVENT_MAX, self._ended, key=lambda one: one[2]), []
+        longest = nlargest(limits.PHASES_PER_EVENT_MAX, self._ended, key=lambda one: one[2])
+        self._ended = []
         return tuple((phase.value, max(0, start - accepted_at), ms) for phase, start, ms in longest)
 
     def _end(self, phase: Phase, start: int) -> None:

@@ -54,7 +54,10 @@ class AttemptEngine:
         loan: BuilderLoan | None = None,
     ) -> None:
         self._loan = loan
-        self._assign, self._executor, self._defaults, self.builds = assign, executor, defaults, builds
+        self._assign = assign
+        self._executor = executor
+        self._defaults = defaults
+        self.builds = builds
         self._ready: EngineContainer | None = None
         self._started: asyncio.Queue[RunningCommand] = asyncio.Queue(1)  # the engine starts once
         self._gateway: AttemptGateway | None = None
@@ -86,7 +89,8 @@ class AttemptEngine:
 
     async def start(self, *, is_new: bool) -> None:
         """Start the engine or reattach to it, and wait until it is ready. Raises ExecutionError on failure."""
-        task, builder = self._assign.task, self._loan.builder if self._loan else None
+        task = self._assign.task
+        builder = self._loan.builder if self._loan else None
         if not isinstance(self._executor, EngineHost) or not (builder or private_engine.engine_of(task)):
             raise refused("this agent's runtime cannot start a private engine for `build` or `docker: true`")
         command = private_engine.engine_command(task, self._defaults.under({}, {}))
@@ -160,7 +164,9 @@ class BuilderLoan:
     """One attempt's use of a warm builder."""
 
     def __init__(self, builders: WarmBuilders, entry: JournalEntry, secrets: AttemptSecrets) -> None:
-        self._builders, self._entry, self._secrets = builders, entry, secrets
+        self._builders = builders
+        self._entry = entry
+        self._secrets = secrets
         self.builder = builders.resume(entry)
         self.is_reusable = True
         self._ending = asyncio.Lock()  # an expired lease removes an attempt concurrently

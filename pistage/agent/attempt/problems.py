@@ -37,16 +37,20 @@ class StepAnnotations:
     """The annotations of a step's latest try. Identical lines count once."""
 
     def __init__(self, entry: JournalEntry, step: Step) -> None:
-        self._entry, self._step = entry, step
+        self._entry = entry
+        self._step = step
         self._items: list[_Annotation] = []
         self._counts: Counter[str] = Counter()
         self._seen: set[str] = set()
         # A restarted agent reads the output of all tries again, unless the step was paused for debugging.
         if note := entry.read(_NOTE + step.id):
-            self._items, self._counts = list(note["items"]), Counter(note["counts"])
+            self._items = list(note["items"])
+            self._counts = Counter(note["counts"])
 
     def clear(self) -> None:
-        self._items, self._counts, self._seen = [], Counter(), set()
+        self._items = []
+        self._counts = Counter()
+        self._seen = set()
 
     def add(self, line: CommandLine, masks: Masks) -> None:
         if line.text in self._seen:
@@ -119,7 +123,8 @@ async def locate_failures(
 
 def _fitted(items: Iterable[_Annotation]) -> list[_Annotation]:
     """Return the annotations that fit the limits, the most severe first."""
-    kept, size = [], 0
+    kept = []
+    size = 0
     for item in sorted(items, key=lambda one: SEVERITIES.index(one["severity"]))[: limits.ANNOTATIONS_MAX]:
         if (size := size + len(json.dumps(item, ensure_ascii=False).encode())) <= limits.ANNOTATIONS_BYTES_MAX:
             kept.append(item)

@@ -59,7 +59,9 @@ class AttemptPublisher(Frozen, kw_only=False):
 
     async def _copy(self, image: str, digest: str, options: BuildOptions, say: Callable[[str], Awaitable[None]]) -> str:
         client = RegistryClient(self.settings.registry_mirrors if self.settings else None)
-        logins, auth, doing = AttemptLogins(self.assign, self.fetch_login), None, ""
+        logins = AttemptLogins(self.assign, self.fetch_login)
+        auth = None
+        doing = ""
         tags = [parse_reference(one) for one in options.tags]
         places = list({(tag.registry, tag.repository): tag for tag in tags}.values())
         source: ScopedBlobs | ImageRepository | None = None

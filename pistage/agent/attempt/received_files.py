@@ -180,7 +180,8 @@ class ReceivedFiles:
         )
         if provided is None:
             return False
-        unpacked, root = provided[0], await self._transfers.read_root(bundle, is_kept=True)
+        unpacked = provided[0]
+        root = await self._transfers.read_root(bundle, is_kept=True)
         for replaced in await unpacked.look_at(sorted(links.keys() - unpacked.implied)):
             del links[replaced.path]
         for path, link in unpacked.outer_links.items():

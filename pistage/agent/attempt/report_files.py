@@ -86,7 +86,9 @@ class ReportFiles:
         if self._asked is None:
             return ""
         by_file = self._share.collector() if self._share else None
-        tests, coverage, notes = by_file.tests if by_file else JUnitResults(), CoverageReport(), list[str]()
+        tests = by_file.tests if by_file else JUnitResults()
+        coverage = CoverageReport()
+        notes = list[str]()
         tests.is_incomplete, coverage.is_incomplete = bool(self._asked.junit), bool(self._asked.coverage)
         try:
             async with asyncio.timeout(_WITHIN_S):

@@ -34,7 +34,9 @@ class InputObserver:
     """
 
     def __init__(self, entry: JournalEntry, runtime: Runtime) -> None:
-        self._entry, self._runtime, self._task = entry, runtime, entry.assign.task
+        self._entry = entry
+        self._runtime = runtime
+        self._task = entry.assign.task
 
     async def begin(self) -> None:
         """Record that the attempt's images are pinned to exact versions.

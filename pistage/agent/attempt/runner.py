@@ -128,9 +128,13 @@ class Runner:
         builders: WarmBuilders | None = None,
         trees: UnpackedTrees | None = None,
     ) -> None:
-        self._free_more, self._settings, self._began_ns = free_more, settings, time.time_ns()
-        self._entry, self._assign = entry, entry.assign
-        self._runtime, self._outbox = runtime, outbox
+        self._free_more = free_more
+        self._settings = settings
+        self._began_ns = time.time_ns()
+        self._entry = entry
+        self._assign = entry.assign
+        self._runtime = runtime
+        self._outbox = outbox
         self._brake = StopController(check_lease)
         self._publish = publish
         self._is_unplaced = False  # the runtime told this agent process that the attempt is waiting for capacity
@@ -167,7 +171,8 @@ class Runner:
         )
 
     def _observe_pulls(self) -> None:
-        self._executor.pulls.record, self._executor.pulls.remark = self.images.record, self._remarks.add
+        self._executor.pulls.record = self.images.record
+        self._executor.pulls.remark = self._remarks.add
         self._executor.pulls.time_pull_or_start = self._phases.timed
 
     def _step_runner(self, transfers: FileTransfers, agent_name: str, grace_s: float) -> StepRunner:
@@ -533,7 +538,8 @@ class Runner:
         """Fail the attempt, before it creates anything, if a value in the task (such as a volume name) has characters
         that the container engine could misinterpret.
         """
-        assign, has_images = self._assign, self._runtime.name in WITH_IMAGES
+        assign = self._assign
+        has_images = self._runtime.name in WITH_IMAGES
         problem = next(problems_of(assign.task, (*assign.volumes, *assign.networks), has_images=has_images), None)
         if problem is not None and not self._steps.has_begun(assign.task.body):
             self._returns.discard(FailureClass.REFUSED)  # every agent would reject it
@@ -604,7 +610,8 @@ class Runner:
         """
         if self._steps.has_begun(self._assign.task.body) or self._assign.task.only_publishes:
             return
-        most_s, deadline = self._assign.task.queue_timeout_s, None
+        most_s = self._assign.task.queue_timeout_s
+        deadline = None
         if most_s is not None and self._entry.read(_PLACED) is None:
             deadline = asyncio.get_running_loop().time() + most_s - (now_ms() - self._accepted_at()) / 1000
         try:

@@ -61,7 +61,8 @@ class _SecretCalls:
     """
 
     def __init__(self, calls: MasterCalls, incarnation: str) -> None:
-        self._calls, self._incarnation = calls, incarnation
+        self._calls = calls
+        self._incarnation = incarnation
         self._answered = asyncio.Event()  # set while no request is in flight
         self._answered.set()
         self._next: _Together | None = None
@@ -160,7 +161,9 @@ class AttemptSecrets:
         self, assign: Assign, fetch: FetchSecrets, fetch_login: FetchLogin = no_login, of_agent: Collection[str] = ()
     ) -> None:
         self._of_agent = of_agent
-        self._assign, self._fetch, self._fetch_login = assign, fetch, fetch_login
+        self._assign = assign
+        self._fetch = fetch
+        self._fetch_login = fetch_login
         self.is_needed = any(assign.task.secret_uses()) or bool(stored_password_names(assign.task))
         self._values: Mapping[str, str] = {}
         self.problem = ""  # the masters' refusal, if it has a remedy

@@ -105,7 +105,8 @@ class AttemptServices:
             await all_of(self._start(index, one, is_new=is_new) for index, one in enumerate(self._task.services))
 
     async def _start(self, index: int, service: Service, *, is_new: bool) -> None:
-        command, self._failures[index] = service_command(service, index), Result(state=State.CANCELLED)
+        command = service_command(service, index)
+        self._failures[index] = Result(state=State.CANCELLED)
         try:
             if is_new and service.links:
                 await self._refuse_dangling_links(service)
@@ -194,7 +195,8 @@ class AttemptServices:
         with suppress(OutputRefusedError):  # `log.output.ends()` reports how much of the log is missing
             await log.output.complete(commands=0)
         stdout, stderr = log.output.ends()
-        assign, result = self._entry.assign, self._failures.get(index, result)
+        assign = self._entry.assign
+        result = self._failures.get(index, result)
         await self._report(
             StepFinished(
                 at=now_ms(),

@@ -51,7 +51,9 @@ class AttemptShare:
     """Provides and checks the share of one attempt. Does nothing unless the task has `split`."""
 
     def __init__(self, entry: JournalEntry, executor: Executor, remarks: AttemptWarnings, *, is_on_host: bool) -> None:
-        self._entry, self._executor, self._is_on_host = entry, executor, is_on_host
+        self._entry = entry
+        self._executor = executor
+        self._is_on_host = is_on_host
         self._task = entry.assign.task
 
     async def put(self) -> None:
@@ -59,7 +61,8 @@ class AttemptShare:
         if (split := self._task.split) is None or _prepared_in(self._entry) is not None:
             return
         assert split.share is not None, "only the jobs of a matrix are assigned"
-        tree, files = await self._executor.workspace(), await self._matching(split, ("**/.git",))
+        tree = await self._executor.workspace()
+        files = await self._matching(split, ("**/.git",))
         if listing_of(files) != split.share.listing:
             reason = "the files that match split.files are not those that were divided among the jobs"
             hint = "start a new run if the working tree has changed; exclude artifacts and submodules with '!'"

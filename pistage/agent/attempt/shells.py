@@ -44,7 +44,8 @@ class AttemptShells:
     def __init__(
         self, executor: Executor, command_of: Callable[[str, str], tuple[Context, StepCommand] | None]
     ) -> None:
-        self._executor, self._command_of = executor, command_of
+        self._executor = executor
+        self._command_of = command_of
         self._open: set[_Open] = set()
         self._ended: set[str | None] = set()  # ids of finished contexts; None means all
         self._has_secrets = asyncio.Event()

@@ -78,15 +78,22 @@ class StepRunner:
         report: Callable[[AttemptEvent], Awaitable[None]],
         artifacts: WorkspaceFiles | None = None,
     ) -> None:
-        self._entry, self._assign, self._artifacts = entry, entry.assign, artifacts
-        self._executor, self._outputs_left, self._outbox = executor, outputs, outbox
-        self._stops, self._added, self._report = brake, added, report
+        self._entry = entry
+        self._assign = entry.assign
+        self._artifacts = artifacts
+        self._executor = executor
+        self._outputs_left = outputs
+        self._outbox = outbox
+        self._stops = brake
+        self._added = added
+        self._report = report
         self.masks = Masks(())  # secrets to mask in logs and results; set when the attempt starts
         self.shells = AttemptShells(executor, self._shell_command)
         self.holds = holds = AttemptHolds(entry, brake, report)
         self._variables = variables = ExportedVariables(entry, executor, secrets.title_of, added)
         self._progress = progress = StepProgress(entry, brake)
-        self._tools, self._has_containers = tools, has_containers
+        self._tools = tools
+        self._has_containers = has_containers
         self._caches = CacheSchedule(entry, caches, variables, brake, phases, tools=tools)
         self._commands = StepCommands(
             entry, progress, holds, variables=variables, secrets=secrets, defaults=defaults, agent_name=agent_name
@@ -243,7 +250,8 @@ class StepRunner:
 
         Before returning, wait until the master has stored the step's log, or as much of it as the master accepts.
         """
-        step, output = active.step, active.output
+        step = active.step
+        output = active.output
         result: Result | None = None
         try:
             if not self._stops.is_over(cases):  # otherwise the stop is the step's result

@@ -40,14 +40,19 @@ class StepCommands:
         defaults: AttemptDefaults,
         agent_name: str,
     ) -> None:
-        self._entry, self._assign = entry, entry.assign
-        self._progress, self._holds = progress, holds
-        self._variables, self._secrets, self._defaults = variables, secrets, defaults
+        self._entry = entry
+        self._assign = entry.assign
+        self._progress = progress
+        self._holds = holds
+        self._variables = variables
+        self._secrets = secrets
+        self._defaults = defaults
         self._agent_name = agent_name
 
     async def prepare_build(self, step: Step, masks: Masks) -> PreparedBuild:
         """Resolve the options of a `build` step, and fetch its registry logins."""
-        env, defaults = self.values_of(step), self._defaults.under({}, {})
+        env = self.values_of(step)
+        defaults = self._defaults.under({}, {})
         is_open = checkout.users_in(self._entry) is StepUsers.OTHERS or has_opened_artifacts(self._entry)
         return await prepare_build(
             self._assign, step, env, defaults, fetch_login=self._secrets.login, masks=masks, is_open=is_open
@@ -67,7 +72,8 @@ class StepCommands:
             assert build is not None, "a build is prepared before its first command"
             command = build.command(key, has_secrets=has_secrets, image_owner=self._assign.image_owner)
             return replace(command, is_resumed=step.id in self._progress.resumed, variables_of=variables_of)
-        env, files = self._environment_of(step), self._secrets.files(step)
+        env = self._environment_of(step)
+        files = self._secrets.files(step)
         is_in_memory = has_secrets and script is None and is_wrapped(step)
         command = StepCommand(
             key=key,

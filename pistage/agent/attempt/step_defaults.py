@@ -40,7 +40,8 @@ class AttemptDefaults:
     """
 
     def __init__(self, agent: AgentDefaults, entry: JournalEntry) -> None:
-        self._entry, assign = entry, entry.assign
+        self._entry = entry
+        assign = entry.assign
         self.secrets = agent.secrets if assign.is_trusted else frozenset()
         self.notes = (*agent.notes, *([_WITHHELD] if agent.secrets and not assign.is_trusted else []))
         self._has_bundle, self._has_secrets = bool(agent.ca_bundle), bool(self.secrets)

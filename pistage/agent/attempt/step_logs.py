@@ -70,7 +70,8 @@ class StepOutput:
         counts and the secret masking.
         """
         for stream in self._streams.values():
-            stream.taken, stream.gap_at = 0, -1
+            stream.taken = 0
+            stream.gap_at = -1
             stream.filter.begin_command(self.commands)
 
     async def end_part(self) -> None:
@@ -160,7 +161,8 @@ class StepOutput:
         target = self._streams[stream]
         async with target.lock:
             if target.gap_at < offset == target.taken:
-                target.gap_at, self.has_gaps = offset, True
+                target.gap_at = offset
+                self.has_gaps = True
                 await self._flush_delay()
                 # The gap is placed before any bytes that the masker is withholding, so that the stream is identical for
                 # an agent process that sees no gap.
@@ -252,7 +254,8 @@ class StepOutput:
 
 class _Stream:
     def __init__(self, sent: SentStream, settings: FilterSettings, added: AddedMasks | None) -> None:
-        self.sent, self.filter = sent, StreamFilter(sent, settings, added)
+        self.sent = sent
+        self.filter = StreamFilter(sent, settings, added)
         self.taken = 0  # bytes the current command has printed
         self.gap_at = -1  # offset of the latest gap in the current command's output
         self.lock = asyncio.Lock()

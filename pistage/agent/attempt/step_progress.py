@@ -25,7 +25,8 @@ class StepProgress:
     """Records which steps have started and failed, and whether a request to stop has affected any of them."""
 
     def __init__(self, entry: JournalEntry, stops: StopController) -> None:
-        self._entry, self._stops = entry, stops
+        self._entry = entry
+        self._stops = stops
         self.started = {event.step: event for event in entry.events if isinstance(event, StepStarted)}
         #: The steps that an earlier agent process has started, and those that it has finished.
         self.resumed = frozenset(self.started)

@@ -41,17 +41,24 @@ class StepTries:
         engine: AttemptEngine,
         publish: Callable[[ActiveStep], Awaitable[None]],
     ) -> None:
-        self._entry, self._assign = entry, entry.assign
-        self._stops, self._progress, self._holds = stops, progress, holds
-        self._commands, self._runner = commands, runner
-        self._checkout, self._engine, self._publish = files, engine, publish
+        self._entry = entry
+        self._assign = entry.assign
+        self._stops = stops
+        self._progress = progress
+        self._holds = holds
+        self._commands = commands
+        self._runner = runner
+        self._checkout = files
+        self._engine = engine
+        self._publish = publish
 
     async def run(self, active: ActiveStep, cases: Cases) -> Result:
         """Run the step's command and hooks, and return the last result.
 
         The command runs again for each retry, and each time a user resumes the step from a debugging pause.
         """
-        step, output = active.step, active.output
+        step = active.step
+        output = active.output
         if (hold := self._holds.last_of(step)) is not None:  # paused by an earlier agent process
             output.skip_to(hold.output)
             result = hold.event.result
@@ -82,7 +89,8 @@ class StepTries:
         This applies only to a run of a local working tree. Return a failed step result if the edits cannot be applied,
         otherwise None.
         """
-        step, output = active.step, active.output
+        step = active.step
+        output = active.output
 
         async def run(script: str) -> None:
             command = replace(
@@ -106,7 +114,8 @@ class StepTries:
         """Run the step with up to `retries` retries. Return the last result and the number of tries."""
         step = active.step
         bounds = StopConditions(self._deadline(step), cases)
-        result, number = Result(state=State.FAILED), 0
+        result = Result(state=State.FAILED)
+        number = 0
         for number in range(step.retries + 1):
             if number == 1:
                 note_failed_try(self._entry)
@@ -125,7 +134,8 @@ class StepTries:
 
         The pause starts only after the master has received the step's complete log.
         """
-        step, output = active.step, active.output
+        step = active.step
+        output = active.output
         if result.state is not State.FAILED or output.is_cut_off or step.as_build or not self._holds.may_hold(step):
             return None
         try:
@@ -161,7 +171,8 @@ class StepTries:
         return Result(state=State.SUCCEEDED, exit_code=0)
 
     async def _try(self, active: ActiveStep, number: int, bounds: StopConditions) -> Exit:
-        step, build = active.step, active.build
+        step = active.step
+        build = active.build
         active.annotations.clear()
         if number:
             ended = await self._hooks(active, f"reentry{number}", step.reentry, bounds)
@@ -189,8 +200,10 @@ class StepTries:
         return ended
 
     async def _run_command(self, active: ActiveStep, key: str, bounds: StopConditions) -> Exit:
-        step, build = active.step, active.build
-        command, builds = self._commands.command_of(step, key, build), self._engine.builds
+        step = active.step
+        build = active.build
+        command = self._commands.command_of(step, key, build)
+        builds = self._engine.builds
         ended: Exit | None = None
         try:
             if self._assign.task.needs_engine:

@@ -199,7 +199,8 @@ class WorkspaceFiles:
 
     async def _store(self, artifact: Artifact, *, is_last: bool) -> None:
         """Store an artifact and report it. Raises ExecutionError on failure, or if required files are missing."""
-        tree, top = LinkedTree(await self._executor.workspace()), ""
+        tree = LinkedTree(await self._executor.workspace())
+        top = ""
 
         async def find() -> list[BundleEntry]:
             nonlocal top
@@ -258,7 +259,9 @@ class WorkspaceFiles:
         found = await tree.find(Selection(artifact.paths, artifact.exclude))
         top = artifact_root(artifact.paths, found.entries)
         found = replace(found, entries=await self._without_mounts(artifact, tree, found.entries))
-        kept, outer, lost = [], [], []
+        kept = []
+        outer = []
+        lost = []
         # Use only the plan to decide whether the checkout may have been made writable for other users. Whether that
         # really happened depends on which images the agent had.
         may_be_open = self._assign.task.checkout is not None and len(kinds_of_steps(self._assign.task)) > 1

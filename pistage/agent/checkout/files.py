@@ -206,7 +206,8 @@ class CheckoutFiles:
                     f"the link {display_path(link)} points to {display_path(target)}: "
                     "add that to reuse.paths, or exclude the link"
                 )
-        self._entries, self.repositories = {path: self._entries[path] for path in kept}, {}
+        self._entries = {path: self._entries[path] for path in kept}
+        self.repositories = {}
 
     def entries(self, *, at_s: int, is_open: bool, mounted: Collection[str] = ()) -> list[BundleEntry]:
         """Return the checkout's files, directories and links to write into the workspace, sorted by path.
@@ -257,7 +258,8 @@ class CheckoutFiles:
                 parts.append(part)
                 if (size := size + len(part)) >= _PIECE_BYTES:
                     yield b"".join(parts)
-                    parts, size = [], 0
+                    parts = []
+                    size = 0
         yield b"".join(parts)
 
 

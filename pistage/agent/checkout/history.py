@@ -97,7 +97,9 @@ def _refs_of(history: History, place: CheckoutRepository, branch: str) -> dict[s
 
 
 def _configuration(commit: str, place: CheckoutRepository, submodules: Mapping[str, str]) -> str:
-    url, branch, is_sha1 = place.url, place.branch, object_format(commit) == "sha1"
+    url = place.url
+    branch = place.branch
+    is_sha1 = object_format(commit) == "sha1"
     text = f"[core]\n\trepositoryformatversion = {0 if is_sha1 else 1}\n\tfilemode = true\n\tbare = false\n"
     if place.autocrlf:
         text += f"\tautocrlf = {_quoted(place.autocrlf)}\n"

@@ -44,7 +44,8 @@ async def refresh_indexes(
         )
     else:
         found = (await tree.find(Selection(["**"]))).entries
-    by_path, paths = {one.path: one for one in found}, set[str]()
+    by_path = {one.path: one for one in found}
+    paths = set[str]()
     for prefix, algorithm in files.repositories.items():
         path = prefix + _INDEX
         index = await run_in_thread(files.read, path)
@@ -65,14 +66,16 @@ def _with_stat_data(index: bytes, algorithm: str, prefix: str, found: Mapping[st
     if version != _VERSION:
         return index
     hash_bytes = hashlib.new(algorithm, usedforsecurity=False).digest_size
-    body, at = bytearray(index[:-hash_bytes]), _HEADER.size
+    body = bytearray(index[:-hash_bytes])
+    at = _HEADER.size
     for _ in range(count):
         name_at = at + _STAT.size + hash_bytes + _FLAGS_BYTES
         end = index.index(0, name_at)
         file = found.get(prefix + os.fsdecode(index[name_at:end]))
         if file is not None and (inode := file.inode) is not None and file.kind is not FileKind.DIRECTORY:
             times = (inode.ctime_s, inode.ctime_fraction_ns, *divmod(file.mtime_ns, 10**9))
-            mode, size = _STAT.unpack_from(index, at)[6], file.size or len(os.fsencode(file.target))
+            mode = _STAT.unpack_from(index, at)[6]
+            size = file.size or len(os.fsencode(file.target))
             numbers = (*times, 0, inode.number, mode, inode.user, inode.group, size)
             _STAT.pack_into(body, at, *(one & 0xFFFFFFFF for one in numbers))
         at = end + 8 - (end - at) % 8  # entries are padded

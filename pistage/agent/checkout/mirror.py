@@ -330,7 +330,8 @@ class Mirror:
 
 def size_of(directory: Path) -> int:
     """Return the total size of the files under `directory`, tolerating concurrent changes."""
-    size, waiting = 0, [str(directory)]
+    size = 0
+    waiting = [str(directory)]
     while waiting:
         with suppress(OSError), os.scandir(waiting.pop()) as entries:
             for entry in entries:

@@ -58,7 +58,8 @@ class Mirrors:
         For a submodule, the contributor's copy starts empty, because the contributor may not be allowed to read the
         submodule.
         """
-        name, trusted = _name_of(access, access.stranger), _name_of(access, "")
+        name = _name_of(access, access.stranger)
+        trusted = _name_of(access, "")
         async with self._locked(name) as mirror:
             try:
                 is_new = not mirror.repository.exists()
@@ -74,7 +75,8 @@ class Mirrors:
 
     @asynccontextmanager
     async def _locked(self, name: str) -> AsyncIterator[Mirror]:
-        directory, lock = self._directory / name, self._locks.setdefault(name, asyncio.Lock())
+        directory = self._directory / name
+        lock = self._locks.setdefault(name, asyncio.Lock())
         async with lock:
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             directory.mkdir(exist_ok=True)

@@ -281,7 +281,8 @@ async def _follow_submodules(
     commits = {path: name for path, name in commits.items() if reached_submodules(work.patterns, [part.prefix + path])}
     if not commits:
         return {}
-    parent, forge = part.url or access.remote.url, access.forge_url
+    parent = part.url or access.remote.url
+    forge = access.forge_url
     if access.stranger and not part.url:
         named = await mirror.submodules_of_default_branch(access.remote)
         work.allowed = [parent, *filter(None, (submodule_url(one.url, parent, forge) for one in named))]

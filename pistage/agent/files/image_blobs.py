@@ -29,7 +29,8 @@ class ImageBlobs:
     """
 
     def __init__(self, transfers: FileTransfers, local: ScopedBlobs) -> None:
-        self._transfers, self.local = transfers, local
+        self._transfers = transfers
+        self.local = local
         self.sizes: dict[str, int] = {}  # keyed by digest, as are the next two
         self._blocks: dict[str, tuple[FileBlock, ...]] = {}
         self._downloads: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -76,7 +77,8 @@ class ImageBlobs:
 
     async def parts_of(self, digest: str) -> dict[str, int]:
         """Return the sizes of a manifest and of all that it refers to, for every platform, keyed by digest."""
-        parts, manifests = {digest}, [digest]
+        parts = {digest}
+        manifests = [digest]
         while manifests:
             manifest = read_document(ImageManifest, "its manifest", await self.read(manifests.pop()))
             manifests += {one.digest for one in manifest.manifests or ()} - parts
@@ -90,7 +92,8 @@ class ImageBlobs:
         for digest in digests:
             if not await self._is_stored(digest):
                 await self.download(digest)
-                read, lengths = partial(regrouped, self.local.chunks(digest)), block_lengths([self.sizes[digest]])
+                read = partial(regrouped, self.local.chunks(digest))
+                lengths = block_lengths([self.sizes[digest]])
                 self._blocks[digest] = await self._transfers.send_blocks(read, list(lengths))
         entries = [BundleEntry(path=name, kind=FileKind.LINK, target=text) for name, text in labels.items() if text]
         entries += (BundleEntry(path=digest, size=self.sizes[digest]) for digest in digests)

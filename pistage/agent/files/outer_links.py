@@ -51,7 +51,8 @@ async def restore_links(tree: FileTree, links: Collection[BundleEntry], *, is_on
     found = {one.path: one for one in await tree.look_at(sorted({part for path in paths for part in way_to(path)}))}
     directories = {path: one.mode for path, one in found.items() if one.kind is FileKind.DIRECTORY}
     files = (paths | found.keys()) - directories.keys()
-    kept, omitted = [], dict[str, list[str]]()
+    kept = []
+    omitted = dict[str, list[str]]()
     for link in links:
         parent = posixpath.dirname(link.path)
         target = inner_target(link, "", (WORKSPACE,)) if is_on_host else outer_target(link, ())

@@ -96,7 +96,8 @@ class WorkspaceOverlay:
 
     def plan(self, tree: UnpackedTree) -> TreeMoves:
         """Compare a tree with the workspace. Raises UnmountableError if only copying can combine them."""
-        moves, waiting = TreeMoves(), [one.name for one in tree.directory.iterdir()]
+        moves = TreeMoves()
+        waiting = [one.name for one in tree.directory.iterdir()]
         with OpenDirectories(self._places) as directories:
             for path in waiting:
                 if len(waiting) > _MOVES_MAX:
@@ -125,7 +126,8 @@ class WorkspaceOverlay:
 
         `mtime_ns` replaces its modification times, and `offsets_ns` adds to that for some paths.
         """
-        source, now_ns = self._root / tree.directory.name, time.time_ns()
+        source = self._root / tree.directory.name
+        now_ns = time.time_ns()
         if mtime_ns is not None:
             for parent, inner, files in os.walk(source):
                 for name in (*inner, *files):

@@ -67,7 +67,8 @@ class FileRequests:
     """
 
     def __init__(self, calls: MasterCalls, *, wait_s: float) -> None:
-        self._calls, self._wait_s = calls, wait_s
+        self._calls = calls
+        self._wait_s = wait_s
         self._plain_until = 0.0  # monotonic seconds
         # Each master has its own window, so that requests to a frozen master block none to its successor.
         self._gets = defaultdict[URL, TransferWindow](lambda: TransferWindow(_GETS_MIN))

@@ -60,7 +60,9 @@ class UnpackedTree(DirectoryTree):
 
     def __init__(self, directory: Path, top: str = "", owner: tuple[int, int] = (0, 0), size: int = 0) -> None:
         super().__init__([MappedDirectory(path=top, directory=directory)], names=(), home="")
-        self.directory, self.owner, self.size = directory, owner, size
+        self.directory = directory
+        self.owner = owner
+        self.size = size
         self.prefix = f"{top}/" if top else ""
         self.implied: set[str] = set()  # parent directories that have no entry, relative to the workspace
         self.implied_mode = 0o755
@@ -109,8 +111,11 @@ class UnpackedTrees:
     """Keeps up to `bytes_max` of trees in `lower`, and each attempt's changes to them in `attempts`."""
 
     def __init__(self, directory: Path, *, bytes_max: int, is_enabled: bool = True) -> None:
-        self.directory, self.lower, self.attempts = directory, directory / "lower", directory / "attempts"
-        self._bytes_max, self.is_enabled = bytes_max, is_enabled
+        self.directory = directory
+        self.lower = directory / "lower"
+        self.attempts = directory / "attempts"
+        self._bytes_max = bytes_max
+        self.is_enabled = is_enabled
         self._trees: dict[Hashable, UnpackedTree] = {}
         self._leftovers: list[Path] = []
         self._inherited: set[str] = set()

@@ -233,7 +233,8 @@ class Journal:
                 await self._flush_segment()
 
     async def _flush_segment(self) -> None:
-        segment, old = self._healthy_segment(), list(self._old)
+        segment = self._healthy_segment()
+        old = list(self._old)
         await segment.flush()
         for earlier in old:  # their live records were copied to the new segment
             if earlier in self._old:

@@ -80,7 +80,8 @@ def _in_lines(text: str, foreign: int) -> Iterator[str]:
     """
     for width in _BASE64_WIDTHS:
         for column in range(foreign, width, 4):
-            first, rest = text[: width - column], text[width - column :]
+            first = text[: width - column]
+            rest = text[width - column :]
             if rest:
                 lines = [first, *(rest[at : at + width] for at in range(0, len(rest), width))]
                 yield "\n".join(lines)

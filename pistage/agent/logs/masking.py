@@ -46,7 +46,8 @@ class Masks:
     """
 
     def __init__(self, secrets: Iterable[str], added: Iterable[str] = ()) -> None:
-        self._given, self._added = tuple(secrets), tuple(added)
+        self._given = tuple(secrets)
+        self._added = tuple(added)
         exact = [value.encode(errors="surrogateescape") for value in self._added]
         values = (*(raw.decode(errors="replace") for raw in exact), *self._given)
         self._secrets = dict(zip(exact, self._added, strict=True))

@@ -139,7 +139,8 @@ class Outbox:
     def end(self, key: StreamKey) -> None:
         """Mark the stream as complete, so that its remaining data is sent immediately."""
         if stream := self._streams.get(key):
-            held, stream.is_ended = stream.held, True
+            held = stream.held
+            stream.is_ended = True
             self._changed(stream, held)
 
     async def kept(self, key: StreamKey) -> None:
@@ -307,7 +308,9 @@ class Outbox:
         stream = self._streams.get(StreamKey(ack.attempt_id, ack.step, ack.stream))
         if stream is None:
             return
-        held, acked, was_free = stream.held, stream.acked, stream.takes_all
+        held = stream.held
+        acked = stream.acked
+        was_free = stream.takes_all
         stream.on_ack(ack, at=now_ms())
         if stream.acked < acked:
             log.warning(

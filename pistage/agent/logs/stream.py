@@ -189,7 +189,8 @@ class OutputStream:
         """
         self.end = offset + len(data)
         if (known := self.acked - offset) > 0:
-            data, offset = data[known:], offset + known
+            data = data[known:]
+            offset = offset + known
         if not data or self.is_over:
             return False
         queue = self._waiting if self.tail is None else self.tail
@@ -227,7 +228,8 @@ class OutputStream:
         reached.
         """
         while self.tail and self.held_back > bytes_max:
-            first, excess = self.tail[0], self.held_back - bytes_max
+            first = self.tail[0]
+            excess = self.held_back - bytes_max
             if first.length <= excess:
                 self.tail.popleft()
                 self.held_back -= first.length
@@ -249,7 +251,8 @@ class OutputStream:
         self._waiting.append(QueuedGap(base, at, self.end - self.held_back - base, GapReason.LIMIT))
         self._waiting.extend(self.tail)
         self.held += self.held_back
-        self.held_back, self.tail = 0, None
+        self.held_back = 0
+        self.tail = None
 
     def _fill(self) -> None:
         self._rewind()
@@ -405,7 +408,8 @@ class OutputStream:
         A queued marker for missing output may have an unknown length. Such a marker is removed once the data that
         follows the marker is acknowledged.
         """
-        self.acked, self.missing = ack.length, ack.missing
+        self.acked = ack.length
+        self.missing = ack.missing
         for queue in (self._under_way, self._waiting):
             while queue and queue[0].offset < self.acked:
                 first = queue[0]
@@ -429,18 +433,21 @@ class OutputStream:
             first.cut(ack.length - self.acked)
         else:
             self._waiting.appendleft(QueuedGap(ack.length, at, self.acked - ack.length, GapReason.LOST))
-        self.acked, self.missing = ack.length, ack.missing
+        self.acked = ack.length
+        self.missing = ack.missing
 
     def _give_up(self, ack: OutputAck) -> None:
         """Stop sending this log stream, because the master accepts nothing more, not even a marker for missing output.
 
         Buffered data is discarded, and all further output counts as missing.
         """
-        self.acked, self.missing = ack.length, ack.missing
+        self.acked = ack.length
+        self.missing = ack.missing
         self._waiting.clear()
         self._under_way.clear()
         self.held = self.held_back = 0
-        self.tail, self._standing = None, StreamSendState.CLOSED
+        self.tail = None
+        self._standing = StreamSendState.CLOSED
 
 
 def _is_large(length: int) -> bool:

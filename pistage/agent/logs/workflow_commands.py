@@ -106,10 +106,12 @@ class CommandScanner:
         return text.rfind(b"\n", end, found.start() if found else len(text)) + 1
 
     def _end_line(self, end: bytes) -> Iterator[bytes | CommandLine]:
-        line, self._line = self._line or bytearray(), None
+        line = self._line or bytearray()
+        self._line = None
         if not line.startswith(b":"):
             return
-        text, is_cut = line.decode(errors="surrogateescape"), len(line) > limits.COMMAND_LINE_BYTES_MAX
+        text = line.decode(errors="surrogateescape")
+        is_cut = len(line) > limits.COMMAND_LINE_BYTES_MAX
         command = parse_command(text)
         if _may_add_mask(line):
             is_mask = is_cut or (command is not None and command.name == ADD_MASK)

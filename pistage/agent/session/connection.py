@@ -120,7 +120,8 @@ class MasterSession:
         self._masters = [URL(master) for master in masters]
         self._owner = owner
         self._access = access
-        self._codec, self._is_idle = codec, is_idle
+        self._codec = codec
+        self._is_idle = is_idle
         self.retirement = ""  # the masters' reason for retiring the agent, if they have
         self._random = random.Random()
         self._clock = AgentClock()
@@ -147,10 +148,12 @@ class MasterSession:
                 self._clock.close()
 
     async def _reconnect(self, http: aiohttp.ClientSession) -> None:
-        turn, backoff = 0, BackoffDelay(_BACKOFF_MIN_S, _BACKOFF_MAX_S)
+        turn = 0
+        backoff = BackoffDelay(_BACKOFF_MIN_S, _BACKOFF_MAX_S)
         hint: URL | None = None
         while True:
-            was_named, master = hint is not None, hint or self._masters[turn % len(self._masters)]
+            was_named = hint is not None
+            master = hint or self._masters[turn % len(self._masters)]
             is_denied = False
             try:
                 hint = await self._connect(http, master)
@@ -162,7 +165,8 @@ class MasterSession:
                     self.retirement = "this single-task agent is retired, and needs a new join token"
                 remedy = ""
                 if master not in self._masters and not (is_denied or self.is_connected):
-                    self._hidden, remedy = str(master.origin()), "; while it leads, the others relay the session"
+                    self._hidden = str(master.origin())
+                    remedy = "; while it leads, the others relay the session"
                 self._warn_once(f"no session with {master}: {self._access.explain(error)}{remedy}")
             finally:
                 was_connected, self.is_connected = self.is_connected, False
@@ -190,7 +194,8 @@ class MasterSession:
 
         If the master redirected the agent, return the URL of the master to try next. Otherwise return None.
         """
-        url, headers = url_at(master, _PATH), {RELAY_HEADER: self._hidden} if self._hidden else {}
+        url = url_at(master, _PATH)
+        headers = {RELAY_HEADER: self._hidden} if self._hidden else {}
         try:
             async with asyncio.timeout(_DIAL_TIMEOUT_S):
                 socket = await http.ws_connect(url, headers=headers, max_msg_size=limits.SESSION_MESSAGE_BYTES_MAX)
@@ -229,7 +234,9 @@ class MasterSession:
             is_compressed = isinstance(message, OutputFrame) and len(message.data) >= _COMPRESSED_BYTES_MIN
             await socket.send_bytes(pack_message(message, codec if is_compressed else Codec.RAW))
 
-        self.is_connected, self._leader, self._hidden = True, master, ""
+        self.is_connected = True
+        self._leader = master
+        self._hidden = ""
         self._last_warning = ""
         log.info("master=%s epoch=%d connected", master, welcome.epoch)
         if welcome.note:
@@ -284,7 +291,8 @@ class _Heartbeats:
     """Sends heartbeats and records their send times."""
 
     def __init__(self, interval_s: float, clock: AgentClock) -> None:
-        self._interval_s, self._clock = interval_s, clock
+        self._interval_s = interval_s
+        self._clock = clock
         self._sent: dict[int, float] = {}
 
     async def run(self, send: Send, is_idle: Callable[[], bool]) -> None:

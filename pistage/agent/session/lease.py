@@ -100,7 +100,8 @@ class Lease:
             log.warning("%s holds no valid lease and is ignored: %s", self._file, error)
             return
         if is_of_this_boot:
-            self._from_s, self._length_s = since, length
+            self._from_s = since
+            self._length_s = length
 
     def renew(self, sent_s: float, *, length_s: float | None = None) -> None:
         """Extend the time for which tasks may keep running (the lease), because a master has responded.

@@ -49,7 +49,8 @@ class MasterCalls:
     """
 
     def __init__(self, masters: Callable[[], Sequence[URL]], access: MasterAccess) -> None:
-        self._masters, self._access = masters, access
+        self._masters = masters
+        self._access = access
         self._http: aiohttp.ClientSession | None = None
         self._in_flight = Counter[URL]()
         self._round_trips_s = deque[float](maxlen=_ROUND_TRIP_SAMPLES)

@@ -207,7 +207,8 @@ class ToolInstallation:
             user=self.step.user,
             has_secrets=has_secrets,
         )
-        running, tail = await self._executor.start(self._context, command), OutputTail()
+        running = await self._executor.start(self._context, command)
+        tail = OutputTail()
         try:
             ended = await running.ended(tail)
         except asyncio.CancelledError:

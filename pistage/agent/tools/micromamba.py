@@ -60,7 +60,8 @@ async def fetch_micromamba(build: MicromambaBuild, directory: Path, channel: str
 
     A `channel` that is a URL has it in a package. Otherwise it comes from the releases of its makers.
     """
-    file, is_mirror = directory / f"micromamba-{build.platform}", "://" in channel
+    file = directory / f"micromamba-{build.platform}"
+    is_mirror = "://" in channel
     name = f"{build.platform}/micromamba-{_RELEASE}.tar.bz2" if is_mirror else f"{_RELEASES_URL}/{_RELEASE}/{file.name}"
     if program := await run_in_thread(_load, build, file):
         return program
@@ -90,7 +91,8 @@ def _load(build: MicromambaBuild, file: Path) -> bytes:
 
 
 async def _download(url: str, ca_bundle: bytes) -> bytes:
-    package, tls = bytearray(), await run_in_thread(tls_trusting, ca_bundle)
+    package = bytearray()
+    tls = await run_in_thread(tls_trusting, ca_bundle)
     async with (
         aiohttp.ClientSession(middlewares=[through_proxy], timeout=_TIMEOUT, raise_for_status=True) as session,
         session.get(url, ssl=tls) as response,

@@ -246,7 +246,8 @@ class RetentionBody(Body):
         currently stored.
         """
         given = self.model_fields_set
-        history_age_ms, history_runs_max = _ms(self.history_age_s), self.history_runs_max
+        history_age_ms = _ms(self.history_age_s)
+        history_runs_max = self.history_runs_max
         return Retention(
             age_ms=_ms(self.age_s),
             bytes_max=self.bytes_max,

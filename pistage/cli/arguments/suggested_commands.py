@@ -66,9 +66,11 @@ def _add_project(text: str) -> str:
     for found in _commands_in(text):
         if found[1] in _OUTSIDE_PROJECTS.split() or re.search("--project|--help", text[found.end() : found.end(3)]):
             continue
-        command, end = root.command.get_command(root, found[1]), found.end()
+        command = root.command.get_command(root, found[1])
+        end = found.end()
         if isinstance(command, click.Group) and found[2]:
-            command, end = command.get_command(root, found[2].strip()), found.end(2)
+            command = command.get_command(root, found[2].strip())
+            end = found.end(2)
         # Insert the option right after the command's name, because it is unclear where in a sentence the arguments end.
         if command and any("--project" in one.opts for one in command.params):
             text = f"{text[:end]} --project {shlex.quote(project)}{text[end:]}"

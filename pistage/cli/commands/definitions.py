@@ -168,7 +168,8 @@ def _print_lint(report: Mapping[str, Any]) -> None:
         stdio.print_message(f"{report['file']}: too many errors: fix these and run lint again")
     if findings.has_error(report["findings"]):
         return
-    parameters, images = report["parameters_needed"], [str(path) for path in report["images_missing"]]
+    parameters = report["parameters_needed"]
+    images = [str(path) for path in report["images_missing"]]
     said = f"{report['file']}: {report['name'] or '(no name)'}: ok"
     said += f"; needs parameters {', '.join(parameters)}" if parameters else ""
     if images:
@@ -373,7 +374,8 @@ def _value_lines(task: Mapping[str, Any]) -> Iterator[str]:
         if matrix.get(key, "[]") != "[]":
             yield f"{key} {matrix[key]}"
     if approval := task.get("approval"):
-        by, message = " or ".join(approval["by"]) or "a user with the runner role", approval["message"]
+        by = " or ".join(approval["by"]) or "a user with the runner role"
+        message = approval["message"]
         yield f"waits up to {stdio.duration(approval['timeout_s'])} for an approval by {by}{message and ': '}{message}"
     if wait := task.get("wait"):
         yield _wait_line(wait)
@@ -440,7 +442,8 @@ def _command(step: Mapping[str, Any]) -> Sequence[str]:
         return [terminal.one_line(about), *(f"| {line}" for line in terminal.clean(program["text"]).splitlines())]
     for key in filter(step.get, ("build", "publish")):
         return [terminal.one_line(f"{key} {line}") for line in _build_options(step[key])]
-    entrypoint, command = step.get("entrypoint"), step.get("command")
+    entrypoint = step.get("entrypoint")
+    command = step.get("command")
     said = f"entrypoint {entrypoint if entrypoint is not None else 'of the image'}"
     return [terminal.one_line(f"{said}, command {command if command is not None else 'of the image'}")]
 

@@ -166,7 +166,8 @@ async def _runtimes(directory: Path, images: Sequence[str]) -> AsyncIterator[Che
     from pistage.agent.runtimes.oci.tools import find_programs
 
     settings = oci_probes.oci_settings(LocalDataDir(directory).agent_dir)
-    engine, sandbox = await probes.probe_engine(checks_limits=True), await probes.probe_sandbox()
+    engine = await probes.probe_engine(checks_limits=True)
+    sandbox = await probes.probe_sandbox()
     oci = None if find_programs() and would_move_processes() else await oci_probes.probe_oci(settings)
     may_use_oci = oci is None or oci.is_usable
     missing: Literal["note", "bad"] = "note" if engine.is_usable or may_use_oci or sandbox.is_usable else "bad"
@@ -264,7 +265,8 @@ async def _caller(client: Client, chosen: str | None) -> list[Check]:
         return []
     if "projects" not in session:
         return []
-    project, seen = chosen or session["project"], [one["name"] for one in session["projects"]]
+    project = chosen or session["project"]
+    seen = [one["name"] for one in session["projects"]]
     text = f"{session['owner']}: {roles_of(session)}"
     if project in seen:
         checks = [Check(name="user", verdict="fine", text=text)]

@@ -187,7 +187,8 @@ def _mark_ignored(items: list[dict[str, Any]]) -> None:
     from pistage.cli.local.working_tree import list_ignored
 
     for item in items:
-        file, item["is_ignored"] = Path(item["file"]).resolve(), False
+        file = Path(item["file"]).resolve()
+        item["is_ignored"] = False
         with suppress(PistageError):  # Git is missing, or refuses the tree
             item["is_ignored"] = bool((top := find_tree_root(file.parent)) and list_ignored(top, str(file)))
 

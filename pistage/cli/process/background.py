@@ -52,7 +52,8 @@ class _ServiceThread(Generic[T]):
         self.failure: BaseException | None = None
         self.has_outlasted_block = False
         self.thread = threading.Thread(target=self._run, name="service", daemon=True)
-        self._service, self._when_failed = service, when_failed
+        self._service = service
+        self._when_failed = when_failed
         self._left = asyncio.Event()
         self._is_block_failed = False
         self._loop: asyncio.AbstractEventLoop | None = None

@@ -56,7 +56,8 @@ def change_lines(changes: Mapping[str, Any]) -> Iterator[str]:
 
     The lines contain untrusted text, so sanitize them with `terminal.one_line` before printing.
     """
-    commits, count = changes["commits"], f"{len(changes['commits'])}{'+' if changes['has_more'] else ''}"
+    commits = changes["commits"]
+    count = f"{len(changes['commits'])}{'+' if changes['has_more'] else ''}"
     if now := changes["current"]:
         yield f"deployed now: {now['name']}#{now['number']} {(now['commit'] or '')[:COMMIT_CHARS]} {now['state']}"
         heading = f"commits {'that it reverts' if changes['is_rollback'] else 'since that deployment'}: {count}"

@@ -58,7 +58,8 @@ def lines_of_split(summaries: Iterable[Mapping[str, Any]]) -> Iterator[str]:
             by_title.setdefault(summary["split"]["title"], []).append(summary)
     for title, parts in by_title.items():
         tests = {end: sum(one["tests"][end] for one in parts) for end in ("passed", "failed", "skipped")}
-        flaky, jobs = [name for one in parts for name in one["flaky"]], parts[0]["split"]["jobs"]
+        flaky = [name for one in parts for name in one["flaky"]]
+        jobs = parts[0]["split"]["jobs"]
         counts = ", ".join(f"{count:,} {end}" for end, count in tests.items() if count or end == "passed")
         is_whole = len(parts) >= jobs and not any(one["tests"].get("is_incomplete") for one in parts)
         yield f"{title}: {counts} in {jobs} job{'s' * (jobs != 1)}{'' if is_whole else ' (incomplete)'}"

@@ -32,7 +32,8 @@ def readable(lines: Iterable[str]) -> Iterator[str]:
     """Rewrite the group titles and annotations in sanitized lines for a person, and drop the other group markers."""
     for line in lines:
         if found := re.match(_COMMAND, line):
-            name, text = found[1].lower(), line[found.end() :]
+            name = found[1].lower()
+            text = line[found.end() :]
             values = dict(re.findall(r"(?:^|,) *(file|line|title)=([^,]+)", found[2] or ""))
             place = ":".join(values[key] for key in ("file", "line") if key in values)
             parts = [name.capitalize(), place, values.get("title"), text]
@@ -118,7 +119,8 @@ class SearchResultPrinter:
     def lines(self, item: Line) -> Iterator[str]:
         """Yield a matching line, split into several if it is too long."""
         time = f"{item.at} " if self._has_times else ""
-        title, where = terminal.one_line(item.title), f"{shortened(item.task)}/{shortened(item.step)}"
+        title = terminal.one_line(item.title)
+        where = f"{shortened(item.task)}/{shortened(item.step)}"
         for part in terminal.cut(_in_one(item.text)):
             yield f"{time}{title} {where} {item.line} | {self._shown(part)}\n"
 

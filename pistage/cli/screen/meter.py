@@ -29,7 +29,8 @@ def progress_meter() -> Iterator[Callable[[str, int, int], None]]:
         latest = (phase, done, total)
 
     def show() -> None:
-        delay_s, width = _TERMINAL_S if is_terminal else _LOG_S, 0
+        delay_s = _TERMINAL_S if is_terminal else _LOG_S
+        width = 0
         with suppress(OSError):  # a closed stderr must not fail the operation
             while not ended.wait(delay_s):
                 phase, done, total = latest

@@ -11,7 +11,8 @@ from pistage.cli.screen import stdio, terminal
 if TYPE_CHECKING:
     from pistage.client import Run, Task
 
-_TRIVIAL_S, _TRIVIAL_SHARE = 0.1, 0.005
+_TRIVIAL_S = 0.1
+_TRIVIAL_SHARE = 0.005
 _LABELS: Final = {"step": "steps", "capacity": "waiting for capacity", "engine": "private engine"}
 
 

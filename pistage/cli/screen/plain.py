@@ -93,7 +93,8 @@ class PlainScreen:
         stdio.print_message(f"note: {note}", fg="yellow", bold=True)
 
     def _line(self, event: Event) -> str:
-        fields, progress = event.fields, self._progress
+        fields = event.fields
+        progress = self._progress
         task = progress.task(str(fields.get("task", "")))
         step = task.steps.get(str(fields.get("step", ""))) if task else None
         now = datetime.now(UTC)
@@ -130,7 +131,9 @@ class PlainScreen:
         return line
 
     def _run_line(self, event: Event, now: datetime) -> str:
-        title, run, fields = self._progress.title, self._progress.run, event.fields
+        title = self._progress.title
+        run = self._progress.run
+        fields = event.fields
         match event.kind:
             case "run_debugged":
                 user = actor_name(fields["owner"])

@@ -35,7 +35,9 @@ class ProgressItem:
     """The displayed state of a run, task or step: its name, state and timestamps."""
 
     def __init__(self, name: str, state: str = "pending", *, started_at: datetime | None = None) -> None:
-        self.name, self.state, self.reason = name, state, ""
+        self.name = name
+        self.state = state
+        self.reason = ""
         self.exit_code: int | None = None
         self.started_at = started_at
         self.finished_at: datetime | None = None
@@ -58,7 +60,9 @@ class Row:
     """A row in a task's panel: a step, or the heading of a parallel block or branch if `step` is None."""
 
     def __init__(self, depth: int, label: str, step: str | None = None) -> None:
-        self.depth, self.label, self.step = depth, label, step
+        self.depth = depth
+        self.label = label
+        self.step = step
 
 
 class TaskProgress(ProgressItem):
@@ -74,7 +78,10 @@ class TaskProgress(ProgressItem):
         retry_limits: Mapping[str, int],
     ) -> None:
         super().__init__(name)
-        self.needs, self.rows, self.steps, self.retry_limits = needs, rows, steps, retry_limits
+        self.needs = needs
+        self.rows = rows
+        self.steps = steps
+        self.retry_limits = retry_limits
         self.services: dict[str, str] = {}  # service names by the step ids of their logs
         self.attempts = 0
         self.is_reused = False  # an earlier result was reused, so the steps have no events
@@ -179,7 +186,8 @@ class RunProgress:
             case "task_waits":
                 task.state, task.reason = "pending", terminal.one_line(str(fields["reason"]))
             case "task_queued":
-                task.state, task.reason = "queued", ""
+                task.state = "queued"
+                task.reason = ""
             case "task_reused":
                 task.is_reused = True
                 self._note(fields.get("notes") or [])
@@ -198,7 +206,9 @@ class RunProgress:
                 step = task.steps.setdefault(
                     str(fields["step"]), ProgressItem(str(fields.get("step_name") or fields["step"]))
                 )
-                step.state, step.started_at, step.finished_at = "running", at, None
+                step.state = "running"
+                step.started_at = at
+                step.finished_at = None
             case "step_finished":
                 step = task.steps.setdefault(
                     str(fields["step"]), ProgressItem(str(fields.get("step_name") or fields["step"]))
@@ -284,17 +294,26 @@ class RunProgress:
 
     def _assign(self, task: TaskProgress, at: datetime) -> None:
         for group in (one for one in task.groups if one.started_at is None):
-            group.state, group.started_at = "running", at
+            group.state = "running"
+            group.started_at = at
         task.attempts += 1
-        task.state, task.reason, task.started_at, task.finished_at = "running", "", at, None
+        task.state = "running"
+        task.reason = ""
+        task.started_at = at
+        task.finished_at = None
         for step in task.steps.values():
-            step.state, step.started_at, step.finished_at, step.exit_code, step.reason = "pending", None, None, None, ""
+            step.state = "pending"
+            step.started_at = None
+            step.finished_at = None
+            step.exit_code = None
+            step.reason = ""
 
     def _note(self, notes: Sequence[str]) -> None:
         self.notes += [clean for note in notes if (clean := terminal.one_line(str(note))) not in self.notes]
 
     def _end(self, work: ProgressItem, fields: Mapping[str, Any], at: datetime) -> None:
-        work.state, work.finished_at = str(fields.get("state", "")), at
+        work.state = str(fields.get("state", ""))
+        work.finished_at = at
         work.reason = terminal.one_line(str(fields.get("reason") or ""))
         work.exit_code = fields.get("exit_code")
 
@@ -360,7 +379,8 @@ def cleanup_left_s(tasks: Sequence[Task]) -> float:
 
 
 def _apply_hold(event: Event, task: TaskProgress) -> None:
-    fields, step_id = event.fields, str(event.fields["step"])
+    fields = event.fields
+    step_id = str(event.fields["step"])
     step = task.steps.setdefault(step_id, ProgressItem(step_id))
     if event.kind == "step_held":
         step.state, name = "held", f"{shortened(task.name)}/{shortened(step.name)}"
@@ -425,6 +445,7 @@ def _step_name(step: Mapping[str, Any]) -> str:
     An unnamed step is named after the first line of its script. If that line only opens a multi-line command, the
     step's number is more informative and is used instead.
     """
-    name, script = step["name"], step.get("script") or ""
+    name = step["name"]
+    script = step.get("script") or ""
     is_open = script.lstrip().startswith(f"{name}\n") and _OPENS.search(_QUOTED.sub("_", name))
     return f"step {step['id']}" if is_open else terminal.one_line(name)

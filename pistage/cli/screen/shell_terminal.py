@@ -37,7 +37,8 @@ class ShellAttachment:
     """
 
     def __init__(self, title: str, *, has_terminal: bool) -> None:
-        self._title, self._has_terminal = title, has_terminal
+        self._title = title
+        self._has_terminal = has_terminal
 
     def run(self, client: Client, run_id: str, task: str, command: Sequence[str], step: str | None) -> int:
         """Run the shell until it exits, and return its exit code. Raise KeyboardInterrupt on a termination signal."""

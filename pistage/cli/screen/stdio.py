@@ -145,7 +145,8 @@ def elapsed_s(item: Any) -> float | None:
 
     Time that a run spent waiting for approvals is excluded.
     """
-    started, finished = parse_time(item.get("started_at")), parse_time(item.get("finished_at"))
+    started = parse_time(item.get("started_at"))
+    finished = parse_time(item.get("finished_at"))
     end = finished or parse_time(item.get("idle_since")) or datetime.now(UTC)
     return (end - started).total_seconds() - float(item.get("idle_s") or 0) if started else None
 

@@ -32,7 +32,9 @@ class ShellConnection:
         kinds: type[ShellOrder | ShellAnswer],
         lost: PistageError,
     ) -> None:
-        self._socket, self._kinds, self._lost = socket, kinds, lost
+        self._socket = socket
+        self._kinds = kinds
+        self._lost = lost
 
     async def receive(self) -> ShellFrame:
         """Wait for the next debug shell message on the WebSocket, and return the message.

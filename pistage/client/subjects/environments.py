@@ -86,7 +86,8 @@ class EnvironmentCalls(Calls):
         self, name: str, *, to: str | None = None, request_key: str | None = None, repository: str = ""
     ) -> Run:
         """Redeploy the previous release, or the deployment of the run `to`. Return the new run."""
-        headers, query = {"Idempotency-Key": request_key or new_idempotency_key()}, _query(repository)
+        headers = {"Idempotency-Key": request_key or new_idempotency_key()}
+        query = _query(repository)
         with needs_masters("0.4.0", "environments"):
             return cast(
                 "Run", await self._post(f"{_path(name)}/rollback", {"to": to}, headers=headers, parameters=query)

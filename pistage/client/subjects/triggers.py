@@ -183,7 +183,8 @@ class TriggerCalls(Calls):
     async def _ask_through_forge(
         self, method: str, path: str, body: Mapping[str, Any] | None = None, **query: str
     ) -> Any:
-        sent, headers = None if body is None else dumps(body).encode(), {"Content-Type": "application/json"}
+        sent = None if body is None else dumps(body).encode()
+        headers = {"Content-Type": "application/json"}
         request = Request(method=method, path=API + path, parameters=query, headers=headers, body=sent, is_slow=True)
         return await self._transport.fetch_json(request)
 

@@ -66,7 +66,8 @@ def bounds_of(schedule: Schedule, first: date, last: date) -> tuple[int, int]:
 
     The range is a pair of instants: the millisecond before `first` starts, and the final millisecond of `last`.
     """
-    zone, days = zone_named(schedule.timezone), ((first - FIRST_DAY).days, (last - FIRST_DAY).days + 1)
+    zone = zone_named(schedule.timezone)
+    days = ((first - FIRST_DAY).days, (last - FIRST_DAY).days + 1)
     return first_instant_at(zone, days[0] * _DAY_S) * 1000 - 1, first_instant_at(zone, days[1] * _DAY_S) * 1000 - 1
 
 
@@ -75,7 +76,8 @@ def slots_between(schedule: Schedule, after: int, until: int) -> Iterator[Slot]:
 
     Each result is a `Slot`: the time, its local date, and the part of that day that the time's run covers.
     """
-    cron, zone = parse_cron(schedule.cron), zone_named(schedule.timezone)
+    cron = parse_cron(schedule.cron)
+    zone = zone_named(schedule.timezone)
     at = next_after(cron, zone, after)
     while at is not None and at <= until:
         day = day_of(schedule, at)
@@ -85,7 +87,8 @@ def slots_between(schedule: Schedule, after: int, until: int) -> Iterator[Slot]:
         while at is not None and at <= min(until, end):
             following = next_after(cron, zone, at)
             yield Slot(at, day, since, min(following or end + 1, end + 1))
-            at, since = following, following or 0
+            at = following
+            since = following or 0
 
 
 def parse_scheduled_time(schedule: Schedule, text: str) -> int:
@@ -93,7 +96,8 @@ def parse_scheduled_time(schedule: Schedule, text: str) -> int:
 
     Raise PistageError unless `text` identifies exactly one scheduled time.
     """
-    day, at = parse_schedule_date(text[:10], "at"), None
+    day = parse_schedule_date(text[:10], "at")
+    at = None
     if text[10:]:
         at = parse_instant(text, schedule)
         day = day_of(schedule, at)

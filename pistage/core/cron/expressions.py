@@ -7,7 +7,8 @@ from enum import StrEnum
 from pistage.value import Frozen
 
 #: Expressions cannot name or fire in years outside this range, which is that of Quartz's CronExpression.
-YEAR_FIRST, YEAR_LAST = 1970, 2199
+YEAR_FIRST = 1970
+YEAR_LAST = 2199
 
 
 class CronError(Exception):

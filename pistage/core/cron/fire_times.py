@@ -31,7 +31,8 @@ from pistage.core.cron.zones import change_between, first_instant_at, latest_loc
 #: between two changes.
 _LOOK_S = 2 * 86_400
 #: Instants outside this range are not computed, since nothing fires before 1970 or after 2199.
-_AT_S_MIN, _AT_S_MAX = -1, (YEAR_LAST - 1969) * 366 * 86_400
+_AT_S_MIN = -1
+_AT_S_MAX = (YEAR_LAST - 1969) * 366 * 86_400
 
 
 def next_after(cron: Cron, zone: ZoneInfo, after_ms: int) -> int | None:

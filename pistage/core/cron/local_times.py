@@ -64,19 +64,26 @@ def _day_at_or_after(cron: Cron, day: int) -> int | None:
     Days are counted from 1970-01-01.
     """
     start = date.fromordinal(day + _EPOCH_DAY)
-    year, month, least = start.year, start.month, start.day
+    year = start.year
+    month = start.month
+    least = start.day
     while year <= YEAR_LAST:
         if cron.years.bits and not cron.years.bits >> year & 1:
             later = _next_bit(cron.years.bits, year)
             if later is None:
                 return None
-            year, month, least = later, 1, 1
+            year = later
+            month = 1
+            least = 1
         found = _next_bit(cron.months.bits, month)
         if found is None:
-            year, month, least = year + 1, 1, 1
+            year = year + 1
+            month = 1
+            least = 1
             continue
         if found != month:
-            month, least = found, 1
+            month = found
+            least = 1
         named = _next_bit(days_in(cron, year, month), least)
         if named is not None:
             return date(year, month, named).toordinal() - _EPOCH_DAY
@@ -86,7 +93,9 @@ def _day_at_or_after(cron: Cron, day: int) -> int | None:
 
 def _time_at_or_after(cron: Cron, second: int) -> int | None:
     """Return the first matching time of day at or after `second`, in seconds since midnight."""
-    hour, minute, second = second // 3600, second // 60 % 60, second % 60
+    hour = second // 3600
+    minute = second // 60 % 60
+    second = second % 60
     if cron.hours.bits >> hour & 1:
         if cron.minutes.bits >> minute & 1:
             found = _next_bit(cron.seconds.bits, second)

@@ -191,7 +191,8 @@ def _classic(text: str, parts: list[str]) -> Cron:
 
 
 def _quartz(text: str, parts: list[str]) -> Cron:
-    days, weekdays = parts[3], parts[5]
+    days = parts[3]
+    weekdays = parts[5]
     if days == weekdays == "?":
         raise CronError(
             "only one of day of the month and day of the week can be '?'", "put a value or '*' in one of them"
@@ -276,7 +277,8 @@ def _days(part: str) -> tuple[Field, tuple[DayRule, ...]]:
     """Parse Quartz's days of the month, with `?`, `L`, `L-3`, `LW` and `15W`."""
     if part == "?":
         return _EVERY_DAY, ()
-    plain, rules = [], []
+    plain = []
+    rules = []
     for term in part.split(","):
         found = re.fullmatch(r"(L)(?:-([0-9]{1,2}))?(W)?|([0-9]{1,2})(W)", term)
         if found is None:
@@ -298,7 +300,8 @@ def _weekdays(part: str) -> tuple[Field, tuple[WeekdayRule, ...]]:
     if part == "?":
         return _EVERY_WEEKDAY, ()
     shape = _QUARTZ[5]
-    plain, rules = [], []
+    plain = []
+    rules = []
     for term in part.split(","):
         found = re.fullmatch(r"([0-9]|[A-Z]{3})(?:(L)|#([0-9]+))", term)
         if found is None:

@@ -71,7 +71,8 @@ def interval_hint(parts: Sequence[str], place: int, step: int, dialect: Dialect 
     """
     if place > 1 or parts[place + 1] != "*":
         return None
-    size, larger = _FIELDS[place][1], _FIELDS[place + 1][1]
+    size = _FIELDS[place][1]
+    larger = _FIELDS[place + 1][1]
     if size * larger % step:
         return None
     at: dict[int, list[int]] = {}

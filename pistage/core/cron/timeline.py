@@ -27,10 +27,12 @@ from pistage.value import Frozen, replace
 
 #: Sentinel instants. `BEGINNING` starts an interval that has no previous scheduled time, and `END` is later than every
 #: scheduled time.
-BEGINNING, END = -1, 1 << 62
+BEGINNING = -1
+END = 1 << 62
 #: After a time zone change, a period can end this far outside its date in the current zone.
 DRIFT_MS: Final = 3 * 86_400_000
-_SECOND_MS, _HOUR_MS = 1_000, 3_600_000
+_SECOND_MS = 1_000
+_HOUR_MS = 3_600_000
 _DAY: Final = timedelta(days=1)
 _SETTLED: Final = frozenset({TimeState.SUCCEEDED, TimeState.RUNNING, TimeState.REMOVED, TimeState.UNKNOWN})
 
@@ -69,10 +71,12 @@ class Recurrence(Frozen, kw_only=False):
 
         If a clock change delays the time until after midnight, it still belongs to its original date.
         """
-        cron, shown = parse_cron(self.cron), self.local_date(time)
+        cron = parse_cron(self.cron)
+        shown = self.local_date(time)
         if cron.is_wildcard or self.local_date(time - _SECOND_MS) == shown:
             return shown
-        zone, time_s = zone_named(self.timezone), time // 1000
+        zone = zone_named(self.timezone)
+        time_s = time // 1000
         if at_or_after(cron, local_s := latest_local_time(zone, time_s)) == local_s:
             return shown
         skipped_s = at_or_after(cron, latest_local_time(zone, time_s - 1) + 1)
@@ -141,8 +145,10 @@ class Timeline:
     def __init__(
         self, schedule: Schedule, stored: Iterable[Period], *, retimed_at: int = 0, forgotten_until: int = 0
     ) -> None:
-        self.recurrence, self.stored = Recurrence(schedule.cron, schedule.timezone), list(stored)
-        self._retimed_at, self._forgotten_until = retimed_at, forgotten_until
+        self.recurrence = Recurrence(schedule.cron, schedule.timezone)
+        self.stored = list(stored)
+        self._retimed_at = retimed_at
+        self._forgotten_until = forgotten_until
         self._is_once = schedule.is_once  # a one-time schedule may be re-enabled for a date that already ran
 
     def periods(self, first: date, last: date, *, after: int = BEGINNING, until: int = END) -> Iterator[Period]:
@@ -265,7 +271,8 @@ class Timeline:
         normally.
         """
         head: list[tuple[int, date]] = []
-        start, shown = left.nominal, self.recurrence.local_date(left.nominal)
+        start = left.nominal
+        shown = self.recurrence.local_date(left.nominal)
         for day in _dates(min(shown, left.day + _DAY), max(shown, left.day)):
             if (time := self._daily_time(day)) is None:
                 continue
@@ -287,7 +294,8 @@ class Timeline:
         Return the end and the date of each new period, and the instant up to which the cron expression applies
         normally.
         """
-        stop, shown = right.since, self.recurrence.local_date(right.since)
+        stop = right.since
+        shown = self.recurrence.local_date(right.since)
         tail: list[tuple[int, date]] = []
         for day in _dates(min(shown, right.day), max(shown, min(right.day - _DAY, shown + 2 * _DAY))):
             if (time := self._daily_time(day)) is None:

@@ -19,7 +19,8 @@ _ACCEPT = "UPDATE action SET is_accepted = 1 WHERE project = ? AND name = ? AND 
 
 def put(tx: Transaction, command: c.PutAction) -> dict[str, object]:
     """Register an action, and record whether untrusted runs may use it."""
-    key, is_open = (command.project, command.name), command.allows_untrusted
+    key = (command.project, command.name)
+    is_open = command.allows_untrusted
     if is_open is None:
         is_open = bool(tx.db.execute(_IS_OPEN, key).fetchone()[0]) or not has_allow_list(tx.db)
     answer = _put_version(tx, command)

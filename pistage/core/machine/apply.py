@@ -174,7 +174,8 @@ def _carry_out_for_masters(
     tx: Transaction, command: c.FoundCluster | c.RegisterMaster | c.RaiseVersion | c.ConfirmRestore | c.RecordBackup
 ) -> dict[str, object]:
     """Apply the command, and after a new version migrate the deployments, whose modules `masters` cannot import."""
-    before, result = masters.command_version(tx.db), masters.carry_out(tx, command)
+    before = masters.command_version(tx.db)
+    result = masters.carry_out(tx, command)
     if before < versions.PAUSES_SINCE <= masters.command_version(tx.db):
         pauses.adopt_rollbacks(tx)
         good_releases.adopt(tx)

@@ -20,7 +20,8 @@ from pistage.core.notices import redacted_url
 
 #: Setting values, keyed by their names in an audit log entry.
 Settings = dict[str, Any]
-BEFORE, AFTER = "before.", "after."
+BEFORE = "before."
+AFTER = "after."
 
 #: The audited settings of each table: column names, or `column.field` for a field of a JSON column.
 SHOWN: Final = {

@@ -119,7 +119,8 @@ def prepare_for_rule(
             message = f"{name!r} cannot be shared, because {scopes[0]} and {scopes[1]} each have their own"
             hint = f"keep one, and remove the others: pistage environment rm {shlex.quote(name)} --repo REPOSITORY"
             raise PistageError(Code.CONFLICT, message, hint=hint)
-        key, source = EnvironmentKey(project, name), scopes[0] if scopes else SHARED
+        key = EnvironmentKey(project, name)
+        source = scopes[0] if scopes else SHARED
         if repositories and source not in {SHARED, SUBMITTED, *repositories}:
             hint = f"add it with --repo, choose another name, or remove it: pistage environment rm {shlex.quote(name)}"
             raise PistageError(Code.CONFLICT, f"{name!r} belongs to {source}, which the rule leaves out", hint=hint)
@@ -128,7 +129,8 @@ def prepare_for_rule(
     elif repositories[0] in scopes or (SHARED in scopes and is_shared is None):
         return find(tx.db, project, name, repositories[0])
     else:
-        key, orphan = EnvironmentKey(project, name, repositories[0]), tx.db.execute(_ORPHAN, (project, name)).fetchone()
+        key = EnvironmentKey(project, name, repositories[0])
+        orphan = tx.db.execute(_ORPHAN, (project, name)).fetchone()
         source = SHARED if SHARED in scopes else orphan[0] if orphan else key.scope
     if source != key.scope:
         _move(tx, key._replace(scope=source), key.scope, is_new_owner=SHARED not in {source, key.scope})

@@ -234,7 +234,8 @@ def times_missed(tx: Transaction, schedule_id: str, missed: MissedTimes) -> None
     occasions: frozenset[str] = frozenset({NoticeEvent.MISSED})
     knows_stalls = command_version(tx.db) >= versions.STALLED_SCHEDULES_SINCE
     if knows_stalls and tx.db.execute(_IS_STALLED, (schedule_id,)).fetchone()[0]:
-        missed, occasions = replace(missed, is_stalled=True), occasions | {State.FAILED}
+        missed = replace(missed, is_stalled=True)
+        occasions = occasions | {State.FAILED}
     if told is not None and told_at == tx.at:  # created by the same command, so not sent yet
         both = replace(told, last=missed.last, count=told.count and missed.count and told.count + missed.count)
         tx.db.execute(_EXTEND_MISSED, (codec.to_json(MissedTimes, both), schedule_id, told_at))

@@ -139,13 +139,17 @@ def _refuse_for_leaver(tx: Transaction, command: c.Command) -> None:
     """
     match command:
         case c.SubmitRun() | c.SubmitRuns():
-            sender, is_refused = command.owner, _lacks(tx, command.owner, command.project, Role.RUNNER)
+            sender = command.owner
+            is_refused = _lacks(tx, command.owner, command.project, Role.RUNNER)
         case c.CreateToken() if command.owner != command.user:
-            sender, is_refused = command.owner, _lacks(tx, command.owner, command.project or "", Role.ADMIN)
+            sender = command.owner
+            is_refused = _lacks(tx, command.owner, command.project or "", Role.ADMIN)
         case c.TakeOver():
-            sender, is_refused = command.owner, _lacks(tx, command.owner, command.project, Role.ADMIN)
+            sender = command.owner
+            is_refused = _lacks(tx, command.owner, command.project, Role.ADMIN)
         case c.MakeLoginLink() if command.inviter:
-            sender, is_refused = command.inviter, _lacks(tx, command.inviter, "", Role.ADMIN)
+            sender = command.inviter
+            is_refused = _lacks(tx, command.inviter, "", Role.ADMIN)
         case c.RetryRun() if run := tx.db.execute(_RETRIED, (command.retry_of,)).fetchone():
             project, owner, known_by, is_submitted = run
             holders = rows.credential_holders(owner, known_by) if is_submitted else []
@@ -156,7 +160,8 @@ def _refuse_for_leaver(tx: Transaction, command: c.Command) -> None:
                 raise PistageError(
                     Code.FORBIDDEN, message, hint="ask an editor to review the pipeline file and retry it"
                 )
-            sender, is_refused = command.owner, _lacks(tx, command.owner, project, Role.RUNNER)
+            sender = command.owner
+            is_refused = _lacks(tx, command.owner, project, Role.RUNNER)
         case _:
             return
     if is_refused:

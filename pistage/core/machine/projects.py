@@ -114,7 +114,8 @@ def _projects_in(command: c.Command) -> Iterable[str]:
 
 
 def _put(tx: Transaction, command: c.PutProject) -> dict[str, object]:
-    name, quota = command.name, command.quota
+    name = command.name
+    quota = command.quota
     if tx.db.execute("SELECT COUNT(*) FROM project WHERE name != ?", (name,)).fetchone()[0] >= limits.PROJECTS_MAX:
         raise PistageError(Code.CONFLICT, f"there are {limits.PROJECTS_MAX:,} projects already", hint="remove some")
     settings = (command.is_public, command.uses_shared_agents, quota.runs, *quota.resources, quota.stored_bytes)

@@ -141,7 +141,9 @@ def trace_causes(db: sqlite3.Connection, causes: Causes) -> Causes:
     Return the updated record, which has the provider's present URL.
     """
     causes = _after_moves(db, causes)
-    accounts, authors, spans = set(causes.accounts), set(causes.authors), []
+    accounts = set(causes.accounts)
+    authors = set(causes.authors)
+    spans = []
     for span in causes.spans:
         pushers = set[ForgeAccount]()
         is_traced = _trace(db, causes.repository_id, span, pushers, authors) or span.is_traced
@@ -201,7 +203,8 @@ def _trace(
     Return whether all of those pushes are known. The recorded pushes are followed backwards from `span.after`. The
     accounts that pushed are added to `accounts`, and the authors of merged pull requests to `authors`.
     """
-    is_pull_request, is_traced = span.ref.startswith(PULL_REQUESTS), False
+    is_pull_request = span.ref.startswith(PULL_REQUESTS)
+    is_traced = False
     if is_pull_request:
         opened_by = db.execute(_AUTHORS, (repository_id, span.ref)).fetchall()
         accounts.update(codec.from_json(ForgeAccount, text) for (text,) in opened_by)

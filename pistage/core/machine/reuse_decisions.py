@@ -53,7 +53,8 @@ def decide(tx: Transaction, command: c.DecideReuse) -> dict[str, object]:
     for one in command.decisions:
         if (row := tx.db.execute(_DUE, (one.run_id, one.position)).fetchone()) is None:
             continue
-        task, changed[one.run_id] = TaskKey(one.run_id, one.position, row[0]), None
+        task = TaskKey(one.run_id, one.position, row[0])
+        changed[one.run_id] = None
         if one.source_id and _take_result(tx, task, one):
             continue
         _keep_key(tx, one, "its result was removed just now" if one.source_id else one.reason)

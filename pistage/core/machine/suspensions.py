@@ -119,9 +119,11 @@ def note_protection(tx: Transaction, repository_id: str, branch: str, *, is_prot
         tx.db.execute(_PROTECT, given)
         tx.db.execute(_RESUME, given)
     elif tx.db.execute(f"SELECT 1 FROM protected_branch WHERE {_OF_BRANCH}", given).fetchone():
-        kind, reason = "unprotected", f"branch {branch} lost its protection at the Git provider"
+        kind = "unprotected"
+        reason = f"branch {branch} lost its protection at the Git provider"
         if is_protected is None:
-            kind, reason = "unanswered", f"the Git provider has not confirmed that branch {branch} is still protected"
+            kind = "unanswered"
+            reason = f"the Git provider has not confirmed that branch {branch} is still protected"
         tx.db.execute(_ARCHIVE, given | {"before": kind, "index": tx.index})
         tx.db.execute(_SUSPEND_BRANCH, given | {"before": kind, "reason": reason})
 

@@ -169,7 +169,8 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
         return
     if plan.git.event is GitEvent.PULL_REQUEST_CLOSED:  # a retry after a reopen; its commit is not the pull request's
         return
-    git, positions = plan.git, dict(tx.db.execute(_POSITIONS, (run_id,)).fetchall())
+    git = plan.git
+    positions = dict(tx.db.execute(_POSITIONS, (run_id,)).fetchall())
     about = {"repository_id": head[0], "ref": git.ref, "file": git.file, "run_id": run_id, "commit": git.commit}
     templates = {task.name for task in plan.head.tasks}
     running = [one for one in plan.fingerprints if not one.relies_on and one.task not in templates]

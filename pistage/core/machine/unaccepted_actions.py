@@ -63,7 +63,8 @@ def influencing_actions(unaccepted: str | None, task: str, *, is_isolated: bool 
 
 def _with_sources(tasks: Mapping[str, Any], name: str) -> set[str]:
     """Return the task `name` and all tasks from which it can receive artifacts or outputs, directly or indirectly."""
-    found, waiting = {name}, [name]
+    found = {name}
+    waiting = [name]
     while waiting:
         if (task := tasks.get(waiting.pop())) is not None:
             sources = {one["task"] for one in task.get("files") or ()}

@@ -32,7 +32,8 @@ def clean_pattern(text: str, *, may_be_anywhere: bool = False) -> str:
     parts = [part for part in text.split("/") if part not in {"", "."}]
     if ".." in parts:
         raise PathPatternError("contains '..'", "write the path without '..'")
-    is_absolute, is_home = text.startswith("/"), parts[:1] == ["~"]
+    is_absolute = text.startswith("/")
+    is_home = parts[:1] == ["~"]
     if not may_be_anywhere and is_absolute:
         inside = "/".join(parts[1:]) if parts[:1] == ["workspace"] else ""
         raise PathPatternError("is absolute", f"write it below /workspace: {inside or 'dist/app'}")

@@ -131,7 +131,8 @@ def _ways(pattern: str) -> Iterable[str]:
 
 def _name(part: str) -> str:
     """Translate one path component of a glob to a regular expression."""
-    pieces, at = [""], 0
+    pieces = [""]
+    at = 0
     while at < len(part):
         if (found := _CLASS.match(part, at)) is not None and found[2]:
             pieces[-1] += _one_of(found[2], is_other=bool(found[1]))

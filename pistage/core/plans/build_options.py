@@ -68,7 +68,8 @@ def build_options(build: Build, workdir: str, env: Mapping[str, str]) -> BuildOp
     private = {*dict(build.secrets).values(), *(one.password for one in build.logins)}
     env = {name: value for name, value in env.items() if name not in private}
     context = workspace_path(workdir, _text(build.context, env))
-    dockerfile, cache = _text(build.dockerfile, env), _text(build.cache, env).strip()
+    dockerfile = _text(build.dockerfile, env)
+    cache = _text(build.cache, env).strip()
     options = BuildOptions(
         context=context,
         dockerfile=workspace_path(workdir, dockerfile) if dockerfile else f"{context}/Dockerfile",
@@ -97,7 +98,8 @@ def without_incomplete_names(build: Build, env: Mapping[str, str]) -> tuple[Buil
 
     A build that loses a name does not push.
     """
-    tags, cache = [one for tag in build.tags for one in entries_in(_text(tag, env))], _text(build.cache, env).strip()
+    tags = [one for tag in build.tags for one in entries_in(_text(tag, env))]
+    cache = _text(build.cache, env).strip()
     if not (removed := [name for name in (*tags, cache) if name and _GAP.search(name)]):
         return build, []
     kept = tuple(BuildValue(text=tag) for tag in tags if tag not in removed)
@@ -150,7 +152,8 @@ def _may_push_to(task: Task, registry: str) -> bool:
 
 def _full_name(name: str) -> str:
     """Spell out the default registry, namespace and tag of an image."""
-    registry, rest = registry_of(name), without_registry(name)
+    registry = registry_of(name)
+    rest = without_registry(name)
     namespace = "library/" if registry == DOCKER_HUB and "/" not in rest else ""
     return f"{registry}/{namespace}{rest}{'' if ':' in rest else ':latest'}"
 

@@ -41,9 +41,11 @@ def member_name(call: str | None, name: str) -> str:
 
 def free_name(name: str, taken: Container[str], endings: Collection[str] = ("",)) -> str:
     """Return the name for a matrix job or item, with a number if it is taken with any of the `endings`."""
-    free, number = name, 2
+    free = name
+    number = 2
     while any(free + ending in taken for ending in endings):
-        free, number = f"{name} ({number})", number + 1
+        free = f"{name} ({number})"
+        number = number + 1
     return free
 
 

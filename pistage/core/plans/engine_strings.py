@@ -44,7 +44,8 @@ class Alphabet(Enum):
     VARIABLE = (rf"(?:[!-<>-~]|{_NON_ASCII})+", "a name without spaces or '='")
 
     def __init__(self, pattern: str, expected: str) -> None:
-        self._pattern, self.expected = re.compile(pattern), expected
+        self._pattern = re.compile(pattern)
+        self.expected = expected
 
     def allows(self, text: str) -> bool:
         return self._pattern.fullmatch(text) is not None and text.isprintable()

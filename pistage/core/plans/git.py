@@ -89,7 +89,8 @@ class SimulatedEvent(Frozen):
         known = SimulatedEvent(event=event, default_branch=tree.default_branch, repository=repository)
         if event not in {GitEvent.PULL_REQUEST, GitEvent.PULL_REQUEST_CLOSED}:
             return replace(known, tag=name) if event is GitEvent.TAG else replace(known, branch=name or tree.branch)
-        branch, title = tree.branch or "HEAD", tree.message.partition("\n")[0]
+        branch = tree.branch or "HEAD"
+        title = tree.message.partition("\n")[0]
         about = PullRequest(number=1, branch=branch, base=name or tree.default_branch, is_fork=False, title=title)
         return replace(known, pull_request=replace(about, base_commit=tree.commit))
 

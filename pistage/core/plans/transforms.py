@@ -256,7 +256,8 @@ def with_more_memory(task: Task, largest: int) -> Task | None:
 
     `largest` is the memory of the largest agent. It is the default cap, because a larger task would wait forever.
     """
-    growth, had = task.retry.memory, task.resources.memory_bytes
+    growth = task.retry.memory
+    had = task.resources.memory_bytes
     if growth is None or not had:
         return None
     wanted = min(round(had * growth.factor), largest if growth.most is None else growth.most)

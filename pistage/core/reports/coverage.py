@@ -59,7 +59,8 @@ class CoverageReport:
 
     def reader(self, path: str = "", written_ns: int = 0) -> CoverageReader:
         """Return a parser that adds the report at `path`. Reports with different paths need `merge_files`."""
-        self._path, self.bases = path, ()
+        self._path = path
+        self.bases = ()
         return CoverageReader(self)
 
     def namesakes(self) -> list[ToolPath]:
@@ -75,7 +76,8 @@ class CoverageReport:
                 unresolved.add(named.path)
                 continue
             file = ToolPath(named.path, bases=named.bases) if path is None else ToolPath(path)
-            marks, known = self._marks.pop(named), self._marks.get(file, b"")
+            marks = self._marks.pop(named)
+            known = self._marks.get(file, b"")
             merged = int.from_bytes(marks, "little") | int.from_bytes(known, "little")
             self._marks[file] = bytearray(merged.to_bytes(max(len(marks), len(known)), "little"))
         return sorted(unresolved)
@@ -188,7 +190,8 @@ class _Xml:
     def _end(self, name: str) -> None:
         self._open.pop()
         if name == "source":
-            self._report.bases, self._source = (*self._report.bases, self._source.strip())[:_BASES_MAX], ""
+            self._report.bases = (*self._report.bases, self._source.strip())[:_BASES_MAX]
+            self._source = ""
 
     def _write(self, text: str) -> None:
         if self._open[-1][0] == "source":
@@ -237,7 +240,8 @@ class _Lcov(_Lines):
 
     def read(self, line: bytes) -> None:
         if line.startswith(b"SF:"):
-            self._file, self._is_in_record = line[3:].decode("utf-8", "replace"), True
+            self._file = line[3:].decode("utf-8", "replace")
+            self._is_in_record = True
         elif line == b"end_of_record":
             self._is_in_record = False
         elif found := _LCOV.match(line):

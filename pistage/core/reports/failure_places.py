@@ -52,7 +52,8 @@ def _in_python(text: str, group: str) -> FailurePlace | None:
 
 def _is_in_module(file: str, group: str) -> bool:
     """Return whether the path and the dotted name agree, as far as both go back from the module's name."""
-    parts, names = file.removesuffix(".py").replace(".", "/").split("/"), group.split(".")
+    parts = file.removesuffix(".py").replace(".", "/").split("/")
+    names = group.split(".")
     ends = (names[: at + 1] for at, name in enumerate(names) if name == parts[-1])
     return any(all(map(str.__eq__, reversed(parts), reversed(module))) for module in ends)
 

@@ -18,7 +18,8 @@ def passed_on_repeat(earlier: Sequence[Mapping[str, Any]], later: Mapping[str, A
     before = next((one for one in reversed(earlier) if any(one.get("tests", {}).get(key) for key in _ENDS)), None)
     if before is None or not later.get("tests") or later["tests"].get("is_incomplete"):
         return []
-    was, now = before["tests"], later["tests"]
+    was = before["tests"]
+    now = later["tests"]
     is_same = sum(was[key] for key in _ENDS) == sum(now[key] for key in _ENDS) and now["skipped"] <= was["skipped"]
     failing = [one["name"] for one in later["failures"]]
     if not is_same or len(failing) < now["failed"]:

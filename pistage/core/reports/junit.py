@@ -100,7 +100,8 @@ class JUnitResults(Mutable, kw_only=False):
 
     def merge_reruns(self) -> None:
         """Count a test once if one report repeats it from another. Call this once, after the last report."""
-        repeated, fixed = set(), set()
+        repeated = set()
+        fixed = set()
         for test, first, again, has_passed in reruns_in(self._outcomes):
             if has_passed:
                 self.passed -= 1
@@ -176,7 +177,8 @@ class ReportedTest(Mutable, kw_only=False):
     text: _Text = field(default_factory=_Text)
 
     def fail(self, about: Mapping[str, str], *, is_error: bool) -> None:
-        self.has_failed, self.is_error = not self.is_expected_to_fail, is_error
+        self.has_failed = not self.is_expected_to_fail
+        self.is_error = is_error
         self.message = truncate_end(about.get("message") or about.get("type") or "", MESSAGE_CHARS_MAX)
 
 
@@ -366,7 +368,8 @@ def _test_of(about: Mapping[str, str], suite: _Suite) -> ReportedTest:
 
 def _title(about: Mapping[str, str]) -> str:
     """Return a test's display name, prefixed with its class or file unless the name already starts with that."""
-    name, group = about.get("name", ""), about.get("classname", "")
+    name = about.get("name", "")
+    group = about.get("classname", "")
     title = name if not group or name.startswith(group) else f"{group}: {name}"
     return " ".join(truncate_end(title, NAME_CHARS_MAX).split()) or "a test without a name"
 

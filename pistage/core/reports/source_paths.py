@@ -23,7 +23,8 @@ class SourcePaths:
     """Resolves paths among the workspace's `files`. `roots` are the workspace's absolute paths, longest first."""
 
     def __init__(self, roots: Sequence[str], workdirs: Iterable[str] = (), files: Iterable[str] = ()) -> None:
-        self._roots, self._files = roots, set(files)
+        self._roots = roots
+        self._files = set(files)
         self._workdirs = {self.relative(one) for one in workdirs}
         self._by_ending: defaultdict[str, list[str]] = defaultdict(list)
         for file in self._files:

@@ -33,7 +33,8 @@ class XmlEvents:
     ) -> None:
         self._depth = 0
         self._fed = 0
-        self._begin, self._end = begin, end
+        self._begin = begin
+        self._end = end
         self._parser = expat.ParserCreate()
         self._parser.StartElementHandler = self._open
         self._parser.EndElementHandler = self._close

@@ -35,7 +35,8 @@ def read_advertisement(answer: bytes) -> Advertisement:
 
     Raise an `invalid` error if it is malformed or truncated, and a `too_large` error if it has too many refs.
     """
-    commits, default_branch = {}, ""
+    commits = {}
+    default_branch = ""
     for packet in _packets(answer):
         line, _, capabilities = packet.decode(errors="replace").removesuffix("\n").partition("\0")
         if head := _HEAD.fullmatch(line):
@@ -61,7 +62,8 @@ def _packets(answer: bytes) -> Iterator[bytes]:
     while flushes < 2:
         length = int(answer[at : at + 4], 16) if _LENGTH.match(answer, at) else -1
         if length == 0:
-            at, flushes = at + 4, flushes + 1
+            at = at + 4
+            flushes = flushes + 1
         elif length >= 4 and at + length <= len(answer):
             yield answer[at + 4 : at + length]
             at += length

@@ -93,6 +93,7 @@ def check_file_limits(sizes: Mapping[str, int]) -> None:
         message = f"{DIRECTORY}/ has {len(sizes)} pipeline files; at most {limits.COMMIT_FILES_MAX} are read"
         raise PistageError(Code.TOO_LARGE, message, hint="merge some of them, or use a matrix")
     if (total := sum(sizes.values())) > limits.COMMIT_FILES_BYTES_MAX:
-        largest, most = max(sizes, key=sizes.__getitem__), limits.COMMIT_FILES_BYTES_MAX // limits.MIB
+        largest = max(sizes, key=sizes.__getitem__)
+        most = limits.COMMIT_FILES_BYTES_MAX // limits.MIB
         message = f"the pipeline files in {DIRECTORY}/ have {total:,} bytes; at most {most} MiB are read"
         raise PistageError(Code.TOO_LARGE, message, hint=f"the largest is {largest[:200]!r}; keep data elsewhere")

@@ -89,7 +89,8 @@ def previous_release(history: Sequence[OrderedDeployment]) -> OrderedDeployment 
     """
     if not (history := since_retirement(history)):
         return None
-    current, successes = history[0], [one for one in history if one.has_succeeded]
+    current = history[0]
+    successes = [one for one in history if one.has_succeeded]
     if current.is_rollback and not current.has_succeeded:
         return next((one for one in successes if one.release == current.release), None)
     excluded = set(rolled_back(history))

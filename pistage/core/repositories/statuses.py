@@ -236,9 +236,11 @@ def state_and_description(run: RunStatusInputs) -> tuple[StatusState, str]:
         outcome, colon, reason = description.partition(": ")
         description = f"{outcome} ({count} warning{'s' * (warnings != 1)}){colon}{reason}"
     if run.is_debugged and state is StatusState.SUCCESS:
-        state, description = StatusState.FAILURE, f"#{run.number} does not count as passed; retry the whole run"
+        state = StatusState.FAILURE
+        description = f"#{run.number} does not count as passed; retry the whole run"
     elif run.repeats_blind_skip and state is StatusState.SUCCESS:
-        state, description = StatusState.FAILURE, f"#{run.number} skips a task without proof; push a new commit"
+        state = StatusState.FAILURE
+        description = f"#{run.number} skips a task without proof; push a new commit"
     return state, f"Debugged in a shell: {description}" if run.is_debugged else description
 
 

@@ -58,7 +58,8 @@ def public_url(written: str) -> str:
 
 def is_same_server(one: str, other: str) -> bool:
     """Return whether two URLs have the same scheme, host and port."""
-    first, second = _HTTP.fullmatch(one), _HTTP.fullmatch(other)
+    first = _HTTP.fullmatch(one)
+    second = _HTTP.fullmatch(other)
     return first is not None and second is not None and _server(first) == _server(second)
 
 
@@ -68,7 +69,8 @@ def is_same_repository(one: str, other: str, *, ignores_case: bool = False) -> b
     Set `ignores_case` for Git providers, which ignore the case of paths.
     """
     if ignores_case:
-        one, other = one.lower(), other.lower()
+        one = one.lower()
+        other = other.lower()
     return is_same_server(one, other) and _name(one) == _name(other)
 
 

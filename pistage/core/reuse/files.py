@@ -46,7 +46,8 @@ class CommitFiles:
         patterns = ("**", *patterns) if patterns[0].startswith(NOT) else tuple(patterns)
         if patterns == ("**",):
             return hashlib.sha256(self._listed).hexdigest()
-        special, terms = self._special, _terms_of(patterns)
+        special = self._special
+        terms = _terms_of(patterns)
         submodules = reached_submodules(patterns, self._submodules)
         of_git = (path for path in special if shapes_checkout(patterns, path, submodules))
         return _hashed([*map(self._digest_of_term, terms), *(special[path] for path in (*submodules, *of_git))])
@@ -67,7 +68,9 @@ class CommitFiles:
         if term in self._digests:
             self._empty[term] = self._digests[term] == _hashed(())
         elif term not in self._empty:
-            paths, passes, root = self._sorted[0], expression_of_list(term).fullmatch, root_of(term[0])
+            paths = self._sorted[0]
+            passes = expression_of_list(term).fullmatch
+            root = root_of(term[0])
             near = (paths[at] for span in self._spans_of(root) for at in range(span.start, span.stop))
             for path in near:
                 if passes(path):
@@ -200,7 +203,8 @@ def named_files(digests: Mapping[str, str]) -> dict[str, str]:
         for path in sorted(digests):
             names = path.split("/")
             merged[path if len(names) <= depth else "/".join([*names[:depth], "**"])].append(path)
-        groups, depth = merged, depth - 1
+        groups = merged
+        depth = depth - 1
     few = groups if len(groups) <= _NAMED_MAX else {}
     return {FILE + printable(name): digest_of_files(paths, digests)[:8] for name, paths in few.items()}
 

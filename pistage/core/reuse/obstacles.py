@@ -72,7 +72,8 @@ def obstacle_of_action(name: str) -> Obstacle:
 
 def absent_parameters(task: Task, names: Iterable[str]) -> list[str]:
     """Return the variables of parameters that a task's own steps read, but that `reuse.parameters` leaves out."""
-    given, found = set(map(variable_of, names)), set[str]()
+    given = set(map(variable_of, names))
+    found = set[str]()
     for step in (one for one in task.steps() if one.action is None):
         named = {name for text in texts_in(step) for name in PARAMETER_VARIABLE.findall(_COMMENT.sub("", text))}
         found |= named - given - {variable_of(one.name) for one in step.parameters}

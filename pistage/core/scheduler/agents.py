@@ -121,13 +121,19 @@ class AgentLoad(Mutable, kw_only=False):
         return self.is_up and is_open and (self.is_present or is_low_disk(self.refusal))
 
     def change(self, change: AgentChanged) -> None:
-        self.info, self.epoch, self.projects = change.info, change.epoch, change.projects
-        self.is_up, self.is_draining, self.reason = change.is_up, change.is_draining, change.reason
-        self.once, self.drain_phase = change.once, change.drain_phase
+        self.info = change.info
+        self.epoch = change.epoch
+        self.projects = change.projects
+        self.is_up = change.is_up
+        self.is_draining = change.is_draining
+        self.reason = change.reason
+        self.once = change.once
+        self.drain_phase = change.drain_phase
 
     def has_room(self, want: Resources) -> bool:
         """Return whether the agent currently has a free slot and the resources `want`."""
-        whole, used = self.info.capacity, self.used
+        whole = self.info.capacity
+        used = self.used
         return (
             used.slots < whole.slots
             and used.cpus_milli + (want.cpus_milli or 0) <= whole.cpus_milli
@@ -141,7 +147,8 @@ class AgentLoad(Mutable, kw_only=False):
         The main criterion is to avoid agents with GPUs that the task does not need. Next, an agent that is dedicated to
         projects is better than a shared one. Ties are decided by load, according to the strategy `placing`.
         """
-        whole, used = self.info.capacity, self.used
+        whole = self.info.capacity
+        used = self.used
         fill = max(
             used.slots / max(whole.slots, 1),
             used.cpus_milli / max(whole.cpus_milli, 1),
@@ -152,7 +159,8 @@ class AgentLoad(Mutable, kw_only=False):
 
     def obstacles(self, want: Resources, task: TaskId | None, *, is_pinned: bool = False) -> Iterator[str]:
         """Yield a message for each reason why a task cannot be placed on this agent right now."""
-        whole, used = self.info.capacity, self.used
+        whole = self.info.capacity
+        used = self.used
         if not self.is_up:
             yield f"lost: {self.reason}" if self.reason else "lost"
             return

@@ -104,7 +104,8 @@ def _preferred(view: View, entry: QueuedTask, line: WaitingLine, best: AgentLoad
     last = view.fleet.agents.get(entry.hint.agent_id)
     if last is None or last.info.id in entry.task.tried_on or not line.shape.fits(last):
         return best
-    want, placing = line.shape.demand.resources, line.band.queue.placing
+    want = line.shape.demand.resources
+    placing = line.band.queue.placing
     return last if last.score(want, placing)[:-1] == best.score(want, placing)[:-1] else best
 
 
@@ -241,7 +242,8 @@ class _Turns:
 def _place_on_kept_agents(view: View, now: int) -> list[Placement]:
     placements = []
     for task, agent_id in list(view.fleet.kept.items()):
-        entry, agent = view.entry(task), view.fleet.agents.get(agent_id)
+        entry = view.entry(task)
+        agent = view.fleet.agents.get(agent_id)
         if entry is None or entry.line is None or agent is None or not agent.takes_work:
             view.fleet.unkeep(task)
             continue
@@ -275,7 +277,8 @@ def _place_on_short_agents(view: View, now: int, most: int) -> list[Placement]:
     has_other_agent = cache(partial(_has_agent, view))
     placements: list[Placement] = []
     for entry, agent_id in view.waiting_beside_volumes(short) if short else ():
-        line, agent = entry.line, agents[agent_id]
+        line = entry.line
+        agent = agents[agent_id]
         if line is None or line.shape.pin or len(placements) >= most or has_other_agent(line.shape):
             continue
         if line.shape.suits(agent) and agent.has_room(line.shape.demand.resources) and _is_allowed(view, line):

@@ -50,7 +50,9 @@ def shortages(view: View, now: int, *, is_detailed: bool = False) -> list[Shorta
     """
     lines = [line for one in view.shapes if one.pin is None for line in islice(_open_lines(view, one), LINES_MAX)]
     lines.sort(key=lambda line: (-line.band.level(now), line.first))
-    counts, begun, holders = dict[WaitingLine, int](), list[str](), list[TaskId]()
+    counts = dict[WaitingLine, int]()
+    begun = list[str]()
+    holders = list[TaskId]()
     reserved: dict[ProjectLoad, list[int]] = {}
     try:
         for line in lines:
@@ -120,7 +122,8 @@ def _let_through(gates: RunLimits, line: WaitingLine, most: int, begun: list[str
     which tracks the limits, so later calls take that run into account. The IDs of these runs are appended to `begun`.
     The caller must release the runs from `gates` afterwards.
     """
-    band, gate = line.band, line.gate
+    band = line.band
+    gate = line.gate
     if gate.is_begun or (gate.group is None and band.queue.limit is None and band.project.quota.runs is None):
         return most
     for count, (_, run_id, _) in zip(range(most), line, strict=False):

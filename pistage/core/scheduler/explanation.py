@@ -124,7 +124,8 @@ class Explainer:
         )
 
     def _obstacles_on_agents(self, shape: Shape, task: TaskId | None) -> tuple[tuple[Obstacles, ...], bool]:
-        found, is_placeable = [], False
+        found = []
+        is_placeable = False
         agents = filter(shape.project.may_use, self._view.fleet.agents.values())
         for agent in sorted(agents, key=lambda agent: (agent.info.name, agent.info.id)):
             obstacles = Obstacles(
@@ -152,11 +153,13 @@ class Explainer:
         return list(agent.obstacles(shape.demand.resources, task, is_pinned=shape.pin is not None))
 
     def _holds(self, entry: QueuedTask) -> list[str]:
-        task, line = entry.task, entry.line
+        task = entry.task
+        line = entry.line
         if line is None:
             return [f"retries in {max(0.0, (task.ready_at - self._now) / 1000):.1f} s"]
         holds = [] if self._view.gates.is_open(line.band, line.gate) else self._reached_limits(task, line)
-        shape, project = line.shape, line.shape.project
+        shape = line.shape
+        project = line.shape.project
         if not self._view.held.fits(shape):
             lacking = list(lacking_resources(project, shape.demand.resources))
             holds += lacking or [describe_reserved_quota(project)]
@@ -168,7 +171,9 @@ class Explainer:
         return holds
 
     def _reached_limits(self, task: WaitingTask, line: WaitingLine) -> list[str]:
-        gates, queue, project = self._view.gates, line.band.queue, line.band.project
+        gates = self._view.gates
+        queue = line.band.queue
+        project = line.band.project
         holds = []
         if (slot := task.slot) is not None and not gates.slots.count_free(slot.group, slot.limit):
             holders = {one.holder for one in gates.slots.groups[slot.group].values()}
@@ -194,7 +199,9 @@ class Explainer:
         line = entry.line
         if line is None:
             return None
-        own, ahead, total = line.band, Counter[str](), 0
+        own = line.band
+        ahead = Counter[str]()
+        total = 0
         level, share, _ = self._standing_of(own)
         place = entry.place
         before = sum(other.count_before(place) for other in own.all_lines())
@@ -226,7 +233,8 @@ class Explainer:
         """
         known = self._standings.get(id(band))
         if known is None:
-            share, count = self._view.fleet.share_of(band.owner), sum(map(len, band.all_lines()))
+            share = self._view.fleet.share_of(band.owner)
+            count = sum(map(len, band.all_lines()))
             known = self._standings[id(band)] = band, (band.level(self._now), share, count)
         return known[1]
 
@@ -283,7 +291,8 @@ def too_many_runs(project: ProjectLoad, count: int, named: str) -> str:
 
 
 def too_much_stored(project: ProjectLoad) -> str:
-    stored, most = size_text(project.stored_bytes), size_text(project.quota.stored_bytes or 0)
+    stored = size_text(project.stored_bytes)
+    most = size_text(project.quota.stored_bytes or 0)
     return (
         f"project {project.name} stores {stored} of its {most}, so its runs cannot start (`pistage "
         "rm`, `artifact rm`, `cache rm` and `retention set` free space; "

@@ -115,7 +115,8 @@ class Fleet:
         if agent is None:
             return
         if (agent.is_present, agent.refusal) != (is_present, refusal):
-            agent.is_present, agent.refusal = is_present, refusal
+            agent.is_present = is_present
+            agent.refusal = refusal
             self._note_growth(agent_id)
 
     def reserve(self, held: Reservation) -> None:

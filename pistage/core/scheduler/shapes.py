@@ -94,7 +94,8 @@ class Shape(Mutable, kw_only=False, eq=False):
         Return None if there is none. Agents in `avoided` are used only as a last resort.
         """
         ranking = self._ranking(fleet, placing)
-        heap, want = ranking.heap, self.demand.resources
+        heap = ranking.heap
+        want = self.demand.resources
         passed: list[tuple[Score, int, str]] = []
         found: AgentLoad | None = None
         while heap and found is None:
@@ -114,7 +115,8 @@ class Shape(Mutable, kw_only=False, eq=False):
 
     def _ranking(self, fleet: Fleet, placing: PlacementStrategy) -> _Ranking:
         ranking = self._rankings.setdefault(placing, _Ranking())
-        want, moves = self.demand.resources, fleet.moves_for(placing)
+        want = self.demand.resources
+        moves = fleet.moves_for(placing)
         moved = moves.since(ranking.read)
         if moved is None:
             fleet.ranked += 1
@@ -183,7 +185,8 @@ class Shapes:
         been checked.
         """
         if self._is_swept and fleet.has_grown:
-            self._sweep, self._is_swept = self._sweeping(fleet.grown()), False
+            self._sweep = self._sweeping(fleet.grown())
+            self._is_swept = False
         for shape in islice(self._sweep, _CHECKS_AT_ONCE // _CHECKS_IN_A_ROW):
             if shape is not None:
                 yield shape

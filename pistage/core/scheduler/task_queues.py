@@ -32,7 +32,9 @@ class WaitingLine(SortedTaskQueue):
 
     def __init__(self, band: Band, shape: Shape, gate: ConcurrencyGate) -> None:
         super().__init__()
-        self.band, self.shape, self.gate = band, shape, gate
+        self.band = band
+        self.shape = shape
+        self.gate = gate
 
 
 class ConcurrencyGate(Frozen, kw_only=False):

@@ -202,7 +202,8 @@ class View:
         del self.wants_history[run_id]
         self._history[run_id] = history
         for entry in self._waiting.get(run_id, {}).values():
-            before, entry.hint = entry.place, hint_for(entry.task.name, history)
+            before = entry.place
+            entry.hint = hint_for(entry.task.name, history)
             if entry.line is not None and entry.place != before:
                 entry.line.remove(before)
                 entry.line.add(entry.place)
@@ -352,7 +353,9 @@ class View:
 
     def _enqueue(self, entry: QueuedTask) -> None:
         task = entry.task
-        band, shape, gate = self._band(task), self.shape_of(task), self._gate(task)
+        band = self._band(task)
+        shape = self.shape_of(task)
+        gate = self._gate(task)
         if task.slot is not None:
             gate = replace(gate, task_group=task.slot.group, task_limit=task.slot.limit)
         line = band.lines.setdefault(shape, {}).get(gate)
@@ -555,7 +558,8 @@ class View:
 
     def _change_stored(self, project: ProjectLoad, change: ch.StorageUseChanged) -> None:
         full_for = [one for one in (False, True) if project.is_full_for(is_untrusted=one)]
-        project.stored_bytes, project.untrusted_bytes = change.stored_bytes, change.untrusted_bytes
+        project.stored_bytes = change.stored_bytes
+        project.untrusted_bytes = change.untrusted_bytes
         if any(not project.is_full_for(is_untrusted=one) for one in full_for):
             self._note_due_if_open(self._lines_of(project))
 

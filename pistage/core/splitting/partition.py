@@ -61,7 +61,8 @@ def divide(units: Sequence[str], times_ms: Mapping[str, int], jobs: int) -> list
     known = [times_ms.get(timing_key(one)) for one in units]
     usual = median_low([one for one in known if one is not None] or [0])
     weights = [1 + (usual if one is None else one) for one in known]
-    loads, numbers = [(0, number) for number in range(1, jobs + 1)], [0] * len(units)
+    loads = [(0, number) for number in range(1, jobs + 1)]
+    numbers = [0] * len(units)
     for at in sorted(range(len(units)), key=lambda at: -weights[at]):
         load, numbers[at] = loads[0]
         heapq.heapreplace(loads, (load + weights[at], numbers[at]))

@@ -33,7 +33,8 @@ class ExpressionError(Exception):
 
     def __init__(self, message: str, hint: str = _SAMPLE) -> None:
         super().__init__(message)
-        self.message, self.hint = message, hint
+        self.message = message
+        self.hint = hint
 
 
 class PathExpression(Frozen, kw_only=False):

@@ -135,7 +135,9 @@ class _Reader:
         """Return the 1-based line and column of an offset. Counting resumes from the last call, for speed."""
         at = self._at if at is None else at
         if at < self._seen:
-            self._seen, self._line, self._line_start = 0, 1, 0
+            self._seen = 0
+            self._line = 1
+            self._line_start = 0
         if (newline := self._text.rfind("\n", self._seen, at)) >= 0:
             self._line += self._text.count("\n", self._seen, at)
             self._line_start = newline + 1
@@ -145,15 +147,15 @@ class _Reader:
     def _wrong(self, expected: str, path: Path) -> UnreadableError:
         self._at = min(self._at, len(self._text))
         char = self._text[self._at : self._at + 1]  # quote only one character, since a password may follow
-        code, hint = "bad-json", _HINT
+        code = "bad-json"
+        hint = _HINT
         if char in TYPOGRAPHIC_QUOTES:
             code = "office-quotes"  # not "bad-json", because the YAML fallback would accept these quotes as text
-            came, hint = f"{char} (U+{ord(char):04X}), a typographic quote", 'replace it with "'
+            came = f"{char} (U+{ord(char):04X}), a typographic quote"
+            hint = 'replace it with "'
         elif char == "\\":
-            came, hint = (
-                "a '\\' that starts no valid escape",
-                "write '\\\\' for each '\\', for example in a Windows path",
-            )
+            came = "a '\\' that starts no valid escape"
+            hint = "write '\\\\' for each '\\', for example in a Windows path"
         elif char and not char.isprintable():
             came = "the end of the line" if char == "\n" else describe_character(char)
         else:

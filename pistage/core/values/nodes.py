@@ -221,7 +221,8 @@ class DocumentBounds(Mutable, kw_only=False):
 
     def no_key(self, place: SourcePosition) -> UnreadableError:
         """Build the error for a mapping or list that is used as a key."""
-        message, hint = "a key must be a string, not a mapping or a list", "quote the key if it is meant as a string"
+        message = "a key must be a string, not a mapping or a list"
+        hint = "quote the key if it is meant as a string"
         return UnreadableError("bad-key", message, hint, place)
 
     def characters(self, text: str, at: SourcePosition) -> None:

@@ -49,7 +49,10 @@ class NoTextError(ValueError):
 
     def __init__(self, message: str, hint: str, line: int = 1, column: int = 1) -> None:
         super().__init__(message)
-        self.message, self.hint, self.line, self.column = message, hint, line, column
+        self.message = message
+        self.hint = hint
+        self.line = line
+        self.column = column
 
 
 def decode_text(data: bytes) -> str:
@@ -145,7 +148,8 @@ def _unmarked(data: bytes) -> str:
     """Guess the encoding of data without a byte-order mark. In UTF-16, every other byte of ASCII is zero."""
     start = data[:4096]
     for first, encoding in ((1, "utf-16-le"), (0, "utf-16-be")):
-        zeros, others = start[first::2].count(0), start[1 - first :: 2].count(0)
+        zeros = start[first::2].count(0)
+        others = start[1 - first :: 2].count(0)
         if 8 * others < zeros and zeros > 1 and 4 * zeros > len(start):  # 一 and 😀 have a zero in the other position
             return encoding
     return "utf-8"

@@ -182,10 +182,12 @@ def _set_up(step: ActionStep, language: str, *files: str) -> str:
     neither a version nor a version file.
     """
     step.ignore("check-latest allow-prereleases token package-manager-cache")
-    versions, file = step.scope.texts(step.source(f"{language}-version")), step.text(f"{language}-version-file")
+    versions = step.scope.texts(step.source(f"{language}-version"))
+    file = step.text(f"{language}-version-file")
     read = step.job.conversion.read
     if (named := versions[step.scope.jobs[0]]) in {*files, "default"}:  # setup-ruby takes a file name as the version
-        versions, file = dict.fromkeys(versions, ""), named.removeprefix("default")
+        versions = dict.fromkeys(versions, "")
+        file = named.removeprefix("default")
     if not any(versions.values()) and (file := file or next(filter(read, files), "")):
         versions = dict.fromkeys(versions, version_in(file, read(file), language))
         step.say(f"the version was copied from {shortened(file)}")
@@ -325,7 +327,8 @@ def _rust(step: ActionStep, default: str = "") -> str:
 
 def _needs_rustup(step: ActionStep, toolchains: list[str], options: str) -> bool:
     """Return whether the job needs more than one stable toolchain with Clippy and rustfmt, which conda-forge has."""
-    job, is_pinned = step.job, rust_channel(step.job, "none") != "none"
+    job = step.job
+    is_pinned = rust_channel(step.job, "none") != "none"
     if "rust" in job.set_up or job.is_read_later("toolchain") or not step.is_unconditional:
         return True
     if not rust_channel(job, "*") or (is_pinned and len(set(toolchains)) > 1):
@@ -344,7 +347,8 @@ def _rust_of_actions_rs(step: ActionStep) -> str:
 
 def _rust_with_flags(step: ActionStep) -> str:
     step.ignore("matcher cache-on-failure cache-key cache-shared-key")
-    has_cache, flags = step.text("cache") != "false", step.word(step.given.pop("rustflags", "-D warnings"))
+    has_cache = step.text("cache") != "false"
+    flags = step.word(step.given.pop("rustflags", "-D warnings"))
     override = 'rustup override set "$(rustup default | cut -d" " -f1)"\n' if "toolchain" in step.given else ""
     if override and rust_channel(step.job, "none") != "none":
         step.job.scripts.append(override)  # only rustup can override the repository's toolchain file

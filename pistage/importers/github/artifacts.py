@@ -19,7 +19,8 @@ from pistage.importers.github.expressions import KnownTerm, RunningTerm, VariesE
 from pistage.value import replace
 
 #: The directories of the workspace through which copied artifacts pass.
-_UPLOADS, DOWNLOADS = "_uploads", "_downloads"
+_UPLOADS = "_uploads"
+DOWNLOADS = "_downloads"
 _WILDCARD: Final = re.compile(r"(?<!\\)[*?\[]")
 _COPY: Final = """\
 mkdir -p {uploads}; echo '*' >{uploads}/.gitignore; copy="{uploads}/{directory}"
@@ -33,9 +34,13 @@ done
 
 def _upload(step: ActionStep) -> str:
     step.ignore("compression-level overwrite")
-    job, source, lines = step.job, step.source("name") or "artifact", step.lines("path")
-    written, is_of_matrix = _pattern_of(step, source), len(job.scope.jobs) > 1
-    is_required, days = step.text("if-no-files-found") == "error", step.text("retention-days")
+    job = step.job
+    source = step.source("name") or "artifact"
+    lines = step.lines("path")
+    written = _pattern_of(step, source)
+    is_of_matrix = len(job.scope.jobs) > 1
+    is_required = step.text("if-no-files-found") == "error"
+    days = step.text("retention-days")
     paths = _workspace_paths(step, lines)
     is_inexact = is_of_matrix or not step.is_unconditional or "*" in written
     is_inexact |= isinstance(step.at, MapNode) and "continue-on-error" in step.at.entries
@@ -52,7 +57,8 @@ def _upload(step: ActionStep) -> str:
         script = script.replace("\0", f"{name}/{step.word(source)}")
         script += '[ -e "$copy" ] || { echo "no files to upload" >&2; exit 1; }\n' if is_required else ""
     elif not step.is_unconditional or not all(map(_is_upload, job.later)):
-        script, step.scope.step["name"] = "true", f"Upload the artifact {name}"[:100]
+        script = "true"
+        step.scope.step["name"] = f"Upload the artifact {name}"[:100]
     paths = [f"{_UPLOADS}/{name}/"] if is_copy or paths is None else paths
     options = {
         "paths": [one for one in paths if not one.startswith("!")],
@@ -64,7 +70,8 @@ def _upload(step: ActionStep) -> str:
     }
     kept[name] = {key: value for key, value in options.items() if value}
     upload = UploadedArtifact(job=job.name, name=name, written=written, at=step.at, options=kept[name])
-    upload.is_copy, upload.is_of_matrix = is_copy, is_of_matrix
+    upload.is_copy = is_copy
+    upload.is_of_matrix = is_of_matrix
     upload.problem = "it comes from a matrix or has a condition" if is_inexact and not is_copy else ""
     job.uploads.append(upload)
     return script
@@ -137,7 +144,9 @@ def _copy_script(step: ActionStep, lines: list[str]) -> str:
 
 
 def _download(step: ActionStep) -> str:
-    job, name, path = step.job, step.source("name"), step.source("path")
+    job = step.job
+    name = step.source("name")
+    path = step.source("path")
     wanted = name or step.source("pattern") or "*"
     pattern = _pattern_of(step, wanted)
     found = [one for one in job.uploads if one.job in job.earlier and _may_match(one.written, pattern)]
@@ -150,7 +159,8 @@ def _download(step: ActionStep) -> str:
     is_single = len(found) == 1 and not found[0].is_of_matrix and not re.match(r"v[1-4]\b", step.version)
     is_merged = step.text("merge-multiple") == "true" or bool(name) or is_single
     job.task["needs"] = list(dict.fromkeys([*job.task["needs"], *(one.job for one in found)]))
-    files, base = job.task.setdefault("files", {}), _pattern_of(step, path).removeprefix("/workspace/")
+    files = job.task.setdefault("files", {})
+    base = _pattern_of(step, path).removeprefix("/workspace/")
     direct = {posixpath.normpath(posixpath.join(base, "" if is_merged else one.written)): one for one in found}
     is_plain = "${{" not in wanted and step.is_unconditional and not job.contexts.has_own_script
     is_free = len(direct) == len(found) and not any(one in files or re.search(r"^[/~]|\.\.|\*", one) for one in direct)
@@ -168,8 +178,10 @@ def _may_match(name: str, pattern: str) -> bool:
     """Return whether some artifact name fits both strings, in which `*` stands for any text."""
     if "*" not in name or not _WILDCARD.search(pattern):
         return fnmatchcase(name, pattern) or fnmatchcase(pattern, name)
-    one, other = name.split("*"), re.split(r"[*?\[\]]", pattern)
-    starts, ends = sorted((one[0], other[0]), key=len), sorted((one[-1], other[-1]), key=len)
+    one = name.split("*")
+    other = re.split(r"[*?\[\]]", pattern)
+    starts = sorted((one[0], other[0]), key=len)
+    ends = sorted((one[-1], other[-1]), key=len)
     return starts[1].startswith(starts[0]) and ends[1].endswith(ends[0])
 
 
@@ -247,7 +259,8 @@ def _release_asset(step: ActionStep) -> None:
     if not found or (found[1] and found[1] not in step.job.releases):
         raise NotConvertedError("its release is not from this job: write dep: Publish Release, with the release's tag")
     step.ignore("github_token asset_content_type")
-    path, name = step.source("asset_path"), step.source("asset_name")
+    path = step.source("asset_path")
+    name = step.source("asset_name")
     if name and name != posixpath.basename(path):
         own = replace(step, scope=replace(step.scope, step=step.preparation))
         step.prepare(f"mkdir -p {_UPLOADS}; echo '*' >{_UPLOADS}/.gitignore")

@@ -81,7 +81,9 @@ def _cache(step: ActionStep) -> str:
     steps read `cache-hit`, the returned script sets it, or else they must find nothing that they do not expect.
     """
     step.ignore("save-always enablecrossosarchive upload-chunk-size")
-    key, paths, may_be_older = step.source("key"), step.source("path"), step.source("restore-keys")
+    key = step.source("key")
+    paths = step.source("path")
+    may_be_older = step.source("restore-keys")
     of_run = r"[-|_]?\$\{\{\s*github\.(?:sha|run_id|run_number)\s*\}\}"
     is_of_run = re.search(r"github\.(?:sha|run_id|run_number)", key)
     if is_of_run and not may_be_older:
@@ -96,7 +98,8 @@ def _cache(step: ActionStep) -> str:
     except NotConvertedError:
         made = []
     # After another job, GitHub would find this run's own files, whereas the newest cache may be of any commit.
-    is_downloads, readers = all(map(_DOWNLOADS.match, made)), _readers_of_hit(step)
+    is_downloads = all(map(_DOWNLOADS.match, made))
+    readers = _readers_of_hit(step)
     is_safe = ((may_be_older or not (files or readers)) and not (is_of_run and step.job.earlier)) or is_downloads
     # A hit must mean what it does on GitHub: the same key, saved after the job, and filled by the job's own scripts.
     is_whole = bool(readers) and all(_is_bash(step.job, one) for one in readers) and _is_saved(step, paths)

@@ -146,7 +146,8 @@ def _pass_inputs(
         raise NotConvertedError(f"the called workflow has no input '{strange[0][:60]}'")
     for name, node in declared.entries.items():
         kind, default, about = (as_text(as_mapping(node).get(key)) for key in ("type", "default", "description"))
-        default, is_typed = default or {"boolean": "false", "number": "0"}.get(kind, ""), kind in {"boolean", "number"}
+        default = default or {"boolean": "false", "number": "0"}.get(kind, "")
+        is_typed = kind in {"boolean", "number"}
         text = given.get(name.lower(), default)
         term = scope.term(f"${{{{ {text} }}}}" if is_typed and "${{" not in text else text)
         # GitHub pastes a value into a script. A variable does the same only for a plain word.

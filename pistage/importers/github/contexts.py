@@ -153,7 +153,8 @@ class WorkflowContexts(Mutable):
         """Resolve a context reference, such as `github.sha`, to its value."""
         if tree[0] != "name":
             return self._call(scope, tree)
-        path, name = tree[1:], ".".join(tree[1:])
+        path = tree[1:]
+        name = ".".join(tree[1:])
         if path[-2:-1] == ("outputs",) and path[0] != "steps":  # the outputs of tasks have no dashes
             name = ".".join((*path[:-1], path[-1].replace("-", "_")))
             name = any_name if (any_name := ".".join((*path[:-1], "*"))) in self.values else name
@@ -292,9 +293,13 @@ def _quoting_in(script: str) -> Iterator[str]:
     It is `closed` in other places where the shell expands no variables, such as a quoted here-document. Any other
     result means that variables are expanded.
     """
-    stack, documents, at = [""], [], 0
+    stack = [""]
+    documents = []
+    at = 0
     while found := _OF_SHELL.search(script, at):
-        token, at, top = found[0], found.end(), stack[-1]
+        token = found[0]
+        at = found.end()
+        top = stack[-1]
         if token == "\0":
             yield "closed" if top == "$'" else top
         elif top in {"'", "$'"}:

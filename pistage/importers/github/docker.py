@@ -84,7 +84,8 @@ def _build(step: ActionStep) -> None:
     step.ignore("provenance sbom attests annotations", "the image gets no attestations or annotations")
     step.disclose("tags")
     context, dockerfile = _context(step)
-    tags, push = step.lines("tags"), step.source("push")
+    tags = step.lines("tags")
+    push = step.source("push")
     tags, push = _with_output(step, tags, push)
     pushes = _condition(step, push)
     build = {
@@ -115,7 +116,8 @@ def _build(step: ActionStep) -> None:
 
 def _context(step: ActionStep) -> tuple[str, str]:
     """Return the build context and the Dockerfile, both relative to the workspace."""
-    context, dockerfile = step.source("context"), step.source("file").removeprefix("./")
+    context = step.source("context")
+    dockerfile = step.source("file").removeprefix("./")
     if "://" in context:
         raise NotConvertedError("clone the repository with dep: Clone Repository, and build its directory")
     if not (of_git := re.fullmatch(r"|\{\{ *defaultContext *\}\}:?(.*)", context)):

@@ -51,7 +51,8 @@ def without_spare_events(workflow: MapNode, conversion: Conversion) -> MapNode:
 
     An event is kept, and becomes a `todo`, if the workflow's other keys name it.
     """
-    on, scalars = workflow.get("on"), (one for one in walk_nodes(workflow.without("on")) if isinstance(one, ScalarNode))
+    on = workflow.get("on")
+    scalars = (one for one in walk_nodes(workflow.without("on")) if isinstance(one, ScalarNode))
     rest = " ".join(one.text for one in scalars).lower()
     events = events_in(on)
     if on is None or events.keys().isdisjoint({"push", "pull_request"}) or "github_event_" in rest:
@@ -73,7 +74,9 @@ def without_spare_events(workflow: MapNode, conversion: Conversion) -> MapNode:
 
 def set_events(node: Node, scope: ExpressionScope, contexts: WorkflowContexts) -> None:
     """Convert `on` to the `on`, `schedule` and `inputs` of the pipeline, and add the events' values to `contexts`."""
-    draft, conversion, events = scope.step, scope.conversion, events_in(node)
+    draft = scope.step
+    conversion = scope.conversion
+    events = events_in(node)
     on: Draft = draft.setdefault("on", {})
     changed: dict[str, list[str]] = {}
     for event in sorted(events, key=lambda one: one in {"release", "merge_group"}):  # these two extend the others
@@ -157,7 +160,9 @@ def _set_inputs(inputs: MapNode, draft: Draft, contexts: WorkflowContexts, *, is
     values: dict[str, Term] = {}
     for name, node in inputs.entries.items():
         said = as_mapping(node, "description", "required", "default", "type", "options")
-        kind, default, options = as_text(said.get("type")), as_text(said.get("default")), as_texts(said.get("options"))
+        kind = as_text(said.get("type"))
+        default = as_text(said.get("default"))
+        options = as_texts(said.get("options"))
         made: dict[str, Any] = {"description": as_text(said.get("description"))} if said.get("description") else {}
         plain = re.sub(r"\W|^(?=\d)", "_", name, flags=re.ASCII)
         term = text = planned_text(f".{plain}" if is_alone else f".{plain} if {_IS_MANUAL} else ''")

@@ -121,14 +121,16 @@ def planned_choice(cases: Mapping[str, str], otherwise: str) -> PlannedTerm:
     """
     cases = {value: when for value, when in cases.items() if when != "false" and value != otherwise}
     if certain := [value for value in cases if cases[value] == "true"]:
-        cases, otherwise = {}, certain[0]
+        cases = {}
+        otherwise = certain[0]
     expression = "".join(f"{literal(value)} if {when} else " for value, when in cases.items()) + literal(otherwise)
     return PlannedTerm(expression, "true", True, {**cases, otherwise: negated(either(cases.values()))})
 
 
 def either_state(conditions: Iterable[str]) -> str:
     """Combine conditions with `or`. Tests of one task's state are merged, because an expression's length is limited."""
-    condition, states = either(conditions), dict[str, set[str]]()
+    condition = either(conditions)
+    states = dict[str, set[str]]()
     for found in map(_STATE_TEST.fullmatch, condition.split(" or ")):
         if found is None:
             return condition
@@ -408,7 +410,8 @@ class ExpressionScope(Frozen):
             return f"${{{term.variable}}}"
         if isinstance(term, KnownTerm) and (name := self.rows.name_of(term.texts)):
             return f"${{{matrix_variable_of(name)}}}"
-        env, template = self.step.setdefault("env", {}), self._template(term)
+        env = self.step.setdefault("env", {})
+        template = self._template(term)
         variable = next(
             (name for name in env if name.startswith("VALUE_") and env[name] == template), f"VALUE_{len(env) + 1}"
         )

@@ -32,7 +32,8 @@ def gate_steps(
     if action != "dorny/paths-filter":
         return None
     given = as_mapping(step.get("with"), "filters", "base", "token", "initial-fetch-depth", "list-files")
-    source, base = as_text(given.get("filters")), as_text(given.get("base"))
+    source = as_text(given.get("filters"))
+    base = as_text(given.get("base"))
     is_of_push = re.fullmatch(r"\$\{\{ *github\.ref(?:_name)? *\}\}", base)
     if not is_of_push and not re.fullmatch(_DEFAULT_BRANCH, base):
         raise NotConvertedError("'changed' has no other 'base' than the previous push and a pull request's base")
@@ -74,7 +75,8 @@ def _all_green(step: MapNode, needs: Sequence[str]) -> MapNode:
         raise NotConvertedError("it is converted only with jobs: ${{ toJSON(needs) }} and literal lists of jobs")
     lines = []
     for need in (one for one in needs if one not in names["allowed-failures"]):
-        result, good = f"${{{{ needs.{need}.result }}}}", "success" + "|skipped" * (need in names["allowed-skips"])
+        result = f"${{{{ needs.{need}.result }}}}"
+        good = "success" + "|skipped" * (need in names["allowed-skips"])
         lines.append(f'case "{result}" in {good}) ;; *) echo "{need}: {result}"; exit 1 ;; esac\n')
     keys = {"name": "Check the results", **step.without("uses", "with").entries}
     return node_of(keys | {"run": "".join(lines) or "true", "working-directory": "."}, step)

@@ -93,7 +93,8 @@ def _further_outputs(step: ActionStep) -> list[str]:
         lines += [f"{_BAKE}>{file}", f'echo {file} >"$PISTAGE_ENV/{variable}"']
         step.provide({"bake-file": running_variable(variable)})
     for name in _LABELS:
-        label, variable = f"org.opencontainers.image.{name}", output_variable_of(step.id, f"label-{name}")
+        label = f"org.opencontainers.image.{name}"
+        variable = output_variable_of(step.id, f"label-{name}")
         if step.job.is_read_later(f"steps.{step.id}.outputs.json") and step.job.is_read_later(label):
             value = f"""printf '%s\\n' "${{labels[@]}}" | sed -n 's/^{label}=//p' | tail -n 1"""
             lines.append(f'{value} >"$PISTAGE_ENV/{variable}"')
@@ -153,7 +154,8 @@ def _rule(step: ActionStep, rule: dict[str, str], flavor: Mapping[str, str]) -> 
         return f'add "{before}{name}{after}" {str(is_latest).lower()}'
 
     if kind == "semver":
-        test, pattern = f'semver "{_value(step, rule)}"', rule.pop("pattern", "")
+        test = f'semver "{_value(step, rule)}"'
+        pattern = rule.pop("pattern", "")
         early = add("${raw}" if pattern.replace(" ", "") == "{{raw}}" else "${version}", False)
         command = f'if [ "$prerelease" ]; then {early}; else {add(_expanded(step, pattern, _OF_VERSION), True)}; fi'
     else:
@@ -183,7 +185,8 @@ def _parts(step: ActionStep, kind: str, rule: dict[str, str]) -> tuple[str, str,
     if kind == "raw" and "value" in rule:
         return "", _expanded(step, rule.pop("value"), _GLOBALS), False
     # Only the syntax that JavaScript and POSIX share. Without `|`, both find the same match.
-    pattern, group = step.scope.text(rule.pop("pattern", "")).replace(r"\d", "[0-9]"), rule.pop("group", "0")
+    pattern = step.scope.text(rule.pop("pattern", "")).replace(r"\d", "[0-9]")
+    group = rule.pop("group", "0")
     if (
         kind == "match"
         and group.isdecimal()

@@ -41,7 +41,8 @@ def inlined_job(job: MapNode, inline: Callable[[MapNode, str], InlinedStep | Non
             name = as_text(as_mapping(step).get("id")).lower() or f"step{number}"
             own, values = inline(as_mapping(step), name) or ([step], {})
         except NotConvertedError as error:
-            own, values = [node_of({PROBLEM: str(error), "step": step}, step)], {}
+            own = [node_of({PROBLEM: str(error), "step": step}, step)]
+            values = {}
         steps += own
         outputs |= {f"steps.{name}.outputs.{key.lower()}": value for key, value in values.items()}
     changed = {"steps": ListNode(items=tuple(steps))} | {
@@ -63,7 +64,8 @@ def composite_steps(conversion: Conversion, chain: Sequence[str], step: MapNode,
     body = inlined_job(body, lambda one, own: composite_steps(conversion, [*chain, path], one, own))
     inputs = {key: as_mapping(one).get("default") for key, one in as_mapping(action.get("inputs")).entries.items()}
     given = {key.lower(): as_text(one) for key, one in (inputs | as_mapping(step.get("with")).entries).items()}
-    source, passed = repr(text_values(body)), repr(text_values(step.without("env")))
+    source = repr(text_values(body))
+    passed = repr(text_values(step.without("env")))
     for variable in re.findall(r"\benv\.(\w+)", passed):
         if re.search(rf"\b{variable}(?:=|<<)", source) and "GITHUB_ENV" in source:
             raise NotConvertedError(f"the action changes {variable}, which this step reads: write its steps here")
@@ -124,7 +126,9 @@ def output_of(step: MapNode, text: str) -> str:
 
 def with_outcomes(job: MapNode, shell: str) -> MapNode:
     """Let each script whose `outcome` or `conclusion` is read record it. `shell` is the job's default shell."""
-    source, steps, values = repr(text_values(job)).lower(), list(as_items(job.get("steps"))), dict[str, str]()
+    source = repr(text_values(job)).lower()
+    steps = list(as_items(job.get("steps")))
+    values = dict[str, str]()
     for at, step in enumerate(steps):
         keys = {key: one.text for key, one in getattr(step, "entries", {}).items() if isinstance(one, ScalarNode)}
         name = keys.get("id", "").lower()
@@ -132,7 +136,8 @@ def with_outcomes(job: MapNode, shell: str) -> MapNode:
         read = [reference for one in names if name and (reference := f"steps.{name}.{one}") in source]
         # A step that times out may not pass on its variables.
         if read and keys.get("run") and "timeout-minutes" not in keys and keys.get("shell", shell) != "python":
-            path, script = f'"$PISTAGE_ENV/{output_variable_of(name, "step_outcome")}"', keys["run"].rstrip()
+            path = f'"$PISTAGE_ENV/{output_variable_of(name, "step_outcome")}"'
+            script = keys["run"].rstrip()
             run = f"echo failure >{path}\n(\n{script}\n)\n[ $? = 0 ] || exit 1\necho success >{path}\n"
             steps[at] = node_of({"name": name} | as_mapping(step).entries | {"run": run}, step)
             values |= dict.fromkeys(read, f"${{{{ steps.{name}.outputs.step_outcome || 'skipped' }}}}")

@@ -97,10 +97,12 @@ class WorkflowJobs(Mutable):
         for name in _in_order(needs):
             earlier[name] = {one: None for need in needs[name] for one in (*earlier[need], need)}
             self.conversion.spend(sum(len(earlier[need]) + 1 for need in needs[name]))
-            node, task = as_mapping(jobs.entries[name]), dict[str, Any]()
+            node = as_mapping(jobs.entries[name])
+            task = dict[str, Any]()
             contexts = replace(self.contexts, at=node, steps={}, ports={})
             scope = ExpressionScope(conversion=self.conversion, look_up=contexts.look_up, step=task)
-            direct, before = {one: done[one] for one in needs[name]}, [done[one] for one in earlier[name]]
+            direct = {one: done[one] for one in needs[name]}
+            before = [done[one] for one in earlier[name]]
             convert = partial(condition_of, scope=scope, contexts=contexts, needs=direct, earlier=before, caller=start)
             condition = convert("")
             with self.conversion.attempt(task, node.keys.get("if", node), "if"):
@@ -132,7 +134,8 @@ class WorkflowJobs(Mutable):
     def _add(
         self, name: str, node: MapNode, scope: ExpressionScope, contexts: WorkflowContexts, condition: JobCondition
     ) -> ConvertedJob:
-        task, source = scope.step, shortened(getattr(node.get("if"), "text", ""))
+        task = scope.step
+        source = shortened(getattr(node.get("if"), "text", ""))
         if condition.is_impossible and "todo" not in task:
             why = f"'if: {source}' or the condition of an earlier job" if source else "the condition of an earlier job"
             self.conversion.drop(node, f"the job '{shortened(name)}' can never run: {why} is false for these events")
@@ -184,7 +187,8 @@ class WorkflowJobs(Mutable):
             chain=self.call.chain if self.call else (),
             is_needed=name in self.needed,
         )
-        convert, shared = partial(converted_callee, node, convert=self.convert_called), None
+        convert = partial(converted_callee, node, convert=self.convert_called)
+        shared = None
         with suppress(VariesError):
             shared = convert(whole, given, is_fixed=False)
         if shared is None or todos_in(shared.conversion):
@@ -238,7 +242,8 @@ class WorkflowJobs(Mutable):
         self, name: str, node: MapNode, scope: ExpressionScope, contexts: WorkflowContexts, condition: JobCondition
     ) -> dict[str, Term] | None:
         """Convert one job into `scope.step`. If the job needs no task, return its outputs instead."""
-        task, strategy = scope.step, as_mapping(node.get("strategy"), "matrix", "fail-fast", "max-parallel")
+        task = scope.step
+        strategy = as_mapping(node.get("strategy"), "matrix", "fail-fast", "max-parallel")
         if env := self.workflow.get("env"):
             set_variables(env, scope, contexts)
         contexts.legs = legs_in(strategy.get("matrix"), scope)
@@ -284,7 +289,8 @@ class WorkflowJobs(Mutable):
 
         Jobs that do not run on Linux are omitted from the result.
         """
-        at, images = node.keys.get("runs-on", node), dict.fromkeys(scope.jobs, "buildpack-deps:noble")
+        at = node.keys.get("runs-on", node)
+        images = dict.fromkeys(scope.jobs, "buildpack-deps:noble")
         labels = dict.fromkeys(scope.jobs, "")
         with self.conversion.attempt(scope.step, at, "runs-on"):
             written = [scope.texts(one) for one in as_texts(node.get("runs-on"))]
@@ -313,7 +319,9 @@ def _in_order(needs: Mapping[str, list[str]]) -> Iterator[str]:
     """Yield the jobs in the order of the file, except that each job follows its dependencies."""
     if strange := [one for names in needs.values() for one in names if one not in needs]:
         raise NotConvertedError(f"there is no job '{shortened(strange[0])}'")
-    sorter, positions, ready = TopologicalSorter(needs), {name: at for at, name in enumerate(needs)}, list[str]()
+    sorter = TopologicalSorter(needs)
+    positions = {name: at for at, name in enumerate(needs)}
+    ready = list[str]()
     try:
         sorter.prepare()
     except CycleError:
@@ -344,7 +352,8 @@ def drop_concurrency(conversion: Conversion, node: MapNode, *, has_environment: 
 def set_variables(node: Node, scope: ExpressionScope, contexts: WorkflowContexts) -> None:
     """Convert the `env` of a workflow or a job."""
     env = {name: as_text(value) for name, value in as_mapping(node).entries.items()}
-    outer, contexts.env = dict(contexts.env), {**contexts.env, **{one[0].lower(): one for one in env.items()}}
+    outer = dict(contexts.env)
+    contexts.env = {**contexts.env, **{one[0].lower(): one for one in env.items()}}
     for name, text in env.items():
         with scope.conversion.attempt(scope.step, node, f"env.{name}"):
             for key in scope.step.keys() & {"env", "secrets"}:
@@ -366,7 +375,8 @@ def drop_permissions(node: Node, conversion: Conversion) -> None:
 
 
 def _rules_for(job: JobDraft, keys: MapNode, strategy: MapNode) -> Mapping[str, KeyRule]:
-    task, scope = job.task, job.scope
+    task = job.task
+    scope = job.scope
     return {
         **dict.fromkeys(("needs", "if", "runs-on", "permissions", "outputs")),
         "name": partial(_describe, job),
@@ -391,10 +401,8 @@ def _add_steps(job: JobDraft, node: Node) -> None:
             continue
         for step in steps:
             keys = text_values(step)
-            todo, label = (
-                {ORIGINAL: keys["step"]},
-                keys["step"].get("uses") if isinstance(keys["step"], dict) else "step",
-            )
+            todo = {ORIGINAL: keys["step"]}
+            label = keys["step"].get("uses") if isinstance(keys["step"], dict) else "step"
             job.conversion.todo(todo, step, f"'{shortened(str(label).partition('@')[0])}': {keys[PROBLEM]}")
             job.task["steps"].append(todo)
 
@@ -434,7 +442,8 @@ def _set_container(job: JobDraft, node: Node) -> None:
     job.images = dict(job.scope.texts(as_text(container.get("image") if container else node)))
     if not all(job.images.values()):
         raise NotConvertedError("some matrix jobs have no container: write a task for them")
-    job.language, job.task["shell"] = "container", "sh"
+    job.language = "container"
+    job.task["shell"] = "sh"
     if container and (env := container.get("env")):
         own = {key: dict(job.task.get(key, {})) for key in ("env", "secrets")}  # the job's variables take precedence
         set_variables(env, job.scope, replace(job.contexts))

@@ -25,7 +25,8 @@ def legs_in(node: Node | None, scope: ExpressionScope) -> list[Leg]:
     lists = _evaluated(value_of(node), scope)
     if not isinstance(lists, dict) or not all(isinstance(one, list) for one in lists.values()):
         raise NotConvertedError("a matrix is a mapping of lists")
-    include, exclude = lists.pop("include", []), lists.pop("exclude", [])
+    include = lists.pop("include", [])
+    exclude = lists.pop("exclude", [])
     if not all(isinstance(row, dict) for row in (*include, *exclude)):
         raise NotConvertedError("the items of 'include' and 'exclude' are mappings")
     scope.conversion.spend(prod(map(len, lists.values())) * (1 + len(lists) + len(repr([include, exclude])) // 10))

@@ -70,7 +70,8 @@ def condition_of(
 ) -> JobCondition:
     """Convert `source`, the `if` of a job. `earlier` holds its direct and indirect dependencies."""
     tree, has_status = _tree_of(source), has_status_function(source)
-    green, exact = _context_of(needs, scope, is_green=True), _context_of(needs, scope, is_green=False)
+    green = _context_of(needs, scope, is_green=True)
+    exact = _context_of(needs, scope, is_green=False)
 
     def truth(values: Mapping[str, Term], **statuses: str) -> str:
         known = {f"{name}()": planned_condition(statuses.get(name, "false")) for name in _STATES}

@@ -48,7 +48,8 @@ _OF_STATES: Final = re.compile(r"\b(?:always|cancelled|failure|success)\(", re.I
 
 def add_steps(job: JobDraft, steps: Node) -> None:
     """Convert each GitHub step and add the result to the task: nothing, one or more steps, or a `todo`."""
-    nodes, outer = as_items(steps), job.later
+    nodes = as_items(steps)
+    outer = job.later
     for number, node in enumerate(nodes, 1):
         job.later = (*nodes[number:], *outer)
         job.conversion.spend(len(job.scripts) + len(job.uploads) + len(job.contexts.env) + len(job.later) // 100)
@@ -187,7 +188,8 @@ def _converted(job: JobDraft, node: MapNode, jobs: Sequence[int]) -> list[Draft]
 
 def _without_script(action: ActionStep, node: MapNode, when: str | None) -> list[Draft]:
     """Finish a step that became `build` or `dep`. `when` is None if only a script can evaluate the step's condition."""
-    job, scope = action.job, action.scope
+    job = action.job
+    scope = action.scope
     if when is None:
         raise NotConvertedError("only a script can test this condition: write the step with a 'when' of its own")
     if env := as_mapping(node.get("env")).entries:

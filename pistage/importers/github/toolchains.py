@@ -66,7 +66,8 @@ def finish_task(job: JobDraft, runners: list[str], node: MapNode) -> None:
 
     `runners` has the image that resembles the runner of each matrix job.
     """
-    task, at = job.task, node.keys.get("runs-on", node)
+    task = job.task
+    at = node.keys.get("runs-on", node)
     scripts = "\n".join(job.scripts).replace(LOGIN, "echo")
     workdirs = [one.get("workdir") or "" for one in task["steps"]] + re.findall(r"""\bcd "?([\w./-]+)""", scripts)
     directories = list(dict.fromkeys(["", *workdirs]))[:10]

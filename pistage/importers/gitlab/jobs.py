@@ -77,10 +77,8 @@ def jobs_of(name: str, root: MapNode, variables: JobVariables, *, has_merges: bo
 
     Set `has_merges` if merge requests trigger the pipeline but run only the jobs that opt in.
     """
-    conversion, job = (
-        variables.conversion,
-        GitLabJob(origin=name, name=name, node=as_mapping(None), variables=variables),
-    )
+    conversion = variables.conversion
+    job = GitLabJob(origin=name, name=name, node=as_mapping(None), variables=variables)
     rules: list[JobRule] = []
     with conversion.attempt(job.task, root.keys[name], name):
         node = job.node = _with_defaults(as_mapping(root.get(name)), root)
@@ -110,7 +108,9 @@ def jobs_of(name: str, root: MapNode, variables: JobVariables, *, has_merges: bo
 
 def convert_job(job: GitLabJob) -> None:
     """Convert the keys of a GitLab job that only concern the job itself, and store the result in `job.task`."""
-    task, node, conversion = job.task, job.node, job.variables.conversion
+    task = job.task
+    node = job.node
+    conversion = job.variables.conversion
     if job.rule is None:
         return
     if job.origin == "pages":
@@ -163,7 +163,8 @@ def _inherits(job: MapNode, kind: str, name: str) -> bool:
 
 
 def _set_stage_and_variables(job: GitLabJob, root: MapNode) -> None:
-    node, variables = job.node, job.variables
+    node = job.node
+    variables = job.variables
     stages = [".pre", *(as_texts(root.get("stages")) or ("build", "test", "deploy")), ".post"]
     if (stage := as_text(node.get("stage")) or "test") not in stages:
         raise NotConvertedError(f"there is no stage '{shortened(stage)}'")
@@ -263,7 +264,8 @@ def _set_variables(job: GitLabJob) -> None:
 
 
 def _add_script(job: GitLabJob, node: Node) -> None:
-    before, lines = as_texts(job.node.get("before_script")), as_texts(node)
+    before = as_texts(job.node.get("before_script"))
+    lines = as_texts(node)
     is_alone = not (job.node.get("after_script") or job.node.get("cache") or job.task.get("outputs"))
     if is_alone and (build := kaniko_build([*before, *lines], job.variables.template)):
         job.task |= {"steps": [{"build": build}], "image": None, "pull": None}
@@ -282,7 +284,8 @@ def _add_step(job: GitLabJob, name: str, before: list[str], lines: list[str], **
     """
     if not lines:
         return
-    conversion, variables = job.variables.conversion, job.variables
+    conversion = job.variables.conversion
+    variables = job.variables
     exports = list(job.exports.values())
     commands = [line.rstrip("\n") for line in (*exports, *before, *lines)]
     conversion.spend(sum(len(line) // 10 + 20 * line.count("=") for line in commands))
@@ -425,7 +428,8 @@ def _set_cache(job: GitLabJob, node: Node) -> None:
 
 def _set_artifacts(job: GitLabJob, node: Node) -> None:
     said = as_mapping(node, "paths", "exclude", "when", "expire_in", "reports", "name", "expose_as")
-    keep, when = as_text(said.get("expire_in")), as_text(said.get("when")).removeprefix("on_")
+    keep = as_text(said.get("expire_in"))
+    when = as_text(said.get("when")).removeprefix("on_")
     files: Draft = {
         key: [job.variables.template(one) for one in as_texts(said.get(key))] for key in ("paths", "exclude")
     }

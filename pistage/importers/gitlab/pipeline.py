@@ -95,7 +95,9 @@ def _note_settings(root: MapNode, draft: Draft, conversion: Conversion) -> None:
 
 def _global_variables(root: MapNode, draft: Draft, conversion: Conversion) -> JobVariables:
     """Read the global variables. Those that GitLab shows in the form "Run pipeline" become inputs."""
-    written, given, free = variables_in(root.get("variables")), {}, set()
+    written = variables_in(root.get("variables"))
+    given = {}
+    free = set()
     for name, node in as_mapping(root.get("variables")).entries.items():
         if not isinstance(node, MapNode) or not node.entries.keys() & {"description", "options"}:
             continue
@@ -174,7 +176,8 @@ def _connect(job: GitLabJob, jobs: Sequence[GitLabJob]) -> list[GitLabJob]:
     given = dict(job.variables.given)
     for source, name in ((one, name) for one in sources for name in one.task.get("outputs", ())):
         task = f".{source.name}" if source.name.isidentifier() else f"[{literal(source.name)}]"
-        output, usual = f".needs{task}.outputs.{name}", job.variables.written.get(name, "")
+        output = f".needs{task}.outputs.{name}"
+        usual = job.variables.written.get(name, "")
         if "$" in usual:
             raise NotConvertedError(f"a dotenv report overrides {shortened(name)}, which has variables: rename one")
         other = given.get(name, usual and literal(usual))
@@ -185,7 +188,10 @@ def _connect(job: GitLabJob, jobs: Sequence[GitLabJob]) -> list[GitLabJob]:
 
 def _check_need(job: GitLabJob, needed: GitLabJob, *, is_optional: bool) -> None:
     """Report where `job` would run although `needed` did not. A skipped task blocks nothing, unlike a GitLab job."""
-    conversion, name, own, other = job.variables.conversion, shortened(needed.origin), job.rule, needed.rule
+    conversion = job.variables.conversion
+    name = shortened(needed.origin)
+    own = job.rule
+    other = needed.rule
     if needed.task.get("when") == "failure" and job.task.get("when") != "always":
         conversion.todo(job.task, job.node, f"'needs': '{name}' runs only after a failure: make both jobs one task")
     elif own and other and not is_optional:

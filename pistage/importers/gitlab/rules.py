@@ -180,7 +180,8 @@ class JobVariables(Frozen):
         if tokens[-1] not in {"==", "!=", "=~", "!~"}:
             value = self._operand(left)
             return str(value != "''").lower() if value[0] in "'\"" else f"{atom(value)} != ''"
-        sign, right = tokens.pop(), tokens.pop()
+        sign = tokens.pop()
+        right = tokens.pop()
         right = self.written.get(right[1:], right) if sign[1] == "~" and right[1:] not in self.given else right
         holds = (
             matching(self._operand(left), right)
@@ -192,7 +193,8 @@ class JobVariables(Frozen):
     def _equal(self, left: str, right: str) -> str:
         if left == "$CI_PIPELINE_SOURCE" and right[:1] in "'\"":
             return _SOURCES.get(right[1:-1]) or self.never(right[1:-1])
-        one, other = self._operand(left), self._operand(right)
+        one = self._operand(left)
+        other = self._operand(right)
         if one[0] in "'\"" and other[0] in "'\"":
             return str(one == other and right != "null").lower()
         is_set = left[1:] in self.written or left[1:] in self.matrix
@@ -254,7 +256,8 @@ def rules_of(node: Node, variables: JobVariables, *, usual: str) -> list[JobRule
             allow_failure=as_text(rule.get("allow_failure")),
             variables=tuple(variables_in(rule.get("variables")).items()),
         )
-        paths, others = _changes(rule.get("changes"), variables), [one for one in earlier if one[0] != outcome]
+        paths = _changes(rule.get("changes"), variables)
+        others = [one for one in earlier if one[0] != outcome]
         variables.conversion.spend(sum(len(one[1]) for one in earlier) // 20)
         if outcome.when != "never":
             if any(files for _, _, files in others):
@@ -285,7 +288,8 @@ def _joined(outcome: JobRule, ways: list[tuple[str, tuple[str, ...]]]) -> JobRul
         by_condition.setdefault(condition, set()).update(paths)
     if len(set(map(frozenset, by_condition.values()))) > 1:
         raise NotConvertedError("its rules differ in both 'if' and 'changes': write a task for each")
-    condition, unless = either(one for one, _ in ways), either(one for one, paths in ways if not paths)
+    condition = either(one for one, _ in ways)
+    unless = either(one for one, paths in ways if not paths)
     files = dict.fromkeys(path for _, paths in ways for path in paths if unless != condition)
     return replace(outcome, condition=condition, paths=tuple(files), unless=unless)
 
@@ -316,7 +320,8 @@ def refs_rule_of(job: MapNode, variables: JobVariables, *, has_workflow: bool) -
             if isinstance(node, MapNode)
             else None
         )
-        refs, tests = as_texts(said.get("refs") if said else node), as_texts(said and said.get("variables"))
+        refs = as_texts(said.get("refs") if said else node)
+        tests = as_texts(said and said.get("variables"))
         parts[key] = [either(_ref(name, variables) for name in refs)] if refs else []
         if key == "only" and not refs and (node is not None or not has_workflow):
             parts[key].append(negated(_IS_MERGE))
@@ -382,9 +387,11 @@ def matching(expression: str, pattern: str) -> str:
     found = re.fullmatch(r"/(.+)/(i?)", pattern)
     if found is None:
         raise NotConvertedError(f"{shortened(pattern)} is not a regular expression: write the condition with 'matches'")
-    source, subject = found[1], atom(expression)
+    source = found[1]
+    subject = atom(expression)
     if found[2]:
-        source, subject = re.sub(r"(?<!\\)[A-Z]", lambda one: one[0].lower(), source), f"({subject} | lower)"
+        source = re.sub(r"(?<!\\)[A-Z]", lambda one: one[0].lower(), source)
+        subject = f"({subject} | lower)"
     group = re.fullmatch(r"(\^?)\((?:\?:)?([^()]*)\)(\$?)", source)
     ways = []
     for way in [f"{group[1]}{one}{group[3]}" for one in group[2].split("|")] if group else source.split("|"):

@@ -65,14 +65,16 @@ def unset_variables(lines: Sequence[str], known: Collection[str]) -> Iterator[tu
     The number is the index of the first command that reads it.
     """
     lines = [_expansions_of(line) for line in lines]
-    script, start = "\n".join(lines), 0
+    script = "\n".join(lines)
+    start = 0
     settings = _first_settings(script)
     deferred_at = found.start() if (found := _DEFERS.search(script)) else len(script)
     reads: dict[str, list[tuple[int, str]]] = {}
     for at, line in enumerate(lines):
         expanded = {one[2] or one[4] for one in _READ.finditer(_QUOTED.sub(r"\1", line))}
         for read in _READ.finditer(line):
-            name, position = read[2] or read[4], start + read.start()
+            name = read[2] or read[4]
+            position = start + read.start()
             value = settings.get(name)
             if value is not None and (position >= value.stop or deferred_at < position < value.start):
                 continue
@@ -98,7 +100,8 @@ def _expansions_of(command: str) -> str:
 
 def _is_for_one_command(setting: re.Match[str]) -> bool:
     """Return whether assignments apply only to the command that follows them, as in `NAME=1 make`."""
-    script, text = setting.string, setting[0]
+    script = setting.string
+    text = setting[0]
     is_declaration = script.endswith(("export ", "readonly ", "let "), 0, setting.start()) or setting["declared"]
     is_plain = not text.startswith(("local ", "declare ")) and "(" not in text and text.endswith((" ", "\t"))
     return is_plain and not is_declaration and re.match(r"[\w./]", script[setting.end() :][:1]) is not None

@@ -83,7 +83,9 @@ class ClientGate:
         now_ms: Callable[[], int],
         is_cut_off: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._directory, self._logins, self._now_ms = directory, logins, now_ms
+        self._directory = directory
+        self._logins = logins
+        self._now_ms = now_ms
         self._is_cut_off = is_cut_off
         key = (token or "").encode("utf-8", "surrogateescape")
         #: The digest by which `RevokeClusterToken` identifies the cluster token.
@@ -156,11 +158,13 @@ class ClientGate:
             raise PistageError(Code.UNAUTHENTICATED, "this token is wrong, or was revoked", hint=_LOG_IN)
         if token.ends_at <= self._now_ms():
             raise PistageError(Code.UNAUTHENTICATED, "this token has expired", hint=_LOG_IN)
-        is_operator, roles = account.is_operator, account.roles
+        is_operator = account.is_operator
+        roles = account.roles
         if token.is_narrowed:
             projects = self._directory.projects if token.project is None else (token.project,)
             left = {project: token.narrow(project, account.role_in(project)) for project in projects}
-            is_operator, roles = False, {project: role for project, role in left.items() if role is not None}
+            is_operator = False
+            roles = {project: role for project, role in left.items() if role is not None}
         return Caller(
             name=token.user,
             credential=f"token {token.id}",
@@ -256,6 +260,7 @@ class ClientGate:
 
 
 def _has_less(now: Caller, before: Caller, project: str) -> bool:
-    role, former = now.role_in(project), before.role_in(project)
+    role = now.role_in(project)
+    former = before.role_in(project)
     is_lowered = former is not None and (role is None or not role.includes(former))
     return is_lowered or before.is_operator > now.is_operator

@@ -72,7 +72,8 @@ class Directory:
         self.sessions.clear()
         self.projects.clear()
         self.projects |= self._configured
-        held, self._held = self._held or [], None
+        held = self._held or []
+        self._held = None
         changes = [*everything, *(change for outcome in held for change in outcome.access)]
         self._advance(max([index, *(outcome.index for outcome in held)]), changes)
 

@@ -99,7 +99,8 @@ class Passwords:
 
 def refuse_bad_password(password: str) -> None:
     """Raise PistageError `invalid` if a new password is too short or too long."""
-    least, most = limits.PASSWORD_CHARS_MIN, limits.PASSWORD_CHARS_MAX
+    least = limits.PASSWORD_CHARS_MIN
+    most = limits.PASSWORD_CHARS_MAX
     if not least <= len(unicodedata.normalize("NFKC", password)) <= most:
         raise PistageError(
             Code.INVALID,

@@ -89,7 +89,8 @@ def grant_for(
     is_lasting = scope is not None and asked.age_s is None
     wanted_end = ends_at = limits.TOKEN_NEVER_MS if is_lasting else now + round(1000 * (asked.age_s or limits.TOKEN_S))
     if (parent := caller.token) is not None and parent.user == account.name:
-        role, ends_at = role or parent.role, min(ends_at, parent.ends_at)
+        role = role or parent.role
+        ends_at = min(ends_at, parent.ends_at)
         _refuse_wider(parent, project, role)
     return Grant(
         account=account, project=project, role=role, ends_at=ends_at, is_shortened=ends_at < wanted_end, scope=scope
@@ -119,7 +120,8 @@ def refuse_foreign_service(accounts: Mapping[str, Account], name: str, project: 
     The caller must be an admin of every project that the account already belongs to. Otherwise, the admin of one
     project could add another project's account and then act in its name.
     """
-    account, own = accounts.get(name), accounts.get(caller.name)
+    account = accounts.get(name)
+    own = accounts.get(caller.name)
     if account is None or own is None or account.kind is not UserKind.SERVICE or project in account.roles:
         return
     if any(own.role_in(other) is not Role.ADMIN for other in account.roles):

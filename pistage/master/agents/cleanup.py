@@ -38,7 +38,9 @@ class Cleanup:
     def __init__(
         self, replica: Replica, sessions: Sessions, earliest_ms: Callable[[], int], *, lost_agents_kept_s: float
     ) -> None:
-        self._replica, self._sessions, self._earliest_ms = replica, sessions, earliest_ms
+        self._replica = replica
+        self._sessions = sessions
+        self._earliest_ms = earliest_ms
         self._lost_agents_kept_ms = round(lost_agents_kept_s * 1000)
         self._left: dict[str, int] = {}  # agents that have left permanently: registration epoch by agent id
         self._skip_until: dict[tuple[Pipeline, bool], float] = {}  # monotonic seconds, by pipeline and trust
@@ -118,7 +120,9 @@ class Cleanup:
     async def _remove_runs_of(self, pipeline: Pipeline, bounds: Retention, *, is_untrusted: bool) -> int:
         """Remove the runs that exceed `bounds`, and return how many runs were passed over because they are needed."""
         held = 0
-        last, kept, now = "", RetainedTotals(runs=0, output_bytes=0), self._earliest_ms()
+        last = ""
+        kept = RetainedTotals(runs=0, output_bytes=0)
+        now = self._earliest_ms()
         if bounds.runs_max is not None:
             async with self._replica.reader.single() as snapshot:
                 kept = await retention_queries.history(snapshot, pipeline, is_untrusted=is_untrusted)
@@ -134,4 +138,5 @@ class Cleanup:
                 log.info("removed %d runs of %s", len(outcome.dropped), pipeline[1])
             if decision.is_all or len(runs) < REMOVALS_MAX:
                 return held
-            kept, last = decision.kept, runs[-1].run_id
+            kept = decision.kept
+            last = runs[-1].run_id

@@ -46,7 +46,8 @@ class AgentCredentials:
     """
 
     def __init__(self, replica: Replica, token: str | None) -> None:
-        self._replica, self._token = replica, token
+        self._replica = replica
+        self._token = token
         self._grants = Grants(replica)
         key = (token or "").encode("utf-8", "surrogateescape")
         #: The digest by which a join token records the cluster token that was in use when it was created.

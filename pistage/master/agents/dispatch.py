@@ -122,7 +122,8 @@ class Dispatcher:
         effects belong to buffered changes that the loaded state already includes. Those changes are removed from the
         buffer, so that they are not applied to the model twice.
         """
-        view, effects = View(), list[Effect]()
+        view = View()
+        effects = list[Effect]()
         async with self._replica.reader.snapshot() as snapshot:
             index = await snapshot.applied_index()
             async for changes in scheduler_queries.changes(snapshot):

@@ -59,7 +59,8 @@ class AgentFileAccess:
     """Decides which blocks an agent that used a join token may read, upload and reference in its reports."""
 
     def __init__(self, replica: Replica, blocks: BlockStore, token: str | None) -> None:
-        self._replica, self.blocks = replica, blocks
+        self._replica = replica
+        self.blocks = blocks
         self._key = (token or "").encode("utf-8", "surrogateescape")
         self._receipts = UploadReceipts(blocks, token)
         self._readable: OrderedDict[str, _Readable] = OrderedDict()  # by attempt id, most recently used last

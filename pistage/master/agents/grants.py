@@ -76,7 +76,8 @@ def denied_labels_note(claimed: AgentInfo, granted: AgentInfo) -> str:
     ]
     if not denied:
         return ""
-    labels, hint = shortened(", ".join(denied), _NOTED_CHARS), "use a join token from `pistage agent token --label …`"
+    labels = shortened(", ".join(denied), _NOTED_CHARS)
+    hint = "use a join token from `pistage agent token --label …`"
     return f"its join token does not grant the labels {labels}, so they are ignored; {hint}"
 
 

@@ -57,7 +57,8 @@ class Heartbeats:
                 await asyncio.sleep(max(0.0, began + CONFIRM_EVERY_S - time.monotonic()))
 
     async def _is_confirmed(self) -> bool:
-        term, has_led = self._replica.term, self._replica.is_leading
+        term = self._replica.term
+        has_led = self._replica.is_leading
         try:
             async with asyncio.timeout(CONFIRM_WAIT_S):
                 await self._replica.confirm_leadership()

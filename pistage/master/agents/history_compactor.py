@@ -18,9 +18,11 @@ from pistage.master.state.queries import history_queries, trace_queries
 
 log = logging.getLogger(__name__)
 
-_PAUSE_MIN_S, _PAUSE_MAX_S = 0.1, 300.0
+_PAUSE_MIN_S = 0.1
+_PAUSE_MAX_S = 300.0
 # The size of one command, during which masters apply nothing else. A larger run gets a command of its own.
-_RUNS_AT_ONCE, _BYTES_AT_ONCE = 20, 512 * limits.KIB
+_RUNS_AT_ONCE = 20
+_BYTES_AT_ONCE = 512 * limits.KIB
 _REST_FACTOR: Final = 3  # compacting a backlog takes at most a quarter of the time
 
 
@@ -31,7 +33,9 @@ class HistoryCompactor:
     """
 
     def __init__(self, replica: Replica, *, after_s: float, is_traced: bool) -> None:
-        self._replica, self._after_s, self._is_traced = replica, after_s, is_traced
+        self._replica = replica
+        self._after_s = after_s
+        self._is_traced = is_traced
 
     async def serve(self) -> None:
         """Compact the runs that are due every few minutes, until cancelled."""

@@ -23,14 +23,17 @@ class JobFileCheck:
     """Checks one assignment at a time, to bound the leader's memory."""
 
     def __init__(self, blocks: BlockStore) -> None:
-        self._blocks, self._reader, self._turn = blocks, BundleReader(blocks), asyncio.Lock()
+        self._blocks = blocks
+        self._reader = BundleReader(blocks)
+        self._turn = asyncio.Lock()
 
     async def refusal_of(self, files: Sequence[StoredFiles]) -> Result | None:
         """Return the result of an attempt that must not start with these files, or None."""
         counts: dict[str, int] = {}
 
         async def read_index(bundle: str) -> tuple[BundleRoot, list[BundleEntry]]:
-            root, entries = await self._reader.root(bundle), list[BundleEntry]()
+            root = await self._reader.root(bundle)
+            entries = list[BundleEntry]()
             for number in range(len(root.entries)):
                 entries += await self._reader.entries(root, number)
                 counts[bundle] = len(entries)
@@ -53,7 +56,8 @@ class JobFileCheck:
         """Describe what an older agent does not restore. Raises PistageError or ValueError for an unreadable bundle."""
         found = []
         for one in files:
-            root, name = await self._reader.root(one.bundle), one.source or one.directory or "a checkpoint"
+            root = await self._reader.root(one.bundle)
+            name = one.source or one.directory or "a checkpoint"
             if root.outer_links:
                 found.append(f"omits the links that point outside {name}")
             if root.keeps_times and (one.source or one.directory):

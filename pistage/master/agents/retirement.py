@@ -33,7 +33,8 @@ class Retirement(Mutable, kw_only=False):
 
     async def check(self) -> None:
         """Retire the agents that are no longer needed."""
-        index, idle = self.replica.applied_index, self.sessions.idle()
+        index = self.replica.applied_index
+        idle = self.sessions.idle()
         if (index, idle) == self._checked or self.replica.command_version < versions.RETURNS_SINCE:
             return
         async with self.replica.reader.snapshot() as snapshot:

@@ -54,7 +54,8 @@ class Sessions:
         url_of_run: assignment_queries.UrlOfRun | None = None,
         is_traced: bool = False,
     ) -> None:
-        self.url_of_run, self.is_traced = url_of_run, is_traced
+        self.url_of_run = url_of_run
+        self.is_traced = is_traced
         self._replica = replica
         self._credentials = credentials or AgentCredentials(replica, None)
         self._own_files = own_files
@@ -276,9 +277,11 @@ class Sessions:
         session.config_file = shortened(message.config_file, _REFUSAL_CHARS)
         session.is_ephemeral = info.is_ephemeral
         session.is_understated, session.invited = is_understated, invited_in(request)
-        session.lease_s, session.is_early = max(self._lease_s, info.lease_s), is_early
+        session.lease_s = max(self._lease_s, info.lease_s)
+        session.is_early = is_early
         if is_early:
-            session.is_leaving, session.refusal = True, "its runtime needs newer masters: upgrade all of them"
+            session.is_leaving = True
+            session.refusal = "its runtime needs newer masters: upgrade all of them"
         if older := self._sessions.pop(info.id, None):
             older.is_closing.set()
         self._sessions[info.id] = session  # from here on, no message for the agent is missed

@@ -51,7 +51,9 @@ class ShellRelay:
     """The leader's debug shells. A shell ends with its agent's session, and therefore also when the leader changes."""
 
     def __init__(self, replica: Replica, sessions: Sessions, is_lone: Callable[[str], bool] = lambda _: False) -> None:
-        self._replica, self._sessions, self._is_lone = replica, sessions, is_lone
+        self._replica = replica
+        self._sessions = sessions
+        self._is_lone = is_lone
         self._shells: dict[str, RequestedShell] = {}
 
     def add(self, shell: RequestedShell) -> None:
@@ -61,7 +63,8 @@ class ShellRelay:
         """
         oldest = time.monotonic() - _CLAIM_S
         self._shells = {key: one for key, one in self._shells.items() if one.agent_line or one.asked_at > oldest}
-        shells, attempt_id = self._shells.values(), shell.order.attempt_id
+        shells = self._shells.values()
+        attempt_id = shell.order.attempt_id
         own = sum(one.project == shell.project for one in shells)
         share = share_of(limits.SHELLS_MAX, of_others=len(shells) - own, is_lone=self._is_lone(shell.project))
         for whose, count, most in (

@@ -146,7 +146,8 @@ class SessionTraffic:
                 case wire.EventReport() as report:
                     await self._reports.put(report)
                 case wire.AgentHeartbeat(number=number, clock_offset_ms=offset_ms, is_idle=is_idle):
-                    self._session.clock_offset_ms, self._session.is_idle = offset_ms, is_idle
+                    self._session.clock_offset_ms = offset_ms
+                    self._session.is_idle = is_idle
                     if self._has_more_to_say():
                         # The agent reconnects and is registered with all its capabilities.
                         self._session.is_closing.set()
@@ -163,7 +164,8 @@ class SessionTraffic:
                     raise PistageError(Code.INVALID, f"unexpected message from an agent: {type(other).__name__}")
 
     def _has_more_to_say(self) -> bool:
-        session, version = self._session, self._replica.command_version
+        session = self._session
+        version = self._replica.command_version
         return (session.is_understated and version > versions.FIRST) or (
             session.is_early and version >= versions.OFFERS_SINCE
         )
@@ -227,7 +229,8 @@ class SessionTraffic:
 
     async def _with_omissions(self, event: AttemptEvent) -> AttemptEvent:
         """Add a note if an older agent may omit a part of the task's files, and prevent reuse of its result."""
-        check, access = self._session.file_check, self._own_files
+        check = self._session.file_check
+        access = self._own_files
         if check is None or access is None or not isinstance(event, Accepted | Finished):
             return event
         if event.attempt_id in self._session.without_files:

@@ -81,7 +81,8 @@ class AuditRecorder:
     """
 
     def __init__(self, replica: Replica, peers: Peers) -> None:
-        self._replica, self._peers = replica, peers
+        self._replica = replica
+        self._peers = peers
         self._refusals = RejectionCounter()
         self._late: deque[AuditEntry] = deque(maxlen=_LATE_MAX)
         self._refused: BoundedCache[bool] = BoundedCache(_REFUSED_BYTES_MAX)  # by attempt and secret
@@ -128,7 +129,8 @@ class AuditRecorder:
         url = self._peers.url_of(self._replica.leader or "")
         if url is None:
             raise PistageError(Code.UNAVAILABLE, "the masters have no leader now", hint="try again")
-        body, timeout = codec.to_json(list[AuditEntry], list(entries)), aiohttp.ClientTimeout(total=_ANSWER_S)
+        body = codec.to_json(list[AuditEntry], list(entries))
+        timeout = aiohttp.ClientTimeout(total=_ANSWER_S)
         try:
             async with self._peers.http.post(url + AUDIT_PATH, data=body, timeout=timeout) as answer:
                 if answer.ok:
@@ -140,7 +142,8 @@ class AuditRecorder:
 
     async def write_or_keep(self, entry: AuditEntry) -> None:
         """Write an audit log entry. If the cluster cannot store it at the moment, buffer it in memory until it can."""
-        replica, now_ms = self._replica, self._replica.now_ms()
+        replica = self._replica
+        now_ms = self._replica.now_ms()
         if replica.is_serving:
             with contextlib.suppress(PistageError, TimeoutError):
                 async with asyncio.timeout(_PATIENCE_S):
@@ -204,7 +207,8 @@ class AuditRecorder:
         """
         async with self._writing:
             now_ms = self._replica.now_ms()
-            late, refusals = list(self._late), self._refusals.due(now_ms, is_last=is_last)
+            late = list(self._late)
+            refusals = self._refusals.due(now_ms, is_last=is_last)
             await self.write([*late, *refusals])
             self._refusals.written(refusals, now_ms)
             for entry in late:

@@ -80,7 +80,8 @@ class RejectionCounter:
         if self._kinds[sender] >= KINDS_OF_SENDER_MAX:
             entry = _other(address=name) if pool is _Pool.STRANGERS else _other(user=name)
         if _kind_of(entry) not in self._tallies and self._pools[pool] >= KINDS_OF_POOL_MAX:
-            entry, sender = _other(), (pool, "")
+            entry = _other()
+            sender = (pool, "")
         if (kind := _kind_of(entry)) not in self._tallies:
             self._tallies[kind] = _Tally(sender, entry)
             self._kinds[sender] += 1

@@ -136,7 +136,8 @@ class _AuditedRequest(Mutable, kw_only=False):
         If the request has changed the state, its audit log entry `row` was stored with that change. That entry is then
         only corrected, if the HTTP `status` is an error.
         """
-        request, route = self.request, self.route
+        request = self.request
+        route = self.route
         is_foreign_project = status == 404 and CALLER in request and CONFIRM not in request
         is_refused = status in _REFUSING or is_foreign_project
         if row.written is not None:
@@ -184,12 +185,11 @@ class _AuditedRequest(Mutable, kw_only=False):
 
         If the request is unauthenticated, the only names taken from it are those of a user, a project and a webhook.
         """
-        request, permission = self.request, self.route.permission
+        request = self.request
+        permission = self.route.permission
         user, credential = actor or _sender_of(request)
-        named, of_command = (
-            project_named(request, request.get(CALLER, ANONYMOUS_CALLER)),
-            str(details.pop("project", "")),
-        )
+        named = project_named(request, request.get(CALLER, ANONYMOUS_CALLER))
+        of_command = str(details.pop("project", ""))
         return AuditEntry(
             user=user or self._claimed_user(),
             credential=credential,

@@ -28,7 +28,9 @@ class AuditRetention:
     """
 
     def __init__(self, replica: Replica, earliest_ms: Callable[[], int], *, kept_s: float) -> None:
-        self._replica, self._earliest_ms, self._kept_s = replica, earliest_ms, kept_s
+        self._replica = replica
+        self._earliest_ms = earliest_ms
+        self._kept_s = kept_s
 
     async def serve(self) -> None:
         """Delete old entries every hour, or once per retention period if that is shorter, until cancelled."""

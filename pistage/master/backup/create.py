@@ -170,7 +170,8 @@ class _Backup(Mutable, kw_only=False):
     progress: ProgressCallback
 
     async def save_pending(self) -> None:
-        catalog, flaws = self.packs.catalog, {}
+        catalog = self.packs.catalog
+        flaws = {}
         # Artifacts first, because checkpoints are replaced quickly.
         for bundle, done, total in catalog.pending(is_run=False):
             self.progress(f"saving {total:,} artifacts", done, total)
@@ -200,7 +201,8 @@ class _Backup(Mutable, kw_only=False):
         return await self._fetch_output(run) and await self._fetch_output(run)
 
     async def _fetch_output(self, run: RunWithOutput) -> str:
-        packed, unpacked = self.taken.path / "run.tar", self.taken.path / "run"
+        packed = self.taken.path / "run.tar"
+        unpacked = self.taken.path / "run"
         try:
             if not await self.calls.save_output(run.id, packed):  # deleted since the state was saved
                 self.packs.catalog.remove(run.id)

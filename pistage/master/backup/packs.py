@@ -65,9 +65,12 @@ class PackWriter:
     """
 
     def __init__(self, path: Path, previous: Path | None, progress: ProgressCallback) -> None:
-        self._path, self._previous, self._progress = path, previous, progress
+        self._path = path
+        self._previous = previous
+        self._progress = progress
         self._file: BinaryIO | None = None
-        self._pack, self._checkpoint_at = 0, time.monotonic()
+        self._pack = 0
+        self._checkpoint_at = time.monotonic()
         catalog = path / PACKS / CATALOG
         catalog.parent.mkdir(exist_ok=True)
         if previous is not None and not catalog.exists():
@@ -121,7 +124,8 @@ class PackWriter:
     def repack(self) -> bool:
         """Drop the data that the state does not refer to. Return False if needed data turned out to be damaged."""
         self._seal()
-        is_intact, wasteful = True, self.catalog.prune()
+        is_intact = True
+        wasteful = self.catalog.prune()
         for done, pack in enumerate(wasteful):
             self._progress("rewriting packs with deleted data", done, len(wasteful))
             is_intact &= self._verify(pack)
@@ -158,7 +162,8 @@ class PackWriter:
             self._pack = self.catalog.add_pack()
             self._file = pack_path(self._path, self._pack).open("xb")
             sync_directory(self._path / PACKS)
-        start, crc32 = self._file.tell(), 0
+        start = self._file.tell()
+        crc32 = 0
         for piece in pieces:
             self._file.write(piece)
             crc32 = zlib.crc32(piece, crc32)

@@ -75,7 +75,10 @@ class RestoredContents:
     """
 
     def __init__(self, data_dir: Path, backup: Path | None, url: str, *, reads_all: bool = False) -> None:
-        self._data_dir, self._backup, self._url, self._reads_all = data_dir, backup, url, reads_all
+        self._data_dir = data_dir
+        self._backup = backup
+        self._url = url
+        self._reads_all = reads_all
         self._cluster_id = ""
         self._catalog: sqlite3.Connection | None = None
         # After the archive has failed once, it is not contacted again for each run.
@@ -114,7 +117,8 @@ class RestoredContents:
     def _bring_output(self, db: sqlite3.Connection, journal: RestoreJournal, progress: ProgressCallback) -> None:
         if self._backup and (dropped := sorted(path.stem for path in self._backup.glob(f"logs/*{copies.DROPPED}"))):
             restores.record_lost_logs(db, dropped)
-        total, seen = backup_queries.count_runs_with_output(db), 0
+        total = backup_queries.count_runs_with_output(db)
+        seen = 0
 
         def is_wanted(run_id: str, finished_at: int | None) -> bool:
             nonlocal seen
@@ -184,7 +188,8 @@ class RestoredContents:
         if (saved := self._backup / "logs" / run_id).is_dir():
             copies.copy_readable(saved, into)
         elif member is not None:
-            pack, span = packs.pack_path(self._backup, member.pack), range(member.start, member.start + member.size)
+            pack = packs.pack_path(self._backup, member.pack)
+            span = range(member.start, member.start + member.size)
             try:
                 unpack_run(pack, into, span=span, prefix=f"logs/{run_id}/")
             except (OSError, PistageError) as error:  # verification reports what is missing

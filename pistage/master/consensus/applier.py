@@ -31,7 +31,8 @@ class EntryApplier:
     reader: Reader
 
     def __init__(self, driver: NodeOwner, on_applied: Callable[[Sequence[raft.Entry], AppliedBatch], None]) -> None:
-        self._driver, self._on_applied = driver, on_applied
+        self._driver = driver
+        self._on_applied = on_applied
         self.queue: deque[raft.Entry] = deque()
         self._is_applying = self._is_paused = False
         self._applying_since = 0.0

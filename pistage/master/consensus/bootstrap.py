@@ -158,7 +158,8 @@ async def open_log(founder: Founder, on_waiting: Callable[[], None] = lambda: No
 
 def _refuse_data_without_state(data_dir: Path) -> None:
     """Raise if the data directory has logs or artifacts but no state, because a new cluster would delete them."""
-    output, blocks = MasterPath.OUTPUT.within(data_dir), MasterPath.BLOCKS.within(data_dir)
+    output = MasterPath.OUTPUT.within(data_dir)
+    blocks = MasterPath.BLOCKS.within(data_dir)
     found = next(output.glob("*/index"), None) or next(blocks.glob("??/*"), None)
     if found is not None:
         raise PistageError(

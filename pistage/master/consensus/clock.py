@@ -64,7 +64,9 @@ class MasterClock:
         *,
         machine: Machine = clock,
     ) -> None:
-        self._replica, self._readings, self._machine = replica, readings, machine
+        self._replica = replica
+        self._readings = readings
+        self._machine = machine
         self._file = file
         self._saved_base_ms = self._load()
         self._agreement = ClockAgreement(self._saved_base_ms)
@@ -128,7 +130,8 @@ class MasterClock:
             self._file.write_text(json.dumps({"boot_id": self._machine.boot_id(), "base_ms": self._saved_base_ms}))
 
     def _others(self) -> dict[str, ClockReading]:
-        members, since = self._replica.membership.members, self._machine.boottime_ms() - READING_MS
+        members = self._replica.membership.members
+        since = self._machine.boottime_ms() - READING_MS
         return {node: one for node, one in self._readings().items() if node in members and one.at_ms > since}
 
     # --- readings --------------------------------------------------------------------------------------
@@ -169,7 +172,8 @@ class MasterClock:
         """
         self._log_is_wrong.clear()
         if self._is_log_wrong():
-            now, was = self.now_ms(), self._replica.newest_ms
+            now = self.now_ms()
+            was = self._replica.newest_ms
             log.warning("a wrong clock put Raft log timestamps %.0f s ahead: correcting them", (was - now) / 1000)
             try:
                 await self._replica.propose(TurnBack(at=now, was=was))

@@ -79,8 +79,10 @@ class Driver:
         timing: RaftTiming,
         entries_kept: int,
     ) -> None:
-        self._log, self._data_dir = durable_log, data_dir
-        self._transport, self._observer = transport, observer
+        self._log = durable_log
+        self._data_dir = data_dir
+        self._transport = transport
+        self._observer = observer
         self._timing = timing
         self.writer = RaftLogWriter(self, durable_log, transport)
         self.applier = EntryApplier(self, self._handle_applied)
@@ -140,7 +142,8 @@ class Driver:
         return StateDatabase(path, membership=self._log.base.config.encode().decode())
 
     def _new_node(self) -> raft.Node:
-        durable, applied = self._log, self.state.position.index
+        durable = self._log
+        applied = self.state.position.index
         if not durable.base.index <= applied <= durable.last_index:
             raise PistageError(
                 Code.STORAGE,

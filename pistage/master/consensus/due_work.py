@@ -36,7 +36,9 @@ class DueWork:
     def __init__(
         self, replica: Replica, do: Callable[[], Awaitable[bool]], *, is_new: Callable[[Outcome], bool], waiting: str
     ) -> None:
-        self._do, self._is_new, self._waiting = do, is_new, waiting
+        self._do = do
+        self._is_new = is_new
+        self._waiting = waiting
         self._has_new = asyncio.Event()
         self.due_in_s: float | None = None  # `do` sets this if it knows when work will be due
         replica.on_applied(self._note)
@@ -75,7 +77,9 @@ class DueWorkers(Generic[K]):
         waiting: str,
         is_new: Callable[[Outcome], bool] = lambda outcome: outcome.has_due_tasks,
     ) -> None:
-        self._due, self._do, self._waiting = due, do, waiting
+        self._due = due
+        self._do = do
+        self._waiting = waiting
         self._busy: dict[K, bool] = {}  # subject -> whether more work may have become due since its last round started
         self._start: Callable[[K], object] = lambda _: None
         self._work = DueWork(replica, self._start_due, is_new=is_new, waiting=waiting)

@@ -25,7 +25,8 @@ from pistage.wire.peers import pack_peer_message, unpack_peer_message
 
 log = logging.getLogger(__name__)
 
-_BATCH_BYTES, _BATCH_ENTRIES = limits.MIB, 2_000
+_BATCH_BYTES = limits.MIB
+_BATCH_ENTRIES = 2_000
 
 
 class KeptLog:
@@ -81,7 +82,8 @@ class KeptLog:
     def clear(self) -> None:
         """Delete the saved entries."""
         if self._starts:
-            self._starts, self._size_bytes = [], 0
+            self._starts = []
+            self._size_bytes = 0
             self._thread.submit(shutil.rmtree, self._directory, ignore_errors=True)
 
     def close(self) -> None:

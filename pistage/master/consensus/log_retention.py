@@ -33,8 +33,11 @@ class RaftLogRetention:
         entries_kept: int,
         tick_s: float,
     ) -> None:
-        self._driver, self._log, self._applier = driver, durable_log, applier
-        self._trimming, self._tick_s = LogTrimming(entries_kept), tick_s
+        self._driver = driver
+        self._log = durable_log
+        self._applier = applier
+        self._trimming = LogTrimming(entries_kept)
+        self._tick_s = tick_s
         self.kept_log = KeptLog(MasterPath.SNAPSHOTS.within(data_dir) / "log")
 
     def compact(self, applied: Sequence[raft.Entry]) -> None:
@@ -44,7 +47,8 @@ class RaftLogRetention:
         """
         durable = self._applier.state.durable_index
         self._log.forgotten_to = forgotten = min(self._applier.state.log_forgotten_to, durable)
-        live, kept = self._driver.node.log, self.kept_log
+        live = self._driver.node.log
+        kept = self.kept_log
         through = self._trimming.cut(
             live, applied, durable=durable, forgotten=forgotten, is_awaited=bool(kept.receivers)
         )

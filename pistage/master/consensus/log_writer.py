@@ -23,7 +23,9 @@ class RaftLogWriter:
     """Queues the Raft node's writes, and reports to the node when each batch is durable."""
 
     def __init__(self, driver: NodeOwner, durable_log: RaftLog, transport: PeerTransport) -> None:
-        self._driver, self._log, self._transport = driver, durable_log, transport
+        self._driver = driver
+        self._log = durable_log
+        self._transport = transport
         self.writes: deque[raft.Persist] = deque()
         self.sends_after_write: deque[raft.Send] = deque()
         self._writing = 0  # number of `writes` that the thread is writing

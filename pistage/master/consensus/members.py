@@ -55,7 +55,9 @@ class Members:
     """Manages the membership of the Raft cluster. Run `serve` on every master, and `lead` on the leader."""
 
     def __init__(self, replica: Replica, peers: Peers, data_dir: Path, *, seeds: Sequence[str]) -> None:
-        self._replica, self._peers, self._seeds = replica, peers, {seed.rstrip("/") for seed in seeds}
+        self._replica = replica
+        self._peers = peers
+        self._seeds = {seed.rstrip("/") for seed in seeds}
         self._joining = asyncio.Lock()
         self._is_introduced = asyncio.Event()  # set permanently soon after this master first leads
         self.registered: Mapping[str, Registration] = {}
@@ -163,7 +165,8 @@ class Members:
         responds at the previous URL.
         """
         await self._refresh()
-        ours, registered = self._peers.hello(), self.registered.get(self._replica.node_id)
+        ours = self._peers.hello()
+        registered = self.registered.get(self._replica.node_id)
         known = self._replica.identity.founders.get(ours.node_id, "") if registered is None else registered.url
         if self._duplicate_path.exists():  # found earlier, when this master was already registered at its new URL
             known = self._duplicate_path.read_text(encoding="utf-8")
@@ -333,7 +336,8 @@ class Members:
 
         Raise `PistageError`: `not_found` if no master matches, or `conflict` if several do.
         """
-        members, place = self._replica.membership.members, reference.rstrip("/")
+        members = self._replica.membership.members
+        place = reference.rstrip("/")
         urls = {node_id: self._url_of(node_id) or node_id for node_id in members}
         found = [
             node_id

@@ -60,7 +60,8 @@ SNAPSHOT_PATH: Final = "/raft/v1/snapshot"
 ENTRIES_PATH: Final = "/raft/v1/entries"
 _CONNECT_S = 1.0
 _HELLO_S = 5.0
-_BACKOFF_FIRST_S, _BACKOFF_MAX_S = 0.05, 1.0
+_BACKOFF_FIRST_S = 0.05
+_BACKOFF_MAX_S = 1.0
 _CLOCK_EVERY_S = 2.0
 _IDLE_S = 60.0  # a link to a non-member is closed after being idle this long
 _UNANSWERED_MS = 3_000  # TCP_USER_TIMEOUT, so that a severed link is detected and reconnected
@@ -322,7 +323,10 @@ class _Link:
         *,
         knows_tls: bool,
     ) -> None:
-        self.node_id, self.url, self._on_clock, self._on_duplicate = node_id, url, on_clock, on_duplicate
+        self.node_id = node_id
+        self.url = url
+        self._on_clock = on_clock
+        self._on_duplicate = on_duplicate
         self._knows_tls = knows_tls
         self.is_unwanted = asyncio.Event()
         self._queue: deque[bytes] = deque()

@@ -140,7 +140,8 @@ class RaftLog:
         return self._sums.path
 
     def _verified(self, db: sqlite3.Connection) -> list[raft.Entry]:
-        index, crc = self.base.index, self._base_crc
+        index = self.base.index
+        crc = self._base_crc
         entries = []
         for row in db.execute("SELECT idx, term, kind, payload, crc FROM entries ORDER BY idx"):
             entry = raft.Entry(index=row[0], term=row[1], kind=raft.EntryKind(row[2]), payload=row[3])
@@ -163,14 +164,18 @@ class RaftLog:
         """Make all writes durable, in order, in one transaction with one fsync."""
         try:
             self._db.execute("BEGIN IMMEDIATE")
-            last_index, last_crc, generation = self.last_index, self._last_crc, self.generation
+            last_index = self.last_index
+            last_crc = self._last_crc
+            generation = self.generation
             size = 0
             for write in writes:
                 size += self._execute(write)
             self._db.execute("UPDATE node SET writes = writes + 1, generation = ?", (self.generation,))
             self._db.execute("COMMIT")
         except sqlite3.OperationalError as error:
-            self.last_index, self._last_crc, self.generation = last_index, last_crc, generation
+            self.last_index = last_index
+            self._last_crc = last_crc
+            self.generation = generation
             if self._db.in_transaction:
                 self._db.execute("ROLLBACK")
             if not is_disk_full(error, self._path):
@@ -211,7 +216,8 @@ class RaftLog:
             if not is_disk_full(error, self._path):
                 raise
             return
-        self._has_traces, self._unmoved_bytes = False, _CHECKPOINT_BYTES
+        self._has_traces = False
+        self._unmoved_bytes = _CHECKPOINT_BYTES
 
     def _leave_no_trace(self) -> None:
         """Make sure that deleted Raft entries cannot be recovered from the database file.
@@ -241,7 +247,8 @@ class RaftLog:
             self._leave_no_trace()  # the installed state may require these entries to be erased
             db.execute("DELETE FROM entries")
             self._set_base(write.install, 0)
-            self.last_index, self._last_crc = write.install.index, 0
+            self.last_index = write.install.index
+            self._last_crc = 0
             self.generation += 1
         if write.base is not None:
             if db.execute("SELECT base_index FROM node").fetchone()[0] < self.forgotten_to:
@@ -253,7 +260,9 @@ class RaftLog:
             db.execute("DELETE FROM entries WHERE idx >= ?", (write.truncate_from,))
             self.last_index = write.truncate_from - 1
             self._last_crc = self._crc_at(self.last_index)
-        crc, rows, size = self._last_crc, [], 0
+        crc = self._last_crc
+        rows = []
+        size = 0
         for entry in write.entries:
             crc = _chained(crc, entry)
             rows.append((entry.index, entry.term, entry.kind, entry.payload, crc))
@@ -262,7 +271,8 @@ class RaftLog:
             if rows[0][0] != self.last_index + 1:
                 raise AssertionError(f"entry {rows[0][0]} does not follow {self.last_index}")
             db.executemany("INSERT INTO entries (idx, term, kind, payload, crc) VALUES (?, ?, ?, ?, ?)", rows)
-            self.last_index, self._last_crc = rows[-1][0], crc
+            self.last_index = rows[-1][0]
+            self._last_crc = crc
         return size
 
     def _set_base(self, base: raft.Base, crc: int) -> None:

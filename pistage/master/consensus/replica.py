@@ -56,8 +56,10 @@ class LogClock:
     """
 
     def __init__(self, wall_ms: Callable[[], int], monotonic_s: Callable[[], float]) -> None:
-        self._wall_ms, self._monotonic_s = wall_ms, monotonic_s
-        self._newest_ms, self._since_s = 0, monotonic_s()
+        self._wall_ms = wall_ms
+        self._monotonic_s = monotonic_s
+        self._newest_ms = 0
+        self._since_s = monotonic_s()
         self._least_ms = 0
         self._void_ms = math.inf  # timestamps at or after this were wrong and have been turned back
 
@@ -67,7 +69,8 @@ class LogClock:
         It is never lower than an earlier result or than `least_ms`, the newest timestamp in the Raft log. The only
         exception is after `turn_back` has corrected the time.
         """
-        wall_ms, now_s = self._wall_ms(), self._monotonic_s()
+        wall_ms = self._wall_ms()
+        now_s = self._monotonic_s()
         if wall_ms >= self._void_ms:
             self._void_ms = math.inf
         if least_ms >= self._void_ms:  # the TurnBack command is not applied here yet
@@ -79,7 +82,8 @@ class LogClock:
         ticking_ms = self._newest_ms + int((now_s - self._since_s) * _HALF_PACE)
         newest_ms = max(wall_ms, least_ms, ticking_ms)
         if newest_ms > self._newest_ms:  # else keep `_since_s`: frequent calls must not lose fractions of a millisecond
-            self._newest_ms, self._since_s = newest_ms, now_s
+            self._newest_ms = newest_ms
+            self._since_s = now_s
         return newest_ms
 
     def turn_back(self, to_ms: int, was_ms: int) -> None:
@@ -388,7 +392,8 @@ class Replica:
         starts or wakes would inherit it.
         """
         task = asyncio.current_task()
-        outer, self._witnesses[task] = self._witnesses.get(task), witness
+        outer = self._witnesses.get(task)
+        self._witnesses[task] = witness
         try:
             yield
         finally:

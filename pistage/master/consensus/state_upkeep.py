@@ -52,14 +52,20 @@ class StateUpkeep:
         transport: PeerTransport,
         observer: Observer,
     ) -> None:
-        self._driver, self._log, self._data_dir = driver, durable_log, data_dir
-        self._writer, self._applier, self._retention = writer, applier, retention
-        self._transport, self._observer = transport, observer
+        self._driver = driver
+        self._log = durable_log
+        self._data_dir = data_dir
+        self._writer = writer
+        self._applier = applier
+        self._retention = retention
+        self._transport = transport
+        self._observer = observer
         self._wanted_snapshot: raft.InstallSnap | None = None
         self._snapshot_wanted = asyncio.Event()
         self.fetch_progress: ProgressLog | None = None
         self._next = NextState(state_path(data_dir, durable_log.generation + 1))
-        self._next_used_s, self._rebuild_after_s = time.monotonic(), 0.0
+        self._next_used_s = time.monotonic()
+        self._rebuild_after_s = 0.0
         self._needs_upkeep = asyncio.Event()
 
     def request_snapshot(self, wanted: raft.InstallSnap) -> None:
@@ -132,7 +138,8 @@ class StateUpkeep:
 
         The state is replaced only after the installation is durably recorded in the Raft log.
         """
-        position, self.fetch_progress = state.position, None
+        position = state.position
+        self.fetch_progress = None
         config = raft.Membership.decode(position.membership.encode())
         base = raft.Base(index=position.index, term=position.term, config=config)
         async with self._applier.paused():
@@ -156,7 +163,8 @@ class StateUpkeep:
 
     async def _free_space(self) -> StateDatabase:
         """Delete unused temporary files and vacuum the state, after each change. Return only with a rebuilt state."""
-        result, kept = VacuumResult.DONE, self._retention.kept_log
+        result = VacuumResult.DONE
+        kept = self._retention.kept_log
         while True:
             await asyncio.sleep(_VACUUM_PAUSE_S if result is VacuumResult.UNFINISHED else _UPKEEP_EVERY_S)
             self._retention.drop_idle_receivers()

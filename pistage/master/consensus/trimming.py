@@ -44,7 +44,8 @@ class LogTrimming:
         kept = max(self._entries_kept, AWAITED_ENTRIES_MIN if is_awaited else 0)
         bytes_kept = kept * _ENTRY_BYTES
         self._grown_bytes += sum(len(entry.payload) for entry in applied)
-        base, through = log.base.index, durable - kept
+        base = log.base.index
+        through = durable - kept
         is_large = self._grown_bytes >= bytes_kept // 2
         if not (is_large or forgotten > base or through - base >= kept // 2):
             return None

@@ -19,7 +19,8 @@ class ArchivedBlocks:
     """
 
     def __init__(self, archive: Archive, cluster_id: str) -> None:
-        self._archive, self._directory = archive, f"{cluster_id}/blocks"
+        self._archive = archive
+        self._directory = f"{cluster_id}/blocks"
 
     def get(self, digest: bytes) -> bytes | None:
         """Return the content of a block, or None if it is missing or damaged."""

@@ -45,8 +45,12 @@ class BlockArchiver:
     def __init__(
         self, replica: Replica, blocks: BlockStore, *, tracker: BundleTracker, checks: Path, url: str, kept_s: float
     ) -> None:
-        self._replica, self._blocks, self._url, self._kept_s = replica, blocks, url, kept_s
-        self._tracker, self._index = tracker, tracker.index
+        self._replica = replica
+        self._blocks = blocks
+        self._url = url
+        self._kept_s = kept_s
+        self._tracker = tracker
+        self._index = tracker.index
         self._check = FullCheck(checks / "archived-blocks", interval_s=_CHECK_EVERY_S)
         self._listing: Iterator[tuple[bytes, float]] | None = None
         self._in_turn = asyncio.Lock()  # a deletion must not overlap the upload of a bundle with the same block
@@ -55,7 +59,9 @@ class BlockArchiver:
 
     async def lead(self) -> None:
         """Upload new artifacts and delete released blocks every minute, and advance the full check, until cancelled."""
-        round_at_s, step_at_s, is_sampled = 0.0, 0.0, False
+        round_at_s = 0.0
+        step_at_s = 0.0
+        is_sampled = False
         while self._url:
             try:
                 if time.monotonic() >= round_at_s:
@@ -67,7 +73,8 @@ class BlockArchiver:
                     is_sampled = True
                 if time.monotonic() >= step_at_s:
                     step_at_s = await self._advance() + time.monotonic()
-                rest_s, self.last_error = min(round_at_s, step_at_s) - time.monotonic(), ""
+                rest_s = min(round_at_s, step_at_s) - time.monotonic()
+                self.last_error = ""
             except PistageError as refusal:
                 if str(refusal) != self.last_error:
                     log.warning("artifacts are not archived; will retry: %s", refusal)
@@ -101,7 +108,8 @@ class BlockArchiver:
             uploads = self._uploads
             await self._store(names)
             if self._uploads > uploads:
-                self._check.position, self._listing = _LISTING, None
+                self._check.position = _LISTING
+                self._listing = None
 
     async def _advance(self) -> float:
         """Run one step of the full check if it is due, and return the seconds until the next."""
@@ -138,13 +146,15 @@ class BlockArchiver:
         """Delete the queued blocks that nothing references, once they have been in the archive for long enough."""
         if await unconfirmed_restore(self._replica.reader):
             return
-        deleted, now_s = 0, time.time()
+        deleted = 0
+        now_s = time.time()
         async with self._in_turn:
             while due := await self._blocks.run(self._index.due, BlockQueue.UNARCHIVE, now_s, SAMPLE):
                 await self._tracker.catch_up()
                 if not await self._tracker.knows_all_blocks():
                     break
-                archive, postponed = await archived_blocks(self._replica, self._url), {}
+                archive = await archived_blocks(self._replica, self._url)
+                postponed = {}
                 for digest in await self._blocks.run(self._index.unreferenced, due):
                     if (stored_s := await asyncio.to_thread(archive.stored_s, digest)) is None:
                         continue
@@ -164,7 +174,8 @@ class BlockArchiver:
         """
         async with self._replica.reader.single() as snapshot:
             stored = await file_queries.stored_bundles(snapshot, list(filter(DIGEST.fullmatch, names)))
-        roots, lost = [bytes.fromhex(name) for name, at in stored.items() if at is not None], []
+        roots = [bytes.fromhex(name) for name, at in stored.items() if at is not None]
+        lost = []
         if roots:
             archive = await archived_blocks(self._replica, self._url)
             lost = [root for root in roots if not await self._store_bundle(archive, root)]

@@ -38,7 +38,8 @@ class BlockFiles:
     """
 
     def __init__(self, directory: Path, refuse_unless_space: Callable[[], None]) -> None:
-        self._directory, self._refuse_unless_space = directory, refuse_unless_space
+        self._directory = directory
+        self._refuse_unless_space = refuse_unless_space
         # Prevents two races: deleting a block between reporting it as present and renewing its timestamp, and deleting
         # an intact block that has just replaced a damaged one.
         self._removing = threading.Lock()
@@ -160,7 +161,8 @@ class BlockFiles:
 
         Returns the number of deleted blocks, and when each of the remaining blocks was last needed.
         """
-        removed, remaining = 0, {}
+        removed = 0
+        remaining = {}
         for digest in digests:
             path = self._path(digest)
             with self._removing, suppress(FileNotFoundError):

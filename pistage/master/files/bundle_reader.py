@@ -69,7 +69,9 @@ class BundleReader:
         if (known := self._indexes.get(bundle)) is not None:
             return known.get(path)
         index: dict[str, PlacedEntry] = {}
-        found, offset, size = None, 0, 0
+        found = None
+        offset = 0
+        size = 0
         for number in range(len(root.entries)):
             placed, offset = _placed(await self.entries(root, number), offset)
             found = found or placed.get(path)
@@ -113,7 +115,8 @@ class BundleReader:
                 data = await self._blocks.get(root.contents[number].digest)
                 begin = ends[number] - len(data)
                 yield memoryview(data)[start - begin : end - begin]
-            start, number = ends[number], number + 1
+            start = ends[number]
+            number = number + 1
 
 
 def _placed(entries: list[BundleEntry], offset: int) -> tuple[dict[str, PlacedEntry], int]:

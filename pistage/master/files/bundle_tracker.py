@@ -44,7 +44,10 @@ class BundleTracker:
     """
 
     def __init__(self, replica: Replica, blocks: BlockStore, files: BlockFiles, index: BlockIndex) -> None:
-        self._replica, self._blocks, self._files, self.index = replica, blocks, files, index
+        self._replica = replica
+        self._blocks = blocks
+        self._files = files
+        self.index = index
         self._changed: set[str] = set()
         self._told: set[str] = set()  # bundles already reported as lost
         self._in_turn = asyncio.Lock()
@@ -67,7 +70,8 @@ class BundleTracker:
         """Apply every change that the cluster has acknowledged. Raise PistageError `unavailable` without a quorum."""
         await until_fresh(self._replica)
         async with self._in_turn:
-            names, self._changed = list(self._changed), set()
+            names = list(self._changed)
+            self._changed = set()
             try:
                 while names:
                     await self._update(names[-PAGE:])
@@ -166,7 +170,8 @@ class BundleTracker:
 
     def _missing(self, digests: Sequence[bytes]) -> list[bytes]:
         """Return the data blocks of a bundle that this master should store but lacks. This blocks."""
-        node_id, members = self._replica.node_id, self._replica.membership.members
+        node_id = self._replica.node_id
+        members = self._replica.membership.members
         ours = [digest for digest in digests[:-1] if belongs_to(node_id, digest, members)]
         return sorted(set(ours).difference(self._files.present(ours)))
 
@@ -179,7 +184,8 @@ class BundleTracker:
             return [], error
         except ValueError:
             return [], PistageError(Code.INVALID, f"{name[:100]!r} is not a digest")
-        missing, first = await self._blocks.run(self._missing, digests), None
+        missing = await self._blocks.run(self._missing, digests)
+        first = None
         for begin in range(0, len(missing), _FETCHED_AT_ONCE):
             errors = await asyncio.gather(*map(self._fetch, missing[begin : begin + _FETCHED_AT_ONCE]))
             first = first or next(filter(None, errors), None)

@@ -26,8 +26,10 @@ class FileQuotas:
     def __init__(
         self, replica: Replica, directory: Path, *, run_bytes_max: int, cache_share: float, free_bytes_min: int = 0
     ) -> None:
-        self._replica, self._directory = replica, directory
-        self._run_bytes_max, self._cache_share = run_bytes_max, cache_share
+        self._replica = replica
+        self._directory = directory
+        self._run_bytes_max = run_bytes_max
+        self._cache_share = cache_share
         self._free_bytes_min = free_bytes_min
         #: Sizes of the artifacts being uploaded, by run and then by attempt and name. The most recently active run is
         #: last.

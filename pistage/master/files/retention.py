@@ -30,7 +30,9 @@ class FileRetention:
     """
 
     def __init__(self, replica: Replica, quotas: FileQuotas, earliest_ms: Callable[[], int]) -> None:
-        self._replica, self._quotas, self._earliest_ms = replica, quotas, earliest_ms
+        self._replica = replica
+        self._quotas = quotas
+        self._earliest_ms = earliest_ms
         self._used: dict[CacheKey, None] = {}
         self._bytes = self._count = 0  # totals of all caches
         self._are_totals_stale = True

@@ -70,7 +70,10 @@ class BlockStore:
         transport: BlockTransport,
         archive: Callable[[], Awaitable[ArchivedBlocks]] | None = None,
     ) -> None:
-        self._group, self._files, self._transport, self._archive = group, files, transport, archive
+        self._group = group
+        self._files = files
+        self._transport = transport
+        self._archive = archive
         self._threads = ThreadPoolExecutor(_THREADS, thread_name_prefix="files")
         self._away_until: dict[str, float] = {}  # by node id, monotonic seconds
         #: Blocks that recently could not be read from the archive. They are remembered because an existence check alone

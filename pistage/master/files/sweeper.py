@@ -65,12 +65,18 @@ class BlockSweeper:
         grace_s: float,
         is_short: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._replica, self._blocks, self._grace_s, self._is_short = replica, blocks, grace_s, is_short
-        self._files, self._tracker, self._index = files, tracker, tracker.index
+        self._replica = replica
+        self._blocks = blocks
+        self._grace_s = grace_s
+        self._is_short = is_short
+        self._files = files
+        self._tracker = tracker
+        self._index = tracker.index
         self._bundle_check = FullCheck(checks / "bundles", interval_s=_CHECK_EVERY_S)
         self._block_scan = FullCheck(checks / "blocks", interval_s=_CHECK_EVERY_S)
         self._members: Sequence[str] = ()
-        self._wake_up, self._in_turn = asyncio.Event(), asyncio.Lock()
+        self._wake_up = asyncio.Event()
+        self._in_turn = asyncio.Lock()
         self._round_at_s = self._short_round_at_s = self._step_at_s = 0.0  # these and the next are monotonic times
         self._short_scan_at_s = self._hurry_until_s = 0.0
         self._clock = _WallClock()
@@ -83,7 +89,8 @@ class BlockSweeper:
             self._wake_up.set()
 
     def _hurry(self) -> None:
-        self._hurry_until_s, self._step_at_s = time.monotonic() + _HURRY_S, 0.0
+        self._hurry_until_s = time.monotonic() + _HURRY_S
+        self._step_at_s = 0.0
 
     async def serve(self) -> None:
         """Handle the changed bundles and due blocks once a minute, and advance the full checks, until cancelled.
@@ -133,9 +140,11 @@ class BlockSweeper:
     async def _work(self) -> None:
         if self._replica.membership.members != self._members:
             await self._note_members()
-        began_s, is_short = time.monotonic(), self._is_short()
+        began_s = time.monotonic()
+        is_short = self._is_short()
         if is_short and began_s >= self._short_scan_at_s:  # a crash may have left blocks that are not queued
-            self._short_scan_at_s, self._step_at_s = began_s + _SHORT_SCAN_EVERY_S, 0.0
+            self._short_scan_at_s = began_s + _SHORT_SCAN_EVERY_S
+            self._step_at_s = 0.0
             self._block_scan.position = self._block_scan.position or _RESTART
         if began_s >= self._step_at_s:
             self._step_at_s = await self._step(is_short=is_short)
@@ -158,7 +167,8 @@ class BlockSweeper:
         A second sample shows whether an interrupted check was a repair, which continues without pauses.
         """
         await self._tracker.catch_up()
-        members, repairs = self._replica.membership.members, self._tracker.repairs
+        members = self._replica.membership.members
+        repairs = self._tracker.repairs
         has_more = await self._tracker.check("", SAMPLE)
         if self._members or self._tracker.repairs > repairs:
             self._bundle_check.position = self._block_scan.position = _RESTART
@@ -172,7 +182,8 @@ class BlockSweeper:
 
     async def _step(self, *, is_short: bool) -> float:
         """Advance the most urgent check by one step, and return the monotonic time at which the next step is due."""
-        began_s, fetched = time.monotonic(), self._tracker.fetched
+        began_s = time.monotonic()
+        fetched = self._tracker.fetched
         rest = 1 / _IDLE_SHARE
         if self._index.compared_to is not None:
             await self._tracker.compare()
@@ -183,7 +194,8 @@ class BlockSweeper:
                 rest = 1 / SHARE  # deletions wait for the comparison
         elif not self._block_scan.due_in_s and (is_short or self._bundle_check.due_in_s):  # repair before cleanup
             await self._block_scan.advance(lambda after: self._blocks.run(self._scan, after, False))
-            has_more, rest = bool(self._block_scan.position), _REST if is_short else rest
+            has_more = bool(self._block_scan.position)
+            rest = _REST if is_short else rest
         elif not self._bundle_check.due_in_s:
             await self._bundle_check.advance(self._tracker.check)
             has_more = bool(self._bundle_check.position)
@@ -254,7 +266,8 @@ class BlockSweeper:
 
     def _unneeded(self, digests: Sequence[bytes]) -> tuple[set[bytes], list[bytes]]:
         """Return the blocks that nothing references, and the other data blocks that belong elsewhere. This blocks."""
-        node_id, members = self._replica.node_id, self._replica.membership.members
+        node_id = self._replica.node_id
+        members = self._replica.membership.members
         unreferenced = self._index.unreferenced(digests)
         others = {one for one in digests if node_id in members and not belongs_to(node_id, one, members)} - unreferenced
         return unreferenced, sorted(others - self._index.roots(others))
@@ -264,11 +277,14 @@ class _WallClock:
     """Detects jumps of the wall clock, after which existing file timestamps are no reliable measure of age."""
 
     def __init__(self) -> None:
-        self._offset_s, self._set_at_s = time.time() - time.monotonic(), float("-inf")
+        self._offset_s = time.time() - time.monotonic()
+        self._set_at_s = float("-inf")
 
     def steady_s(self) -> float:
         """Return the seconds since this process last saw the wall clock jump; infinity if it never did."""
-        offset_s, now_s = time.time() - time.monotonic(), time.monotonic()
+        offset_s = time.time() - time.monotonic()
+        now_s = time.monotonic()
         if abs(offset_s - self._offset_s) > _CLOCK_SET_S:
-            self._offset_s, self._set_at_s = offset_s, now_s
+            self._offset_s = offset_s
+            self._set_at_s = now_s
         return now_s - self._set_at_s

@@ -24,7 +24,8 @@ class HttpBlockTransport:
     """A `BlockTransport` that sends HTTP requests over persistent connections."""
 
     def __init__(self, peers: Peers, group_id: str) -> None:
-        self._peers, self._group_id = peers, group_id
+        self._peers = peers
+        self._group_id = group_id
 
     async def put(self, node_id: str, digest: bytes, data: bytes) -> None:
         if await self._ask("PUT", node_id, f"/{digest.hex()}", data) is None:

@@ -56,7 +56,9 @@ class Logins:
         directory: Directory | None = None,
     ) -> None:
         self._directory = directory  # in-memory cache; without it, sessions are read from the state
-        self._replica, self._peers, self._now_ms = replica, peers, now_ms
+        self._replica = replica
+        self._peers = peers
+        self._now_ms = now_ms
         self._token = (token or "").encode("utf-8", "surrogateescape")
         self._used: dict[str, None] = {}  # digests whose use has not been reported yet
         self.cookie = COOKIE + replica.identity.group_id[-_COOKIE_CHARS:]
@@ -75,7 +77,9 @@ class Logins:
         Call this on the leader. `link` is the digest of the one-time login link that this login consumes, if any.
         """
         secret = secrets.token_urlsafe(_SECRET_BYTES)
-        digest, idle_ms, age_ms = self.digest_of(secret), limits.LOGIN_IDLE_MS, limits.LOGIN_AGE_MS
+        digest = self.digest_of(secret)
+        idle_ms = limits.LOGIN_IDLE_MS
+        age_ms = limits.LOGIN_AGE_MS
         outcome = await self._replica.propose(
             UseLoginLink(link=link, digest=digest, idle_ms=idle_ms, age_ms=age_ms)
             if link

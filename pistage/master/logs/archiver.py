@@ -72,10 +72,13 @@ class Archiver:
         after_s: float,
         replication: OutputReplication | None = None,
     ) -> None:
-        self._replica, self._store, self._directory = replica, store, directory
+        self._replica = replica
+        self._store = store
+        self._directory = directory
         self._replication = replication
         self._lost: set[str] = set()  # runs whose logs are missing from the archive too
-        self._url, self._after_ms = url, int(after_s * 1000)
+        self._url = url
+        self._after_ms = int(after_s * 1000)
         self._wake_up = asyncio.Event()
         self.last_error = ""  # error of the last pass, or "" if it succeeded
         if url:
@@ -176,7 +179,8 @@ class Archiver:
             cluster_id = await cluster_queries.cluster_id(snapshot)
         # Each pass uploads to its own directory in the archive. An upload thread of a former leader or of a cancelled
         # pass may still be writing or deleting objects, and must not damage a newer, successful upload of the same run.
-        place, count = wire.new_id(), 0
+        place = wire.new_id()
+        count = 0
         stored: list[str] = []
         for run in await self._ended_among(run_ids):
             if not run.url and await self._upload(f"{cluster_id}/{run.run_id}/{place}", run.run_id):
@@ -302,7 +306,8 @@ class Archiver:
     async def _replace_files(self, run: ArchivableRun) -> bool:
         async with self._replica.reader.single() as snapshot:
             cluster_id = await cluster_queries.cluster_id(snapshot)
-        directory, is_replaced = self._directory / run.run_id, False
+        directory = self._directory / run.run_id
+        is_replaced = False
         for path in await asyncio.to_thread(_sealed_files_in, directory):
             name = f"{cluster_id}/{run.run_id}/{run.place}/{path.name}"
             try:

@@ -121,7 +121,8 @@ class _Writer:
             self._synced = self._at
 
     def write_stream(self, source: StreamFile, codec: Codec, between: Callable[[], None]) -> _StreamEntry:
-        digest, blocks = hashlib.sha256(), bytearray()
+        digest = hashlib.sha256()
+        blocks = bytearray()
         with source.path.open("rb", buffering=0) as file:
             for at in range(0, source.length, BLOCK_BYTES):
                 data = os.pread(file.fileno(), min(BLOCK_BYTES, source.length - at), at)
@@ -227,7 +228,8 @@ class CompactedFile:
     def transcode(self, codec: Codec) -> Iterator[bytes]:
         """Yield the pieces of an equivalent file that uses `codec`. Raises PistageError `storage` on damage."""
         yield _MAGIC
-        at, streams = len(_MAGIC), []
+        at = len(_MAGIC)
+        streams = []
         for part, stream in self._streams.items():
             blocks = bytearray()
             for data in self.blocks(*part):

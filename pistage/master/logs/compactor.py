@@ -129,7 +129,10 @@ class LogCompactor:
         repair: OutputRepair,
         delay_s: float = _DELAY_S,
     ) -> None:
-        self._reader, self._store, self._directory, self._delay_s = reader, store, directory, delay_s
+        self._reader = reader
+        self._store = store
+        self._directory = directory
+        self._delay_s = delay_s
         self._repair = repair
         self._thread = ThreadPoolExecutor(1, "sealing")
         self._stopping = threading.Event()
@@ -137,7 +140,8 @@ class LogCompactor:
         self._pauses: dict[str, float] = {}  # next retry delay in seconds, for each attempt in the heap
         # For each attempt in the heap, the runs among which it is found after history compaction.
         self._scopes: dict[str, tuple[str, ...]] = {}
-        self._has_queued, self._has_room = asyncio.Event(), asyncio.Event()
+        self._has_queued = asyncio.Event()
+        self._has_room = asyncio.Event()
         self._codec = codecs.available()[-1]
         self.damaged: dict[str, bool] = {}  # for each damaged attempt, True if no other master can repair it
         self.sealed_count = 0
@@ -411,7 +415,8 @@ class LogCompactor:
 
         Each master is tried in turn, until the copies match the digests that the agent reported.
         """
-        into, where = self._directory / f"{attempt.id}.mending", f"run={attempt.run_id} attempt={attempt.id}"
+        into = self._directory / f"{attempt.id}.mending"
+        where = f"run={attempt.run_id} attempt={attempt.id}"
         is_hopeless = True
         try:
             for node_id in self._repair.sources:

@@ -162,7 +162,10 @@ class FollowerFeed:
         self.due: dict[str, ReplicatedRun] = {}
         self.last_error = ""  # why the follower rejects logs, or "" if it accepts them
         self.compared_at = float("-inf")  # when the newest logs were last compared, in monotonic seconds
-        self._term, self._store, self._transport, self._on_match = term, store, transport, on_match
+        self._term = term
+        self._store = store
+        self._transport = transport
+        self._on_match = on_match
         self._timing = timing
         self._has_due = asyncio.Event()
         self._sends_singly = False

@@ -17,7 +17,8 @@ class StateInventory:
     """The inventory of the logs in `directory`. It takes the runs from the state, so each page has a fixed cost."""
 
     def __init__(self, replica: Replica, directory: Path) -> None:
-        self._replica, self._directory = replica, directory
+        self._replica = replica
+        self._directory = directory
 
     async def inventory(self, before: str, limit: int) -> tuple[Extent, ...]:
         """Return how much this master has of up to `limit` runs that are older than `before`, newest first.

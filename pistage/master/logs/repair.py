@@ -36,7 +36,9 @@ class OutputRepair:
     """Fetches logs from other masters, to replace damaged files under `directory`."""
 
     def __init__(self, group: RepairGroup, transport: ReplicationTransport, directory: Path) -> None:
-        self._group, self._transport, self._directory = group, transport, directory
+        self._group = group
+        self._transport = transport
+        self._directory = directory
 
     @property
     def sources(self) -> Sequence[str]:
@@ -96,7 +98,9 @@ def _write_attempt(answer: Fetched, index: Path, start: int, attempt_id: str, in
     count = len(answer.records) // RECORD_BYTES
     if not answer.fit.is_taken or not count or run_index.read_raw(index, start, count) != answer.records:
         raise PistageError(Code.UNAVAILABLE, f"its index differs from record {start} on")
-    data, at, stubs = memoryview(answer.data), 0, dict(answer.stubs)
+    data = memoryview(answer.data)
+    at = 0
+    stubs = dict(answer.stubs)
     here = [record for record in run_index.unpack(answer.records) if record.attempt_id not in stubs]
     for (of_attempt, step, stream), _, length in run_index.spans(here):
         if of_attempt == attempt_id:

@@ -73,8 +73,12 @@ class OutputReplication:
         timing: ReplicationTiming | None = None,
         inventory: StateInventory | None = None,
     ) -> None:
-        self._group, self._store, self._transport, self._replicas = group, store, transport, replicas
-        self._dropped, self._inventory = dropped or _nothing_dropped, inventory
+        self._group = group
+        self._store = store
+        self._transport = transport
+        self._replicas = replicas
+        self._dropped = dropped or _nothing_dropped
+        self._inventory = inventory
         self._timing = timing or ReplicationTiming()
         self._leader: ReplicationLeader | None = None
         self._began = asyncio.Event()
@@ -179,7 +183,8 @@ class HttpReplicationTransport:
     """A `ReplicationTransport` that sends each request as an HTTP POST over persistent connections."""
 
     def __init__(self, peers: Peers, group_id: str) -> None:
-        self._peers, self._group_id = peers, group_id
+        self._peers = peers
+        self._group_id = group_id
 
     async def ask(self, node_id: str, question: CopyQuestion, timeout_s: float) -> CopyAnswer:
         url = self._peers.url_of(node_id)

@@ -99,8 +99,13 @@ class ReplicationLeader:
         inventory: StateInventory | None = None,
     ) -> None:
         self.term = group.term
-        self._dropped, self._timing, self._inventory = dropped, timing, inventory
-        self._group, self._store, self._transport, self._replicas = group, store, transport, replicas
+        self._dropped = dropped
+        self._timing = timing
+        self._inventory = inventory
+        self._group = group
+        self._store = store
+        self._transport = transport
+        self._replicas = replicas
         self._runs: dict[str, ReplicatedRun] = {}
         self._to_survey: dict[str, ReplicatedRun] = {}
         self._has_requests = asyncio.Event()

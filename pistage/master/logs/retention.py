@@ -37,7 +37,8 @@ class OutputRetention:
     """
 
     def __init__(self, replica: Replica, earliest_ms: Callable[[], int]) -> None:
-        self._replica, self._earliest_ms = replica, earliest_ms
+        self._replica = replica
+        self._earliest_ms = earliest_ms
         self._wake_up = asyncio.Event()
 
     def wake(self) -> None:
@@ -74,7 +75,8 @@ class OutputRetention:
         The deletions are appended to `drops`. Whenever that list holds a full batch, the batch is proposed as a Raft
         command and removed from the list.
         """
-        retention, last = settings.of(pipeline), None
+        retention = settings.of(pipeline)
+        last = None
         kept = RetainedTotals(runs=0, output_bytes=0)
         if retention.runs_max is not None or retention.bytes_max is not None:
             async with self._replica.reader.single() as snapshot:
@@ -89,7 +91,8 @@ class OutputRetention:
                 del drops[:DROPS_MAX]
             if decision.is_all or len(runs) < DROPS_MAX:
                 return
-            kept, last = decision.kept, runs[-1]
+            kept = decision.kept
+            last = runs[-1]
 
     async def _propose(self, drops: Sequence[Drop]) -> None:
         if drops:
@@ -105,7 +108,9 @@ class OutputRemover:
     """
 
     def __init__(self, replica: Replica, store: OutputStore, replication: OutputReplication) -> None:
-        self._store, self._replication, self._find_dropped = store, replication, dropped_runs_by(replica)
+        self._store = store
+        self._replication = replication
+        self._find_dropped = dropped_runs_by(replica)
         self._due: dict[str, None] = {}
         self._has_due = asyncio.Event()
         self._sweep_at = float("-inf")  # monotonic seconds

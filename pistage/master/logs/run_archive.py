@@ -71,7 +71,8 @@ def _transcoded(path: Path, codec: Codec) -> Generator[bytes, None, bool]:
     client from timing out. The last entry replaces them.
     """
     try:
-        file, size = CompactedFile.open(path), 0
+        file = CompactedFile.open(path)
+        size = 0
         for number, piece in enumerate(file.transcode(codec), 1):
             size += len(piece)
             if number % _KEEPALIVE_BLOCKS == 0:
@@ -86,7 +87,8 @@ def _transcoded(path: Path, codec: Codec) -> Generator[bytes, None, bool]:
 
 def _header(name: str, size: int) -> bytes:
     info = tarfile.TarInfo(name)
-    info.size, info.mode = size, 0o640
+    info.size = size
+    info.mode = 0o640
     return info.tobuf()
 
 

@@ -368,7 +368,9 @@ def spans(records: list[FrameRecord]) -> Iterator[tuple[StreamKey, int, int]]:
             continue
         if key is not None:
             yield key, place, length
-        key, place, length = record.key, record.place, record.kept
+        key = record.key
+        place = record.place
+        length = record.kept
     if key is not None:
         yield key, place, length
 

@@ -64,10 +64,15 @@ def without_repeat(frame: OutputFrame | OutputGap, stream: Stream, term: int) ->
     match frame:
         case OutputFrame():
             data = frame.data[known:] if known else frame.data
-            kind, length, lines, is_repeat = RecordKind.OUTPUT, len(data), data.count(b"\n"), not data
+            kind = RecordKind.OUTPUT
+            length = len(data)
+            lines = data.count(b"\n")
+            is_repeat = not data
         case OutputGap():
-            data, lines = b"", 0
-            kind, length = run_index.kind_of(frame.reason), max(0, frame.length - known)
+            data = b""
+            lines = 0
+            kind = run_index.kind_of(frame.reason)
+            length = max(0, frame.length - known)
             is_repeat = not length and (known > 0 or stream.last_gap == (kind, stream.end))
     if is_repeat:
         return b"", None
@@ -159,7 +164,8 @@ class OpenRun(Mutable, kw_only=False):
         Each summary describes one complete group of index records. Those records must already be in the index file. The
         returned summaries are removed from memory.
         """
-        packed, number = b"", self.count // BLOCK_RECORDS - len(self.new_blocks)
+        packed = b""
+        number = self.count // BLOCK_RECORDS - len(self.new_blocks)
         for block in self.new_blocks:
             raw = run_index.read_raw(self.directory / "index", number * BLOCK_RECORDS, BLOCK_RECORDS)
             self.blocks_crc = zlib.crc32(raw, self.blocks_crc)
@@ -280,7 +286,8 @@ def expand_for_writing(directory: Path, attempt_id: str) -> bool:
     thread cannot wait for a download. After a failure, the local file is moved aside, the run's log is truncated before
     this attempt, and the leader sends the rest again.
     """
-    path, what = run_index.compacted_path(directory, attempt_id), ""
+    path = run_index.compacted_path(directory, attempt_id)
+    what = ""
     try:
         if path.exists():
             expand_compacted(path, directory / attempt_id)

@@ -63,7 +63,9 @@ class LogScan:
         on_pass: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self._file = MasterPath.CHECKS.within(logs.parent) / name
-        self._step, self._oldest, self._on_pass = step, oldest, on_pass
+        self._step = step
+        self._oldest = oldest
+        self._on_pass = on_pass
         self._all_before: str | None = None  # the position of a scan of all runs, while one is under way
         self._lock = asyncio.Lock()  # the two checks must not work on the same run at once
         self._backlogs = _SavedSet(self._file.with_name(f"{name}.backlogs"))  # where interrupted backlogs continue
@@ -84,7 +86,8 @@ class LogScan:
 
     async def check_all(self) -> None:
         """Check all runs about once a day, until cancelled. Only a backlog is worked off at full speed."""
-        check, is_urgent = FullCheck(self._file, interval_s=_FULL_EVERY_S, share=_SHARE), False
+        check = FullCheck(self._file, interval_s=_FULL_EVERY_S, share=_SHARE)
+        is_urgent = False
 
         async def step(before: str) -> str:
             nonlocal is_urgent
@@ -99,7 +102,8 @@ class LogScan:
                 pause_s = await check.advance(step)
             except PistageError as refusal:
                 log.debug("check=%s failed; will retry: %s", self._file.name, refusal)
-                pause_s, is_urgent = _RETRY_S, False
+                pause_s = _RETRY_S
+                is_urgent = False
             await asyncio.sleep(0 if is_urgent else pause_s)
 
     async def _follow_backlog(self, position: str) -> None:
@@ -112,7 +116,8 @@ class LogScan:
             await self._backlogs.save()
             if not (is_behind and following):
                 return
-            position, limit = following, min(2 * limit, _PAGE_MAX)
+            position = following
+            limit = min(2 * limit, _PAGE_MAX)
 
     async def _page(self, before: str, limit: int) -> tuple[str, bool]:
         async with self._lock:
@@ -137,7 +142,8 @@ class RunScan(LogScan):
     ) -> None:
         oldest = None if is_of_dropped else self._find_oldest  # drops are ordered by time, so backlogs are recent
         super().__init__(logs, name, self._visit_page, oldest=oldest, on_pass=on_pass)
-        self._reader, self._visit = reader, visit
+        self._reader = reader
+        self._visit = visit
         self._list = log_scan_queries.dropped_runs if is_of_dropped else log_scan_queries.retained_runs
         self._marked = _SavedSet(self._file.with_name(f"{name}.marked"))
 
@@ -178,7 +184,8 @@ class _SavedSet:
     """A set of strings that survives restarts. If its file is lost, the work is left to the full check."""
 
     def __init__(self, file: Path) -> None:
-        self._file, self._saved = file, frozenset[str]()
+        self._file = file
+        self._saved = frozenset[str]()
         with contextlib.suppress(OSError, ValueError, TypeError):
             self._saved = frozenset(map(str, json.loads(file.read_bytes())))
         self.items = set(self._saved)

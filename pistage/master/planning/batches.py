@@ -148,7 +148,8 @@ class _BatchBuilder:
 
         Return its index in `plans`.
         """
-        plan, findings = planned.plan, planned.findings
+        plan = planned.plan
+        findings = planned.findings
         self.secrets |= planned.secrets
         self.findings |= dict.fromkeys(findings[: limits.FINDINGS_MAX - len(self.findings)])
         size = len(wire.pack_value(to_sparse(plan)))

@@ -138,7 +138,8 @@ def submission_of(commit: Commit) -> Submission:
 
     The request's `text` is the file content that is shown to users. It is empty if the file is binary or too large.
     """
-    content, text = commit.files[commit.git.file], ""
+    content = commit.files[commit.git.file]
+    text = ""
     if len(content) <= limits.DOCUMENT_BYTES_MAX:
         with suppress(NoTextError):
             text = decode_text(content)

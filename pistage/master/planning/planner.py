@@ -292,13 +292,20 @@ class Planner:
         stores_errors: Callable[[], bool] = lambda: True,  # the same for `Plan.errors`
         is_strict: Callable[[str], bool] = lambda _: False,  # whether a project is strict
     ) -> None:
-        self._is_strict, self._knows_warnings, self._stores_layers = is_strict, knows_warnings, stores_layers
+        self._is_strict = is_strict
+        self._knows_warnings = knows_warnings
+        self._stores_layers = stores_layers
         self._knows_parameters = knows_parameters
         self._knows_computed_lists = knows_computed_lists
         self._stores_errors = stores_errors
-        self._takes_working_trees, self._knows_captions = takes_working_trees, knows_captions
-        self._given, self._knows_approvals, self._knows_fingerprints = given, knows_approvals, knows_fingerprints
-        self._languages, self._default_image, self._may_share = languages, default_image, may_share
+        self._takes_working_trees = takes_working_trees
+        self._knows_captions = knows_captions
+        self._given = given
+        self._knows_approvals = knows_approvals
+        self._knows_fingerprints = knows_fingerprints
+        self._languages = languages
+        self._default_image = default_image
+        self._may_share = may_share
         self._state_path = state_path  # changes when a snapshot is installed
         self._waiting: deque[_Job] = deque()
         self._running = 0
@@ -592,7 +599,8 @@ class Planner:
 
         This stops early when the time slice expires, but always runs at least one job.
         """
-        until, results = time.monotonic() + _SLICE_S, []
+        until = time.monotonic() + _SLICE_S
+        results = []
         with ExitStack() as stack:
 
             @cache

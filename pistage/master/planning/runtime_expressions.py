@@ -115,7 +115,8 @@ class RuntimeExpressionResolver:
 
     async def _decide_unchanged(self, snapshot: Snapshot) -> tuple[Resolution, ...]:
         """Skip or fail the tasks that `changed` skips, as far as the earlier runs that they wait for have a result."""
-        rows, decided = await task_queries.due_unchanged(snapshot), []
+        rows = await task_queries.due_unchanged(snapshot)
+        decided = []
         self._awaits_runs = bool(rows)
         for run_id, position, name, since, refusal in rows:
             if has_passed := await change_queries.has_passed_since(snapshot, run_id, name, since):
@@ -251,7 +252,8 @@ def _needed(one: _Needed, parts: Mapping[int | None, Sequence[_Needed]]) -> Need
             EndedLeg(matrix=leg.matrix or "{}", state=State(leg.state), outputs=leg.outputs or "{}")
             for leg in parts[one.position]
         )
-    state, outputs = State(one.state), one.outputs or "{}"
+    state = State(one.state)
+    outputs = one.outputs or "{}"
     return NeededTask(
         name=one.name,
         state=state,

@@ -56,7 +56,8 @@ async def fetch_branch_protection(
     is_down = is_awaited = False
     changes = {}
     for branch in sorted({*moved, *bound, *(one for one in stored if not stored[one])} & there.keys()):
-        before, answer = stored.get(branch, False), None
+        before = stored.get(branch, False)
+        answer = None
         try:
             answer = None if is_down else await at_forge.fetch_protection(branch)
         except PistageError as problem:

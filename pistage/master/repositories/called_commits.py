@@ -43,7 +43,9 @@ class CallResolver:
     """Fetches the called commits for one submission. It lists the refs of each repository once."""
 
     def __init__(self, parts: PollContext, project: str, submission: Submission) -> None:
-        self._parts, self._project, self._submission = parts, project, submission
+        self._parts = parts
+        self._project = project
+        self._submission = submission
         self._git = None if submission.commit is None else submission.commit.git
         self._listed: dict[str, Advertisement] = {}
 
@@ -70,7 +72,8 @@ class CallResolver:
         return problem.message
 
     async def _fetch(self, lister: HeadLister, name: str, ref: str) -> CalledCommit | str:
-        parts, git = self._parts, self._git
+        parts = self._parts
+        git = self._git
         async with parts.replica.reader.snapshot() as snapshot:
             project = (await project_queries.settings_of(snapshot, [self._project]))[self._project]
             called = await repository_queries.named(snapshot, self._project, name)

@@ -32,7 +32,8 @@ async def with_closing_runs(
     if command_version < versions.CLOSED_PULL_REQUESTS_SINCE:
         return replace(move, reason=f"{move.reason}, but some masters do not support `pull_request_closed` yet")
     commit = await _as_closing(reader, commit, about)
-    runs, reasons = [], [move.reason]
+    runs = []
+    reasons = [move.reason]
     for file in files:
         planned = await plan_file(planner, replace(commit, git=replace(commit.git, file=file)), project)
         if not isinstance(planned, FileRun):
@@ -51,7 +52,8 @@ async def with_retirements(
     known = [*(one.pull_request for one in reader.were_open), *(move.pull_request for move in moves)]
     bases = {about.ref: about.base for about in known if about}
     tasks = (task for move in moves for run in move.runs for task in run.plan.tasks if task.skip_reason is None)
-    handled, by_ref = {task.deploys for task in tasks}, {move.ref: move for move in moves}
+    handled = {task.deploys for task in tasks}
+    by_ref = {move.ref: move for move in moves}
     for name, about in previews.items():
         is_left = about.ref in by_ref and name not in handled and about.base != bases.get(about.ref)
         if is_left and (run := await retirement_of(planner, project, name, about, reader)):

@@ -51,7 +51,10 @@ class CommentPoster:
         url_of: Callable[[str, str], str],
         sources: CommentSources | None = None,
     ) -> None:
-        self._replica, self._remotes, self._url_of, self._sources = replica, remotes, url_of, sources
+        self._replica = replica
+        self._remotes = remotes
+        self._url_of = url_of
+        self._sources = sources
         self._last: dict[str, _LastPost] = {}  # by ref
         self.probes = RetryProbes()
 
@@ -66,7 +69,8 @@ class CommentPoster:
         A comment whose previous post failed is sent again only if `is_retry` is set, and `probes` admit it. Errors of
         the provider are recorded there and in the state instead of being raised.
         """
-        refs, unfinished = list[str](), set[str]()
+        refs = list[str]()
+        unfinished = set[str]()
         is_current = repository.standing is RepositoryStanding.SAME and not repository.is_restored
         if repository.settings.has_comments and is_current:
             async with self._replica.reader.single() as snapshot:
@@ -84,7 +88,8 @@ class CommentPoster:
             return set()
         (comment, known_problem), last = found, self._last.get(ref)
         if last is not None and last.has_failed:
-            is_due, is_recheck = is_retry and self.probes.admits(ref), False
+            is_due = is_retry and self.probes.admits(ref)
+            is_recheck = False
         else:
             is_recheck = last is not None and last.comment == comment
             is_due = last is None or not is_recheck or time.monotonic() >= last.recheck_at
@@ -95,13 +100,15 @@ class CommentPoster:
     async def _post_and_record(
         self, repository: StoredRepository, comment: OpenComment, known_problem: str, *, is_recheck: bool
     ) -> _LastPost:
-        ref, error = comment.pull_request.ref, await problem_of(self._send(repository, comment))
+        ref = comment.pull_request.ref
+        error = await problem_of(self._send(repository, comment))
         is_over = is_recheck
         if error is not None:
             ended_at = max([comment.at, *(run.finished_at or 0 for run in comment.runs)])
             is_over = self._replica.now_ms() > ended_at + limits.NOTICE_AGE_MAX_MS and error.code not in TRANSIENT_CODES
         self.probes.note(ref, error)
-        problem, is_final = str(error or "")[: limits.REASON_CHARS_MAX], is_over and not comment.unfinished_runs
+        problem = str(error or "")[: limits.REASON_CHARS_MAX]
+        is_final = is_over and not comment.unfinished_runs
         if problem not in {"", known_problem}:
             log.warning("repository=%s cannot post the comment of %s: %s", repository.name, ref, problem)
         if is_final or problem != known_problem:

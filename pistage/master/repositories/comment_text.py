@@ -123,7 +123,8 @@ def _title(run: CommentedRun, url: str) -> str:
 def _run_item(run: CommentedRun, url: str) -> str:
     icon, outcome = _OUTCOMES[run.state]
     if run.is_debugged and run.state is State.SUCCEEDED:
-        icon, outcome = _OUTCOMES[None][0], "was debugged in a shell and does not count as passed"
+        icon = _OUTCOMES[None][0]
+        outcome = "was debugged in a shell and does not count as passed"
     elif run.is_waiting:
         outcome = "is waiting for approval" if run.state is State.RUNNING else f"{outcome} and is waiting for approval"
     elif run.is_of_other_commit:
@@ -168,7 +169,8 @@ def _summary_block(summary: StepSummary, bytes_max: int) -> str:
         block = "\n\n".join([title, quoted, *[_MORE] * is_cut])
         if _size(block) <= bytes_max or not source:
             return block
-        source, is_cut = source[: max(0, int(0.9 * len(source) * bytes_max / _size(block)))], True
+        source = source[: max(0, int(0.9 * len(source) * bytes_max / _size(block)))]
+        is_cut = True
 
 
 def _folded(label: str, markdown: str) -> str:

@@ -57,7 +57,8 @@ class CommitReader(Frozen):
 
         The commit is not read, so its message and author are not filled in.
         """
-        kind, forge = kind_of(move.ref), self.at_forge
+        kind = kind_of(move.ref)
+        forge = self.at_forge
         facts = GitFacts(
             repository=self.name,
             event=kind,
@@ -89,10 +90,8 @@ class CommitReader(Frozen):
             await self.mirror.fetch(event.git_ref)
         if (text := await self.mirror.text_of(event.commit)) is None:
             return []
-        files, facts = (
-            await self.mirror.definitions_of(event.commit),
-            [self.facts_of(event, one) for one in event.moves],
-        )
+        files = await self.mirror.definitions_of(event.commit)
+        facts = [self.facts_of(event, one) for one in event.moves]
         if facts[0].branch and (queued := await self._queued_in(event)) is not None:
             push = replace(facts[0], pull_request=queued)
             if not queued.is_fork and await self._has_marked_code(event, queued):

@@ -40,7 +40,9 @@ class Deployer:
         ancestry_of: Callable[[StoredRepository], Ancestry],
         contents_of: Callable[[DeploymentCase], Awaitable[tuple[str, str]]] | None = None,
     ) -> None:
-        self._replica, self._ancestry_of, self._contents_of = replica, ancestry_of, contents_of
+        self._replica = replica
+        self._ancestry_of = ancestry_of
+        self._contents_of = contents_of
         self._workers = DueWorkers(replica, self._due, self._follow, waiting="deployment decisions are delayed")
 
     async def serve(self) -> None:

@@ -68,7 +68,8 @@ async def verdict_of(case: DeploymentCase, ancestry: Ancestry | None) -> Deploym
         rivals = [one for one in await _as_named_now(case, ancestry) if one.is_protected or not is_above_others]
         if (found := await _superseded_by(case, rivals, ancestry, verdict)).superseded:
             return found
-        doubt, question = found.doubt, found.question
+        doubt = found.doubt
+        question = found.question
         if not doubt and ancestry is not None:
             question = f"{question} {await _dropped_text(case, rivals, ancestry)}".strip()
         if not doubt and ancestry is not None and await _may_precede_unknown(case, rivals, ancestry):
@@ -103,7 +104,8 @@ async def _is_of_default_branch(case: DeploymentCase, ancestry: Ancestry | None)
 
 def _refusal_of(case: DeploymentCase, *, is_protected: bool) -> PistageError | None:
     if case.rule.repositories:
-        is_allowed, allowed = case.rule.allows(case.repository_id, case.ref), case.rule.text
+        is_allowed = case.rule.allows(case.repository_id, case.ref)
+        allowed = case.rule.text
     else:
         is_allowed = case.home is None or (is_protected and case.home == case.own.repository)
         allowed = f"the default branch of {case.home} and its tags"
@@ -144,7 +146,9 @@ def _allowing_command(case: DeploymentCase) -> str:
     If the rule allows neither the ref nor the repository, the command is suggested without options and the admin has to
     choose. Adding both would allow every combination of the listed refs and repositories.
     """
-    rule, own, more = case.rule, case.own.repository, []
+    rule = case.rule
+    own = case.own.repository
+    more = []
     if case.repository_id in rule.repository_ids:
         more = ref_options(case.ref)
     elif own and rule.repository_ids and rule.allows(rule.repository_ids[0], case.ref):
@@ -165,7 +169,8 @@ async def _dropped_text(case: DeploymentCase, rivals: Sequence[OrderedDeployment
 
     The repository's latest deployment is checked, and the task's own, which may be of another part.
     """
-    own, head = case.own, case.default_head
+    own = case.own
+    head = case.default_head
     if own.is_rollback or head is None or own.commit == head or case.environment.startswith(PREVIEWS):
         return ""
     earlier = [one for one in rivals if one.repository == own.repository]
@@ -191,7 +196,8 @@ async def _as_named_now(case: DeploymentCase, ancestry: Ancestry | None) -> list
     compared with this run's commit. A name counts as a former name if the last commit deployed under that name is in
     the history of the repository's default branch.
     """
-    own, same = case.own.repository, set()
+    own = case.own.repository
+    same = set()
     if ancestry is not None and case.default_head is not None and not case.own.is_rollback:
         newest = {one.repository: one.commit for one in reversed(case.begun) if one.commit and one.repository != own}
         same = {name for name, commit in newest.items() if await ancestry.is_ancestor(commit, case.default_head)}
@@ -205,7 +211,8 @@ async def _may_precede_unknown(case: DeploymentCase, rivals: Sequence[OrderedDep
     was committed after that time. The commit is also safe if one of its ancestors was deployed after that time, because
     the ancestor has passed this same check.
     """
-    own, known = case.own, [one for one in rivals if one.begun_at >= case.known_since]
+    own = case.own
+    known = [one for one in rivals if one.begun_at >= case.known_since]
     follows_rollback = any(one.is_rollback and one.age <= own.age for one in (own, *known))
     if not (case.known_since and case.begun) or follows_rollback:
         return False
@@ -233,12 +240,16 @@ async def _superseded_by(
     `rivals` are the environment's other deployments, latest start first. "Newer" is not transitive, so all of them are
     checked, back to the task's last rollback before this run. A later rollback supersedes only what it has replaced.
     """
-    own, doubt, question = case.own, "", ""
+    own = case.own
+    doubt = ""
+    question = ""
     # Set once this commit is found to descend from a commit that its task has deployed. That commit was not an ancestor
     # of the deployments before it, so this commit cannot be one either.
     is_ahead = False
     for at, rival in enumerate(rivals):
-        is_same_task, is_later, why = rival.has_task_of(own), rival.age > own.age, ""
+        is_same_task = rival.has_task_of(own)
+        is_later = rival.age > own.age
+        why = ""
         is_later_rollback = rival.is_rollback and is_later
         if is_by_time := _is_overruled(case, rival, rivals[at + 1 :]):
             why = f"{rival.title}, {'a rollback that was' if rival.is_rollback else 'which was'} started later"
@@ -286,7 +297,8 @@ def _is_overruled(case: DeploymentCase, rival: OrderedDeployment, before: Sequen
     let through its pause. It overrules the earlier runs that repeat a deployment or a commit from before it, or
     the release that it has replaced.
     """
-    own, is_later = case.own, rival.age > case.own.age
+    own = case.own
+    is_later = rival.age > case.own.age
     if not case.has_pauses:  # nothing else would hold an earlier run back
         return is_later and (own.is_rollback or rival.is_rollback)
     if own.is_rollback:

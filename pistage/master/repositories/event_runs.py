@@ -36,7 +36,8 @@ class EventRate:
 
         If so, the event is counted.
         """
-        times, now = self._times[is_of_fork, is_tag], time.monotonic()
+        times = self._times[is_of_fork, is_tag]
+        now = time.monotonic()
         while times and times[0] <= now - 60:
             times.popleft()
         if len(times) >= limits.EVENTS_A_MINUTE_MAX:
@@ -107,7 +108,8 @@ async def _plan(
     outcomes: list[FileRun | FileSkip] = []
     said = []
     for commit in commits:
-        planned, of_ref = await plan_file(planner, commit, project), made[commit.git.ref]
+        planned = await plan_file(planner, commit, project)
+        of_ref = made[commit.git.ref]
         if isinstance(planned, str):
             said.append(planned)
             if not await asyncio.to_thread(matches_ignoring_skip_ci, commit):

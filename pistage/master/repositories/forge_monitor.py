@@ -68,7 +68,8 @@ class ForgeMonitor(Frozen, kw_only=False):
             return await forge_queries.in_use(snapshot)
 
     async def _check(self, project: str, name: str, spec: str, changed_at: int) -> None:
-        known, registered = codec.from_json(Forge, spec), await self.remotes.load_forge(project, name)
+        known = codec.from_json(Forge, spec)
+        registered = await self.remotes.load_forge(project, name)
         found = await with_expiries(known, registered.api, registered.credentials, self.replica.now_ms())
         for warning in expiry_warnings(name, found, self.replica.now_ms()):
             log.warning("project=%s %s", project, warning)

@@ -30,7 +30,9 @@ class CommitHistory:
     """
 
     def __init__(self, parts: PollContext, repository: StoredRepository, *, may_fetch: bool = True) -> None:
-        self._parts, self._repository, self._may_fetch = parts, repository, may_fetch
+        self._parts = parts
+        self._repository = repository
+        self._may_fetch = may_fetch
         self._failures: dict[str, PistageError] = {}
 
     def without_fetches(self) -> CommitHistory:
@@ -79,7 +81,8 @@ class CommitHistory:
         The first try neither locks the clone nor contacts the Git server. If it fails, the commits are fetched and
         `read` is called again.
         """
-        parts, repository = self._parts, self._repository
+        parts = self._parts
+        repository = self._repository
         try:
             with parts.mirror_space.reading(repository.id):
                 return await read(parts.mirror_of(repository, GitRemote(url=repository.settings.url)))

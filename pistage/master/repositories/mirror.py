@@ -50,15 +50,19 @@ class MasterMirror:
     def __init__(
         self, directory: Path, remote: GitRemote, bytes_max: int, free_bytes_min: int, space: MirrorSpace | None = None
     ) -> None:
-        self._directory, self._remote, self._space = directory, remote, space
-        self._bytes_max, self._free_bytes_min = bytes_max, free_bytes_min
+        self._directory = directory
+        self._remote = remote
+        self._space = space
+        self._bytes_max = bytes_max
+        self._free_bytes_min = free_bytes_min
 
     async def fetch(self, git_ref: str) -> None:
         """Fetch a ref, or a commit by its id.
 
         Raises PistageError `too_large` if the repository exceeds the size limit, or `storage` if the disk is full.
         """
-        evictions, is_old = await self._make_room(), self._directory.exists()
+        evictions = await self._make_room()
+        is_old = self._directory.exists()
         try:
             await self._fetch(git_ref)
         except PistageError as refusal:
@@ -107,7 +111,9 @@ class MasterMirror:
         listed = await self._read(
             "ls-tree", "-r", "-l", "-z", commit, "--", f"{DIRECTORY}/", output_bytes_max=limits.MIB
         )
-        blobs, sizes, links = [], {}, {}
+        blobs = []
+        sizes = {}
+        links = {}
         for entry in listed.split(b"\0")[:-1]:
             about, _, name = entry.partition(b"\t")
             (mode, kind, blob, size), path = about.split(), name.decode(errors="replace")

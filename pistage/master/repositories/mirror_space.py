@@ -27,7 +27,8 @@ class MirrorSpace:
     """
 
     def __init__(self, directory: Path, free_bytes_min: int, locks: Mapping[str, asyncio.Lock]) -> None:
-        self._directory, self._locks = directory, locks
+        self._directory = directory
+        self._locks = locks
         self._free_bytes_min = max(free_bytes_min, limits.MIB)  # a full disk rarely reports exactly zero free bytes
         self._readers = Counter[str]()
         self._turn = asyncio.Lock()

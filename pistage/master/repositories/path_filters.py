@@ -43,7 +43,9 @@ class PathFilter:
     """
 
     def __init__(self, replica: Replica, repository_id: str, mirror: ComparedCommits, *, may_skip: bool = True) -> None:
-        self._replica, self._repository_id, self._mirror = replica, repository_id, mirror
+        self._replica = replica
+        self._repository_id = repository_id
+        self._mirror = mirror
         self._may_skip = may_skip
         self._files: CommitFiles | PistageError | None = None
         self._changed: dict[str, tuple[str, ...] | None] = {}  # changed paths, by the commit compared with

@@ -94,8 +94,10 @@ class RepositoryPoller:
     """Polls one repository for ref updates and creates their runs. Only one poll may run at a time."""
 
     def __init__(self, parts: PollContext, lister: HeadLister) -> None:
-        self._parts, self._lister = parts, lister
-        self._rate, self._looks_since_restore = event_runs.EventRate(), 0
+        self._parts = parts
+        self._lister = lister
+        self._rate = event_runs.EventRate()
+        self._looks_since_restore = 0
         self._compared: object = None  # what the last poll saw, if it completed all its work
         self._sight: _Sight | None = None
         self._remote: tuple[int, GitRemote] | None = None  # cached remote, with the fence at which it was read
@@ -122,7 +124,8 @@ class RepositoryPoller:
         asked = sight.at_forge if self._parts.replica.command_version >= versions.PUSHES_SINCE else None
         pulls = (hash(sight.pull_requests), self._knows_edits)
         saw = (repository.fence, hashlib.sha256(sight.listing).digest(), pulls, self._parts.replica.command_version)
-        has_moved, doubt = False, None
+        has_moved = False
+        doubt = None
         is_in_place = repository.standing is RepositoryStanding.SAME and not Requester.current().is_redirected
         if saw != self._compared or not is_in_place:
             self._compared = None
@@ -341,7 +344,8 @@ class RepositoryPoller:
             known = await repository_queries.commits_of_heads(snapshot, repository.id)
             reader = replace(reader, were_open=await repository_queries.pull_requests(snapshot, repository.id))
         reader = await self._with_distrust(repository, reader)
-        events, unread = events_between(known, reader.seen, reader.were_open), []
+        events = events_between(known, reader.seen, reader.were_open)
+        unread = []
         self.pushes = _pushes_in(events)
         events += edits_between(reader.were_open, reader.seen) if self._knows_edits else ()
         if reader.at_forge is not None and self._parts.replica.command_version >= versions.POSITIVE_ANSWERS_SINCE:
@@ -425,7 +429,8 @@ class RepositoryPoller:
 
     async def _take_default_branch(self, repository: StoredRepository, reader: CommitReader) -> None:
         """Record the name of the repository's default branch, and reload the cron schedules defined on it."""
-        replica, name = self._parts.replica, reader.default_branch
+        replica = self._parts.replica
+        name = reader.default_branch
         try:
             await follow_default_branch(replica, self._parts.planner, repository, await reader.read_default_branch())
         except PistageError as refusal:
@@ -456,7 +461,8 @@ class RepositoryPoller:
     async def _planned(
         self, repository: StoredRepository, reader: CommitReader, event: RepositoryEvent
     ) -> Sequence[HeadMove]:
-        first, ignores_forks = event.moves[0], repository.settings.forks is ForkRule.IGNORE
+        first = event.moves[0]
+        ignores_forks = repository.settings.forks is ForkRule.IGNORE
         if not event.commit:
             is_closed = first.ref.startswith(PULL_REQUESTS)
             return (
@@ -485,7 +491,8 @@ class RepositoryPoller:
 
     async def _closed(self, repository: StoredRepository, reader: CommitReader, move: HeadMove) -> Sequence[HeadMove]:
         """Plan the runs for a closed pull request. At the rate limit they wait, since no push can repeat this event."""
-        move, version = replace(move, reason="it was closed"), self._parts.replica.command_version
+        move = replace(move, reason="it was closed")
+        version = self._parts.replica.command_version
         about = next((one.pull_request for one in reader.were_open if one.git_ref == move.ref), None)
         if about is None or reader.at_forge is None or (about.is_fork and repository.settings.forks is ForkRule.IGNORE):
             return [move]
@@ -506,7 +513,8 @@ class RepositoryPoller:
     async def _with_runs(
         self, repository: StoredRepository, reader: CommitReader, event: RepositoryEvent, commits: list[Commit]
     ) -> list[HeadMove]:
-        replica, planner = self._parts.replica, self._parts.planner
+        replica = self._parts.replica
+        planner = self._parts.planner
         if replica.command_version < versions.RESULTS_SINCE:
             commits = [one for one in commits if not one.git.queue_branch]
             return event_runs.for_version_4(

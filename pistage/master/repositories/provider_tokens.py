@@ -35,7 +35,8 @@ class ProviderTokenIssuer:
     """
 
     def __init__(self, replica: Replica, remotes: Remotes) -> None:
-        self._replica, self._remotes = replica, remotes
+        self._replica = replica
+        self._remotes = remotes
         self._issued: dict[tuple[str, str], _IssuedToken] = {}  # by attempt id and name
         self._work = DueWork(replica, self._revoke_ended, is_new=self._concerns, waiting="tokens cannot be revoked yet")
 

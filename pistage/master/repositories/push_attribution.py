@@ -175,7 +175,8 @@ async def ask_who_pushed(replica: Replica, remotes: Remotes, run_id: str, task: 
     This is done before `task` is approved. Providers report pushes with a delay, so the query is repeated for as long
     as the information may still arrive.
     """
-    witness, pages = PushTracker(replica), 0
+    witness = PushTracker(replica)
+    pages = 0
     while replica.command_version >= versions.PUSHES_SINCE:
         async with replica.reader.snapshot() as snapshot:
             if (causes := await approval_queries.causes_of_waiting(snapshot, run_id, task)) is None:

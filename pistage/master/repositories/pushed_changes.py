@@ -18,7 +18,9 @@ class ChangeFinder:
     """Compares the commit of one repository event with earlier commits. The commit must be in the reader's mirror."""
 
     def __init__(self, replica: Replica, repository_id: str, reader: CommitReader, event: RepositoryEvent) -> None:
-        self._replica, self._repository_id, self._reader = replica, repository_id, reader
+        self._replica = replica
+        self._repository_id = repository_id
+        self._reader = reader
         self._before: Mapping[str, str] = {move.ref: move.before for move in event.moves}
         self._paths: dict[tuple[str, str, bool], tuple[str, ...] | None] = {}
 

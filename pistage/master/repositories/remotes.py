@@ -78,7 +78,8 @@ class Remotes:
     """
 
     def __init__(self, replica: Replica, secrets: SecretStore) -> None:
-        self._replica, self._secrets = replica, secrets
+        self._replica = replica
+        self._secrets = secrets
         self._session: aiohttp.ClientSession | None = None
         self._forges: dict[tuple[str, str], RegisteredForge] = {}
 
@@ -142,7 +143,8 @@ class Remotes:
                 "for a plain Git server, use --url"
             )
             raise PistageError(Code.NOT_FOUND, f"no Git provider {name[:100]!r} in project {project}", hint=hint)
-        settings, credentials = codec.from_json(Forge, row["spec"]), codec.from_json(ForgeCredentials, sealed.value)
+        settings = codec.from_json(Forge, row["spec"])
+        credentials = codec.from_json(ForgeCredentials, sealed.value)
         known = self._forges.get((project, name))
         if known is None or (known.settings, known.credentials) != (settings, credentials):
             apis = {_client_key(one.settings, one.credentials): one.api for one in self._forges.values()}

@@ -35,7 +35,8 @@ class RetryProbes:
 
     def begin_round(self, keys: Collection[str]) -> list[str]:
         """Return the keys of all open posts in the order in which to try them."""
-        self._is_temporary, self._problems = {key: one for key, one in self._is_temporary.items() if key in keys}, {}
+        self._is_temporary = {key: one for key, one in self._is_temporary.items() if key in keys}
+        self._problems = {}
         return [*(key for key in keys if key not in self._is_temporary), *self._is_temporary]
 
     def admits(self, key: str) -> bool:

@@ -34,7 +34,10 @@ class StalePatterns:
     def __init__(
         self, list_earlier_files: ListEarlierFiles, git: GitFacts, passes: Sequence[LastPass], *, retry_of: str = ""
     ) -> None:
-        self._list_earlier_files, self._git, self._passes, self._retry_of = list_earlier_files, git, passes, retry_of
+        self._list_earlier_files = list_earlier_files
+        self._git = git
+        self._passes = passes
+        self._retry_of = retry_of
         self._earlier: dict[tuple[str, str | None], CommitFiles | PistageError] = {}
         self.selecting: dict[str, tuple[str, ...]] = {}  # by task, the patterns that `failures` found to select files
 
@@ -157,7 +160,8 @@ def failure_for(key: str, task: str, stale: Sequence[str], last: LastPass) -> st
     if not stale:
         return ""
     names = shortened(", ".join(f"'{one}'" for one in stale), 300)
-    verb, when = "selects" if len(stale) == 1 else "select", f" at {last.commit[:7]}" if last.ref else ""
+    verb = "selects" if len(stale) == 1 else "select"
+    when = f" at {last.commit[:7]}" if last.ref else ""
     whose = "the task" if last.task == task else "another task"
     return (
         f"{names} in {key} {verb} no file, but did when {whose} last passed{when}: "

@@ -93,7 +93,10 @@ class StatusPoster:
         url_of: Callable[[str, str], str],
         sources: CommentSources | None = None,
     ) -> None:
-        self._replica, self._remotes, self._url_of, self._sources = replica, remotes, url_of, sources
+        self._replica = replica
+        self._remotes = remotes
+        self._url_of = url_of
+        self._sources = sources
 
     def for_comments(self) -> CommentPoster:
         """Create the poster for the pull request comments of one repository."""
@@ -124,7 +127,8 @@ class StatusPoster:
         it. If the provider rejects a status, the statuses of other commits are still posted. Raises PistageError if any
         post fails.
         """
-        batches, probes = await self._batches(repository, statuses), probes or RetryProbes()
+        batches = await self._batches(repository, statuses)
+        probes = probes or RetryProbes()
         for key in probes.begin_round(batches):
             together = batches[key]
             has_failed = all(part.problem for one in together if not one.is_posted for part in one.parts)
@@ -221,7 +225,8 @@ class StatusPoster:
             if one.is_posted:
                 await self._record(one)
         checks = [one for one in due if one.status in one.untold]
-        refusal, is_given_up = None, True
+        refusal = None
+        is_given_up = True
         for one in due:
             try:
                 if refusal is not None and (one.status.state is StatusState.SUCCESS or _is_denial(refusal)):

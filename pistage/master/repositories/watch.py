@@ -99,17 +99,25 @@ class Watch:
         by_run: dict[str, Watch],
     ) -> None:
         self._repository = repository
-        self._replica, self._looker, self._poster, self._slots = replica, looker, poster, slots
+        self._replica = replica
+        self._looker = looker
+        self._poster = poster
+        self._slots = slots
         self._deliveries: deque[tuple[str, str]] = deque(maxlen=limits.REPOSITORY_EVENTS_KEPT)  # (cause, sender)
         self._askers: dict[asyncio.Future[Any], Read[Any]] = {}
-        self._readers, self._one_viewer, self._is_over = 0, asyncio.Lock(), False
+        self._readers = 0
+        self._one_viewer = asyncio.Lock()
+        self._is_over = False
         # Expiry time and result of the last poll.
         self._recent: tuple[float, CommitReader | PistageError] | None = None
-        self._must_look, self._by_run = asyncio.Event(), by_run
-        self._status_probes, self._commenter = RetryProbes(), poster.for_comments()
+        self._must_look = asyncio.Event()
+        self._by_run = by_run
+        self._status_probes = RetryProbes()
+        self._commenter = poster.for_comments()
         self._statuses = _Posts(Requester(RequestPriority.STATUS))
         self._comments = _Posts(Requester(RequestPriority.COMMENT))
-        self._next_look_is_over, self._is_slow = asyncio.Event(), False
+        self._next_look_is_over = asyncio.Event()
+        self._is_slow = False
         self._urgency = _Urgency.PERIODIC  # of the next poll
         self._queued: asyncio.Timeout | None = None  # ends the next poll's wait for its turn
         self._requester, self._patience_s = Requester(), _PATIENCE_S  # of the latest poll
@@ -196,7 +204,8 @@ class Watch:
                 await problem_of(self._hook.doubt_if_restored(self._repository))
                 await self._look_when_due()
         finally:
-            self._is_over, self._recent = True, None
+            self._is_over = True
+            self._recent = None
             _fail(self._askers, watch_is_gone())
             for posts in (self._statuses, self._comments):
                 self._follow(posts, frozenset())
@@ -213,7 +222,8 @@ class Watch:
 
     def _end_backoff(self) -> None:
         for posts in (self._statuses, self._comments):
-            posts.failures, posts.retry_at = 0, 0.0
+            posts.failures = 0
+            posts.retry_at = 0.0
 
     def _request_look(self, urgency: _Urgency) -> None:
         if urgency < self._urgency:
@@ -223,7 +233,10 @@ class Watch:
         self._must_look.set()
 
     async def _look_when_due(self) -> None:
-        cause, failures, cut_at_s, must_recheck = "catching up", 0, math.inf, False
+        cause = "catching up"
+        failures = 0
+        cut_at_s = math.inf
+        must_recheck = False
         while True:
             async with await self._await_turn():
                 self._must_look.clear()
@@ -245,7 +258,8 @@ class Watch:
                 cut_at_s = time.monotonic()
                 self._request_look(_Urgency.REQUEST)
                 continue
-            self._patience_s, cut_at_s = max(_PATIENCE_S, 2 * self._requester.slowest_s), math.inf
+            self._patience_s = max(_PATIENCE_S, 2 * self._requester.slowest_s)
+            cut_at_s = math.inf
             failures = 0 if problem is None else failures + 1
             if not (failures or must_recheck or self._deliveries):
                 self._hook.expect_nothing()
@@ -293,7 +307,8 @@ class Watch:
             self._recent = None if reader is None else (time.monotonic() + _RECENT_S, reader)
         except PistageError as problem:
             if self._requester.is_cut_short:
-                self._askers, askers = askers | self._askers, {}
+                self._askers = askers | self._askers
+                askers = {}
                 raise
             wait_s = problem.wait_s if isinstance(problem, RateLimitedError) else _RECENT_S
             self._recent = (time.monotonic() + wait_s, problem)

@@ -36,11 +36,14 @@ class Watcher:
     """
 
     def __init__(self, parts: PollContext, poster: StatusPoster) -> None:
-        self._parts, self._poster, self._replica = parts, poster, parts.replica
+        self._parts = parts
+        self._poster = poster
+        self._replica = parts.replica
         self._watches: dict[str, Watch] = {}  # by repository id
         self._by_run: dict[str, Watch] = {}  # the watch that posts each run's status, by run id
         self._changed: set[tuple[str, str]] = set()  # (project, repository name)
-        self._has_changed, self._is_settled = asyncio.Event(), asyncio.Event()
+        self._has_changed = asyncio.Event()
+        self._is_settled = asyncio.Event()
         self._is_leading = False
         self._replica.on_applied(self._note)
 
@@ -125,7 +128,8 @@ class Watcher:
         running_as: dict[tuple[str, str], tuple[str, asyncio.Task[None]]] = {}
 
         def begin(repository: StoredRepository) -> None:
-            looker, server = RepositoryPoller(self._parts, lister), urlsplit(repository.settings.url).netloc
+            looker = RepositoryPoller(self._parts, lister)
+            server = urlsplit(repository.settings.url).netloc
             watch = Watch(repository, self._replica, looker, self._poster, slots=slots[server], by_run=self._by_run)
             self._watches[repository.id] = watch
             running_as[repository.project, repository.name] = repository.id, group.create_task(watch.serve())

@@ -54,7 +54,9 @@ class ContentDigests:
         history_of: Callable[[StoredRepository], CommitHistory],
         opened_trees: Callable[[], Container[str]] = tuple,
     ) -> None:
-        self._bundles, self._history_of, self._opened_trees = bundles, history_of, opened_trees
+        self._bundles = bundles
+        self._history_of = history_of
+        self._opened_trees = opened_trees
         self._recent: BoundedCache[str] = BoundedCache(_RECENT_BYTES)
         self._selections: BoundedCache[SelectedFiles] = BoundedCache(_RECENT_BYTES)
 
@@ -197,7 +199,8 @@ def _among(paths: Sequence[str], patterns: Patterns) -> list[str]:
 
 
 def _digests_of(top: str, prefix: str, files: Sequence[tree.WorkingFile], patterns: Patterns) -> Mapping[str, str]:
-    passes, found = expression_of_list(patterns).fullmatch, {}
+    passes = expression_of_list(patterns).fullmatch
+    found = {}
     for one in files:
         if one.mode == tree.SUBMODULE or not passes(path := prefix + one.path):
             continue

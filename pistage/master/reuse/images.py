@@ -32,7 +32,8 @@ _NOTE_CHARS_MAX: Final = 1_000
 _POLL_S: Final = 0.02
 #: How long after an election an agent may take to connect. In a single user's local cluster, the agent gets longer,
 #: because it starts together with the master.
-_CONNECT_S, _OWN_CONNECT_S = 3.0, 15.0
+_CONNECT_S = 3.0
+_OWN_CONNECT_S = 15.0
 
 
 class ImageCheck:
@@ -45,7 +46,9 @@ class ImageCheck:
     """
 
     def __init__(self, sessions: Sessions, *, is_personal: bool, lookups: TagLookups | None = None) -> None:
-        self._sessions, self._is_personal, self._lookups = sessions, is_personal, lookups
+        self._sessions = sessions
+        self._is_personal = is_personal
+        self._lookups = lookups
         self._answers: dict[object, wire.ImageIds | None] = {}
         #: Notes from the last `change_for` call about tags that were assumed unchanged without checking their registry.
         self.notes: tuple[str, ...] = ()
@@ -55,7 +58,8 @@ class ImageCheck:
 
         Returns "" if they are unchanged.
         """
-        old, self.notes = json.loads(source["images"]), ()
+        old = json.loads(source["images"])
+        self.notes = ()
         policies = {name: policy for name, policy in policies_of(task).items() if policy is not None}
         tags = {
             name: pin

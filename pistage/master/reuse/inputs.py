@@ -82,7 +82,9 @@ class KeyMaker:
     """
 
     def __init__(self, replica: Replica, contents: ContentDigests, run: DueRun) -> None:
-        self._replica, self._contents, self._run = replica, contents, run
+        self._replica = replica
+        self._contents = contents
+        self._run = run
         self._files: dict[tuple[Patterns, bool], _Files] = {}
         self._problem: PistageError | None = None  # error from reading the commit, which is not retried in this round
         self._stale: StalePatterns | None = None
@@ -98,7 +100,8 @@ class KeyMaker:
         """
         if task.reuse is None:
             return (), ""
-        key, patterns = "reuse.paths", task.reuse.paths
+        key = "reuse.paths"
+        patterns = task.reuse.paths
         try:
             files = await self._files_of(task)
         except PistageError as problem:
@@ -123,7 +126,8 @@ class KeyMaker:
         async with self._replica.reader.snapshot() as snapshot:
             secrets = await _secret_versions(snapshot, run, due["position"], task)
             stored = await file_queries.files_at_start(snapshot, run["id"], task)
-        files, artifacts = await self._files_of(task), await self._contents.of_artifacts(stored)
+        files = await self._files_of(task)
+        artifacts = await self._contents.of_artifacts(stored)
         owner = self._run.owners[due["position"]]
         inputs = TaskInputs(
             scope=(owner.project, owner.pipeline, owner.action, owner.repository_id, str(self._run.git is None)),
@@ -147,13 +151,15 @@ class KeyMaker:
         )
 
     def _dates_of(self, task: Task) -> dict[str, str]:
-        dates, nominal = date_variables(task, self._run.scheduled, self._run.git), self._run.row["nominal"]
+        dates = date_variables(task, self._run.scheduled, self._run.git)
+        nominal = self._run.row["nominal"]
         return dates if nominal is None else dates | {"PISTAGE_SCHEDULED_AT": str(nominal)}
 
     async def _files_of(self, task: Task) -> _Files:
         if task.checkout is None or task.reuse is None or (git := self._run.git) is None:
             return _Files()
-        patterns, is_of_tree = task.reuse.paths, _is_of_local_tree(git)
+        patterns = task.reuse.paths
+        is_of_tree = _is_of_local_tree(git)
         wanted = (patterns, is_of_tree and task.checkout.has_submodules)
         if wanted not in self._files and is_of_tree:
             digests = await self._contents.of_tree(git.directory, patterns, has_submodules=wanted[1])

@@ -31,7 +31,10 @@ class TagLookups:
     """
 
     def __init__(self, replica: Replica, secrets: SecretStore, audit: AuditRecorder, sources: SecretSources) -> None:
-        self._replica, self._secrets, self._audit, self._sources = replica, secrets, audit, sources
+        self._replica = replica
+        self._secrets = secrets
+        self._audit = audit
+        self._sources = sources
 
     async def load_agents(self, run: Row, task: Task) -> list[AgentInfo]:
         """Return the agents that can resolve image tags, and that the task's project and label constraints allow."""

@@ -29,7 +29,9 @@ class MergeProof:
     """Checks results for one round of decisions about a run of `commit` on the default branch."""
 
     def __init__(self, sources: MergeSources, repository: StoredRepository, commit: str) -> None:
-        self._sources, self._repository, self._commit = sources, repository, commit
+        self._sources = sources
+        self._repository = repository
+        self._commit = commit
         self._pulls: Sequence[MergedPullRequest] | None = None
         self._known: dict[tuple[str, str], int | None] = {}
         self.problem = ""  # why a proof could not be completed; none is tried after that
@@ -51,7 +53,8 @@ class MergeProof:
             return None
         if self._pulls is None:
             self._pulls = await forge.fetch_merged_pulls()
-        history, queued = self._sources.history_of(self._repository), queued_in(ref, {})
+        history = self._sources.history_of(self._repository)
+        queued = queued_in(ref, {})
         for pull in self._pulls:
             about = pull.about
             is_its_ref = queued.number == about.number if queued else ref in {about.ref, BRANCHES + about.branch}

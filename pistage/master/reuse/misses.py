@@ -27,9 +27,12 @@ class MissExplainer:
     """
 
     def __init__(self, replica: Replica, contents: ContentDigests, run: DueRun) -> None:
-        self._replica, self._contents, self._run = replica, contents, run
+        self._replica = replica
+        self._contents = contents
+        self._run = run
         self._changed: dict[tuple[str, tuple[str, ...]], list[str]] = {}
-        repository, git = run.repository, run.git
+        repository = run.repository
+        git = run.git
         self._refs = [""]
         if repository is not None and git is not None:
             default = BRANCHES + repository.default_branch
@@ -48,7 +51,8 @@ class MissExplainer:
         return "; ".join(filter(None, reasons)) or vague
 
     def _fate_of(self, same: Row) -> str:
-        state, title = State(same["state"]), same["title"]
+        state = State(same["state"])
+        title = same["title"]
         if not state.is_terminal:
             return f"{title} has the same inputs, and has not finished yet"
         if state is not State.SUCCEEDED:
@@ -84,7 +88,9 @@ class MissExplainer:
         return listed and f"changed since {last['title']}: {listed}{more}"
 
     async def _files_since(self, commit: str, keyed: KeyedTask) -> list[str]:
-        repository, git, reuse = self._run.repository, self._run.git, keyed.task.reuse
+        repository = self._run.repository
+        git = self._run.git
+        reuse = keyed.task.reuse
         if repository is None or git is None or reuse is None:
             return []
         if (commit, reuse.paths) not in self._changed:

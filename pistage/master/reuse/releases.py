@@ -59,8 +59,10 @@ async def _digest_of(replica: Replica, digests: ContentDigests, case: Deployment
         received = [await file_queries.files_at_start(snapshot, case.run_id, job) for job in jobs]
     if jobs[0].approval is not None and json.loads(jobs[0].approval.inputs):
         return None  # the approver chooses some contents
-    commit, has_outputs = case.own.commit, _receives_outputs(codec.from_json(Task, rows[0]["spec"]))
-    has_checkout, has_volumes = jobs[0].checkout is not None, any(one.mounts for one in jobs[0].containers)
+    commit = case.own.commit
+    has_outputs = _receives_outputs(codec.from_json(Task, rows[0]["spec"]))
+    has_checkout = jobs[0].checkout is not None
+    has_volumes = any(one.mounts for one in jobs[0].containers)
     has_inputs = any(received) or has_outputs or (has_checkout and case.stored is not None)
     needs_commit = not has_inputs or has_volumes or any(any(absent_variables(step)) for step in jobs[0].steps())
     if case.stored is None and (needs_commit or (has_checkout and commit)):

@@ -57,7 +57,9 @@ class ReuseDecider:
         merges: MergeSources,
     ) -> None:
         self._merges = merges
-        self._replica, self._contents, self._new_image_check = replica, contents, new_image_check
+        self._replica = replica
+        self._contents = contents
+        self._new_image_check = new_image_check
         self._slots = RepositorySlots(replica, _RUNS_AT_ONCE)
         self._has_held = False  # a run with due tasks is waiting for its concurrency group
         waiting = "result reuse decisions are delayed"
@@ -92,7 +94,8 @@ class ReuseDecider:
                     return False
                 run = await _load_run(snapshot, run_id, due)
             one_round = _Round(self._replica, self._contents, self._new_image_check(), run, self._merges)
-            decisions, size = [], 0
+            decisions = []
+            size = 0
             for task in due:
                 decisions.append(await one_round.decision(task))
                 if (size := size + len(codec.to_json(ReuseDecision, decisions[-1]))) > _COMMAND_BYTES_MAX:
@@ -109,8 +112,12 @@ class _Round:
     def __init__(
         self, replica: Replica, contents: ContentDigests, images: ImageCheck, run: DueRun, merges: MergeSources
     ) -> None:
-        self._replica, self._contents, self._images, self._run = replica, contents, images, run.row
-        self._keys, self._misses = KeyMaker(replica, contents, run), MissExplainer(replica, contents, run)
+        self._replica = replica
+        self._contents = contents
+        self._images = images
+        self._run = run.row
+        self._keys = KeyMaker(replica, contents, run)
+        self._misses = MissExplainer(replica, contents, run)
         self._owners = run.owners
         self._proof = MergeProof(merges, run.repository, run.git.commit) if run.repository and run.git else None
 

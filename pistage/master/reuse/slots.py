@@ -18,7 +18,8 @@ class RepositorySlots:
     """
 
     def __init__(self, replica: Replica, count: int) -> None:
-        self._replica, self._count = replica, count
+        self._replica = replica
+        self._count = count
         self._slots: WeakValueDictionary[str | None, asyncio.Semaphore] = WeakValueDictionary()
 
     @asynccontextmanager

@@ -252,7 +252,8 @@ async def _claims(snapshot: Snapshot, row: Row, target: DeploymentTarget | None,
     if row["is_untrusted"]:
         reason = "runs that are marked untrusted get no identity tokens"
         raise PistageError(Code.FORBIDDEN, reason, hint="run this step in a trusted run")
-    project, pipeline = row["project"], row["name"]
+    project = row["project"]
+    pipeline = row["name"]
     suffix = "" if row["repository_id"] is None else await branch_suffix(snapshot, row)
     action = await guarded_code.action_for_token(snapshot, row, use)
     claims = {

@@ -32,7 +32,8 @@ class CredentialHelpers:
 
     async def fetch(self, name: str, registry: str) -> RegistryLogin:
         """Return a login. Raises PistageError `unavailable` if the helper is too slow, or else `conflict`."""
-        program, key = f"docker-credential-{name}", (name, registry)
+        program = f"docker-credential-{name}"
+        key = (name, registry)
         try:
             async with asyncio.timeout(_ANSWER_S), self._locks[key]:
                 if key not in self._known or time.monotonic() >= self._known[key][1]:

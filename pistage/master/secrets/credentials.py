@@ -47,7 +47,8 @@ class Credentials:
     """
 
     def __init__(self, replica: Replica, store: SecretStore) -> None:
-        self._replica, self._store = replica, store
+        self._replica = replica
+        self._store = store
 
     async def put_webhook(self, command: PutWebhook) -> Outcome:
         """Create or update a webhook through Raft, and encrypt its signing secret if possible.
@@ -71,7 +72,8 @@ class Credentials:
 
         Its credentials are encrypted, provided that every master can decrypt them.
         """
-        name, receiver = SECRET_OF_RECEIVER + command.name, command.receiver
+        name = SECRET_OF_RECEIVER + command.name
+        receiver = command.receiver
         async with self._store.sealing(command.project, name) as seal:
             if seal is not None:
                 hidden = ReceiverCredentials(url=receiver.url, headers=receiver.headers, secret=receiver.secret)

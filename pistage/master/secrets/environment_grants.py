@@ -126,7 +126,8 @@ async def refuse_unless_owned(
 
 async def refuse_unless_admitted(snapshot: Snapshot, task: Row, target: DeploymentTarget, what: str) -> None:
     """Raise PistageError unless a task meets the rule of its environment and holds the lock, so that it gets `what`."""
-    reason, rule = f"{what} belongs to the environment {target.name!r}", target.rule
+    reason = f"{what} belongs to the environment {target.name!r}"
+    rule = target.rule
     if not (task["has_repository"] and rule.allows(task["repository_id"], task["ref"] or "")):
         own = f"{ref_text(task['ref'])} of {task['repository']}" if task["has_repository"] else "no current repository"
         message = f"{reason}, which is for {rule.text}, and this run is for {own}"
@@ -154,7 +155,8 @@ def is_approved(approval: Row | None, approved_by: tuple[str, ...]) -> bool:
     """
     if approval is None:
         return False
-    who, terms = codec.from_json(Approver, approval["approver"]), codec.from_json(ApprovalTerms, approval["terms"])
+    who = codec.from_json(Approver, approval["approver"])
+    terms = codec.from_json(ApprovalTerms, approval["terms"])
     return not approved_by or satisfies_approved_by(who, terms, approved_by)
 
 

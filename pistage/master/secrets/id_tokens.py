@@ -63,7 +63,9 @@ class IdTokenSigner:
         rsa_keys: RsaKeys | None = None,
         algorithm: Literal["ES256", "RS256"] = "ES256",
     ) -> None:
-        self._keys, self._issuer, self._algorithm = keys, issuer.rstrip("/"), algorithm
+        self._keys = keys
+        self._issuer = issuer.rstrip("/")
+        self._algorithm = algorithm
         self._rsa_keys = rsa_keys if issuer else None
 
     async def serve(self) -> None:

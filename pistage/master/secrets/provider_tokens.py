@@ -43,7 +43,9 @@ async def tokens_to_create(snapshot: Snapshot, run: Row, uses: Sequence[StepSecr
 
 async def _refuse_unless_of_ref(snapshot: Snapshot, run: Row, settings: Repository, *, moves_refs: bool) -> None:
     """Check the refs of a grant. Without any, a token that `moves_refs` must not bypass the refs of other rules."""
-    branches, tags, what = [*settings.token_branches], [*settings.token_tags], "write"
+    branches = [*settings.token_branches]
+    tags = [*settings.token_tags]
+    what = "write"
     repository = await repository_queries.with_id(snapshot, run["repository_id"])
     if repository is not None and moves_refs and not (branches or tags):
         branches = await repository_queries.bound_refs(snapshot, repository, "branches")

@@ -101,11 +101,14 @@ def _of_other_repository(run: Row, name: str, rules: list[SecretRule]) -> Pistag
         shown = SecretRule(repositories=tuple(repository for rule in rules for repository in rule.repositories))
     former = next((rule for rule in rules if run["repository"] in rule.repositories), None)
     why = f"this run is for {run['repository']}"
-    hint, remedy = None, None
+    hint = None
+    remedy = None
     if run["repository_id"] is None:
-        why, hint = "this run has no repository", "push the commit; submitted runs never get this secret"
+        why = "this run has no repository"
+        hint = "push the commit; submitted runs never get this secret"
     elif not run["has_repository"]:
-        why, hint = "the repository of this run was removed", "push a new commit"
+        why = "the repository of this run was removed"
+        hint = "push a new commit"
     elif run["is_untrusted"]:
         hint = how_to_run_trusted(run)
     elif former is not None:

@@ -37,7 +37,8 @@ class RsaKeys:
     """
 
     def __init__(self, replica: Replica, store: SecretStore, cluster_keys: Sequence[ClusterKey]) -> None:
-        self._replica, self._store = replica, store
+        self._replica = replica
+        self._store = store
         self._keys: dict[str, RSAPrivateKey | None] = {SECRET_OF_ISSUER + key.fingerprint: None for key in cluster_keys}
         self._loading = asyncio.Lock()
 

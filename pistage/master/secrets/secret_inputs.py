@@ -40,7 +40,8 @@ class SecretInputStore:
     """
 
     def __init__(self, replica: Replica, store: SecretStore) -> None:
-        self._replica, self._store = replica, store
+        self._replica = replica
+        self._store = store
         self.has_passwords_left = True  # whether stored pipeline files may still contain plaintext passwords
 
     def name(self, value: str) -> str:

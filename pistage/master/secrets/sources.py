@@ -38,7 +38,8 @@ class SecretSources:
             "env": self._from_variable,
             "vault": self._from_vault,
         }
-        self._vault, self._helpers = VaultReader(settings), CredentialHelpers()
+        self._vault = VaultReader(settings)
+        self._helpers = CredentialHelpers()
 
     async def read_all(self, places: Mapping[str, str]) -> dict[str, str]:
         """Read each secret from its source in `places`, and return the values by name.
@@ -63,14 +64,17 @@ class SecretSources:
 
     async def read_login(self, stored: StoredLogin, registry: str) -> RegistryLogin:
         """Complete a login from its source. Raises PistageError, but never `not_found`, which means "no login"."""
-        username, password, (kind, _, name) = stored.username, stored.password, stored.source.partition(":")
+        username = stored.username
+        password = stored.password
+        kind, _, name = stored.source.partition(":")
         try:
             if kind == "helper":
                 if name not in self._settings.credential_helpers:
                     _refuse_unnamed(stored.source, "credential_helpers")
                 given = await self._helpers.fetch(name, registry)
                 # "<token>" stands for an OAuth 2 refresh token, which has no user.
-                username, password = username or given.username.replace("<token>", ""), given.password
+                username = username or given.username.replace("<token>", "")
+                password = given.password
             elif stored.source and username:
                 password = await self.read(stored.source)
             elif stored.source:

@@ -246,11 +246,13 @@ class SecretStore:
                 hint="copy the file to all of them, restart them, and check `pistage cluster status`",
             )
         async with self._changing:
-            key, count = self._made_key(), 0
+            key = self._made_key()
+            count = 0
             new_key: DataKey | None = key
             while anew := await self._sealed_anew(key.id):
                 await self._replica.propose(SealAnew(secrets=anew, new_key=new_key))
-                new_key, count = None, count + len(anew)
+                new_key = None
+                count = count + len(anew)
             return count
 
     async def _sealed_anew(self, key_id: str) -> tuple[SealedSecret, ...]:
@@ -320,7 +322,8 @@ class SecretStore:
 
     def _made_key(self) -> DataKey:
         wrapping = next(iter(self._keys.values()))
-        key_id, key = wire.new_id(), os.urandom(KEY_BYTES)
+        key_id = wire.new_id()
+        key = os.urandom(KEY_BYTES)
         self._opened[key_id] = key
         wrapped = seal(wrapping.derive(_WRAPS), key, "data key", key_id)
         return DataKey(id=key_id, wrapped=wrapped, wrapped_by=wrapping.fingerprint)

@@ -56,7 +56,8 @@ class PasswordMigration:
     """
 
     def __init__(self, replica: Replica, given: SecretInputStore) -> None:
-        self._replica, self._given = replica, given
+        self._replica = replica
+        self._given = given
 
     async def serve(self) -> None:
         """Encrypt the plaintext registry passwords in stored pipeline files, and do so again whenever more are stored.
@@ -124,7 +125,8 @@ class PasswordMigration:
 
         Reading continues after the database row `after`. Returns None if there are no more rows.
         """
-        found, size = _Found(after), 0
+        found = _Found(after)
+        size = 0
         with closing(connect_reader(self._replica.reader.path)) as db:
             for row, text, owner, *key in secret_queries.texts_with_passwords(db, of, after, first_run):
                 found.row = row

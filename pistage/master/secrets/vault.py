@@ -67,7 +67,9 @@ class VaultReader:
         """
         if not self._settings.vault or self._settings.vault_token_file is None:
             return
-        renewed, due_s, trouble = None, 0.0, ""
+        renewed = None
+        due_s = 0.0
+        trouble = ""
         while True:
             try:
                 headers = await asyncio.to_thread(self._headers)

@@ -52,7 +52,8 @@ class SplitResolver:
     """Creates the jobs of each task with `split` once its dependencies have finished. Run `serve` on the leader."""
 
     def __init__(self, replica: Replica, contents: ContentDigests) -> None:
-        self._replica, self._contents = replica, contents
+        self._replica = replica
+        self._contents = contents
         self._slots = RepositorySlots(replica, _RUNS_AT_ONCE)
         self._workers = DueWorkers(replica, self._due, self._resolve_patiently, waiting="test splitting is delayed")
 
@@ -83,7 +84,8 @@ class SplitResolver:
     async def _resolve(self, run_id: str, *, may_wait: bool = False) -> bool:
         async with self._slots.hold(run_id):
             async with self._replica.reader.snapshot() as snapshot:
-                row, run = await task_queries.due_to_split(snapshot, run_id), await split_queries.run(snapshot, run_id)
+                row = await task_queries.due_to_split(snapshot, run_id)
+                run = await split_queries.run(snapshot, run_id)
                 if row is None or run is None:
                     return False
                 due = await load_due_task(snapshot, row, await asyncio.to_thread(groups_read, row["spec"]))
@@ -111,7 +113,9 @@ class _Source:
     def __init__(self, contents: ContentDigests, git: GitFacts | None, repository: StoredRepository | None) -> None:
         if git is None or (repository is None and git.event is not GitEvent.LOCAL):
             raise PistageError(Code.NOT_FOUND, "its files cannot be divided, because the run has no repository")
-        self._contents, self._git, self._repository = contents, git, repository
+        self._contents = contents
+        self._git = git
+        self._repository = repository
         self._paths: list[str] = []
 
     async def files_of(self, task: Task) -> tuple[list[str], str]:
@@ -123,7 +127,8 @@ class _Source:
         elif self._repository is None:
             has_submodules = task.checkout.has_submodules
             digests = await self._contents.of_tree(self._git.directory, given, has_submodules=has_submodules)
-            paths, digest = list(digests), digest_of_files(sorted(digests), digests)
+            paths = list(digests)
+            digest = digest_of_files(sorted(digests), digests)
         else:
             paths, digest = await self._read_commit(self._repository, task)
         checked_out = filter(expression_of_list(given).fullmatch, paths)
@@ -137,7 +142,8 @@ class _Source:
         return self._paths, selected.digest
 
     async def _read_commit(self, repository: StoredRepository, task: Task) -> tuple[list[str], str]:
-        contents, commit = self._contents, self._git.commit
+        contents = self._contents
+        commit = self._git.commit
         try:
             self._paths = self._paths or await contents.paths_in(repository, commit)
             [digest] = await contents.of_commit(repository, commit, [task.reuse.paths]) if task.reuse else [""]
@@ -151,7 +157,9 @@ class _Divider:
     """Divides the files of one task, separately for each combination of a surrounding matrix."""
 
     def __init__(self, replica: Replica, source: _Source, pipeline: tuple[str, ...]) -> None:
-        self._replica, self._source, self._pipeline = replica, source, pipeline
+        self._replica = replica
+        self._source = source
+        self._pipeline = pipeline
         self._partitions: dict[str, tuple[int, ...]] = {}
 
     async def with_shares(self, made: Resolution, task: Task) -> Resolution:
@@ -163,9 +171,11 @@ class _Divider:
             if leg.skip_reason is not None:
                 legs.append(leg)
                 continue
-            job, values = task_of_job(task, leg.variant), loads(leg.matrix)
+            job = task_of_job(task, leg.variant)
+            values = loads(leg.matrix)
             place = [one.kind for one in job.late].index(LateKind.SHARE)
-            number, combination = int(str(values.pop(SPLIT_NUMBER))), repr(values)
+            number = int(str(values.pop(SPLIT_NUMBER)))
+            combination = repr(values)
             if combination not in shares:
                 title = f"{task.name}:{LegValues(values=values).label}" if values else task.name
                 shares[combination] = await self._shares(with_runtime_values(job, leg.values), title)
@@ -181,7 +191,8 @@ class _Divider:
     async def _shares(self, task: Task, title: str) -> list[Share]:
         assert task.split is not None and task.matrix is not None, "the planner has checked this"
         files, inputs = await self._source.files_of(task)
-        units, jobs = await asyncio.to_thread(units_of, task.split, files), task.matrix.split_jobs
+        units = await asyncio.to_thread(units_of, task.split, files)
+        jobs = task.matrix.split_jobs
         key = hashlib.sha256(json.dumps([self._pipeline, title, inputs, jobs, units]).encode()).hexdigest()
         async with self._replica.reader.snapshot() as snapshot:
             times_ms = await split_queries.times_ms(snapshot, self._pipeline, title)

@@ -8,7 +8,8 @@ from typing import Any, Final
 from pistage.config.services import SingleSignOn
 from pistage.value import Frozen, Hidden
 
-_EMAIL, _VERIFIED = "email", "email_verified"
+_EMAIL = "email"
+_VERIFIED = "email_verified"
 #: A Git provider that acts as the identity provider puts the user's login name in one of these claims.
 _LOGIN_CLAIMS: Final = ("preferred_username", "nickname")
 
@@ -37,7 +38,8 @@ def user_in(
 ) -> ProviderUser:
     """Build the user from an ID token's claims and userinfo. `failure` is the error of the userinfo request, if any."""
     claims = {**userinfo, **token}
-    email, name = _text(claims, _EMAIL), _text(claims, settings.name_claim)
+    email = _text(claims, _EMAIL)
+    name = _text(claims, settings.name_claim)
     # `email_verified` applies only to the address in the same set of claims. Some providers send it as a string.
     verdicts = {str(one.get(_VERIFIED)).lower() for one in (token, userinfo) if _text(one, _EMAIL) == email}
     address = email if "true" in verdicts and "false" not in verdicts else ""

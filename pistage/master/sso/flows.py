@@ -49,7 +49,8 @@ class SsoFlows:
     """Starts SSO login flows, and verifies flows that were started by any master with the same `key`."""
 
     def __init__(self, key: str, now_ms: Callable[[], int]) -> None:
-        self._key, self._now_ms = key.encode(), now_ms
+        self._key = key.encode()
+        self._now_ms = now_ms
 
     def begin(self, secret: str, page: str, *, is_link: bool = False) -> SsoFlow:
         """Start an SSO login, and return the values that protect it.

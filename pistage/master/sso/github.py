@@ -53,7 +53,8 @@ class GitHubLogin(IdentityProvider):
         self, settings: SingleSignOn, public_url: str, stored: StoredClient | None = None, *, api_url: str
     ) -> None:
         super().__init__(settings, public_url, stored)
-        self._oauth_url, self._api_url = settings.issuer.removesuffix("/") + "/login/oauth", api_url
+        self._oauth_url = settings.issuer.removesuffix("/") + "/login/oauth"
+        self._api_url = api_url
 
     async def login_url(self, flow: SsoFlow, *, is_forced: bool = False) -> str:
         """Return the authorization URL. GitHub cannot be made to ask for credentials, but only for an account."""

@@ -23,7 +23,8 @@ class LogoutCookies:
 
     def __init__(self, public_url: str, session_cookie: str) -> None:
         self._api = URL(f"{public_url}/api/v1/")
-        self._token, self._logged_out = f"sso_id_{session_cookie}", f"sso_out_{session_cookie}"
+        self._token = f"sso_id_{session_cookie}"
+        self._logged_out = f"sso_out_{session_cookie}"
 
     def note_login(self, response: web.Response, id_token: str) -> None:
         """Remember that the browser has logged in at the provider."""
@@ -46,5 +47,6 @@ class LogoutCookies:
         return bool(request.cookies.get(self._logged_out))
 
     def _set(self, response: web.Response, name: str, route: str, value: str, age_s: int) -> None:
-        path, is_secure = self._api.raw_path + route, self._api.scheme == "https"
+        path = self._api.raw_path + route
+        is_secure = self._api.scheme == "https"
         response.set_cookie(name, value, max_age=age_s, path=path, httponly=True, samesite="Lax", secure=is_secure)

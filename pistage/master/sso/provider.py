@@ -33,7 +33,8 @@ _ANSWER_BYTES_MAX: Final = limits.MIB
 _REQUESTS_AT_ONCE: Final = 20  # further requests wait for a connection, within their timeout
 _ALIVE_S: Final = 5.0  # users are redirected only to a provider that responded this recently
 _KEPT_S: Final = 600.0  # cache lifetime, which bounds how long a revoked key is accepted
-_BASIC, _POST = "client_secret_basic", "client_secret_post"
+_BASIC = "client_secret_basic"
+_POST = "client_secret_post"
 _MEANWHILE: Final = "try again later; existing logins and tokens continue to work"
 
 Answer = TypeVar("Answer")
@@ -54,7 +55,8 @@ class IdentityProvider:
     """
 
     def __init__(self, settings: SingleSignOn, public_url: str, stored: StoredClient | None = None) -> None:
-        self.settings, self._redirect_uri = settings, public_url + CALLBACK_PATH
+        self.settings = settings
+        self._redirect_uri = public_url + CALLBACK_PATH
         self.is_git_provider = stored is not None
         self._secret = (
             stored.secret if stored else read_token_file(settings.client_secret_file, what="sso.client_secret_file")
@@ -118,7 +120,8 @@ class IdentityProvider:
         return replace(await self._user_of(metadata, tokens, flow.nonce), id_token=tokens.id_token)
 
     async def _user_of(self, metadata: ProviderMetadata, tokens: ProviderTokens, nonce: str) -> ProviderUser:
-        settings, claims = self.settings, await self._verified(tokens.id_token, metadata.issuer, nonce)
+        settings = self.settings
+        claims = await self._verified(tokens.id_token, metadata.issuer, nonce)
         if not (settings.userinfo and metadata.userinfo_endpoint and lacks_claims(settings, claims)):
             return user_in(settings, claims, {})
         headers = {"Authorization": f"Bearer {tokens.access_token}"}
@@ -160,7 +163,8 @@ class IdentityProvider:
     async def _redeem_by(self, method: str, url: str, form: dict[str, str]) -> ProviderTokens:
         client_id = self.settings.client_id
         if method == _POST:
-            headers, form = {}, form | {"client_id": client_id, "client_secret": self._secret}
+            headers = {}
+            form = form | {"client_id": client_id, "client_secret": self._secret}
         else:  # RFC 6749, section 2.3.1
             pair = f"{quote(client_id, safe='')}:{quote(self._secret, safe='')}"
             headers = {"Authorization": f"Basic {b64encode(pair.encode()).decode()}"}
@@ -176,7 +180,8 @@ class IdentityProvider:
         """
         from pistage.master.sso import id_token  # noqa: PLC0415 - slow to import
 
-        settings, began_s = self.settings, time.monotonic()
+        settings = self.settings
+        began_s = time.monotonic()
         for oldest_s in (began_s - _KEPT_S, began_s):
             keys = (await self._keys.get(oldest_s)).keys
             claims = id_token.verified_claims(token, keys, issuer=issuer, client_id=settings.client_id, nonce=nonce)
@@ -243,12 +248,11 @@ class IdentityProvider:
         )
 
     def _silence(self, error: Exception) -> PistageError:
-        reason, hint = truncate_end(str(error), 200) or type(error).__name__, _MEANWHILE
+        reason = truncate_end(str(error), 200) or type(error).__name__
+        hint = _MEANWHILE
         if isinstance(error, aiohttp.ClientConnectorCertificateError):
-            reason, hint = (
-                "its certificate is not trusted",
-                "set sso.ca of the masters to the file with its CA certificate",
-            )
+            reason = "its certificate is not trusted"
+            hint = "set sso.ca of the masters to the file with its CA certificate"
         elif isinstance(error, aiohttp.ClientConnectorError):
             reason = "the connection to its host failed"
         elif isinstance(error, TimeoutError):

@@ -110,7 +110,8 @@ class BackupCatalog:
     def pending(self, *, is_run: bool) -> Iterator[tuple[str, int, int]]:
         """Yield the name of each incomplete run or bundle, how many came before it, and their total."""
         rows = "FROM item WHERE NOT is_complete AND is_run = ?"
-        total, last = self.db.execute(f"SELECT COUNT(*) {rows}", (is_run,)).fetchone()[0], 0
+        total = self.db.execute(f"SELECT COUNT(*) {rows}", (is_run,)).fetchone()[0]
+        last = 0
         for done in range(total):
             following = self.db.execute(f"SELECT id, name {rows} AND id > ? ORDER BY id LIMIT 1", (is_run, last))
             last, name = following.fetchone()

@@ -56,7 +56,8 @@ class BlockIndex:
     """
 
     def __init__(self, path: Path, *, has_archive: bool) -> None:
-        self._path, self.has_archive = path, has_archive
+        self._path = path
+        self.has_archive = has_archive
         self._db: sqlite3.Connection | None = None
         self._lock = threading.Lock()
         #: The bundle up to which the index has been compared with the state; None once all have been.

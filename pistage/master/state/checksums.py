@@ -119,7 +119,8 @@ class PageChecksums:
             return 0
         mark = self._read()
         in_log, smallest = _pages_sqlite_reads(self._wal_path)
-        pages, progress = len(self._sums), ProgressLog(f"verifying {self.path}")
+        pages = len(self._sums)
+        progress = ProgressLog(f"verifying {self.path}")
         with self.path.open("rb", buffering=0) as file:
             last = max(pages, -(-os.fstat(file.fileno()).st_size // self._page_size))
             # A checkpoint may already have cut off the pages that a vacuum freed. Any that are in use again are in the
@@ -273,7 +274,8 @@ class PageChecksums:
 
     def _read(self) -> int:
         raw = self._sums_path.read_bytes()
-        body, check = raw[:-4], raw[-4:]
+        body = raw[:-4]
+        check = raw[-4:]
         if len(raw) < _HEAD.size + 4 or zlib.crc32(body).to_bytes(4, "little") != check or body[:8] != _MAGIC:
             raise damaged(self._sums_path, "its header or checksum is invalid")
         _, self._page_size, mark, pages = _HEAD.unpack_from(body)
@@ -303,7 +305,8 @@ def _pages_sqlite_reads(wal_path: Path) -> tuple[set[int], int]:
         raw = wal_path.read_bytes()
     except FileNotFoundError:
         return set(), sys.maxsize
-    magic, page_size = int.from_bytes(raw[:4], "big"), int.from_bytes(raw[8:12], "big")
+    magic = int.from_bytes(raw[:4], "big")
+    page_size = int.from_bytes(raw[8:12], "big")
     if magic not in {_WAL_MAGIC, _WAL_MAGIC | 1} or len(raw) < _WAL_HEAD:
         return set(), sys.maxsize
     sums_are_big = bool(magic & 1)

@@ -42,7 +42,8 @@ _CHECKPOINT_BYTES = 8 << 20  # WAL growth that triggers a checkpoint
 _CHECKPOINT_ENTRIES = 2_000
 _SPACE_RETRY_S = 1.0
 _FREE_PAGES_MIN = 1_000  # fewer are not worth a vacuum
-_VACUUM_STEP_PAGES, _VACUUM_STEP_S = 1_000, 0.02
+_VACUUM_STEP_PAGES = 1_000
+_VACUUM_STEP_S = 0.02
 _STEPS_PER_REPORT = 100_000
 _SMALL_ENTRY_BYTES = 16 * limits.KIB
 _UNWRITTEN_PAGES = 4_000  # dirty pages in a transaction before SQLite spills some ahead of the commit
@@ -246,7 +247,9 @@ class StateDatabase:
             self._db.execute("ROLLBACK")
 
     def _apply_one(self, position: machine.Position, entry: raft.Entry) -> tuple[machine.Position, Outcome]:
-        outcome, at, membership = Outcome(index=entry.index), position.at, position.membership
+        outcome = Outcome(index=entry.index)
+        at = position.at
+        membership = position.membership
         match entry.kind:
             case raft.EntryKind.NORMAL:
                 command, audited = _command_in(entry)

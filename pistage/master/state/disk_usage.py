@@ -48,10 +48,13 @@ class DiskMeter:
     """Measures this master's disk usage on demand. `serve` must run in a background task."""
 
     def __init__(self, data_dir: Path, reader: Reader, now_ms: Callable[[], int]) -> None:
-        self._data_dir, self._reader, self._now_ms = data_dir, reader, now_ms
+        self._data_dir = data_dir
+        self._reader = reader
+        self._now_ms = now_ms
         self._usage: DiskUsage | None = None
         self._fresh_until_s = -math.inf
-        self._is_wanted, self._is_measured = asyncio.Event(), asyncio.Event()
+        self._is_wanted = asyncio.Event()
+        self._is_measured = asyncio.Event()
 
     async def usage(self) -> DiskUsage | None:
         """Return the latest measurement, after waiting briefly for a new one if that is due.
@@ -127,7 +130,8 @@ def _measure_files(data_dir: Path) -> tuple[dict[str, int], list[str], float]:
     began_s = time.thread_time()
     paths: dict[str, Iterable[Path]] = {kind: entry.find(data_dir) for entry, kind in _KINDS.items()}
     paths["other"] = set(data_dir.iterdir()).difference(*paths.values())
-    used, estimated = {}, []
+    used = {}
+    estimated = []
     for kind, roots in paths.items():
         # Only these kinds grow with the history. The others have few files of very different sizes.
         tree = TreeSize(_SAMPLE_FILES if kind in {"logs", "artifacts_and_caches"} else math.inf)

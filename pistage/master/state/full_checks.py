@@ -31,8 +31,11 @@ class FullCheck:
     """
 
     def __init__(self, file: Path, *, interval_s: float, share: float = SHARE) -> None:
-        self._file, self._interval_s, self._share = file, interval_s, share
-        self.position, self._completed_s = "", 0.0
+        self._file = file
+        self._interval_s = interval_s
+        self._share = share
+        self.position = ""
+        self._completed_s = 0.0
         with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
             saved = json.loads(file.read_bytes())
             self.position, self._completed_s = str(saved["position"]), float(saved["completed_s"])

@@ -48,7 +48,9 @@ class MasterPath(Enum):
     LOST_AND_FOUND = "lost+found", OnRepair.REUSE  # present if the directory is the root of a file system
 
     def __init__(self, file_name: str, on_repair: OnRepair, pattern: str = "") -> None:
-        self.file_name, self.on_repair, self._pattern = file_name, on_repair, pattern or file_name
+        self.file_name = file_name
+        self.on_repair = on_repair
+        self._pattern = pattern or file_name
 
     def within(self, data_dir: Path) -> Path:
         """Return the full path of this file or directory inside the master's data directory `data_dir`."""

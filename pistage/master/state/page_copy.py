@@ -23,7 +23,8 @@ PART_BYTES: Final = 1 << 20
 INCREMENTAL: Final = 2  # a value of SQLite's `auto_vacuum`
 _PAGE_BYTES = 4096
 # Pointer map pages give the type of the pages that follow them: https://www.sqlite.org/fileformat2.html#ptrmap
-_MAP_ENTRY_BYTES, _BTREE_TYPES = 5, (1, 5)
+_MAP_ENTRY_BYTES = 5
+_BTREE_TYPES = (1, 5)
 _MAP_EVERY = _PAGE_BYTES // _MAP_ENTRY_BYTES + 1
 _BTREE_HEAD = struct.Struct(">BxxHH")  # flags, number of cells, start of their content
 _LEAF_FLAG = 8
@@ -101,7 +102,8 @@ def _copy_pages(db: sqlite3.Connection, to: Path, report: Report) -> None:
 
 
 def _hash_parts(path: Path, check: _PageCheck | None, report: Report) -> tuple[str, ...]:
-    hashes, size = [], size_of(path)
+    hashes = []
+    size = size_of(path)
     with path.open("r+b", buffering=0) as file:
         for offset in range(0, size, PART_BYTES):
             part = bytearray(min(PART_BYTES, size - offset))
@@ -121,15 +123,19 @@ class _PageCheck:
     """
 
     def __init__(self, state_path: Path, sums: Sequence[int], in_log: set[int]) -> None:
-        self._state_path, self._sums, self._in_log = state_path, sums, in_log
+        self._state_path = state_path
+        self._sums = sums
+        self._in_log = in_log
         self._types = b""
 
     def verify_and_erase(self, part: bytearray, offset: int) -> list[slice]:
         """Process the part at `offset`, and return the ranges of it that were erased."""
-        view, erased = memoryview(part), []
+        view = memoryview(part)
+        erased = []
         # The first page is skipped: it holds only the schema, and the copy has a header of its own.
         for at in range(0 if offset else _PAGE_BYTES, len(part), _PAGE_BYTES):
-            number, page = (offset + at) // _PAGE_BYTES + 1, view[at : at + _PAGE_BYTES]
+            number = (offset + at) // _PAGE_BYTES + 1
+            page = view[at : at + _PAGE_BYTES]
             if number <= len(self._sums) and zlib.crc32(page) != self._sums[number - 1] and number not in self._in_log:
                 raise damaged(self._state_path, f"page {number} does not match its checksum")
             if not (place := (number - 2) % _MAP_EVERY):

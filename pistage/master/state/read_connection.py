@@ -47,7 +47,9 @@ class ReadConnection:
     """
 
     def __init__(self, db: sqlite3.Connection, thread: aiosqlite.Connection, turn: LoopTurn) -> None:
-        self._db, self._thread, self._turn = db, thread, turn
+        self._db = db
+        self._thread = thread
+        self._turn = turn
         self._budget = StepBudget(db)
         self._on_thread = 0  # number of queries running on the thread
 

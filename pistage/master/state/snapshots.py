@@ -234,7 +234,8 @@ class Snapshots:
 
 def refuse_unless_copy_fits(state_path: Path) -> None:
     """Raise PistageError `storage` if the state's disk has no room for a copy of it."""
-    needed, free = page_copy.copy_bytes(state_path) + RESERVE_BYTES, shutil.disk_usage(state_path.parent).free
+    needed = page_copy.copy_bytes(state_path) + RESERVE_BYTES
+    free = shutil.disk_usage(state_path.parent).free
     if free < needed:
         raise PistageError(
             Code.STORAGE,

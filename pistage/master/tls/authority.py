@@ -26,7 +26,8 @@ from pistage.master.secrets.derived_keys import signing_key
 #: The lifetime of a master's certificate. It is renewed after two thirds of this time.
 VALID: Final = timedelta(days=30)
 _CLOCKS_DIFFER: Final = timedelta(hours=1)
-_BEGIN, _END = datetime(2020, 1, 1, tzinfo=UTC), datetime(2119, 12, 31, tzinfo=UTC)
+_BEGIN = datetime(2020, 1, 1, tzinfo=UTC)
+_END = datetime(2119, 12, 31, tzinfo=UTC)
 
 
 class ClusterAuthority:

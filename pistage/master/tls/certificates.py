@@ -167,7 +167,8 @@ class RecordedKeyFingerprints:
 
     def __init__(self, settings: MasterConfig, fingerprints: Sequence[str]) -> None:
         self._file = MasterPath.KEY_FINGERPRINTS.within(settings.data_dir)
-        self._present, self._lost = list(fingerprints), settings.lost_cluster_keys
+        self._present = list(fingerprints)
+        self._lost = settings.lost_cluster_keys
 
     def refuse_others(self) -> None:
         """Raise PistageError `usage` if this master was started with the wrong cluster key.

@@ -46,7 +46,10 @@ class TraceExporter:
     def __init__(
         self, replica: Replica, endpoint: OtlpEndpoint, status: ExportStatus, url_of_run: Callable[[str, str], str]
     ) -> None:
-        self._replica, self._endpoint, self._status, self._url_of_run = replica, endpoint, status, url_of_run
+        self._replica = replica
+        self._endpoint = endpoint
+        self._status = status
+        self._url_of_run = url_of_run
         self._cursor = 0
 
     async def open(self) -> None:

@@ -20,7 +20,9 @@ from pistage.value import Frozen
 
 _RETRYABLE: Final = frozenset({429, 502, 503, 504})  # the specification forbids retries after any other status
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=limits.NOTICE_TOTAL_S, sock_connect=limits.NOTICE_CONNECT_S)
-_KIND_INTERNAL, _KIND_SERVER, _STATUS_ERROR = 1, 2, 2
+_KIND_INTERNAL = 1
+_KIND_SERVER = 2
+_STATUS_ERROR = 2
 
 #: Span attributes. Values that are None or "" are not sent.
 Attributes = Mapping[str, str | int | None]

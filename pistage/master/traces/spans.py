@@ -50,9 +50,11 @@ async def load_spans(reader: Reader, run_id: str, url_of_run: Callable[[str, str
     url = URL(url_of_run(run["project"], run_id))
     yield (root := _run_span(run, url))
     parents: dict[int | None, TraceSpan] = {None: root}  # by position
-    names_from, step_names = None, {}
+    names_from = None
+    step_names = {}
     for task, name in zip(tasks, _task_names(tasks, run["source"]), strict=True):
-        position, parent = task["position"], parents[task["parent"]]
+        position = task["position"]
+        parent = parents[task["parent"]]
         planned_at = position if task["leg_of"] is None else task["leg_of"]
         async with reader.snapshot() as snapshot:
             attempts = await trace_queries.attempts(snapshot, run_id, position)

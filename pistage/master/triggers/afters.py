@@ -57,7 +57,9 @@ class AfterRunsTrigger:
     """
 
     def __init__(self, replica: Replica, planner: Planner, *, refuse_unless_space: Callable[[], None]) -> None:
-        self._replica, self._planner, self._refuse_unless_space = replica, planner, refuse_unless_space
+        self._replica = replica
+        self._planner = planner
+        self._refuse_unless_space = refuse_unless_space
         self._work = DueWork(
             replica,
             self._fire_due,

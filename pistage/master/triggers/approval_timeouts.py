@@ -19,7 +19,8 @@ class ApprovalTimeouts:
     """
 
     def __init__(self, replica: Replica, earliest_ms: Callable[[], int]) -> None:
-        self._replica, self._earliest_ms = replica, earliest_ms
+        self._replica = replica
+        self._earliest_ms = earliest_ms
         self._work = DueWork(replica, self._expire, is_new=lambda _: False, waiting="approval timeouts are delayed")
 
     async def serve(self) -> None:

@@ -37,7 +37,9 @@ class BackfillTrigger:
     """
 
     def __init__(self, replica: Replica, planner: Planner, *, refuse_unless_space: Callable[[], None]) -> None:
-        self._replica, self._planner, self._refuse_unless_space = replica, planner, refuse_unless_space
+        self._replica = replica
+        self._planner = planner
+        self._refuse_unless_space = refuse_unless_space
         self._work = DueWork(
             replica, self._fire_due, is_new=lambda outcome: bool(outcome.schedules), waiting="backfills are delayed"
         )
@@ -79,7 +81,9 @@ class BackfillTrigger:
         `record` is the backfill. The search starts after `record.cursor`, the scheduled time that the backfill has
         reached.
         """
-        first, last, after = date.fromisoformat(record.first_day), date.fromisoformat(record.last_day), record.cursor
+        first = date.fromisoformat(record.first_day)
+        last = date.fromisoformat(record.last_day)
+        after = record.cursor
         while after < record.until:
             async with self._replica.reader.single() as snapshot:
                 timeline = await schedule_queries.load_timeline(

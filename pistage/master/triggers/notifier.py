@@ -71,9 +71,12 @@ class Notifier:
         url_of_page: Callable[[str, str], str] = lambda project, path: "",
         is_lone: Callable[[str], bool] = lambda _: False,
     ) -> None:
-        self._replica, self._sender, self._rng = replica, sender, rng or random.Random()
+        self._replica = replica
+        self._sender = sender
+        self._rng = rng or random.Random()
         self._reveal = reveal  # decrypts a channel's credentials
-        self._url_of_page, self._is_lone = url_of_page, is_lone
+        self._url_of_page = url_of_page
+        self._is_lone = is_lone
         self._targets: dict[str, _Target] = {}
         self._due_at: dict[Key, int] = {}
         self._in_flight: dict[Key, str] = {}  # project by notification
@@ -199,13 +202,19 @@ class Notifier:
         number = notice.tries + 1
         result = await self._send_safely(notice)
         now = self._replica.now_ms()
-        verdict, due_at, reason = result.verdict, None, result.reason
+        verdict = result.verdict
+        due_at = None
+        reason = result.reason
         if verdict is NoticeState.WAITING:
             due_at = now + retry_delay_ms(number, self._rng.random(), result.retry_after_ms)
             if number >= limits.NOTICE_TRIES_MAX:
-                verdict, due_at, reason = NoticeState.GIVEN_UP, None, f"{reason}; it was tried {number} times"
+                verdict = NoticeState.GIVEN_UP
+                due_at = None
+                reason = f"{reason}; it was tried {number} times"
             elif due_at >= notice.created_at + limits.NOTICE_AGE_MAX_MS:
-                verdict, due_at, reason = NoticeState.GIVEN_UP, None, f"{reason}; gave up after a day"
+                verdict = NoticeState.GIVEN_UP
+                due_at = None
+                reason = f"{reason}; gave up after a day"
         if verdict is NoticeState.GIVEN_UP:
             log.warning("run=%s notice=%d giving up on delivery: %s", run_id, position, reason)
         return RecordTry(

@@ -132,10 +132,13 @@ class CronTrigger:
         refresh: commits.Refresh | None = None,
     ) -> None:
         self._refresh = refresh
-        self._replica, self._planner, self._refuse_unless_space = replica, planner, refuse_unless_space
+        self._replica = replica
+        self._planner = planner
+        self._refuse_unless_space = refuse_unless_space
         #: Uses this machine's clock rather than Raft log time. Log time never goes back, so after one leader whose
         #: clock was hours ahead, every schedule would run hours early.
-        self._now_ms, self._boottime_ms = now_ms, boottime_ms
+        self._now_ms = now_ms
+        self._boottime_ms = boottime_ms
         self._clock_base = 0  # boot time by the wall clock; changes only when the clock is adjusted
         self._set_to = 0  # the time to which the clock was last set forward
         self._entries: dict[str, _Entry] = {}
@@ -163,7 +166,8 @@ class CronTrigger:
         self._changed.clear()
         self._plan_cache = _PlanCache()  # actions may have changed under another leader
         self._is_serving, self._since = True, self._now_ms()
-        self._clock_base, self._set_to = self._since - self._boottime_ms(), 0
+        self._clock_base = self._since - self._boottime_ms()
+        self._set_to = 0
         try:
             async with self._replica.reader.snapshot() as snapshot:
                 there = await schedule_queries.enabled(snapshot)
@@ -357,11 +361,13 @@ class CronTrigger:
         The runs of all schedules are merged and started oldest first, because schedules of one pipeline may share a
         concurrency group.
         """
-        backlog, fires = Backlog(self._replica), []
+        backlog = Backlog(self._replica)
+        fires = []
         for entry, one in due:
             admitted = await self._admitted(backlog, entry, one, made.get(entry.about.id), now)
             fires.append(self._fires(entry, one, admitted))
-        batch, abouts = _Batch(), {entry.about.id: entry.about for entry, _ in due}
+        batch = _Batch()
+        abouts = {entry.about.id: entry.about for entry, _ in due}
         for undated, first in heapq.merge(*fires, key=lambda one: one[0].nominal):
             if not backlog.has_room(undated.schedule_id):
                 continue
@@ -396,7 +402,8 @@ class CronTrigger:
             is_covered = self._replica.command_version >= versions.INTERVALS_SINCE
             return replace(fire, is_covered=is_covered, reason=_COVERED), None
         timeline.add(period)
-        time, first = self._time_of(about, period, fire.nominal), made.plan.plan
+        time = self._time_of(about, period, fire.nominal)
+        first = made.plan.plan
         if first.scheduled not in {None, time}:
             again = await self._plan(about, time)
             if isinstance(again, PistageError):
@@ -430,7 +437,9 @@ class CronTrigger:
                 yield replace(known, nominal=nominal), made
                 known = replace(known, after=nominal)
         elif due.fires:
-            first, last, count = due.fires[0], due.fires[-1], len(due.fires)
+            first = due.fires[0]
+            last = due.fires[-1]
+            count = len(due.fires)
             failed = replace(known, nominal=first, until=last, count=count, outcome="failed")
             if isinstance(made, _SizedPlan):
                 yield failed, made

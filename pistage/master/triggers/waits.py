@@ -39,7 +39,9 @@ class WaitTimer:
     def __init__(
         self, replica: Replica, now_ms: Callable[[], int], *, on_thread: _OnThread = asyncio.to_thread
     ) -> None:
-        self._replica, self._now_ms, self._on_thread = replica, now_ms, on_thread
+        self._replica = replica
+        self._now_ms = now_ms
+        self._on_thread = on_thread
         self._work = DueWork(replica, self.advance, is_new=lambda one: one.has_due_waits, waiting="waits are delayed")
 
     async def serve(self) -> None:
@@ -49,7 +51,8 @@ class WaitTimer:
     async def advance(self) -> bool:
         """Advance one batch of waits, and return whether any was due."""
         async with self._replica.reader.single() as snapshot:
-            due_at, now = await wait_queries.next_due_at(snapshot), self._now_ms()
+            due_at = await wait_queries.next_due_at(snapshot)
+            now = self._now_ms()
         if due_at is None or due_at > now:
             self._work.due_in_s = None if due_at is None else (due_at - now) / 1000
             return False

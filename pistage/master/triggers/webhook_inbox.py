@@ -32,7 +32,8 @@ class WebhookInbox:
     """A master's durable queue of webhook deliveries. `serve` forwards them to the leader, oldest first."""
 
     def __init__(self, directory: Path, is_lone: Callable[[str], bool] = lambda _: False) -> None:
-        self._directory, self._is_lone = directory, is_lone
+        self._directory = directory
+        self._is_lone = is_lone
         self._waiting = sorted(path.name for path in directory.glob("*") if ids.is_id(path.name))
         self._size = sum((directory / name).stat().st_size for name in self._waiting)
         self._project_of: dict[str, str] = {}  # known only for deliveries since startup; not stored in the files
@@ -52,7 +53,8 @@ class WebhookInbox:
 
         Raises PistageError `storage` if the disk is full, or if the project has used up its share of the inbox.
         """
-        raw, own = pack_accepted(accepted), self._size_of[project]
+        raw = pack_accepted(accepted)
+        own = self._size_of[project]
         share = share_of(limits.DELIVERIES_KEPT_BYTES_MAX, of_others=self._size - own, is_lone=self._is_lone(project))
         if own + len(raw) > share:
             raise PistageError(Code.STORAGE, f"{self.count} deliveries are waiting, and the inbox is full")

@@ -62,7 +62,8 @@ def require_token(
 
     async def credential_in(request: web.Request, needed: Permission) -> Credential:
         scheme, _, shown = request.headers.get("Authorization", "").partition(" ")
-        shown, has_users = shown.strip(), gate is not None and needed not in INTERNAL
+        shown = shown.strip()
+        has_users = gate is not None and needed not in INTERNAL
         is_bearer = scheme.lower() == "bearer"
         is_of_user = has_users and is_bearer and shown.startswith(TOKEN_PREFIX)
         if expected is None or masters is None:

@@ -16,7 +16,8 @@ from pistage.value import Frozen, Hidden, field
 
 #: The prefix of API tokens, which lets secret scanners recognize leaked tokens.
 TOKEN_PREFIX: Final = "pst_"
-_ID_BYTES, _SECRET_BYTES = 6, 32
+_ID_BYTES = 6
+_SECRET_BYTES = 32
 
 
 class CredentialKind(Enum):

@@ -55,7 +55,8 @@ def trust_proxies(token: str | None, proxies: Sequence[str]) -> Middleware:
 
 def address_of(request: web.Request) -> str:
     """Return the client's IP address. Clients cannot spoof it with headers."""
-    address, trust = request.remote or "", request.get(_TRUST)
+    address = request.remote or ""
+    trust = request.get(_TRUST)
     if trust is None:
         return address
     if said := request.headers.get(_NAMED, ""):

@@ -125,7 +125,8 @@ def console_routes(is_outsider: Callable[[web.Request], bool] = lambda _: False)
     async def send_page(request: web.Request) -> web.Response:
         response = await _send_page(request)
         if request.path_qs in _LISTS and not is_outsider(request):
-            top, reads = path_prefix_of(request), (_LISTS[request.path_qs], "session")
+            top = path_prefix_of(request)
+            reads = (_LISTS[request.path_qs], "session")
             response.headers["Link"] = ", ".join(_PRELOAD.format(top=top, path=path) for path in reads)
         return response
 
@@ -148,7 +149,8 @@ def plain_page(
 
 
 async def _send_page(request: web.Request) -> web.Response:
-    console, top = await _loaded(), path_prefix_of(request)
+    console = await _loaded()
+    top = path_prefix_of(request)
     page = console.files["index.html"].content.replace(b'"/console/', b'"%b/console/' % top.encode())
     return _answer(request, _file("index.html", page), is_lasting=False)
 
@@ -166,7 +168,8 @@ async def serve_not_found_page(request: web.Request, handler: Handler) -> web.St
 
 
 async def _send_file(request: web.Request) -> web.Response:
-    console, name = await _loaded(), request.match_info["file"]
+    console = await _loaded()
+    name = request.match_info["file"]
     version, _, rest = name.partition("/")
     file = console.files.get(name) or (console.files.get(rest) if _VERSION.fullmatch(version) else None)
     # A page from an older version gets a 404 for these modules, which makes it reload.

@@ -77,7 +77,8 @@ def origin_of(request: web.Request) -> PageOrigin:
 
     The answer is based on the Sec-Fetch-Site and Origin headers.
     """
-    site, origin = request.headers.get(_SITE, "none"), request.headers.get(hdrs.ORIGIN)
+    site = request.headers.get(_SITE, "none")
+    origin = request.headers.get(hdrs.ORIGIN)
     if site != "none":  # "none" means that the user typed the URL
         return PageOrigin.OWN if site == "same-origin" else PageOrigin.FOREIGN
     if origin is None:
@@ -94,7 +95,8 @@ def reject_cross_origin(request: web.Request, *, is_by_cookie: bool = False) -> 
     unknown origin are then rejected too. Event streams of unknown origin are allowed, because without TLS browsers send
     no origin for same-origin streams. That is safe because browsers never expose a stream to another origin.
     """
-    page, is_socket = origin_of(request), request.headers.get(hdrs.UPGRADE, "").lower() == "websocket"
+    page = origin_of(request)
+    is_socket = request.headers.get(hdrs.UPGRADE, "").lower() == "websocket"
     is_change = request.method not in _READS or is_socket
     if page is PageOrigin.FOREIGN and (is_change or _EVENTS in request.headers.get(hdrs.ACCEPT, "")):
         sender = request.headers.get(hdrs.ORIGIN, "another site")

@@ -46,7 +46,10 @@ class MixedServer:
         *,
         takes_plain: bool,
     ) -> None:
-        self._factory, self._tls, self._group, self._takes_plain = factory, tls, group, takes_plain
+        self._factory = factory
+        self._tls = tls
+        self._group = group
+        self._takes_plain = takes_plain
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[socket.socket, asyncio.TimerHandle] = {}  # connections that have sent nothing yet
         self._beginning: dict[asyncio.Task[None], socket.socket] = {}  # connections with a handshake in progress

@@ -207,7 +207,8 @@ class _CheckedResolver(AbstractResolver):
     """A DNS resolver that rejects forbidden addresses. aiohttp connects to its results without another lookup."""
 
     def __init__(self, rules: AddressRules, lookup: Lookup) -> None:
-        self._rules, self._lookup = rules, lookup
+        self._rules = rules
+        self._lookup = lookup
 
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
@@ -265,7 +266,8 @@ def retry_after_ms(response: aiohttp.ClientResponse) -> int | None:
 
 
 async def _drain(response: aiohttp.ClientResponse) -> bytes:
-    left, body = limits.NOTICE_ANSWER_BYTES_MAX, b""
+    left = limits.NOTICE_ANSWER_BYTES_MAX
+    body = b""
     with contextlib.suppress(TimeoutError, aiohttp.ClientError, OSError, ValueError):
         async with asyncio.timeout(_ANSWER_S):
             while left > 0 and (piece := await response.content.read(left)):

@@ -96,7 +96,8 @@ def refuse_unless_permitted(caller: Caller, needed: Permission, project: str, pr
         if needed not in _OF_OPERATORS or not caller.is_operator:
             raise _no_operator(caller)
         return
-    role, least = caller.role_in(project) if project in projects else None, LEAST_ROLE[needed]
+    role = caller.role_in(project) if project in projects else None
+    least = LEAST_ROLE[needed]
     if role is None and not is_public:
         raise no_project(project, caller, projects)
     if role is None or not role.includes(least):

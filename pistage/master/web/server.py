@@ -147,7 +147,8 @@ class _Connection(web.RequestHandler):
         take to send them.
         """
         self._cancel_limit()
-        self._is_answering, self._body = True, request.content
+        self._is_answering = True
+        self._body = request.content
         self._is_from_proxy = any(name in request.headers for name in _PROXY_HEADERS)
         if request.body_exists:  # the data received after the headers was this request's body, not the next request
             self._has_next_header = False

@@ -124,8 +124,8 @@ _OF_VERDICTS = (
         "successes-come-first",
         "GitLab gets a success before the other statuses of the commit",
         _POSTER,
-        "refusal, is_given_up = None, True",
-        "refusal, is_given_up, due, _must_announce_last = None, True, due[::-1], lambda _: False",
+        "        is_given_up = True\n",
+        "        is_given_up, due, _must_announce_last = True, due[::-1], lambda _: False\n",
     ),
     _mutant(
         "gitlab-has-one-pipeline",

@@ -186,8 +186,8 @@ MUTANTS = (
         "who-comes-back-is-not-seen",
         "an agent connects, and what is blocked stays so",
         "fleet",
-        "agent.refusal = is_present, refusal\n            self._note_growth(agent_id)",
-        "agent.refusal = is_present, refusal",
+        "agent.refusal = refusal\n            self._note_growth(agent_id)",
+        "agent.refusal = refusal",
     ),
     _view(
         "labels-are-read-once",

@@ -14,7 +14,8 @@ from pistage.core.usage import StepUsage
 _ROOT: Final = "/sys/fs/cgroup"
 #: A command that exits before this first sample is not measured, as in the supervisor.
 _FIRST_LOOK_S: Final = 0.2
-_BETWEEN_S_MIN, _BETWEEN_S_MAX = 0.05, 2.0
+_BETWEEN_S_MIN = 0.05
+_BETWEEN_S_MAX = 2.0
 _BETWEEN_SHARE: Final = 0.03  # sampling interval as a fraction of the elapsed time; bounds the error
 
 

@@ -50,7 +50,8 @@ def container_argv(command: StepCommand, entrypoint: Sequence[str], default: Seq
     if command.script is not None:
         return [*command.wrapper, *SCRIPT_ARGV]
     if command.entrypoint is not None:  # as in Docker, overriding the entrypoint discards the image's command
-        entrypoint, default = command.entrypoint, ()
+        entrypoint = command.entrypoint
+        default = ()
     if list(entrypoint) == [""]:  # Docker's way to clear an entrypoint
         entrypoint = ()
     words = [*entrypoint, *(command.command if command.command is not None else default)]

@@ -164,6 +164,7 @@ def empty_directory(paths: Sequence[str] = (DIRECTORY,)) -> bytes:
     with tarfile.open(fileobj=packed, mode="w", format=tarfile.PAX_FORMAT) as tar:
         for name, mode in sorted((above | dict.fromkeys(paths, 0o1777)).items()):
             member = tarfile.TarInfo(name.lstrip("/"))
-            member.type, member.mode = tarfile.DIRTYPE, mode
+            member.type = tarfile.DIRTYPE
+            member.mode = mode
             tar.addfile(member)
     return packed.getvalue()

@@ -75,7 +75,8 @@ class Packages:
             await self._evict(mark.stem)
 
     async def _evict(self, key: str) -> bool:
-        lock, is_removed = self._locks.setdefault(key, asyncio.Lock()), False
+        lock = self._locks.setdefault(key, asyncio.Lock())
+        is_removed = False
         if key not in self._holders and not lock.locked():
             async with lock:  # concurrent requests wait, and then reinstall the set
                 is_removed = await self._forget(key)

@@ -103,7 +103,8 @@ def with_engine(assign: Assign, image: str) -> Assign:
         return Context(id=context.id, image=image, resources=context.resources, mounts=mounts)
 
     served = [one.resources for one in task.contexts if reaches_engine(task, one)]
-    cpus, memory = _largest([one.cpus_milli for one in served]), _largest([one.memory_bytes for one in served])
+    cpus = _largest([one.cpus_milli for one in served])
+    memory = _largest([one.memory_bytes for one in served])
     engine = Context(id=ENGINE, image=image, resources=Resources(cpus_milli=cpus, memory_bytes=memory))
     if task.has_docker:  # the steps use the engine's networks, and mount their files into its containers
         mounts = {one.target: one for context in reversed(task.contexts) for one in context.mounts}

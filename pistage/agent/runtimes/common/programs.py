@@ -138,7 +138,8 @@ def archive_of_bundle(ca_bundle: bytes) -> bytes:
 
 def _member(name: str, kind: bytes, mode: int) -> tarfile.TarInfo:
     member = tarfile.TarInfo(name)
-    member.type, member.mode = kind, mode
+    member.type = kind
+    member.mode = mode
     return member
 
 

@@ -15,7 +15,8 @@ from pistage.core.values.sizes import size_text
 _FIRST_REPORT_S: Final = 1.0
 #: The interval between progress reports grows by this factor, up to this maximum, because each report becomes an entry
 #: in the Raft log.
-_SLOWER, _REPORT_MAX_S = 1.5, 20.0
+_SLOWER = 1.5
+_REPORT_MAX_S = 20.0
 
 
 class PullProgress:
@@ -29,10 +30,14 @@ class PullProgress:
 
     def begin(self, *, is_from_registry: bool = True) -> None:
         """Reset the progress at the start of a pull, since an earlier try may have failed."""
-        self.has_begun, self.is_from_registry, self.sizes, self.received = True, is_from_registry, {}, {}
+        self.has_begun = True
+        self.is_from_registry = is_from_registry
+        self.sizes = {}
+        self.received = {}
 
     def __str__(self) -> str:
-        received, sizes = sum(self.received.values()), self.sizes
+        received = sum(self.received.values())
+        sizes = self.sizes
         if sizes and all(sizes.values()):
             return f"{size_text(received)} of {size_text(sum(sizes.values()))}"
         complete = sum(0 < size <= self.received.get(layer, 0) for layer, size in sizes.items())
@@ -73,7 +78,8 @@ class AttemptPulls:
 
     def take_notes(self) -> list[str]:
         """Return and clear the pending messages for the user about image pulls and the digests that were chosen."""
-        notes, self._notes = list(self._notes.values()), {}
+        notes = list(self._notes.values())
+        self._notes = {}
         return notes
 
     @asynccontextmanager

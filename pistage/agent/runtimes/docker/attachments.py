@@ -91,7 +91,8 @@ class AttemptAttachments:
         lists the host paths that passed the agent's checks for bind mounts.
         """
         names = volume_names(self._assign)
-        mounts, vetted = [], []
+        mounts = []
+        vetted = []
         for mount in context.mounts:
             if mount.kind == "bind":
                 pin = self._resources.binds.pin

@@ -43,7 +43,9 @@ class DockerContainer(SupervisedContainer):
     broken = ChannelError
 
     def __init__(self, engine: Engine, container: str, user: str = "") -> None:
-        self._engine, self.id, self._user = engine, container, user
+        self._engine = engine
+        self.id = container
+        self._user = user
         self._failures: list[float] = []  # when channels failed, since the last one that worked
 
     async def connect(self) -> SupervisorLink:

@@ -39,7 +39,8 @@ class _FileEndpoint(SupervisorEndpoint):
     broken = ChannelError
 
     def __init__(self, engine: Engine, opened: Callable[[], Awaitable[str]]) -> None:
-        self._engine, self._opened = engine, opened
+        self._engine = engine
+        self._opened = opened
 
     async def connect(self) -> SupervisorLink:
         with translated_errors():

@@ -200,7 +200,8 @@ class ContainerLog(Mutable, kw_only=False):
             await self._read(sink, is_following=False, is_polling=True)
 
     async def _confirmed(self, messages: AsyncIterator[tuple[int, bytes]]) -> AsyncIterator[tuple[int, bytes]]:
-        earlier, held = self._unconfirmed, None
+        earlier = self._unconfirmed
+        held = None
         async for message in messages:
             if held is not None:
                 yield held
@@ -215,7 +216,8 @@ class ContainerLog(Mutable, kw_only=False):
         self._walks = walks = {number: _Walk(number, self._mender()) for number in (STDOUT, STDERR)}
         messages = self.engine.logs(self.container, is_following=is_following)
         async for stream, message in self._confirmed(messages) if is_polling else messages:
-            walk, self._last = walks[stream], (stream, message)
+            walk = walks[stream]
+            self._last = (stream, message)
             while walk.crossed < len(bounds) and time_of(message) > bounds[walk.crossed]:
                 await self._cross(walk, sink)
             if text := walk.mender.feed(message):

@@ -199,7 +199,8 @@ class DockerExecutor:
                 await self._services.launch_those_that_need_nothing()
 
     async def start_service(self, index: int, command: StepCommand, follow: FollowService) -> None:
-        service, name = self._assign.task.services[index], f"{self._prefix}-{command.key}"
+        service = self._assign.task.services[index]
+        name = f"{self._prefix}-{command.key}"
         with translated_errors():
             image = await self._services.fetch_image(service)
             refuse_links_over_volumes(service, image)
@@ -427,16 +428,19 @@ class DockerExecutor:
             self._made.add(name)
             return await self._found(name, command)
         image = await self._images.ensure(context.image, context.auth)
-        has_init, config = not brings_init(command, image), image.get("Config") or {}
+        has_init = not brings_init(command, image)
+        config = image.get("Config") or {}
         main = as_main_process(command, prelude=RAISE_IN_SHELL)
         is_shell = main is not command
         if not self._resources.is_podman:  # as in Docker's API, an empty list selects the image's value
             main = replace(main, entrypoint=main.entrypoint or None, command=main.command or None)
-        entrypoint, words = main.entrypoint, main.command
+        entrypoint = main.entrypoint
+        words = main.command
         # Podman's init exits with 1 if it cannot run the command. The supervisor exits with 127 or 126 instead.
         if not is_shell or command.input or (has_init and self._resources.is_podman):
             argv = container_argv(main, config.get("Entrypoint") or (), config.get("Cmd") or ())
-            entrypoint, words = (supervisor.PATH,), feed_words(argv, command.input or "")
+            entrypoint = (supervisor.PATH,)
+            words = feed_words(argv, command.input or "")
         spec = policy.ContainerSpec(
             image=context.image,
             entrypoint=entrypoint,

@@ -23,7 +23,10 @@ class GatewayImages:
     """The `RuntimeImages` of the docker runtime."""
 
     def __init__(self, engine: Engine, own: OwnImages, tags: TagResolver, files: ImageFiles) -> None:
-        self._engine, self._own, self.tags, self._files = engine, own, tags, files
+        self._engine = engine
+        self._own = own
+        self.tags = tags
+        self._files = files
 
     async def find_exportable(self, name: str) -> str:
         with translated_errors():

@@ -35,7 +35,8 @@ class ConfiguredImages(AttemptImages[dict[str, Any]]):
         labels: Mapping[str, str],
     ) -> None:
         super().__init__(resources.images, assign, fetch_login, tags, takes_ids=True)
-        self._resources, self._labels = resources, labels
+        self._resources = resources
+        self._labels = labels
         self._configs: dict[str, dict[str, Any]] = {}  # keyed by image id
 
     async def ensure(self, name: str, auth: RegistryAuth | None) -> dict[str, Any]:
@@ -66,7 +67,8 @@ class ConfiguredImages(AttemptImages[dict[str, Any]]):
 
     async def _fetch_from_container(self, image_id: str, command: tuple[str, ...] | None) -> dict[str, Any]:
         """Create a container without starting it, and return its configuration."""
-        engine, name = self._resources.engine, f"pistage-inspect-{os.urandom(8).hex()}"
+        engine = self._resources.engine
+        name = f"pistage-inspect-{os.urandom(8).hex()}"
         spec = ContainerSpec(
             image=image_id,
             command=command,

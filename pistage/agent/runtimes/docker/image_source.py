@@ -54,7 +54,8 @@ class EngineSource:
     is_remote = False
 
     def __init__(self, images: _Images, own: OwnImages, settings: AgentConfig) -> None:
-        self._images, self._own = images, own
+        self._images = images
+        self._own = own
         self._timeout_s = settings.pull_timeout
         self._registries = RegistryClient(settings.registry_mirrors)
         self.direct = DirectChecks(self._registries)
@@ -176,7 +177,8 @@ class EngineSource:
         return True
 
     async def _update(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
-        progress, statuses = self._images.progress_of(name), set[str]()
+        progress = self._images.progress_of(name)
+        statuses = set[str]()
 
         def take(line: Mapping[str, Any]) -> None:
             _report_download(on_answer, line)
@@ -261,7 +263,8 @@ def note_pull_line(progress: PullProgress, line: Mapping[str, Any]) -> None:
 
     The engine reports a layer's size only after its download has started.
     """
-    layer, detail = str(line.get("id")), line.get("progressDetail") or {}
+    layer = str(line.get("id"))
+    detail = line.get("progressDetail") or {}
     match line.get("status"):
         case "Pulling fs layer":
             progress.sizes[layer] = 0

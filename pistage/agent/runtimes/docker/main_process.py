@@ -81,7 +81,8 @@ class MainProcess:
         cls, engine: Engine, log: ContainerLog, launch: LaunchGate, check: Callable[[], None] = lambda: None
     ) -> MainProcess:
         """Attach to the container, start it, and then call `check`."""
-        container, absences = log.container, engine.absence_count
+        container = log.container
+        absences = engine.absence_count
         stream = await engine.attach(container)
         launch.begin()
         try:
@@ -102,7 +103,8 @@ class MainProcess:
         return replace(ended, usage=meter.usage)
 
     async def _follow(self, sink: Sink) -> Exit:
-        was_attached, is_exact = self._stream is not None, await self._listen(sink)
+        was_attached = self._stream is not None
+        is_exact = await self._listen(sink)
         if was_attached and not is_exact:
             await asyncio.sleep(_NOTICE_S)
         backoff = BackoffDelay(
@@ -151,7 +153,8 @@ class MainProcess:
         finally:
             await attached.close()
         self._has_process_ended = attached.has_process_ended
-        self._safe_ns, self._was_behind = attached.safe_ns, attached.was_behind
+        self._safe_ns = attached.safe_ns
+        self._was_behind = attached.was_behind
         return is_whole and not attached.has_hung_up
 
     async def _take(self, attached: AttachedOutput, sink: Sink) -> None:
@@ -297,7 +300,8 @@ class ContainerUsage:
     """
 
     def __init__(self, engine: Engine, container: str) -> None:
-        self._engine, self._container = engine, container
+        self._engine = engine
+        self._container = container
         self._is_sought = False
         self._cgroup: Cgroup | None = None
 

@@ -154,7 +154,8 @@ async def remove_unused_volume(engine: Engine, name: str) -> bool:
 
 def local_directory(volume: Mapping[str, Any]) -> Path | None:
     """Return the directory of an attempt's volume for the workspace or for tools, if this machine has it."""
-    path, attempt_id = Path(volume.get("Mountpoint") or ""), (volume.get("Labels") or {}).get("pistage.attempt")
+    path = Path(volume.get("Mountpoint") or "")
+    attempt_id = (volume.get("Labels") or {}).get("pistage.attempt")
     is_own = path.parent.name.partition(TOOLS_VOLUME)[0] == f"pistage-{attempt_id}"
     return path if is_own and os.access(path, os.F_OK) else None
 

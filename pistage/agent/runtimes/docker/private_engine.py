@@ -51,8 +51,12 @@ class DockerEngineContainer:
         prefix: str,
         shared: SharedContainer,
     ) -> None:
-        self._resources, self._assign, self._notebook, self._images = resources, assign, notebook, images
-        self._prefix, self._shared = prefix, shared
+        self._resources = resources
+        self._assign = assign
+        self._notebook = notebook
+        self._images = images
+        self._prefix = prefix
+        self._shared = shared
         self.context = next(one for one in assign.task.contexts if one.id == ENGINE)
         self.name = f"{prefix}-{ENGINE}"
         self._data = f"{prefix}-data"
@@ -75,7 +79,8 @@ class DockerEngineContainer:
 
     def with_rights(self, name: str, body: Mapping[str, Any]) -> Mapping[str, Any]:
         """Add privileges or the engine's network to the creation request for the container `name`, if it gets them."""
-        task, host = self._assign.task, body["HostConfig"]
+        task = self._assign.task
+        host = body["HostConfig"]
         if name == self.name:
             rights = {"Privileged": True} if self._resources.has_all_capabilities else _ALMOST_PRIVILEGED
             return {**body, "Hostname": ENGINE_HOST, "HostConfig": host | rights}

@@ -25,14 +25,16 @@ log = logging.getLogger(__name__)
 #: not remove them.
 IMAGES_LABEL: Final = "pistage.images"
 _SAVE_EVERY_NS: Final = 60 * 10**9  # save interval when only last-use times have changed
-_CONTAINERD_CONFIG, _CONTAINERD_ROOT = Path("/etc/containerd/config.toml"), Path("/var/lib/containerd")
+_CONTAINERD_CONFIG = Path("/etc/containerd/config.toml")
+_CONTAINERD_ROOT = Path("/var/lib/containerd")
 
 
 class OwnImages:
     """The images that this agent has pulled. The list is stored in `file`, since pulled images cannot be labeled."""
 
     def __init__(self, engine: Engine, file: Path) -> None:
-        self._engine, self._file = engine, file
+        self._engine = engine
+        self._file = file
         self._pulled: dict[str, tuple[set[str], int]] = {}  # image id -> (pulled names, time of last use)
         self._saved_ns = 0
         with suppress(OSError, msgspec.DecodeError):

@@ -146,7 +146,8 @@ class EngineImages:
     """Pulls images into the engine, and caches the descriptions of images that are already present."""
 
     def __init__(self, engine: Engine, *, timeout_s: float, own: OwnImages | None = None) -> None:
-        self._engine, self._own = engine, own
+        self._engine = engine
+        self._own = own
         self._timeout_s = timeout_s
         self.on_pulled: Callable[[str], Awaitable[object]] | None = None
         #: Called after `on_pulled`, with the image's name and the login of the pull.

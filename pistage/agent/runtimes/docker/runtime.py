@@ -57,10 +57,12 @@ class DockerRuntime(DockerResources):
         super().__init__(settings, agent_id)
         self.offer = RuntimeOffer()
         self._own_labels = settings.labels
-        self._facts, self._absences_seen = EngineFacts(), 0
+        self._facts = EngineFacts()
+        self._absences_seen = 0
         self._gpus: Sequence[Gpu] = ()
         self._pulls: WeakValueDictionary[str, AttemptPulls] = WeakValueDictionary()  # by attempt id
-        self.engine.on_described, self.engine.on_warning = self._adopt, self._show_warning
+        self.engine.on_described = self._adopt
+        self.engine.on_warning = self._show_warning
 
     @property
     def trouble(self) -> str:
@@ -89,14 +91,17 @@ class DockerRuntime(DockerResources):
 
     def _adopt(self, facts: EngineFacts) -> None:
         """Derive everything that depends on the engine from its latest description."""
-        engine, before = self.engine, self._facts
+        engine = self.engine
+        before = self._facts
         if (facts.version, facts.lacks, engine.absence_count) != (before.version, before.lacks, self._absences_seen):
             self.has_init = True
             self.images.forget_all()
             log.info("engine=%s version=%s", engine.address, facts.version.get("Version"))
             for lack in facts.lacks:
                 log.warning("%s", lack)
-        self._facts, self._about, self._absences_seen = facts, facts.info, engine.absence_count
+        self._facts = facts
+        self._about = facts.info
+        self._absences_seen = engine.absence_count
         self.cores = int(facts.info.get("NCPU") or 0)
         self.log_driver = "json-file" if facts.is_podman else "local"  # Podman has no `local` driver
         self.has_cgroup_v2 = facts.has_cgroup_v2
@@ -132,7 +137,8 @@ class DockerRuntime(DockerResources):
         That includes CPU and memory if the task was assigned before the masters learned of a change of the engine.
         """
         wanted = [one.resources for one in assign.task.containers]
-        has_memory, has_cpus = any(one.memory_bytes for one in wanted), any(one.cpus_milli for one in wanted)
+        has_memory = any(one.memory_bytes for one in wanted)
+        has_cpus = any(one.cpus_milli for one in wanted)
         applies = {"cpu": has_cpus, "memory": has_memory, "swap": has_memory, "pids": True}
         dropped = ", ".join(name for name in self._facts.unenforced if applies[name])
         return (f"limits NOT enforced by this agent's engine: {dropped}; see `pistage doctor`",) if dropped else ()

@@ -219,7 +219,8 @@ def archive_of_links(service: Service) -> bytes:
     with tarfile.open(fileobj=packed, mode="w") as tar:
         for path, target in links_of(service).items():
             link = tarfile.TarInfo(path.lstrip("/"))
-            link.type, link.linkname = tarfile.SYMTYPE, target
+            link.type = tarfile.SYMTYPE
+            link.linkname = target
             tar.addfile(link)
     return packed.getvalue()
 

@@ -78,7 +78,8 @@ class SharedContainer:
         self._keys = keys  # key prefixes of this container's commands; None matches all
         self._archives = archives
         self._timed = timed
-        self._starts_early, self._main_key = starts_early, main_key
+        self._starts_early = starts_early
+        self._main_key = main_key
         self._directories = b""  # the request that creates them, while it is due
         self._lock = asyncio.Lock()
         self.container = ""  # its id, once it has started
@@ -114,7 +115,8 @@ class SharedContainer:
         return self.container
 
     async def shell(self, command: StepCommand) -> ShellLauncher:
-        container, user = await self.opened(), self._user(command)
+        container = await self.opened()
+        user = self._user(command)
         await self._change_secrets(command, *secret_orders(command))
         pipes = await start_subcommand(self._engine, container, "shell", user=user)
         env = {**image_home(self._config), **command.env, **secret_paths(command)}

@@ -22,7 +22,8 @@ class ShellExec:
     """Carries the supervisor's input and output over a `docker exec` stream. Implements `ShellPipes`."""
 
     def __init__(self, stream: Stream, *, skips_errors: bool = False) -> None:
-        self.stream, self._skips_errors = stream, skips_errors
+        self.stream = stream
+        self._skips_errors = skips_errors
 
     @classmethod
     async def start(cls, engine: Engine, container: str, user: str, *, words: Sequence[str] = ("shell",)) -> ShellExec:

@@ -32,7 +32,8 @@ def can_serve_workspace(task: Task) -> bool:
     """Return whether the task has a single container that can start before its steps, and outlive them, at no cost."""
     if not task.shares_workspace or len(task.contexts) != 1:
         return False
-    context, steps = task.contexts[0], list(task.steps())
+    context = task.contexts[0]
+    steps = list(task.steps())
     return (
         not context.resources.gpus
         and not 0 < (context.resources.memory_bytes or 0) < 32 * limits.MIB
@@ -58,8 +59,11 @@ class WorkspaceAccess:
     """Provides a running container with the workspace: `own`, the task's only one, or that of `start_helper`."""
 
     def __init__(self, engine: Engine, own: SharedContainer | None, start_helper: Callable[[], Awaitable[str]]) -> None:
-        self.engine, self.own, self._start_helper = engine, own, start_helper
-        self._helper, self._lock = "", asyncio.Lock()
+        self.engine = engine
+        self.own = own
+        self._start_helper = start_helper
+        self._helper = ""
+        self._lock = asyncio.Lock()
         self._has_processes = self._has_steps = False
 
     def note_step(self) -> None:

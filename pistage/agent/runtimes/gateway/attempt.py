@@ -37,7 +37,9 @@ _SET_MIRROR: Final = f"""
 case $(cat .version) in "Docker version 28."*) more= ;; *) more=', "referrers"' ;; esac
 mirror=$(printf '[host."{_ADDRESS}"]\\ncapabilities = ["pull", "resolve"%s]' "$more")
 """
-_ANSWER_S, _RECONNECT_S, _PING_S = 60.0, 1.0, 20.0
+_ANSWER_S = 60.0
+_RECONNECT_S = 1.0
+_PING_S = 20.0
 
 #: Starts a subcommand of the step supervisor as root in the engine's container. Raises ExecutionError on failure.
 StartInEngine = Callable[[Sequence[str]], Awaitable[ShellPipes]]
@@ -69,8 +71,12 @@ class AttemptGateway:
         insecure: Collection[str] = (),
         unrunnable: str = "",
     ) -> None:
-        self._store, self._assign, self.start, self._unrunnable = store, assign, start, unrunnable
-        self._remark, self._insecure = remark, insecure
+        self._store = store
+        self._assign = assign
+        self.start = start
+        self._unrunnable = unrunnable
+        self._remark = remark
+        self._insecure = insecure
         self._mirror = RegistryMirror(store, assign, fetch_login, self._is_nested, remark)
         self._pushes = RegistryPushes(store, assign, notebook, self._is_nested)
         self._servers = {MIRROR_PORT: _server(self._handle)}
@@ -147,7 +153,8 @@ class AttemptGateway:
         direct = shlex.join([BUILD_REGISTRY, *self._insecure])
         script = f"mkdir -p {_CONFIGURATION} && cd {_CONFIGURATION} || exit{_SET_MIRROR}mkdir -p {direct}"
         for host in sorted(self._hosts):
-            text, file = f'server = "{servers.get(host, "")}"', shlex.quote(f"{host}/hosts.toml")
+            text = f'server = "{servers.get(host, "")}"'
+            file = shlex.quote(f"{host}/hosts.toml")
             if self._mirror.policy is PullPolicy.NEVER:
                 text += '\ncapabilities = ["push"]'
             if host in self._pushes.registries:
@@ -166,7 +173,8 @@ class AttemptGateway:
             if step_id == last:  # it sets the task's outputs
                 raise refused(f"a later task runs the image of this build, but {self._unrunnable}")
         if not self._steps:
-            self._mirror.failures, self._pushes.failures = {}, {}
+            self._mirror.failures = {}
+            self._pushes.failures = {}
         self._steps[step_id] = options
         self._share_logins()
         if options is not None:
@@ -213,7 +221,8 @@ class AttemptGateway:
 
     async def export(self, name: str) -> bool:
         """Push the built image `name` from the engine to the build registry, and return whether that has worked."""
-        docker, target = f"docker -H {DOCKER_HOST} image", f"{BUILD_REGISTRY}/image:{name.rpartition(':')[2]}"
+        docker = f"docker -H {DOCKER_HOST} image"
+        target = f"{BUILD_REGISTRY}/image:{name.rpartition(':')[2]}"
         return await self.succeeds(f"({docker} tag {name} {target} && {docker} push -q {target}) >&2")
 
     async def _is_nested(self, registry: str) -> bool:

@@ -39,7 +39,8 @@ class BuildRegistry:
     """
 
     def __init__(self, blobs: ServedBlobs, open_image: Callable[[str], Awaitable[bool]]) -> None:
-        self._blobs, self._open_image = blobs, open_image
+        self._blobs = blobs
+        self._open_image = open_image
         #: The digest of each tag. A push can move only a tag that is listed, and "" stands for no image.
         self.tags: dict[str, str] = {}
         #: The last error for each repository, and for whether it was an upload.
@@ -49,7 +50,8 @@ class BuildRegistry:
         self, request: web.BaseRequest, mirror: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]] | None = None
     ) -> web.StreamResponse:
         """Answer a request. With `mirror`, answer only for stored images, and pass other requests to it."""
-        route, response = _ROUTE.fullmatch(request.path), web.StreamResponse(status=404)
+        route = _ROUTE.fullmatch(request.path)
+        response = web.StreamResponse(status=404)
         repository, kind, wanted = route.groups() if route else ("", "", "")
         response.force_close()  # an idle connection would occupy the tunnel
         try:
@@ -86,7 +88,8 @@ class BuildRegistry:
         elif request.method == "HEAD" and not await self._blobs.has(digest):
             return
         response.set_status(200)
-        response.content_length, response.headers["Docker-Content-Digest"] = self._blobs.sizes[digest], digest
+        response.content_length = self._blobs.sizes[digest]
+        response.headers["Docker-Content-Digest"] = digest
         await response.prepare(request)  # a download may take longer than the engine waits for headers
         if request.method == "GET":
             await self._blobs.download(digest)

@@ -69,9 +69,13 @@ class RegistryMirror:
         is_nested: Callable[[str], Awaitable[bool]],
         remark: Callable[[str], None],
     ) -> None:
-        self._store, self._is_nested, self._remark = store, is_nested, remark
-        self._logins, self._owner = AttemptLogins(assign, fetch_login), assign.image_owner
-        self._own, self.policy = store.own, store.own.tags.default
+        self._store = store
+        self._is_nested = is_nested
+        self._remark = remark
+        self._logins = AttemptLogins(assign, fetch_login)
+        self._owner = assign.image_owner
+        self._own = store.own
+        self.policy = store.own.tags.default
         self._tags = TagResolver(self)
         self._tags.background = store.own.tags.background
         self._repositories: dict[str, ImageRepository] = {}
@@ -84,7 +88,8 @@ class RegistryMirror:
     def use_logins(self, logins: Mapping[str, RegistryAuth]) -> None:
         """Set the logins of the running builds, by registry. They apply if a registry refuses the stored login."""
         if logins != self._build_logins:
-            self._build_logins, self._repositories = logins, {}
+            self._build_logins = logins
+            self._repositories = {}
             self._sizes.clear()  # asking for a size finds the login that works
 
     def final_failures(self) -> dict[ImageReference, RegistryError]:
@@ -96,7 +101,8 @@ class RegistryMirror:
         return {one: error for one, error in self.failures.items() if _repository_of(one) not in tags & digests}
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
-        route, response = _ROUTE.fullmatch(request.path), web.StreamResponse()
+        route = _ROUTE.fullmatch(request.path)
+        response = web.StreamResponse()
         response.force_close()  # an idle connection would occupy the tunnel
         try:
             if route is None or request.method not in {"GET", "HEAD"}:
@@ -191,7 +197,8 @@ class RegistryMirror:
             self._sizes[replace(reference, tag="", digest=blob.digest)] = blob.size
 
     async def _answer_manifest(self, reference: ImageReference, response: web.StreamResponse) -> SendBlob:
-        name, local = _familiar(reference), self._local_blobs(reference)
+        name = _familiar(reference)
+        local = self._local_blobs(reference)
         if await self._is_nested(reference.registry):
             raise RegistryError("the name refers to a registry of the attempt")
         if built_owner(name) not in {None, self._owner}:
@@ -255,12 +262,14 @@ class RegistryMirror:
         return b""
 
     async def find_local(self, name: str) -> str:
-        own, known = await self._own.tags.source.find_local(name), self._store.digests.get(name)
+        own = await self._own.tags.source.find_local(name)
+        known = self._store.digests.get(name)
         return own if digest_in(own) else known and with_digest(name, known)
 
     async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
         """Look up a tag. Return "" if the registry refuses, because the engine may have a login that works."""
-        reference, known = parse_reference(name), self._store.digests.get(name) or digest_in(local)
+        reference = parse_reference(name)
+        known = self._store.digests.get(name) or digest_in(local)
         try:
             repository = await self._repository(reference, reference.tag)
             return with_digest(name, await repository.fetch_digest(reference.tag, known, on_answer))
@@ -276,7 +285,8 @@ class RegistryMirror:
         self, reference: ImageReference, fetch: Callable[[ImageRepository, str], Awaitable[T]], wanted: str
     ) -> T:
         """Request the tag or digest `wanted` with the retries of any pull, and with a build's login if necessary."""
-        repository, registries = await self._repository(reference, wanted), self._store.registries
+        repository = await self._repository(reference, wanted)
+        registries = self._store.registries
         try:
             async with asyncio.timeout(_ANSWER_S):
                 try:
@@ -307,7 +317,8 @@ class RegistryMirror:
         return repository
 
     def _local_blobs(self, reference: ImageReference) -> ScopedBlobs:
-        files, name = self._store.files, _repository_of(reference)
+        files = self._store.files
+        name = _repository_of(reference)
         return files.built_by(self._owner) if name == BUILT_REPOSITORY else files.scope(name)
 
 

@@ -47,8 +47,11 @@ class RegistryPushes:
     def __init__(
         self, store: GatewayStore, assign: Assign, notebook: AttemptNotes, is_nested: Callable[[str], Awaitable[bool]]
     ) -> None:
-        self._registries, self.blobs = store.registries, store.files.scope(f"push {assign.attempt_id}")
-        self._is_trusted, self._notebook, self._is_nested = assign.is_trusted, notebook, is_nested
+        self._registries = store.registries
+        self.blobs = store.files.scope(f"push {assign.attempt_id}")
+        self._is_trusted = assign.is_trusted
+        self._notebook = notebook
+        self._is_nested = is_nested
         self._expected: dict[ImageReference, ImageRepository | None] = {}  # None if the engine must push it
         self._redirected = ""  # the registry of the last redirect
         self._unreachable: dict[str, RegistryError] = {}  # by registry

@@ -55,7 +55,10 @@ class GatewayStore:
     def __init__(
         self, settings: AgentConfig, own: RuntimeImages, files: ImageFiles, registries: RegistryClient
     ) -> None:
-        self.settings, self.own, self.files, self.registries = settings, own, files, registries
+        self.settings = settings
+        self.own = own
+        self.files = files
+        self.registries = registries
         #: The digest of each tag in its registry, and of the manifest that was written for each exported image.
         self.digests = KnownDigests(settings.data_dir / "gateway_digests.json")
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -80,7 +83,8 @@ class GatewayStore:
 
     async def adopt(self, name: str, tags: Sequence[str] = ()) -> None:
         """Give the runtime a built image whose blobs are on the agent. Raises RegistryError if it cannot run it."""
-        digest, blobs = built_digest(name), self.files.built_by(built_owner(name))
+        digest = built_digest(name)
+        blobs = self.files.built_by(built_owner(name))
         await resolve_manifest(await blobs.read(digest), self.files.platform(), blobs.read)
         async with self.lock_of(name):
             if (image := await blobs.find_image(digest)) is None:

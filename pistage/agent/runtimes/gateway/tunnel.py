@@ -29,7 +29,8 @@ class PortTunnel:
     """The agent's end of one tunnel. `servers` has the server of each port."""
 
     def __init__(self, pipes: ShellPipes, servers: Mapping[int, ServeConnection]) -> None:
-        self._pipes, self._servers = pipes, servers
+        self._pipes = pipes
+        self._servers = servers
         self._received = bytearray()
         # One task writes, so that a cancellation cannot cut a frame. A peer that lets the queue fill up is dropped.
         self._frames: asyncio.Queue[bytes] = asyncio.Queue(4 * _LINKS_MAX)
@@ -68,7 +69,8 @@ class PortTunnel:
                 raise EOFError
 
     async def _relay(self, number: int, serve: ServeConnection) -> None:
-        loop, link = asyncio.get_running_loop(), self._links[number]
+        loop = asyncio.get_running_loop()
+        link = self._links[number]
         with suppress(OSError):
             ours, theirs = socket.socketpair()
             with ours:

@@ -67,7 +67,8 @@ class PodAdmission:
         """
         secrets = [{"name": name} for name in logins]
         learn = partial(self._learn, assign, template, owner, secrets)
-        rules, is_fresh = await self._recent_rules(template, learn), False
+        rules = await self._recent_rules(template, learn)
+        is_fresh = False
         while True:
             pod = self._pod(assign, template, owner, rules)
             try:
@@ -79,7 +80,8 @@ class PodAdmission:
                     raise
                 if is_fresh or (fresh := await learn()) == rules:
                     raise _explained(error, rules, has_engine=assign.task.needs_engine) from None
-                rules, is_fresh = fresh, True
+                rules = fresh
+                is_fresh = True
                 self.forget()
             else:
                 if rules.refusal:  # the pod was accepted with ids, so the namespace requires them
@@ -106,7 +108,9 @@ class PodAdmission:
     async def _recent_rules(
         self, template: Manifest, learn: Callable[[], Awaitable[_NamespaceRules]]
     ) -> _NamespaceRules:
-        key, now, gone_before = json.dumps(template), asyncio.get_running_loop().time, self._gone
+        key = json.dumps(template)
+        now = asyncio.get_running_loop().time
+        gone_before = self._gone
         async with self._learning:
             if self._gone is not gone_before:  # fail fast, or every waiting caller would time out in turn
                 raise KubernetesGoneError(str(self._gone))
@@ -154,7 +158,8 @@ class PodAdmission:
     def _pod(self, assign: Assign, template: Manifest, owner: specs.ObjectOwner, rules: _NamespaceRules) -> Manifest:
         pod = specs.pod_of(assign, self._settings, template, owner, assigned=rules.assigned)
         (model,) = template.get("spec", {}).get("containers") or [{}]
-        chosen, reserved = (model.get("resources") or {}).get("requests") or {}, assign.task.resources
+        chosen = (model.get("resources") or {}).get("requests") or {}
+        reserved = assign.task.resources
         sizes = [one["resources"] for one in pod["spec"]["containers"]]
         for name, amount in (("cpu", reserved.cpus_milli), ("memory", reserved.memory_bytes)):
             range_in(rules.ranges or (), name).fit(sizes, is_reserved=bool(amount) or name in chosen)

@@ -127,7 +127,8 @@ async def _admission(name: str, dry_run: Awaitable[Manifest | None]) -> ClusterF
     except KubernetesError as error:
         hint = "change kubernetes_template or kubernetes_security, or the namespace's policies and quotas"
         return ClusterFinding("admission", f"{name} is refused: {error.message}", hint)
-    spec, text = admitted.get("spec", {}), f"{name} is admitted"
+    spec = admitted.get("spec", {})
+    text = f"{name} is admitted"
     if shared := next((key for key in ("shareProcessNamespace", "hostPID") if spec.get(key)), None):
         return ClusterFinding(
             "admission",

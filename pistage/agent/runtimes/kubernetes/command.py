@@ -32,7 +32,9 @@ class PodSupervisor(SupervisedContainer):
     broken = KubernetesGoneError
 
     def __init__(self, pod: RunningPod, container: str) -> None:
-        self._pod, self._container, self.id = pod, container, f"{pod.name}/{container}"
+        self._pod = pod
+        self._container = container
+        self.id = f"{pod.name}/{container}"
 
     def command(self, key: str) -> SupervisedCommand:
         return SupervisedCommand(self, key, nonce_of(self._pod.uid, key))
@@ -66,7 +68,9 @@ class PodSupervisor(SupervisedContainer):
         return await self.persist(connect)
 
     async def diagnose(self, command: SupervisedCommand, last: SupervisorFrame, sink: Sink) -> Exit:
-        kind, why, has_begun = last.kind, last.data.decode(errors="replace"), last.kind is not SupervisorAnswer.UNKNOWN
+        kind = last.kind
+        why = last.data.decode(errors="replace")
+        has_begun = last.kind is not SupervisorAnswer.UNKNOWN
         if why == RESTARTED and await self._pod.was_oom(self._container):
             if has_begun:
                 return OOM_EXIT

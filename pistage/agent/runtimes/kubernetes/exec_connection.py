@@ -37,7 +37,8 @@ class PodExec:
     """The streams of an exec, which runs a channel or a single `attend`. Implements `ShellPipes`."""
 
     def __init__(self, site: AgentNamespace, socket: aiohttp.ClientWebSocketResponse) -> None:
-        self._site, self.socket = site, socket
+        self._site = site
+        self.socket = socket
         self._is_writing = False
         self._said = ""  # the end of stderr, as a suffix for errors
 
@@ -95,7 +96,10 @@ class PodLink(SupervisorLink):
         on_drop: Callable[[PodLink], None],
     ) -> None:
         super().__init__(KubernetesGoneError)
-        self.streams, self._lease, self._on_over, self._on_drop = streams, lease, on_over, on_drop
+        self.streams = streams
+        self._lease = lease
+        self._on_over = on_over
+        self._on_drop = on_drop
         self._asked: deque[float] = deque()  # send times of unanswered pings
         self._asked_at = 0.0
         self._is_verb = False

@@ -83,7 +83,9 @@ class KubernetesExecutor:
         tags: TagResolver | None = None,
         store: GatewayStore | None = None,
     ) -> None:
-        self._site, self._store, self._fetch_login = site, store, fetch_login
+        self._site = site
+        self._store = store
+        self._fetch_login = fetch_login
         self._assign = assign
         self._notebook = notebook
         self._name = specs.pod_name(assign)
@@ -98,7 +100,8 @@ class KubernetesExecutor:
         self.pulls = self._tags.pulls
         self.provisions = Provisions()
         self._bundle_lock = asyncio.Lock()
-        noted, settings = notebook.read(_POD), site.settings
+        noted = notebook.read(_POD)
+        settings = site.settings
         if noted is not None:  # an existing pod retains the security level with which it was created
             settings = settings.model_copy(update={"kubernetes_security": noted[2]})
         self._containers = {one.name: one for one in specs.containers_of(assign.task, settings)}
@@ -305,7 +308,8 @@ class KubernetesExecutor:
 
     async def known_user(self, step: Step) -> str | None:
         """Return the step's user if it is known without querying a registry, otherwise None."""
-        settings, container = self._site.settings, self._containers[step.context]
+        settings = self._site.settings
+        container = self._containers[step.context]
         if self._running and not container.switches and (user := self._running.container(container.name).user):
             return str(user)
         if settings.kubernetes_security != "restricted":
@@ -357,7 +361,8 @@ class KubernetesExecutor:
         self._site.watch.forget(self._name)
 
     async def _remove(self) -> None:
-        api, pod = self._site.api, self._running
+        api = self._site.api
+        pod = self._running
         if pod is not None:
             pod.note_deletion()
         if pod is None or not pod.is_unreachable:

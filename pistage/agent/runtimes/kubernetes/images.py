@@ -38,7 +38,9 @@ class NodeSource:
     untraced: Container[str] = ()
 
     def __init__(self, registries: RegistryClient, known: KnownDigests, settings: AgentConfig | None = None) -> None:
-        self._registries, self._known, self._settings = registries, known, settings
+        self._registries = registries
+        self._known = known
+        self._settings = settings
 
     async def find_local(self, name: str) -> str:
         if self._settings and built_digest(name):
@@ -108,7 +110,8 @@ def as_pulled(image: str, image_id: str) -> str:
     The tag may have moved since the pull, so the result uses the digest in `image_id`, the id that the node reported.
     Return `image` unchanged if `image_id` has no digest for the same repository.
     """
-    asked, pulled = parse_reference(image), _PULLED.fullmatch(image_id)
+    asked = parse_reference(image)
+    pulled = _PULLED.fullmatch(image_id)
     # A node that has the same image from several repositories may report any of them.
     if pulled is None or pulled[1] != str(replace(asked, tag="", digest="")):
         return image

@@ -58,7 +58,8 @@ class PodPlacement:
     def __init__(
         self, site: AgentNamespace, assign: Assign, notebook: AttemptNotes, logins: AttemptLogins, template: Manifest
     ) -> None:
-        self._site, self._api = site, site.api
+        self._site = site
+        self._api = site.api
         self._assign = assign
         self._notebook = notebook
         self._logins = logins
@@ -107,7 +108,8 @@ class PodPlacement:
         now = asyncio.get_running_loop().time()
         is_due = count < _REASONS_OFTEN or now - at > _EVENTS_MAX_S or is_stuck != self._is_stuck
         if (tell := self._tell if is_stuck else self._tell_progress) is not None and reason != last and is_due:
-            self._told, self._is_stuck = (reason, count + 1, now), is_stuck
+            self._told = (reason, count + 1, now)
+            self._is_stuck = is_stuck
             await tell(reason)
 
     # --- creation -------------------------------------------------------------------------------------------
@@ -144,7 +146,8 @@ class PodPlacement:
             await asyncio.sleep(backoff.take())
 
     async def _create_all(self) -> None:
-        site, assign = self._site, self._assign
+        site = self._site
+        assign = self._assign
         if (owner := site.anchor.owner) is None:
             raise KubernetesGoneError("the agent has not created its owner Job yet")
         logins = self._login_names(len(self._auths))
@@ -206,8 +209,10 @@ class PodPlacement:
     async def _wait_until_running(
         self, pull: ExitStack, timed: Callable[[Phase], AbstractContextManager[object]]
     ) -> PodState:
-        watched, now = self._site.watch.follow(self._name), asyncio.get_running_loop().time
-        most_s, backoff = self._site.settings.pull_timeout, BackoffDelay(_EVENTS_MIN_S, _EVENTS_MAX_S)
+        watched = self._site.watch.follow(self._name)
+        now = asyncio.get_running_loop().time
+        most_s = self._site.settings.pull_timeout
+        backoff = BackoffDelay(_EVENTS_MIN_S, _EVENTS_MAX_S)
         since = looked_at = now()
         while True:
             state = watched.state

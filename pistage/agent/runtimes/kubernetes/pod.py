@@ -68,7 +68,8 @@ class RunningPod:
         self._watched = site.watch.follow(name)
         self._busy = set(used)  # containers in which commands may be running
         self._links: dict[PodLink, str] = {}  # with their containers
-        self._channels, self._has_channel = OpenChannels(KubernetesGoneError, site.begin), has_channel
+        self._channels = OpenChannels(KubernetesGoneError, site.begin)
+        self._has_channel = has_channel
         self._trouble = ""  # why the pod is being stopped; empty while it is healthy
         self._expects_reason = False  # Kubernetes may have stopped the pod without reporting why yet
         self._last_error = ""
@@ -77,7 +78,8 @@ class RunningPod:
         self._stopped = asyncio.Event()
         self._keeper = site.begin(self._keep_lease())
         self._watched.on_change = self._judge
-        self.name, self.uid = name, uid
+        self.name = name
+        self.uid = uid
         self._judge()
 
     @property
@@ -159,7 +161,8 @@ class RunningPod:
         This runs in the background. Other connections to the pod normally renew the lease. A heartbeat is sent only
         when they have not done so, such as between steps or while output is blocked.
         """
-        lease, tries = self._lease, 0
+        lease = self._lease
+        tries = 0
         while (now := self._loop.time()) < lease.over_at:
             if (left_s := lease.renewed_at + _LATE * lease.interval_s - now) > 0:
                 await asyncio.sleep(min(left_s, lease.interval_s))
@@ -170,7 +173,8 @@ class RunningPod:
             except (KubernetesGoneError, ExecutionError, TimeoutError) as error:
                 self._last_error, tries = str(error) or self._last_error, tries + 1
                 await asyncio.sleep(min(_RETRY_MAX_S, lease.interval_s))
-        state, said = self._watched.state, self._last_error
+        state = self._watched.state
+        said = self._last_error
         where = f" on the node {state.node}" if state else ""
         self._end(f"its pod{where} did not answer for {now - lease.heard_at:.0f} s{said and f' ({said})'}")
 
@@ -207,7 +211,8 @@ class RunningPod:
     def _end(self, reason: str, *, expects_reason: bool = False) -> None:
         if self._trouble:
             return
-        self._trouble, self._lease.is_withheld = reason, True
+        self._trouble = reason
+        self._lease.is_withheld = True
         self._expects_reason = expects_reason
         if self._keeper is not None:
             self._keeper.cancel()
@@ -269,7 +274,8 @@ class RunningPod:
 
         An evicted pod whose containers all exit with 0 has the phase `Succeeded`, and only an event shows the reason.
         """
-        state, api = self._watched.state, self._site.api
+        state = self._watched.state
+        api = self._site.api
         if state and state.end and not (state.is_deleted or state.over_disk_limit):
             with suppress(KubernetesError, KubernetesGoneError, TimeoutError):
                 async with asyncio.timeout(_REASON_S):
@@ -286,7 +292,8 @@ class RunningPod:
         has restarted, other than after an OOM kill. Such a restart shows that the pod is not being terminated, because
         the kubelet never restarts the containers of a terminating pod.
         """
-        state, own = self._watched.state, map(self.container, self._containers)
+        state = self._watched.state
+        own = map(self.container, self._containers)
         return state is None or bool(state.end) or any(one.restarts and not one.is_oom for one in own)
 
     async def was_oom(self, container: str) -> bool:

@@ -30,7 +30,9 @@ class PodLease:
     """
 
     def __init__(self, length_s: float, left_s: Callable[[], float], now: Callable[[], float]) -> None:
-        self._length_s, self._left_s, self._now = length_s, left_s, now
+        self._length_s = length_s
+        self._left_s = left_s
+        self._now = now
         self._is_given_up = False
         self._waits: set[asyncio.Timeout] = set()
         self.is_withheld = False  # whether renewals have stopped

@@ -57,7 +57,9 @@ class EngineLink:
     """The `ShellPipes` of a subcommand that the image gateway runs in the engine's container."""
 
     def __init__(self, pod: RunningPod, link: PodLink, *, is_tunnel: bool) -> None:
-        self._pod, self._link, self._is_tunnel = pod, link, is_tunnel
+        self._pod = pod
+        self._link = link
+        self._is_tunnel = is_tunnel
         self._has_ended = False
 
     @classmethod

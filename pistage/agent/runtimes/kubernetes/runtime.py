@@ -209,7 +209,8 @@ class KubernetesRuntime:
     def executor(
         self, assign: Assign, notebook: AttemptNotes, gpus: GpuPool, fetch_login: FetchLogin = no_login
     ) -> Executor:
-        template, site = self._template.of(assign.task), self._current_site()
+        template = self._template.of(assign.task)
+        site = self._current_site()
         return KubernetesExecutor(
             site,
             assign,
@@ -232,7 +233,8 @@ class KubernetesRuntime:
             for claim in await self._api.listed(
                 specs.CLAIMS, labelSelector=f"{site.selector},{LABEL}cluster={cluster_id}"
             ):
-                name, run_id = claim["metadata"]["name"], claim["metadata"]["labels"].get(f"{LABEL}run", "")
+                name = claim["metadata"]["name"]
+                run_id = claim["metadata"]["labels"].get(f"{LABEL}run", "")
                 if run_id in runs:
                     site.claims.setdefault(run_id, {}).setdefault(name, "deletionTimestamp" not in claim["metadata"])
                 else:

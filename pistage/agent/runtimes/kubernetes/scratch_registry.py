@@ -38,7 +38,10 @@ class ScratchImages:
     """The `RuntimeImages` of the kubernetes runtime. The agent cannot read the images of nodes."""
 
     def __init__(self, settings: AgentConfig, files: ImageFiles, registries: RegistryClient, tags: TagResolver) -> None:
-        self._settings, self._files, self._registries, self.tags = settings, files, registries, tags
+        self._settings = settings
+        self._files = files
+        self._registries = registries
+        self.tags = tags
 
     async def find_exportable(self, name: str) -> str:
         return ""
@@ -48,8 +51,10 @@ class ScratchImages:
 
     async def adopt(self, name: str, image: ImageContents, tags: Sequence[str]) -> None:
         """Push a built image. It gets a tag, because some registries soon delete a manifest without one."""
-        reference, auth = parse_reference(scratch_repository(self._settings, name)), scratch_login(self._settings)
-        blobs, digest = self._files.built_by(built_owner(name)), built_digest(name)
+        reference = parse_reference(scratch_repository(self._settings, name))
+        auth = scratch_login(self._settings)
+        blobs = self._files.built_by(built_owner(name))
+        digest = built_digest(name)
         own, public = (self._registries.destination(reference, login) for login in (auth, None))
         probe = ImageLayer(digest=digest_of(_PROBE), size=len(_PROBE), diff_id="")
         try:  # the image may hold secrets, so a harmless blob goes first
@@ -73,7 +78,8 @@ def scratch_repository(settings: AgentConfig, name: str) -> str:
 
 def scratch_login(settings: AgentConfig) -> RegistryAuth:
     """Read the login, which may be rotated while the agent runs. Raises ExecutionError on failure."""
-    file, what = settings.kubernetes_scratch_login_file, "the agent's kubernetes_scratch_login_file"
+    file = settings.kubernetes_scratch_login_file
+    what = "the agent's kubernetes_scratch_login_file"
     try:
         username, _, password = (read_secret(file, what=what) if file else "").partition(":")
     except PistageError as error:

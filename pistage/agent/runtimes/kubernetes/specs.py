@@ -284,7 +284,8 @@ def pod_of(
     specifies a user.
     """
     ids = _default_ids(settings, assigned or {})
-    task, claims = assign.task, claims_of(assign, owner.agent_id)
+    task = assign.task
+    claims = claims_of(assign, owner.agent_id)
     architecture = architecture_of(settings, template)
     base = merged(merged(_DEFAULTS, {"spec": {"nodeSelector": {_ARCH: architecture}}}), template)
     if own_claims(assign, owner.agent_id):

@@ -40,7 +40,8 @@ class OciSupervisor(SupervisedContainer):
     broken = LinkBrokenError
 
     def __init__(self, machine: OciMachine, bundle: Path) -> None:
-        self._machine, self.bundle = machine, bundle
+        self._machine = machine
+        self.bundle = bundle
         self.home = bundle / "home"  # mounted in the container as the supervisor's directory
         self._killed: set[str] = set()
 
@@ -104,7 +105,9 @@ class OciSupervisor(SupervisedContainer):
         yield SupervisorFrame(SupervisorAnswer.GONE if has_spools else SupervisorAnswer.UNKNOWN, b"")
 
     async def diagnose(self, command: SupervisedCommand, last: SupervisorFrame, sink: Sink) -> Exit:
-        is_oom, runs, has_spools = self.has_killed_for_memory, await self.answers(), last.kind is SupervisorAnswer.GONE
+        is_oom = self.has_killed_for_memory
+        runs = await self.answers()
+        has_spools = last.kind is SupervisorAnswer.GONE
         if is_oom and has_spools:
             return OOM_EXIT
         if not has_spools:
@@ -127,7 +130,8 @@ class OciSupervisor(SupervisedContainer):
         The output is about the last `count` bytes of stdout and of stderr. Use this method for a command whose output
         is not being streamed.
         """
-        said, scanners = b"", {stream: TrailerScanner(command.nonce) for stream in _FILES}
+        said = b""
+        scanners = {stream: TrailerScanner(command.nonce) for stream in _FILES}
         for stream, scanner in scanners.items():
             with closing(_Spool(self.home / command.key, stream, 0)) as spool:
                 said += scanner.feed(spool.end(count))

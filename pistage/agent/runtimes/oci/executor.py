@@ -137,7 +137,8 @@ class OciExecutor:
         return (await self._images.ensure(image, None)).id
 
     def gateway(self) -> AttemptGateway:
-        store, start = self._machine.images.gateway, self._containers.named(ENGINE).pipes_to
+        store = self._machine.images.gateway
+        start = self._containers.named(ENGINE).pipes_to
         return AttemptGateway(store, self._assign, self._notebook, self._fetch_login, start, remark=self.pulls.remark)
 
     async def start(self, context: Context, command: StepCommand) -> RunningCommand:
@@ -181,7 +182,8 @@ class OciExecutor:
         The requests make the step supervisor in the container write the command's script and secret files, and switch
         to its user.
         """
-        container, image = await self._opened(context), await self._image(context)
+        container = await self._opened(context)
+        image = await self._image(context)
         command = output_files.with_directories(self._assign.task, command)
         before: list[bytes] = []
         if command.program is not None:
@@ -217,7 +219,8 @@ class OciExecutor:
         return container
 
     async def _make(self, context: Context, container: OciContainer) -> None:
-        image, holder = await self._image(context), self._assign.attempt_id
+        image = await self._image(context)
+        holder = self._assign.attempt_id
         packages = [
             await self._packages.mount_of(step.program, image, holder, self._containers.named, self.provisions)
             for step in self._assign.task.steps_in(context)
@@ -289,7 +292,8 @@ class OciExecutor:
             own += await self._marked(context, [WORKSPACE])
             await container.carry_out(order(SupervisorOrder.DIRECTORIES, owner, "--", *own))
 
-        helper, prepare = self._containers.named(_FILES), partial(self._containers.opened, _FILES, make)
+        helper = self._containers.named(_FILES)
+        prepare = partial(self._containers.opened, _FILES, make)
         return EndpointTree(helper, top=WORKSPACE, become=helper.become(user), prepare=prepare)
 
     async def workspace_directory(self) -> Path | None:
@@ -316,7 +320,8 @@ class OciExecutor:
     async def files_of(self, step: Step) -> FileTree:
         context = self._assign.task.context_of(step)
         user = step.user or (await self._image(context)).configuration.user
-        container, prepare = self._containers.named(context.id), partial(self._opened, context)
+        container = self._containers.named(context.id)
+        prepare = partial(self._opened, context)
         return EndpointTree(container, top="/", become=container.become(user), prepare=prepare)
 
     async def complaints(self) -> Sequence[str]:

@@ -70,7 +70,8 @@ class NamespaceHolder(Frozen):
         Block until it signals readiness by writing a byte to stdout. Raise `ToolError` if it does not become ready.
         """
         words = ["setsid", "--fork", "/bin/sh", "-c", _BEGIN, "sh", *argv]
-        pipe, nothing = subprocess.PIPE, subprocess.DEVNULL
+        pipe = subprocess.PIPE
+        nothing = subprocess.DEVNULL
         try:
             file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             with subprocess.Popen(

@@ -23,7 +23,8 @@ _VARIABLE: Final = "PISTAGE_CONTAINER_OWNER"
 _OWNER: Final = re.compile(
     rf"\0{_VARIABLE}=(?P<cluster_id>\w+)/(?P<agent_id>\w+)/(?P<run_id>\w+)/(?P<attempt_id>\w+)\0", re.ASCII
 )
-_SIGNALS_MAX, _AGAIN_S = 50, 0.1
+_SIGNALS_MAX = 50
+_AGAIN_S = 0.1
 
 
 def variables_of(owner: WorkOwner) -> dict[str, str]:

@@ -51,7 +51,8 @@ class Privileges(Frozen):
         """
         if os.geteuid() == 0:
             return cls(uids=_mapped("self", "uid_map"), gids=_mapped("self", "gid_map"))
-        file, why = _file_in(directory), ""
+        file = _file_in(directory)
+        why = ""
         holder = NamespaceHolder.find(file)
         # A namespace without an id mapping is left if an agent was killed while creating it. Start again.
         if holder is not None and not _mapped(str(holder.pid), "gid_map"):
@@ -59,7 +60,8 @@ class Privileges(Frozen):
             holder = None
         if holder is None:
             holder, why = await _new_namespace(file)
-        uids, gids = _mapped(str(holder.pid), "uid_map"), _mapped(str(holder.pid), "gid_map")
+        uids = _mapped(str(holder.pid), "uid_map")
+        gids = _mapped(str(holder.pid), "gid_map")
         lacks: tuple[str, ...] = ()
         if min(uids, gids) < IDS_OF_IMAGES:
             has = "no user but root" if uids == 1 else f"only the users and groups below {min(uids, gids):,}"
@@ -141,7 +143,8 @@ def subordinate_ranges(text: str, names: Sequence[str]) -> list[tuple[int, int]]
     for line in text.splitlines():
         match line.strip().split(":"):
             case [name, first, count] if name in names and all(n.isascii() and n.isdigit() for n in (first, count)):
-                begin, length = int(first[:20]), int(count[:20])
+                begin = int(first[:20])
+                length = int(count[:20])
                 overlaps = any(begin < other + size and other < begin + length for other, size in ranges)
                 # One invalid range would make the kernel reject the whole map.
                 if length and begin + length < 2**32 and not overlaps:
@@ -198,7 +201,8 @@ def _ranges_in(name: str) -> list[tuple[int, int]]:
 
 def _map_of(own: int, ranges: Sequence[tuple[int, int]]) -> list[str]:
     """Return the arguments for newuidmap: triples of first inner id, first outer id and count."""
-    numbers, inside = [0, own, 1], 1
+    numbers = [0, own, 1]
+    inside = 1
     for first, count in ranges:
         numbers += [inside, first, count]
         inside += count

@@ -108,7 +108,8 @@ async def end_child(pid: int) -> None:
     If runc does not stop its container in time, runc is killed and the container remains.
     """
     clock = asyncio.get_running_loop().time
-    began, wait_s = clock(), _LOOK_S
+    began = clock()
+    wait_s = _LOOK_S
     with suppress(ChildProcessError):
         while not os.waitpid(pid, os.WNOHANG)[0]:  # noqa: ASYNC222 - it does not wait
             # Repeat the signal, because a container that is still starting misses it.
@@ -132,7 +133,8 @@ def failed_start(bundle: Path) -> ExecutionError:
 
 def _foreground_pids(state: Path, name: str) -> list[int]:
     """Return the pids of the processes that `Runc.run` started for a container, also in an earlier agent process."""
-    middle, end = os.fsencode(f"\0--root\0{state}\0run\0"), os.fsencode(f"\0{name}\0")
+    middle = os.fsencode(f"\0--root\0{state}\0run\0")
+    end = os.fsencode(f"\0{name}\0")
     pids = []
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):

@@ -70,7 +70,9 @@ class OciRuntime:
         logs_lacks: bool = True,
         is_trial: bool = False,
     ) -> None:
-        self._settings, self._agent_id, self._is_trial = settings, agent_id, is_trial
+        self._settings = settings
+        self._agent_id = agent_id
+        self._is_trial = is_trial
         # In best-effort mode, missing features are not logged. The attempts that they affect report them instead.
         self._logs_lacks = logs_lacks and not settings.oci_best_effort
         self._root = settings.data_dir.absolute() / "oci"
@@ -132,7 +134,8 @@ class OciRuntime:
         make_directory(self._root, 0o700).chmod(0o700)
         privileges = await Privileges.open(self._root)
         self._closing.push_async_callback(self._release, privileges)
-        images, networks = ImageStore(self._settings, privileges), Networks(self._settings, self._root, privileges)
+        images = ImageStore(self._settings, privileges)
+        networks = Networks(self._settings, self._root, privileges)
         self._closing.push_async_callback(images.close)
         self._closing.push_async_callback(networks.close)
         await images.open(background)

@@ -58,7 +58,8 @@ class OciService(SupervisedService):
     async def launch(self, words: Sequence[str]) -> None:
         container = await self._containers.opened(self._name, self._make)
         if not container.has_spool(KEY):
-            service, image = self._service, await self.image()
+            service = self._service
+            image = await self.image()
             own = (*own_volumes(self._assign, service), *empty_volumes(self._machine, self._assign, service))
             await container.carry_out(
                 order(SupervisorOrder.DIRECTORIES, DirectoryOwner.ROOT, image.workdir or "/", *image.volumes),
@@ -81,7 +82,8 @@ class OciService(SupervisedService):
         return (await (await self._started(key, words)).ended(said)).code
 
     async def _started(self, key: str, words: Sequence[str], *orders: bytes) -> SupervisedCommand:
-        image, command = await self.image(), self._containers.command(self._name, key)
+        image = await self.image()
+        command = self._containers.command(self._name, key)
         before = [self._containers.named(self._name).become(self._service.user or image.user), *orders]
         env = {**self.command.env, **secret_paths(self.command)}
         self._containers.note_use(self._name)

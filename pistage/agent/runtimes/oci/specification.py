@@ -201,7 +201,8 @@ def _own_mounts(wish: OciContainerOptions, host: ContainerHost) -> list[dict[str
 
 
 def _wished_mounts(wish: OciContainerOptions) -> list[dict[str, Any]]:
-    binds, pinned = {}, 0
+    binds = {}
+    pinned = 0
     for target, file in wish.endpoint.files.items() if wish.endpoint else ():
         binds[target] = _bind(str(file), target)
     for mount in wish.mounts:

@@ -127,7 +127,8 @@ class ChildProcess:
         Reading also stops once the agent has been caught up with the output for a while. Any later output comes from a
         leftover process. A write to the sink is never interrupted.
         """
-        at_exit, calm_s = dict(self._offsets), 0.0
+        at_exit = dict(self._offsets)
+        calm_s = 0.0
         while pending := [pump for pump in pumps if not pump.done()]:
             before = self._bytes_read()
             await asyncio.wait(pending, timeout=_DRAIN_S)

@@ -55,7 +55,8 @@ class ContentReader(_OpenFile):
 
     def next(self, length: int) -> bytearray:
         """Read the next `length` bytes. Raises FileChangedError if a file changed after it was listed."""
-        data, at = bytearray(length), 0
+        data = bytearray(length)
+        at = 0
         with memoryview(data) as view:
             while at < length:
                 if self._file is None:
@@ -64,7 +65,8 @@ class ContentReader(_OpenFile):
         return data
 
     def _open(self, file: BundleEntry) -> None:
-        self._file, self._left = file, file.size
+        self._file = file
+        self._left = file.size
         try:
             above, name = self._directories.above(file.path)
             self._opened = os.open(name, os.O_RDONLY | os.O_NONBLOCK | _FILE, dir_fd=above)
@@ -168,7 +170,8 @@ class ContentWriter(_OpenFile):
                     case FileKind.FILE:
                         self._opened = _made(name, above, replaces=replaces)
                         if entry.size:
-                            self._file, self._left = entry, entry.size
+                            self._file = entry
+                            self._left = entry.size
                             return
                         self._end_file(entry)
 

@@ -323,7 +323,8 @@ class ProcessExecutor(ABC):
         return await asyncio.to_thread(output_files.files_in, self._variables_directory(step.id), ENV)
 
     async def summary(self, step: Step, bytes_max: int) -> bytes:
-        directory, name = self._root / step.context / SUMMARIES, output_files.summary_name(step.id)
+        directory = self._root / step.context / SUMMARIES
+        name = output_files.summary_name(step.id)
         if not os.path.lexists(directory / name):  # noqa: ASYNC240 - most steps write none, and a thread costs more
             return b""
         return await asyncio.to_thread(output_files.start_of_file, directory, name, bytes_max)

@@ -86,7 +86,8 @@ class OpenDirectories:
         return self._way[-1][1], name or "."
 
     def _opened(self, name: str, place: MappedDirectory) -> int:
-        flags, above = DIRECTORY | (0 if place.is_shared else os.O_NOFOLLOW), self._way[-1][1]
+        flags = DIRECTORY | (0 if place.is_shared else os.O_NOFOLLOW)
+        above = self._way[-1][1]
         try:
             return os.open(name, flags, dir_fd=above)
         except FileNotFoundError:

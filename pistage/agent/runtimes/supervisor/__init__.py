@@ -48,8 +48,11 @@ def archive(architecture: str, *, is_ready: bool = False) -> bytes:
     """
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w") as tar:
-        home, program = tarfile.TarInfo(PATH.strip("/").partition("/")[0]), tarfile.TarInfo(PATH.strip("/"))
-        home.type, home.mode, program.mode = tarfile.DIRTYPE, 0o1777, 0o755
+        home = tarfile.TarInfo(PATH.strip("/").partition("/")[0])
+        program = tarfile.TarInfo(PATH.strip("/"))
+        home.type = tarfile.DIRTYPE
+        home.mode = 0o1777
+        program.mode = 0o755
         content = _found(architecture).read_bytes()
         program.size = len(content)
         tar.addfile(home)

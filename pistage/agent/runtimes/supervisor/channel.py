@@ -45,7 +45,8 @@ class OpenChannels:
     def __init__(
         self, broken: type[Exception], begin: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None] | None]
     ) -> None:
-        self._broken, self._begin = broken, begin
+        self._broken = broken
+        self._begin = begin
         self._running: dict[asyncio.Task[None], tuple[str, SupervisorChannel]] = {}
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
@@ -84,7 +85,8 @@ class SupervisorChannel:
     """The agent's end of a channel. After its end, its processes raise `broken`."""
 
     def __init__(self, pipes: ShellPipes, broken: type[Exception]) -> None:
-        self._pipes, self.broken = pipes, broken
+        self._pipes = pipes
+        self.broken = broken
         self._slots: dict[int, ChannelProcess] = {}
         self._pings = 0  # since the last frame arrived
         self._unanswered = self.received_bytes = 0
@@ -134,7 +136,8 @@ class SupervisorChannel:
     async def _read_frames(self) -> None:
         unread = b""
         while data := await self._pipes.read():
-            unread, at = unread + data, 0
+            unread = unread + data
+            at = 0
             self.received_bytes += len(data)
             while len(unread) - at > _HEAD.size:
                 kind, number, value = _HEAD.unpack_from(unread, at)
@@ -149,7 +152,8 @@ class SupervisorChannel:
                     # Only an engine's message is quoted. A frame has NUL bytes, and may hold a part of a secret.
                     text = unread[at : at + 400].partition(b"\0")[0].decode(errors="replace")
                     raise ConnectionError(f"unexpected output: {text}")
-                at, self._pings = end + 1, 0
+                at = end + 1
+                self._pings = 0
             unread = unread[at:]
 
     def _accept(self, kind: bytes, number: int, value: int, data: bytes) -> bool:
@@ -168,7 +172,8 @@ class ChannelProcess:
     """A program that was started through a channel. Implements `SupervisorCommandStreams` and `ShellPipes`."""
 
     def __init__(self, channel: SupervisorChannel, number: int, request: bytes) -> None:
-        self.channel, self._number = channel, number
+        self.channel = channel
+        self._number = number
         self._frames: list[bytes | memoryview] = []
         self._output: deque[SupervisorCommandOutput] = deque()  # the supervisor waits while it fills the window
         self._credit, self._owed = 0, _OUTPUT_WINDOW  # credit for output: granted, and still to be granted
@@ -229,8 +234,10 @@ class ChannelProcess:
         frames, self._frames = self._frames, []
         if self._owed and not self.is_closed:
             frames.append(_HEAD.pack(_CREDIT, self._number, self._owed))
-        self._credit, self._owed = self._credit + self._owed, 0
-        self._sent, self._queued = self._sent + self._queued, 0
+        self._credit = self._credit + self._owed
+        self._owed = 0
+        self._sent = self._sent + self._queued
+        self._queued = 0
         return b"".join(frames)
 
     def accept(self, kind: bytes, value: int, data: bytes) -> bool:

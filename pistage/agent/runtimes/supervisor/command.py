@@ -61,7 +61,10 @@ class SupervisedCommand:
     """A `RunningCommand` with a `key` that is unique in its container. Steps must not know its `nonce`."""
 
     def __init__(self, place: SupervisedContainer, key: str, nonce: str) -> None:
-        self._place, self.container, self.key, self.nonce = place, place.id, key, nonce
+        self._place = place
+        self.container = place.id
+        self.key = key
+        self.nonce = nonce
         self._link: SupervisorLink | None = None
         #: Starts the command if the container turns out not to have received it.
         self.relaunch: Callable[[], Awaitable[None]] | None = None

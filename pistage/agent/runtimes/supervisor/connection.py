@@ -70,7 +70,8 @@ class SupervisorLink(ABC):
     """A connection to a supervisor. After `turn_into`, it implements `SupervisorCommandStreams` and `ShellPipes`."""
 
     def __init__(self, broken: type[Exception]) -> None:
-        self._broken, self._frames = broken, FrameReader(broken)
+        self._broken = broken
+        self._frames = FrameReader(broken)
 
     @abstractmethod
     async def write_in(self, data: bytes) -> None: ...

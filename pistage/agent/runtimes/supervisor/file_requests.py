@@ -35,7 +35,10 @@ class EndpointTree(ListedTree):
         prepare: Callable[[], Awaitable[object]] | None = None,
     ) -> None:
         super().__init__(top)
-        self._endpoint, self._become, self._owner, self._prepare = endpoint, become, owner or become, prepare
+        self._endpoint = endpoint
+        self._become = become
+        self._owner = owner or become
+        self._prepare = prepare
         self._home = ""
 
     def broken(self, what: str) -> Exception:

@@ -93,7 +93,9 @@ class _Encoder:
 
     def _encode(self, entries: Sequence[BundleEntry], top: str) -> Iterator[None]:
         """Append requests to the batch. Pause whenever it is full or the contents run out."""
-        parts, chunk, at = self._parts, memoryview(b""), 0
+        parts = self._parts
+        chunk = memoryview(b"")
+        at = 0
         for entry in entries:
             if entry.kind is FileKind.FILE:
                 path = f"{top}/{entry.path}\0".encode("utf-8", "surrogateescape")
@@ -106,7 +108,8 @@ class _Encoder:
                         if not self._chunks:
                             yield
                             assert self._chunks, "a file has no contents"
-                        chunk, at = self._chunks.popleft(), 0
+                        chunk = self._chunks.popleft()
+                        at = 0
                     size = len(piece := chunk[at : at + left])
                     parts += (_HEAD(_APPEND, size), piece)
                     at += size

@@ -125,5 +125,6 @@ class FrameReader:
 
     def rest(self) -> bytes:
         """Empty the buffer, and return the received bytes that have not been parsed as messages."""
-        rest, self._buffer = bytes(self._buffer), bytearray()
+        rest = bytes(self._buffer)
+        self._buffer = bytearray()
         return rest

@@ -246,7 +246,8 @@ class _Contents:
 
         Raises FileChangedError if a file changed after it was listed.
         """
-        data, at = bytearray(length), 0
+        data = bytearray(length)
+        at = 0
         while at < length:
             if not self._rest:
                 message = await self._stream.read_out()

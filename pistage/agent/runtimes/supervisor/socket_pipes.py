@@ -17,7 +17,8 @@ class SocketPipes:
     """
 
     def __init__(self, connection: socket.socket, received: bytes = b"") -> None:
-        self._socket, self._received = connection, received
+        self._socket = connection
+        self._received = received
 
     async def write(self, data: bytes) -> None:
         with suppress(OSError):

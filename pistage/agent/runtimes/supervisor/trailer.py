@@ -115,7 +115,8 @@ class TrailerScanner:
         at = -1
         while (at := text.find(self._mark, at + 1)) >= 0:
             if found := _TOLD.match(text, at + len(self._mark)):
-                self.exit, self._held = exit_in(found[1]), b""
+                self.exit = exit_in(found[1])
+                self._held = b""
                 return text[:at]
         at = text.rfind(self._mark, max(0, len(text) - len(self._mark) - _TOLD_BYTES_MAX))
         keep = at if at >= 0 else self._may_begin(text)

@@ -80,7 +80,8 @@ def login_verb(*, link: str | None, user: str | None, has_browser: bool | None, 
 @click.command("logout", help="Revoke and delete the token that `pistage login` saved for a cluster.")
 @options.client_options
 def logout_verb(*, config: Config[ClientConfig]) -> None:
-    file, servers = options.logins_file(), config.settings.server
+    file = options.logins_file()
+    servers = config.settings.server
     logins = read_logins(file)
     if (login := login_for(servers, logins)) is None:
         stdio.print_message(f"you are not logged in to {', '.join(servers)}" if servers else "you are not logged in")

@@ -342,5 +342,6 @@ def _tasks(count: int) -> str:
 
 def _of(agent: Any, key: str, text: Any = str) -> str:
     """Format the usage and capacity of one of an agent's resources, such as "2/8"."""
-    capacity, used = agent.get("capacity") or {}, agent.get("used") or {}
+    capacity = agent.get("capacity") or {}
+    used = agent.get("used") or {}
     return f"{text(used.get(key, 0))}/{text(capacity[key])}" if key in capacity else "-"

@@ -95,7 +95,8 @@ async def transfer(client: Client, *, master: str, fmt: str = "table") -> None:
 @connected()
 async def remove(client: Client, *, master: str, fmt: str = "table") -> None:
     answer = await client.remove_master(master)
-    gone, left = answer["removed"], sum(one["is_voter"] for one in answer["masters"])
+    gone = answer["removed"]
+    left = sum(one["is_voter"] for one in answer["masters"])
     stdio.print_message(f"master {gone['id']} at {gone['url'] or 'an unknown address'} is removed; voters left: {left}")
     stdio.print_message(
         "stop the master if it is running; `pistage cluster join` on its machine adds it again as a new member"
@@ -466,7 +467,8 @@ def recover(*, force_new: bool, settings: MasterConfig) -> None:
             holding = _recoverable(settings.data_dir)
         others = {url for url in (*holding.masters.values(), *settings.peers) if url.rstrip("/") != own}
         end = (holding.last_term, holding.last_index)
-        group_id, token = holding.identity.group_id, read_token(settings)
+        group_id = holding.identity.group_id
+        token = read_token(settings)
         signals.run(group_status.refuse_if_alive(sorted(others), group_id, end, token, _authorities(settings)))
         _explain_recovery(settings.data_dir, holding)
         if not force_new:

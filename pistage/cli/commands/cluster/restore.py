@@ -37,7 +37,8 @@ def restore_backup(
 
     Raises PistageError `storage` if the user requested a test restore and some data could not be read.
     """
-    own, source = advertised_url(settings), find_backup(path)
+    own = advertised_url(settings)
+    source = find_backup(path)
     if not recovery.has_checksum(source.snapshot):
         stdio.print_message(f"warning: {source.snapshot} has no checksum, so damage may go unnoticed", fg="yellow")
     contents = RestoredContents(settings.data_dir, source.directory, settings.archive, reads_all=choices.is_trial)

@@ -274,7 +274,8 @@ async def _roll_back(
 
 def _confirm_replacing(shown: Any) -> None:
     """Warn that a rollback would replace a running deployment, which may be the fix, and ask on a terminal."""
-    current, target = shown["current"], shown.get("rollback_to")
+    current = shown["current"]
+    target = shown.get("rollback_to")
     if not (current and target) or current["state"] != "running" or current["is_rollback"]:
         return
     if current["repository"] != target["repository"]:
@@ -292,7 +293,8 @@ async def _clear_the_way(client: Client, shown: Any, run: Any, *, cancel_running
     """Say what a new rollback waits for and holds back, and cancel its repository's running deployment if asked to."""
     run_id = run["id"]
     scope = ["--repo", shown["scope"]] if shown.get("scope") not in {None, SHARED, SUBMITTED} else []
-    resume, lines = shlex.join(["pistage", "environment", "resume", shown["name"], *scope]), []
+    resume = shlex.join(["pistage", "environment", "resume", shown["name"], *scope])
+    lines = []
     for pause in shown.get("pauses", ()):
         if pause["kind"] == PauseKind.ROLLBACK:
             lines.append(f"other deployments wait until `{resume}`")

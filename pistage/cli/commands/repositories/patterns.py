@@ -20,7 +20,8 @@ _WAITS_MAX: Final = 3  # for the Git provider's rate limit, for each repository
 
 async def add_matching(client: Client, body: Mapping[str, Any], *, follows: bool, fmt: str) -> None:
     """Add or update each repository that the pattern in `body` matches. One that fails does not stop the others."""
-    forge, pattern = body["forge"], body["path"]
+    forge = body["forge"]
+    pattern = body["path"]
     found = await client.fetch_available_repositories(forge, pattern)
     if follows:
         await client.follow_pattern(forge, body)
@@ -28,7 +29,8 @@ async def add_matching(client: Client, body: Mapping[str, Any], *, follows: bool
     elif not found:
         hint = "check the name, and that the provider's credentials have access; archived ones and mirrors are left out"
         raise PistageError(Code.NOT_FOUND, f"no repository matches {forge}/{pattern}", hint=hint)
-    added, failed = list["AddedRepository"](), list[str]()
+    added = list["AddedRepository"]()
+    failed = list[str]()
     for number, one in enumerate(found, 1):  # one at a time, as GitHub asks of requests that create something
         try:
             added.append(result := await _add(client, one, body))

@@ -67,7 +67,8 @@ async def show_repository(client: Client, *, name: str, branch: str | None, limi
 
 
 def _described(repository: Mapping[str, Any], server: str) -> Iterator[str]:
-    head, line = repository["head"], terminal.one_line
+    head = repository["head"]
+    line = terminal.one_line
     yield line(repository["name"])
     if problem := _problem_of(repository):
         yield terminal.styled(f"  problem  {line(problem)}", fg="red")

@@ -117,7 +117,8 @@ async def _decide(
     async with connect(config) as connection:
         client = connection.client
         run, named = await references.find_task(client, what)
-        task, title = named or _only_waiting(run), references.title_of(run)
+        task = named or _only_waiting(run)
+        title = references.title_of(run)
         if is_rejected:
             run = await client.reject_task(run["id"], task, comment=comment)
         else:
@@ -152,7 +153,8 @@ def _naming_the_option() -> Iterator[None]:
 
 
 def _only_waiting(run: Run) -> str:
-    title, names = references.title_of(run), run.get("awaits_approval") or []
+    title = references.title_of(run)
+    names = run.get("awaits_approval") or []
     if not names:
         message = f"no task of {title} is waiting for approval"
         raise PistageError(Code.CONFLICT, message, hint=f"see pistage why {shlex.quote(title)}")

@@ -73,7 +73,8 @@ async def list_artifacts(client: Client, *, run: str, fmt: str) -> None:
 @connected()
 async def get_artifacts(client: Client, *, run: str, artifact: str, into: Path | None, is_json: bool = False) -> None:
     run = (await references.with_run(client.fetch_run, run, is_reading=True))["id"]
-    found, downloaded = await _artifacts(client, run, artifact), []
+    found = await _artifacts(client, run, artifact)
+    downloaded = []
     if not found:
         raise PistageError(
             Code.NOT_FOUND, "the run has no artifacts", hint="artifacts are deleted with the logs of their run"
@@ -118,7 +119,8 @@ async def _artifacts(client: Client, run: str, wanted: str = "") -> list[dict[st
         if found := [one for one in known if key(one) == wanted]:
             return found
     if wanted:
-        tree, (group, _, name) = TaskTree((await client.fetch_run(run))["tasks"]), wanted.rpartition("/")
+        tree = TaskTree((await client.fetch_run(run))["tasks"])
+        group, _, name = wanted.rpartition("/")
         whole, named = ({task["name"] for task in tree.leaves(one)} for one in (wanted, group))
         if found := [one for one in known if one["task"] in whole or (one["task"] in named and one["name"] == name)]:
             return found

@@ -154,7 +154,8 @@ async def cancel_verb(client: Client, what: str, is_now: bool, fmt: str) -> None
     task = next((one for one in run["tasks"] if one["name"] == name), None)
     is_again = run.get("is_cancelling") if task is None else task.get("cancel_reason") is not None
     cancelled = await client.cancel_run(run["id"], task=name, is_now=is_now or bool(is_again))
-    state, title = cancelled["state"], references.title_of(cancelled)
+    state = cancelled["state"]
+    title = references.title_of(cancelled)
     if name is not None:
         state = next(task["state"] for task in cancelled["tasks"] if task["name"] == name)
         title = f"{title}/{name}"
@@ -197,7 +198,8 @@ def _columns_of(runs: Sequence[Any], *, is_wide: bool) -> dict[str, stdio.Cell]:
         text = terminal.one_line(captions.caption_of(run)) or "-"
         return text if is_wide else terminal.truncate_to_width(text, max(_CAPTION_WIDTH_MIN, terminal.columns() // 4))
 
-    has_commits, has_captions = any(run.get("git") for run in runs), any(map(captions.caption_of, runs))
+    has_commits = any(run.get("git") for run in runs)
+    has_captions = any(map(captions.caption_of, runs))
     beside = _BESIDE_RUN + (max(terminal.width(ref(run)) for run in runs) + 2 if has_commits else 0)
     beside += max(terminal.width(caption(run)) for run in runs) + 2 if has_captions else 0
     columns: dict[str, stdio.Cell] = {
@@ -237,7 +239,8 @@ def _reason_of(run: Any) -> str:
 
 
 def _commit_and_reason_of(run: Any) -> str:
-    commit, reason = commits.commit_of(run["git"]) if run.get("git") else "", _reason_of(run)
+    commit = commits.commit_of(run["git"]) if run.get("git") else ""
+    reason = _reason_of(run)
     return f"{terminal.truncate_to_width(commit, _BEFORE_REASON)}: {reason}" if commit and reason else commit or reason
 
 
@@ -332,7 +335,8 @@ def _tasks_with_reports(run: Run, reports: Sequence[Any], opened: str | None) ->
     of_jobs: dict[str | None, list[Any]] = {}
     for task in run.get("tasks") or []:
         of_jobs.setdefault(task.get("leg_of"), []).append(summaries.get(task["name"], {}))
-    tree, title = TaskTree(run.get("tasks") or []), references.title_of(run)
+    tree = TaskTree(run.get("tasks") or [])
+    title = references.title_of(run)
     for indent, task in tree.walk(opened) if opened else _overview(tree):
         yield from (indent + line for line in _task_lines(task, tree.needs_of(task), title))
         if task.get("call") and not indent:
@@ -456,7 +460,8 @@ def _task_lines(task: Task, after: Sequence[str], title: str) -> Iterator[str]:
 
 def _notice_line(notice: NoticeOfRun) -> str:
     to = terminal.one_line(str(notice["receiver"] or notice["url"]))
-    state, tries = str(notice["state"]).replace("_", " "), notice["tries"]
+    state = str(notice["state"]).replace("_", " ")
+    tries = notice["tries"]
     about = f"{state} after {tries} tr{'y' if tries == 1 else 'ies'}" if tries else state
     reason = f": {terminal.one_line(notice['reason'])}" if notice["reason"] else ""
     colour = {"delivered": "green", "given up": "red"}.get(state, "yellow")
@@ -491,7 +496,8 @@ def _step_lines(attempt: Attempt, indent: str) -> Iterator[str]:
 
 def _used(usage: ShownUsage) -> str:
     """Format a step's resource usage, such as "1.50s of CPU (2 reserved), 210.0 MiB of memory (1.0 GiB reserved)"."""
-    cpus, memory = usage["cpus_reserved"], usage["memory_reserved_bytes"]
+    cpus = usage["cpus_reserved"]
+    memory = usage["memory_reserved_bytes"]
     time = f"{stdio.duration(usage['cpu_s'])} of CPU" + (f" ({cpus:g} reserved)" if cpus else "")
     peak = f"{stdio.size(usage['memory_bytes'])} of memory" + (f" ({stdio.size(memory)} reserved)" if memory else "")
     return f"{time}, {peak}"

@@ -81,7 +81,8 @@ async def _wait_for_agent(client: Client, run: Run, task: str) -> None:
     if not (absent := absent_agent(told)):
         return
     stdio.print_message(f"note: {absent}; waiting for it (Ctrl-C: do not wait)", fg="yellow")
-    title, number = references.title_of(run), told["running"]["attempt"]
+    title = references.title_of(run)
+    number = told["running"]["attempt"]
     deadline = time.monotonic() + _AGENT_WAIT_S
     while absent_agent(told):
         if time.monotonic() >= deadline:

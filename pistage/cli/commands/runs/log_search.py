@@ -26,7 +26,8 @@ async def search(config: Config[ClientConfig], wanted: LogOptions) -> None:
     If there are more results, print the `--cursor` option that fetches the next page.
     """
     printer = SearchResultPrinter(shown=wanted.shown, has_times=wanted.has_times)
-    count, end = 0, Searched(runs=0, next=None)
+    count = 0
+    end = Searched(runs=0, next=None)
     async with connect(config) as connection:
         try:
             async with aclosing(_found(connection.client, wanted)) as values:

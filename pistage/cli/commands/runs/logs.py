@@ -112,7 +112,8 @@ async def _print_bytes(client: Client, progress: RunProgress, selection: Selecti
 
     Skipping all processing means that even 200 MB take no longer than their network transfer.
     """
-    out, count = sys.stdout.buffer, 0
+    out = sys.stdout.buffer
+    count = 0
     stream = client.output(progress.id).follow_bytes(
         selection, tail=wanted.tail, limit=wanted.limit, is_followed=wanted.is_followed
     )

@@ -46,7 +46,8 @@ def resume_verb(*, what: str, step: str | None, is_failed: bool, fmt: str, confi
 async def _resume(config: Config[ClientConfig], what: str, step: str | None, *, is_failed: bool) -> Run:
     async with connect(config) as connection:
         run, named = await references.find_task(connection.client, what)
-        task, title = named or _only_held(run), references.title_of(run)
+        task = named or _only_held(run)
+        title = references.title_of(run)
         step_id = None if step is None else _id_of(run, task, step)
         absent = absent_agent((await connection.client.fetch_why(run["id"], task=task))["tasks"][0])
         run = await connection.client.resume_task(run["id"], task, step=step_id, is_failed=is_failed)
@@ -65,7 +66,8 @@ async def _resume(config: Config[ClientConfig], what: str, step: str | None, *, 
 
 
 def _only_held(run: Run) -> str:
-    title, names = references.title_of(run), run.get("held") or []
+    title = references.title_of(run)
+    names = run.get("held") or []
     if not names:
         raise PistageError(Code.CONFLICT, f"no task of {title} is paused", hint=hint_without_hold(title, run["state"]))
     if len(names) > 1:

@@ -174,7 +174,8 @@ async def remove_retention(client: Client, *, name: str, fmt: str = "table") -> 
 @stdio.result_option
 @connected()
 async def rm_verb(client: Client, runs: tuple[str, ...], fmt: str = "table") -> None:
-    removed, refusals = [], []
+    removed = []
+    refusals = []
     for run in runs:
         try:
             await client.remove_run(run)
@@ -223,7 +224,8 @@ def _chosen(value: Any, known: Any) -> Any:
 
 
 def _history_of(one: Retention) -> str:
-    age_s, runs = one.get("history_age_s"), one.get("history_runs_max")
+    age_s = one.get("history_age_s")
+    runs = one.get("history_runs_max")
     bounds = [*([] if age_s is None else [_age_of(age_s)]), *([] if runs is None else [_runs(runs)])]
     return ", ".join(bounds) or "-"
 

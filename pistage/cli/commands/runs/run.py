@@ -121,7 +121,8 @@ def run_verb(
         from pistage.cli.process.diagnostics import start_logging
 
         start_logging(verbose, quiet=True)
-    given, follow = pipeline_files.parameters(pairs, with_files), follow.in_format(fmt)
+    given = pipeline_files.parameters(pairs, with_files)
+    follow = follow.in_format(fmt)
     more = pipeline_files.inputs_of(given, start_node, mounts) | _run_options(hold_s, is_fresh or bool(like), only)
     chosen = {key: value for key, value in ref.items() if value is not None}
     if is_remote:
@@ -319,7 +320,8 @@ async def _run_tree(top: Path, files: TreeFiles, more: dict[str, Any], follow: F
     from pistage.cli.working_tree_runs import check_reproduction, print_failed_files
 
     open_paths = [one["source"] for one in more.get("mounts", ())]
-    codes, lacks_secrets = {}, False
+    codes = {}
+    lacks_secrets = False
     async with connect(
         files.config, needs_agent=True, may_found=True, runtime=follow.runtime, open_paths=open_paths
     ) as connection:

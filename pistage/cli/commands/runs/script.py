@@ -142,7 +142,8 @@ def _report_end(run: Run, *, is_verbose: bool) -> int:
     """
     title = f"{run['name']}#{run['number']}"
     last = ((run.get("tasks") or [{}])[-1].get("attempts") or [{}])[-1]
-    code, reason = last.get("exit_code"), last.get("reason") or run.get("reason") or run["state"]
+    code = last.get("exit_code")
+    reason = last.get("reason") or run.get("reason") or run["state"]
     if run["state"] == "failed" and last.get("failure") in {"failure", "oom"} and code:
         is_its_own = last["failure"] == "failure" and f"exit code {code}" in reason
         if not is_its_own or is_verbose or sys.stderr.isatty():

@@ -63,7 +63,8 @@ _GIT_S: Final = 60.0
 def why_verb(*, what: str | None, fmt: str, config: Config[ClientConfig]) -> None:
     if what is None:
         commit, branch = _current_head()
-        runs, is_of_task = call_cluster(config, lambda client: _fetch_of_commit(client, commit, branch)), False
+        runs = call_cluster(config, lambda client: _fetch_of_commit(client, commit, branch))
+        is_of_task = False
     else:
         told, is_of_task = call_cluster(config, lambda client: _fetch(client, what))
         runs = [told]
@@ -137,7 +138,8 @@ async def _fetch_with_logs(client: Client, run_id: str, task_name: str | None) -
 
 async def _fetch_log(client: Client, run_id: str, selection: Selection) -> dict[str, Any]:
     lines: list[str] = []
-    error, is_continued = None, False
+    error = None
+    is_continued = False
     try:
         async for line in client.follow_lines(run_id, selection, tail=LOG_LINES, is_followed=False):
             if isinstance(line, Gap):
@@ -187,7 +189,8 @@ def _task_lines(task: Any, title: str) -> Iterator[str]:
 
 
 def _state(task: Any) -> str:
-    running, waiting = task.get("running"), task.get("waiting")
+    running = task.get("running")
+    waiting = task.get("waiting")
     if task["state"] == "pending" and not task.get("approval") and not task.get("reason"):
         needs = [f"{need['task']} ({need['state']})" for need in task["needs"] if need["state"] != "succeeded"]
         return f"pending: needs {', '.join(needs)}" if needs else format_state("pending", "", "")

@@ -104,7 +104,8 @@ async def _latest(client: Client, name: str) -> Backfill:
 
 
 async def _follow(client: Client, name: str, found: Backfill) -> Backfill:
-    said, followed = "", found["id"]
+    said = ""
+    followed = found["id"]
     while found["state"] == "running" or found["running"]:
         if said != (said := progress_of(found)):
             stdio.print_message(f"{name}: backfill {said}")

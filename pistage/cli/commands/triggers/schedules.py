@@ -30,7 +30,8 @@ if TYPE_CHECKING:
     from pistage.client import Schedule
 
 _FIELDS = range(5, 8)  # valid field counts of a cron expression
-_GAPS_SHOWN, _ALL_GAPS = 10, 1_000_000
+_GAPS_SHOWN = 10
+_ALL_GAPS = 1_000_000
 _NO_TIME = ": no future date matches"
 
 
@@ -230,10 +231,13 @@ async def run_schedule(
 @options.client_options
 def next_times(*, subject: str, timezone: str, count: int, config: Config[ClientConfig], fmt: str = "table") -> None:
     if subject.startswith("@") or "*" in subject or len(subject.split()) in _FIELDS:
-        times, zone, why = _times_of(subject, timezone, count), timezone, _NO_TIME
+        times = _times_of(subject, timezone, count)
+        zone = timezone
+        why = _NO_TIME
     else:
         schedule = call_cluster(config, lambda client: client.fetch_schedule(subject, count=count))
-        times, zone = [_parsed(text) for text in schedule["next"]], schedule["timezone"]
+        times = [_parsed(text) for text in schedule["next"]]
+        zone = schedule["timezone"]
         why = _why_not(schedule)
     if not times:
         stdio.print_message(f"{subject} will not run{why}")

@@ -96,7 +96,8 @@ class LintReport:
     def __init__(
         self, *, is_stored: bool = False, homes: Mapping[str, KeyHome] | None = None, rejects_unknown_keys: bool = False
     ) -> None:
-        self.is_stored, self.rejects_unknown_keys = is_stored, rejects_unknown_keys
+        self.is_stored = is_stored
+        self.rejects_unknown_keys = rejects_unknown_keys
         self.sources: dict[str | None, SourceText] = {}  # keyed by `Finding.action`
         self.homes = homes or {}
         self.mistyped: set[tuple[str | None, str]] = set()  # the action and path of each input value with another type

@@ -140,7 +140,9 @@ def _check_lines(report: DocumentReport, key: str, value: ScalarNode) -> None:
     """
     if report.source is None or ":" not in value.text or not report.source.is_block(value):
         return
-    lines, first, text_depth = value.text.split("\n"), None, len(value.text)
+    lines = value.text.split("\n")
+    first = None
+    text_depth = len(value.text)
     for at, line in reversed(list(enumerate(lines))):
         depth = len(line) - len(line.lstrip(" "))
         if found := _KEY_LINE.match(line):
@@ -148,7 +150,8 @@ def _check_lines(report: DocumentReport, key: str, value: ScalarNode) -> None:
                 first = at, found[2]
         elif line.strip() and not line.lstrip().startswith(("- ", "#")):
             text_depth = min(text_depth, depth)
-    shell, offsets = ShellReader(value.text), [0, *accumulate(len(line) + 1 for line in lines)]
+    shell = ShellReader(value.text)
+    offsets = [0, *accumulate(len(line) + 1 for line in lines)]
     steps = _steps_in(lines) if key == "run" else ()
     if (suspect := first or next((step for step in steps if shell.starts_command(offsets[step[0]])), None)) is None:
         return

@@ -80,7 +80,8 @@ class ShellReader:
     """A single-pass scanner that tracks the quoting state of a shell script. Query offsets in ascending order."""
 
     def __init__(self, script: str) -> None:
-        self._script, self._at = script, 0
+        self._script = script
+        self._at = 0
         self._command = ""  # the current command so far, without its quoted parts
         # Open quotes and brackets, each with the preceding command and its offset.
         self._open: list[tuple[str, str, int]] = []
@@ -92,7 +93,8 @@ class ShellReader:
     def place_at(self, offset: int, length: int) -> QuotingContext:
         """Return the shell quoting rules that apply to the `length` characters at `offset` in the script."""
         self._read(offset)
-        is_skipped, near = self._at > offset, self._open[-3:]
+        is_skipped = self._at > offset
+        near = self._open[-3:]
         opener, _, begin = near[-1] if near else ("", "", 0)
         is_evaluated = any(_EVALUATES.search(one) for one in (self._command, *(outer for _, outer, _ in near)))
         if is_evaluated or (is_skipped and self._skips_code) or self._is_piped_into_shell(offset + length):
@@ -141,19 +143,22 @@ class ShellReader:
             if opener not in _TOKENS:
                 command = self._command + self._script[self._at : found.start() if found else offset]
                 self._command = command[:_COMMAND_CHARS_MAX] + command[_COMMAND_CHARS_MAX:][-_COMMAND_CHARS_MAX:]
-            self._at, self._skips_code = found.end() if found else offset, False
+            self._at = found.end() if found else offset
+            self._skips_code = False
             if found:
                 self._take(found, opener)
 
     def _take(self, found: re.Match[str], opener: str) -> None:
-        token, is_new_word = found[0], not self._command[-1:].strip()
+        token = found[0]
+        is_new_word = not self._command[-1:].strip()
         if token.isalpha() and not (is_new_word and _FRONT.fullmatch(self._command)):
             self._command += token
         elif token == _CLOSERS.get(opener):
             before = self._open.pop()[1]
             self._command = "" if opener == "(" and not before.endswith(("<", ">", "=")) else before + '""'
         elif token in {"$[", "\\'"} or (token == "'" and opener == "${"):  # shells disagree on where these end
-            self._at, self._skips_code = len(self._script) + 1, True
+            self._at = len(self._script) + 1
+            self._skips_code = True
         elif token in _CLOSERS:
             is_arithmetic = token == "(" and self._script.endswith("((", 0, self._at)
             self._open.append(("((" if is_arithmetic else token, self._command, self._at))
@@ -167,7 +172,8 @@ class ShellReader:
             self._command += "" if self._script.startswith("\n", self._at) else "/"
             self._at += 1
         elif token == "`":  # ends at the next backtick, regardless of any quotes in between
-            self._command, self._skips_code = self._command + '""', True
+            self._command = self._command + '""'
+            self._skips_code = True
             self._skip_to(r"(?<!\\)(?:\\\\)*`")
         elif token == "#" and is_new_word:
             self._skip_to("$")
@@ -176,7 +182,8 @@ class ShellReader:
             is_quoted = any(quote in token for quote in "'\"\\")
             self._ends.append((end, not is_quoted))
         elif token in ";&|)\n":
-            self._skips_code, self._command = bool(_RUNS_INPUT.search(self._command + " ")), ""
+            self._skips_code = bool(_RUNS_INPUT.search(self._command + " "))
+            self._command = ""
             if token == "\n":
                 self._skip_here_documents()
         else:

@@ -14,7 +14,8 @@ class SourceText:
     """The source of a pipeline file with its parsed tree. Properties are lazy, because most files need none of them."""
 
     def __init__(self, text: str, root: MapNode) -> None:
-        self._text, self._root = text, root
+        self._text = text
+        self._root = root
 
     @cached_property
     def references(self) -> frozenset[str]:

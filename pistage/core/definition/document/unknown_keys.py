@@ -154,7 +154,8 @@ def _key_of_another_level(key: str, level: Level, value: str, homes: Mapping[str
 
 
 def _key_of_another_tool(key: str, advice: _Advice, level: Level, homes: Mapping[str, KeyHome]) -> UnknownKey:
-    called, hint = advice.called, advice.hint
+    called = advice.called
+    hint = advice.hint
     if level.is_pipeline:
         called = _IN_JSON.get(called, called)
         if called not in level.keys:
@@ -162,13 +163,16 @@ def _key_of_another_tool(key: str, advice: _Advice, level: Level, homes: Mapping
         elif called != advice.called:
             hint = f'write "{called}"' + (', as in ["sh", "-c", "make"]' if called == "command" else "")
     where = level.what if called in level.keys else homes.get(called, KeyHome()).level
-    code, message = "unknown-key", f"'{shortened(key)}' is called '{called}' here"
+    code = "unknown-key"
+    message = f"'{shortened(key)}' is called '{called}' here"
     if where is None or (level.is_pipeline and called not in level.keys):
         message = f"'{shortened(key)}' is not recognized in {level.what}"
     elif called == key and where == level.what:  # `tasks` in a single-step file
-        message, hint = f"'{key}' cannot be combined with a top-level command", "move the command into a task"
+        message = f"'{key}' cannot be combined with a top-level command"
+        hint = "move the command into a task"
     elif called == key:
-        code, message = "misplaced-key", f"'{key}' has no effect in {level.what}: it belongs to {where}"
+        code = "misplaced-key"
+        message = f"'{key}' has no effect in {level.what}: it belongs to {where}"
     elif where != level.what:
         message = f"{message}, and belongs to {where}"
     # At the top level, these keys are often just the author's metadata rather than agent labels or files, so only warn.

@@ -17,7 +17,10 @@ from pistage.core.values.scalars import ScalarKind, kind_of, number_of
 from pistage.errors import closest_match
 from pistage.value import Frozen
 
-WRONG, MISSING, UNKNOWN, TOO_LARGE = "wrong-input", "missing-input", "unknown-input", "inputs-too-large"
+WRONG = "wrong-input"
+MISSING = "missing-input"
+UNKNOWN = "unknown-input"
+TOO_LARGE = "inputs-too-large"
 FAULT_CODES = frozenset({WRONG, MISSING, UNKNOWN, TOO_LARGE})
 
 At = tuple[str | int, ...]
@@ -181,10 +184,12 @@ def _text_in(domain: InputDomain, value: object, label: str, at: At) -> tuple[Va
 def _formatted_in(domain: InputDomain, value: object, label: str, at: At) -> tuple[Value, list[InputFault]]:
     if domain.type is InputType.VERSION:
         text = _written(value) or ""
-        found, examples = text if re.fullmatch(VERSION_PATTERN, text) else None, "1.4, v1.4.0 or 1.4.0-rc.1"
+        found = text if re.fullmatch(VERSION_PATTERN, text) else None
+        examples = "1.4, v1.4.0 or 1.4.0-rc.1"
     else:
         day = parse_iso_date(value) if isinstance(value, str) else None
-        found, examples = day.isoformat() if day else None, "2026-03-31"
+        found = day.isoformat() if day else None
+        examples = "2026-03-31"
     return found, [] if found else [_wrong(domain, value, label, at, f"write it as {examples}")]
 
 

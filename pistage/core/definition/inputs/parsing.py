@@ -194,7 +194,8 @@ def inputs_field(
 
 
 def _input(report: DocumentReport, name: str, mapping: MapNode, what: str, has_time: bool) -> Input:
-    node, place = mapping.entries[name], mapping.keys[name]
+    node = mapping.entries[name]
+    place = mapping.keys[name]
     label = f"{what}.{shortened(name, 40)}"
     if is_null(node):
         return Input(name=name, place=place)

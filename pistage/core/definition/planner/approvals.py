@@ -36,7 +36,8 @@ def check_deployments(plan: Plan, report: DocumentReport, at: SourcePosition) ->
     for task in plan.tasks:
         if task.deploys is None or task.skip_reason is not None:
             continue
-        name, environment = shortened(task.name, 40), shortened(task.deploys)
+        name = shortened(task.name, 40)
+        environment = shortened(task.deploys)
         if (other := first.setdefault(task.deploys, task)) is not task:
             message = f"the tasks '{shortened(other.name, 40)}' and '{name}' both deploy to '{environment}'"
             hint = f"make them steps of one task, or name the parts, as in {environment}/api"

@@ -20,7 +20,8 @@ _TOO_LARGE: Final = "the outputs are too large for 'wait'; pass files instead"
 
 def tasks_within_limit(tasks: Mapping[str, Value], chars_max: int) -> Value:
     """Replace the largest tasks with None until the JSON fits. If it never does, return the reason instead."""
-    kept, excess = dict(tasks), len(dumps(tasks)) - chars_max
+    kept = dict(tasks)
+    excess = len(dumps(tasks)) - chars_max
     sizes = sorted((len(dumps(task)), name) for name, task in tasks.items())
     while excess > 0 and sizes:
         size, name = sizes.pop()

@@ -64,7 +64,8 @@ class CallPlanner(Frozen, kw_only=False):
         return tasks
 
     def _each(self, use: CallSite, group: TaskSource, inner: EnclosingCall) -> list[Task]:
-        report, renderer = use.definition.report, self.expander.renderer
+        report = use.definition.report
+        renderer = self.expander.renderer
         if not renderer.reads(MATRIX, group.when):  # a skipped call must not evaluate its lists
             use = use.skipped(self._verdict(use, group).skip_reason)
         matrix, lists = matrix_of(group, use.scope, report, renderer)
@@ -109,7 +110,8 @@ class CallPlanner(Frozen, kw_only=False):
     def _items(self, use: CallSite, group: TaskSource, inner: EnclosingCall, legs: Sequence[LegValues]) -> list[Task]:
         """Plan each item with `.matrix` as a parameter, which is as trusted as the text that its values come from."""
         assert group.matrix is not None, "only a matrix has items"
-        renderer, written = self.expander.renderer, MapNode(entries={MATRIX: group.matrix}, keys={})
+        renderer = self.expander.renderer
+        written = MapNode(entries={MATRIX: group.matrix}, keys={})
         entry = renderer.entries(written, use.scope, use.definition.report, "the matrix")[MATRIX]
         if not legs and not entry.is_unknown:  # one skipped item tells the dependents what the call exports
             use = use.skipped("its matrix has no items")
@@ -142,17 +144,20 @@ class CallPlanner(Frozen, kw_only=False):
     ) -> list[Task]:
         """Plan a call without a matrix, or one item."""
         assert group.call is not None and group.call.dep is not None, "the task has no call"
-        report, name = use.definition.report, group.call.dep.text
+        report = use.definition.report
+        name = group.call.dep.text
         verdict = self._verdict(use, group)
         use = use.skipped(verdict.skip_reason)
         definition = self.expander.library.pipeline_of(group.call.dep, report, use.chain, group.call.remote)
         self.sizes.add_call(definition, (*use.chain, name), report, group.node)
-        own, members = ConditionResult(), []
+        own = ConditionResult()
+        members = []
         if scope := self._scope(use, group, definition, reads_item=inner.is_template and not use.call.is_template):
             assert definition is not None, "a missing pipeline has no scope"
             _check_keys_of_runs(definition, use, group)
             own = decide_when(definition.when, scope, self.expander.renderer, definition.report)
-            is_file, chain = self.expander.library.is_file(name), (*use.chain, name)
+            is_file = self.expander.library.is_file(name)
+            chain = (*use.chain, name)
             site = CallSite(definition=definition, scope=scope, chain=chain, when=own.when, is_file=is_file, call=inner)
             members = self._members(site.skipped(use.skip_reason or own.skip_reason))
         _check_deployments(use, group, members)
@@ -199,7 +204,8 @@ class CallPlanner(Frozen, kw_only=False):
     def _members(self, site: CallSite) -> list[Task]:
         """Plan the called pipeline, and note whether it is isolated enough for the secrets that are bound to it."""
         injected = self.expander.renderer.scripts.injected
-        count, action = len(injected), site.chain[-1]
+        count = len(injected)
+        action = site.chain[-1]
         tasks = self.plan_file(self, site) if site.definition.groups else self._plan_json(site)
         code = f"shell syntax or an image in '{shortened(injected[count].name, 40)}'" if injected[count:] else ""
         given = "'files'" if site.call.files else code or shared_with_caller(and_variants(tasks), action)
@@ -246,7 +252,8 @@ def _artifact_names(task: Task) -> Iterable[str]:
 def exports_of(names: Mapping[str, Iterable[str]]) -> Exports:
     """Export the names that the members declare. A name that several of them declare becomes `TASK/NAME`."""
     pairs = [(task, name) for task, own in names.items() for name in own]
-    counts, exports = Counter(name for _, name in pairs), dict[tuple[str, str], str]()
+    counts = Counter(name for _, name in pairs)
+    exports = dict[tuple[str, str], str]()
     taken: set[str] = set()  # an inner call may already export `TASK/NAME`, so shorter names come first
     for task, name in sorted(pairs, key=lambda pair: pair[1].count("/")):
         exports[task, name] = name if counts[name] == 1 and name not in taken else f"{task}/{name}"
@@ -273,7 +280,8 @@ def _check_deployments(use: CallSite, group: TaskSource, members: Sequence[Task]
 
 
 def _check_keys_of_runs(callee: Definition, use: CallSite, group: TaskSource) -> None:
-    report, name = use.definition.report, shortened(callee.name, 40)
+    report = use.definition.report
+    name = shortened(callee.name, 40)
     for key in (key for key in OF_WHOLE_RUNS if callee.node.get(key) is not None):
         if key == "concurrency":
             message = f"'{name}' limits its runs with 'concurrency', but a call starts no run"

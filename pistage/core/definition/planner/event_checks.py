@@ -101,7 +101,8 @@ def _rejections(commit: Commit, actions: Actions, now_ms: int) -> list[Finding]:
 
 
 def _never_true(conditions: Sequence[ScalarNode], events: Sequence[_Sample], git: GitFacts) -> Sequence[Finding]:
-    report, renderer = LintReport(), Renderer(True)
+    report = LintReport()
+    renderer = Renderer(True)
     for node in conditions:
         segments = renderer.segments_of(node.text.strip())
         if len(segments) != 1 or not isinstance(condition := segments[0], Expression):

@@ -158,7 +158,8 @@ class Expander(Mutable, kw_only=False):
             names = RuntimeNames(needs={}, matrix=names_in_matrix(group.matrix))
             task.matrix = matrix_of(group, use.scope, report, self.renderer)
             scope = self.renderer.matrix.bound(replace(use.scope, late=names))
-            use, group = replace(use, scope=scope), replace(group, matrix=None)
+            use = replace(use, scope=scope)
+            group = replace(group, matrix=None)
         verdict = decide_when(group.when, use.scope, self.renderer, report, may_be_list=use.is_root)
         use = use.skipped(verdict.skip_reason)
         rendered = self.renderer.settings(group.settings, use.scope, report)
@@ -193,7 +194,8 @@ class Expander(Mutable, kw_only=False):
         for step in group.steps:
             node, exit_ = self._step(use, step, StepSurroundings(base, images, previous, task))
             if exit_.context != NO_CONTAINER.context:
-                previous, images = exit_, InheritedImages()
+                previous = exit_
+                images = InheritedImages()
             if node is not None:
                 children.append(node)
         exit_ = previous or (NO_CONTAINER if children else PreviousContainer(context=UNKNOWN))
@@ -440,8 +442,10 @@ class Expander(Mutable, kw_only=False):
         Return those steps and the container in which the caller's next step can continue.
         """
         injected = self.renderer.scripts.injected
-        count, use = len(injected), self.settled(use)
-        definition, first = use.definition, task.next_number
+        count = len(injected)
+        use = self.settled(use)
+        definition = use.definition
+        first = task.next_number
         groups = {group.name: self.group(use, group, task) for group in definition.groups}
         steps = range(first, task.next_number)
         if has_own_images(definition, self.actions_with_images):
@@ -517,7 +521,8 @@ class Expander(Mutable, kw_only=False):
     ) -> Scope:
         """Validate the result of `arguments` against the inputs of `definition`, and add its defaults."""
         assert step.dep is not None, "a step without a dep was expanded as one"
-        report, name = use.definition.report, step.dep.text
+        report = use.definition.report
+        name = step.dep.text
         if step.with_ is not None and definition.inputs is None:
             self._check_usage(report, step.with_, self._used_by(name, definition), definition.name)
         given = validate_action_inputs(
@@ -532,7 +537,8 @@ class Expander(Mutable, kw_only=False):
         if step.with_ is not None and (pin := self.library.pins.get(name)) is not None and pin.is_predefined:
             self._reject_untrusted_inputs(name, step.with_, given, scope, report)
         given = self.renderer.with_time(definition.node, definition.with_, given)
-        origin, inputs = f"with of action {definition.name}", definition.node.get("inputs")
+        origin = f"with of action {definition.name}"
+        inputs = definition.node.get("inputs")
         return self.renderer.defaults(definition.with_, given, definition.report, origin, inputs)
 
     def _from_caller(self, binding: Mapping[str, ScopedParameter], with_: MapNode | None) -> dict[str, ScopedParameter]:

@@ -296,7 +296,8 @@ def _valid_values(
     except TemplateError:
         message = "matching these values against the patterns of inputs would take too long"
         tell(InputFault((), "inputs-too-large", message, "use shorter or fewer strings"))
-        coming, known = coming | known.keys(), {}
+        coming = coming | known.keys()
+        known = {}
     checked = check_inputs(inputs, known, pending=coming, whose=whose)
     for fault in checked.faults:
         tell(fault)

@@ -32,7 +32,8 @@ class JoinedPipelines(Mutable):
     def add(self, site: CallSite, parts: PlanParts, expander: Expander | None = None) -> list[Task]:
         """Add one pipeline, except for its calls. Return its tasks with their names in the run."""
         rename = partial(member_name, site.call.name)
-        volumes, networks = parts.used_volumes, parts.used_networks
+        volumes = parts.used_volumes
+        networks = parts.used_networks
         declared_in = expander.declared_in if expander else {}
         self._declare(site, "volume", self.volumes, volumes, declared_in)
         self._declare(site, "network", self.networks, networks, declared_in)

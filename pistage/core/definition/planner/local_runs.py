@@ -49,7 +49,8 @@ def skip_steps_without_secrets(
     tasks = with_each_task(planned.plan, narrowed).tasks
     plan = replace(planned.plan, tasks=with_needs_past_skipped(tasks))
     refuse_skipped_choices(plan)
-    findings, has_skips = (*planned.findings, *warnings.values()), planned.has_external_skips or bool(warnings)
+    findings = (*planned.findings, *warnings.values())
+    has_skips = planned.has_external_skips or bool(warnings)
     return replace(planned, plan=plan, findings=findings, has_external_skips=has_skips)
 
 
@@ -100,7 +101,8 @@ def _chosen(plan: Plan, name: str) -> tuple[Task, str | None]:
     problem = task.skip_reason and f"it is skipped: {displayed(task.skip_reason)}"
     jobs = task.variants
     if label is not None and task.matrix and not any(one.kind is LateKind.MATRIX for one in task.late):
-        legs, variant_of = legs_of(task.matrix, {})[0], variant_finder(task)
+        legs = legs_of(task.matrix, {})[0]
+        variant_of = variant_finder(task)
         problem = problem or problem_of_labels([label], legs)
         jobs = tuple(task_of_job(task, variant_of(leg.values)) for leg in legs if leg.label == label)
     if jobs and all(one.skip_reason for one in jobs):

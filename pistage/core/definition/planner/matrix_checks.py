@@ -36,7 +36,8 @@ def check_legs(
         return
     total = len(tasks)
     for (task, matrix, late), work in zip(matrices, accumulate(most), strict=True):
-        at, name = places.get(task.name, SourcePosition()), shortened(task.name, 40)
+        at = places.get(task.name, SourcePosition())
+        name = shortened(task.name, 40)
         count = legs_of(matrix, late)[1]
         if count > limits.LEGS_MAX:
             message = f"the matrix of '{name}' has {count} jobs; the limit is {limits.LEGS_MAX}"

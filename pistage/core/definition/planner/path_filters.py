@@ -107,7 +107,8 @@ def with_skips(plan: Plan, results: Mapping[str, LastResult], since: Mapping[str
     `results` holds the last result of each task. The keys of `since` are the earlier commits from `commits_to_compare`.
     Each value is the plan's commit, with the files that changed since that earlier commit.
     """
-    flow, filters = DataFlow.of(plan), filters_of(plan, {one.task: one.paths for one in plan.fingerprints})
+    flow = DataFlow.of(plan)
+    filters = filters_of(plan, {one.task: one.paths for one in plan.fingerprints})
     holding, unchanged_jobs = _holding(plan, flow, filters, results, since)
     passed = {name for name in holding.keys() & filters.keys() if holding[name].has_passed}
     tests = _tests_by_deployment(flow.tasks)
@@ -117,7 +118,8 @@ def with_skips(plan: Plan, results: Mapping[str, LastResult], since: Mapping[str
         due = {name for name in filters.keys() - skipped if name not in holding or holding[name].has_passed}
         if not (retested := (retested | _called_with(plan, due & flow.tasks.keys())) & holding.keys()):
             break
-        holding, passed = {name: holding[name] for name in holding.keys() - retested}, passed - retested
+        holding = {name: holding[name] for name in holding.keys() - retested}
+        passed = passed - retested
     reasons = {one.task: skip_reason_of(one, skipped[one.task]) for one in plan.fingerprints if one.task in skipped}
     # An earlier result of a test may be about another release than the one that a skipped deployment has left there.
     fresh = {test for name in tests.keys() & skipped for test in tests[name]}
@@ -134,7 +136,8 @@ def with_skips(plan: Plan, results: Mapping[str, LastResult], since: Mapping[str
 
 def _called_with(plan: Plan, due: set[str]) -> set[str]:
     """Return the tasks that share the `paths` of a call with a task in `due`, which may need their setup or cleanup."""
-    callers, calls = plan.callers, {one.name for one in plan.tasks if one.call and one.call.has_paths}
+    callers = plan.callers
+    calls = {one.name for one in plan.tasks if one.call and one.call.has_paths}
     running = (one.name for one in plan.tasks if one.name in due and one.when is not When.FAILURE)
     return tasks_within(calls & {call for name in running for call in calls_around(name, callers)}, callers)
 
@@ -199,7 +202,8 @@ def _holding(
             return flow.all_sources_of(flow.tasks) | {task.name for task in flow.tasks.values() if task.deploys}
         return flow.all_sources_of({name})
 
-    holding, of_jobs = {}, {}
+    holding = {}
+    of_jobs = {}
     for one in plan.fingerprints:
         if not (last := _of_same_definition(one, results)) or not last.unsuccessful.isdisjoint(required_for(one.task)):
             continue
@@ -282,9 +286,11 @@ class DataFlow(Frozen):
     def of(plan: Plan) -> DataFlow:
         tasks = {task.name: task for task in plan.tasks if task.skip_reason is None}
         files = {name: tuple(_files_from(task, tasks, plan.volumes)) for name, task in tasks.items()}
-        read, callers = {task.name: _read_by(task.late) & tasks.keys() for task in plan.tasks}, plan.callers
+        read = {task.name: _read_by(task.late) & tasks.keys() for task in plan.tasks}
+        callers = plan.callers
         outputs = {name: tuple(read[name].union(*(read[one] for one in calls_around(name, callers)))) for name in tasks}
-        files, outputs = _past_calls(files, tasks, "artifacts"), _past_calls(outputs, tasks, "outputs")
+        files = _past_calls(files, tasks, "artifacts")
+        outputs = _past_calls(outputs, tasks, "outputs")
         sources = {name: (*files[name], *outputs[name]) for name in tasks}
         return DataFlow(tasks=tasks, files=files, outputs=outputs, sources=sources)
 
@@ -329,7 +335,8 @@ def _last_with(volume: str, task: Task, tasks: Mapping[str, Task]) -> Iterator[s
     """Yield the tasks that last used `volume` before `task`: on each chain of its dependencies, the nearest task that
     mounts it.
     """
-    seen, waiting = set(task.needs), list(task.needs)
+    seen = set(task.needs)
+    waiting = list(task.needs)
     while waiting:
         before = tasks.get(waiting.pop())
         if before is not None and volume in volumes_of(before):

@@ -194,14 +194,19 @@ def build_plan(
     lint_report = LintReport(is_stored=is_stored, homes=HOMES, rejects_unknown_keys=rejects_unknown_keys)
     lint_report.defers_todos = may_refuse_tasks
     planner = _Planner(lint_report, actions, languages, bytes_max, is_strict=True, is_unattended=is_unattended)
-    planner.library.default_image, planner.renderer.may_share = default_image, may_share
-    planner.names_secrets, planner.renderer.keeps_parameters = names_secrets, keeps_parameters
-    planner.knows_approvals, planner.library.commit = knows_approvals, commit
-    planner.foreign, planner.library.parse = frozenset(foreign), parse
+    planner.library.default_image = default_image
+    planner.renderer.may_share = may_share
+    planner.names_secrets = names_secrets
+    planner.renderer.keeps_parameters = keeps_parameters
+    planner.knows_approvals = knows_approvals
+    planner.library.commit = commit
+    planner.foreign = frozenset(foreign)
+    planner.library.parse = parse
     planner.renderer.time, planner.now_ms = scheduled, 0 if scheduled else now_ms
     is_triggered = is_unattended or keeps_parameters or scheduled
     is_manual = commit.git.as_seen.event is GitEvent.MANUAL if commit else not is_triggered
-    planner.check_import, planner.renderer.is_manual = check_import, is_manual
+    planner.check_import = check_import
+    planner.renderer.is_manual = is_manual
     planner.renderer.is_latest = scheduled is None or is_latest(scheduled, now_ms)
     planner.renderer.upstream = None if upstream is None else upstream_parameter(upstream)
     if secret_suffix is not None:
@@ -242,8 +247,10 @@ def lint_pipeline(
     def check(report: LintReport, time: ScheduledTime | None, *, assumes_text: bool = False) -> _Planner:
         planner = _Planner(report, actions, languages, limits.DOCUMENT_BYTES_MAX, is_strict=False)
         planner.knows_approvals, planner.library.commit = knows_approvals, commit and replace(commit, changed=None)
-        planner.foreign, planner.renderer.time = frozenset(foreign), time
-        planner.renderer.assumes_text, planner.check_import = assumes_text, check_import
+        planner.foreign = frozenset(foreign)
+        planner.renderer.time = time
+        planner.renderer.assumes_text = assumes_text
+        planner.check_import = check_import
         planner.plan(text, {}, None, given)
         return planner
 
@@ -318,7 +325,8 @@ class _Planner:
     ) -> None:
         self.lint_report = lint_report
         self._is_unattended = is_unattended
-        self.names_secrets, self.now_ms = False, 0
+        self.names_secrets = False
+        self.now_ms = 0
         self.foreign: frozenset[str] = frozenset()
         self.knows_approvals = True
         self.check_import: ImportCheck = suggest_import
@@ -419,7 +427,8 @@ class _Planner:
 
         If so, provide `.git` to its templates, and reject what such files cannot use: `after` and pipeline JSON.
         """
-        commit, is_strict = self.library.commit, self.renderer.is_strict
+        commit = self.library.commit
+        is_strict = self.renderer.is_strict
         on = parts_of_on(root)[0] if self.dialect == "pistages" and not report.forgives_slips else None
         if commit is None and (on is None or is_strict):
             return
@@ -478,7 +487,8 @@ class _Planner:
         return self._parts_of_pistages(root, report, given) if self.dialect == "pistages" else None
 
     def _parts_of_pistages(self, root: MapNode, report: DocumentReport, given: Scope) -> PlanParts | None:
-        commit, name = self.library.commit, self.name
+        commit = self.library.commit
+        name = self.name
         if commit is None and self.library.is_of_repository:
             name = name or NAMELESS  # a run will take its name from the file name
         definition = parse_pistages(root, report, default_name=name, file="" if commit is None else commit.git.file)
@@ -489,7 +499,8 @@ class _Planner:
             self.renderer.skips_unchanged = True
             skipped = tuple(replace(task, skip_reason=task.skip_reason or reason) for task in parts.tasks)
             parts = replace(parts, tasks=skipped)
-        self.images_missing, self.events = parts.images_missing, definition.events
+        self.images_missing = parts.images_missing
+        self.events = definition.events
         if self.events is not None and not self.library.is_of_repository and not self.lint_report.errors_count:
             message = "this run has no Git context: 'on' triggers nothing, and tasks have no checkout"
             report.warn(
@@ -506,8 +517,11 @@ class _Planner:
     def _assembled(
         self, root: MapNode, report: DocumentReport, parts: PlanParts, start_node: str | None
     ) -> Plan | None:
-        self.schedules, self.paths, self.caption = parts.schedules, parts.paths, parts.caption
-        self.with_changed, self.parameters = parts.with_changed, parts.parameters
+        self.schedules = parts.schedules
+        self.paths = parts.paths
+        self.caption = parts.caption
+        self.with_changed = parts.with_changed
+        self.parameters = parts.parameters
         self.approvers = tuple(dict.fromkeys(one for task in parts.tasks if task.approval for one in task.approval.by))
         start, at = (with_plain_spaces(start_node), NOT_IN_THE_DOCUMENT) if start_node is not None else _start_of(parts)
         dialect: Literal["pistages", "pipeline"] = "pistages" if self.dialect == "pistages" else "pipeline"

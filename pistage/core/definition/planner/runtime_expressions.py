@@ -164,7 +164,8 @@ def _with_legs(task: Task, matrix: Matrix, evaluation: RuntimeEvaluator, needed:
     for leg in legs:
         if (variant := variant_of(leg.values)) is None and task.variants:
             raise ResolutionError(f"the job {leg.label!r} merges items of 'include' by an output: write them as one")
-        job, texts = task_of_job(task, variant), texts_of(leg.values)
+        job = task_of_job(task, variant)
+        texts = texts_of(leg.values)
         own = replace(evaluation, values={**evaluation.values, "matrix": leg.values})
         resolved_leg = (
             ResolvedTask(skip_reason=job.skip_reason) if job.skip_reason else _resolved(job, own, needed, texts)
@@ -268,7 +269,8 @@ def _resolved(
         is_late = any(one.kind is LateKind.IMAGE and one.at == first.context for one in task.late)
         if is_late or task.context_of(first).image.startswith("<"):  # no container could handle the files
             return ResolvedTask(skip_reason=skipped[first.id])
-    contexts, is_shared = {step.context for step in running}, any(step.shares_parameters for step in running)
+    contexts = {step.context for step in running}
+    is_shared = any(step.shares_parameters for step in running)
     values: list[str] = []
     constraints: list[Constraint] = []
     for one in task.late:

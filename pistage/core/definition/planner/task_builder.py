@@ -67,7 +67,8 @@ class ArgumentSizeChecker(Mutable, kw_only=False):
         for parameter in omitted_parameters(step):
             variable = variable_of(parameter.name)
             if any(compile_regex(rf"{variable}(?![A-Za-z0-9_])").search(text) for text in texts if variable in text):
-                name, size = shortened(parameter.name, 40), bytes_of(parameter.value)
+                name = shortened(parameter.name, 40)
+                size = bytes_of(parameter.value)
                 report.error(
                     at,
                     "argument-too-long",
@@ -359,7 +360,8 @@ class TaskBuilder(Mutable, kw_only=False):
         elif self._deploys not in {None, name}:
             message = f"this action deploys to '{shortened(name)}', but its task deploys to another environment"
             report.error(at, "bad-deployment", message, "give each environment a task of its own")
-        self._deploys, self._is_retirement = self._deploys or name, is_retirement
+        self._deploys = self._deploys or name
+        self._is_retirement = is_retirement
 
     def add_services(self, services: tuple[Service, ...], report: DocumentReport, at: SourcePosition) -> None:
         """Add the services of a step. Several steps may declare an identical service."""

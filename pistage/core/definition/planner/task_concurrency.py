@@ -26,7 +26,8 @@ def with_concurrency(
         report.error(node, "conflicting-keys", message, "write on_partition: kill in this task")
     if isinstance(node, MapNode):
         if "overflow" in node.keys:
-            message, hint = "a task always waits for a slot, so it has no 'overflow'", "move 'concurrency' to the top"
+            message = "a task always waits for a slot, so it has no 'overflow'"
+            hint = "move 'concurrency' to the top"
             report.error(node.keys["overflow"], "misplaced-key", message, hint)
             return task
         node = renderer.map(node, scope, report, {"group": _IN_GROUP})

@@ -120,7 +120,8 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
 
 def _plan_file(calls: CallPlanner, use: CallSite) -> list[Task]:
     """Plan the tasks of the root file or of a called one, in file order and with their names in the run."""
-    definition, library = use.definition, calls.expander.library
+    definition = use.definition
+    library = calls.expander.library
     needs = needs_of(definition.groups, definition.report, definition.invalid_tasks)
     expander = replace(
         calls.expander, volumes={}, networks={}, action_uses=[], declared_in={}, storage_users=StorageUsers()
@@ -132,7 +133,8 @@ def _plan_file(calls: CallPlanner, use: CallSite) -> list[Task]:
     group_of = {group.name: group for group in groups}
     planned = _plan_calls(calls, use, group_of, needs)
     own = [group for group in group_of.values() if group.call is None]
-    changed, matcher = ChangedFiles(library.commit), _matcher_of(use, library)
+    changed = ChangedFiles(library.commit)
+    matcher = _matcher_of(use, library)
     tasks = tuple(
         _task_if_changed(
             expander,
@@ -165,7 +167,8 @@ def _plan_calls(
     calls: CallPlanner, use: CallSite, group_of: dict[str, TaskSource], needs: Needs
 ) -> dict[str, list[Task]]:
     """Plan the calls of a file, and note in `group_of` which outputs and artifacts each of them exports."""
-    planned, library = {}, calls.expander.library
+    planned = {}
+    library = calls.expander.library
     layers = layers_of(needs) if any(group.call for group in group_of.values()) else []
     for group in (group_of[name] for layer in layers for name in layer if group_of[name].call):
         needed = [group_of[one] for one in needs[group.name]]
@@ -180,7 +183,8 @@ def _plan_calls(
 
 def _enclosing(expander: Expander, use: CallSite, group: TaskSource, needed: Sequence[TaskSource]) -> EnclosingCall:
     """Return what the members of the call `group` inherit."""
-    outer, reader = use.call, FilesReader(use.definition.report, expander.renderer, use.scope)
+    outer = use.call
+    reader = FilesReader(use.definition.report, expander.renderer, use.scope)
     files = reader.of_group(None, group.files, None, _artifacts_of(needed)).files
     return replace(
         outer,
@@ -223,7 +227,8 @@ def _check_effects(definition: Definition, tasks: Sequence[Task], scope: Scope, 
     With `reuse`, a run can take a task's stored result instead of running the task, so the side effects might never
     happen.
     """
-    node, report = definition.node.get("effects"), definition.report
+    node = definition.node.get("effects")
+    report = definition.report
     if node is not None and evaluate_effects(node, scope, renderer, report) and all(task.reuse for task in tasks):
         message = "the pipeline has effects, but every task has 'reuse', so a reused result would skip them"
         report.slip(node, "not-reusable", message, "remove 'reuse' from the task that has the effects", effect="")
@@ -269,7 +274,8 @@ def _changed_filter(group: TaskSource, use: CallSite, renderer: Renderer) -> Nam
         return group.changed.files if group.changed else None
     verdict = evaluate_when(group.changed.unless, use.scope, renderer, use.definition.report)
     if verdict.when is not None or verdict.late is not None:
-        message, hint = "'unless' must be a condition that is known before the run", "move the rest to 'when'"
+        message = "'unless' must be a condition that is known before the run"
+        hint = "move the rest to 'when'"
         use.definition.report.error(group.changed.unless, "bad-condition", message, hint)
     return None if verdict.skip_reason is None else group.changed.files
 
@@ -470,7 +476,8 @@ def _with_limits(matrix: Matrix | None, group: TaskSource, report: DocumentRepor
     If the matrix comes from a called action, the task's settings override the action's.
     """
     if matrix is not None:
-        most, is_fast = group.max_parallel or matrix.max_parallel, group.fail_fast or matrix.fail_fast
+        most = group.max_parallel or matrix.max_parallel
+        is_fast = group.fail_fast or matrix.fail_fast
         return replace(matrix, max_parallel=most, fail_fast=is_fast)
     is_single = group.matrix is None and group.split is None and group.has_matrix_of_action is False
     if is_single and (group.max_parallel or group.fail_fast):

@@ -28,11 +28,14 @@ _Planner = Callable[[CallSite, TaskSource], Task]
 
 def plan_with_variants(expander: Expander, use: CallSite, group: TaskSource, plan: _Planner) -> Task:
     """Plan a task with `plan`, and add variants if it uses `.matrix` where a runtime expression is too late."""
-    renderer, report = expander.renderer, use.definition.report
+    renderer = expander.renderer
+    report = use.definition.report
     whole = renderer.matrix = LiteralMatrix(may_defer=group.matrix is not None or bool(group.has_matrix_of_action))
-    task, variants = plan(use, group), list[Task]()
+    task = plan(use, group)
+    variants = list[Task]()
     for key in _keys_of(task, whole.names) if whole.is_needed else ():
-        errors, first_use = report.lint_report.errors_count, len(expander.action_uses)
+        errors = report.lint_report.errors_count
+        first_use = len(expander.action_uses)
         made = _variant(expander, use, group, plan, loads(key)[0])
         expander.action_uses[first_use:] = [
             replace(one, variant=len(variants)) for one in expander.action_uses[first_use:]
@@ -69,7 +72,8 @@ def _variant(expander: Expander, use: CallSite, group: TaskSource, plan: _Planne
         row = {name: values.get(name, _UNKNOWN) for name in names_in_matrix(group.matrix)}
         group = replace(group, matrix=read_json(dumps({"include": [row]})))
         use = replace(use, scope=own.bound(use.scope))
-    bytes_left, made = expander.budget.bytes, plan(use, group)
+    bytes_left = expander.budget.bytes
+    made = plan(use, group)
     expander.budget.bytes = bytes_left - sparse_size(made)
     return made
 

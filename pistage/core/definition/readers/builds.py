@@ -216,7 +216,8 @@ class BuildReader(Mutable, kw_only=False):
             way = "put the condition in the step's 'when'" if key == "push" else "move it to 'build'"
             self.report.error(mapping.keys[key], "no-effect", f"'{key}' has no effect in 'publish'", way)
         self._check_literals(mapping)
-        image, tags = mapping.get("image"), self._tags(mapping)
+        image = mapping.get("image")
+        tags = self._tags(mapping)
         if image is None or not tags:
             self.report.error(node, "bad-build", "'publish' needs 'image' and 'tags'", hint)
         self.renderer.scripts.check_image(image, self.scope, self.report)

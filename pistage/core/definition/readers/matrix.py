@@ -36,7 +36,9 @@ from pistage.core.values.parameters import loads
 from pistage.core.values.scalars import ScalarKind
 from pistage.value import Frozen, replace
 
-_INCLUDE, _EXCLUDE, _MAY_FAIL = "include", "exclude", "may_fail"
+_INCLUDE = "include"
+_EXCLUDE = "exclude"
+_MAY_FAIL = "may_fail"
 _MAY_FAIL_SPELLINGS: Final = (_MAY_FAIL, "mayFail")
 _LISTS_MAX: Final = 10
 _NAMES_MAX: Final = 20  # includes names that appear only in `include`
@@ -156,7 +158,8 @@ class MatrixReader(Frozen, kw_only=False):
         written = {name: _texts_in(one.items) for name, one in matrix.entries.items() if isinstance(one, ListNode)}
         hints = {name: f"it has {shortened(', '.join(sorted(known)))}" for name, known in written.items()}
         for name, node in (entry for row in rows for entry in row.entries.items()):
-            known, wanted = written.get(name), _texts_in([node])
+            known = written.get(name)
+            wanted = _texts_in([node])
             if known and wanted and wanted.isdisjoint(known):
                 message = f"'{shortened(min(wanted), 40)}' is not in the list '{shortened(name, 40)}'"
                 self.report.warn(node, "no-effect", f"{message}, so nothing is excluded", hints[name])
@@ -319,7 +322,8 @@ def legs_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tuple[list[L
 def _combinations_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tuple[list[LegValues], int]:
     written = (*matrix.lists, (_INCLUDE, matrix.include), (_EXCLUDE, matrix.exclude))
     lists: dict[str, Any] = {name: late[name] if name in late else loads(text) for name, text in written}
-    rows, left_out = lists.pop(_INCLUDE), lists.pop(_EXCLUDE)
+    rows = lists.pop(_INCLUDE)
+    left_out = lists.pop(_EXCLUDE)
     count = (prod(map(len, lists.values())) if lists else 0) + len(rows)
     if count > COMBINATIONS_MAX or len(rows) > limits.LEGS_MAX:
         return [], count

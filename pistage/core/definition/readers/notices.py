@@ -114,7 +114,8 @@ def _notify(report: DocumentReport, item: Node) -> Notify | None:
             )
     rest = {key: at for key, at in item.keys.items() if key not in _OF_RECEIVERS}
     check_keys(report, replace(item, keys=rest), NOTIFY)
-    to, place = item.get("to"), item.get("url")
+    to = item.get("to")
+    place = item.get("url")
     if (to is None) == (place is None):
         report.error(
             item, "no-receiver", "expected either 'to' or 'url'", "name a notification channel, or write a URL"
@@ -122,7 +123,8 @@ def _notify(report: DocumentReport, item: Node) -> Notify | None:
         return None
     name = "" if to is None else name_field(report, to, item, "notify.to")
     url = "" if place is None else _url(report, place)
-    words, body = _on(report, item.get("on")), _body(report, item.get("body"))
+    words = _on(report, item.get("on"))
+    body = _body(report, item.get("body"))
     if name is None or url is None:
         return None
     on = tuple(end for end in End if _When.ALWAYS in words or _When(end.value) in words)

@@ -103,7 +103,8 @@ def with_defaults(outputs: Sequence[Output], text: str) -> dict[str, Value]:
 
 
 def _value(output: Output, data: bytes | None) -> Value:
-    declared, label = input_of(output), f"the output '{output.name}'"
+    declared = input_of(output)
+    label = f"the output '{output.name}'"
     if data is None:
         if declared.default is None:
             raise ValueError(f"{label} is missing: a step must write it to $PISTAGE_OUTPUTS/{output.name}")

@@ -63,7 +63,8 @@ def plugin_settings(
             secrets |= _secret(report, place, rendered)
         if variable in named:
             continue
-        value, is_known = _packed_value_of(rest), True
+        value = _packed_value_of(rest)
+        is_known = True
         if has_templates:
             value, is_known = renderer.value(rest, scope, report, SpecialValues.LATE | SpecialValues.SECRET)
         try:

@@ -63,7 +63,8 @@ def provider_token_field(report: DocumentReport, node: Node | None) -> Mapping[s
 
 
 def _permissions(report: DocumentReport, node: Node | None) -> str:
-    mapping, found = map_field(report, node, "permissions", "a mapping such as {contents: write}"), []
+    mapping = map_field(report, node, "permissions", "a mapping such as {contents: write}")
+    found = []
     for name in sorted(mapping.entries) if mapping is not None else ():
         assert mapping is not None
         if name not in TOKEN_PERMISSIONS:

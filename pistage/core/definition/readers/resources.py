@@ -27,7 +27,8 @@ def resources_field(report: DocumentReport, node: Node, label: str) -> tuple[int
     if asked is None:
         return None
     check_keys(report, asked, RESOURCES)
-    cpus, memory = asked.get("cpus"), asked.get("memory")
+    cpus = asked.get("cpus")
+    memory = asked.get("memory")
     return (
         measure_field(report, cpus, "cpus", parse_millicores, expected="a number of cores", sample="0.5, 2 or 500m"),
         measure_field(report, memory, "memory", bytes_of, expected="a size of at least 6m", sample="512Mi or 2g"),

@@ -152,16 +152,21 @@ def dropped_times(schedule: Schedule, group: Concurrency | None) -> tuple[str, s
         return None
     if group is not None and group.overflow is not Overflow.QUEUE:
         does = _SKIPS if group.overflow is Overflow.REFUSE else _CANCELS
-        cause, fix = f"overflow: {group.overflow} {does}", "write overflow: queue in 'concurrency'"
+        cause = f"overflow: {group.overflow} {does}"
+        fix = "write overflow: queue in 'concurrency'"
     elif group is None and schedule.overlap is not Overlap.QUEUE:
         does = _SKIPS if schedule.overlap is Overlap.SKIP else _CANCELS
-        cause, fix = f"overlap: {schedule.overlap} {does}", "remove 'overlap' to queue the runs"
+        cause = f"overlap: {schedule.overlap} {does}"
+        fix = "remove 'overlap' to queue the runs"
     elif schedule.is_once:
-        cause, fix = "once: true runs only the oldest one", "remove 'once'"
+        cause = "once: true runs only the oldest one"
+        fix = "remove 'once'"
     elif schedule.limit == 1:
-        cause, fix = "limit: 1 runs only the latest one", "remove 'limit'"
+        cause = "limit: 1 runs only the latest one"
+        fix = "remove 'limit'"
     elif schedule.window_ms < WINDOW_MAX_MS and schedule.window_ms < _shortest_gap_ms(schedule):
-        cause, fix = "its window is too short to contain two scheduled times", "remove 'window'"
+        cause = "its window is too short to contain two scheduled times"
+        fix = "remove 'window'"
     else:
         return None
     return f"catch_up: all should run every missed time, but {cause}", f"{fix}, or write catch_up: last"

@@ -114,7 +114,9 @@ def secret_field(
     report: DocumentReport, variable: str, item: Node, *, may_be_optional: bool = False
 ) -> StepSecret | None:
     """Read the secret for one variable, written as a name or as a mapping with `name`."""
-    form, named, kind = SecretForm.VARIABLE, item, StepSecret
+    form = SecretForm.VARIABLE
+    named = item
+    kind = StepSecret
     if isinstance(item, MapNode):
         check_keys(report, item, SECRET)
         form = choice_field(report, item.get("as"), "as", SecretForm) or form

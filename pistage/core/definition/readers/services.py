@@ -96,7 +96,8 @@ SERVICE: Final = level_of(
 
 
 def services_schema() -> Schema:
-    listed, named = schemas.mapping(SERVICE, "name", "image"), schemas.mapping(SERVICE, "image")
+    listed = schemas.mapping(SERVICE, "name", "image")
+    named = schemas.mapping(SERVICE, "image")
     return schemas.any_of(schemas.list_of(listed), schemas.map_of(named))
 
 
@@ -180,7 +181,8 @@ def _ports(report: DocumentReport, node: Node | None) -> tuple[ServicePort, ...]
     if len(items) > limits.SERVICE_PORTS_MAX:
         message = f"a service has at most {limits.SERVICE_PORTS_MAX} ports"
         report.error(items[0], "bad-value", message, "steps reach the others by the name of the service")
-    expected, sample = "a TCP port, or LOCAL:PORT", "5432 or '5433:5432'; nothing is published on the agent's machine"
+    expected = "a TCP port, or LOCAL:PORT"
+    sample = "5432 or '5433:5432'; nothing is published on the agent's machine"
     found = (measure_field(report, item, "a port", _port_of, expected=expected, sample=sample) for item in items)
     return tuple(dict.fromkeys(filter(None, found)))
 
@@ -188,7 +190,8 @@ def _ports(report: DocumentReport, node: Node | None) -> tuple[ServicePort, ...]
 def _port_of(text: str) -> ServicePort | None:
     if (found := _PORT.fullmatch(text)) is None:
         return None
-    local, target = int(found[1] or found[2]), int(found[2])
+    local = int(found[1] or found[2])
+    target = int(found[2])
     return ServicePort(local=local, target=target) if 0 < local <= _PORT_MAX and 0 < target <= _PORT_MAX else None
 
 

@@ -228,7 +228,8 @@ def _short_mount(report: DocumentReport, item: Node) -> Mount | None:
 def _long_mount(report: DocumentReport, item: MapNode) -> Mount | None:
     check_keys(report, item, VOLUME)
     source_node = item.get("source") or item.get("name")
-    source, target = text_field(report, source_node, "name"), text_field(report, item.get("target"), "target")
+    source = text_field(report, source_node, "name")
+    target = text_field(report, item.get("target"), "target")
     if source_node is None or item.get("target") is None:
         report.error(item, "bad-volume", "a volume needs 'name' and 'target'", f"or write it as {_MOUNT}")
     if source is None or target is None:

@@ -68,7 +68,8 @@ def wait_field(report: DocumentReport, node: Node, logical: ScheduledTime) -> Wa
     if not has_key(node, "timeout"):
         report.error(node, "bad-wait", f"wait.{kinds[0]} requires a 'timeout'", "add one, such as timeout: 4h")
     timeout_s = _seconds(report, node.get("timeout"), "wait.timeout")
-    runs, every_s = _pipelines(report, node.get("runs")), _seconds(report, node.get("every"), "wait.every")
+    runs = _pipelines(report, node.get("runs"))
+    every_s = _seconds(report, node.get("every"), "wait.every")
     if timeout_s and every_s and not 1 < timeout_s / every_s <= limits.WAIT_PROBES_MAX:
         message = f"wait.timeout must be longer than wait.every, and at most {limits.WAIT_PROBES_MAX} times as long"
         report.error(node, "bad-wait", message, "change one of them")
@@ -111,7 +112,8 @@ def _pipelines(report: DocumentReport, node: Node | None) -> tuple[str, ...]:
 def _for_time(report: DocumentReport, node: MapNode, logical: ScheduledTime) -> Wait | None:
     if has_key(node, "timeout"):
         report.error(node.keys["timeout"], "bad-wait", "wait.timeout has no effect with 'until'", "remove it")
-    expected, sample = "a time of day, or a date with a time", "'06:00' or 2026-03-01T06:00"
+    expected = "a time of day, or a date with a time"
+    sample = "'06:00' or 2026-03-01T06:00"
     until = measure_field(
         report, node.get("until"), "wait.until", lambda text: _instant(text, logical), expected=expected, sample=sample
     )

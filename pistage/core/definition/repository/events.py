@@ -193,7 +193,8 @@ def _flattened(on: Node | None) -> Node | None:
         return on
     for event, homes in _NESTED.items():
         if isinstance(inner := on.get(event), MapNode) and inner.entries and inner.entries.keys() <= homes.keys():
-            others, moved = on.without(event), {homes[key]: node for key, node in inner.entries.items()}
+            others = on.without(event)
+            moved = {homes[key]: node for key, node in inner.entries.items()}
             if others.entries.keys().isdisjoint(moved) and not any(map(is_null, moved.values())):
                 keys = {**others.keys, **dict.fromkeys(moved, on.keys[event])}
                 on = replace(on, entries={**others.entries, **moved}, keys=keys)

@@ -114,7 +114,8 @@ def pattern_nodes(node: Node) -> list[Node]:
         if isinstance(one, ScalarNode) and (
             group := _ALTERNATIVES.search(one.text, 0, limits.FILTER_PATTERN_CHARS_MAX)
         ):
-            head, tail = one.text[: group.start()], one.text[group.end() :]
+            head = one.text[: group.start()]
+            tail = one.text[group.end() :]
             waiting += (replace(one, text=head + part + tail) for part in reversed(group[1].split(",")))
         else:
             found.append(one)

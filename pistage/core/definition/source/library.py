@@ -183,7 +183,8 @@ class Library(Mutable, kw_only=False):
 
         `chain` lists the calling actions, outermost first.
         """
-        found, name = self.pipeline_of(dep, report, chain, remote), shortened(dep.text)
+        found = self.pipeline_of(dep, report, chain, remote)
+        name = shortened(dep.text)
         if found is None or (found.groups and not any(group.call for group in found.groups)):
             return found
         problem = "has a task with 'call', so it cannot become steps"
@@ -283,7 +284,8 @@ class Library(Mutable, kw_only=False):
 
     def _load_remote(self, dep: ScalarNode, report: DocumentReport, remote: RemoteFile) -> Definition | None:
         commits = self.actions.commits if isinstance(self.actions, Catalogue) else None
-        found, place = commits(remote.repository, remote.ref) if commits else None, f"{remote.repository}@{remote.ref}"
+        found = commits(remote.repository, remote.ref) if commits else None
+        place = f"{remote.repository}@{remote.ref}"
         if isinstance(found, CalledCommit) and remote.path in found.files:
             is_fixed = is_commit_id(remote.ref)
             self.pins[dep.text] = Pin(name=dep.text, version=0, sha256="", commit=found.id, is_fixed=is_fixed)

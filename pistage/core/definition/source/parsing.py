@@ -230,7 +230,8 @@ def _blocking_todos(node: MapNode, report: DocumentReport, *, has_work: bool) ->
     `has_work` is true if the node also has a command or steps. The `todo` is then only a note. Otherwise it is an
     error, unless the planner fails its task instead.
     """
-    todo, messages = node.entries.get("todo"), []
+    todo = node.entries.get("todo")
+    messages = []
     tell = report.warn if has_work or report.lint_report.defers_todos else report.error
     for one in () if todo is None else (isinstance(todo, ListNode) and todo.items) or (todo,):
         said = shortened(one.text, 400) if isinstance(one, ScalarNode) else ""
@@ -311,7 +312,8 @@ def _group(name: str, uses: MapNode, report: DocumentReport) -> TaskSource | Non
             return _calling_group(name, node, report)
         case MapNode():
             if node.get("call") is not None:
-                message, hint = "'call' has no effect in a task with steps", "give the call a task of its own"
+                message = "'call' has no effect in a task with steps"
+                hint = "give the call a task of its own"
                 tell = report.slip if find_work(report, node.keys["call"], node.entries["call"]) else report.warn
                 tell(node.keys["call"], "misplaced-key", message, hint)  # earlier releases ignored the key
             return _described_group(name, node, uses.keys[name], report)
@@ -335,14 +337,16 @@ def _calling_group(name: str, node: MapNode, report: DocumentReport) -> TaskSour
     for key in others:
         hint = "write it in the called pipeline, and pass values in 'with'; or in a task that this one needs"
         report.error(node.keys[key], "no-effect", f"'{key}' has no effect in a task with 'call'", hint)
-    callee, remote = node.entries["call"], None
+    callee = node.entries["call"]
+    remote = None
     if isinstance(callee, MapNode):
         if (remote := remote_file_field(report, callee)) is None:
             return None
         callee = replace(callee.keys["repository"], text=remote.name)
     if text_field(report, callee, "call") is None or not isinstance(callee, ScalarNode):
         return None
-    dep, with_ = normalised_reference(callee), map_field(report, node.get("with"), "with")
+    dep = normalised_reference(callee)
+    with_ = map_field(report, node.get("with"), "with")
     call = StepSource(node=node, name=None, dep=dep, with_=with_, on=None, is_async=False, settings=_NO_SETTINGS)
     return replace(_group_with(name, (), node, report, node.without(*others)), call=replace(call, remote=remote))
 
@@ -473,7 +477,8 @@ def _on(node: Node | None, report: DocumentReport) -> MapNode | None:
 
 
 def _check_texts(node: MapNode, report: DocumentReport) -> bool:
-    image, run = node.get("image"), node.get("run")
+    image = node.get("image")
+    run = node.get("run")
     is_image_fine = image is None or text_field(report, image, "image") is not None
     lines = None if run is None else strings_field(report, run, "run")
     return is_image_fine and (run is None or lines is not None)
@@ -518,10 +523,8 @@ def _check_command(node: MapNode, report: DocumentReport) -> bool:
         return False
     if "dep" in present and len(present) > 1:
         others = " and ".join(f"'{key}'" for key in present[1:])
-        message, hint = (
-            f"a step with 'dep' does not run its {others}",
-            f"start a new step with '- ', or remove {others}",
-        )
+        message = f"a step with 'dep' does not run its {others}"
+        hint = f"start a new step with '- ', or remove {others}"
         report.slip(node.keys[present[1]], "dep-wins", message, hint, effect="")
     elif "run" in present and len(present) > 1:
         report.error(

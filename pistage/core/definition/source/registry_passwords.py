@@ -53,7 +53,8 @@ def without_passwords(text: str, name_of: Callable[[str], str]) -> str:
     if not passwords:
         return text
     rows = [len(text) - len(text.removeprefix("\ufeff")), *(found.end() for found in _LINE_END.finditer(text))]
-    parts, end = [], 0
+    parts = []
+    end = 0
     for node in passwords:
         start = rows[node.line - 1] + node.column - 1
         name = name_of(node.text)

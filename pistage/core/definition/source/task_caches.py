@@ -14,7 +14,9 @@ from pistage.value import replace
 
 def with_cache_of_task(task: MapNode, steps: Sequence[MapNode], report: DocumentReport) -> MapNode:
     """Return the first of a task's `steps` with the task's cache, or report why that step cannot take it."""
-    first, cache, at = steps[0], task.entries["cache"], task.keys["cache"]
+    first = steps[0]
+    cache = task.entries["cache"]
+    at = task.keys["cache"]
     has_other_work = any(step.get(key) is not None for step in steps for key in ("dep", "build", "publish"))
     if has_other_work or any(step.get("image") is not None for step in steps[1:]):
         problem = "needs all its steps in one container"

@@ -14,7 +14,8 @@ def wait_before_steps(task: MapNode, report: DocumentReport) -> Node | None:
     """Return the `wait` of a task that has steps. If it must be ignored, report that and return None."""
     if (node := task.get("wait")) is None:
         return None
-    at, hint = task.keys["wait"], "for a delay, write wait: 10m; to keep it as a note, start its name with 'x-'"
+    at = task.keys["wait"]
+    hint = "for a delay, write wait: 10m; to keep it as a note, start its name with 'x-'"
     time = node.get("until") if isinstance(node, MapNode) else node
     has_time = isinstance(time, ScalarNode) and (time.text[:1].isdigit() or has_template(time))
     is_invalid = wait_field(trial := LintReport().for_document(), node, SAMPLE_TIME) is None

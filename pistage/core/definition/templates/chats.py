@@ -61,7 +61,8 @@ def payload_of(message: ChatMessage, chat: NoticeFormat) -> Mapping[str, object]
     """Build the JSON payload for a chat service, omitting lines that would exceed the size limit."""
     url = quote(message.url, safe=":/?=%[]")
     harmless = ChatMessage(headline=_harmless(message.headline, _HEADLINE_CHARS_MAX), lines=(), url=url)
-    room, lines = _UNITS_MAX - _units(_markdown(harmless)), []
+    room = _UNITS_MAX - _units(_markdown(harmless))
+    lines = []
     for line in filter(None, (_harmless(one, _LINE_CHARS_MAX) for one in message.lines)):
         if _units(line) < room:
             lines.append(line)

@@ -66,7 +66,8 @@ def _of_version(node: nodes.Compare, versions: Mapping[str, str]) -> Iterator[Co
 
 
 def _of_alternatives(node: nodes.Or | nodes.And) -> Iterator[ConditionProblem]:
-    is_or, parts = isinstance(node, nodes.Or), list(_parts_of(node, type(node)))
+    is_or = isinstance(node, nodes.Or)
+    parts = list(_parts_of(node, type(node)))
     if is_or and any(isinstance(one, nodes.Compare) and _is_compared_value(other) for one, other in pairwise(parts)):
         yield ConditionProblem("the value after 'or' is always true: nothing is compared to it", _AS_LIST)
     compared = {
@@ -84,7 +85,8 @@ def _of_alternatives(node: nodes.Or | nodes.And) -> Iterator[ConditionProblem]:
 
 def _of_comparison(left: nodes.Node, right: nodes.Operand, scope: Scope) -> Iterator[ConditionProblem]:
     name = left.name if isinstance(left, nodes.Name) else ""
-    is_denial, is_of_many = right.op in {"ne", "notin"}, right.op in {"in", "notin"}
+    is_denial = right.op in {"ne", "notin"}
+    is_of_many = right.op in {"in", "notin"}
     hint = _AS_NO_LIST if is_denial else _AS_LIST
     if isinstance(right.expr, nodes.Or) and _is_compared_value(right.expr.left):
         yield ConditionProblem("only the first of the values in parentheses is compared", hint)

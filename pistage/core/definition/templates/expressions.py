@@ -97,7 +97,8 @@ def paths_of(names: Collection[str], tree: nodes.Node) -> Iterator[tuple[str, ..
     waiting = [tree]
     while waiting:
         node = waiting.pop()
-        path, inner = [], node
+        path = []
+        inner = node
         while isinstance(inner, nodes.Getattr | nodes.Getitem):
             if isinstance(inner, nodes.Getattr):
                 path.append(inner.attr)
@@ -142,7 +143,8 @@ def _without_dots(source: str) -> str:
     is_operand_before = False
     depth = count = 0
     for found in _TOKEN.finditer(source):
-        kind, token = found.lastgroup, found.group()
+        kind = found.lastgroup
+        token = found.group()
         if kind == "space":
             pieces.append(token)
             continue

@@ -63,7 +63,9 @@ def _join(fuel: Fuel, value: Value, separator: Value = "") -> Value:
 
 
 def _replace(fuel: Fuel, value: Value, old: Value, new: Value) -> Value:
-    text, before, after = text_of(value, fuel), text_of(old, fuel), text_of(new, fuel)
+    text = text_of(value, fuel)
+    before = text_of(old, fuel)
+    after = text_of(new, fuel)
     if not before:
         raise TemplateError("the filter 'replace' cannot replace an empty string")
     fuel.spend(len(text) + text.count(before) * max(0, len(after) - len(before)))
@@ -84,7 +86,8 @@ def _matches(fuel: Fuel, value: Value, pattern: Value) -> Value:
 
     Parsing is slow for Unicode classes. A search may visit every instruction of the program for each byte.
     """
-    text, source = text_of(value, fuel), text_of(pattern, fuel)
+    text = text_of(value, fuel)
+    source = text_of(pattern, fuel)
     fuel.burn(2_000 + 100 * len(source) + 20_000 * source.lower().count("\\p"))
     try:
         compiled = InputPattern(source)

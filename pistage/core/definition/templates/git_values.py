@@ -63,7 +63,8 @@ def unknown_git_fields(segments: Sequence[Segment]) -> Iterator[tuple[str, str]]
                 break
             names = list(known) if isinstance(known, dict) else []
             if not isinstance(known, dict) or name not in known:
-                above, near = "." + ".".join(path[:count]), closest_match(name, names)
+                above = "." + ".".join(path[:count])
+                near = closest_match(name, names)
                 listed = f"{above} has {', '.join(names)}" if names else f"{above} has no fields"
                 spelled = shortened("." + ".".join(path))
                 yield f"there is no '{spelled}'", f"did you mean {above}.{near}?" if near else listed

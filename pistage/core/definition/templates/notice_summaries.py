@@ -18,7 +18,8 @@ def message_of(content: Mapping[str, Any]) -> ChatMessage:
 
     `content` is the notification as a dict, as returned by `NoticeContent.to_plain()`.
     """
-    run, approval = content["run"], content.get("approval") or {}
+    run = content["run"]
+    approval = content.get("approval") or {}
     if schedule := content.get("schedule"):
         headline = f"Schedule {schedule['name']} did not run"
     elif content.get("event") == DEPLOYMENT_PAUSED:
@@ -34,7 +35,9 @@ def message_of(content: Mapping[str, Any]) -> ChatMessage:
 def _about(run: Mapping[str, Any]) -> Iterator[str]:
     yield run.get("problems") or ""
     yield run.get("title", "")
-    git, actor, trigger = run.get("git"), run.get("actor"), run.get("started_by") or {}
+    git = run.get("git")
+    actor = run.get("actor")
+    trigger = run.get("started_by") or {}
     is_pushed = git and git["event"] in _PUSHED
     if git:
         pull = git["pull_request"] if git["event"] in {"pull_request", "pull_request_closed"} else None

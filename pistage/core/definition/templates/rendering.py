@@ -403,7 +403,8 @@ class Renderer(Mutable, kw_only=False, dict=True):
             node, scope, report, SpecialValues.LATE | SpecialValues.SECRET | SpecialValues.TEXT
         )
         foreign = self.scripts.foreign_in(node, scope, report, is_strict=self.is_strict)
-        is_free, text = any(self._free_texts(node, scope)), next((n for _, n in self._input_texts(node, scope)), "")
+        is_free = any(self._free_texts(node, scope))
+        text = next((n for _, n in self._input_texts(node, scope)), "")
         is_from_git = self.reads_git(node, scope)
         return ScopedParameter(value, origin, is_binding, not is_known, is_free, foreign, text, is_from_git)
 

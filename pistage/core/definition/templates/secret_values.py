@@ -34,7 +34,8 @@ class SecretText(str):
 
     def __new__(cls, text: str, name: str = "", *, is_exposed: bool = False) -> Self:
         made = super().__new__(cls, text)
-        made.name, made.is_exposed = name, is_exposed
+        made.name = name
+        made.is_exposed = is_exposed
         return made
 
     @property
@@ -59,7 +60,8 @@ class SecretStructure(SecretText):
         hidden = with_leaves(value, dict.fromkeys(secrets_inside(value), HIDDEN))
         public = runtime_structure(hidden) or dumps(hidden)
         made = super().__new__(cls, public)
-        made.value, made.public = value, public
+        made.value = value
+        made.public = public
         return made
 
     @property

@@ -50,7 +50,9 @@ def render_with_taint(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> 
 
     Raise TemplateError if the result is too large.
     """
-    pieces, found, at = [], [], 0
+    pieces = []
+    found = []
+    at = 0
     for expression, piece in _parts_of(segments, scope, fuel):
         bare = names_printed_by(expression, but_quoted=True) if expression else ()
         for name in names_printed_by(expression) if expression else ():

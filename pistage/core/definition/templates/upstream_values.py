@@ -53,7 +53,8 @@ def problems_of_upstream(segments: Sequence[Segment]) -> Iterator[tuple[str, str
 def public_parameters(scope: Scope, tasks: Iterable[Task], secrets: Iterable[str]) -> dict[str, str]:
     """Return what downstream runs read as `.after.with`: no secrets, registry passwords or long values."""
     built_in = {GIT: has_git_context(scope), SCHEDULE: has_time(scope), AFTER: has_upstream(scope)}
-    passwords, found = {one for task in tasks for one in task.credentials()}.union(filter(None, secrets)), {}
+    passwords = {one for task in tasks for one in task.credentials()}.union(filter(None, secrets))
+    found = {}
     for name in sorted(scope.values.keys() - scope.secret_names_in(scope.entries)):
         if not built_in.get(name):
             with suppress(TemplateError):  # too large

@@ -107,7 +107,8 @@ def used_link() -> PistageError:
 
 
 def _set_password(tx: Transaction, command: c.SetPassword) -> dict[str, object]:
-    user, by = command.user, command.by
+    user = command.user
+    by = command.by
     if by and tx.db.execute(_IS_OPEN, (by, user, tx.at)).fetchone() is None:
         raise PistageError(Code.UNAUTHENTICATED, "this session or invitation has ended", hint="log in again")
     _refuse_unless_local(tx, user)

@@ -142,7 +142,8 @@ def record_lost_logs(db: sqlite3.Connection, run_ids: Sequence[str]) -> None:
     Runs that reuse their results lose their logs too. No event is added to the runs' history, because no Raft log entry
     caused the change.
     """
-    position, readers = meta.position(db), db.execute(_REUSING, (json.dumps(run_ids),))
+    position = meta.position(db)
+    readers = db.execute(_REUSING, (json.dumps(run_ids),))
     # A run that reuses another run's results must lose its logs first.
     newest_first = sorted({*run_ids, *(one for (one,) in readers)}, reverse=True)
     drops = tuple(Drop(run_id=run_id, reason="it was removed while the backup was taken") for run_id in newest_first)

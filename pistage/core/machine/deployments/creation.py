@@ -92,9 +92,11 @@ def note_retry(tx: Transaction, command: c.RetryRun) -> tuple[TaskKey | None, li
     target = command.rolls_back or next((row["environment"] for row in rows if row["is_rollback"]), "")
     if command.rolls_back:
         _refuse_unless_rollback(tx, command, next((row for row in rows if row["environment"] == target), {}))
-    rollback, others = None, []
+    rollback = None
+    others = []
     for row in rows:
-        key, is_target = TaskKey(command.run_id, row["position"], row["task"]), row["environment"] == target
+        key = TaskKey(command.run_id, row["position"], row["task"])
+        is_target = row["environment"] == target
         is_kept = key.name in command.kept or tx.db.execute(_IS_SKIPPED, key.id).fetchone() is not None
         state = DeploymentState.KEPT if is_kept else DeploymentState.PLANNED
         age = None if command.rolls_back and is_target else row["age"]
@@ -116,7 +118,8 @@ def tie_tests_to_kept(tx: Transaction, run_id: str, plan: Plan) -> list[TaskKey]
 
     Return the unfinished tests whose deployment has already been replaced. The caller must keep them from running.
     """
-    origins, stale = {one.task: one.relies_on for one in plan.fingerprints}, set[TaskKey]()
+    origins = {one.task: one.relies_on for one in plan.fingerprints}
+    stale = set[TaskKey]()
     for key in deployment_tests.record_for_kept(tx, run_id):
         details.unpack(tx.db, origin := origins.get(key.name) or run_id)
         if tx.db.execute(_IS_TASK_REPLACED, (origin, key.name)).fetchone():

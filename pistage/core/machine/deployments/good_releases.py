@@ -46,7 +46,8 @@ def update(tx: Transaction, run_id: str) -> None:
 def adopt(tx: Transaction) -> None:
     """Judge the deployments of earlier versions. To bound the cost, only retained ones have their tasks read."""
     for run_id, position, task, tests, is_kept, has_failed in tx.db.execute(_IN_DOUBT).fetchall():
-        key, is_untested = TaskKey(run_id, position, task), has_failed
+        key = TaskKey(run_id, position, task)
+        is_untested = has_failed
         if is_kept:
             details.unpack(tx.db, run_id)
             is_untested = not _have_passed(tx, key, deployment_tests.record(tx, key) or "")
@@ -59,8 +60,10 @@ def _have_passed(tx: Transaction, key: TaskKey, tests: str, *, is_retest: bool =
 
     Tests behind an approval only have to not fail, except in a retest, which may overrule their failure.
     """
-    rows, positions = tx.db.execute(_TASKS, (key.run_id,)).fetchall(), set(tests.split(","))
-    needs, states = {row[0]: json.loads(row[2]) for row in rows}, {row[0]: row[4] for row in rows}
+    rows = tx.db.execute(_TASKS, (key.run_id,)).fetchall()
+    positions = set(tests.split(","))
+    needs = {row[0]: json.loads(row[2]) for row in rows}
+    states = {row[0]: row[4] for row in rows}
     names = {row[0] for row in rows if str(row[1]) in positions}
     gates = {row[0] for row in rows if row[3] and not is_retest} & names
     due = all_needs_of(names - gates - dependents_of(gates, needs), needs) - all_needs_of([key.name], needs)

@@ -51,7 +51,9 @@ class CompactedRun:
     """The decompressed details of one run."""
 
     def __init__(self, run_id: str, details: bytes, specs: bytes) -> None:
-        self._run_id, self._tables, self._specs = run_id, PackedTables(details), specs
+        self._run_id = run_id
+        self._tables = PackedTables(details)
+        self._specs = specs
 
     @classmethod
     def load(cls, db: sqlite3.Connection, run_id: str) -> CompactedRun | None:

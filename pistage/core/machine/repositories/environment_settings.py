@@ -38,7 +38,8 @@ WHERE {HERE} AND (state IN {WAITING} OR state = 'running' OR {IS_BEING_TESTED}) 
 
 def put(tx: Transaction, command: c.PutEnvironment) -> dict[str, object]:
     """Replace the rule of an environment, creating the environment if necessary. The result has the `replaced` rule."""
-    rule, ids = command.rule, []
+    rule = command.rule
+    ids = []
     for name in rule.repositories:
         if (row := tx.db.execute(_REPOSITORY, (command.project, name)).fetchone()) is None:
             raise PistageError(Code.NOT_FOUND, f"no repository {name!r}", hint="pistage repo ls lists them")

@@ -204,7 +204,8 @@ def _advance(
     A deployment can wait for four things, in this order: a confirmation that it undoes nothing by mistake, the task's
     approval, the end of a pause, and the environment's lock.
     """
-    key, held_by = own.key, pauses.holding(tx, own.key)
+    key = own.key
+    held_by = pauses.holding(tx, own.key)
     doubt = _restore_text(own, last) if PauseKind.RESTORE in held_by else verdict.doubt
     if (doubt or verdict.question) and own.confirmed_fence != verdict.fence:
         _ask_to_confirm(tx, own, doubt, verdict.question)

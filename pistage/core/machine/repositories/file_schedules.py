@@ -47,7 +47,8 @@ def follow(tx: Transaction, command: c.FollowSchedules) -> dict[str, object]:
             known[definition] = (name, spec)
         else:
             schedules.drop(tx, schedule_id)
-    problems, former = [], set(known.values())
+    problems = []
+    former = set(known.values())
     for one in wanted.values():
         try:
             _put(tx, repository, one, known, command)
@@ -107,7 +108,8 @@ def _put(
     else:
         name = _free_name(tx, repository, one.name)
     new = c.NewSchedule(id=one.id, name=name, schedule=one.schedule)
-    project, owner = repository.project, repository.owner
+    project = repository.project
+    owner = repository.owner
     spec = codec.to_json(Schedule, one.schedule)
     source = "" if command.commit is None else command.commit.content_of(one.file).decode(errors="replace")
     put = c.PutSchedules(since=command.since, project=project, owner=owner, definition=definition, schedules=(new,))

@@ -92,7 +92,8 @@ def _changed(ref: str, change: str) -> Reason:
 
 
 def _make(tx: Transaction, repository: StoredRepository, run: c.FileRun, causes: Causes | None) -> None:
-    origin, plan = _origin_of(repository, run), run.plan
+    origin = _origin_of(repository, run)
+    plan = run.plan
     if origin.needs_approval and plan.git is not None:
         plan = awaiting_approval(plan, _question(plan.git))
     trigger = (DependentKind.REPOSITORY, repository.name)

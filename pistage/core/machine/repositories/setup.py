@@ -177,7 +177,9 @@ def _end_group_roles(tx: Transaction, forge: Forge) -> None:
 
 
 def _put_repository(tx: Transaction, command: c.PutRepository) -> dict[str, object]:
-    project, name, repository = command.project, command.name, command.repository
+    project = command.project
+    name = command.name
+    repository = command.repository
     if repository.forge and not _has_forge(tx, project, repository.forge):
         raise _no_forge(repository.forge)
     known = tx.db.execute("SELECT id, spec FROM repository WHERE project = ? AND name = ?", (project, name)).fetchone()

@@ -127,7 +127,8 @@ def hold_back(tx: Transaction, key: TaskKey, first: TaskKey) -> bool:
     The message for approvers may be a template that is evaluated during the run. The evaluated text is then read from
     `first`, which is `key` itself or, for a matrix, the job that would be queued first.
     """
-    approvers, change = _environment_approvers(tx.db, key.id), ""
+    approvers = _environment_approvers(tx.db, key.id)
+    change = ""
     if (known := tx.db.execute(_REQUEST, key.id).fetchone()) is not None:
         if approvers is None or not (change := _outdated_by(tx, key, approvers, known)):
             return bool(known[0] != ApprovalState.APPROVED)
@@ -166,7 +167,8 @@ def _outdated_by(
     if state != ApprovalState.APPROVED or not approvers:
         return ""
     tx.db.execute(_COVER, key.id)
-    who, now = codec.from_json_or_none(Approver, approver or ""), review(tx, key)
+    who = codec.from_json_or_none(Approver, approver or "")
+    now = review(tx, key)
     if who is None or not satisfies_approved_by(who, now.terms, approvers):
         return change or "the approver turned out to have started the run"
     return change if now.takes_two else ""  # the first of two approvers was checked against the earlier rule
@@ -263,7 +265,8 @@ def review(tx: Transaction, key: TaskKey) -> ApprovalReview:
         tx.db, key.run_id, at=tx.at, is_of_fork=terms.is_of_fork
     )
     terms = replace(terms, starters=tuple(sorted(starters.names.union(terms.starters))))
-    demands, are_there_people = demands_of(tx.db, key, project, terms), has_people(tx.db)
+    demands = demands_of(tx.db, key, project, terms)
+    are_there_people = has_people(tx.db)
     if not (are_there_people and needs_second_person(terms, demands)):
         starters = Starters(starters.names)
     tx.db.execute(_REVIEW, (codec.to_json(ApprovalTerms, terms), starters.unknown, *key.id))
@@ -271,7 +274,8 @@ def review(tx: Transaction, key: TaskKey) -> ApprovalReview:
     two = f", so it takes two approvers{f', and {first} is the first' if first else ''}" if takes_two else ""
     if takes_two and not is_strict(tx.db, project):
         two += " (an admin can waive the second: --waive-second-approval of `pistage repo add`)"
-    reason, mark = waiting_text(terms, demands, has_people=are_there_people), load_mark(tx.db, key.run_id)
+    reason = waiting_text(terms, demands, has_people=are_there_people)
+    mark = load_mark(tx.db, key.run_id)
     for remark in filter(
         None, (starters.unknown + two, takes_two and _how_to_link(tx.db, starters), mark and mark.text)
     ):

@@ -68,12 +68,14 @@ def decide(tx: Transaction, command: c.DecideApproval) -> dict[str, object]:
     if row is None:
         message = f"the task {command.task!r} does not wait for an approval"
         raise PistageError(Code.CONFLICT, message, hint="pistage approve lists the waiting tasks; see also pistage why")
-    asked, inputs = _Asked(*row), codec.canonical_json(dict(command.inputs))
+    asked = _Asked(*row)
+    inputs = codec.canonical_json(dict(command.inputs))
     verdict = ApprovalState.APPROVED if command.is_approved else ApprovalState.REJECTED
     if (asked.state, asked.decided_by, asked.inputs) == (verdict, command.owner, inputs):
         return {"is_new": False}
     _refuse_unless_open(asked, command.task, tx.at)
-    task, review = TaskKey(command.run_id, asked.position, command.task), None
+    task = TaskKey(command.run_id, asked.position, command.task)
+    review = None
     if command_version(tx.db) >= versions.PUSHES_SINCE:
         review = approval_requests.review(tx, task)
         asked = asked._replace(terms=codec.to_json(ApprovalTerms, review.terms))

@@ -76,7 +76,8 @@ class _Room:
     """
 
     def __init__(self, db: sqlite3.Connection, agent_id: str) -> None:
-        self._db, self._agent_id = db, agent_id
+        self._db = db
+        self._agent_id = agent_id
         self._agent = db.execute(_AGENT, (agent_id,)).fetchone()
         self.is_draining = bool(self._agent and self._agent[2])
         self._used = list(db.execute(_USED, (agent_id,)).fetchone())
@@ -112,11 +113,18 @@ def _assign(
     *,
     slots: FreeSlots,
 ) -> None:
-    run_id, position, attempt_id = assignment.run_id, assignment.position, assignment.attempt_id
+    run_id = assignment.run_id
+    position = assignment.position
+    attempt_id = assignment.attempt_id
     task = tx.db.execute(_TASK, (run_id, position)).fetchone()
     if task is None or task[1] != State.QUEUED or task[2] > tx.at:
         raise PistageError(Code.CONFLICT, f"task {position} of run {run_id} is not waiting for a place")
-    name, number, gang, wanted, run_state, owner = task[0], task[3] + 1, task[4], task[5:8], task[8], task[9]
+    name = task[0]
+    number = task[3] + 1
+    gang = task[4]
+    wanted = task[5:8]
+    run_state = task[8]
+    owner = task[9]
     room.refuse_unless_free(assignment.agent_epoch, wanted)
     project = projects.get(task[10])
     if project is None:
@@ -159,7 +167,9 @@ def _assign(
 
 
 def _store_attempt(tx: Transaction, assignment: c.Assignment, name: str, number: int) -> None:
-    run_id, position, attempt_id = assignment.run_id, assignment.position, assignment.attempt_id
+    run_id = assignment.run_id
+    position = assignment.position
+    attempt_id = assignment.attempt_id
     tx.db.execute(
         "INSERT INTO attempt (id, run_id, position, number, agent_id, fence, state, reason, runtime, assigned_at)"
         " VALUES (?, ?, ?, ?, ?, ?, 'queued', '', '', ?)",

@@ -331,7 +331,8 @@ def _reason_of(
         cancelled = loaded_reason(tx.db, cancel_reason)
         of_agent = {} if result.reason == cancel_reason else {"message": result.reason}
         return Reason(cancelled.code, {**cancelled.fields, **of_agent})
-    ended, step = {"failure": result.failure, "exit_code": result.exit_code}, None
+    ended = {"failure": result.failure, "exit_code": result.exit_code}
+    step = None
     if result.failure and (task := _load_task(tx.db, key)):
         steps = tx.db.execute(_STEP_RESULTS, (attempt_id,))
         step = failed_step_of(task, ended, {row[0]: sqlite3.Row(steps, tuple(row)) for row in steps})

@@ -36,7 +36,8 @@ def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
         return None
     names, positions, specs, approvals, sizes = zip(*tx.db.execute(_TASKS, (key.run_id,)).fetchall(), strict=True)
     plan: Plan = codec.from_json(Plan, head)
-    within, hold_s = tasks_within({key.name}, plan.callers), codec.from_json(Task, spec).hold_s
+    within = tasks_within({key.name}, plan.callers)
+    hold_s = codec.from_json(Task, spec).hold_s
     templates = [replace(one, hold_s=hold_s) for one in plan.tasks if one.name in within]
     size = sum(len(codec.to_json(Task, one)) for one in templates)
     reads = sum(one.text.item_reads for task in and_variants(templates) for one in task.late)
@@ -49,7 +50,9 @@ def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
         if each and had + each * len(legs) > most:
             return f"with {len(legs)} items the run would have more than {most} {what}: give each item several values"
     plan = replace(plan, tasks=(*templates, *(codec.from_json(Task, one) for one in specs if one)))
-    demands, taken, shared = demands_of(plan), set(names), _gangs_with_external_storage(plan)
+    demands = demands_of(plan)
+    taken = set(names)
+    shared = _gangs_with_external_storage(plan)
     first = positions[-1] + 1
     items = [list(_copies(templates, leg, number, taken, shared)) for number, leg in enumerate(legs, first)]
     made = [pair for item in items for pair in zip(item, demands, strict=False)]

@@ -107,7 +107,8 @@ def end_of(tx: Transaction, call: TaskKey, kind: str) -> tuple[State, Reason | s
         return None
     rows = tx.db.execute(_ENDS, call.id).fetchall()
     if failed := [(name, reason) for name, state, reason, _ in rows if state in {State.FAILED, State.LOST}]:
-        names, more = [name for name, _ in failed[:_NAMED_MAX]], len(failed[_NAMED_MAX:])
+        names = [name for name, _ in failed[:_NAMED_MAX]]
+        more = len(failed[_NAMED_MAX:])
         of_items = ReasonCode.ITEMS_FAILED.of(names=names, more=more, total=len(rows))
         return State.FAILED, of_items if kind == CallKind.ITEMS else task_ended(tx.db, *failed[0])
     if cancelled := [reason for _, state, reason, _ in rows if state == State.CANCELLED]:
@@ -129,7 +130,8 @@ def drop_stale_items(tx: Transaction, run_id: str, kept: Collection[str]) -> Non
     A kept result proves that the tasks which produced the list do not run again.
     """
     for name, position, needs in tx.db.execute(_EXPANDED, (run_id,)).fetchall():
-        call, within = TaskKey(run_id, position, name), tasks_within({name}, callers_in(tx, run_id))
+        call = TaskKey(run_id, position, name)
+        within = tasks_within({name}, callers_in(tx, run_id))
         if within.isdisjoint(kept):
             stale = [(run_id, one) for one in sorted(positions_within(tx, call))]
             tx.db.executemany("DELETE FROM task_values WHERE run_id = ? AND position = ?", stale)

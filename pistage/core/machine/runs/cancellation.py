@@ -112,7 +112,8 @@ def cancel_now(
 def _cancel_tasks(
     tx: Transaction, run_id: str, reason: Reason | str, spared: Container[int], *, is_final: bool
 ) -> None:
-    until, stored = _cleanup_until(tx, run_id, is_final=is_final), stored_reason(tx, reason)
+    until = _cleanup_until(tx, run_id, is_final=is_final)
+    stored = stored_reason(tx, reason)
     cleaning = frozenset() if until is None or is_final else _cleanup_tasks(tx, run_id, spared)
     running: list[CancelAttempt] = []
     for position, name, state, attempt_id, agent_id, _, is_split in tx.db.execute(_OPEN_TASKS, (run_id,)).fetchall():
@@ -149,7 +150,10 @@ def cancel_task(tx: Transaction, command: c.CancelTask) -> dict[str, object]:
         raise PistageError(
             Code.NOT_FOUND, f"run {command.run_id} has no task {command.task!r}", hint="see pistage show"
         )
-    position, state, is_cancelling, attempt_id = row[0], State(row[1]), row[2] is not None, row[3]
+    position = row[0]
+    state = State(row[1])
+    is_cancelling = row[2] is not None
+    attempt_id = row[3]
     if state.is_terminal or (is_cancelling and not command.is_final):
         return {"state": state, "is_new": False}
     until = _cleanup_until(tx, command.run_id, command.task, is_final=command.is_final)
@@ -205,7 +209,8 @@ def cancel_matrix_jobs(tx: Transaction, matrix: TaskKey, reason: Reason | str, *
 
     The caller must then call `settle`, which updates the run and its pending tasks.
     """
-    until, stored = _cleanup_until(tx, matrix.run_id, matrix.name, is_final=is_final), stored_reason(tx, reason)
+    until = _cleanup_until(tx, matrix.run_id, matrix.name, is_final=is_final)
+    stored = stored_reason(tx, reason)
     for position, name, state, attempt_id, agent_id, leg_of, _ in tx.db.execute(
         _OPEN_TASKS, (matrix.run_id,)
     ).fetchall():
@@ -250,7 +255,8 @@ def _cleanup_tasks(tx: Transaction, run_id: str, spared: Container[int]) -> froz
     always = {name for name, _, run_when, _, position in rows if run_when == When.ALWAYS and position not in spared}
     if not always:
         return frozenset()
-    needs, callers = {name: json.loads(text) for name, text, *_ in rows}, calls.callers_in(tx, run_id)
+    needs = {name: json.loads(text) for name, text, *_ in rows}
+    callers = calls.callers_in(tx, run_id)
     started = {name for name, _, _, attempts, _ in rows if attempts}
     started |= {call for name in started for call in calls_around(name, callers)}
     # A called pipeline cleans up only after its own tasks, as it does alone.

@@ -34,11 +34,14 @@ def mark_due_afters(tx: Transaction, run_id: str) -> list[tuple[str, bool]]:
     for after_id, spec, name, state, started_by in tx.db.execute(_FOLLOWING, (run_id,)).fetchall():
         rule: AfterRule | None = codec.from_json_or_none(AfterRule, spec)
         trigger: Trigger | None = codec.from_json_or_none(Trigger, started_by)
-        depth, outcome, reason = 0, "", ""
+        depth = 0
+        outcome = ""
+        reason = ""
         if after_id in noted:
             continue
         if rule is None or trigger is None:
-            outcome, reason = "failed", UNREADABLE
+            outcome = "failed"
+            reason = UNREADABLE
         elif not any(
             after.pipeline == name
             and after.is_met_by(State(state))

@@ -62,7 +62,8 @@ class _Hold(NamedTuple):
 
 def begin(tx: Transaction, event: c.StepHeld, *, run_id: str, task: str) -> None:
     """Record that a step is paused for debugging. If the agent is draining, the step is failed immediately."""
-    result, name = event.result, event.step_name[: limits.NAME_CHARS_MAX]
+    result = event.result
+    name = event.step_name[: limits.NAME_CHARS_MAX]
     reason = result.reason[: limits.REASON_CHARS_MAX]
     key = (run_id, event.attempt_id, event.number)
     row = (*key, task, event.step, event.at, event.until, result.failure, result.exit_code, name, reason)

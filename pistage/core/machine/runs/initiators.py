@@ -80,7 +80,8 @@ def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: boo
     a repository makes a user the owner of the repository's runs, but does not count as causing them.
     """
     owner, known_by, earlier_owners, kind, facts = db.execute(_STARTED, (run_id,)).fetchone()
-    names, logins = {*credential_holders(owner, known_by), *json.loads(earlier_owners or "[]")}, set()
+    names = {*credential_holders(owner, known_by), *json.loads(earlier_owners or "[]")}
+    logins = set()
     git: GitFacts | None = facts and codec.from_json_or_none(GitFacts, facts)
     if git is not None and (is_of_fork or kind in {Starter.REPOSITORY, Starter.SCHEDULE}):
         author = git.pull_request.author if git.pull_request and git.is_of_pull_request else ""

@@ -34,7 +34,8 @@ def rows_of(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg], first: int) ->
         return []
     if not task.variants and not has_matrix_values(step.name for step in task.steps()):
         return []
-    rows, size = list[tuple[object, ...]](), 0
+    rows = list[tuple[object, ...]]()
+    size = 0
     for position, leg in enumerate(legs, first):
         job = _with_step_names(task_of_job(task, leg.variant), loads(leg.matrix))
         if (size := size + len(text := codec.to_json(Task, job))) > limits.JOB_PLANS_CHARS_MAX:

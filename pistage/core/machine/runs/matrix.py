@@ -92,7 +92,8 @@ def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
     first = max(taken.values()) + 1
     if (own_plans := job_plans.rows_of(tx, key, legs, first)) is None:
         return "the plans of its jobs are too large: read $PISTAGE_MATRIX_NAME in scripts, instead of '.matrix'"
-    rows, values = [], []
+    rows = []
+    values = []
     for position, leg in enumerate(legs, first):
         name = free_name(f"{key.name}:{leg.label}", taken)
         taken[name] = position
@@ -128,7 +129,8 @@ class _Demands:
 
     def __init__(self, db: sqlite3.Connection, key: TaskKey) -> None:
         row = db.execute("SELECT demand, may_fail FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()
-        self._db, self._key = db, key
+        self._db = db
+        self._key = key
         self._demand, self.may_fail = row
         self._known: dict[tuple[Constraint, ...], str] = {(): row[0]}
 

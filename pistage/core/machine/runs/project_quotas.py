@@ -58,7 +58,8 @@ class RemainingQuota:
         CPU, memory and GPUs. Set `is_first` for the first task of a run, so that the quota on concurrent runs is
         checked too.
         """
-        name, quota = self._project.name, self._project.quota
+        name = self._project.name
+        quota = self._project.quota
         if not takes_tasks_of(given_to, name, uses_shared_agents=self._project.uses_shared_agents):
             raise PistageError(Code.CONFLICT, f"the agent takes no tasks of project {name}")
         if self._is_limited and not quota.has_room(self._used, wanted):

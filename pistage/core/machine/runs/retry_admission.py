@@ -50,7 +50,8 @@ def admit_retry(tx: Transaction, command: c.RetryRun, head: Plan) -> tuple[Origi
         _refuse_closed_fork(origin, head.git, settings.forks)
         rules = UntrustedRules.of(settings, is_strict=is_strict(tx.db, origin.project))
         git = _marked(tx, origin, head.git, rules)
-        origin, head = replace(origin, is_untrusted=origin.is_untrusted or git.is_untrusted), replace(head, git=git)
+        origin = replace(origin, is_untrusted=origin.is_untrusted or git.is_untrusted)
+        head = replace(head, git=git)
     if not command.rolls_back or command_version(tx.db) < versions.PAUSES_SINCE:
         schedule_results.refuse_if_running(tx, head.scheduled)
     origin, ((_, draft),) = admit(tx, origin, [(command.retry_of, draft_of(tx, head))])

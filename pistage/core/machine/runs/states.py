@@ -155,7 +155,8 @@ def _settle_call(tx: Transaction, run_id: str, row: _TaskRow, *, is_deep: bool =
 
     Without `is_deep`, the items of the call are assumed to be settled.
     """
-    key, state = TaskKey(run_id, row.position, row.name), State(row.state)
+    key = TaskKey(run_id, row.position, row.name)
+    state = State(row.state)
     if state.is_terminal:
         _end_members(tx, key, state)
     if not row.is_split or row.call_kind is None:
@@ -225,7 +226,8 @@ def _settle_tasks(tx: Transaction, run_id: str, call: int | None = None) -> bool
     ]
     is_plain = State.CANCELLED not in states.values() and all(task.run_when is not When.FAILURE for task in pending)
     is_plain = is_plain or command_version(tx.db) == versions.FIRST
-    losses, has_failed = {row.position: row.fatal_volume_loss for row in rows}, False
+    losses = {row.position: row.fatal_volume_loss for row in rows}
+    has_failed = False
     for move in transitions_of(pending, states, excused, None if is_plain else _needs_in(rows)):
         key = TaskKey(run_id, move.position, move.name)
         if move.to is State.QUEUED and (loss := losses[move.position]):

@@ -231,7 +231,8 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
             cancellation.cancel_unstarted(tx, stale, ReasonCode.TEST_SUPERSEDED.of(environment=None, run=None))
             states.settle(tx, run_id)
     if made:
-        newest, ref = f"{made[-1][2].name}#{made[-1][1]}", ref_of(made[-1][2].plan, origin.repository_id)
+        newest = f"{made[-1][2].name}#{made[-1][1]}"
+        ref = ref_of(made[-1][2].plan, origin.repository_id)
         groups.cancel_excess(tx, origin.group_space, [draft.concurrency for _, draft in runs], newest, ref)
     return [(run_id, number) for run_id, number, _ in made]
 
@@ -345,7 +346,8 @@ class Draft(Frozen, kw_only=False):
 
 
 def _run_row(origin: Origin, at: int, run_id: str, number: int, draft: Draft) -> tuple[object, ...]:
-    plan, trigger = draft.plan, origin.trigger
+    plan = draft.plan
+    trigger = origin.trigger
     head = (run_id, origin.project, plan.name, number, origin.owner)
     started_by = (codec.to_json(Trigger, trigger), origin.schedule_id, trigger.nominal)
     group = (groups.stored_group(origin.group_space, draft.concurrency), _limit_of(draft.concurrency))
@@ -421,10 +423,8 @@ def draft_of(tx: Transaction, plan: Plan) -> Draft:
     reason = stored_reason(tx, plan.refusal and ReasonCode.REFUSED.of(message=plan.refusal))
     reasons = {name: stored_reason(tx, move.reason) for name, move in moved.items()}
     if state is State.SUCCEEDED and plan.must_run_steps:
-        state, reason = (
-            State.FAILED,
-            stored_reason(tx, empty_runs.describe((move.name, move.reason) for move in moved.values())),
-        )
+        state = State.FAILED
+        reason = stored_reason(tx, empty_runs.describe((move.name, move.reason) for move in moved.values()))
     events = [_event_of(move, reasons[move.name]) for move in moved.values()]
     asked = demands_of(whole)
     if state is not State.QUEUED:

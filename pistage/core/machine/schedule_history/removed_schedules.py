@@ -58,7 +58,8 @@ class ScheduleIdentity(Frozen):
         """
         has_content = self.content != "" and self.content == former.content
         has_pipeline = self.pipeline != "" and self.pipeline == former.pipeline
-        has_name, has_key = self.name == former.name, self.key == former.key
+        has_name = self.name == former.name
+        has_key = self.key == former.key
         has_values = self.parameters == former.parameters
         similarity = self._similarity(former) if is_same_push and has_values else 0
         if self.repository_id != former.repository_id:  # the repository may have been removed and added again
@@ -87,7 +88,8 @@ def identity_of(name: str, definition: str, spec: str, repository_id: str | None
     parameters = _digest(spec if schedule is None else codec.canonical_json(schedule.parameters))
     if repository_id is None:
         return ScheduleIdentity(name=name, key=name, parameters=parameters, pipeline=definition)
-    named, content = _NAME_LINE.search(source), _NAME_LINE.sub("", source)
+    named = _NAME_LINE.search(source)
+    content = _NAME_LINE.sub("", source)
     lines = {zlib.crc32(line.encode()) for line in map(str.strip, content.split("\n")) if not _NOT_WORK.match(line)}
     return ScheduleIdentity(
         name=name,

@@ -75,7 +75,8 @@ def note_end(
     """
     if (place := tx.db.execute(_PLACE, (run_id,)).fetchone()) is None:
         return None
-    key, path = (place[0], place[1]), place[2]
+    key = (place[0], place[1])
+    path = place[2]
     if not path and not afters:
         return key, state
     tx.db.execute(_PUT, (*key, path, run_id, state))

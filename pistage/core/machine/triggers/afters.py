@@ -19,7 +19,9 @@ from pistage.core.model import Starter, State, Trigger
 from pistage.core.trigger_settings import AfterRule
 from pistage.errors import Code, PistageError
 
-_RAN, _SKIPPED, _FAILED = "ran", "skipped", "failed"
+_RAN = "ran"
+_SKIPPED = "skipped"
+_FAILED = "failed"
 
 _INSERT = """
 INSERT INTO after_rule (id, project, definition, owner, fence, created_at, at, spec, source, known_by)
@@ -135,7 +137,9 @@ def _decide(
     tx: Transaction, command: c.FireAfters, one: c.AfterFire, draft: Draft | None, row: tuple[object, ...]
 ) -> None:
     depth, project, definition, owner, _, source, name, number, is_untrusted, stranger = row
-    outcome, made, reason = _FAILED, None, command.reason[: limits.REASON_CHARS_MAX]
+    outcome = _FAILED
+    made = None
+    reason = command.reason[: limits.REASON_CHARS_MAX]
     schedule_followers.hand_over(tx, schedule_followers.due_key(command.after_id, one.after_run), one.run_id)
     if draft is not None:
         draft = owners.fail_unless_authorized(
@@ -154,11 +158,14 @@ def _decide(
         try:
             make_runs(tx, origin, [(one.run_id, draft)])
         except PistageError as refusal:
-            outcome, reason = _SKIPPED, refusal.message
+            outcome = _SKIPPED
+            reason = refusal.message
         else:
             inherit_starters(tx, one.run_id, one.after_run)
             copy_to_downstream(tx, one.run_id, one.after_run)
-            outcome, made, reason = _FAILED if draft.plan.refusal else _RAN, one.run_id, draft.plan.refusal
+            outcome = _FAILED if draft.plan.refusal else _RAN
+            made = one.run_id
+            reason = draft.plan.refusal
     tx.db.execute(_DECIDE, (outcome, made, tx.at, reason, command.after_id, one.after_run))
     if made is None:
         schedule_results.run_ended(tx, one.run_id, State.FAILED)

@@ -32,7 +32,8 @@ def start(tx: Transaction, command: c.StartBackfill) -> dict[str, object]:
 
     Rejected while the previous backfill is active. A repeated request has no effect.
     """
-    new, last = command.backfill, backfill_rows.load(tx.db, command.backfill.schedule_id)
+    new = command.backfill
+    last = backfill_rows.load(tx.db, command.backfill.schedule_id)
     if last is not None and last.id == new.id:
         return {"is_new": False}
     row = tx.db.execute(_SCHEDULE, (new.schedule_id,)).fetchone()

@@ -30,7 +30,9 @@ _OVERFLOW: Final = {
     Overlap.QUEUE: Overflow.QUEUE,
     Overlap.CANCEL_OLD: Overflow.CANCEL_OLD,
 }
-_RAN, _SKIPPED, _FAILED = "ran", "skipped", "failed"
+_RAN = "ran"
+_SKIPPED = "skipped"
+_FAILED = "failed"
 
 PAUSED_BY_HAND: Final = "somebody paused it"
 _ONCE: Final = "it was to run once, and did"
@@ -109,12 +111,14 @@ def put(
     known = {row[0]: row[1:] for row in tx.db.execute(_OF_DEFINITION, (command.project, command.definition))}
     _refuse_too_many(tx, command, known.keys())
     what = (command.action, command.start_node, hashlib.sha256(command.source.encode()).hexdigest())
-    names, known_by = [new.name for new in command.schedules], known_by_column(command.known_by)
+    names = [new.name for new in command.schedules]
+    known_by = known_by_column(command.known_by)
     for name, (schedule_id, *_) in known.items():
         if name not in names:
             drop(tx, schedule_id)
     for new in command.schedules:
-        spec, is_enabled = codec.to_json(Schedule, new.schedule), int(new.schedule.is_enabled)
+        spec = codec.to_json(Schedule, new.schedule)
+        is_enabled = int(new.schedule.is_enabled)
         if (row := known.get(new.name)) is None:
             own = identity or removed_schedules.identity_of(new.name, command.definition, spec, None, "")
             former_id = removed_schedules.find(tx, command.project, own)
@@ -260,11 +264,9 @@ class _Known(Frozen, kw_only=False):
 
 
 def _decide(tx: Transaction, known: _Known, one: c.Fire, drafts: Sequence[Draft], sources: Sequence[str]) -> None:
-    outcome, run_id, reason = (
-        _SKIPPED if one.is_covered else str(one.outcome),
-        None,
-        one.reason[: limits.REASON_CHARS_MAX],
-    )
+    outcome = _SKIPPED if one.is_covered else str(one.outcome)
+    run_id = None
+    reason = one.reason[: limits.REASON_CHARS_MAX]
     schedule: Schedule = codec.from_json(Schedule, known.spec)
     until = one.nominal if one.until is None else one.until
     repository = tx.db.execute(_FILE, (known.project, known.name)).fetchone()
@@ -272,7 +274,9 @@ def _decide(tx: Transaction, known: _Known, one: c.Fire, drafts: Sequence[Draft]
     stopped = "" if one.plan is None else owners.refusal_of(tx, known.project, known.owner, named)
     made_before = tx.db.execute(_MADE_BEFORE, (known.id, one.nominal)).fetchone()
     if made_before is not None and (until == one.nominal or one.plan is not None):
-        outcome, run_id, reason = _RAN, made_before[0], "it ran before its time, when a clock was ahead"
+        outcome = _RAN
+        run_id = made_before[0]
+        reason = "it ran before its time, when a clock was ahead"
     elif one.plan is not None:
         draft = owners.refused(tx, drafts[one.plan], stopped) if stopped else drafts[one.plan]
         is_refused = bool(draft.plan.refusal)  # a rejected run finishes immediately, so it cannot overlap
@@ -294,7 +298,9 @@ def _decide(tx: Transaction, known: _Known, one: c.Fire, drafts: Sequence[Draft]
             outcome, reason = _SKIPPED, f"overlap: {refusal.message}"
         else:
             initiators.note_schedule(tx, one.run_id, known.name)
-            outcome, run_id, reason = _FAILED if is_refused else _RAN, one.run_id, draft.plan.refusal
+            outcome = _FAILED if is_refused else _RAN
+            run_id = one.run_id
+            reason = draft.plan.refusal
     tx.db.execute(_DECIDE, (until, known.id))
     tx.db.execute(_NOTE, (known.id, one.nominal, until, one.count, outcome, run_id, tx.at, reason))
     tx.db.execute(_FORGET, {"id": known.id, "kept": limits.FIRES_KEPT - 1})

@@ -140,7 +140,8 @@ def deliver(tx: Transaction, command: c.DeliverWebhook) -> dict[str, object]:
     earlier = tx.db.execute(_EARLIER, (command.webhook_id, keys, command.at)).fetchone()
     if earlier is not None:
         return {"run_id": earlier[0], "number": earlier[1], "is_new": False}
-    trigger, holders = Trigger(kind=Starter.WEBHOOK, name=name), rows.credential_holders(owner, known_by)
+    trigger = Trigger(kind=Starter.WEBHOOK, name=name)
+    holders = rows.credential_holders(owner, known_by)
     origin = Origin(
         project=project,
         owner=owner,

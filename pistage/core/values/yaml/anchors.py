@@ -96,7 +96,8 @@ def merge(node: MapNode, bounds: DocumentBounds | None = None) -> None:
     if said is None:
         return
     at = node.keys.pop(MERGE)
-    own, keys = dict(node.entries), dict(node.keys)
+    own = dict(node.entries)
+    keys = dict(node.keys)
     node.entries.clear()
     node.keys.clear()
     for source in said.items if isinstance(said, ListNode) else (said,):

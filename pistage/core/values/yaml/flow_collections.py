@@ -35,7 +35,8 @@ class FlowReader(ScalarReader):
         place = self.place(path)
         self.bounds.node(place.line, place.column)
         self.bounds.depth(depth, place)
-        is_map, begun = self.row[self.at] == "{", self.n
+        is_map = self.row[self.at] == "{"
+        begun = self.n
         closer = _CLOSERS[self.row[self.at]]
         items: list[Node] = []
         entries: dict[str, Node] = {}
@@ -67,7 +68,8 @@ class FlowReader(ScalarReader):
         If the tag is on a list, as in GitLab's `!reference [.job, script]`, and errors are being collected, return a
         placeholder node so that parsing can continue.
         """
-        place, fault = self.place(path), self.refused(path)
+        place = self.place(path)
+        fault = self.refused(path)
         tag = _TAG_OF_LIST.match(self.row, self.at)
         if tag is None:
             raise fault
@@ -132,7 +134,8 @@ class FlowReader(ScalarReader):
         The caller needs the flag to recognize keys. After an unquoted scalar, a `:` must be followed by a space. After
         other values it need not be, as in `{"a":1}`.
         """
-        row, at = self.row, self.at
+        row = self.row
+        at = self.at
         char = row[at : at + 1]
         if char in ("[", "{"):
             return (self.template(path, in_flow=True) if row.startswith("{{", at) else self.flow(path, depth)), True
@@ -165,9 +168,11 @@ class FlowReader(ScalarReader):
         return node
 
     def _plain(self, path: Path) -> str:
-        place, parts = self.place(path), list[str]()
+        place = self.place(path)
+        parts = list[str]()
         while True:
-            row, begun = self.row, self.n
+            row = self.row
+            begun = self.n
             end = match_end(_PLAIN, row, self.at)
             parts.append(row[self.at : end].rstrip(" \t"))
             self.at = end
@@ -187,7 +192,8 @@ class FlowReader(ScalarReader):
             if self.n + 1 >= len(self.rows):
                 self.at = at
                 return ""
-            self.n, self.at = self.n + 1, 0
+            self.n = self.n + 1
+            self.at = 0
             self.row = self.rows[self.n]
 
     def _takes(self, sign: str) -> bool:

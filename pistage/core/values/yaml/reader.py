@@ -123,7 +123,8 @@ class _Reader(FlowReader):
 
     def _block(self, parent: int, path: Path, depth: int) -> Node:
         """Parse a YAML list, mapping or scalar that starts at the beginning of a line or after a list item's `-`."""
-        row, at = self.row, self.at
+        row = self.row
+        at = self.at
         if row[at] == "-" and row[at + 1 : at + 2] in BLANK:
             return self._list(at, path, depth)
         if _KEY.match(row, at) or (row[at] in "?:" and row[at + 1 : at + 2] in BLANK):
@@ -181,7 +182,8 @@ class _Reader(FlowReader):
         The over-indented keys are parsed into the mapping `node` as siblings of its first key, which starts at
         `column`. A warning with the correction is recorded.
         """
-        first, indent = self.n, self.indent
+        first = self.n
+        indent = self.indent
         if not _KEY.match(self.row, self.at):
             return
         self._entries(node, indent, depth)
@@ -196,7 +198,8 @@ class _Reader(FlowReader):
 
     def _key(self, node: MapNode) -> ScalarNode:
         """Parse a key and its `:`."""
-        row, at = self.row, self.at
+        row = self.row
+        at = self.at
         found = _KEY.match(row, at)
         if found is None:
             raise self._no_key(node)
@@ -289,7 +292,8 @@ class _Reader(FlowReader):
 
     def _inline(self, parent: int, path: Path, depth: int) -> Node:
         """Parse a scalar or a flow collection, and advance to the next line."""
-        row, at = self.row, self.at
+        row = self.row
+        at = self.at
         char = row[at]
         line = self.n + 1
         if char in "[{":
@@ -339,7 +343,8 @@ class _Reader(FlowReader):
 
     def _no_key(self, node: MapNode) -> UnreadableError:
         """Build the error for a line in a mapping that does not start with a key."""
-        row, at = self.row, self.at
+        row = self.row
+        at = self.at
         if row[at] == "\t":
             return self.tabbed(node.path)
         if row[at] in "&*!":

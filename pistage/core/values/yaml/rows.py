@@ -57,12 +57,16 @@ class RowReader:
                 rows[n] = row.replace("\ufeff", "", 1)
                 n -= 1
                 continue
-            self.n, self.row = n, row
+            self.n = n
+            self.row = row
             self.at = self.indent = len(row) - len(rest)
             if rest[0] in "-." and self.indent == 0 and MARKER.match(row):
                 self.indent = -1
             return
-        self.n, self.row, self.at, self.indent = len(rows), "", 0, -1
+        self.n = len(rows)
+        self.row = ""
+        self.at = 0
+        self.indent = -1
 
     def place(self, path: Path, at: int | None = None) -> SourcePosition:
         """Return the current source position, or the position of character `at` in the current line."""

@@ -56,7 +56,9 @@ class ScalarReader(RowReader):
 
     def plain(self, parent: int, path: Path) -> ScalarNode:
         """Parse an unquoted scalar. Lines that are indented deeper than `parent` continue it, unless they are keys."""
-        row, at, line = self.row, self.at, self.n + 1
+        row = self.row
+        at = self.at
+        line = self.n + 1
         end = match_end(_PLAIN, row, at)
         text = row[at:end].rstrip(" \t")
         if end < len(row) and row[end] == ":":
@@ -120,7 +122,9 @@ class ScalarReader(RowReader):
 
     def quoted(self, path: Path) -> str:
         """Parse a string in single or double quotes."""
-        quote, begun, column = self.row[self.at], self.n, self.at
+        quote = self.row[self.at]
+        begun = self.n
+        column = self.at
         body = _DOUBLE if quote == '"' else _SINGLE
         unclosed = f"the quoted string that starts on line {begun + 1} is not closed"
         parts: list[str] = []
@@ -133,7 +137,8 @@ class ScalarReader(RowReader):
             self.n += 1
             if self.n == len(self.rows):
                 raise self.fault(unclosed, "close the quotes", path, at=column, n=begun)
-            self.row, start = self.rows[self.n], 0
+            self.row = self.rows[self.n]
+            start = 0
             if MARKER.match(self.row):
                 raise self.fault(unclosed, "close the quotes", path, at=column, n=begun)
         self.at = end + 1
@@ -168,14 +173,16 @@ class ScalarReader(RowReader):
 
         Its lines are those indented deeper than `parent`, the indentation of the enclosing mapping or list.
         """
-        row, at = self.row, self.at
+        row = self.row
+        at = self.at
         header = _HEADER.match(row, at)
         rest = skip_blanks(row, header.end() if header else at + 1)
         if header is None or (rest < len(row) and row[rest] != "#"):
             message = f"unexpected text after '{row[at]}', which starts a block on the lines below"
             raise self.fault(message, f"{QUOTE_IT}, or write the text below", path, at=rest)
         first = self.n + 1
-        digit, keep = header["digit"] or header["digit2"], header["keep"] or header["keep2"]
+        digit = header["digit"] or header["digit2"]
+        keep = header["keep"] or header["keep2"]
         indent = max(parent, 0) + int(digit) if digit else self._indent_below(first, parent)
         end = text_end = first
         while end < len(self.rows):
@@ -228,8 +235,10 @@ class ScalarReader(RowReader):
 
     def refused(self, path: Path) -> UnreadableError:
         """Build the error for an unquoted value that starts with a character that YAML reserves, such as `!`."""
-        row, at = self.row, self.at
-        sign, word = row[at], row[at:].split()[0]
+        row = self.row
+        at = self.at
+        sign = row[at]
+        word = row[at:].split()[0]
         if sign in _PROPERTIES and (sign == "!" or _NAME.fullmatch(word, 1)):
             code, what = _PROPERTIES[sign]
             word = word.replace("!!", "tag:yaml.org,2002:", 1) if word.startswith("!!") else word
@@ -254,7 +263,8 @@ class ScalarReader(RowReader):
 def _folded(parts: list[str], *, has_escapes: bool) -> str:
     """Fold the lines of a quoted scalar: a line break becomes a space, and each blank line becomes a newline."""
     pieces: list[str] = []
-    breaks, is_escaped = 0, False
+    breaks = 0
+    is_escaped = False
     for number, part in enumerate(parts):
         is_last = number == len(parts) - 1
         text = part.lstrip(" \t") if number else part
@@ -272,7 +282,8 @@ def _folded(parts: list[str], *, has_escapes: bool) -> str:
         if number:
             pieces.append("\n" * breaks or ("" if is_escaped else " "))
         pieces.append(text)
-        breaks, is_escaped = 0, ends_escaped
+        breaks = 0
+        is_escaped = ends_escaped
     return "".join(pieces)
 
 
@@ -282,7 +293,8 @@ def _folded_block(lines: list[str]) -> str:
     Lines that start with whitespace are not joined with others.
     """
     pieces: list[str] = []
-    breaks, was_apart = 0, True
+    breaks = 0
+    was_apart = True
     for line in lines:
         if not line:
             breaks += 1
@@ -291,5 +303,6 @@ def _folded_block(lines: list[str]) -> str:
         if pieces and (is_apart or was_apart):
             breaks += 1
         pieces += ("\n" * breaks or (" " if pieces else ""), line)
-        breaks, was_apart = 0, is_apart
+        breaks = 0
+        was_apart = is_apart
     return "".join(pieces)

@@ -155,7 +155,8 @@ class JoinTokenHandlers(Mutable, kw_only=False):
     @summary("Admit an agent that presents the secret of a join token.")
     async def join(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, JoinBody, expected="a join token from `pistage agent token`")
-        invitation, token = digest_of(sent.invitation), self.agent_credentials.token_digest
+        invitation = digest_of(sent.invitation)
+        token = self.agent_credentials.token_digest
         async with self.replica.reader.single() as snapshot:
             is_known = await invitation_queries.is_known(snapshot, invitation, sent.digest, token)
         if not is_known:  # a guessed secret must not cause a Raft log entry

@@ -93,7 +93,8 @@ class LoginHandlers(ClientHandlers, kw_only=False):
     @Route("GET", "/api/v1/session/options", Permission.PUBLIC, By.THIS_MASTER, answers={200: LoginOptions})
     @summary("Show the login methods and the public projects.")
     async def show_options(self, request: web.Request) -> web.Response:
-        has_token, provider = self.callers.has_token, await provider_in_use(self.identity_provider, self.stored_sso)
+        has_token = self.callers.has_token
+        provider = await provider_in_use(self.identity_provider, self.stored_sso)
         shown: LoginOptions = {
             "needs_login": has_token,
             "takes_passwords": has_token
@@ -122,7 +123,8 @@ class LoginHandlers(ClientHandlers, kw_only=False):
         body = await http.read_body(request, bytes_max=limits.LOGIN_BODY_BYTES_MAX)
         sent = bodies.parse(body, LoginBody, expected=_SHOWN)
         response = web.Response(content_type="application/json", headers=_NOT_STORED)
-        owner, ends_at = self.callers.cluster_owner, None
+        owner = self.callers.cluster_owner
+        ends_at = None
         if self.callers.has_token:
             async with verification.delay_auth_failures():
                 owner, ends_at = await self._make_login(request, response, sent)
@@ -142,7 +144,8 @@ class LoginHandlers(ClientHandlers, kw_only=False):
                     return user, await self.logins.log_in(request, response, user)
             case LoginBody(token=str(token), code=None, user=None, password=None):
                 self._refuse_unless_cluster_token(token.strip())
-                owner, link = CLUSTER, ""
+                owner = CLUSTER
+                link = ""
             case LoginBody(code=str(code), token=None, user=None, password=None):
                 link = self.logins.digest_of(code)
                 owner = request[CLAIMED_USER] = await verification.load_link_owner(self.replica, link)
@@ -178,7 +181,8 @@ class LoginHandlers(ClientHandlers, kw_only=False):
     @summary("""Set your own {"password"} in a browser session, and end your other sessions. Needs the {"current"}
     password, unless the session started with an invitation.""")
     async def set_password(self, request: web.Request) -> web.Response:
-        caller, address = self.callers.caller_of(request), self.callers.address_of(request)
+        caller = self.callers.caller_of(request)
+        address = self.callers.address_of(request)
         account = self.directory.accounts.get(caller.name)
         if caller.session is None or account is None or account.kind is not UserKind.LOCAL:
             raise PistageError(

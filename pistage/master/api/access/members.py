@@ -52,7 +52,8 @@ class MemberHandlers(ClientHandlers, kw_only=False):
     @summary("""Set a user's {"role"} in the project. A higher role from an SSO group still applies.""")
     async def put(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, MemberBody, expected='{"role": "viewer", "runner", "editor" or "admin"}')
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         owner = self.callers.owner_of(request)
         if self.directory is not None:
             await self.directory.until_current()
@@ -70,7 +71,8 @@ class MemberHandlers(ClientHandlers, kw_only=False):
     @summary("""List what stops if a member is removed: everything that runs as the member, or whose credential they
     have seen.""")
     async def dependents(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         async with self.replica.reader.single() as snapshot:
             row = await account_queries.member(snapshot, project, name)
         assert self.directory is not None
@@ -94,7 +96,8 @@ class MemberHandlers(ClientHandlers, kw_only=False):
     that role, or 409 if the user had no other. With ?transfer_to=USER, the resources that depend on the member are
     transferred to that user, and the response is 201 with the new secrets.""")
     async def delete(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         async with self.replica.reader.single() as snapshot:
             row = await account_queries.member(snapshot, project, name)
         if row is not None and row["role_by_hand"] is None:
@@ -114,7 +117,8 @@ class MemberHandlers(ClientHandlers, kw_only=False):
 
 
 async def _view(_: Snapshot, row: Row) -> ProjectMember:
-    by_hand, by_group = row["role_by_hand"], row["role_by_group"]
+    by_hand = row["role_by_hand"]
+    by_group = row["role_by_group"]
     is_by_group = by_group is not None and (by_hand is None or Role(by_group).includes(Role(by_hand)))
     return {
         "name": row["name"],

@@ -90,7 +90,8 @@ class DependentTransfer(Frozen, kw_only=False):
         The removal happens before any credential is issued. A resource that fails to get a new credential therefore
         stays stopped.
         """
-        leaver, heir = self.request.match_info["name"], self.request.query["transfer_to"]
+        leaver = self.request.match_info["name"]
+        heir = self.request.query["transfer_to"]
         if not heir:
             raise PistageError(
                 Code.USAGE, "transfer_to: expected the name of a user", hint="check for an unset shell variable"

@@ -65,7 +65,8 @@ class ProjectHandlers(ClientHandlers, kw_only=False):
     @summary("""Add or change a project: {"is_public", "is_strict", "uses_shared_agents", "quota": {"runs",
     "cpus_milli", "memory_bytes", "gpus", "stored_bytes"}}. An omitted key stays unchanged; null means no limit.""")
     async def put(self, request: web.Request) -> web.Response:
-        name, caller = request.match_info["name"], self.callers.caller_of(request)
+        name = request.match_info["name"]
+        caller = self.callers.caller_of(request)
         sent = await bodies.read(request, ProjectBody, expected=_EXPECTED)
         is_new = name not in self.directory.projects
         if is_new:

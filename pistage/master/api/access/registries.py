@@ -86,10 +86,12 @@ class RegistryHandlers(ClientHandlers, kw_only=False, dict=True):
     async def _store(
         self, request: web.Request, stored: StoredLogin, sent: RegistryLoginBody | RegistrySourceBody
     ) -> web.Response:
-        project, registry = self.callers.project_of(request), registry_host(request.match_info["name"])
+        project = self.callers.project_of(request)
+        registry = registry_host(request.match_info["name"])
         await check_login(self, request, self._sources, stored, registry)
         login = RegistryLogin(username=stored.username, password=stored.password)
-        owner, check = self.callers.owner_of(request), partial(check_change_of_rule, self.callers, request)
+        owner = self.callers.owner_of(request)
+        check = partial(check_change_of_rule, self.callers, request)
         await store_registry_login(
             self.secrets,
             project,
@@ -110,7 +112,8 @@ class RegistryHandlers(ClientHandlers, kw_only=False, dict=True):
     @Route("DELETE", "/api/v1/registries/{name}", Permission.KEEPER, By.LEADER, answers={204: None})
     @summary("Delete a registry login. Only an admin can delete a login with a source, or for untrusted runs.")
     async def delete(self, request: web.Request) -> web.Response:
-        project, registry = self.callers.project_of(request), registry_host(request.match_info["name"])
+        project = self.callers.project_of(request)
+        registry = registry_host(request.match_info["name"])
         check = partial(check_change_of_rule, self.callers, request, SecretRule())
         try:
             await self.secrets.delete(project, SECRET_OF_REGISTRY + registry, check)
@@ -129,12 +132,11 @@ class RegistryHandlers(ClientHandlers, kw_only=False, dict=True):
             attempt = await attempt_queries.requesting_attempt(snapshot, asked, request.get(AGENT))
             # A machine may be named `push`, as in push:5000.
             if (name := asked.registry).startswith(PUSH_LOGIN) and not name.removeprefix(PUSH_LOGIN).isdigit():
-                stored, host = (
-                    await push_login_for(self.secrets, snapshot, attempt, name),
-                    name.removeprefix(PUSH_LOGIN),
-                )
+                stored = await push_login_for(self.secrets, snapshot, attempt, name)
+                host = name.removeprefix(PUSH_LOGIN)
             else:
-                stored, host = await login_for(self.secrets, snapshot, asked, request.get(AGENT)), name
+                stored = await login_for(self.secrets, snapshot, asked, request.get(AGENT))
+                host = name
                 name = SECRET_OF_REGISTRY + name
         login = await self._sources.read_login(stored, host)
         await self.audit.write(handout_entries(request, attempt, [name]))

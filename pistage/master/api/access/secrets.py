@@ -213,7 +213,8 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
     added too. If there are several values, `environments`, `repositories`, ?environment_id= or ?repository_id= must
     select the one to change.""")
     async def put(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), secret_name(request.match_info["name"])
+        project = self.callers.project_of(request)
+        name = secret_name(request.match_info["name"])
         sent = await bodies.read(request, SecretBody, expected=_EXPECTED)
         create_key = create_key_of(request)
         value = await self._value_in(request, name, sent)
@@ -291,8 +292,10 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
 
     async def _selected(self, request: web.Request, name: str) -> tuple[SecretValues, str]:
         """Load the values of a secret, and the key of the one that the query selects; "" if there is no such query."""
-        project, query = self.callers.project_of(request), request.query
-        names, repositories = query.getall("environment", ()), query.getall("repository", ())
+        project = self.callers.project_of(request)
+        query = request.query
+        names = query.getall("environment", ())
+        repositories = query.getall("repository", ())
         async with self.replica.reader.snapshot() as snapshot:
             values = SecretValues(name, await secret_queries.rules_of_values(snapshot, project, name))
             known = await secret_queries.environments(snapshot, project, names)
@@ -354,7 +357,8 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
     selects. If repositories have their own values, one must be selected. Only an admin can delete a restricted
     secret.""")
     async def delete(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), secret_name(request.match_info["name"])
+        project = self.callers.project_of(request)
+        name = secret_name(request.match_info["name"])
         check = partial(check_change_of_rule, self.callers, request, SecretRule())
         async with self._changing:
             values, key = await self._selected(request, name)

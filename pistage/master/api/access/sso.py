@@ -271,7 +271,8 @@ async def load_account(snapshot: Snapshot, settings: SingleSignOn, sub: str) -> 
 
     An issuer with and without a trailing slash has the same discovery document, and only `sso` keeps that slash.
     """
-    issuer, subject = settings.issuer.removesuffix("/"), roles.subject_of(settings, sub)
+    issuer = settings.issuer.removesuffix("/")
+    subject = roles.subject_of(settings, sub)
     for one in dict.fromkeys((subject, f"{issuer} {sub}", f"{issuer}/ {sub}")):
         if name := await sso_queries.name_of(snapshot, one):
             return one, name

@@ -32,7 +32,9 @@ class StoredSso:
     """Provides the identity provider that the cluster's state describes. Close it on shutdown."""
 
     def __init__(self, replica: Replica, remotes: Remotes, public_url: str) -> None:
-        self._replica, self._remotes, self._public_url = replica, remotes, public_url
+        self._replica = replica
+        self._remotes = remotes
+        self._public_url = public_url
         self._source: tuple[str, RegisteredForge] | None = None
         self._provider: IdentityProvider | None = None
 
@@ -59,7 +61,8 @@ class StoredSso:
     async def with_confirmed_groups(self, provider: IdentityProvider, user: ProviderUser) -> ProviderUser:
         """Keep only a user's groups in the login's organizations, and only if each name still has its stored ID."""
         if self._source is not None and (login := self._source[1].settings.login):
-            api, ids = self._source[1].api, login.organization_ids
+            api = self._source[1].api
+            ids = login.organization_ids
             try:
                 async with asyncio.timeout(_CONFIRM_S):
                     claimed = ids.keys() & map(organization_of, user.groups)

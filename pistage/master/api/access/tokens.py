@@ -55,7 +55,8 @@ class TokenHandlers(ClientHandlers, kw_only=False):
     )
     @summary("List the tokens that the caller may manage, without their secrets; ?user= &limit= &cursor=.")
     async def list(self, request: web.Request) -> web.Response:
-        caller, user = self.callers.caller_of(request), request.query.get("user")
+        caller = self.callers.caller_of(request)
+        user = request.query.get("user")
         limit = limit_in(request)
         after_user, _, after_id = request.query.get("cursor", "").partition("/")
         async with self.replica.reader.snapshot() as snapshot:
@@ -85,7 +86,8 @@ class TokenHandlers(ClientHandlers, kw_only=False):
     demand and the agents, and add one-task agents with the {"agent_labels"} and {"agent_projects"}.""")
     async def create(self, request: web.Request) -> web.Response:
         asked = await bodies.read(request, TokenBody, expected=_EXPECTED)
-        caller, now = self.callers.caller_of(request), self.replica.now_ms()
+        caller = self.callers.caller_of(request)
+        now = self.replica.now_ms()
         grant = grant_for(
             asked,
             caller,

@@ -92,7 +92,8 @@ class UserHandlers(ClientHandlers, kw_only=False):
     @summary("""Add a user: {"kind", "is_operator", "password", "subject"}. A name that is taken gets 409, unless the
     request that took it is repeated with its Idempotency-Key.""")
     async def add(self, request: web.Request) -> web.Response:
-        name, owner = request.match_info["name"], self.callers.owner_of(request)
+        name = request.match_info["name"]
+        owner = self.callers.owner_of(request)
         check_user_name(name)
         sent = await bodies.read(request, UserBody, expected=_EXPECTED)
         if sent.password is not None and sent.kind == "service":
@@ -176,7 +177,8 @@ class UserHandlers(ClientHandlers, kw_only=False):
     @summary("""Link an external account to a user. For a Git provider, give its URL as {"forge"}, and the
     {"account_id"}, the {"login"} or both. For single sign-on, give the user's {"subject"}.""")
     async def link(self, request: web.Request) -> web.Response:
-        name, sent = request.match_info["name"], await bodies.read(request, LinkBody, expected=_LINK)
+        name = request.match_info["name"]
+        sent = await bodies.read(request, LinkBody, expected=_LINK)
         provider, account_id = await self._account_in(sent)
         if not (account_id or sent.login):
             raise PistageError(
@@ -191,7 +193,8 @@ class UserHandlers(ClientHandlers, kw_only=False):
     @summary("""Unlink a user's accounts at the Git provider {"forge"}: all, or those with the {"account_id"} or
     {"login"}. Unlinking the {"subject"} removes the user's single sign-on, sessions and roles from SSO groups.""")
     async def unlink(self, request: web.Request) -> web.Response:
-        name, sent = request.match_info["name"], await bodies.read(request, LinkBody, expected=_LINK)
+        name = request.match_info["name"]
+        sent = await bodies.read(request, LinkBody, expected=_LINK)
         provider, account_id = await self._account_in(sent)
         if (await self._load(name))["subject"] is not None:  # only a login can carry the administrator's rights
             self._refuse_lockout(request)

@@ -92,7 +92,8 @@ class BackupHandlers(Mutable, kw_only=False):
     @summary("""Download a block of stored files by its SHA-256, for a backup. 204 if it is lost.
     With ?compressed=1, it is sent as it is stored: plain, or compressed with zstd.""")
     async def block(self, request: web.Request) -> web.StreamResponse:
-        name, blocks = request.match_info["digest"], self.files.blocks
+        name = request.match_info["digest"]
+        blocks = self.files.blocks
         if not _DIGEST.fullmatch(name):
             raise PistageError(Code.USAGE, "a block is named by its SHA-256: 64 hexadecimal digits in lower case")
         try:

@@ -114,7 +114,8 @@ class FleetMetrics:
     """
 
     def __init__(self, replica: Replica, sessions: Sessions) -> None:
-        self._replica, self._sessions = replica, sessions
+        self._replica = replica
+        self._sessions = sessions
         self._histograms = {name: Histogram(FLEET_METRICS[name]) for name in _TIMES.values()}
         self._unblocked_at: dict[TaskId, int] = {}  # when a scrape first found that no limit holds back a waiting task
         replica.on_applied(self._observe)
@@ -128,7 +129,8 @@ class FleetMetrics:
         values: dict[str, Samples] = {**self._histograms}
         if not self._replica.is_leading:
             return values
-        agents, held = await cluster_queries.offers(snapshot), await cluster_queries.reservations(snapshot)
+        agents = await cluster_queries.offers(snapshot)
+        held = await cluster_queries.reservations(snapshot)
         statuses = {agent["id"]: self._status_of(agent) for agent in agents}
         counts = Counter(statuses.values())
         values["pistage_agents_up"] = [((status,), counts[status]) for status in _STATUSES]
@@ -145,7 +147,8 @@ class FleetMetrics:
         The state does not record when a concurrency limit or quota released a task. Such a task therefore counts from
         the first scrape that finds it in `found`.
         """
-        now, before = self._replica.now_ms(), self._unblocked_at
+        now = self._replica.now_ms()
+        before = self._unblocked_at
         self._unblocked_at = {}
         ages: defaultdict[tuple[str, str], float] = defaultdict(float)
         for one in found:
@@ -158,7 +161,8 @@ class FleetMetrics:
         return {"pistage_demand_wait_seconds": sorted(ages.items(), key=lambda item: -item[1])[:LABEL_SETS_MAX]}
 
     def _follower_values(self, urls: Mapping[str, str]) -> dict[str, Samples]:
-        replica, leadership = self._replica, self._replica.node.leadership
+        replica = self._replica
+        leadership = self._replica.node.leadership
         followers = [((urls.get(peer, peer),), one) for peer, one in leadership.followers.items()] if leadership else []
         return {
             "pistage_follower_lag_entries": [(url, max(0, replica.node.commit - one.match)) for url, one in followers],
@@ -215,7 +219,8 @@ def _use_of(agents: Sequence[Row], held: Sequence[Row], statuses: Mapping[str, s
     for agent in agents:
         by_projects[_projects_label(agent["projects"])].append(agent["id"])
     for resource, (column, unit, _) in _RESOURCES.items():
-        used, by_task = defaultdict[str, float](float), defaultdict[tuple[str, ...], float](float)
+        used = defaultdict[str, float](float)
+        by_task = defaultdict[tuple[str, ...], float](float)
         for row in held:
             used[row["agent_id"]] += row[column]
             by_task[row["queue"], row["project"], agent_label(row["demand"])] += row[column]

@@ -34,7 +34,8 @@ class OutgoingWorkers(Frozen):
 
     async def load_failures(self) -> dict[str, list[FailingDestination]]:
         """Map each worker that runs on this master to the destinations for which its latest attempt failed."""
-        settings, found = self.settings, {}
+        settings = self.settings
+        found = {}
         if self.replica.is_leading:
             async with self.replica.reader.snapshot() as snapshot:
                 found["repositories"] = _failing(await outgoing_queries.unreadable_repositories(snapshot))

@@ -84,7 +84,8 @@ class PeerHandlers(Mutable, kw_only=False):
             raise PistageError(
                 Code.UNAVAILABLE, "the joining master is too old for this state", hint="upgrade it first"
             )
-        replica, offered = self.replica, self.snapshots
+        replica = self.replica
+        offered = self.snapshots
         if replica.applied_index < index:
             raise PistageError(
                 Code.UNAVAILABLE, f"this master is only at index {replica.applied_index}", hint="try again"
@@ -103,7 +104,8 @@ class PeerHandlers(Mutable, kw_only=False):
     @Route("GET", ENTRIES_PATH, Permission.PEER, By.THIS_MASTER, query="after receiver")
     @summary("Download Raft log entries after the index ?after=, for the master ?receiver= that has its snapshot.")
     async def entries(self, request: web.Request) -> web.Response:
-        after, receiver = http.number_in(request, "after", 0), request.query.get("receiver", "")
+        after = http.number_in(request, "after", 0)
+        receiver = request.query.get("receiver", "")
         self.snapshots.release(f"master {receiver}")
         self.replica.keep_log_for(receiver)
         body = pack_entries(await self.replica.load_entries(after))
@@ -112,7 +114,8 @@ class PeerHandlers(Mutable, kw_only=False):
     @Route("GET", SNAPSHOT_PATH + "/{index}", Permission.PEER, By.THIS_MASTER, query="part")
     @summary("Download the 1 MiB part of a snapshot with the number ?part=.")
     async def snapshot_part(self, request: web.Request) -> web.Response:
-        index, number = request.match_info["index"], http.number_in(request, "part", 0, most=1 << 20)
+        index = request.match_info["index"]
+        number = http.number_in(request, "part", 0, most=1 << 20)
         if not (index.isascii() and index.isdigit()) or len(index) > 18:
             raise PistageError(Code.USAGE, "expected the index of a snapshot")
         part = await asyncio.to_thread(self.snapshots.part, int(index), number)

@@ -119,7 +119,8 @@ class ClusterHandlers(Mutable, kw_only=False):
         return master | {"own": own}
 
     def _master(self, node_id: str) -> MasterOfGroup:
-        replica, registered = self.replica, self.members.registered.get(node_id)
+        replica = self.replica
+        registered = self.members.registered.get(node_id)
         leadership = replica.node.leadership
         progress = leadership and leadership.followers.get(node_id)
         here = replica.applied_index if node_id == replica.node_id else None
@@ -147,7 +148,8 @@ class ClusterHandlers(Mutable, kw_only=False):
     @summary('Make another master the leader: the one named in {"master": …}, or the most up-to-date one.')
     async def transfer(self, request: web.Request) -> web.Response:
         reference = _reference_in(await http.read_body(request, bytes_max=limits.MIB))
-        replica, members = self.replica, self.members
+        replica = self.replica
+        members = self.members
         target = members.resolve(reference) if reference else self._successor()
         if target in replica.membership.learners:
             raise PistageError(

@@ -65,12 +65,16 @@ class SnapshotHandlers(Mutable, kw_only=False):
     requests. The status is 202 until the copy is ready. `Range` and `If-Range` then apply, and instead of a trailing
     SHA-256, the `ETag` is the SHA-256 of the hexadecimal SHA-256 of each MiB.""")
     async def snapshot(self, request: web.Request) -> web.StreamResponse:
-        index, is_resumable = self.replica.applied_index, TRANSFER in request.headers
+        index = self.replica.applied_index
+        is_resumable = TRANSFER in request.headers
         if known := _TRANSFER.fullmatch(request.headers.get(TRANSFER, "")):
-            transfer, index, wait_s = known[0], min(index, int(known[1])), _POLL_S
+            transfer = known[0]
+            index = min(index, int(known[1]))
+            wait_s = _POLL_S
         else:
             self.refuse_unless_space()
-            transfer, wait_s = f"{index}-{wire.new_id()}", 0.0
+            transfer = f"{index}-{wire.new_id()}"
+            wait_s = 0.0
         is_finished = not is_resumable
         try:
             if not is_resumable and request.headers.get("User-Agent", "").startswith(_IMPATIENT_CLIENTS):
@@ -95,7 +99,8 @@ class SnapshotHandlers(Mutable, kw_only=False):
 
     async def _send_with_keepalive(self, request: web.Request, index: int, transfer: str) -> web.StreamResponse:
         """Send a snapshot to a client before 0.5.0. Until it is ready, send its constant header byte by byte."""
-        response, sent = web.StreamResponse(headers={**freshness(self.masters), "X-Accel-Buffering": "no"}), 0
+        response = web.StreamResponse(headers={**freshness(self.masters), "X-Accel-Buffering": "no"})
+        sent = 0
         response.content_type = "application/octet-stream"
 
         async def keep_alive() -> None:
@@ -131,7 +136,8 @@ class SnapshotHandlers(Mutable, kw_only=False):
         """Return the path of a snapshot in which the client finds all logs and artifacts."""
         copy = await self.snapshots.prepare(self.replica.reader.path, index, transfer)
         assert isinstance(copy, Manifest), "the wait has no limit"
-        path, expanded = self.snapshots.path_of(copy.index), self.snapshots.private_path(transfer)
+        path = self.snapshots.path_of(copy.index)
+        expanded = self.snapshots.private_path(transfer)
         if request.headers["User-Agent"].startswith(OLDER_BACKUP_CLIENTS):
             with closing(self.snapshots.expand_in_batches(copy.index, expanded)) as batches:
                 while await run_in_thread(next, batches, 0):
@@ -139,7 +145,8 @@ class SnapshotHandlers(Mutable, kw_only=False):
         return path
 
     async def _send(self, request: web.Request, copy: Manifest, transfer: str | None) -> web.StreamResponse:
-        response, start = web.StreamResponse(headers=freshness(self.masters)), 0
+        response = web.StreamResponse(headers=freshness(self.masters))
+        start = 0
         if transfer is not None:
             response.headers.update({TRANSFER: transfer, "ETag": etag_of(copy.sha256)})
             asked = _RANGE.fullmatch(request.headers.get("Range", ""))

@@ -87,7 +87,8 @@ class ClusterFeed:
         self._waiting: dict[asyncio.Future[None], None] = {}  # in arrival order
         self._batches: dict[tuple[FeedPosition, Audience], FeedBatch] = {}
         self._reading = asyncio.Lock()
-        self._listeners, self._places = 0, FairShareSlots("listeners", is_lone)
+        self._listeners = 0
+        self._places = FairShareSlots("listeners", is_lone)
         self.is_over = False  # this master is stopping
         self.status = self._status_now()
         replica.on_applied(self._note)
@@ -134,7 +135,8 @@ class ClusterFeed:
         """
         if (known := self._batches.get((position, audience))) is not None:
             return known
-        told, changes = self._told, self._ring.since(position)
+        told = self._told
+        changes = self._ring.since(position)
         if changes is None:
             return None
         # A listener that comes from another master may be ahead of this one, and must not receive older states.
@@ -201,7 +203,8 @@ class ClusterFeed:
 
         Only a few are woken in each event loop iteration, so that other work is not delayed.
         """
-        waiting, self._waiting = iter(self._waiting), {}
+        waiting = iter(self._waiting)
+        self._waiting = {}
         while some := list(islice(waiting, _WOKEN_AT_ONCE)):
             for place in some:
                 if not place.done():
@@ -233,7 +236,8 @@ class ClusterFeed:
     # --- recording changes ------------------------------------------------------------------------------------------
 
     def _note(self, outcome: Outcome) -> None:
-        ring, index = self._ring, outcome.index
+        ring = self._ring
+        index = outcome.index
         if index > ring.newest.entry + 1:  # a snapshot has replaced the state
             ring.restart(index)
             self._news.set()

@@ -93,7 +93,8 @@ class RecentChanges:
         """Store the server-sent event for a change, and the change's project, so that the event is encoded only once
         for all clients of the change feed.
         """
-        change.event, change.project = event, project
+        change.event = event
+        change.project = project
         if self._changes.get(change.thing) is change:
             self._bytes += len(event)
             self._forget_oldest()

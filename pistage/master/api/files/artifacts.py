@@ -153,7 +153,8 @@ class ArtifactHandlers(ClientHandlers, kw_only=False):
         return preview_path(self.tickets, artifact.bundle, path, holder)
 
     async def _artifact_in(self, request: web.Request) -> StoredArtifact:
-        task, name = request.match_info["task"], request.match_info["artifact"]
+        task = request.match_info["task"]
+        name = request.match_info["artifact"]
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot)
             found = await artifact_queries.artifact(snapshot, run_id, task, name)

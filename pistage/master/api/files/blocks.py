@@ -143,7 +143,8 @@ class AgentFileHandlers(Mutable, kw_only=False):
             task = await assignment_queries.task_of_attempt(snapshot, wanted.attempt_id)
             if task is None or not task.has_build:
                 raise PistageError(Code.FORBIDDEN, "this task builds no image")
-            scope, bundle = self.own_files.layer_scope(task, wanted.secrets), ""
+            scope = self.own_files.layer_scope(task, wanted.secrets)
+            bundle = ""
             found = await image_queries.layers(snapshot, attempt, f"{scope}:", files_hash := f"{scope}:{wanted.build}")
         if task.renews_layers:  # a manual run stores no caches, so only their removal renews the layers of later runs
             old = [one for one in found if one["git_ref"] == attempt.git_ref and one["run_id"] != attempt.run_id]

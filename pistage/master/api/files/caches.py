@@ -40,7 +40,8 @@ class CacheHandlers(ClientHandlers, kw_only=False):
     @summary("""List caches and the results of `reuse`, by pipeline; ?pipeline= &repository= &ref=refs/heads/main
     &limit= &cursor=.""")
     async def list(self, request: web.Request) -> web.Response:
-        project, pipeline = self.callers.project_of(request), request.query.get("pipeline")
+        project = self.callers.project_of(request)
+        pipeline = request.query.get("pipeline")
         limit = limit_in(request)
         after = _after(request.query.get("cursor"))
         async with self.replica.reader.snapshot() as snapshot:
@@ -63,8 +64,11 @@ class CacheHandlers(ClientHandlers, kw_only=False):
     @summary("""Remove the caches and results of the pipeline {name}. ?key= limits this to one key or task, and &ref=
     to one ref.""")
     async def remove(self, request: web.Request) -> web.Response:
-        project, pipeline, key = self.callers.project_of(request), request.match_info["name"], request.query.get("key")
-        removed, ref = 0, request.query.get("ref")
+        project = self.callers.project_of(request)
+        pipeline = request.match_info["name"]
+        key = request.query.get("key")
+        removed = 0
+        ref = request.query.get("ref")
         while True:
             async with self.replica.reader.single() as snapshot:
                 rows = await file_queries.caches(

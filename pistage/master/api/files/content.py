@@ -121,6 +121,9 @@ async def _archive(reader: BundleReader, root: BundleRoot) -> AsyncGenerator[mem
 
 def _header(entry: BundleEntry) -> bytes:
     info = tarfile.TarInfo(entry.path)
-    info.type, info.mode, info.size = _TYPES[entry.kind], entry.mode, entry.size
-    info.mtime, info.linkname = entry.mtime_ns // 10**9, entry.target
+    info.type = _TYPES[entry.kind]
+    info.mode = entry.mode
+    info.size = entry.size
+    info.mtime = entry.mtime_ns // 10**9
+    info.linkname = entry.target
     return info.tobuf(tarfile.PAX_FORMAT, "utf-8", "surrogateescape")

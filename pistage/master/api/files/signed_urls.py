@@ -92,11 +92,13 @@ class FileTickets:
             raw = urlsafe_b64decode(ticket + "=" * (-len(ticket) % 4))
         except ValueError:
             raw = b""
-        said, signature = raw[:-_SIGNATURE_BYTES], raw[-_SIGNATURE_BYTES:]
+        said = raw[:-_SIGNATURE_BYTES]
+        signature = raw[-_SIGNATURE_BYTES:]
         is_good = hmac.compare_digest(self._sign(said), signature)
         if not is_good or int.from_bytes(said[:_HOUR_BYTES], "big") <= self._now_ms() // _HOUR_MS:
             raise invalid_ticket_error()
-        bundle, rest = said[_HOUR_BYTES:][:_DIGEST_BYTES].hex(), said[_HOUR_BYTES + _DIGEST_BYTES :]
+        bundle = said[_HOUR_BYTES:][:_DIGEST_BYTES].hex()
+        rest = said[_HOUR_BYTES + _DIGEST_BYTES :]
         if not rest:
             return bundle, None
         kind, digest, project = rest.decode().split(" ", 2)

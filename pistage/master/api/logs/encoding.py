@@ -34,7 +34,10 @@ class LineWriter:
         *,
         more: str = "",
     ) -> None:
-        self._form, self._selection, self._files, self._sender = options.form, selection, files, sender
+        self._form = options.form
+        self._selection = selection
+        self._files = files
+        self._sender = sender
         self._json = JsonFormat(selection, more)
         self._text = LineFormat(has_controls=options.has_controls, has_times=options.has_times)
 
@@ -69,7 +72,8 @@ def encode_events(json_format: JsonFormat, item: OutputPiece, data: bytes) -> It
 
     For each event, yield its id, the offset within the chunk at which it ends, and its JSON data.
     """
-    at, size = 0, _PART_BYTES
+    at = 0
+    size = _PART_BYTES
     while True:
         part = data[at : at + size]
         is_last = at + len(part) == len(data)

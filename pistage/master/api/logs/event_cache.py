@@ -28,7 +28,8 @@ _PAGE_RECORDS: Final = 64
 _PAGES_LOADED_AT_ONCE: Final = 8
 _PAGES_BYTES_MAX: Final = 16 * limits.MIB  # total for all runs; clients that fall further behind read from disk
 _FEW_FOLLOWERS: Final = 50
-_PAUSE_OF_EACH_S, _PAUSE_MAX_S = 0.001, 1.0
+_PAUSE_OF_EACH_S = 0.001
+_PAUSE_MAX_S = 1.0
 T = TypeVar("T")
 
 Gaps = Sequence[tuple[FrameRecord, MissingOutput]]
@@ -56,7 +57,8 @@ class EventCache:
     """An LRU cache of log pages, shared by all runs whose logs are being followed."""
 
     def __init__(self, files: OutputFiles, turns: FairShare) -> None:
-        self.files, self.turns = files, turns
+        self.files = files
+        self.turns = turns
         self._runs: WeakValueDictionary[str, RunEvents] = WeakValueDictionary()
         self.loading = asyncio.Semaphore(_PAGES_LOADED_AT_ONCE)
         self._pages: OrderedDict[tuple[str, int], EventPage] = OrderedDict()

@@ -36,9 +36,14 @@ class EventStream:
         live: LiveRunStatus,
         sender: SlicedResponse,
     ) -> None:
-        self._selection, self._run_events, self._turns = selection, run_events, turns
-        self._live, self._sender = live, sender
-        self._source, self._at, self._part = start.source, start.record, start.skip
+        self._selection = selection
+        self._run_events = run_events
+        self._turns = turns
+        self._live = live
+        self._sender = sender
+        self._source = start.source
+        self._at = start.record
+        self._part = start.skip
         self._sent_at = time.monotonic()
 
     async def write(self) -> None:
@@ -55,7 +60,9 @@ class EventStream:
                 await self._write_gaps("lost", begins_at)
             if self._selection.is_growing(self._source):
                 await self._live.update_sources(self._selection)
-            self._source, self._at, self._part = self._source + 1, 0, 0
+            self._source = self._source + 1
+            self._at = 0
+            self._part = 0
         await self._sender.end_events()
 
     async def _write_source(self) -> None:
@@ -117,7 +124,8 @@ class EventStream:
         while self._at < page.end:
             record = page.items[self._at - page.start].record
             if not self._is_selected(record):
-                self._at, self._part = self._at + 1, 0
+                self._at = self._at + 1
+                self._part = 0
                 continue
             for end, event in self._events(page, record):
                 if events and size + len(event) > SLICE_BYTES:
@@ -125,13 +133,15 @@ class EventStream:
                 events.append(event)
                 size += len(event)
                 self._part = end
-            self._at, self._part = self._at + 1, 0
+            self._at = self._at + 1
+            self._part = 0
         return events
 
     def _is_selected(self, record: FrameRecord) -> bool:
         if record.is_barrier:
             return False
-        selection, known = self._selection, self._run_events.selection.attempts
+        selection = self._selection
+        known = self._run_events.selection.attempts
         if record.attempt_id not in selection.attempts and record.attempt_id in known:
             selection.set_attempts(known)
         return selection.includes(self._source, record.key) and selection.query.includes_time(record.at)

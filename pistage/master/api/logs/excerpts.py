@@ -29,7 +29,8 @@ async def load_excerpt(context: OutputContext, files: OutputFiles, run_id: str, 
     await live.update_sources(selection := StreamSelection(run_id, (), query))
     layout = await live.layout(selection)
     start, _ = await files.do(partial(layout.find_from_end, OutputUnit.BYTE, _BYTES_MAX))
-    lines, unfinished = list[bytes](), defaultdict[tuple[str, int], bytes](bytes)
+    lines = list[bytes]()
+    unfinished = defaultdict[tuple[str, int], bytes](bytes)
     async with aclosing(RecordWalk(files, selection, live, layout.counts).batches(start)) as batches:
         async for pieces in with_data(files, selection, batches, _BYTES_MAX):
             for piece, data in pieces:

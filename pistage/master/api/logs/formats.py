@@ -121,7 +121,8 @@ class LineFormat:
     """Converts log lines to text, prefixing each with a timestamp if `has_times` is true."""
 
     def __init__(self, *, has_controls: bool, has_times: bool) -> None:
-        self._has_controls, self._has_times = has_controls, has_times
+        self._has_controls = has_controls
+        self._has_times = has_times
         self._line: PlainBytes | None = None  # set while a long line is written in parts
 
     def line(self, line: LineSpan, data: bytes, *, is_cut: bool) -> str:

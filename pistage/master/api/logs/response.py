@@ -92,9 +92,13 @@ class LogResponse:
         live: LiveRunStatus,
         sender: SlicedResponse,
     ) -> None:
-        self._options, self._selection = options, selection
-        self._resources, self._files, self._search_pool = resources, resources.files, resources.searchers
-        self._live, self._sender = live, sender
+        self._options = options
+        self._selection = selection
+        self._resources = resources
+        self._files = resources.files
+        self._search_pool = resources.searchers
+        self._live = live
+        self._sender = sender
         self._start = OutputPosition()
         self._to_skip = 0  # bytes or lines to skip before the first requested one
         self._first_line = 0
@@ -126,7 +130,8 @@ class LogResponse:
                 pass
 
     def _find_start(self) -> None:
-        options, layout = self._options, self._layout
+        options = self._options
+        layout = self._layout
         if options.offset < 0:
             self._start, self._first_line = layout.find_from_end(options.by, -options.offset)
             if (
@@ -167,7 +172,8 @@ class LogResponse:
 
         This applies the request's start position, sort order and limit.
         """
-        options, layout = self._options, self._layout
+        options = self._options
+        layout = self._layout
         walk = RecordWalk(
             files=self._files,
             selection=self._selection,
@@ -307,7 +313,9 @@ class LogResponse:
 
         Lines that have no newline yet come last.
         """
-        options, lines, search = self._options, LineSplitter(self._start.line), None
+        options = self._options
+        lines = LineSplitter(self._start.line)
+        search = None
         if options.pattern is not None:
             search = LineSearch(
                 options.pattern, self._search_pool, self._files, self._selection, self._start, before=options.before
@@ -356,7 +364,8 @@ class LogResponse:
         `read` is the object that split or searched the logs for this response. For streams that `read` has processed,
         the line is taken from `read`. For other streams, the line is taken from the stored logs.
         """
-        options, until = self._options, self._selection.query.until
+        options = self._options
+        until = self._selection.query.until
         is_counted = options.limit < WITHOUT_LIMIT and not options.counts_lines
         if is_counted or (self._start == OutputPosition() and until == FOREVER):
             return open_lines(read.unfinished(), read.number)
@@ -376,7 +385,8 @@ class LogResponse:
         `found` can also contain markers for missing output. These markers are filtered by time only.
         """
         wanted: list[LineSpan | OutputPiece] = []
-        times, before = self._selection.query, self._options.before or WITHOUT_LIMIT
+        times = self._selection.query
+        before = self._options.before or WITHOUT_LIMIT
         for one in found:
             if isinstance(one, OutputPiece):
                 # A gap caused by retention has the time of the deletion, so the time filter does not apply.

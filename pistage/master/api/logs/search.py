@@ -135,7 +135,9 @@ class SearchHandlers(Mutable, kw_only=False):
         self, request: web.Request, options: LogRequestOptions, newest: str
     ) -> AsyncGenerator[list[_SearchedRun], None]:
         """Yield pages of runs to search, starting at the run `newest` and going back in time."""
-        project, state, name = self.callers.project_of(request), request.query.get("state"), request.query.get("name")
+        project = self.callers.project_of(request)
+        state = request.query.get("state")
+        name = request.query.get("name")
         until = min(options.query.until, 1 << 53) + _CLOCKS_MS
         since = options.query.since - _CLOCKS_MS
         before = newest + "~" if newest else "~"
@@ -164,7 +166,10 @@ class _Search:
     def __init__(
         self, context: OutputContext, resources: ReaderResources, sender: SlicedResponse, options: LogRequestOptions
     ) -> None:
-        self._context, self._resources, self._sender, self._options = context, resources, sender, options
+        self._context = context
+        self._resources = resources
+        self._sender = sender
+        self._options = options
         self._left = options.limit
         self._searched_runs = 0
         self._deadline = time.monotonic() + limits.SEARCH_S

@@ -32,7 +32,9 @@ async def write_hits(
     The response also reports the search's progress. `searched()` returns the number of lines searched so far, and
     `total` is the number of lines to search.
     """
-    count, listed, last = 0, 0, -1
+    count = 0
+    listed = 0
+    last = -1
     numbers: list[int] = []
     told_at = time.monotonic()
 

@@ -37,7 +37,8 @@ class SlicedResponse:
     """
 
     def __init__(self, request: web.Request, content_type: str, turns: FairShare | None = None) -> None:
-        self._request, self._turns = request, turns
+        self._request = request
+        self._turns = turns
         self._is_events = content_type == _EVENTS
         headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no", "X-Content-Type-Options": "nosniff"}
         self._response = web.StreamResponse(headers=headers)

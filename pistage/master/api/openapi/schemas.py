@@ -36,7 +36,8 @@ class Components:
 
     def schema_of(self, kind: Any) -> Schema:
         """Return the schema of a type, or a reference to the schema if the type is named."""
-        origin, arguments = get_origin(kind), get_args(kind)
+        origin = get_origin(kind)
+        arguments = get_args(kind)
         if kind in _PLAIN:
             return _PLAIN[kind]
         if origin in (Union, types.UnionType):

@@ -58,7 +58,8 @@ class _Maker:
         )
 
     def _of_field(self, kind: Any, name: str, hint: Any, key: str) -> Schema:
-        schema, default = self._of(hint), default_of(kind, name)
+        schema = self._of(hint)
+        default = default_of(kind, name)
         if "$ref" not in schema.get("anyOf", [schema])[0]:
             schema["title"] = key.replace("_", " ").title()
         # Omit the default of a nested body. A client that sent it would reset values that it meant to leave unchanged.
@@ -69,7 +70,8 @@ class _Maker:
         return schema | {"default": codec.to_jsonable(hint, default)}
 
     def _of(self, hint: Any) -> Schema:  # noqa: PLR0911 - one branch per kind of type
-        origin, parts = get_origin(hint), get_args(hint)
+        origin = get_origin(hint)
+        parts = get_args(hint)
         if origin is Annotated:
             return _with_limits(self._of(parts[0]), [one for one in parts if isinstance(one, Meta)])
         if origin is Literal:

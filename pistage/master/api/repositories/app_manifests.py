@@ -90,7 +90,9 @@ class AppManifestHandlers(Mutable, kw_only=False, dict=True):
     @summary("""Begin to create a GitHub App as the Git provider {"name"} of ?project=: {"url", "organization",
     "authority", "groups", "comments", "webhook"}. The same browser session must complete it within an hour.""")
     async def begin(self, request: web.Request) -> web.Response:
-        project, base, now_s = self.callers.project_of(request), csrf.url_of(request), time.monotonic()
+        project = self.callers.project_of(request)
+        base = csrf.url_of(request)
+        now_s = time.monotonic()
         sent = await bodies.read(request, AppManifestBody, expected='{"name": "git", "url": "https://github.com"}')
         check_name(sent.name, "a Git provider")
         forge_ssl_context(sent.authority)
@@ -117,10 +119,8 @@ class AppManifestHandlers(Mutable, kw_only=False, dict=True):
     @summary("Get the page that sends the App's manifest to GitHub.")
     async def show_form(self, request: web.Request) -> web.Response:
         flow = self._flow_of(request)
-        owner, permissions = (
-            flow.sent.organization and f"/organizations/{flow.sent.organization}",
-            _permissions_of(flow.sent),
-        )
+        owner = flow.sent.organization and f"/organizations/{flow.sent.organization}"
+        permissions = _permissions_of(flow.sent)
         form = _FORM.format(
             permissions="".join(
                 f"<li>{name.replace('_', ' ').capitalize()}: {one}</li>" for name, one in permissions.items()
@@ -170,7 +170,8 @@ class AppManifestHandlers(Mutable, kw_only=False, dict=True):
 
     async def _refuse_unless_possible(self, flow: _Flow) -> None:
         """Check what can be checked beforehand, because GitHub returns the App's key only once."""
-        store, name = self.forge_store, flow.sent.name
+        store = self.forge_store
+        name = flow.sent.name
         store.refuse_unless_ready()
         if await store.load(flow.project, name) is not None:
             raise already_exists("Git provider", name)

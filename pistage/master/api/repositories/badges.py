@@ -37,7 +37,8 @@ _HEADERS: Final = {
     "X-Content-Type-Options": "nosniff",
 }
 _LABEL_CHARS_MAX: Final = 40
-_CHAR_PX, _MARGIN_PX = 7, 6
+_CHAR_PX = 7
+_MARGIN_PX = 6
 
 
 class BadgeHandlers(ClientHandlers, kw_only=False):
@@ -54,7 +55,8 @@ class BadgeHandlers(ClientHandlers, kw_only=False):
     @summary("""Show the state of a repository's default branch, or of ?branch=, as a badge image. &file= selects one
     pipeline file. Unless &project= is public, the &key= from the branch's `badge` is required.""")
     async def show(self, request: web.Request) -> web.Response:
-        project, file = request.query.get("project", DEFAULT_PROJECT), request.query.get("file")
+        project = request.query.get("project", DEFAULT_PROJECT)
+        file = request.query.get("file")
         async with self.replica.reader.snapshot() as snapshot:
             repository = await head_queries.repository(snapshot, project, request.match_info["name"])
             if repository is None:
@@ -87,12 +89,15 @@ def badge_image(label: str, state: State | None, *, is_debugged: bool = False, t
     `is_debugged` means that a user opened a debug shell in the run. A success is then marked "(debugged)" and is not
     green.
     """
-    label, word = "".join(filter(str.isprintable, label))[:_LABEL_CHARS_MAX], str(text or state or "no runs")
+    label = "".join(filter(str.isprintable, label))[:_LABEL_CHARS_MAX]
+    word = str(text or state or "no runs")
     colour = _COLOURS.get(state, _OTHER_COLOUR)
     if is_debugged and state is State.SUCCEEDED:
-        word, colour = f"{word} (debugged)", _COLOURS[State.QUEUED]
+        word = f"{word} (debugged)"
+        colour = _COLOURS[State.QUEUED]
     left, right = (len(text) * _CHAR_PX + 2 * _MARGIN_PX for text in (label, word))
-    label, width = html.escape(label), left + right
+    label = html.escape(label)
+    width = left + right
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="20" role="img">'
         f"<title>{label}: {word}</title>"

@@ -129,7 +129,8 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
         return http.answer({})
 
     async def _receive(self, request: web.Request, load: Callable[[str, str], Awaitable[_Hook]]) -> web.Response:
-        project, name = request.query.get("project", DEFAULT_PROJECT), request.match_info["name"]
+        project = request.query.get("project", DEFAULT_PROJECT)
+        name = request.match_info["name"]
         try:
             proof = proof_in(request.headers)
         except PistageError as error:

@@ -100,7 +100,8 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         self, request: web.Request, repository: str, rule: EnvironmentRule | None = None, weakenings: Iterable[str] = ()
     ) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
-            project, name = self.callers.project_of(request), request.match_info["name"]
+            project = self.callers.project_of(request)
+            name = request.match_info["name"]
             shown = await environment_queries.shown(snapshot, project, name, repository)
             warnings = await unknown_approvers(snapshot, project, rule.approved_by if rule else (), "approved_by")
         if rule is not None:
@@ -129,7 +130,9 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         if not is_environment_name(name := request.match_info["name"]):
             message = f"{name[:200]!r} is not a valid environment name"
             raise PistageError(Code.INVALID, message, hint=ENVIRONMENT_NAMES)
-        project, repository, rule = self.callers.project_of(request), _repository_in(request), _rule_of(sent)
+        project = self.callers.project_of(request)
+        repository = _repository_in(request)
+        rule = _rule_of(sent)
         if repository and rule.repositories and repository not in rule.repositories:
             hint = "keep the environment's own repository in the rule; in the API, you can leave out ?repository="
             raise PistageError(Code.INVALID, f"the rule does not allow {repository[:200]!r}", hint=hint)
@@ -151,7 +154,8 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
     @Route("DELETE", _ONE, Permission.ADMIN, By.LEADER, query="repository", answers={204: None})
     @summary("Delete an environment with its rule and history. 409 while a deployment to it is waiting or running.")
     async def delete(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         await self.replica.propose(DeleteEnvironment(project=project, name=name, repository=_repository_in(request)))
         return web.Response(status=204)
 
@@ -204,11 +208,9 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
     @summary("""End the pauses {"kinds"}, by default all that the caller may end, or let the run {"only"} pass them.
     A freeze and a restore need an admin. 403 for service accounts.""")
     async def resume(self, request: web.Request) -> web.Response:
-        project, name, repository = (
-            self.callers.project_of(request),
-            request.match_info["name"],
-            _repository_in(request),
-        )
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
+        repository = _repository_in(request)
         sent = bodies.parse(await http.read_body(request), ResumeEnvironmentBody, expected='{"only": run}, or nothing')
         async with self.replica.reader.snapshot() as snapshot:
             if run_id := await run_queries.resolve_run(snapshot, sent.only, project) if sent.only else "":
@@ -256,11 +258,14 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
     ?repository= also selects whose release. 409 if several repositories or tasks could be meant, if the artifacts are
     gone, or while another rollback is unfinished.""")
     async def roll_back(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
-        owner, key = self.callers.owner_of(request), idempotency_key(request)
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
+        owner = self.callers.owner_of(request)
+        key = idempotency_key(request)
         body = await http.read_body(request)
         sent = bodies.parse(body, RollbackBody, expected='{"to": run}, or nothing for the previous success')
-        key, digest = key and f"{project}/{owner}/{key}", hashlib.sha256(f"rollback\0{name}\0".encode() + body)
+        key = key and f"{project}/{owner}/{key}"
+        digest = hashlib.sha256(f"rollback\0{name}\0".encode() + body)
         digest.update(_repository_in(request).encode())
         async with self.replica.reader.snapshot() as snapshot:
             earlier = key and await run_queries.earlier_request(snapshot, key, [digest.hexdigest()], wire.now_ms())
@@ -307,7 +312,9 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
             history = await deployment_queries.load_history(snapshot, key)
             since = next((one.commit for one in history if one.repository == own["repository"]), None)
             repository = await deployment_queries.repository_of(snapshot, own["repository_id"])
-        found, dropped, problem = [], [], "the run does not belong to a repository"
+        found = []
+        dropped = []
+        problem = "the run does not belong to a repository"
         if own["is_retirement"]:
             problem = ""
         elif repository is not None:
@@ -316,7 +323,8 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
             try:
                 async with asyncio.timeout(_COMMITS_S):
                     commits = self.watcher.history_of(repository)
-                    found, problem = await commits.log(*span, _COMMITS_MAX + 1), ""
+                    found = await commits.log(*span, _COMMITS_MAX + 1)
+                    problem = ""
                     if since and not own["is_rollback"]:
                         dropped = await commits.log(own["commit_id"], since, _COMMITS_MAX)
             except (PistageError, TimeoutError) as error:
@@ -387,9 +395,11 @@ async def _target_of(snapshot: Snapshot, project: str, name: str, repository: st
         message = f"{title} may no longer deploy to {name!r}, because its repository was removed and added again"
         raise PistageError(Code.CONFLICT, message, hint="push the commit that you want to deploy, such as a revert")
     if rule.repositories:
-        is_allowed, allowed = rule.allows(target["repository_id"], target["ref"] or ""), rule.text
+        is_allowed = rule.allows(target["repository_id"], target["ref"] or "")
+        allowed = rule.text
     else:
-        is_allowed, allowed = target["is_protected"] or environment["home_id"] is None, "a default branch"
+        is_allowed = target["is_protected"] or environment["home_id"] is None
+        allowed = "a default branch"
     if not is_allowed:  # fail here, because a deployment that is rejected later would mark its commit as failed
         message = f"{title} may no longer deploy to {name!r}, which is for {allowed}"
         raise PistageError(Code.CONFLICT, message, hint=f"{hint}, or allow its ref with pistage environment set")
@@ -401,7 +411,8 @@ async def _default_target(snapshot: Snapshot, key: EnvironmentKey, repository: s
     parts = await rollback_queries.load_parts(snapshot, key, repository)
     if len(parts) < 2:
         return await environment_queries.target_of(snapshot, key.name, parts[0]) if parts else None
-    counts, choices = Counter(part.latest.repository for part in parts), []
+    counts = Counter(part.latest.repository for part in parts)
+    choices = []
     for part in parts:
         owner = part.latest.repository
         words = ["pistage", "environment", "rollback", key.name, *(["--repo", owner] if owner else [])]

@@ -235,7 +235,8 @@ def has_login(forge: Forge) -> bool:
 
 async def fetch_organization_ids(api: ForgeApi, groups: Iterable[str], known: Forge) -> dict[str, str]:
     """Return the IDs of the groups' organizations. A stored ID stays, so that no edit accepts a name's new holder."""
-    stored, found = known.login.organization_ids if known.login else {}, {}
+    stored = known.login.organization_ids if known.login else {}
+    found = {}
     for name in sorted(set(map(organization_of, groups))):
         try:
             found[name] = stored.get(name) or await api.fetch_group_id(name)
@@ -277,7 +278,8 @@ async def _scope_warnings(api: ForgeApi, credentials: ForgeCredentials) -> list[
 
 
 def _forge_in(sent: ForgeBody) -> tuple[Forge, ForgeCredentials]:
-    kind, is_app = ForgeKind(sent.kind), bool(sent.app_id or sent.app_key)
+    kind = ForgeKind(sent.kind)
+    is_app = bool(sent.app_id or sent.app_key)
     if is_app and kind is not ForgeKind.GITHUB:
         raise PistageError(Code.INVALID, "only GitHub has Apps", hint="give a token")
     if sent.username or sent.password:

@@ -91,7 +91,8 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
     "password"} create the tokens and the OAuth application. Reconnecting also renews and tests the login and all
     webhooks. With "move": true, repositories and accounts follow the server to a new "url".""")
     async def put(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         check_name(name, "a Git provider")
         until = asyncio.get_running_loop().time() + _ANSWER_S
         sent = await bodies.read(request, ForgeBody, expected=_EXPECTED)
@@ -133,7 +134,9 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
     @summary("""Let users log in with a Git provider: {"groups"} maps organizations and teams to roles in ?project=, and
     turns the login off if empty; {"client_id", "client_secret"} replace the OAuth application.""")
     async def put_login(self, request: web.Request) -> web.Response:
-        project, name, store = self.callers.project_of(request), request.match_info["name"], self._store
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
+        store = self._store
         sent = await bodies.read(request, ForgeLoginBody, expected='{"groups": {"shop": "editor"}}')
         store.refuse_unless_ready()
         async with store.locks.forges:
@@ -160,7 +163,8 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
     @Route("DELETE", "/api/v1/forges/{name}", Permission.OPERATOR, By.LEADER, query="project", answers={204: None})
     @summary("Remove a Git provider of ?project= and its credentials; refused while it has repositories.")
     async def delete(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         async with self.setup_locks.forges:
             await self.replica.propose(DeleteForge(project=project, name=name))
         return web.Response(status=204)

@@ -44,7 +44,8 @@ class ForgeHook(Frozen):
 
         The webhook's target URL is based on `public_url` if that is set, and otherwise on this master's URL.
         """
-        path, own = http.in_project(HOOK_PATH + name, project), masters.peers.hello().url
+        path = http.in_project(HOOK_PATH + name, project)
+        own = masters.peers.hello().url
         bases = {public_url, own, *map(masters.url_of, masters.replica.membership.voters)}
         return ForgeHook(
             repository=repository,

@@ -58,7 +58,8 @@ class PatternHandlers(ClientHandlers, kw_only=False):
     @summary("""List the repositories that a Git provider's credentials can access, except archived ones and mirrors;
     ?pattern= selects some of one owner.""")
     async def list(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         if pattern := request.query.get("pattern"):
             check_pattern(pattern)
         found = [one for one in await self._fetch(project, name) if not pattern or matches_pattern(one.path, pattern)]
@@ -69,7 +70,8 @@ class PatternHandlers(ClientHandlers, kw_only=False):
     @summary("""Follow a pattern in ?project=: add each matching repository as it appears, unless it was removed. The
     body is that of a repository, with the pattern as its {"path"}.""")
     async def follow(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         sent = await read_repository_body(request)
         check_pattern(pattern := sent.path.lower())
         if sent.forge != name or sent.move:
@@ -96,7 +98,8 @@ class PatternHandlers(ClientHandlers, kw_only=False):
         return web.Response(status=204)
 
     async def _replace(self, request: web.Request, pattern: str, *new: FollowedPattern) -> None:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         async with self.forge_store.locks.forges:
             forge = (await self.remotes.load_forge(project, name)).settings
             if new and is_create_only(request) and any(one.pattern == pattern for one in forge.followed):
@@ -192,7 +195,8 @@ async def _compare(
     own = {one.forge_id or one.settings.path.lower(): one for one in stored if one.settings.forge == forge}
     items = {}
     for location in found:
-        path, problem = location.path, ""
+        path = location.path
+        problem = ""
         if (known := own.get(location.id) or own.get(path.lower())) is None:
             problem = "another repository has this name: see --name of `pistage repo add`" if path in names else ""
         elif known.settings.path.lower() == path.lower():

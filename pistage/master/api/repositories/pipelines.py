@@ -55,7 +55,8 @@ class RepositoryPipelineHandlers(ClientHandlers, kw_only=False):
             sent = RefBody.model_validate(given)
         except InvalidValueError as error:
             raise PistageError(Code.USAGE, bodies.problem_of(error)) from None
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         _, commit = await fetch_commit(self.replica, self.watcher, project, name, sent, is_viewer=True)
         items = await asyncio.to_thread(list, _pipelines_of(commit))
         shown: RepositoryPipelines = {
@@ -90,9 +91,11 @@ def _pipelines_of(commit: Commit) -> Iterator[RepositoryPipeline]:
     for file, name in pipeline_names(commit).items():
         of_file = replace(commit, git=replace(commit.git, file=file))
         try:
-            schema, problem = form_schema(commit.files[file]), ""
+            schema = form_schema(commit.files[file])
+            problem = ""
         except PistageError as refusal:
-            schema, problem = {}, refusal.message
+            schema = {}
+            problem = refusal.message
         yield {
             "name": run_name(commit.git, name),
             "file": file,

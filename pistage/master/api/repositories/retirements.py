@@ -31,7 +31,8 @@ class RetirementHandlers(ClientHandlers, kw_only=False):
     )
     @summary("Run the task that would retire a preview if its pull request were closed. 409 if there is none.")
     async def stop(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         if self.replica.command_version < versions.PAUSES_SINCE:
             raise PistageError(Code.CONFLICT, "this needs version 0.6.0 on every master", hint="finish the upgrade")
         async with self.replica.reader.snapshot() as snapshot:

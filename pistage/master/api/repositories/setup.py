@@ -165,7 +165,8 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
     Creates and tests its webhook, and lints the files of its default branch. Its address
     changes with "move": true, or if the server no longer has it at the previous address.""")
     async def put(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         check_name(name, "a repository", has_slashes=True)
         sent = await read_repository_body(request)
         if sent.url:
@@ -200,7 +201,8 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
     @Route("DELETE", "/api/v1/repositories/{name}", Permission.ADMIN, By.LEADER, answers={200: RemovedRepository})
     @summary("Remove a repository and its webhook, even if its Git provider does not respond. Its runs remain.")
     async def delete(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         async with self.alone_with(project, name) as known:
             warnings = [] if known is None else await self._hooks.remove(known)
             await self.replica.propose(DeleteRepository(project=project, name=name))
@@ -217,7 +219,8 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
     @summary("""Renew a suspended branch, or without {"branch"} a suspended repository, so that it gets its secrets,
     environments and identity tokens again.""")
     async def renew(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         sent = await bodies.read(request, RenewalBody, expected='{"branch": "main"}')
         async with self.alone_with(project, name) as known:
             if known is None:
@@ -239,7 +242,8 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             return await repository_queries.named(snapshot, project, name)
 
     async def _add_by_url(self, addition: RepositoryAddition) -> AddedRepository:
-        sent, known = addition.sent, addition.known
+        sent = addition.sent
+        known = addition.known
         forge_ssl_context(sent.authority)
         settings = Repository(
             url=checked_url(sent.url), poll_s=sent.poll_s or POLL_S, forks=addition.forks, authority=sent.authority
@@ -253,7 +257,8 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
 
     async def add_at_forge(self, addition: RepositoryAddition) -> AddedRepository:
         """Store a repository of a Git provider, with a tested webhook. Call this inside `alone_with`."""
-        sent, known = addition.sent, addition.known
+        sent = addition.sent
+        known = addition.known
         forge = await self.remotes.load_forge(addition.project, sent.forge)
         path = checked_path(sent.path, forge.settings.kind)
         at_forge = forge.api.repository(path)
@@ -279,7 +284,8 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         addition = replace(addition, forge_id=access.id)
         if known is not None and addition.is_other_at(settings.url):
             warnings += await self._give_up(known, is_asked_for=bool(sent.move), is_elsewhere=is_move)
-            addition, known = replace(addition, known=None), None
+            addition = replace(addition, known=None)
+            known = None
         hook = None
         if sent.poll_s is None and forge.settings.hook_url:
             settings = self._hooks.with_app_hook(settings, forge.settings, known)

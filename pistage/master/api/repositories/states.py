@@ -64,7 +64,9 @@ class RepositoryStateHandlers(ClientHandlers, kw_only=False):
     @summary("""List branches, or with ?kind= (branch, tag or pull_request) other refs, most recently updated first,
     each with the latest run of each pipeline file; &limit= &cursor=.""")
     async def heads(self, request: web.Request) -> web.Response:
-        kind, limit, after = request.query.get("kind", "branch"), limit_in(request), _head_cursor_in(request)
+        kind = request.query.get("kind", "branch")
+        limit = limit_in(request)
+        after = _head_cursor_in(request)
         if kind not in HEAD_KINDS:
             raise PistageError(Code.USAGE, f"kind: expected one of {', '.join(HEAD_KINDS)}, got {kind[:50]!r}")
         async with self.replica.reader.snapshot() as snapshot:
@@ -84,7 +86,8 @@ class RepositoryStateHandlers(ClientHandlers, kw_only=False):
     @summary("""List recent events, newest first, with their runs or the reason why they started none; ?limit=
     &cursor=.""")
     async def deliveries(self, request: web.Request) -> web.Response:
-        limit, before = limit_in(request), http.number_in(request, "cursor", _LAST)
+        limit = limit_in(request)
+        before = http.number_in(request, "cursor", _LAST)
         async with self.replica.reader.snapshot() as snapshot:
             view = await self._named(request, snapshot)
             rows = await head_queries.deliveries(snapshot, view.row["id"], before, limit + 1)

@@ -85,7 +85,8 @@ class ActionHandlers(ClientHandlers, kw_only=False):
                 f"the pipeline's name is {found.name!r}, not {name!r}" if found.name else "the pipeline has no name",
                 hint="register it under its own name",
             )
-        owner, is_admin = self.callers.owner_of(request), self.callers.may(request, Permission.ADMIN)
+        owner = self.callers.owner_of(request)
+        is_admin = self.callers.may(request, Permission.ADMIN)
         if (
             not is_admin
             and name in predefined_actions()
@@ -117,7 +118,8 @@ class ActionHandlers(ClientHandlers, kw_only=False):
     @summary("""Accept the newest version of an action, so that it may have bound secrets: {"sha256"} of its text. 409
     if the newest version has another text.""")
     async def accept(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         sent = await bodies.read(request, AcceptanceBody, expected='{"sha256": the 64-digit digest of the text}')
         await self.replica.propose(AcceptAction(project=project, name=name, sha256=sent.sha256))
         return web.Response(status=204)
@@ -184,7 +186,8 @@ class ActionHandlers(ClientHandlers, kw_only=False):
     )
     @summary("Show the newest version of an action, or ?version=.")
     async def show(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         version = http.number_in(request, "version", 0, least=0)
         if version:
             found = await self._version(project, name, version)
@@ -219,7 +222,8 @@ class ActionHandlers(ClientHandlers, kw_only=False):
     )
     @summary("List the versions of a registered action, the newest first; a predefined one has none.")
     async def versions(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         await self.planner.find_action(name, project)
         async with self.replica.reader.snapshot() as snapshot:
             rows = await action_queries.versions(snapshot, project, name)
@@ -238,7 +242,8 @@ class ActionHandlers(ClientHandlers, kw_only=False):
     @Route("GET", "/api/v1/actions/{name}/dependents", Permission.VIEWER, By.READ, answers={200: Removed})
     @summary("List the schedules, webhooks, rules and actions that run an action.")
     async def dependents(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         return http.answer({"used_by": await dependents.load_for_action(self.replica, project, name, is_removal=False)})
 
     @Route(

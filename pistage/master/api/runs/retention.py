@@ -62,7 +62,8 @@ class RetentionHandlers(ClientHandlers, kw_only=False):
     "runs_max"}. A key that is omitted gets its default: 90 days, and no limit of size or number. null means no
     limit. {"history_age_s", "history_runs_max"} limit the runs themselves, which are otherwise stored forever.""")
     async def put(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), _name_in(request)
+        project = self.callers.project_of(request)
+        name = _name_in(request)
         sent = await bodies.read(request, RetentionBody, expected=_EXPECTED)
         async with self.replica.reader.snapshot() as snapshot:
             known = (await retention_queries.retention_settings(snapshot)).of((project, name))
@@ -81,7 +82,8 @@ class RetentionHandlers(ClientHandlers, kw_only=False):
     @Route("DELETE", "/api/v1/retention/{name}", Permission.ADMIN, By.LEADER, answers={204: None})
     @summary('Reset the retention of a pipeline to that of "*", or of "*" to 90 days.')
     async def delete(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         await self.replica.propose(DeleteRetention(project=project, name=name))
         self.retention.wake()
         return web.Response(status=204)

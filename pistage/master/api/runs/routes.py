@@ -80,7 +80,8 @@ from pistage.value import Frozen, Mutable, replace
 _EXPECTED_RETRY = '{"failed": true}, {"from": task}, or nothing for the whole run'
 _EXPECTED_SCHEDULE_RUN = '{"at": date or time, "with": {…}}, or nothing'
 _PIPELINES_MAX: Final = 100
-_LAST_RUNS, _LAST_RUNS_MAX = 20, 100
+_LAST_RUNS = 20
+_LAST_RUNS_MAX = 100
 
 
 class _RunRequest(Frozen):
@@ -166,7 +167,8 @@ class RunHandlers(Mutable, kw_only=False):
     @summary("""Run a schedule now, in addition to its scheduled runs. Neither a pause nor `overlap` prevents this
     run. {"at"} names a past time of the schedule, or its date, and {"with"} has parameters for this run alone.""")
     async def run_schedule(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         sent = await self._read_request(request, kind=f"schedule\0{name}\0".encode())
         refuse_in_body(sent.body, ("start_node", "date"), f"send {_EXPECTED_SCHEDULE_RUN}")
         # For compatibility, ignore a body without these keys, as earlier releases did.
@@ -272,7 +274,8 @@ class RunHandlers(Mutable, kw_only=False):
             if triggers is not None:
                 return http.answer(triggers, status=201)
         made = await self._plan_run(submission, sent)
-        planned, source = made.planned, made.source
+        planned = made.planned
+        source = made.source
         if schedule:
             planned = replace(planned, plan=scheduled.plan_for_manual_run(self.replica, submission, planned.plan))
         command = SubmitRun(
@@ -459,7 +462,8 @@ class RunHandlers(Mutable, kw_only=False):
     async def list(self, request: web.Request) -> web.Response:
         wanted = run_filter_in(request, self.callers.project_of(request), self.callers.owner_of(request))
         wanted = replace(wanted, hides_remote=self.callers.is_visitor(request))
-        limit, cursor = limit_in(request), request.query.get("cursor")
+        limit = limit_in(request)
+        cursor = request.query.get("cursor")
         async with self.replica.reader.snapshot() as snapshot:
             return http.answer(await list_runs(snapshot, wanted, limit=limit, cursor=cursor))
 
@@ -519,7 +523,8 @@ class RunHandlers(Mutable, kw_only=False):
         refuse_in_body(await http.read_body(request), ("task", "step"), "use ?task=NAME to cancel one task")
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot, task=task)
-        at, owner = wire.now_ms(), self.callers.owner_of(request)
+        at = wire.now_ms()
+        owner = self.callers.owner_of(request)
         reason = request.query.get("reason", "")[: limits.REASON_CHARS_MAX] or f"cancelled by {owner}"
         # The first Raft command version does not support `is_final`. While a cluster uses that version, only the agents
         # limit the cleanup time.

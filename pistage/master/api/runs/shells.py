@@ -169,7 +169,8 @@ class ShellHandlers(Mutable, kw_only=False):
         if (url := await leader_proxy.leader_url(self.masters)) is None:
             async with self.replica.reader.snapshot() as snapshot:
                 run_id = await self.callers.run_of(request, snapshot)
-            caller, shell_id = self.callers.caller_of(request), request.match_info["shell"]
+            caller = self.callers.caller_of(request)
+            shell_id = request.match_info["shell"]
             shell = self.shell_relay.find(shell_id, run_id=run_id, user=caller.name, credential=caller.credential)
             return await self.shell_relay.carry(shell, person)
         if leader_proxy.FORWARDED in request.headers:

@@ -75,7 +75,8 @@ class SourceHandlers(ClientHandlers, kw_only=False):
     @summary("""Show what a schedule runs: its action or pipeline file, with the parameters that it passes. ?inputs=1
     adds the JSON Schema of its parameters, unless it has errors.""")
     async def of_schedule(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         row, schedule = await load_schedule(self.replica, project, name)
         given = dict(schedule.parameters)
         text = await asyncio.to_thread(with_masked_passwords, row["source"]) if row["repository"] else row["source"]

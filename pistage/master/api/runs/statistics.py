@@ -23,7 +23,8 @@ from pistage.master.state.queries.run_queries import name_last_run
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
 
-_LAST, _LAST_MAX = 30, 100
+_LAST = 30
+_LAST_MAX = 100
 
 
 class StatisticsHandlers(ClientHandlers, kw_only=False):
@@ -43,9 +44,11 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
     which can be repeated, lists only the named ones. &by_activity=true sorts by the latest run on any branch.
     &existing=true omits those that are not on their repository's default branch, and adds those without runs.""")
     async def list(self, request: web.Request) -> web.Response:
-        project, after = self.callers.project_of(request), request.query.get("cursor", "")
+        project = self.callers.project_of(request)
+        after = request.query.get("cursor", "")
         limit = limit_in(request)
-        last, part = _last_in(request), request.query.get("name_part", "")
+        last = _last_in(request)
+        part = request.query.get("name_part", "")
         only_existing = http.is_set(request, "existing")
         async with self.replica.reader.snapshot() as snapshot:
             waiting = await waiting_by_pipeline(snapshot, project)
@@ -97,7 +100,8 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
     @summary("""Show the statistics of one pipeline, or of its runs on a ?branch=, with the trend of each task, the
     slowest steps, the flaky tests, and the hits, misses and saved time of `reuse`; &last=.""")
     async def show(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         async with self.replica.reader.snapshot() as snapshot:
             name = await name_last_run(snapshot, project, name)
             branch = request.query.get("branch") or await queries.default_branch(snapshot, project, name)

@@ -125,7 +125,8 @@ def _pending_reason(row: Row, facts: _RunFacts) -> str:
     if row["reuse_state"] == "due":
         return "waits for its concurrency group" if row["is_held"] else "the leader is checking for an earlier result"
     if _is_open_call(row):
-        count, most = facts.unfinished[row["position"]], row["legs_max"]
+        count = facts.unfinished[row["position"]]
+        most = row["legs_max"]
         limit = f"; at most {most} run at one time" if row["call_kind"] == CallKind.ITEMS and count > most else ""
         return f"{count} of its {row['call_kind']} {'has' if count == 1 else 'have'} not finished{limit}"
     return _wait_in_matrix(row, facts) or _wait_in_call(row, facts)
@@ -189,7 +190,8 @@ def _relevance(task: Row) -> tuple[bool, ...]:
 
 
 def _waiting(row: Row, explanation: Explanation, sessions: Sessions) -> Waiting:
-    timeout_ms, turn = row["queue_timeout_ms"], explanation.turn
+    timeout_ms = row["queue_timeout_ms"]
+    turn = explanation.turn
     if Reason.load(row["reason"]).code is ReasonCode.WAITS_FOR_PROVIDER:
         explanation = replace(explanation, holds=(sentence_of(row["reason"]), *explanation.holds))
     return {

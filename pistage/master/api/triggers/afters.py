@@ -38,6 +38,7 @@ class AfterHandlers(ClientHandlers, kw_only=False):
     @Route("DELETE", "/api/v1/afters/{name}", Permission.EDITOR, By.LEADER, answers={204: None})
     @summary("Delete a pipeline's `after` rule. Its runs remain.")
     async def delete(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         await self.replica.propose(DeleteAfter(project=project, definition=name))
         return web.Response(status=204)

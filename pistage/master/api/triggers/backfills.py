@@ -44,7 +44,8 @@ from pistage.master.web.permissions import Permission
 from pistage.value import replace
 
 _EXPECTED: Final = '{"from": "2026-03-01", "to": "2026-03-31", "only": "missing" or "failed", "parallel": 1}'
-_DAYS, _DAYS_MAX = 91, 1_000
+_DAYS = 91
+_DAYS_MAX = 1_000
 
 
 class BackfillHandlers(ClientHandlers, kw_only=False):
@@ -67,8 +68,10 @@ class BackfillHandlers(ClientHandlers, kw_only=False):
     and the response has the "times". "stop_on_failure" stops at the first failure. "resume" continues the latest
     backfill, which must have these dates.""")
     async def start(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
-        sent, owner = await bodies.read(request, BackfillBody, expected=_EXPECTED), self.callers.owner_of(request)
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
+        sent = await bodies.read(request, BackfillBody, expected=_EXPECTED)
+        owner = self.callers.owner_of(request)
         refresh = None if self.watcher is None else self.watcher.refresh
         submission = await load_scheduled_submission(self.replica, project, name, refresh)
         row, schedule = await load_schedule(self.replica, project, name)
@@ -133,7 +136,8 @@ class BackfillHandlers(ClientHandlers, kw_only=False):
     the date ?cursor=. &since_creation=true omits occurrences from before the schedule's creation that have no run.""")
     async def list_days(self, request: web.Request) -> web.Response:
         row, schedule = await load_schedule(self.replica, self.callers.project_of(request), request.match_info["name"])
-        count, until = http.number_in(request, "limit", _DAYS, least=1, most=_DAYS_MAX), last_past_time(row)
+        count = http.number_in(request, "limit", _DAYS, least=1, most=_DAYS_MAX)
+        until = last_past_time(row)
         last = days.day_of(schedule, until)
         if "cursor" in request.query:
             last = min(last, days.parse_schedule_date(request.query["cursor"], "cursor"))
@@ -181,7 +185,8 @@ def _page_of_days(
     are shown only if they have a run.
     """
     items: list[ScheduleDay] = []
-    day, room = last, limits.BACKFILL_TIMES_MAX
+    day = last
+    room = limits.BACKFILL_TIMES_MAX
     while day >= first:
         periods = list(islice(timeline.periods(day, day, until=until), room + 1))
         if (room := room - len(periods)) < 0:

@@ -149,7 +149,8 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
     @summary("""Remove a channel and abandon its pending notifications. {"used_by"} lists the resources that use it.
     With ?unused=1, the request fails with 409 if there are any.""")
     async def delete(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         users = await dependents.load_for_receiver(self.replica, project, name)
         dependents.refuse_if_used(request, f"the notification channel {name!r}", users)
         await self.replica.propose(DeleteReceiver(project=project, name=name))

@@ -107,7 +107,8 @@ def _differences(old: _Trigger | None, new: _Trigger | None, owner: str) -> Iter
         yield "added" if old is None else "removed", only.when
         return
     if old.source != new.source:  # show only counts, because the lines may contain a password
-        lines, new_lines = Counter(old.source.splitlines()), Counter(new.source.splitlines())
+        lines = Counter(old.source.splitlines())
+        new_lines = Counter(new.source.splitlines())
         yield "definition", f"the text changes (lines: +{(new_lines - lines).total()} -{(lines - new_lines).total()})"
     for field, value in new.settings.items():
         if old.settings[field] != value:

@@ -41,7 +41,8 @@ from pistage.master.state.queries import schedule_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
 
-_RUNS, _RUNS_MAX = 25, 50
+_RUNS = 25
+_RUNS_MAX = 50
 _NEXT_MAX: Final = 100
 _EXPECTED: Final = '{"action": name or "definition": text, "schedule": {"cron": "0 2 * * *", …}}'
 
@@ -70,7 +71,8 @@ class ScheduleHandlers(ClientHandlers, kw_only=False):
     @summary("Show a schedule with its next ten times, or ?next= of them, and its latest 20 gaps, or &gaps= of them.")
     async def show(self, request: web.Request) -> web.Response:
         count = http.number_in(request, "next", 10, least=1, most=_NEXT_MAX)
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         gaps = http.number_in(request, "gaps", GAPS_SHOWN)
         return http.answer(await show_schedule(self.replica, project, name, count, gaps))
 
@@ -84,7 +86,8 @@ class ScheduleHandlers(ClientHandlers, kw_only=False):
     )
     @summary("List the past times of a schedule, the latest first: ran, skipped, missed or failed; ?limit= &cursor=.")
     async def fires(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         limit = limit_in(request)
         before = http.number_in(request, "cursor", schedule_queries.END_OF_TIME, least=0)
         async with self.replica.reader.snapshot() as snapshot:
@@ -142,7 +145,8 @@ class ScheduleHandlers(ClientHandlers, kw_only=False):
     )
     @summary('Set a schedule for an action or a pipeline file: {"action" or "definition", "schedule": {"cron", …}}.')
     async def put(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         _refuse_invalid_name(name)
         sent = await bodies.read(request, ScheduleBody, expected=_EXPECTED)
         sent.refuse_unless_one()
@@ -190,7 +194,8 @@ class ScheduleHandlers(ClientHandlers, kw_only=False):
     @Route("DELETE", "/api/v1/schedules/{name}", Permission.EDITOR, By.LEADER, answers={204: None})
     @summary("Delete a schedule; its runs stay.")
     async def delete(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         await self.replica.propose(DeleteSchedule(project=project, name=name))
         return web.Response(status=204)
 
@@ -206,7 +211,8 @@ class ScheduleHandlers(ClientHandlers, kw_only=False):
         return await self._enable(request, is_enabled=True)
 
     async def _enable(self, request: web.Request, *, is_enabled: bool) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         command = EnableSchedule(since=wire.now_ms(), project=project, name=name, is_enabled=is_enabled)
         await self.replica.propose(command)
         return http.answer(await show_schedule(self.replica, project, name))

@@ -234,7 +234,8 @@ def _event_in(headers: Mapping[str, str], proof: Proof) -> str | None:
 
 def _cause_of(error: json.JSONDecodeError) -> str:
     """Describe a JSON syntax error and its position, quoting at most one character of the payload."""
-    came, before = error.doc[error.pos : error.pos + 1], error.doc[: error.pos].rstrip()
+    came = error.doc[error.pos : error.pos + 1]
+    before = error.doc[: error.pos].rstrip()
     if "trailing comma" in error.msg or (came in {"}", "]"} and before.endswith(",")):
         cause = "trailing ',' before a closing bracket"
     else:

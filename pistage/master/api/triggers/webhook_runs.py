@@ -141,7 +141,8 @@ class DeliveryRuns(Frozen, kw_only=False):
         if reason is not None:
             return DeliveryResponse(202, {"skipped": reason.encode("utf-8", "replace").decode()})
         self.refuse_unless_space()
-        given, names = inputs_from(known.webhook, payload), tuple(known.webhook.inputs)
+        given = inputs_from(known.webhook, payload)
+        names = tuple(known.webhook.inputs)
         is_of_stranger = is_untrusted(known.webhook, payload, accepted.event)
         submission = Submission(
             known.source, known.action, given, is_stored=True, from_payload=names, has_untrusted_trigger=is_of_stranger
@@ -150,7 +151,8 @@ class DeliveryRuns(Frozen, kw_only=False):
         if isinstance(planned, PistageError):
             hidden = PistageError(planned.code, "the pipeline is rejected; members can see why with pistage plan")
             raise hidden if "has_private_files" in planned.details else planned
-        plan, text = planned[0].plan, planned[1]
+        plan = planned[0].plan
+        text = planned[1]
         if is_of_stranger and plan.has_private_files:
             raise PistageError(Code.INVALID, "an untrusted run cannot call a private repository")
         are_apart = is_of_stranger and self.replica.command_version >= versions.CONTRIBUTOR_ISOLATION_SINCE

@@ -99,7 +99,8 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
     start a run, `changes` filters pushes by changed files, and `untrusted` marks deliveries from external contributors.
     If `secret` is omitted for a new or `stopped` webhook, one is generated and shown only in this response.""")
     async def put(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         if (problem := problem_of_name(name)) is not None:
             raise PistageError(Code.INVALID, f"the name of the webhook {problem}", hint="give it another name")
         sent = await bodies.read(request, WebhookBody, expected=_EXPECTED)
@@ -117,7 +118,8 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
         if errors := [one for one in odd if one.severity == "error"]:
             raise _refusal(errors[0].message, errors[0].hint, map(finding_view, odd))
         warnings = [*map(finding_view, odd), *await self._refuse_unless_runnable(sent, webhook, project)]
-        secret_if_new, owner = secrets.token_urlsafe(32), self.callers.owner_of(request)
+        secret_if_new = secrets.token_urlsafe(32)
+        owner = self.callers.owner_of(request)
         is_renewed = await self._needs_new_secret(project, name, sent.secret)
         is_exact = self.replica.command_version > versions.FIRST
         source = await self.given_values.take_passwords(sent.definition or "", project, owner)
@@ -142,7 +144,8 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
     @Route("DELETE", "/api/v1/webhooks/{name}", Permission.EDITOR, By.LEADER, answers={204: None})
     @summary("Delete a webhook and its secret; its runs stay.")
     async def delete(self, request: web.Request) -> web.Response:
-        project, name = self.callers.project_of(request), request.match_info["name"]
+        project = self.callers.project_of(request)
+        name = request.match_info["name"]
         await self.replica.propose(DeleteWebhook(project=project, name=name))
         return web.Response(status=204)
 

@@ -35,12 +35,14 @@ async def unknown_approvers(snapshot: Snapshot, project: str, by: Iterable[str],
 def _warning(approver: str, known: set[str], owner: str | None, project: str, path: str) -> Finding:
     """Word the warning. `owner` is the user who is linked to an account with the login `approver`, if any."""
     if approver.startswith(GROUP):
-        why, hint = "no runner of the project is in that group", "its members become known when they log in"
+        why = "no runner of the project is in that group"
+        hint = "its members become known when they log in"
     else:
         why = "no person of that name is a runner of the project"
         hint = f"if the name is right: pistage member add {approver} --role runner --project {project}"
     near = closest_match(approver, known)
-    message, hint = f"unknown approver {approver!r}: {why}", f"did you mean {near!r}?" if near else hint
+    message = f"unknown approver {approver!r}: {why}"
+    hint = f"did you mean {near!r}?" if near else hint
     if owner is not None:
         hint = f"did you mean {owner!r}, the user who is linked to the account {approver}?"
     return Finding(severity="warning", code="no-approver", message=message, hint=hint, path=path)

@@ -49,7 +49,8 @@ async def add_failures(snapshot: Snapshot, head: Row, tasks: Sequence[ExplainedT
     summaries = _latest(await test_reports(snapshot, head["id"]))
     has_tests = any(summaries.get(task["name"], {}).get("failures") for task in failed)
     baseline = await _load_baseline(snapshot, head) if has_tests else None
-    callers, matrices = await callers_in(snapshot, head["id"]), {one.name for one in plan.tasks if one.matrix}
+    callers = await callers_in(snapshot, head["id"])
+    matrices = {one.name for one in plan.tasks if one.matrix}
     for task in failed:
         [row] = await task_queries.tasks_to_show(snapshot, head["id"], task["name"])
         spec: Task = codec.from_json(Task, row["spec"])
@@ -60,7 +61,8 @@ async def add_failures(snapshot: Snapshot, head: Row, tasks: Sequence[ExplainedT
         only = declared if spec.split else task["name"]  # without the cluster's timings, a job would get other files
         for item in calls_around(declared, callers):
             if callers.get(item) in matrices:  # an item that is made during the run can only be selected as a whole
-                declared, only = callers[item], item
+                declared = callers[item]
+                only = item
         # A local run would not repeat a failure that came before the first step, such as that of the checkout.
         has_run = bool(step) or any(one["started_at"] is not None for one in steps.get(attempt["id"], {}).values())
         task["failure"] = TaskFailure(
@@ -92,10 +94,13 @@ class _Baseline(Frozen):
 
     def results_of(self, task: str, summary: Mapping[str, Any]) -> Iterator[DefaultBranchResult]:
         """Compare each test that failed in `task`, whose report is `summary`, with the same task on the branch."""
-        title, same, is_complete = None, {}, False
+        title = None
+        same = {}
+        is_complete = False
         for run in self.compared:
             if same := counterparts(run.summaries, task, summary):
-                title, is_complete = run.title, is_conclusive(same, run.succeeded)
+                title = run.title
+                is_complete = is_conclusive(same, run.succeeded)
                 break
         failing = {failure["name"] for one in same.values() for failure in one["failures"]}
         flaky = flaky_runs(self.runs, [row for row in self.reports if row["task"] == task or row["task"] in same])
@@ -109,7 +114,8 @@ class _Baseline(Frozen):
 
 
 async def _load_baseline(snapshot: Snapshot, head: Row) -> _Baseline | None:
-    project, name = head["project"], head["name"]
+    project = head["project"]
+    name = head["name"]
     if (branch := await statistics_queries.default_branch(snapshot, project, name)) is None:
         return None
     runs = await statistics_queries.last_runs(snapshot, project, name, branch, _FLAKY_RUNS)

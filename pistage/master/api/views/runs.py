@@ -299,7 +299,8 @@ def _task(
     waiting, is_placeable = waits.get(row["position"], ("", True))
     state = State.RUNNING if row["is_split"] and row["state"] == State.PENDING else row["state"]
     if row["unplaced_at"] is not None:
-        state, waiting = State.QUEUED, sentence_of(row["reason"])
+        state = State.QUEUED
+        waiting = sentence_of(row["reason"])
     elif waiting and Reason.load(row["reason"]).code is ReasonCode.WAITS_FOR_PROVIDER:
         waiting = f"{sentence_of(row['reason'])}; {waiting}"
     return {

@@ -28,7 +28,9 @@ from pistage.core.statistics import ReportOfRun, Timing
 from pistage.master.api.views.triggers import next_times
 from pistage.master.state.timestamps import rfc3339
 
-_TASKS_SHOWN, _STEPS_SHOWN, _TESTS_SHOWN = 100, 10, 20
+_TASKS_SHOWN = 100
+_STEPS_SHOWN = 10
+_TESTS_SHOWN = 20
 # A run that skipped its deployment counts as a success without a duration, since it is unusually short.
 _PASSED = Timing(state=State.SUCCEEDED, took_ms=None)
 
@@ -194,13 +196,15 @@ def _mean_phases_s(executions: Sequence[Sequence[PhaseInterval]]) -> dict[str, f
 
 
 def _task_in_run(task: Row) -> TaskInRun:
-    took_ms, is_hit = _timing(task).took_ms, task["reuse_state"] == "hit"
+    took_ms = _timing(task).took_ms
+    is_hit = task["reuse_state"] == "hit"
     return {"id": task["run_id"], "state": task["state"], "took_s": took_ms and took_ms / 1000, "is_hit": is_hit}
 
 
 def _reuse_counts(tasks: Sequence[Row]) -> ReuseCounts | None:
     states = [task["reuse_state"] for task in tasks]
-    hits, misses = states.count("hit"), states.count("miss")
+    hits = states.count("hit")
+    misses = states.count("miss")
     saved_s = sum(max(0, task["saved_ms"] or 0) for task in tasks) / 1000
     return {"hits": hits, "misses": misses, "saved_s": saved_s} if hits or misses else None
 
@@ -228,7 +232,8 @@ def _step_names(spec: str) -> dict[str, tuple[str, int]]:
     steps with the same name.
     """
     task: Task | None = codec.from_json_or_none(Task, spec)
-    names, counts = {}, defaultdict[str, int](int)
+    names = {}
+    counts = defaultdict[str, int](int)
     for step in task.steps() if task is not None else ():
         names[step.id] = (step.name, counts[step.name])
         counts[step.name] += 1

@@ -14,7 +14,8 @@ from collections.abc import Callable
 from typing import Final
 
 _FREE: Final = 16  # with up to this many readers, none has to queue
-_SHARE_MOST, _SHARE_LEAST = 0.6, 0.05
+_SHARE_MOST = 0.6
+_SHARE_LEAST = 0.05
 _AT_ONCE: Final = 4  # turns granted per event loop iteration
 _CREDIT_MOST_S: Final = 0.002
 _TURN_S: Final = 30e-6  # the overhead of a turn
@@ -33,14 +34,18 @@ class FairShare:
     def __init__(
         self, clock: Callable[[], float] = time.monotonic, cpu: Callable[[], float] = time.process_time
     ) -> None:
-        self._clock, self._cpu = clock, cpu
+        self._clock = clock
+        self._cpu = cpu
         self._queue: TurnQueue = deque()
         self._granted = 0
         self._is_scheduled = False
         self._began = 0.0
-        self._credit_s, self._credit_at = _CREDIT_MOST_S, clock()
+        self._credit_s = _CREDIT_MOST_S
+        self._credit_at = clock()
         self._busy = 0.0  # fraction of one core used by other work
-        self._window_at, self._window_cpu, self._window_s = clock(), cpu(), 0.0
+        self._window_at = clock()
+        self._window_cpu = cpu()
+        self._window_s = 0.0
         self.readers = 0  # number of active readers, set by the caller
 
     @property
@@ -136,4 +141,6 @@ class FairShare:
             busy = max(0.0, cpu - self._window_cpu - self._window_s) / window
             # Agents send in bursts, so back off immediately when the load rises, and recover slowly.
             self._busy = max(busy, self._busy * 0.5 ** (window / _CALM_S))
-            self._window_at, self._window_cpu, self._window_s = now, cpu, 0.0
+            self._window_at = now
+            self._window_cpu = cpu
+            self._window_s = 0.0

@@ -21,7 +21,8 @@ class MissingOutput(Frozen, kw_only=False):
 
 def missing_of(record: FrameRecord) -> MissingOutput | None:
     """Return the notice to show users if this log index record marks missing output, otherwise None."""
-    reason, count = record.gap, record.length or None
+    reason = record.gap
+    count = record.length or None
     if reason is None:
         return None
     if reason is GapReason.LIMIT and count is None:

@@ -58,7 +58,8 @@ class _BackwardSearch:
     """
 
     def __init__(self, directory: Path, before: int) -> None:
-        self._directory, self._before = directory, before
+        self._directory = directory
+        self._before = before
         self.last: dict[StreamKey, FrameRecord] = {}
         self.line_starts: dict[StreamKey, LineStart] = {}
 

@@ -99,17 +99,21 @@ class LineSplitter:
             self._restart(open_line, piece.record.place)
             yield piece
             return
-        number, start, record = piece.lines, 0, piece.record
+        number = piece.lines
+        start = 0
+        record = piece.record
         open_line.record = record
         end = data.find(b"\n")
         if end >= 0 and open_line.length:
             self._add(open_line, data[:end])
             yield self._line(open_line, number)
-            number, start = number + 1, end + 1
+            number = number + 1
+            start = end + 1
             end = data.find(b"\n", start)
         while end >= 0:
             yield LineSpan(number, piece.source, record, piece.place + start, end - start, data[start:end])
-            number, start = number + 1, end + 1
+            number = number + 1
+            start = end + 1
             end = data.find(b"\n", start)
         if start:
             self._restart(open_line, piece.place + start)
@@ -137,7 +141,9 @@ class LineSplitter:
 
     def _restart(self, open_line: _OpenLine, place: int) -> None:
         self._held_bytes -= len(open_line.data or b"")
-        open_line.place, open_line.length, open_line.data = place, 0, b""
+        open_line.place = place
+        open_line.length = 0
+        open_line.data = b""
 
     def _add(self, open_line: _OpenLine, data: bytes) -> None:
         open_line.length += len(data)

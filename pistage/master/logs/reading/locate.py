@@ -214,7 +214,8 @@ class SelectionLayout:
         The query's time range is applied too. `source` is the run's position among the runs being read, and `number` is
         the group's position in that run's log index.
         """
-        part, query = self._sums[source][number], self._selection.query
+        part = self._sums[source][number]
+        query = self._selection.query
         if part.at_max < query.since or part.at_min >= query.until:
             return 0
         if part.at_min >= query.since and part.at_max < query.until:

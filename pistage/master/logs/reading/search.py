@@ -117,11 +117,15 @@ class _Chunk(Frozen, kw_only=False):
         `places` lists the offsets of the newlines in `data`, in ascending order.
         """
         starts = array("Q", (piece.place - self.place for piece in self.pieces))
-        here, at, count = -1, 0, 0
+        here = -1
+        at = 0
+        count = 0
         for place in places:
             number = bisect_right(starts, place) - 1
             if number != here:
-                here, at, count = number, starts[number], 0
+                here = number
+                at = starts[number]
+                count = 0
             count += data.count(b"\n", at, place)
             at = place
             yield _Newline(self.pieces[here], count, self.place + place)
@@ -206,8 +210,12 @@ class LineSearch:
         *,
         before: int | None = None,
     ) -> None:
-        self._pattern, self._searchers, self._files, self._selection = pattern, searchers, files, selection
-        self._start, self._before = start, before
+        self._pattern = pattern
+        self._searchers = searchers
+        self._files = files
+        self._selection = selection
+        self._start = start
+        self._before = before
         self.is_at_limit = False  # the search stopped at `before`, and not at the end of the logs
         self._open_lines: dict[Key, _OpenLine] = {}
         self._held_bytes = 0
@@ -347,7 +355,8 @@ class LineSearch:
                 self._open_lines[key] = _OpenLine(line_start.place, line_start.last, line_start.length, None)
 
     async def _join_lines(self, chunk: _Chunk, found: _ChunkMatches) -> list[_OrderedLine]:
-        source, key = chunk.pieces[0].source, chunk.pieces[0].record.key
+        source = chunk.pieces[0].source
+        key = chunk.pieces[0].record.key
         open_line = self._open_lines[source, key]
         if found.first is None:
             self._extend(open_line, chunk.pieces[-1].record, chunk.size, found.before)
@@ -382,7 +391,8 @@ class LineSearch:
             return
         if data is None or open_line.length > _WHOLE_BYTES_MAX or self._held_bytes + size > _HELD_BYTES_MAX:
             self._held_bytes -= open_line.held_bytes
-            open_line.held, open_line.held_bytes = None, 0
+            open_line.held = None
+            open_line.held_bytes = 0
         else:
             self._held_bytes += size
             open_line.held_bytes += size
@@ -488,7 +498,8 @@ class _SearchTask:
 
 
 def _end_of(batch: PieceBatch, start: int, bytes_max: int) -> int:
-    end, size = start, 0
+    end = start
+    size = 0
     while end < len(batch) and (size := size + batch[end].kept) <= bytes_max:
         end += 1
     return max(end, start + 1)

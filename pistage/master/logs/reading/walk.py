@@ -180,7 +180,8 @@ class RecordWalk(Mutable, kw_only=False):
         batch: PieceBatch = []
         query = self.selection.query
         is_timed = query.is_timed and not self.has_all_times
-        skip, inner = skipped.skip, skipped.inner
+        skip = skipped.skip
+        inner = skipped.inner
         for here, record in enumerate(records, number):
             if not record.is_barrier and self.selection.includes(source, record.key):
                 if not is_timed or query.includes_time(record.at):
@@ -273,7 +274,8 @@ async def with_data(
         start = 0
         while start < len(batch):
             end = _end_of(batch, start, bytes_max)
-            directory, some = files.of(selection.sources[batch[start].source]), batch[start:end]
+            directory = files.of(selection.sources[batch[start].source])
+            some = batch[start:end]
             # Not assigned to a variable, so that the suspended generator does not hold the data in memory for a slow
             # reader.
             yield list(zip(some, await files.do(partial(read_pieces, directory, some)), strict=True))
@@ -281,7 +283,8 @@ async def with_data(
 
 
 def _end_of(batch: PieceBatch, start: int, bytes_max: int) -> int:
-    end, size = start, 0
+    end = start
+    size = 0
     while end < len(batch) and batch[end].source == batch[start].source:
         size += batch[end].kept
         if size > bytes_max and end > start:

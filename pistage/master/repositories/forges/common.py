@@ -86,7 +86,8 @@ class ClosedPull(Model):
     @property
     def pushes(self) -> list[Push]:
         ref = BRANCHES + (self.target_branch if self.base is None else self.base.ref)
-        commit, people = self.commit, ((self.user, True), (self.merged_by, False))
+        commit = self.commit
+        people = ((self.user, True), (self.merged_by, False))
         return [
             Push(ref=ref, after=commit, account=who.account, is_author=has) for who, has in people if who and commit
         ]
@@ -124,10 +125,14 @@ class ListedPull(ClosedPull):
     @property
     def merged(self) -> MergedPullRequest | None:
         if self.head is None or self.base is None:
-            branch, base, head = self.source_branch, self.target_branch, self.sha or ""
+            branch = self.source_branch
+            base = self.target_branch
+            head = self.sha or ""
             is_own = self.source_project_id is not None and self.source_project_id == self.target_project_id
         else:
-            branch, base, head = self.head.branch, self.base.ref, self.head.sha
+            branch = self.head.branch
+            base = self.base.ref
+            head = self.head.sha
             is_own = self.head.repo not in (None, _Repository()) and self.head.repo == self.base.repo
         about = PullRequest(number=self.number, branch=branch, base=base, is_fork=not is_own)
         commit = self.commit or ""
@@ -176,7 +181,10 @@ class RestRepository:
     _COMMENT_WRITES_MAX: ClassVar[Mapping[int, int]] = {}  # see `ForgeHttp.count_write`
 
     def __init__(self, http: ForgeHttp, path: str, url: str, credentials: ForgeCredentials) -> None:
-        self._http, self._path, self.url, self._credentials = http, path, url, credentials
+        self._http = http
+        self._path = path
+        self.url = url
+        self._credentials = credentials
         self.queue = http.queue
 
     def commit_url(self, commit: str) -> str:
@@ -312,7 +320,9 @@ class RestRepository:
 
     async def _fetch_newest(self, kind: type[T], below: str, pages: int, size: int = 0) -> list[T]:
         """Fetch the first `pages` pages of a list that may be arbitrarily long."""
-        name, size, items = self._PAGE_SIZE[0], size or self._PAGE_SIZE[1], list[T]()
+        name = self._PAGE_SIZE[0]
+        size = size or self._PAGE_SIZE[1]
+        items = list[T]()
         for number in range(1, pages + 1):
             path = f"{self._path}{below}{name}={size}&page={number}"
             # The type is built at run time, so the type checker cannot verify it.

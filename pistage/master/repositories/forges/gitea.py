@@ -152,14 +152,16 @@ class GiteaApi:
         return None
 
     async def fetch_repositories(self) -> Sequence[ForgeLocation]:
-        path, token = "/repos/search?sort=id&limit=50", self._credentials.token
+        path = "/repos/search?sort=id&limit=50"
+        token = self._credentials.token
         with suppress(ForgeRefusalError):  # without the scope read:user, the list has every public repository too
             path += f"&uid={(await self._http.fetch(ForgeItem, '/user', token)).id}"
         return await fetch_wrapped_locations(self._http, path, token)
 
     async def fetch_group_id(self, group: str) -> str:
         organization, _, team = group.partition(":")
-        path, token = f"/orgs/{quote(organization, safe='')}", self._credentials.token
+        path = f"/orgs/{quote(organization, safe='')}"
+        token = self._credentials.token
         if not team:
             return str((await self._http.fetch(ForgeItem, path, token)).id)
         for one in await self._http.fetch_all(_Team, f"{path}/teams?limit=50", token, per_page=50, most=_TEAMS_MAX):
@@ -248,7 +250,8 @@ class _Repository(RestRepository):
         return await self._http.fetch(_About, self._path, await self._token())
 
     def _opened(self, pull: _Pull) -> list[OpenPullRequest]:
-        head, base = pull.head, pull.base
+        head = pull.head
+        base = pull.base
         about = PullRequest(
             number=pull.number,
             branch=head.ref if pull.has_branch else head.label,

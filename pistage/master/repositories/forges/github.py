@@ -84,7 +84,9 @@ class _Activity(Model):
 
     @property
     def push(self) -> Push:
-        before, after, account = commit_in(self.before), commit_in(self.after), (self.actor or ForgeUser()).account
+        before = commit_in(self.before)
+        after = commit_in(self.after)
+        account = (self.actor or ForgeUser()).account
         at = None if before and after else round(1000 * self.timestamp.timestamp())
         return Push(ref=self.ref, before=before, after=after, account=account, at=at)
 
@@ -102,7 +104,8 @@ class GitHubApi:
         self._http = ForgeHttp(
             session, api_url_of(forge.url), forge.authority, headers=API_VERSION, is_unchanged_free=True
         )
-        self._url, self._credentials = forge.url, credentials
+        self._url = forge.url
+        self._credentials = credentials
         self._app: GitHubApp | None = None
         self._by_owner: defaultdict[str, ForgeHttp] = defaultdict(self._http.with_own_limit)
         if forge.app_id:
@@ -178,7 +181,8 @@ class _Repository(RestRepository):
         self, http: ForgeHttp, path: str, forge_url: str, credentials: ForgeCredentials, app: GitHubApp | None
     ) -> None:
         super().__init__(http, f"/repos/{path}", f"{forge_url}/{path}", credentials)
-        self._name, self._app = path, app
+        self._name = path
+        self._app = app
 
     async def fetch_access(self) -> ForgeAccess:
         if self._app is not None:

@@ -75,7 +75,9 @@ class GitHubApp:
     """
 
     def __init__(self, http: ForgeHttp, app_id: str, key: str) -> None:
-        self._http, self._app_id, self._key = http, app_id, _key_in(key)
+        self._http = http
+        self._app_id = app_id
+        self._key = _key_in(key)
         self._tokens: dict[tuple[str, bool], _CachedToken] = {}
         self._fetching: defaultdict[tuple[str, bool], asyncio.Lock] = defaultdict(asyncio.Lock)
 
@@ -89,10 +91,12 @@ class GitHubApp:
 
     async def fetch_repositories(self, clients: Mapping[str, ForgeHttp]) -> list[ForgeLocation]:
         """Return the repositories of all installations. `clients` has the HTTP client of each lowercase account."""
-        found, path = list[ForgeLocation](), "/app/installations?per_page=100"
+        found = list[ForgeLocation]()
+        path = "/app/installations?per_page=100"
         for one in await self._http.fetch_all(_Installation, path, self._jwt(), per_page=100, most=_INSTALLATIONS_MAX):
             if one.account and one.account.login and not one.suspended_at:
-                where, scope = f"/app/installations/{one.id}/access_tokens", {"permissions": {"metadata": "read"}}
+                where = f"/app/installations/{one.id}/access_tokens"
+                scope = {"permissions": {"metadata": "read"}}
                 token = (await self._http.fetch(_Token, where, self._jwt(), scope)).token
                 http = clients[one.account.login.lower()]
                 found += await fetch_wrapped_locations(http, "/installation/repositories?per_page=100", token)
@@ -103,7 +107,8 @@ class GitHubApp:
         found = await self._http.fetch(_OrganizationInstallation, f"/orgs/{organization}/installation", self._jwt())
         if not team:
             return str(found.account.id)
-        where, scope = f"/app/installations/{found.id}/access_tokens", {"permissions": {"members": "read"}}
+        where = f"/app/installations/{found.id}/access_tokens"
+        scope = {"permissions": {"members": "read"}}
         token = (await self._http.fetch(_Token, where, self._jwt(), scope)).token
         return str((await self._http.fetch(ForgeItem, f"/orgs/{organization}/teams/{team}", token)).id)
 
@@ -161,7 +166,8 @@ class GitHubApp:
 
     async def _token(self, path: str, *, is_for_git: bool) -> _Token:
         async with self._fetching[path, is_for_git]:
-            known, now = self._tokens.get((path, is_for_git)), time.time()
+            known = self._tokens.get((path, is_for_git))
+            now = time.time()
             if known is None or not known.asked_at <= now < known.usable_until:
                 known = await self._fetch_new(path, is_for_git=is_for_git)
             elif now >= max(known.asked_at + _KEPT_S, known.retry_at):
@@ -180,7 +186,8 @@ class GitHubApp:
             return replace(known, retry_at=time.time() + _RENEWAL_PAUSE_S)
 
     async def _fetch_new(self, path: str, *, is_for_git: bool) -> _CachedToken:
-        asked, now = {"repositories": [path.partition("/")[2]]}, time.time()
+        asked = {"repositories": [path.partition("/")[2]]}
+        now = time.time()
         token = await self._create(path, asked | {"permissions": {"contents": "read"}} if is_for_git else asked)
         expires_at = token.expires_at.timestamp() if token.expires_at else now + _LIFE_S
         return _CachedToken(token=token, asked_at=now, usable_until=expires_at - _DRIFT_S)

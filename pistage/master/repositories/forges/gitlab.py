@@ -90,8 +90,10 @@ class _Event(Model):
     def pushes(self) -> list[Push]:
         if (pushed := self.push_data) is None or pushed.ref is None:
             return []
-        ref, after = (TAGS if pushed.ref_type == "tag" else BRANCHES) + pushed.ref, commit_in(pushed.commit_to)
-        before, account = commit_in(pushed.commit_from), (self.author or ForgeUser()).account
+        ref = (TAGS if pushed.ref_type == "tag" else BRANCHES) + pushed.ref
+        after = commit_in(pushed.commit_to)
+        before = commit_in(pushed.commit_from)
+        account = (self.author or ForgeUser()).account
         at = None if before and after else round(1000 * self.created_at.timestamp())
         return [Push(ref=ref, before=before, after=after, account=account, at=at)]
 

@@ -117,7 +117,10 @@ class ForgeHttp:
         is_unchanged_free: bool = False,
     ) -> None:
         self._headers = dict(headers or {})
-        self._session, self._url, self._tls, self._monotonic_s = session, url, forge_ssl_context(authority), monotonic_s
+        self._session = session
+        self._url = url
+        self._tls = forge_ssl_context(authority)
+        self._monotonic_s = monotonic_s
         self._origin = str(URL(url).origin())
         self.queue = RequestQueue(monotonic_s, is_unchanged_free=is_unchanged_free)
         self._pages = BoundedCache[_Page](_PAGES_BYTES_MAX)
@@ -165,7 +168,8 @@ class ForgeHttp:
         Raises PistageError `too_large` if there are more than `most` items.
         """
         pages: list[Sequence[Item]] = []
-        count, has_next = 0, True
+        count = 0
+        has_next = True
         while has_next:
             page = await self._fetch_page(kind, f"{path}&page={len(pages) + 1}", token)
             pages.append(page.items)
@@ -223,7 +227,8 @@ class ForgeHttp:
 
     async def _exchange(self, method: str, path: str, headers: Mapping[str, str], body: object) -> _Answer:
         """Send one request when the queue admits it, and return the response, whatever its status."""
-        url, requester = URL(self._url + path, encoded=True), Requester.current()
+        url = URL(self._url + path, encoded=True)
+        requester = Requester.current()
         try:
             async with requester.waiting(), asyncio.timeout(_ANSWER_S), self.queue.slots[requester.priority]:
                 if left_s := self.queue.wait_s(requester.priority):
@@ -244,7 +249,8 @@ class ForgeHttp:
         """Return what replaces `old` in a path, if `answer` says that its repository has moved on this server."""
         below = _named(old.string[old.end() :])
         if answer.status == 405:  # GitLab redirects only GET requests
-            below, answer = "", await self._exchange("GET", old[0], headers, None)
+            below = ""
+            answer = await self._exchange("GET", old[0], headers, None)
         if answer.status not in {301, 307, 308}:
             return None
         base = URL(self._url)
@@ -291,14 +297,17 @@ class ForgeHttp:
 
         The message of the original `error` is omitted, because that message may name a proxy or quote a response.
         """
-        reason, hint = "the connection broke, or the response was not HTTP", None
+        reason = "the connection broke, or the response was not HTTP"
+        hint = None
         if isinstance(error, aiohttp.ClientConnectorCertificateError):
             message = f"{self._origin} does not answer: its certificate is not trusted"
             return PistageError(Code.UNAVAILABLE, message, remedy=RemedyCode.TRUST_PROVIDER_CA.of())
         if isinstance(error, aiohttp.ClientHttpProxyError | aiohttp.ClientProxyConnectionError):
-            reason, hint = reason_of_fault(error), "check HTTPS_PROXY and NO_PROXY on the masters"
+            reason = reason_of_fault(error)
+            hint = "check HTTPS_PROXY and NO_PROXY on the masters"
         elif isinstance(error, aiohttp.ClientConnectorError):
-            reason, hint = "the connection to its host failed", "the masters must reach it at this address"
+            reason = "the connection to its host failed"
+            hint = "the masters must reach it at this address"
         elif isinstance(error, TimeoutError):
             reason = f"no answer within {_ANSWER_S:g} s"
         return PistageError(Code.UNAVAILABLE, f"{self._origin} does not answer: {reason}", hint=hint)
@@ -345,7 +354,8 @@ def _said_in(body: bytes, token: str) -> str:
 
 def _pause_after(answer: _Answer, said: str) -> float:
     """Return how many seconds to pause requests after this response, according to its rate limit headers."""
-    headers, is_refused = answer.headers, answer.status in {403, 429}
+    headers = answer.headers
+    is_refused = answer.status in {403, 429}
     pause_s = _number_in(headers, "Retry-After") if is_refused else None
     if pause_s is None and _limit_in(headers, "Remaining") == 0:
         pause_s = _PAUSE_S if (reset_in_s := _reset_in(headers)) is None else reset_in_s

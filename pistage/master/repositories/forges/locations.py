@@ -47,9 +47,11 @@ async def fetch_locations(http: ForgeHttp, path: str, token: str) -> list[ForgeL
 
 async def fetch_wrapped_locations(http: ForgeHttp, path: str, token: str) -> list[ForgeLocation]:
     """Return the active repositories of a list whose pages are objects instead of arrays."""
-    found, number = list[LocatedRepository](), 1
+    found = list[LocatedRepository]()
+    number = 1
     while page := (await http.fetch(_WrappedPage, f"{path}&page={number}", token)).repositories:
-        found, number = found + page, number + 1
+        found = found + page
+        number = number + 1
         if len(found) > limits.REPOSITORIES_MAX:
             raise PistageError(Code.TOO_LARGE, f"the Git provider lists over {limits.REPOSITORIES_MAX} repositories")
     return _active(found)

@@ -72,7 +72,8 @@ class Requester:
     @asynccontextmanager
     async def waiting(self) -> AsyncIterator[None]:
         """Run one request in the block. Raise PistageError `unavailable` if it is abandoned."""
-        now_s, timeout = asyncio.get_running_loop().time, asyncio.timeout(self._patience_s)
+        now_s = asyncio.get_running_loop().time
+        timeout = asyncio.timeout(self._patience_s)
         if not self.is_cut_short:
             try:
                 async with timeout:
@@ -106,12 +107,14 @@ class RequestQueue:
     """
 
     def __init__(self, monotonic_s: Callable[[], float] = time.monotonic, *, is_unchanged_free: bool = False) -> None:
-        self._monotonic_s, self.is_unchanged_free = monotonic_s, is_unchanged_free
+        self._monotonic_s = monotonic_s
+        self.is_unchanged_free = is_unchanged_free
         self.slots = {priority: asyncio.Semaphore(REQUESTS_AT_ONCE) for priority in RequestPriority}
         self._paused_until_s = dict.fromkeys(RequestPriority, 0.0)
         self._reported: RateLimit | None = None
         self._period_s = 0.0  # the longest time until a reset so far; providers do not report the period itself
-        self._polls, self._next_poll_at_s = asyncio.Semaphore(REQUESTS_AT_ONCE), -float("inf")
+        self._polls = asyncio.Semaphore(REQUESTS_AT_ONCE)
+        self._next_poll_at_s = -float("inf")
         #: The times of the latest writes of polls. The queues of one App share them.
         self.poll_writes_s = deque([-float("inf")] * _POLL_WRITES_A_MINUTE, _POLL_WRITES_A_MINUTE)
 
@@ -125,7 +128,8 @@ class RequestQueue:
 
     def wait_s(self, priority: RequestPriority) -> float:
         """Return for how long requests of a priority must not be sent."""
-        until_s, known = self._paused_until_s[priority], self.rate_limit
+        until_s = self._paused_until_s[priority]
+        known = self.rate_limit
         if known is not None and known.remaining <= _RESERVES[priority] * known.limit:
             until_s = max(until_s, known.reset_at_s)
         return max(0.0, until_s - self._monotonic_s())

@@ -60,7 +60,8 @@ async def assignments(
     """
     if not attempt_ids:
         return [], []
-    messages, ends = [], []
+    messages = []
+    ends = []
     for row in await snapshot.rows(_ASSIGNMENTS, (json.dumps(attempt_ids),)):
         made = await _assignment_or_end(snapshot, row, url_of_run)
         if isinstance(made, Result):
@@ -118,7 +119,8 @@ WHERE run.id = ? AND run.debugged IS NULL AND run.git_event IS NOT 'manual'
 
 async def _with_build_storage(snapshot: Snapshot, assign: wire.Assign, row: Row) -> wire.Assign:
     """Tell the agent where the layers and the images of a task's builds are kept."""
-    task, is_current = assign.task, bool(row["has_images"]) and _has(row["info"], Feature.STORED_IMAGES)
+    task = assign.task
+    is_current = bool(row["has_images"]) and _has(row["info"], Feature.STORED_IMAGES)
     if task.renews_layers and not is_current:  # without a data root, an older agent builds every layer too
         return replace(assign, task=replace(task, renews_layers=False))
     if any(step.build and step.build.cache.text != "false" for step in task.steps()):
@@ -157,12 +159,14 @@ async def _used_volumes(snapshot: Snapshot, row: Row, assign: wire.Assign) -> tu
     """Return the volumes of an attempt that a finished task has mounted, unless it cleans up after their loss."""
     if row["runs_without_volumes"]:
         return ()
-    wanted, used = mounted_volumes(_task_from(row["spec"]).containers), set[str]()
+    wanted = mounted_volumes(_task_from(row["spec"]).containers)
+    used = set[str]()
     external = {one.name for one in _plan_from(row["plan"]).volumes if one.is_external}
     for spec, started in await snapshot.rows(_STARTED_STEPS, (assign.run_id, row["gang"])):
         if used == wanted:
             break
-        task, step_ids = _task_from(spec), json.loads(started)
+        task = _task_from(spec)
+        step_ids = json.loads(started)
         if contexts := [task.context_of(step) for step in task.steps() if step.id in step_ids]:
             shared = wanted if task.item == assign.task.item else wanted & external
             used |= shared & mounted_volumes([*contexts, *task.services])
@@ -214,7 +218,8 @@ ORDER BY asked.key
 
 
 def _assignment(row: Row) -> wire.Assign:
-    head, task = _plan_from(row["plan"]), with_runtime_values(_task_from(row["spec"]), json.loads(row["late"] or "[]"))
+    head = _plan_from(row["plan"])
+    task = with_runtime_values(_task_from(row["spec"]), json.loads(row["late"] or "[]"))
     task = replace(task, called_by=None, item=task.item if task.has_storage else 0)  # older agents know neither
     if task.matrix is not None and task.matrix.computed:  # only the leader reads it
         task = replace(task, matrix=replace(task.matrix, computed=()))
@@ -233,7 +238,8 @@ def _assignment(row: Row) -> wire.Assign:
     if row["is_untrusted"]:
         task = with_shared_mounts_read_only(task, head.volumes)
     if head.scheduled is not None and not _has(row["info"], Feature.DAYS if head.scheduled.day else Feature.DATES):
-        task, head = with_date_exported(task, head.scheduled), replace(head, scheduled=None)
+        task = with_date_exported(task, head.scheduled)
+        head = replace(head, scheduled=None)
     elif task.reuse is not None and not _has(row["info"], Feature.DATED_REUSE):
         task = with_exports(task, date_variables(task, head.scheduled, head.git))
     return wire.Assign(

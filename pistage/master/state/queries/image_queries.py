@@ -68,7 +68,8 @@ async def find_image(snapshot: Snapshot, attempt: StoringAttempt, digest: str) -
 
     Raises PistageError `not_found`, which does not reveal whether another owner has the image.
     """
-    own, name = await images_of_run(snapshot, attempt.run_id), image_artifact(digest, is_private=False)
+    own = await images_of_run(snapshot, attempt.run_id)
+    name = image_artifact(digest, is_private=False)
     if bundle := own.get(image_artifact(digest, is_private=True)):
         return FoundImage(bundle=bundle, is_private=True)
     owner = (attempt.project, attempt.is_untrusted, attempt.stranger)

@@ -151,7 +151,8 @@ def _distinct(items: list[tuple[Problem, str]]) -> list[Problem]:
         for one, test in items
         if one["test"] or (one["task"], one["file"], one["line"], one["severity"]) not in places
     ]
-    namesakes, first = Counter[object](), dict[object, int]()
+    namesakes = Counter[object]()
+    first = dict[object, int]()
     for at, (one, test) in enumerate(items):
         namesakes[one["task"], test] += 1
         if one["test"] and (known := first.setdefault((test, namesakes[one["task"], test]), at)) != at:
@@ -161,7 +162,8 @@ def _distinct(items: list[tuple[Problem, str]]) -> list[Problem]:
 
 @reads_details
 async def _failed_task(snapshot: Snapshot, run_id: str, row: Row) -> FailedTask:
-    attempt, step = await snapshot.row(_FAILED_ATTEMPT, (run_id, row["position"])), None
+    attempt = await snapshot.row(_FAILED_ATTEMPT, (run_id, row["position"]))
+    step = None
     if attempt is not None and (spec := codec.from_json_or_none(Task, attempt["spec"])):
         step = first_failed_step_of(
             spec, attempt, {one["id"]: one for one in await snapshot.rows(_STEPS, (attempt["id"],))}
@@ -178,7 +180,9 @@ async def _failed_task(snapshot: Snapshot, run_id: str, row: Row) -> FailedTask:
 
 
 def _problem(task: str, item: dict[str, Any], commit: Row | None) -> Problem:
-    file, line, url = item.get("file") or None, item.get("line"), None
+    file = item.get("file") or None
+    line = item.get("line")
+    url = None
     if file and commit is not None:
         url = file_url(ForgeKind(commit["kind"]), commit["url"] or "", commit["git_commit"], file, line)
     return {

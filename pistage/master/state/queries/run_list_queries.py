@@ -74,7 +74,8 @@ async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor:
     The query uses the SQL index on pipeline name or on run state if either narrows the search enough. Otherwise it
     uses the index on actor, owner, queue or trigger, or else that on project.
     """
-    also, actors = _conditions_of(wanted, cursor), []
+    also = _conditions_of(wanted, cursor)
+    actors = []
     if wanted.actor is not None:
         logins = await logins_of(snapshot, wanted.project, wanted.actor)
         pushers = {repository: f"@{login.lower()}" for repository, login in logins.items()}
@@ -141,7 +142,8 @@ async def _newest_of_commits(
         also.add("git_commit >= ? AND git_commit < ?", git.commit, git.commit + "~")
     if wanted.name_part is not None:
         also.add(_HAS_PART, wanted.name_part)
-    events, states = git.events or list(GitEvent), wanted.states or list(State)
+    events = git.events or list(GitEvent)
+    states = wanted.states or list(State)
     if git.commit is None and git.pull_request is None:
         keys = [{"git_event": event, "state": state} for event in events for state in states]
         return await _newest_of(snapshot, keys, also, count, source=f"run INDEXED BY {_index_for(git)}")
@@ -253,7 +255,8 @@ async def _newest_of(
 
     Each item maps columns to required values, for example `[{"state": "failed"}, {"state": "cancelled"}]`.
     """
-    parts, values = [], []
+    parts = []
+    values = []
     for one in one_of:
         conditions = " AND ".join([*also.sql, *(f"{column} = ?" for column in one)])
         parts.append(f"FROM {source} WHERE {conditions} ORDER BY id DESC LIMIT ?")

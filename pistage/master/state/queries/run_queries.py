@@ -289,9 +289,11 @@ async def _no_run(snapshot: Snapshot, reference: str, project: str, *, hides_rem
         return PistageError(Code.NOT_FOUND, f"no run {reference!r}", hint=hint)
     titles = ", ".join(one["title"] for one in candidates[:_NAMED_MAX]) + ", …" * (len(candidates) > _NAMED_MAX)
     if len(candidates) > 1:
-        message, hint = f"{reference!r} matches several runs", f"use one of {titles}"
+        message = f"{reference!r} matches several runs"
+        hint = f"use one of {titles}"
     else:
-        message, hint = f"no run {reference!r}", f"did you mean {titles}?" if match else f"the newest run is {titles}"
+        message = f"no run {reference!r}"
+        hint = f"did you mean {titles}?" if match else f"the newest run is {titles}"
     return PistageError(Code.NOT_FOUND, message, hint=hint, details={"candidates": candidates})
 
 

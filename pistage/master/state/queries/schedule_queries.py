@@ -243,7 +243,8 @@ async def load_dates(snapshot: Snapshot, schedule_id: str, schedule: Schedule, f
 
 def _period_in(row: Row, schedule: Schedule, earlier: Sequence[Period]) -> Period:
     recurrence = Recurrence(row["cron"] or schedule.cron, row["timezone"] or schedule.timezone)
-    state, run_id = TimeState(row["state"]), row["run_id"]
+    state = TimeState(row["state"])
+    run_id = row["run_id"]
     if row["since"] is None:
         return replace(inferred_period(row["nominal"], recurrence, earlier), state=state, run_id=run_id)
     return Period(row["since"], row["nominal"], date.fromisoformat(row["day"]), recurrence, state, run_id)

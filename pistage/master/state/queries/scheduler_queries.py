@@ -61,9 +61,11 @@ async def changes(snapshot: Snapshot) -> AsyncIterator[list[Change]]:
         for change in (_attempt_begun(row), AttemptEnded(row["id"]))
     ]
     yield [_attempt_begun(row) for row in await snapshot.rows(_LIVE_ATTEMPTS)]
-    run_id, position = "", -1
+    run_id = ""
+    position = -1
     while rows := await snapshot.rows(_QUEUED_TASKS, (run_id, position, _READ_AT_ONCE)):
-        run_id, position = rows[-1]["run_id"], rows[-1]["position"]
+        run_id = rows[-1]["run_id"]
+        position = rows[-1]["position"]
         tried = {
             (row["run_id"], row["position"]): await snapshot.rows(TRIED_ON, (row["run_id"], row["position"]))
             for row in rows

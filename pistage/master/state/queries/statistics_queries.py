@@ -15,7 +15,9 @@ from pistage.master.state.queries.reuse_queries import SAVED_MS
 from pistage.master.state.queries.run_queries import TIMED_COLUMNS
 
 #: Row limits. If a pipeline exceeds one of them, only its newest runs are examined.
-_TASKS_MAX, _SPECS_MAX, _REPORTS_MAX = 10_000, 200, 300
+_TASKS_MAX = 10_000
+_SPECS_MAX = 200
+_REPORTS_MAX = 300
 _STEPS_MAX: Final = 10_000
 _RUNS_AT_ONCE: Final = 10
 

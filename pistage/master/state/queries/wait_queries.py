@@ -89,10 +89,13 @@ async def schedules_of(snapshot: Snapshot, project: str, pipeline: str) -> list[
 
     Return None if there is certainly none. A repository's pipeline may be unknown until its first run.
     """
-    found, chain, is_certain = list[tuple[Row, str]](), [(pipeline, "")], True
+    found = list[tuple[Row, str]]()
+    chain = [(pipeline, "")]
+    is_certain = True
     for name, path in chain:  # the list grows during the loop
         if repository := await snapshot.row(_REPOSITORY, (project, name)):
-            rows, is_certain = await snapshot.rows(_OF_FILE, (project, name, *repository)), False
+            rows = await snapshot.rows(_OF_FILE, (project, name, *repository))
+            is_certain = False
         elif not (rows := await snapshot.rows(_OF_PIPELINE, (project, name))):
             upstreams = await snapshot.rows(_UPSTREAMS, (project, name))
             chain += [(one, f"/{after_id}{path}") for after_id, one in upstreams if after_id not in path.split("/")]

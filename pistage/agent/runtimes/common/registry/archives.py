@@ -33,7 +33,8 @@ from pistage.core import limits
 from pistage.validation import Model
 from pistage.value import field
 
-_SAVED, _INDEX = "manifest.json", "index.json"
+_SAVED = "manifest.json"
+_INDEX = "index.json"
 _DOCUMENT_BYTES_MAX: Final = 4 * limits.MIB
 _MEMBERS_MAX: Final = 200_000  # further files of a tar archive are ignored
 _PIECE_BYTES: Final = limits.MIB
@@ -43,7 +44,8 @@ class ImageArchives:
     """The archives in the `image_archives` setting. An archive is read again when it changes."""
 
     def __init__(self, paths: Sequence[Path], platform: ImagePlatform) -> None:
-        self._paths, self._platform = paths, platform
+        self._paths = paths
+        self._platform = platform
         self._read: dict[Path, tuple[tuple[int, ...], ImageArchive]] = {}
         self._lock = asyncio.Lock()
 
@@ -97,7 +99,8 @@ class ImageArchive:
         if reference not in self._contents and reference in self._entries:
             entry = self._entries[reference][0]
             if isinstance(entry, _Saved):
-                members, configuration = entry.Layers or [], await run_in_thread(self._read, entry.configuration)
+                members = entry.Layers or []
+                configuration = await run_in_thread(self._read, entry.configuration)
                 blobs = [("", self._place(member)[2]) for member in members]
                 contents = read_contents(configuration, digest_of(configuration), blobs)
             else:

@@ -61,8 +61,11 @@ class AttemptImages(Generic[Image_co]):
         *,
         takes_ids: bool = False,
     ) -> None:
-        self._images, self._assign, self._fetch_login = images, assign, fetch_login
-        self._tags, self._takes_ids = tags, takes_ids
+        self._images = images
+        self._assign = assign
+        self._fetch_login = fetch_login
+        self._tags = tags
+        self._takes_ids = takes_ids
         self.pulls = AttemptPulls() if tags is None else tags.pulls
 
     async def resolve_tags(self) -> None:

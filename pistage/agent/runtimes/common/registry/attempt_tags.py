@@ -35,7 +35,10 @@ class AttemptTags:
     """
 
     def __init__(self, resolver: TagResolver, assign: Assign, notebook: AttemptNotes, fetch_login: FetchLogin) -> None:
-        self._resolver, self._assign, self._notebook, self._fetch_login = resolver, assign, notebook, fetch_login
+        self._resolver = resolver
+        self._assign = assign
+        self._notebook = notebook
+        self._fetch_login = fetch_login
         self.policies = policies_of(assign.task, resolver.default)
         self.pulls = AttemptPulls()
         self._pins: dict[str, str] = {
@@ -83,7 +86,8 @@ class AttemptTags:
             reason = f"image {name} was built without a push by another project, or by a run with other trust"
             raise ExecutionError(FailureClass.PULL, f"{reason}: set `push: true`")
         logins = AttemptLogins(self._assign, self._fetch_login)
-        find_auth, is_remote = partial(logins.login_for, name, auth), self._resolver.source.is_remote
+        find_auth = partial(logins.login_for, name, auth)
+        is_remote = self._resolver.source.is_remote
         try:
             found = await self._resolver.resolve(name, self.policies[name], find_auth, looks_up_missing=is_remote)
         except ExecutionError as failure:

@@ -47,7 +47,9 @@ _TRANSFER_IDLE_S: Final = 15.0  # short, because a transfer on a connection that
 _KNOWN_MAX: Final = 256  # cache size; the oldest entry is evicted first
 #: Cache lifetimes for tags, digests and failures. They are finite because a tag may move and credentials may be
 #: revoked. A failure is cached only briefly, so that callers that waited for the same request share it.
-_TAG_KNOWN_S, _DIGEST_KNOWN_S, _FAILURE_KNOWN_S = 30.0, 600.0, 0.5
+_TAG_KNOWN_S = 30.0
+_DIGEST_KNOWN_S = 600.0
+_FAILURE_KNOWN_S = 0.5
 
 
 class RegistryClient:
@@ -61,7 +63,9 @@ class RegistryClient:
     def __init__(
         self, mirrors: Mapping[str, str] | None = None, *, timeout_s: float = 120.0, files: ImageFiles | None = None
     ) -> None:
-        self._mirrors, self._timeout_s, self._files = mirrors or {}, timeout_s, files
+        self._mirrors = mirrors or {}
+        self._timeout_s = timeout_s
+        self._files = files
         #: Further mirrors, which are used only without credentials, because they may lack private images.
         self.public_mirrors: Mapping[str, str] = {}
         self._session: aiohttp.ClientSession | None = None

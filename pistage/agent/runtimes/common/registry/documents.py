@@ -51,7 +51,8 @@ class RegistryError(Exception):
 
     def __init__(self, reason: str, *, pause_s: float | None = None, status: int = 0) -> None:
         super().__init__(reason)
-        self.pause_s, self.status = pause_s, status
+        self.pause_s = pause_s
+        self.status = status
 
     @property
     def is_outage(self) -> bool:
@@ -169,7 +170,8 @@ def read_document(kind: type[Document], what: str, content: bytes) -> Document:
 def read_configuration(content: bytes, digest: str) -> ImageConfiguration:
     """Parse the configuration blob of the image with this `digest`."""
     said = read_document(_Configuration, "its configuration", content).config or _Execution()
-    check, health = said.Healthcheck, None
+    check = said.Healthcheck
+    health = None
     if check is not None and check.Test and check.Test[0] != "NONE":
         health = ImageHealthCheck(
             test=check.Test,
@@ -220,7 +222,8 @@ async def resolve_manifest(
     image's configuration. The callback `fetch` downloads manifests. The callback `fetch_blob` downloads configurations,
     and defaults to `fetch`.
     """
-    manifest, is_unsaid = read_document(ImageManifest, "its manifest", content), False
+    manifest = read_document(ImageManifest, "its manifest", content)
+    is_unsaid = False
     waiting: list[BlobDescriptor] = []
     others: list[ImagePlatform] = []
     for _ in range(1 + _MANIFESTS_MAX):

@@ -41,7 +41,8 @@ def _shaped(hint: Any, values: Sequence[object]) -> object:
     A JSON object may repeat a key, so `values` lists every value given for the field's key. As in Go, each value is
     decoded on top of the previous result. In `values`, a JSON object is a tuple of (key, value) pairs.
     """
-    origin, parts = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    parts = get_args(hint)
     if origin is Annotated:
         values = [0 if MAY_BE_UNKNOWN in parts and one == -1 else one for one in values]
         return _shaped(parts[0], [[one] if OR_ONE in parts and isinstance(one, str) else one for one in values])

@@ -54,7 +54,8 @@ class ImageFiles:
     ) -> None:
         self.directory = settings.data_dir.absolute() / "image_files"
         self.platform = platform
-        self._bytes_max, self._keep_s = settings.images_max, settings.images_keep
+        self._bytes_max = settings.images_max
+        self._keep_s = settings.images_keep
 
     def scope(self, name: str) -> ScopedBlobs:
         return ScopedBlobs(self, name)
@@ -94,7 +95,8 @@ class ImageFiles:
 
     def trim(self) -> None:
         """Evict files until the limits on size, count and age are met."""
-        kept_bytes, oldest = 0, time.time() - self._keep_s
+        kept_bytes = 0
+        oldest = time.time() - self._keep_s
         for count, (path, facts) in enumerate(sorted(self._listed(), key=lambda one: -one[1].st_mtime_ns)):
             kept_bytes += facts.st_size
             if kept_bytes > self._bytes_max or count >= _FILES_MAX or facts.st_mtime < oldest:
@@ -128,7 +130,8 @@ class ScopedBlobs:
     """The cached blobs of one scope. It is also a `LayerSource`, whose `origin` is the scope's name."""
 
     def __init__(self, files: ImageFiles, name: str) -> None:
-        self._files, self.origin = files, name
+        self._files = files
+        self.origin = name
 
     def size_of(self, digest: str) -> int | None:
         """Return the size of a blob and mark it as used, or return None if it is missing."""
@@ -182,7 +185,8 @@ class ScopedBlobs:
         The last chunk is withheld until the digest is verified. A receiver therefore never gets all of a damaged file,
         and the file is gone before the receiver sees the transfer fail.
         """
-        path, hashed = self._path_of(digest), hashlib.new(digest.partition(":")[0])
+        path = self._path_of(digest)
+        hashed = hashlib.new(digest.partition(":")[0])
         if self.size_of(digest) is None:
             raise RegistryError(f"{digest} is not on this agent")
         withheld = b""

@@ -20,7 +20,8 @@ class AttemptLogins:
     """
 
     def __init__(self, assign: Assign, fetch_login: FetchLogin) -> None:
-        self._assign, self._fetch_login = assign, fetch_login
+        self._assign = assign
+        self._fetch_login = fetch_login
         self.refusal = ""
 
     async def login_for(self, image: str, auth: RegistryAuth | None) -> RegistryAuth | None:

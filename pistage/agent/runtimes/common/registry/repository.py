@@ -50,7 +50,8 @@ _CHALLENGES_MAX: Final = 4  # auth challenges per request, each from a different
 _RESUMES_MAX: Final = 4  # consecutive resumes that receive no data
 _SILENCE_MAX_S: Final = 60.0
 _COMMIT_MAX_S: Final = 600.0  # a registry verifies and moves an uploaded layer before it answers
-_PAUSE_S, _PAUSE_MAX_S = 0.5, 20.0
+_PAUSE_S = 0.5
+_PAUSE_MAX_S = 20.0
 _ANONYMOUS_TOKEN_KEPT_S: Final = 280.0  # most registries issue tokens for five minutes
 _CHALLENGE_KEPT_S: Final = 3_600.0
 #: After these answers to HEAD, another method may still work, or explain the rejection.
@@ -92,7 +93,9 @@ class ImageRepository:
         *,
         memory: TagCheckMemory | None = None,
     ) -> None:
-        self._session, self._base, self._name = session, base, name
+        self._session = session
+        self._base = base
+        self._name = name
         self._memory = memory
         self._challenge: _Answer | None = None  # the latest one of the registry itself
         self._challenged_s = float("-inf")  # the monotonic time of the latest challenge
@@ -100,7 +103,8 @@ class ImageRepository:
         self._authorizations: dict[str, str] = {}  # Authorization headers, keyed by the origin that requested them
         self._access_key = (str(base), name, bool(self._basic))
         self._cache = files.scope(f"{base} {name} {'private' if self._basic else 'public'}") if files else None
-        self._is_authorized, self._is_pushing = not self._basic, False
+        self._is_authorized = not self._basic
+        self._is_pushing = False
 
     @property
     def origin(self) -> str:
@@ -268,7 +272,8 @@ class ImageRepository:
             await self._cache.store(lambda store: self._download(layer, partial(write_both, store)), layer.digest)
 
     async def _download(self, layer: ImageLayer, write: WriteChunk) -> None:
-        download, failures = _Download(layer, write), 0
+        download = _Download(layer, write)
+        failures = 0
         while download.received < layer.size:
             before = download.received
             try:
@@ -338,7 +343,8 @@ class ImageRepository:
 
     async def _fetch(self, path: str | URL, request: _Request) -> _Answer:
         url = path if isinstance(path, URL) else self._base / "v2" / self._name / path
-        answer, answered = await self._follow(url, request, self._authorizations), set[str]()
+        answer = await self._follow(url, request, self._authorizations)
+        answered = set[str]()
         while answer.status not in request.successes:  # there may be no token yet, or it has expired
             challenge = await self._challenge_behind(answer, request.session)
             if challenge is None or (origin := _origin_of(challenge.url)) in answered:
@@ -427,7 +433,9 @@ class ImageRepository:
         raise RegistryError(f"{source.host} refers to {shown!r}, which is not an https:// URL")
 
     async def _ask(self, url: URL, request: _Request, headers: dict[str, str]) -> _Answer:
-        body, download, timeout = bytearray(), request.download, self._session.timeout
+        body = bytearray()
+        download = request.download
+        timeout = self._session.timeout
         headers["Accept"] = request.accepted
         if download is not None:
             timeout = aiohttp.ClientTimeout(connect=_SILENCE_MAX_S, sock_read=_SILENCE_MAX_S)
@@ -532,11 +540,13 @@ class _Download:
     """The download of one layer, which can be resumed over any number of connections."""
 
     def __init__(self, layer: ImageLayer, write: WriteChunk) -> None:
-        self._layer, self._write = layer, write
+        self._layer = layer
+        self._write = write
         self.received = 0
 
     async def take(self, response: aiohttp.ClientResponse) -> None:
-        host, size = response.url.host, self._layer.size
+        host = response.url.host
+        size = self._layer.size
         is_partial = response.status == 206
         if is_partial and not response.headers.get("Content-Range", "").startswith(f"bytes {self.received}-"):
             raise RegistryError(f"{host} sent the wrong range of {self._layer.digest}")
@@ -559,7 +569,8 @@ class _Upload(aiohttp.Payload):
 
     def __init__(self, send: SendBlob, size: int, media_type: str) -> None:
         super().__init__(None, content_type=media_type)
-        self._send, self._length = send, size
+        self._send = send
+        self._length = size
         self.source_error: Exception | None = None  # aiohttp would report it as a broken connection
 
     @property

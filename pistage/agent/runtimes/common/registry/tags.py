@@ -119,7 +119,8 @@ class TagResolver:
         self._outages = {host: outage for host, outage in self._outages.items() if outage[0] > time.monotonic()}
         if registry in self._outages:
             return ResolvedTag(pin=fallback, problem=self._outages[registry][1])
-        auth, answered = await find_auth(), asyncio.Event()
+        auth = await find_auth()
+        answered = asyncio.Event()
         started = time.monotonic()
         lookup = start_in_group(self.background, self._ask(name, auth, local, answered))
         with suppress(TimeoutError):
@@ -129,7 +130,8 @@ class TagResolver:
             self._slow_answers.pop(name, None)
             return ResolvedTag(pin=outcome)
         if isinstance(outcome, TimeoutError):
-            problem, pause_s = f"{registry} did not answer within 2 s", _OUTAGE_S
+            problem = f"{registry} did not answer within 2 s"
+            pause_s = _OUTAGE_S
         elif isinstance(outcome, RegistryError):
             problem = mask_password(str(outcome), auth)
             pause_s = _pause_after(outcome.status, time.monotonic() - started)

@@ -99,7 +99,8 @@ def _named(address: str, origin: str) -> EngineEndpoint:
 def _of_context(name: str) -> EngineEndpoint:
     if name == "default":
         return EngineEndpoint(address=DEFAULT)
-    origin, store = f"the Docker context {name!r}", _docker_config() / "contexts"
+    origin = f"the Docker context {name!r}"
+    store = _docker_config() / "contexts"
     key = hashlib.sha256(os.fsencode(name)).hexdigest()
     match _read_json(store / "meta" / key / "meta.json"):
         case {"Endpoints": {"docker": {"Host": str(address), **options}}}:

@@ -86,9 +86,11 @@ class AttachedOutput:
         self.has_process_ended = False
         self.safe_ns = 0  # when no more output could be lost (UTC nanoseconds on the agent's clock)
         self.was_behind = False  # whether, at `safe_ns`, this client may have been blocking the engine for a second
-        self._stream, self._urgent = stream, urgent
+        self._stream = stream
+        self._urgent = urgent
         # The last time with no pending data, and the bytes read by then.
-        self._calm_at, self._calm_bytes = time.monotonic(), 0
+        self._calm_at = time.monotonic()
+        self._calm_bytes = 0
         self._reading = asyncio.Lock()
         self._held: deque[Message | None] = deque()
         self._is_end_told = True  # whether the exit can be detected; assumed until `watch` finds out
@@ -113,7 +115,8 @@ class AttachedOutput:
         """
         while True:
             if self._is_calm():
-                self._calm_at, self._calm_bytes = time.monotonic(), self._taken_bytes
+                self._calm_at = time.monotonic()
+                self._calm_bytes = self._taken_bytes
             if not self._is_end_told and self._is_too_slow():
                 self._hang_up()
                 return
@@ -146,7 +149,8 @@ class AttachedOutput:
         return message
 
     async def _hold(self) -> None:
-        until, enough = time.monotonic() + _HANG_UP_S, self._taken_bytes + _ENOUGH_BYTES
+        until = time.monotonic() + _HANG_UP_S
+        enough = self._taken_bytes + _ENOUGH_BYTES
         while self._taken_bytes < enough:
             async with self._reading:
                 try:

@@ -65,7 +65,8 @@ class Engine:
     """
 
     def __init__(self, address: str) -> None:
-        self._given, self._endpoint = address, find_engine(address)
+        self._given = address
+        self._endpoint = find_engine(address)
         self.on_described: Callable[[EngineFacts], None] = lambda _: None
         self.on_warning: Callable[[Mapping[str, str], str], None] = lambda _labels, _text: None
         self._doubts = self._doubts_settled = 0  # count the signs that the engine may have restarted
@@ -94,7 +95,8 @@ class Engine:
         self._endpoint = endpoint = find_engine(self._given)  # a socket may have appeared since the last try
         # A connector allows 100 connections by default, and each wait for a container takes one.
         if self.socket_path is not None:
-            self._connector, url = aiohttp.UnixConnector(self.socket_path, limit=0), "unix://localhost"
+            self._connector = aiohttp.UnixConnector(self.socket_path, limit=0)
+            url = "unix://localhost"
         else:
             tls = endpoint.certificates and _tls_of(endpoint.certificates, endpoint.certificates_origin)
             self._connector = aiohttp.TCPConnector(limit=0, ssl=tls or False)
@@ -376,7 +378,8 @@ class Engine:
 
     async def unpack(self, container: str, archive: bytes, *, replaces_directories: bool = False) -> None:
         """Unpack a tar archive at the root of a container, which need not be running."""
-        path, headers = f"containers/{container}/archive", {"Content-Type": "application/x-tar"}
+        path = f"containers/{container}/archive"
+        headers = {"Content-Type": "application/x-tar"}
         query = {"path": "/", "noOverwriteDirNonDir": "0" if replaces_directories else "1"}
         data = io.BytesIO(without_padding(archive))  # a file object is sent in chunks
         async with self._request("PUT", path, query=query, data=data, headers=headers, timeout_s=_CALL_TIMEOUT_S):

@@ -15,7 +15,9 @@ _CUT_BYTES = 16 * 1024
 def time_of(message: bytes) -> int:
     """Return the time at which the engine read a log message, in UTC nanoseconds on the engine's clock."""
     written = message[: message.index(b" ")].decode()  # RFC 3339 with nine digits, in the engine's own time zone
-    seconds, nanoseconds, zone = written[:19], written[20:29], written[29:]
+    seconds = written[:19]
+    nanoseconds = written[20:29]
+    zone = written[29:]
     return int(datetime.fromisoformat(seconds + zone).timestamp()) * 1_000_000_000 + int(nanoseconds)
 
 
@@ -39,7 +41,8 @@ class LineReassembler:
     def feed(self, message: bytes) -> bytes:
         """Return the output bytes that a timestamped log message adds to the stream."""
         space = message.index(b" ")
-        at, text = message[:space], message[space + 1 :]
+        at = message[:space]
+        text = message[space + 1 :]
         self.is_last_line_split = at == self._open_since or len(text) >= _CUT_BYTES
         lost = b""
         if self._loses_newlines and self._open_since not in {None, at}:

@@ -60,7 +60,8 @@ def is_shortage(error: EngineError | int) -> bool:
 
 async def retry_during_shortage(call: Callable[[], Awaitable[T]]) -> T:
     """Retry `call` while the engine is out of resources. Raise `ExecutionError` (`lost`) after `SHORTAGE_TIMEOUT_S`."""
-    deadline, has_said = time.monotonic() + SHORTAGE_TIMEOUT_S, False
+    deadline = time.monotonic() + SHORTAGE_TIMEOUT_S
+    has_said = False
     while True:
         try:
             return await call()

@@ -167,7 +167,8 @@ class KubernetesApi:
         presented = await self._credentials.current()
         more = {"watch": "true", "allowWatchBookmarks": "true", "timeoutSeconds": str(_WATCH_S)}
         timeout = aiohttp.ClientTimeout(connect=_REQUEST_S, sock_read=_WATCH_S + _REQUEST_S / 2)
-        url, options = self.address + self.path_of(kind), self._options(presented, {})
+        url = self.address + self.path_of(kind)
+        options = self._options(presented, {})
         with _connected():
             async with self._http().get(
                 url, params={**query, **more}, timeout=timeout, allow_redirects=False, **options
@@ -261,7 +262,8 @@ class KubernetesApi:
 
 class _RetryError(Exception):
     def __init__(self, failure: KubernetesError | KubernetesGoneError, after_s: float) -> None:
-        self.failure, self.after_s = failure, after_s
+        self.failure = failure
+        self.after_s = after_s
 
 
 @contextmanager

@@ -60,7 +60,8 @@ class ApiCredentials:
             self._until = 0.0
 
     async def _load(self) -> RequestCredentials:
-        server, user = self._access.server, self._access.user
+        server = self._access.server
+        user = self._access.user
         authority = _content(server.certificate_authority_data, server.certificate_authority)
         certificate = _content(user.client_certificate_data, user.client_certificate)
         key = _content(user.client_key_data, user.client_key)
@@ -77,7 +78,8 @@ class ApiCredentials:
         # Reuse the TLS context for as long as possible, because pooled connections are tied to it.
         is_same = self._known is not None and self._tls_of == (authority, certificate, key)
         tls = self._known.tls if self._known and is_same else _tls(server, authority, certificate, key)
-        self._tls_of, self._until = (authority, certificate, key), until
+        self._tls_of = (authority, certificate, key)
+        self._until = until
         return RequestCredentials(tls=tls, headers={"Authorization": f"Bearer {token}"} if token else {})
 
 
@@ -89,7 +91,8 @@ def _tls(server: ServerEntry, authority: bytes, certificate: bytes, key: bytes) 
     context = tls_trusting(authority, what="certificate-authority")
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the CA certificates of older clusters fail strict checks
     if server.insecure_skip_tls_verify:
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
     if certificate:
         load_key_pair(context, certificate, key or certificate)
     return context

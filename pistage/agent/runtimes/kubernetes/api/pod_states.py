@@ -71,9 +71,11 @@ class PodState(Frozen):
 
 def state_of(pod: Manifest, *, is_gone: bool = False) -> PodState:
     """Build a `PodState` from a pod's manifest. `is_gone` means that the pod has been deleted."""
-    about, status = pod["metadata"], pod.get("status") or {}
+    about = pod["metadata"]
+    status = pod.get("status") or {}
     conditions = {one["type"]: one for one in status.get("conditions") or ()}
-    scheduled, labels = conditions.get("PodScheduled", {}), about.get("labels") or {}
+    scheduled = conditions.get("PodScheduled", {})
+    labels = about.get("labels") or {}
     is_deleted = is_gone or "deletionTimestamp" in about
     is_over = is_deleted or status.get("phase") in {"Succeeded", "Failed"}
     return PodState(
@@ -136,7 +138,8 @@ def _end_of(status: Manifest, disruption: Manifest, *, is_deleted: bool) -> str:
 
 
 def _said(part: Manifest, *, with_reason: bool = True) -> str:
-    reason, message = part.get("reason", ""), part.get("message", "").strip()
+    reason = part.get("reason", "")
+    message = part.get("message", "").strip()
     return f"{reason}: {message}" if reason and message and with_reason else message or reason
 
 

@@ -121,7 +121,8 @@ class PodWatch:
                     self._take(pod, is_gone=kind == "DELETED")
 
     def _take(self, pod: Manifest, *, is_gone: bool = False) -> None:
-        name, state = pod["metadata"]["name"], state_of(pod, is_gone=is_gone)
+        name = pod["metadata"]["name"]
+        state = state_of(pod, is_gone=is_gone)
         self.pods[name] = state
         if is_gone:
             del self.pods[name]

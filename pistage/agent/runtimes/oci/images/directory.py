@@ -30,7 +30,8 @@ from pistage.wire.clock import boot_id
 
 Record = TypeVar("Record", bound=Model)
 
-_LOCK_WAIT_MAX_S, _LOCK_AGAIN_S = 60.0, 0.002
+_LOCK_WAIT_MAX_S = 60.0
+_LOCK_AGAIN_S = 0.002
 # Beyond this, a layer's oldest source is dropped; a pull from that registry downloads it again.
 _SOURCES_MAX: Final = 16
 
@@ -70,8 +71,12 @@ class ImageDirectory:
     """
 
     def __init__(self, root: Path, holds: Path) -> None:
-        self.layers, self._names = root / "layers", root / "names"
-        self._root, self._holders, self._work, self._holds = root, root / "holders", root / "work", holds
+        self.layers = root / "layers"
+        self._names = root / "names"
+        self._root = root
+        self._holders = root / "holders"
+        self._work = root / "work"
+        self._holds = holds
         self._boot = boot_id()
 
     def create(self) -> None:
@@ -181,7 +186,8 @@ class ImageDirectory:
         Layers last used before `used_since` are evicted. So are the least recently used ones, until the rest total at
         most `bytes_max`. The store must be `locked`. This works on a full disk.
         """
-        held, free = self._held_keys(), []
+        held = self._held_keys()
+        free = []
         for key in {entry.name.removesuffix(".json") for entry in _listed(self.layers)} - held:
             if (record := self._record(key)) is None:
                 self._discard(key)

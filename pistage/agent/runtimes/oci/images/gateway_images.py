@@ -19,7 +19,8 @@ class ArchivedImages:
     """The `RuntimeImages` of the oci runtime, which exports the images of the setting `image_archives`."""
 
     def __init__(self, archives: ImageArchives, tags: TagResolver) -> None:
-        self._archives, self.tags = archives, tags
+        self._archives = archives
+        self.tags = tags
 
     async def find_exportable(self, name: str) -> str:
         return "" if (found := await self._archives.find(parse_reference(name))) is None else found[0].id

@@ -68,7 +68,8 @@ log = logging.getLogger(__name__)
 LAYERS_MAX: Final = 128
 LAYER_ENTRIES_MAX: Final = 500_000
 #: A layer may unpack to this multiple of its size, plus an allowance for the empty files of databases.
-_RATIO_MAX, _ALLOWANCE_BYTES = 50, 256 * limits.MIB
+_RATIO_MAX = 50
+_ALLOWANCE_BYTES = 256 * limits.MIB
 #: Concurrent layer downloads per pull. Pulls share no limit, so that a slow registry does not delay other pulls.
 _LAYERS_AT_ONCE: Final = 4
 _GRANTS_MAX: Final = 4096  # beyond this, the oldest is dropped and its credentials are checked again
@@ -102,7 +103,8 @@ class ImageStore:
     untraced: Container[str] = ()
 
     def __init__(self, settings: AgentConfig, privileges: Privileges) -> None:
-        self.privileges, self._settings = privileges, settings
+        self.privileges = privileges
+        self._settings = settings
         # File ownership and opaque directory markers depend on the id mapping, so each mapping has its own store.
         form = f"ids-{privileges.uids}-{privileges.gids}" if privileges.is_rootless else "root"
         self._root = (settings.images_dir or settings.data_dir.absolute() / "images") / form
@@ -457,7 +459,8 @@ class ImageStore:
         that the caller could download the layer. If `source` is a registry, that registry must also have sent the same
         layer before.
         """
-        known, sender = self._directory.layer(layer), f"{source.origin} {layer.digest}"
+        known = self._directory.layer(layer)
+        sender = f"{source.origin} {layer.digest}"
         if known is not None and (not source.origin or sender in known.sources) and await source.offers(layer):
             progress.sizes.pop(layer.diff_id, None)
             return known.disk_bytes

@@ -32,7 +32,9 @@ _PIECE_BYTES: Final = 1 << 18
 _MEMORY_BYTES_MAX: Final = 1 << 30  # tarfile reads a whole header into memory, whatever size it claims
 _HEADER_BYTES_MAX: Final = 1 << 20
 _DEPTH_MAX: Final = 200
-_WHITEOUT, _RESERVED, _OPAQUE = ".wh.", ".wh..wh.", ".wh..wh..opq"
+_WHITEOUT = ".wh."
+_RESERVED = ".wh..wh."
+_OPAQUE = ".wh..wh..opq"
 _ATTRIBUTE: Final = "SCHILY.xattr."
 _DIRECTORY: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 
@@ -171,8 +173,10 @@ class _Stream:
     """A forward-only file object over an iterator of chunks. `last` is the result of the latest `read`."""
 
     def __init__(self, pieces: Iterator[bytes], bytes_max: int) -> None:
-        self._pieces, self._bytes_max = filter(None, pieces), bytes_max
-        self._rest, self._position = memoryview(b""), 0
+        self._pieces = filter(None, pieces)
+        self._bytes_max = bytes_max
+        self._rest = memoryview(b"")
+        self._position = 0
         self.last = b""
 
     def is_at_end(self) -> bool:
@@ -181,7 +185,8 @@ class _Stream:
 
     def take(self, count: int) -> Iterator[memoryview]:
         while count > 0 and not self.is_at_end():
-            piece, self._rest = self._rest[:count], self._rest[count:]
+            piece = self._rest[:count]
+            self._rest = self._rest[count:]
             count -= len(piece)
             self._position += len(piece)
             if self._position > self._bytes_max:

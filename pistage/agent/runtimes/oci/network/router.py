@@ -27,7 +27,10 @@ from pistage.background import run_in_thread
 
 #: Address offsets in the subnet: the outbound gateway, the DNS forwarder, the router and the first container.
 #: slirp4netns determines the first two.
-_WAY_OUT, RESOLVER, _ROUTER, FIRST_NUMBER = 2, 3, 100, 256
+_WAY_OUT = 2
+RESOLVER = 3
+_ROUTER = 100
+FIRST_NUMBER = 256
 #: The id of the outbound routing table. The tables of networks have higher ids.
 OUTBOUND_TABLE: Final = 1000
 #: The largest MTU that slirp4netns accepts. Its overhead is per packet.

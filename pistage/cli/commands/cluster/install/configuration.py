@@ -34,8 +34,11 @@ _PORT_DROP_IN: Final = "[Service]\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n"
 
 def missing_files(machine: LocalMachine, options: InstallOptions) -> Iterator[InstallStep]:
     """Yield a step for each missing file. Raises PistageError if an existing one contradicts `options`."""
-    directory, (key, authority) = machine.config_dir, _read_key(machine, options)
-    private, shared, public = (0o600, f"{USER}:{USER}"), (0o640, f"root:{USER}"), (0o644, "root:root")
+    directory = machine.config_dir
+    key, authority = _read_key(machine, options)
+    private = (0o600, f"{USER}:{USER}")
+    shared = (0o640, f"root:{USER}")
+    public = (0o644, "root:root")
     files = {
         machine.key_file: (key, private),
         directory / "token": (secrets.token_hex(TOKEN_BYTES) + "\n", private),
@@ -79,7 +82,8 @@ def _fingerprints_in(key_file: Path) -> list[str]:
 
 
 def _master_file(machine: LocalMachine, options: InstallOptions) -> str:
-    file, is_behind_proxy = machine.config_dir / "master.yaml", options.is_behind_proxy
+    file = machine.config_dir / "master.yaml"
+    is_behind_proxy = options.is_behind_proxy
     chosen = {
         "listen": urlsplit(options.local_url).netloc if is_behind_proxy else listen_address(options.url),
         "advertise": options.url,

@@ -29,7 +29,8 @@ def has_taken_over(machine: LocalMachine, dev_dir: Path) -> bool:
 
 def pending_takeover(machine: LocalMachine, dev_dir: Path) -> Iterator[InstallStep]:
     """Yield the steps that remain. Raises PistageError if there is no data, or if data would be replaced."""
-    home, moved = LocalDataDir(dev_dir), dev_dir / _MOVED
+    home = LocalDataDir(dev_dir)
+    moved = dev_dir / _MOVED
     if not (home.is_used() or moved.exists()):
         hint = "name its data directory, such as /home/ada/.local/share/pistage"
         raise PistageError(Code.USAGE, f"{dev_dir} has no data of `pistage dev`", hint=hint)

@@ -34,7 +34,8 @@ def install(machine: LocalMachine, options: InstallOptions, *, is_dry: bool) -> 
                 stdio.print_message(step.title)
                 step.apply()
     except OSError as error:
-        message, hint = f"{error.filename}: {error.strerror}", "remove the cause, and repeat the command"
+        message = f"{error.filename}: {error.strerror}"
+        hint = "remove the cause, and repeat the command"
         raise PistageError(Code.STORAGE, message, hint=hint) from None
     if not is_dry and options.phase != "files":
         _print_next(machine, options)

@@ -162,7 +162,9 @@ async def _commented(
 ) -> CommentedRun:
     row = await snapshot.row(_RUN, (run.id,))
     assert row is not None
-    state, is_untrusted, ref = _coarse(run.state), row["is_untrusted"] is not None, row["git_ref"]
+    state = _coarse(run.state)
+    is_untrusted = row["is_untrusted"] is not None
+    ref = row["git_ref"]
     # Any reader can open a pull request from an existing branch. That must not publish what its deployments report.
     is_of_branch = not about.is_fork and ref == BRANCHES + about.branch
     is_topic = is_of_branch and about.branch != repository.default_branch and not row["is_deploying"]

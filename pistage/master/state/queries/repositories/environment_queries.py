@@ -91,7 +91,8 @@ async def target_of(snapshot: Snapshot, name: str, part: EnvironmentPart) -> Row
 
 async def environment_view(snapshot: Snapshot, row: Row) -> Environment:
     """Convert an environment to its JSON form for the API."""
-    place, rule = (row["project"], row["name"], row["scope"]), codec.from_json(EnvironmentRule, row["rule"])
+    place = (row["project"], row["name"], row["scope"])
+    rule = codec.from_json(EnvironmentRule, row["rule"])
     refs = DeploymentRule(repositories=list(rule.repositories), branches=list(rule.branches), tags=list(rule.tags))
     last = optional_view(await current(snapshot, *place))
     success = await snapshot.row(_LAST.format(_SUCCEEDED), place)

@@ -119,10 +119,12 @@ async def runs_of_head(snapshot: Snapshot, repository: Row, head: Row) -> list[H
     Deleting a failed run does not make a commit pass: a successful run for the same commit status is then not marked
     `is_current`.
     """
-    project, ref = repository["project"], head["ref"]
+    project = repository["project"]
+    ref = head["ref"]
     about: PullRequest | None = head["pull_request"] and codec.from_json(PullRequest, head["pull_request"])
     branch = ref if about is None or about.is_fork else BRANCHES + about.branch
-    commit, repository_id = head["commit_id"], repository["id"]
+    commit = head["commit_id"]
+    repository_id = repository["id"]
     own = await snapshot.rows(_OF_COMMIT, (project, commit, repository_id, ref, branch, about and about.base))
     relied = await snapshot.rows(_WITH_IDS, (json.dumps([*json.loads(head["skips"] or "{}").values()]),))
     older: dict[str, Row] = {}

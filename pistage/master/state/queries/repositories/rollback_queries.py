@@ -64,7 +64,8 @@ async def load_parts(snapshot: Snapshot, key: EnvironmentKey, repository: str = 
 
 async def _started_history(snapshot: Snapshot, key: EnvironmentKey) -> Sequence[OrderedDeployment]:
     """Load the history without a holder of the lock that has started no step, and so has replaced nothing."""
-    history, holder = await load_history(snapshot, key), await snapshot.row(_HOLDER, key)
+    history = await load_history(snapshot, key)
+    holder = await snapshot.row(_HOLDER, key)
     is_idle = holder is not None and not await (await snapshot.of_runs([holder[0]])).row(HAS_STARTED, tuple(holder))
     return since_retirement(history[is_idle:])
 

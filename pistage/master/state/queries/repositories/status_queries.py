@@ -156,7 +156,8 @@ def _status_of(row: Row) -> OpenStatus:
 
 
 def _standing_of(row: Row) -> RunStatusInputs:
-    started_at, finished_at = row["started_at"], row["finished_at"]
+    started_at = row["started_at"]
+    finished_at = row["finished_at"]
     return RunStatusInputs(
         number=row["number"],
         state=State(row["state"]),

@@ -12,7 +12,7 @@ from tests.released.stored_text import reachable_text
 from tests.support.paths import ROOT
 
 RECORDS = sorted(Path(__file__).parent.glob("stored-text-*.json"))
-#: The starts of recorded strings that are neither stored nor digested, and have been reworded.
+#: The starts of recorded strings that are neither stored nor digested, and have been reworded or are known as hints.
 NOT_STORED = (
     # The audited settings of an environment, which has gained settings that are empty in older clusters
     "rule.repositories rule.repository_ids",
@@ -23,6 +23,14 @@ NOT_STORED = (
     "an admin changes that",
     "name one that is",
     "once the run has ended",
+    # Hints that were recorded because one statement assigned them together with a message
+    "an admin can grant it with",
+    "ask another member",
+    "ask one of them",
+    "log in: pistage login",
+    "quote the key if it is meant as a string",
+    'replace it with "',
+    "write '\\\\' for each",
     # Errors from constructing an invalid command or event, which is then never proposed
     "a fire has no plan",
     "a success has no class",

@@ -15,6 +15,7 @@ from tests.support.paths import ROOT
 from tests.support.suite.commands import REPORT, SetUpError, announce
 from tests.support.suite.jobs import JOBS
 from tests.support.suite.needs import is_ci
+from tests.support.suite.quick_run import QUICK_JOB
 from tests.support.suite.runner import Request, Runner
 
 
@@ -45,8 +46,9 @@ def parse(words: Sequence[str]) -> tuple[Request, float | None]:
     if options.explore is not None and (names or options.changed or not options.explore > 0):
         parser.error("--explore takes a positive number of minutes, and neither a job nor --changed")
     is_nightly = options.nightly or any(JOBS[name].is_nightly for name in names)
-    default = ["lint", "rootless"]
-    if options.all or is_nightly or is_ci():
+    has_all = options.all or is_nightly or is_ci()
+    default = ["lint", QUICK_JOB.name]
+    if has_all:
         default = [name for name, job in JOBS.items() if is_nightly or not job.is_nightly]
     files = changed_tests.select(options.changed) if options.changed else None
     if files == []:
@@ -54,6 +56,7 @@ def parse(words: Sequence[str]) -> tuple[Request, float | None]:
     request = Request(
         jobs=[job for name, job in JOBS.items() if name in (names or default)],
         names_jobs=bool(names),
+        is_quick=not names and not has_all,
         files=files,
         pytest_arguments=rest,
         is_nightly=is_nightly,
@@ -67,7 +70,8 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="scripts/test",
         usage="%(prog)s [JOB…] [OPTIONS] [PYTEST ARGUMENTS]",
-        description="Run the jobs `lint` and `rootless`, or the jobs or tests that you name.\n"
+        description="Run `lint`, the unit and released tests, and a fixed set of integration tests and journeys.\n"
+        "If you name jobs or tests, run those instead.\n"
         "With CI=true, run all daytime jobs, install what they need (Debian, root), and count a skip as a failure.",
         epilog="\n".join(["jobs:", *jobs]),
         formatter_class=argparse.RawDescriptionHelpFormatter,
@@ -76,7 +80,7 @@ def _parser() -> argparse.ArgumentParser:
     add = parser.add_argument
     add("--all", action="store_true", help="run all daytime jobs, with what this machine has")
     add("--nightly", action="store_true", help="add further seeds, sizes and variants; without a JOB, run every job")
-    add("--changed", nargs="?", const="main", metavar="BASE", help="run the tests nearest to changes since BASE (main)")
+    add("--changed", nargs="?", const="main", metavar="BASE", help="add the tests nearest to changes since BASE (main)")
     add("--explore", type=float, metavar="MINUTES", help="run simulators and fuzzers with new seeds")
     add("--coverage", action="store_true", help="report the branch coverage of the tests that ran")
     return parser
@@ -95,8 +99,8 @@ async def _run(request: Request, minutes: float | None) -> bool:
         except* SetUpError as errors:
             announce("\n".join(map(str, errors.exceptions)))
         finally:
-            for verdict in runner.verdicts:
-                announce(verdict)
+            for line in (*runner.verdicts, *runner.left_to_ci):
+                announce(line)
     announce(
         f"{'passed' if has_passed else 'FAILED'} in {time.monotonic() - began:.0f} s; build/suite.txt has all times"
     )

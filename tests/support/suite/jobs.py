@@ -44,7 +44,7 @@ def _e2e(*names: str) -> tuple[str, ...]:
 _ANY: Final = ("tests/integration/", "tests/system/")
 _SMALL_TOOLS: Final = ("busybox", "curl", "git_lfs", "jq", "openssl", "procps", "ssh")
 _HOST: Final = (*_SMALL_TOOLS, "root", "sandbox", "iptables", "node", "registry", "runc")
-_JOURNEYS: Final = (
+JOURNEYS: Final = (
     "tests/system/cli/local/test_embedded.py::test_local_run_needs_no_setup",
     "tests/system/cli/local/test_embedded.py::test_failed_run_exits_1",
     "tests/system/cli/local/test_embedded.py::test_dev_demo",
@@ -62,7 +62,7 @@ _JOBS: Final = (
     Job(
         name="rootless",
         summary="unit, released and integration tests, and end-to-end journeys",
-        paths=("tests/unit/", "tests/released/", "tests/integration/", *_JOURNEYS),
+        paths=("tests/unit/", "tests/released/", "tests/integration/", *JOURNEYS),
         provides=_SMALL_TOOLS,
         workers_per_cpu=1.5,
     ),

@@ -23,6 +23,7 @@ from tests.support.suite.commands import REPORT, SetUpError, announce, read_outp
 from tests.support.suite.jobs import JOBS, Job
 from tests.support.suite.needs import NEEDS, is_ci, is_declined, variable_of
 from tests.support.suite.providers import Providers
+from tests.support.suite.quick_run import QUICK_JOB, QUICK_PATHS
 from tests.support.suite.seeds import FAILING_SEEDS
 
 _PYTEST: Final = (sys.executable, "-m", "pytest")
@@ -30,6 +31,9 @@ _COVERAGE: Final = (sys.executable, "-m", "coverage")
 _MEMORY_BYTES_MIN: Final = 6 << 30
 #: Each test has its own timeout, so only a hang outside the tests takes this long.
 _JOB_TIMEOUT_S: Final = 4 * 3_600
+
+#: The "files" and the "needs" of the selected tests, by the name of their job.
+_Collected = dict[str, dict[str, list[str]]]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,7 +43,10 @@ class Request:
     jobs: Sequence[Job]
     #: If the caller named no job, tests that are named run in whichever job they belong to.
     names_jobs: bool
-    #: The only test files to consider, or None for all.
+    #: Whether to run only the quick tests of the jobs, which is the default outside CI.
+    is_quick: bool
+    #: The test files nearest to the changes, or None without `--changed`. A quick run adds them to its own tests, and
+    #: any other run considers only them.
     files: Sequence[str] | None
     pytest_arguments: Sequence[str]
     is_nightly: bool
@@ -67,6 +74,7 @@ class Runner:
         self._test_files = (_temporary_directory(cleanup, "/dev/shm") if has_memory else self._scratch) / "t"
         self._providers = Providers(self._scratch, cleanup)
         self.verdicts: list[str] = []
+        self.left_to_ci: list[str] = []
         (self._scratch / "home").mkdir()
 
     async def run(self) -> bool:
@@ -107,18 +115,17 @@ class Runner:
     async def _plan(self) -> list[Work]:
         """Return the work of each job except `lint`. A job's commands run unless tests were named."""
         request = self._request
-        paths = request.files
-        if paths is None:
-            # Collecting everything also finds a test that is outside the paths of all jobs.
-            has_all = all(job in request.jobs for job in JOBS.values() if not job.is_nightly)
-            paths = ["tests"] if has_all else sorted({p.partition("::")[0] for job in request.jobs for p in job.paths})
+        if request.is_quick:
+            return await self._plan_quick_run()
+        paths = _paths_of(request.jobs) if request.files is None else request.files
         if not paths:
             return []
         names_tests, collected = await self._collect(paths)
         is_partial = names_tests or request.files is not None
+        jobs = JOBS.values() if is_partial and not request.names_jobs else request.jobs
         plan = [
             Work(job=job, **collected[job.name], commands=() if is_partial else job.commands)
-            for job in (JOBS.values() if is_partial and not request.names_jobs else request.jobs)
+            for job in jobs
             if job.name in collected
         ]
         if not plan and request.files is None:
@@ -129,7 +136,21 @@ class Runner:
             self.verdicts += [f"{job.name:<10} NOT RUN, because none of its tests is selected" for job in empty]
         return plan
 
-    async def _collect(self, paths: Iterable[str], *options: str) -> tuple[bool, dict[str, dict[str, list[str]]]]:
+    async def _plan_quick_run(self) -> list[Work]:
+        """Return the quick tests, with the nearest tests of `--changed`. Tests that are named replace both."""
+        names_tests, collected = await self._collect(QUICK_PATHS)
+        if not names_tests:
+            # The quick files also hold tests of other jobs, which may need root or an engine.
+            collected = {name: tests for name, tests in collected.items() if name == QUICK_JOB.name}
+            if self._request.files:
+                _, nearest = await self._collect(self._request.files)
+                collected = _merged(collected, nearest)
+            self.left_to_ci = _left_to_ci(has_nearest=self._request.files is not None)
+        if not collected:
+            raise SetUpError("no test is selected; name a job or a path to select from other tests")
+        return [Work(job=job, **collected[job.name]) for job in JOBS.values() if job.name in collected]
+
+    async def _collect(self, paths: Iterable[str], *options: str) -> tuple[bool, _Collected]:
         """Return whether pytest's arguments name tests, and the files and needs of each job's selected tests."""
         file = self._scratch / "jobs.json"
         words = [*_PYTEST, *_default_paths(paths), *self._request.pytest_arguments, *options]
@@ -219,6 +240,31 @@ class Runner:
             "PISTAGE_TEST_NIGHTLY": "1" * self._request.is_nightly,
             "COVERAGE_RCFILE": str(ROOT / "tests/coverage.toml") * self._request.measures_coverage,
         }
+
+
+def _paths_of(jobs: Sequence[Job]) -> list[str]:
+    """Return the paths to collect for these jobs."""
+    if all(job in jobs for job in JOBS.values() if not job.is_nightly):
+        return ["tests"]  # which also finds a test that is outside the paths of all jobs
+    return sorted({path.partition("::")[0] for job in jobs for path in job.paths})
+
+
+def _merged(first: _Collected, second: _Collected) -> _Collected:
+    merged = first | second
+    for job in first.keys() & second.keys():
+        merged[job] = {key: sorted({*first[job][key], *second[job][key]}) for key in ("files", "needs")}
+    return merged
+
+
+def _left_to_ci(*, has_nearest: bool) -> list[str]:
+    """Return the lines that tell what a quick run leaves out, and how to run that."""
+    others = [job.name for job in JOBS.values() if job.paths and not job.is_nightly and job is not QUICK_JOB]
+    rest = "rest of the jobs" if has_nearest else "jobs"
+    nearest = "" if has_nearest else "`scripts/test --changed` adds the tests nearest to your changes, and "
+    return [
+        f"left to CI: the other integration tests, and the {rest} {', '.join(others)}",
+        f"{nearest}`scripts/test --all` runs everything",
+    ]
 
 
 def _default_paths(paths: Iterable[str]) -> tuple[str, ...]:

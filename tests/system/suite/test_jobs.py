@@ -10,6 +10,7 @@ from tests.support.paths import ROOT
 from tests.support.suite.__main__ import parse
 from tests.support.suite.jobs import JOBS, job_of
 from tests.support.suite.needs import NEEDS, require
+from tests.support.suite.quick_run import QUICK_JOB, QUICK_PATHS
 from tests.support.suite.run_order import places_of
 
 DAYTIME = [name for name, job in JOBS.items() if not job.is_nightly]
@@ -45,6 +46,20 @@ def test_jobs_name_existing_tests_and_provide_every_need() -> None:
     provided = {name for job in JOBS.values() for name in job.provides}
     assert provided == {name for name, need in NEEDS.items() if not need.is_property}
     assert all((ROOT / need.installer).is_file() for need in NEEDS.values() if need.installer)
+
+
+def test_quick_run_has_integration_tests_of_each_part_of_the_product() -> None:
+    assert [path for path in QUICK_PATHS if not (ROOT / path).exists()] == []
+    assert all(
+        any(path.startswith(quick) or quick.startswith(path) for path in QUICK_JOB.paths) for quick in QUICK_PATHS
+    )
+    integration = ROOT / "tests/integration"
+    folders = {file.parent.relative_to(integration).parts[:2] for file in integration.rglob("test_*.py")}
+    parts = {"/".join(folder) for folder in folders if ROOT.joinpath("pistage", *folder).is_dir()}
+    assert len(parts) > 25
+    assert {
+        part for part in parts if not any(path.startswith(f"tests/integration/{part}") for path in QUICK_PATHS)
+    } == set()
 
 
 @pytest.mark.parametrize(

@@ -84,6 +84,33 @@ def test_a_failed_job_fails_the_run_and_can_be_repeated_alone(repository) -> Non
     assert repository.run("rootless", "tests/system") == (1, [])
 
 
+def test_default_run_takes_the_quick_tests_and_changed_adds_the_nearest(repository) -> None:
+    repository.tests("unit", "def test_unit(): ...")
+    repository.tests("integration", "def test_other(): ...")
+    repository.tests("system", "def test_system(): ...")
+    repository.write("tests/integration/test_config.py", "def test_quick(): ...")
+    journeys = "def test_dev_demo(): ...\ndef test_of_another_job(): ..."
+    repository.write("tests/system/cli/local/test_embedded.py", journeys)
+    for words in (["init"], ["add", "tests"], ["-c", "user.name=a", "-c", "user.email=a@b.c", "commit", "-m", "a"]):
+        subprocess.run(["git", *words], cwd=repository.root, check=True, capture_output=True)
+
+    def ran(*words: str) -> set[str]:
+        code, trace = repository.run(*words)
+        assert code == 0 and len(trace) == len(set(trace))
+        return set(trace)
+
+    quick = {"lint", "test_unit", "test_quick", "test_dev_demo"}
+    assert ran() == quick
+    assert "left to CI: the other integration tests, and the jobs simulators," in repository.output.splitlines()[-3]
+    repository.tests("integration", "def test_other(): pass")
+    repository.tests("system", "def test_system(): pass")
+    assert ran("--changed", "HEAD") == quick | {"test_other", "test_system"}
+    assert "left to CI" in repository.output
+    assert ran("rootless", "--changed", "HEAD") == {"test_other"}
+    assert ran("--all") == quick | {"test_other", "test_system", "test_of_another_job"}
+    assert "left to CI" not in repository.output
+
+
 def test_a_test_without_a_job_is_an_error_even_if_it_is_nightly(repository) -> None:
     repository.tests("unit", "def test_a(): ...")
     repository.tests("stray", "@pytest.mark.nightly(__file__)", "def test_b(): ...")

@@ -1,4 +1,4 @@
-"""MkDocs hooks that add the project's files, the pipeline schema, `llms.txt` and the Markdown of each page to the site.
+"""MkDocs hooks that add the project's files, the pipeline schema, redirects, `llms.txt` and each page's Markdown to the site.
 
 Pages link to files outside docs/ by their paths in the repository. The site has those files in `project/`.
 """
@@ -20,6 +20,7 @@ from mkdocs.structure.pages import Page
 
 from pistage.cli.editor_schema import SCHEMA_FILE
 from pistage.core.definition.keys.json_schema import definition_schema
+from scripts.reference.redirects import anchor_script, load_redirects, moved_pages
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 DOCS: Final = ROOT / "docs"
@@ -35,9 +36,6 @@ _SHIPPED: Final = (
     "pistage/console/icon.svg",
 )
 _LINK: Final = re.compile(r"(?<=\]\()(?!\w+:)[^)#\s]+")
-_REDIRECT: Final = (
-    '<!doctype html><title>Moved</title><meta http-equiv="refresh" content="0; url={url}"><a href="{url}">{url}</a>\n'
-)
 #: A task is looked for more often than a key or a route that has the same word.
 _BOOSTS: Final = {"start": 3, "guides": 3, "operations": 3, "concepts": 2, "reference": 1}
 #: Pages whose headings or lists of tests name most topics, and would outrank the pages about those topics.
@@ -52,14 +50,12 @@ def on_config(config: MkDocsConfig) -> None:
 
 
 def on_files(files: Files, config: MkDocsConfig) -> None:
-    """Add the project's files, and turn each symbolic link in docs/ into a redirect.
-
-    The links have the paths that earlier releases print, so they work in a checkout and on the site.
-    """
-    for link in (path for path in DOCS.glob("*.md") if path.is_symlink()):
-        files.remove(files.src_uris[link.name])
-        page = _REDIRECT.format(url=link.readlink().with_suffix(".html"))
-        files.append(File.generated(config, f"{link.stem}.html", content=page))
+    """Add the project's files, and a redirect for each page that has moved."""
+    for path, html in moved_pages(load_redirects()).items():
+        # A path that earlier releases print is also a symbolic link, so that it works in a checkout.
+        if path in files.src_uris:
+            files.remove(files.src_uris[path])
+        files.append(File.generated(config, f"{path.removesuffix('.md')}.html", content=html))
     for path in (path for pattern in _SHIPPED for path in ROOT.glob(pattern) if path.is_file()):
         files.append(File.generated(config, _place_of(path), abs_src_path=str(path)))
     files.append(File.generated(config, SCHEMA_FILE, content=json.dumps(definition_schema())))
@@ -73,6 +69,11 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     return _LINK.sub(
         lambda link: os.path.relpath(_place_of((source.parent / link[0]).resolve()), place.parent), markdown
     )
+
+
+def on_post_page(html: str, page: Page, **_: object) -> str:
+    """Redirect the former anchors of the page."""
+    return html.replace("</head>", anchor_script(load_redirects(), page.file.src_uri) + "</head>", 1)
 
 
 def on_page_context(_context: object, page: Page, config: MkDocsConfig, nav: Iterable[Section]) -> None:

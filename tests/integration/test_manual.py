@@ -6,6 +6,7 @@ import json
 import re
 import shlex
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 import click
@@ -20,6 +21,7 @@ from pistage.errors import TABLE
 from pistage.master.api.routes import declared_routes
 from pistage.validation import Model
 from scripts.reference.pages import with_reference
+from scripts.reference.redirects import load_redirects
 from tests.support.cases import assert_none
 from tests.support.manual import PAGES, TABLES, TEXT
 from tests.support.master.fakes import a_master
@@ -130,12 +132,12 @@ def test_example_commands_use_existing_commands_and_options(page: Path) -> None:
         assert {word for word in given if re.match(r"--?[a-zA-Z]", word)} <= known | {"--help"}, line
 
 
+@cache
 def anchors(page: Path) -> set[str]:
-    """Return the anchors that GitHub generates from the headings of a page, and those that moved sections have left."""
+    """Return the anchors that GitHub generates from the headings of a page."""
     text = re.sub(r"(?ms)^```.*?^```", "", page.read_text(encoding="utf-8"))
     headings = re.findall(r"^#+ +(.+)$", text, re.MULTILINE)
-    explicit = set(re.findall(r'<a id="([^"]+)"></a>', text))
-    return explicit | {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
 @pytest.mark.parametrize("page", [*PAGES, *DECISIONS], ids=lambda page: page.name)
@@ -147,6 +149,34 @@ def test_every_relative_link_resolves(page: Path) -> None:
         target = (page.parent / path).resolve() if path else page
         assert target.exists(), link
         assert not anchor or anchor in anchors(target), link
+
+
+def is_current(address: str) -> bool:
+    path, _, anchor = address.partition("#")
+    page = ROOT / "docs" / path
+    return page.is_file() and not page.is_symlink() and (not anchor or anchor in anchors(page))
+
+
+def test_pages_have_no_html_anchors() -> None:
+    assert [page.name for page in (*PAGES, *DECISIONS) if "<a id=" in page.read_text(encoding="utf-8")] == []
+
+
+def test_redirects_lead_from_former_addresses_to_current_ones() -> None:
+    redirects = load_redirects()
+    assert {old: new for old, new in redirects.items() if is_current(old) or not is_current(new)} == {}
+    links = {link.name: str(link.readlink()) for link in ROOT.glob("docs/*.md") if link.is_symlink()}
+    assert links and links.items() <= redirects.items()
+
+
+@pytest.mark.parametrize("record", sorted(ROOT.glob("tests/released/manual-addresses-*.txt")), ids=lambda one: one.stem)
+def test_released_addresses_are_current_or_redirected(record: Path) -> None:
+    """Each line of a record has a page and its anchors."""
+    released = []
+    for page, *names in map(str.split, record.read_text(encoding="utf-8").splitlines()):
+        released += [page, *(f"{page}#{name}" for name in names)]
+    assert len(released) > 1_000
+    lost = [address for address in sorted(set(released) - load_redirects().keys()) if not is_current(address)]
+    assert lost == [], "add them to scripts/reference/redirects.txt"
 
 
 def test_every_decision_record_is_in_the_index() -> None:

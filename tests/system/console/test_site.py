@@ -50,6 +50,25 @@ def test_the_site_has_the_pipeline_schema(site: Path) -> None:
     assert json.loads((site / "pistage.schema.json").read_bytes()) == definition_schema()
 
 
+@pytest.mark.browser
+async def test_former_addresses_are_redirected(site: Path, browser: Browser) -> None:
+    app = web.Application()
+    app.router.add_static("/manual", site)
+    async with TestServer(app) as server, await browser.new_context() as context:
+        page = await context.new_page()
+        page.set_default_timeout(PATIENCE_MS)
+        for old, new in {
+            "guides/caching.html#cache-eviction": "reference/caching.html#cache-eviction",
+            "guides/deployments.html#freeze": "guides/deployments.html#pause-or-freeze-deployments",
+            "guides/deployments.html#limits": "reference/environments.html#limits",  # while the page is open
+            "guides/reuse.html": "guides/actions.html",
+            "oci.html#cgroups": "reference/oci.html#cgroups",  # the page moved, and then its section
+        }.items():
+            await page.goto(str(server.make_url(f"/manual/{old}")), wait_until="commit")
+            await page.wait_for_url(str(server.make_url(f"/manual/{new}")))
+            assert await page.locator("article h1").count() == 1
+
+
 #: Removes all but the first sections of a long page. They have the same markup, and axe needs minutes for all of them.
 SHORTEN = "document.querySelectorAll('article > :nth-child(n + 60)').forEach((part) => part.remove())"
 

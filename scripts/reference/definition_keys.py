@@ -1,4 +1,4 @@
-"""The reference of pipeline keys: a section for each key, with its type, its default and an example.
+"""The reference of pipeline keys: a section for each key, with its type, its default and an example, grouped by subject.
 
 Keys of files, tasks and steps come from `KEYS`. Nested keys come from the JSON Schema of their parent.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from pistage.core.definition.document import schemas
@@ -18,6 +18,27 @@ from pistage.core.definition.readers.approvals import approve_schema
 from pistage.value import Frozen
 from scripts.reference.markdown import prose, table
 
+#: The sections of the page, and their keys with the usual ones first. Every key of the YAML syntax has one subject.
+SUBJECTS: Final = {
+    "Structure of a pipeline": ("name", "tasks", "steps", "needs", "title", "description", "uses"),
+    "Triggers and notifications": ("on", "schedule", "after", "notify"),
+    "Commands and scripts": (
+        *("run", "shell", "workdir", "command", "entrypoint"),
+        *("script", "language", "file", "args", "stdin", "requirements"),
+    ),
+    "Variables and parameters": ("env", "with", "inputs", "outputs"),
+    "Secrets and tokens": ("secrets", "id_tokens", "provider_token"),
+    "Containers and services": ("image", "pull", "tools", "user", "services", "docker", "networks", "shm_size"),
+    "Files and caches": ("checkout", "artifacts", "files", "cache", "reports", "workspace", "volumes"),
+    "Conditions and result reuse": ("when", "reuse", "paths", "changed"),
+    "Failures and timeouts": ("retry", "may_fail", "timeout", "run_timeout", "cleanup_timeout", "on_partition"),
+    "Matrix builds and test splitting": ("matrix", "max_parallel", "fail_fast", "split"),
+    "Actions and plugins": ("dep", "call", "from", "async", "effects", "settings"),
+    "Image builds": ("build", "publish"),
+    "Deployments and waits": ("deploys", "retires", "approve", "wait"),
+    "Agents and queues": ("agent", "resources", "concurrency", "priority", "queue", "queue_timeout"),
+    "Imported pipelines": ("compat", "todo"),
+}
 _PLACES: Final = dict(zip(KeyPlacement, ("pipeline", "task", "step", "pipeline", "task", "step"), strict=True))
 #: Schemas whose keys are in `KEYS`.
 _LISTED_APART: Final = ("step", "task", "task-step")
@@ -47,15 +68,19 @@ class NestedKey(Frozen):
 
 
 def keys_of_definitions() -> str:
-    """Return an index by level, then the keys of the YAML syntax in alphabetical order."""
+    """Return an index by subject and one by level, then the keys of the YAML syntax in a section for each subject."""
     keys = sorted((key for key in KEYS if key.places & PISTAGES), key=lambda key: key.name)
-    index = [(_PLACES[place], _links(key.name for key in keys if place in key.places)) for place in PISTAGES]
-    parts = [table(("Level", "Keys"), *index)]
-    for name in dict.fromkeys(key.name for key in keys):
-        meanings = [key for key in keys if key.name == name]
-        parts += [f"### `{name}`", *(_section(key, PISTAGES) for key in meanings)]
-        nested = {one.path: one for key in reversed(meanings) for one in nested_keys(key)}
-        parts += (_nested_section(nested[path]) for path in sorted(nested))
+    by_subject = [(f"[{subject}](#{anchor_of(subject)})", _links(names)) for subject, names in SUBJECTS.items()]
+    by_level = [(_PLACES[place], _links(key.name for key in keys if place in key.places)) for place in PISTAGES]
+    parts = [
+        table(("Subject", "Keys"), *by_subject),
+        "The next table lists the keys that each level of a file accepts, in alphabetical order.",
+        table(("Level", "Keys"), *by_level),
+    ]
+    for subject, names in SUBJECTS.items():
+        parts.append(f"## {subject}")
+        for name in names:
+            parts += _sections_of(name, [key for key in keys if key.name == name])
     return "\n\n".join(parts)
 
 
@@ -112,6 +137,19 @@ def yaml_of(name: str, value: Any, indent: str = "") -> str:
     return f"{indent}{name}: {_inline(value)}"
 
 
+def anchor_of(subject: str) -> str:
+    """Return the anchor that GitHub and MkDocs give the heading of a subject."""
+    return subject.lower().replace(" ", "-")
+
+
+def _sections_of(name: str, meanings: list[KeySpec]) -> Iterator[str]:
+    """Yield the heading of a key, its meaning at each level, and its nested keys."""
+    yield f"### `{name}`"
+    yield from (_section(key, PISTAGES) for key in meanings)
+    nested = {one.path: one for key in reversed(meanings) for one in nested_keys(key)}
+    yield from (_nested_section(nested[path]) for path in sorted(nested))
+
+
 def _section(key: KeySpec, dialect: KeyPlacement) -> str:
     levels = ", ".join(_PLACES[place] for place in key.places & dialect)
     default = key.default_text or ("none" if key.default is None else f"`{_inline(key.default)}`")
@@ -132,7 +170,7 @@ def _nested_section(key: NestedKey) -> str:
     return f"#### `{'.'.join(key.path)}`\n\n{prose(help_text)}\n\n**Type:** {type_of(key.schema)}. {facts} {example}"
 
 
-def _links(names: Iterator[str]) -> str:
+def _links(names: Iterable[str]) -> str:
     return ", ".join(f"[`{name}`](#{name})" for name in names)
 
 

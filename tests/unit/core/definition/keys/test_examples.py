@@ -16,7 +16,7 @@ from pistage.core.definition.document.schemas import annotations_of
 from pistage.core.definition.keys.json_schema import definition_schema
 from pistage.core.definition.keys.table import IGNORED, JSON, KEYS, PISTAGES
 from pistage.core.definition.repository.remote_files import CalledCommit
-from scripts.reference.definition_keys import keys_of_definitions, nested_keys, type_of, yaml_of
+from scripts.reference.definition_keys import SUBJECTS, anchor_of, keys_of_definitions, nested_keys, type_of, yaml_of
 from tests.support.core.definition.commits import a_commit
 from tests.support.core.definition.documents import library
 
@@ -201,6 +201,16 @@ def test_the_manual_prints_each_example_as_equivalent_yaml() -> None:
     for case in CASES:
         example = case.annotations["examples"][0]
         assert yaml.safe_load(yaml_of("key", example) + "\n") == {"key": example}
+
+
+def test_each_key_has_exactly_one_subject() -> None:
+    listed = sorted(name for names in SUBJECTS.values() for name in names)
+    declared = sorted({key.name for key in KEYS if key.places & PISTAGES})
+    assert listed == declared, "correct SUBJECTS in scripts/reference/definition_keys.py"
+
+
+def test_no_subject_takes_the_anchor_of_a_key() -> None:
+    assert not set(map(anchor_of, SUBJECTS)) & {"".join(case.path) for case in CASES}
 
 
 def test_each_key_has_its_own_anchor() -> None:

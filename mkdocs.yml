@@ -49,6 +49,7 @@ nav:
       - start/installation.md
       - start/windows.md
       - start/tutorial.md
+      - start/tutorial-actions.md
       - start/python.md
       - start/node.md
       - start/go.md

@@ -149,6 +149,11 @@ def test_every_relative_link_resolves(page: Path) -> None:
         assert not anchor or anchor in anchors(target), link
 
 
+def test_the_index_links_every_reference_page() -> None:
+    index = (ROOT / "docs/index.md").read_text(encoding="utf-8")
+    assert_none(page.name for page in ROOT.glob("docs/reference/*.md") if f"](reference/{page.name})" not in index)
+
+
 def test_every_decision_record_is_in_the_index() -> None:
     contents = (ROOT / "docs/internals/decisions/README.md").read_text(encoding="utf-8")
     pages = [page.name for page in DECISIONS if page.name != "README.md"]

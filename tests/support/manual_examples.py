@@ -3,10 +3,12 @@
 import os
 import re
 import shlex
+import signal
 import socket
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -20,6 +22,7 @@ _BLOCK = re.compile(
 )
 _PICTURE = re.compile(r" *[╭│╰▼✓]")
 _SECTION = re.compile(r"^## (.+)$", re.MULTILINE)
+_END_OF_BLOCK = "--- end of the block ---"
 _FILE = re.compile(r"# (\S+\.\w+)\n")
 
 
@@ -92,21 +95,19 @@ class Reader:
         self._runtime, self._prefix = runtime, prefix
         self.home = self.directory = home
         (home / "bin").mkdir()
-        (home / "bin/pistage").write_text(f'#!/bin/sh\nexec "{sys.executable}" -m pistage "$@"\n')
-        (home / "bin/pistage").chmod(0o755)
+        write_script(home / "bin/pistage", f'exec "{sys.executable}" -m pistage "$@"')
+        (home / ".gitconfig").write_text("[user]\nname = Ann\nemail = ann@example.org\n")
         kept = {
             name: value for name, value in os.environ.items() if not name.startswith(("PISTAGE_", "XDG_", "DOCKER"))
         }
         self.env = kept | {"HOME": str(home), "TERM": "dumb", "PATH": f"{home}/bin:{os.environ['PATH']}"}
         self.env |= no_registry() | {"DOCKER_HOST": f"unix://{home}/no-engine.sock"}
-        # Replacements for the manual's paths and ports.
-        self.here = {"/tmp/weather": str(home), "8080": str(a_free_port())}
+        # Replacements for the manual's ports and addresses.
+        self.here = {"8080": str(a_free_port())}
         self.started: list[subprocess.Popen[str]] = []
 
     def follow(self, example: Example) -> None:
-        text = example.text
-        for there, here in self.here.items():
-            text = text.replace(there, here)
+        text = self._localized(example.text)
         if example.file:
             (self.directory / example.file).write_text(text, encoding="utf-8")
         elif example.language == "sh" and not example.said.startswith("needs "):
@@ -118,12 +119,44 @@ class Reader:
                     printed += self.type(typed)
             assert_printed(example, printed)
 
+    def follow_in_one_shell(self, examples: Sequence[Example]) -> str:
+        """Save the files and type the commands in one Bash, which keeps its variables and jobs. Return its output.
+
+        Every command must succeed, and every block must print what the manual shows.
+        """
+        typed = [example for example in examples if example.file or example.language == "sh"]
+        blocks = [f"cat >{one.file} <<'EOF'\n{one.text}EOF\n" if one.file else one.text for one in typed]
+        script = self._localized(f"echo '{_END_OF_BLOCK}'\n".join(blocks))
+        log = self.home / "shell.log"  # a pipe would stay open while a background job lives
+        with log.open("wb") as file:
+            command = [*self._prefix, "bash", "-ec", script]
+            shell = subprocess.Popen(
+                command, env=self.env, cwd=self.directory, stdout=file, stderr=file, start_new_session=True
+            )
+        try:
+            shell.wait()
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(shell.pid, signal.SIGKILL)
+            shell.wait()
+        output = log.read_text(encoding="utf-8")
+        assert shell.returncode == 0, output
+        outputs = output.split(_END_OF_BLOCK)
+        for example, printed in zip(typed, outputs, strict=True):
+            assert_printed(example, printed)
+        return "".join(outputs)
+
     def type(self, text: str) -> str:
         """Run shell commands, and return their output."""
         command = [*self._prefix, "sh", "-c", f'{text}\npwd >"$HOME/.directory"']
         done = subprocess.run(command, env=self.env, cwd=self.directory, capture_output=True, text=True, check=False)
         self.directory = Path((self.home / ".directory").read_text(encoding="utf-8").strip())
         return done.stdout + done.stderr
+
+    def _localized(self, text: str) -> str:
+        for there, here in self.here.items():
+            text = text.replace(there, here)
+        return text
 
     def _start(self, line: str) -> None:
         """Start a cluster or a server in the background, and wait until it is ready."""
@@ -148,6 +181,12 @@ class Reader:
             process.terminate()
         for process in self.started:
             process.communicate()
+
+
+def write_script(path: Path, commands: str) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(f"#!/bin/sh\n{commands}\n")
+    path.chmod(0o755)
 
 
 def a_free_port() -> int:

@@ -12,6 +12,7 @@ PAGES = [
     "README",
     "index",
     "start/tutorial",
+    "start/tutorial-actions",
     *(f"start/{language}" for language in ("python", "node", "go", "java")),
     *(f"guides/{page.stem}" for page in sorted(ROOT.glob("docs/guides/*.md"))),
     "concepts/scheduling",

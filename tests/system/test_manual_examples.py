@@ -9,10 +9,11 @@ explains why no test runs the block.
 
 import asyncio
 import json
-import os
 import re
 import shlex
+import shutil
 import subprocess
+import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -34,11 +35,14 @@ from pistage.core.repositories.commits import PushedChanges
 from pistage.predefined import predefined_actions
 from tests.support.core.definition.commits import a_commit
 from tests.support.engine import require_engine
-from tests.support.manual_examples import Example, Reader, a_free_port, assert_printed, examples_of
+from tests.support.manual_examples import Example, Reader, assert_printed, examples_of, write_script
 from tests.support.manual_pipelines import ACTIONS, ALL_EXAMPLES, DEFINITIONS, EXAMPLES, OTHER_PIPELINES
 from tests.support.paths import ROOT
+from tests.support.ports import free_port
 
 COMMANDS = [example for example in ALL_EXAMPLES if example.language in {"sh", "powershell"}]
+#: Without a terminal, curl mixes a progress meter into its output. This one also fails on an HTTP error.
+QUIET_CURL = f'exec {shutil.which("curl")} --silent --show-error --fail-with-body "$@"'
 
 
 def action_called(name: str) -> ActionText | None:
@@ -149,9 +153,8 @@ async def run_through(client: Client, example: Example) -> None:
 @pytest.mark.parametrize(
     ("page", "section"),
     [
-        ("README", "Run a pipeline"),
         ("index", "A first pipeline"),
-        ("start/tutorial", None),
+        pytest.param("start/tutorial", None, marks=pytest.mark.node),
         ("guides/scripts", ""),
         ("guides/webhooks", "Create a webhook"),
         ("guides/notifications", "Verify signatures"),
@@ -171,7 +174,6 @@ async def test_following_the_manual_gives_the_documented_output(page: str, secti
 @pytest.mark.parametrize(
     ("page", "section", "expected"),
     [
-        ("README", "Debug a failed step", b"ready.txt\n"),
         ("guides/debugging", "Pause, fix and resume", b"hello again"),
         ("guides/approvals", "", b"deployed for OPS-12"),
     ],
@@ -225,13 +227,51 @@ async def test_the_slack_example_posts_a_message_about_a_failed_run(tmp_path: Pa
 
 
 @pytest.mark.curl
+@pytest.mark.sandbox
+def test_the_actions_tutorial_works_from_top_to_bottom(tmp_path: Path) -> None:
+    server, *others = examples_of("start/tutorial-actions")
+    reader = Reader(tmp_path)
+    write_script(tmp_path / "bin/curl", QUIET_CURL)
+    try:
+        reader.follow(server)
+        printed = reader.follow_in_one_shell(others)
+    finally:
+        reader.leave()
+    runs = [json.loads(line) for line in printed.splitlines() if line.startswith("{")]
+    assert [run["name"] for run in runs] == ["Sales", "Sales", "Export Orders"]
+    assert runs[1]["state"] == "succeeded"
+
+
+def a_reader_in_a_clone(home: Path) -> Reader:
+    """Return a reader who has not installed Pistage, in a clone with the files that `scripts/quickstart` reads.
+
+    Installing needs a package index, so the stand-ins for `scripts/venv` and `uv` provide the Pistage under test.
+    """
+    reader = Reader(home)
+    reader.directory = clone = home / "clone"
+    write_script(clone / "scripts/venv", 'echo "$PWD/.venv"')
+    write_script(clone / ".venv/bin/python", f'exec "{sys.executable}" "$@"')
+    (home / "bin/pistage").rename(clone / ".venv/bin/pistage")
+    write_script(home / "bin/pistage", "echo 'pistage: command not found' >&2; exit 127")
+    write_script(home / "bin/uv", '[ "$*" = "tool install ." ] && cp .venv/bin/pistage ~/bin/')
+    write_script(home / "bin/curl", QUIET_CURL)
+    write_script(clone / "scripts/test", "true")  # it would run this test
+    shutil.copy(ROOT / "scripts/quickstart", clone / "scripts")
+    shutil.copytree(ROOT / "conf/examples", clone / "conf/examples")
+    return reader
+
+
+@pytest.mark.curl
 @pytest.mark.engine
-def test_the_master_and_agent_of_the_readme_run_a_job_from_curl(tmp_path: Path) -> None:
-    require_engine()
-    (example,) = (one for one in examples_of("README") if one.section == "Start a master and an agent")
-    reader, address = Reader(tmp_path), f"127.0.0.1:{a_free_port()}"
-    reader.env |= {"DOCKER_HOST": os.environ["DOCKER_HOST"], "PISTAGE_PULL": "never"}
+def test_the_readme_works_from_top_to_bottom_in_one_shell(tmp_path: Path) -> None:
+    reader = a_reader_in_a_clone(tmp_path)
+    address = f"127.0.0.1:{free_port()}"
+    reader.here["127.0.0.1:8470"] = address
+    reader.env |= {"DOCKER_HOST": require_engine("alpine"), "PISTAGE_PULL": "never"}
     reader.env |= {"PISTAGE_LISTEN": address, "PISTAGE_MASTERS": f"http://{address}"}
-    commands = example.text.replace("127.0.0.1:8470", address)
-    printed = reader.type(f"{commands}jobs -p >servers; kill $(cat servers); wait")
+    # Afterwards, no server is left, and commands find the local runs again.
+    afterwards = Example(
+        at="the end", language="sh", text='[ -z "$(jobs -pr)" ]\npistage logs "Demo#1/report"\n', section=""
+    )
+    printed = reader.follow_in_one_shell([*examples_of("README"), afterwards])
     assert re.search(r"(?<!echo )hello$", printed, re.MULTILINE), printed

@@ -26,7 +26,7 @@ pytestmark = [
     pytest.mark.nightly("tests/system/agent/runtimes/common/test_step_defaults.py"),
 ]
 
-IMAGES = ("alpine", "python:3.12-slim", "node:22-slim")
+IMAGES = ("alpine:3", "python:3.12-slim", "node:22-slim")
 CHAT = "pistage notification add slack https://hooks.slack.com/services/T0/B0/X --on succeeded"
 REQUIRE = "echo 'import tiny' >one.py; pistage script --require tiny one.py; echo $?"
 INSTALLS = """\
@@ -84,10 +84,12 @@ def follow_tutorial(reader: Reader) -> None:
         if example.said == "needs a Git provider":
             with (reader.directory / ".pistage/ci.yaml").open("a") as file:
                 file.write(INSTALLS)
-            print(reader.type(CHAT))
+            print(reader.type(f"git commit -am 'Install packages'; {CHAT}"))
             print(reader.type(example.text))
         else:
             reader.follow(example)
+        if "pistage init" in example.text:  # the tests' image with Node.js has another tag
+            reader.type("sed -i s/node:22/node:22-slim/ .pistage/ci.yaml")
 
 
 async def test_tutorial_ends_with_a_green_check_and_a_chat_message(tmp_path: Path) -> None:

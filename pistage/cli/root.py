@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 import click
 
 from pistage import __version__
-from pistage.cli.arguments.command_group import CommandGroup
+from pistage.cli.arguments.command_group import CommandGroup, without_leading_options
 from pistage.cli.arguments.suggested_commands import choose_project, for_this_shell, with_project
 from pistage.cli.screen import terminal
 from pistage.cli.screen.exit_errors import INTERRUPTED, expected_error
@@ -165,7 +165,7 @@ class LazyGroup(CommandGroup):
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         self.format_commands(ctx, formatter)
-        with formatter.section("Connection options (put them after the command)"):
+        with formatter.section("Connection options (before or after the command)"):
             formatter.write_dl(list(CONNECTION_OPTIONS.items()))
         click.Command.format_options(self, ctx, formatter)
 
@@ -266,8 +266,9 @@ def execute(argv: Sequence[str] | None = None) -> int:
 def _call_verb(words: list[str]) -> Any:
     if os.environ.get("_PISTAGE_COMPLETE"):
         cli.main(words, prog_name="pistage")  # prints the completions and exits
-    if words[:1] == ["help"]:
-        words = [*(word for word in words if word != "help"), "--help"]  # `help help` also shows the overview
+    command = without_leading_options(words)
+    if command[:1] == ["help"]:
+        words = [*(word for word in command if word != "help"), "--help"]  # `help help` also shows the overview
     # Avoid `cli.main`, which has its own messages and exit codes for Ctrl-C, EOFError and a closed pipe.
     with cli.make_context("pistage", words) as context:
         return cli.invoke(context)

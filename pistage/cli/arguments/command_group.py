@@ -1,7 +1,9 @@
-"""A click command group with aliases and "did you mean" suggestions for unknown commands."""
+"""A click command group with aliases, "did you mean" suggestions, and connection options before the command."""
 
 from __future__ import annotations
 
+import functools
+import itertools
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
@@ -15,12 +17,28 @@ if TYPE_CHECKING:
 #: Interchangeable command names. A group that has one name of a tuple also accepts the others.
 _SYNONYMS: Final = (("add", "create"), ("rm", "delete", "remove"), ("ls", "list"))
 _SUMMARY_MAX: Final = 120
+#: Maps each connection option to the name of the parameter that receives it in a command.
+_CONNECTION_PARAMETERS: Final = {
+    "--server": "server",
+    "--project": "project",
+    "--token-file": "token_file",
+    "--token": "token",
+    "--tls-ca": "tls_ca",
+    "--data-dir": "data_dir",
+    "--config": "config_file",
+}
+#: The key in `click.Context.meta` of the connection options that were given before the command, with their values.
+_GIVEN_OPTIONS: Final = "pistage.connection_options"
+#: Characters at which Bash splits a word for completion: `--server=http://ci` arrives as five words.
+_BASH_WORD_BREAKS: Final = ("=", ":")
 
 
 class CommandGroup(click.Group):
     """A click group that accepts aliases for its commands.
 
     Aliases come from the `aliases` argument and from `_SYNONYMS`, which makes `delete` work for `rm`, for example.
+
+    The group also accepts the connection options, such as `--server`, and passes them on to the command.
     """
 
     def __init__(self, *args: Any, aliases: Mapping[str, str] | None = None, **kwargs: Any) -> None:
@@ -38,6 +56,19 @@ class CommandGroup(click.Group):
         """Return the aliases of the named command."""
         return [alias for alias, meant in self.aliases.items() if meant == name]
 
+    def get_params(self, ctx: click.Context) -> list[click.Parameter]:
+        if _GIVEN_OPTIONS not in ctx.meta:
+            return super().get_params(ctx)
+        return [*super().get_params(ctx), *_group_options()]
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        starts_with_option = bool(args) and args[0].startswith("-")
+        if starts_with_option or ctx.resilient_parsing:  # other command lines are spared the cost of the options
+            ctx.meta.setdefault(_GIVEN_OPTIONS, {})
+        if starts_with_option and ctx.resilient_parsing:
+            args = _without_word_breaks(args)
+        return super().parse_args(ctx, args)
+
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         return super().get_command(ctx, self.aliases.get(cmd_name, cmd_name))
 
@@ -49,7 +80,11 @@ class CommandGroup(click.Group):
             near = self._nearest(name)
             advice = f"did you mean {near}?" if near else f"see {ctx.command_path} --help"
             raise click.UsageError(f"unknown command {name!r}; {advice}", ctx)
-        return super().resolve_command(ctx, args)
+        resolved_name, command, rest = super().resolve_command(ctx, args)
+        if command is None or isinstance(command, click.Group):
+            return resolved_name, command, rest
+        # Click keeps the last value of a repeated option, so the command's own arguments win.
+        return resolved_name, command, [*_passed_options(ctx, name, command), *rest]
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete command names. Aliases are offered only if no name matches, so each command is listed once."""
@@ -77,3 +112,65 @@ class CommandGroup(click.Group):
 
     def _nearest(self, name: str) -> str | None:
         return closest_match(name, [*self._summaries(), *self.aliases])
+
+
+def without_leading_options(words: list[str]) -> list[str]:
+    """Return a command line without the connection options at its start."""
+    while words:
+        flag, equals_sign, _ = words[0].partition("=")
+        if flag not in _CONNECTION_PARAMETERS:
+            break
+        words = words[1:] if equals_sign else words[2:]
+    return words
+
+
+class _GroupOption(click.Option):
+    """A connection option of a group. `pistage --help` explains it, so the group's own help omits it."""
+
+    def get_help_record(self, ctx: click.Context) -> None:
+        return None
+
+
+@functools.cache
+def _group_options() -> list[click.Option]:
+    """Return the connection options of groups. They only record their values, which the command then checks."""
+    path = click.Path(readable=False)  # makes the shell complete file names
+    kinds = {"--token-file": path, "--tls-ca": path, "--data-dir": path, "--config": path}
+    return [
+        _GroupOption([flag], type=kinds.get(flag), expose_value=False, callback=_record_option)
+        for flag in _CONNECTION_PARAMETERS
+    ]
+
+
+def _record_option(ctx: click.Context, option: click.Parameter, value: str | None) -> None:
+    if value is not None:
+        ctx.meta[_GIVEN_OPTIONS][option.opts[0]] = value
+
+
+def _passed_options(ctx: click.Context, name: str, command: click.Command) -> list[str]:
+    """Return the connection options that were given before the command `name`, as arguments for that command."""
+    given = ctx.meta.get(_GIVEN_OPTIONS)
+    if not given:
+        return []
+    # Options are matched by parameter, not by flag: in `forge add`, `--token-file` holds the Git provider's token, and
+    # must never receive the cluster's.
+    own_flags = {one.name: one.opts[0] for one in command.params if isinstance(one, click.Option)}
+    arguments = []
+    for flag, value in given.items():
+        own_flag = own_flags.get(_CONNECTION_PARAMETERS[flag])
+        if own_flag is not None:
+            arguments += [own_flag, value]
+        elif not ctx.resilient_parsing:
+            raise click.UsageError(f"`{ctx.command_path} {name}` does not take {flag}; leave the option out", ctx)
+    return arguments
+
+
+def _without_word_breaks(words: list[str]) -> list[str]:
+    """Join the words that Bash has split for completion, so that a piece of a URL is not taken for the command."""
+    joined = words[:1]
+    for previous, word in itertools.pairwise(words):
+        if word in _BASH_WORD_BREAKS or previous in _BASH_WORD_BREAKS:
+            joined[-1] += word
+        else:
+            joined.append(word)
+    return joined

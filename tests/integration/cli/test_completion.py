@@ -59,3 +59,28 @@ def test_an_alias_is_completed_if_no_name_matches(complete) -> None:
     assert complete("noti") == ["plain,notification"]
     assert complete("cro") == ["plain,cron"]
     assert complete("cron", "del") == ["plain,delete"]
+
+
+@pytest.mark.parametrize(
+    "option",
+    [
+        "--project shop",
+        "--project=shop",
+        "--server http://localhost:1",
+        "--server http : //localhost : 1",  # as Bash passes it
+        "--server = http : //localhost : 1",
+    ],
+)
+def test_completion_continues_after_a_connection_option(complete, option: str) -> None:
+    words = option.split()
+    assert complete(*words, "noti") == ["plain,notification"]
+    assert complete(*words, "ps", "--state", "s") == ["plain,succeeded"]
+    assert complete("agent", *words, "drai") == ["plain,drain"]
+    assert complete(*words, "example", "show", "de") == ["plain,demo"]  # which does not take the option
+
+
+def test_connection_options_and_their_files_are_completed_before_the_command(complete) -> None:
+    assert complete("--ser") == ["plain,--server"]
+    assert complete("repo", "--pro") == ["plain,--project"]
+    assert complete("--config", "fi") == ["file,fi"]
+    assert complete("--project", "p") == []

@@ -182,21 +182,29 @@ def as_mapping(node: Node | None, *known: str) -> MapNode:
         return MapNode(entries={}, keys={})
     if not isinstance(node, MapNode):
         raise NotConvertedError("expected a mapping")
-    if known and (strange := [name for name in node.entries if name not in known]):
-        raise NotConvertedError(f"'{shortened(strange[0])}' is not converted")
+    if known:
+        for name in node.entries:
+            if name not in known:
+                raise NotConvertedError(f"'{shortened(name)}' is not converted")
     return node
 
 
 def as_text(node: Node | None) -> str:
     """Return a scalar as it is written in the file, or "" if it is absent."""
-    if node is not None and (not isinstance(node, ScalarNode) or node.is_unknown):
+    if node is None:
+        return ""
+    if not isinstance(node, ScalarNode) or node.is_unknown:
         raise NotConvertedError("expected a single value")
-    return "" if node is None or is_null(node) else node.text.lower() if node.kind is ScalarKind.BOOLEAN else node.text
+    if is_null(node):
+        return ""
+    return node.text.lower() if node.kind is ScalarKind.BOOLEAN else node.text
 
 
 def as_items(node: Node | None) -> tuple[Node, ...]:
     """Return the items of a list. A single value counts as a list of one item."""
-    return () if node is None or is_null(node) else node.items if isinstance(node, ListNode) else (node,)
+    if node is None or is_null(node):
+        return ()
+    return node.items if isinstance(node, ListNode) else (node,)
 
 
 def as_texts(node: Node | None) -> list[str]:

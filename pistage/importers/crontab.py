@@ -13,11 +13,15 @@ from pistage.importers.conversion import SECRET_LIKE, Conversion, Draft, escaped
 from pistage.value import Frozen
 
 _VARIABLE: Final = re.compile(r"([A-Za-z_]\w*)[ \t]*=(.*)")
+#: An entry: a schedule, which is a name such as `@daily` or five fields, and then the rest of the line.
 _ENTRY: Final = re.compile(r"(@\w+|(?:[\d*]\S*[ \t]+){3}\S+[ \t]+\S+)[ \t]+(.+)")
 #: These user names identify a system crontab. `mysql` and `daemon` are omitted because they are also command names.
 _USERS: Final = frozenset({"root", "nobody", "www-data", "postgres"})
 _OF_CRON: Final = ("SHELL", "CRON_TZ", "MAILTO", "MAILFROM", "RANDOM_DELAY")
+#: Wrappers and interpreters, which do not tell what a command is for.
 _NO_NAMES: Final = re.compile(r"(?:.*/)?(?:cd|test|\[|nice|ionice|flock|timeout|env|sudo|(?:ba)?sh|python3?|php|node|)")
+#: An option, a number, the start of a group of commands, an assignment or a lock file.
+_NO_PROGRAM: Final = re.compile(r"^[-\d{(]|=|\.lock$")
 
 
 class CronMachine(Frozen):
@@ -38,8 +42,7 @@ def converted_crontab(text: str, machine: CronMachine) -> Iterator[tuple[Draft, 
 
     A variable applies to the entries below it.
     """
-    entries = [found for _, line in _lines(text) if (found := _ENTRY.fullmatch(line))]
-    has_users = machine.is_system or any(one[2].split()[0] in _USERS and one[2].split()[1:] for one in entries)
+    has_users = machine.is_system or _names_users(text)
     variables: dict[str, str] = {}
     for number, line in _lines(text):
         if found := _VARIABLE.fullmatch(line):
@@ -49,11 +52,7 @@ def converted_crontab(text: str, machine: CronMachine) -> Iterator[tuple[Draft, 
         at = SourcePosition(line=number)
         draft: Draft = {"name": f"line-{number}", "description": line}
         entry = _ENTRY.fullmatch(line)
-        user, _, command = (
-            re.sub(r"[ \t]+", " ", entry[2], count=1).partition(" ")
-            if entry and has_users
-            else ("", "", entry and entry[2])
-        )
+        user, command = _user_and_command(entry[2], has_users=has_users) if entry else ("", "")
         if entry is None or not command:
             conversion.todo(draft, at, f"this is not a valid crontab line: {shortened(line)}")
         else:
@@ -72,18 +71,43 @@ def converted_crontab(text: str, machine: CronMachine) -> Iterator[tuple[Draft, 
 
 
 def _lines(text: str) -> Iterator[tuple[int, str]]:
-    lines = enumerate((line.strip() for line in text.split("\n")), 1)
-    return ((number, line) for number, line in lines if line and not line.startswith("#"))
+    """Yield each line that is neither blank nor a comment, with its number."""
+    for number, written in enumerate(text.split("\n"), 1):
+        line = written.strip()
+        if line and not line.startswith("#"):
+            yield number, line
+
+
+def _names_users(text: str) -> bool:
+    """Return whether any entry has a well-known user name before its command, as in a system crontab."""
+    for _, line in _lines(text):
+        if entry := _ENTRY.fullmatch(line):
+            first, *rest = entry[2].split()
+            if first in _USERS and rest:
+                return True
+    return False
+
+
+def _user_and_command(text: str, *, has_users: bool) -> tuple[str, str]:
+    """Split what follows the schedule in an entry."""
+    if not has_users:
+        return "", text
+    user, _, command = re.sub(r"[ \t]+", " ", text, count=1).partition(" ")
+    return user, command
 
 
 def _name_of(command: str) -> str:
     """Derive a pipeline name from the main program or script in a cron command."""
-    for part in re.split(r"&&|\|\||;", re.sub(r"[<>|%].*", "", command.replace("||", ";"))):
-        words = [word for word in part.split() if not re.search(r"^[-\d{(]|=|\.lock$", word)]
-        if words[:1] not in (["cd"], ["test"], ["["]) and (
-            word := next((w for w in words if not _NO_NAMES.fullmatch(w)), "")
-        ):
-            return re.sub(r"[^\w-]+", "-", word.rstrip("/").rpartition("/")[2].partition(".")[0]).strip("-")[:50]
+    # Cut the command at its first redirection, pipe or `%`, which starts its input.
+    start = re.sub(r"[<>|%].*", "", command.replace("||", ";"))
+    for part in re.split(r"&&|\|\||;", start):
+        words = [word for word in part.split() if not _NO_PROGRAM.search(word)]
+        if not words or words[0] in {"cd", "test", "["}:
+            continue
+        for word in words:
+            if not _NO_NAMES.fullmatch(word):
+                stem = word.rstrip("/").rpartition("/")[2].partition(".")[0]
+                return re.sub(r"[^\w-]+", "-", stem).strip("-")[:50]
     return ""
 
 

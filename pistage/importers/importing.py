@@ -74,13 +74,14 @@ def import_foreign_file(
     if len(text) > limits.DOCUMENT_BYTES_MAX or (is_crontab(text) and text.count("\n") > _CRON_LINES_MAX):
         raise PistageError(Code.INVALID, f"{origin} is too large to be converted", hint="split it up")
     if ".github/workflows/" in origin and all(line.strip()[:1] in {"", "#"} for line in text.splitlines()):
-        remark = ConversionRemark(kind="dropped", at=NOT_IN_THE_DOCUMENT, message="the file has only comments")
-        return [ImportedFile(name="", text="", remarks=(remark,), secrets=())]
+        note = ConversionRemark(kind="dropped", at=NOT_IN_THE_DOCUMENT, message="the file has only comments")
+        return [ImportedFile(name="", text="", remarks=(note,), secrets=())]
     if is_crontab(text):
         made = []
         names = set[str]()
         for draft, conversion in converted_crontab(text, machine):
-            draft["name"] += f"-{len(names) + 1}" if draft["name"] in names else ""
+            if draft["name"] in names:
+                draft["name"] += f"-{len(names) + 1}"
             names.add(draft["name"])
             made.append(_checked(draft["name"], draft, conversion, origin))
         return made
@@ -96,8 +97,8 @@ def import_foreign_file(
         raise PistageError(Code.INVALID, message, hint="for other tools, pistage lint FILE lists the changes needed")
     draft = draft_by(converted_workflow if tool is OtherTool.GITHUB else converted_pipeline, root, conversion)
     if conversion.is_dropped:
-        remarks = tuple(one for one in conversion.remarks if one.kind == "dropped")
-        return [ImportedFile(name="", text="", remarks=remarks, secrets=(), is_only_called=conversion.is_only_called)]
+        notes = tuple(one for one in conversion.remarks if one.kind == "dropped")
+        return [ImportedFile(name="", text="", remarks=notes, secrets=(), is_only_called=conversion.is_only_called)]
     if tool is not OtherTool.GITHUB:
         return [_checked("", draft, conversion, origin)]
     called: dict[str, ImportedFile] = {}
@@ -115,8 +116,7 @@ def _with_calls(
     for task, (inner, its) in conversion.called.items():
         stem = re.sub(r"[^\w.-]", "-", its.origin.rpartition("/")[2].rpartition(".")[0], flags=re.ASCII)
         file = replace(_with_calls(f"{CALLED}/{stem}", inner, its, called, is_free), source=its.origin)
-        choices = (replace(file, name=f"{file.name}-{number}") if number > 1 else file for number in count(1))
-        file = next(one for one in choices if called.get(one.name, one).text == one.text and is_free(one))
+        file = _with_free_name(file, called, is_free)
         called[file.name] = file
         if task in draft.get("tasks", ()):
             draft["tasks"][task]["call"] = f"./{file.name.removeprefix(f'{CALLED}/' if name else '')}.yaml"
@@ -124,8 +124,22 @@ def _with_calls(
     git = GitFacts(repository="", event=GitEvent.PUSH, commit="", file=f".pistage/{name}-.yaml")
     commit = Commit(git=git, files=files) if name or files else None
     todos = (one.message for one in conversion.remarks if one.kind == "todo")
-    actions = sorted({found[1] for message in todos if (found := _ACTION.match(message))})
+    matches = (_ACTION.match(message) for message in todos)
+    actions = sorted({found[1] for found in matches if found})
     return replace(_checked(name, draft, conversion, conversion.origin, commit), actions=tuple(actions))
+
+
+def _with_free_name(
+    file: ImportedFile, called: dict[str, ImportedFile], is_free: Callable[[ImportedFile], bool]
+) -> ImportedFile:
+    """Add a number to the name of `file` if other content has that name."""
+    candidate = file
+    numbers = count(2)
+    while True:
+        is_taken = candidate.name in called and called[candidate.name].text != candidate.text
+        if not is_taken and is_free(candidate):
+            return candidate
+        candidate = replace(file, name=f"{file.name}-{next(numbers)}")
 
 
 def _checked(
@@ -139,14 +153,15 @@ def _checked(
     errors = [
         one for one in lint_pipeline(yaml_of(draft, []), actions=None, commit=commit).errors if one.code != "todo"
     ]
-    remarks = list({(one.kind, one.message): one for one in reversed(conversion.remarks)}.values())
+    # Of notes with the same text, keep the first.
+    notes = list({(one.kind, one.message): one for one in reversed(conversion.remarks)}.values())
     for error in errors[:20]:
         message = f"{error.path or 'the result'}: {error.message}" + (f" ({error.hint})" if error.hint else "")
-        remarks.append(ConversionRemark(kind="todo", at=NOT_IN_THE_DOCUMENT, message=message))
+        notes.append(ConversionRemark(kind="todo", at=NOT_IN_THE_DOCUMENT, message=message))
         draft.setdefault("todo", []).append(message)
-    remarks.sort(key=lambda one: (one.kind != "todo", one.kind, one.at.line))
+    notes.sort(key=lambda one: (one.kind != "todo", one.kind, one.at.line))
     comments = [f"Converted from {origin} by pistage import."]
-    comments += (f"{one.kind.capitalize()}: {one.message}" for one in remarks if one.kind != "todo")
+    comments += (f"{one.kind.capitalize()}: {one.message}" for one in notes if one.kind != "todo")
     tasks = draft.get("tasks", {}).values()
     needed = {
         "allow_build": any(step.get("build") for task in tasks for step in task.get("steps", ())),
@@ -155,7 +170,7 @@ def _checked(
     return ImportedFile(
         name=name,
         text=yaml_of(draft, comments),
-        remarks=tuple(remarks),
+        remarks=tuple(notes),
         secrets=tuple(conversion.secrets),
         variables=tuple(conversion.variables),
         permissions=tuple(setting for setting, is_needed in needed.items() if is_needed),

@@ -27,7 +27,7 @@ class MatrixRows:
         names = dict.fromkeys(name for row in rows for name in row)
         if len(names) > 40:
             raise NotConvertedError("the matrix has too many variables: split it up")
-        self.names = [name for name in names if len({row.get(name, "") for row in rows}) > 1]
+        self.names = [name for name in names if _varies(name, rows)]
         self.rows = [{name: row.get(name, "") for name in self.names} for row in rows]
 
     def written(self, may_fail: Collection[int] = ()) -> dict[str, Any]:
@@ -38,9 +38,14 @@ class MatrixRows:
         """
         lists = {name: list(dict.fromkeys(row[name] for row in self.rows)) for name in self.names}
         rows = [row | ({"may_fail": True} if job in may_fail else {}) for job, row in enumerate(self.rows)]
-        if prod(map(len, lists.values())) == len({tuple(row.values()) for row in self.rows}):
+        has_all_combinations = prod(map(len, lists.values())) == len({tuple(row.values()) for row in self.rows})
+        if has_all_combinations:
             return lists | ({"include": [rows[job] for job in may_fail]} if may_fail else {})
-        return {"include": [{name: value for name, value in row.items() if value} or row for row in rows]}
+        included = []
+        for row in rows:
+            filled = {name: value for name, value in row.items() if value}
+            included.append(filled or row)
+        return {"include": included}
 
     def name_of(self, texts: ByJob) -> str | None:
         """Find a matrix variable that already holds the wanted string in every matrix job, and return its name, or
@@ -48,7 +53,10 @@ class MatrixRows:
 
         `texts` maps each job to its wanted string.
         """
-        return next((name for name in self.names if all(self.rows[job][name] == texts[job] for job in texts)), None)
+        for name in self.names:
+            if all(self.rows[job][name] == texts[job] for job in texts):
+                return name
+        return None
 
     def condition(self, wanted: Collection[int], jobs: Collection[int]) -> str:
         """Return a condition on matrix values that is true for the matrix jobs in `wanted`, and false for the rest of
@@ -87,9 +95,14 @@ class MatrixRows:
         because they still work when a user extends the matrix.
         """
         parts = {f".matrix.{name}": value, f".matrix.{name} | replace('.x', '')": value.replace(".x", "")}
-        found = ((expression, text.rpartition(part)) for expression, part in parts.items() if part and part in text)
-        forms = [f"{escaped(before)}{{{{ {expression} }}}}{escaped(after)}" for expression, (before, _, after) in found]
-        return [*forms, *([f"{{{{ .matrix.{name} }}}}"] if text == value == "" else []), escaped(text)]
+        forms = []
+        for expression, part in parts.items():
+            if part and part in text:
+                before, _, after = text.rpartition(part)
+                forms.append(f"{escaped(before)}{{{{ {expression} }}}}{escaped(after)}")
+        if text == value == "":
+            forms.append(f"{{{{ .matrix.{name} }}}}")
+        return [*forms, escaped(text)]
 
     def _deciding(self, texts: ByJob) -> list[str]:
         """Find the fewest matrix variables that a generated condition must test in order to produce the right string in
@@ -110,6 +123,11 @@ class MatrixRows:
             raise NotConvertedError("it differs between matrix jobs that have the same values here")
         names = next(([name] for name in self.names if decide([name])), self.names)
         for name in names[::-1]:
-            if decide(fewer := [one for one in names if one != name]):
+            fewer = [one for one in names if one != name]
+            if decide(fewer):
                 names = fewer
         return names
+
+
+def _varies(name: str, rows: Sequence[Mapping[str, str]]) -> bool:
+    return len({row.get(name, "") for row in rows}) > 1

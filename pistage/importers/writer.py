@@ -33,8 +33,10 @@ def yaml_of(draft: Draft, comments: list[str]) -> str:
     """Render a draft as a pipeline file, with `comments` at the top."""
     tasks = dict(draft.get("tasks", {}))
     if "todo" in draft:  # a `todo` blocks only where it replaces a command, so it becomes a task that all others need
-        tasks |= {"main": {"steps": [{"run": draft["run"]}]}} if "run" in draft else {}
-        name = next(name for name in ("todo", *(f"{one}-todo" for one in tasks)) if name not in tasks)
+        if "run" in draft:
+            tasks["main"] = {"steps": [{"run": draft["run"]}]}
+        candidates = ["todo", *(f"{one}-todo" for one in tasks)]
+        name = next(one for one in candidates if one not in tasks)
         tasks = {one: task | {"needs": task.get("needs") or [name]} for one, task in tasks.items()}
         tasks = {name: {"todo": draft["todo"]}} | tasks
         draft = draft | {"todo": None, "run": ""}
@@ -55,7 +57,10 @@ def _with_steps(task: Draft, anchors: list[Anchored]) -> Draft:
 
 
 def _written_step(step: Draft, anchors: list[Anchored]) -> Draft | Anchored:
-    return next((one for one in anchors if one.value == step), None) or _ordered(step)
+    for anchor in anchors:
+        if anchor.value == step:
+            return anchor
+    return _ordered(step)
 
 
 def _ordered(draft: Draft) -> Draft:
@@ -63,7 +68,10 @@ def _ordered(draft: Draft) -> Draft:
         script = draft["run"].strip("\n")
         draft = draft | {"run": f"{script}\n" if "\n" in script else script}
     keys = sorted((key for key, value in draft.items() if value not in ({}, [], None, "")), key=_position)
-    return {key: draft[key][0] if key == "todo" and len(draft[key]) == 1 else draft[key] for key in keys}
+    ordered = {key: draft[key] for key in keys}
+    if len(ordered.get("todo", ())) == 1:
+        ordered["todo"] = ordered["todo"][0]
+    return ordered
 
 
 def _position(key: str) -> int:
@@ -79,7 +87,8 @@ def _block(value: Any) -> Iterator[str]:
     if isinstance(value, list):
         for item in value:
             if isinstance(item, str) and "\n" in item and _fits_block(item):
-                first, *rest = "|" if item[-1] == "\n" else "|-", *item.splitlines()
+                first = _block_indicator(item)
+                rest = item.splitlines()
             else:
                 first, *rest = _block(item) if _is_long(item) else [_flow(item, is_inside=False)]
             yield from (f"- {first}", *_indented(rest))
@@ -92,11 +101,19 @@ def _block(value: Any) -> Iterator[str]:
         if key == ORIGINAL:
             yield from map(_comment, _block(item) if isinstance(item, dict) else [_flow(item)])
         elif isinstance(item, str) and _fits_block(item):
-            yield from (f"{name} |{'' if item[-1] == chr(10) else '-'}", *_indented(item.splitlines()))
-        elif _is_long(item) or (key in {"tasks", "steps", "run"} and item and isinstance(item, Mapping | list)):
+            yield from (f"{name} {_block_indicator(item)}", *_indented(item.splitlines()))
+        elif _is_long(item) or _is_always_block(key, item):
             yield from (name, *_indented(_block(item)))
         else:
             yield f"{name} {_flow(item, is_inside=False)}"
+
+
+def _block_indicator(text: str) -> str:
+    return "|" if text.endswith("\n") else "|-"
+
+
+def _is_always_block(key: str, value: Any) -> bool:
+    return key in {"tasks", "steps", "run"} and isinstance(value, Mapping | list) and bool(value)
 
 
 def _indented(lines: Iterator[str] | list[str]) -> Iterator[str]:
@@ -111,8 +128,11 @@ def _is_long(value: Any) -> bool:
 
 def _fits_block(text: str) -> bool:
     is_clean = text.replace("\n", "").replace("\t", "").isprintable() and not re.search(r"\n[ \t]+\n?\Z", text)
-    is_worth_it = "\n" in text.strip() or (len(text) > 40 and "'" in text and '"' in text)
-    return is_clean and is_worth_it and not text[0].isspace() and not text.endswith("\n\n")
+    has_both_quotes = "'" in text and '"' in text
+    is_worth_it = "\n" in text.strip() or (len(text) > 40 and has_both_quotes)
+    if not is_clean or not is_worth_it:
+        return False
+    return not text[0].isspace() and not text.endswith("\n\n")
 
 
 def _flow(value: Any, *, is_inside: bool = True) -> str:
@@ -127,17 +147,17 @@ def _flow(value: Any, *, is_inside: bool = True) -> str:
 
 def _scalar(text: str, *, is_inside: bool) -> str:
     if not text.isprintable():
-        return (
-            '"'
-            + "".join(
-                json.dumps(c, ensure_ascii=False)[1:-1] if c.isprintable() or c < " " else f"\\U{ord(c):08x}"
-                for c in text
-            )
-            + '"'
-        )
+        return '"' + "".join(map(_double_quoted, text)) + '"'
     has_signs = re.search(r"[][{},:?#]" if is_inside else r": | #", text) or _OF_OLD_YAML.fullmatch(text)
     is_word = _PLAIN.fullmatch(text) or re.fullmatch(r"\d+[a-df-np-wyz]", text)
     if is_word and kind_of(text) is ScalarKind.TEXT and not has_signs:
         return text
     is_double = "'" in text and not re.search(r'["\\]', text)
     return f'"{text}"' if is_double else "'" + text.replace("'", "''") + "'"
+
+
+def _double_quoted(char: str) -> str:
+    """Return a character as it is written in a YAML string in double quotes."""
+    if char.isprintable() or char < " ":
+        return json.dumps(char, ensure_ascii=False)[1:-1]
+    return f"\\U{ord(char):08x}"

@@ -139,7 +139,8 @@ def _is_own(source: str, names: str) -> bool:
 
 def _clone(step: ActionStep) -> str:
     repository, ref, path = (step.word(step.source(key)) for key in ("repository", "ref", "path"))
-    if (path := path or ".") == "." and step.job.has_checkout:
+    path = path or "."
+    if path == "." and step.job.has_checkout:
         raise NotConvertedError("another repository needs its own directory: write dep: Clone Repository")
     fetch = _fetch(step.text("fetch-depth"), ref or "HEAD")
     return f'git init -q "{path}"; cd "{path}"\ngit remote add origin "https://github.com/{repository}"\n{fetch}'
@@ -185,12 +186,15 @@ def _set_up(step: ActionStep, language: str, *files: str) -> str:
     versions = step.scope.texts(step.source(f"{language}-version"))
     file = step.text(f"{language}-version-file")
     read = step.job.conversion.read
-    if (named := versions[step.scope.jobs[0]]) in {*files, "default"}:  # setup-ruby takes a file name as the version
+    named = versions[step.scope.jobs[0]]
+    if named in {*files, "default"}:  # setup-ruby takes a file name as the version
         versions = dict.fromkeys(versions, "")
         file = named.removeprefix("default")
-    if not any(versions.values()) and (file := file or next(filter(read, files), "")):
-        versions = dict.fromkeys(versions, version_in(file, read(file), language))
-        step.say(f"the version was copied from {shortened(file)}")
+    if not any(versions.values()):
+        file = file or next((one for one in files if read(one)), "")
+        if file:
+            versions = dict.fromkeys(versions, version_in(file, read(file), language))
+            step.say(f"the version was copied from {shortened(file)}")
     if not any(versions.values()) and language in {"go", "ruby"}:
         versions = dict.fromkeys(versions, version_of(language, read))
     if step.text("architecture") not in {"", "x64"}:
@@ -204,12 +208,16 @@ def _set_up(step: ActionStep, language: str, *files: str) -> str:
         _take(step, language, {job: official_image(language, one) for job, one in versions.items()}, is_image=True)
     else:
         usual = _OF_RUNNER.get(language, "")
-        _take_tool(step, language, {job: usual if version else one or usual for job, one in versions.items()})
+        if version:  # the script installs the requested version
+            _take_tool(step, language, dict.fromkeys(versions, usual))
+        else:
+            _take_tool(step, language, {job: one or usual for job, one in versions.items()})
     asked = step.text("cache")
     cache_downloads(step, "go" if language == "go" and asked != "false" else asked, "cache-dependency-path")
-    if version:
-        step.say(f"'{version}' is not on conda-forge, so {how}")
-    return version and script.format(version.removesuffix("-dev").replace("-", ""))
+    if not version:
+        return ""
+    step.say(f"'{version}' is not on conda-forge, so {how}")
+    return script.format(version.removesuffix("-dev").replace("-", ""))
 
 
 def _python(step: ActionStep) -> str:
@@ -269,28 +277,42 @@ def _ruby(step: ActionStep) -> str:
 def _php(step: ActionStep) -> str:
     _set_up(step, "php", ".php-version")
     names = re.findall(r"[^\s,]+", f"{step.text('extensions')} {step.text('coverage').replace('none', '')}")
-    tools = [one.partition(":") for one in re.findall(r"[^\s,]+", step.text("tools"))]
-    tools = [
-        one for one in tools if one[0] not in {"composer", "pecl", "phpize", "php-config", "none"} or one[2] == "v1"
-    ]
-    if off := [one for one in names if one == "none" or one.startswith(":")]:
-        step.say(f"'{' '.join(off)}' disables no extension of the image")
-    strange = [one for one in names if not re.fullmatch(r":?[\w.-]+", one)]
-    strange += [name for name, _, version in tools if name not in _PHP_TOOLS or not re.fullmatch(r"[\w.]*", version)]
-    if strange:
-        raise NotConvertedError(f"write the command that installs {shortened(strange[0])}")
-    extensions = php_extensions([one for one in names if one not in off])
+    disabled = [one for one in names if one == "none" or one.startswith(":")]
+    tools = step.text("tools")
+    if disabled:
+        step.say(f"'{' '.join(disabled)}' disables no extension of the image")
+    for name in names:
+        if not re.fullmatch(r":?[\w.-]+", name):
+            raise NotConvertedError(f"write the command that installs {shortened(name)}")
+    packages = _composer_packages(tools)
+    extensions = php_extensions([one for one in names if one not in disabled])
     lines = [f"sudo install-php-extensions {extensions}"] if extensions else []
     if (preset := step.text("ini-file")) in {"development", "production"}:
         lines.append(f'cp "$PHP_INI_DIR/php.ini-{preset}" "$PHP_INI_DIR/php.ini"')
-    settings = [*step.lines("ini-values", ",\n"), *(["xdebug.mode=coverage"] if "xdebug" in names else [])]
+    settings = step.lines("ini-values", ",\n")
+    if "xdebug" in names:
+        settings.append("xdebug.mode=coverage")
     lines += [f'echo "{step.word(one)}" >>"$PHP_INI_DIR/conf.d/runner.ini"' for one in settings]
-    if packages := [_PHP_TOOLS[name] + (version and f":^{version.lstrip('v')}") for name, _, version in tools]:
+    if packages:
         lines += [
             f"composer global require {' '.join(packages)}",
             'composer global config bin-dir --absolute >>"$GITHUB_PATH"',
         ]
     return "".join(f"{line}\n" for line in lines)
+
+
+def _composer_packages(tools: str) -> list[str]:
+    """Return the Composer packages for the input `tools` of `setup-php`, such as `phpstan:1.10, pecl`."""
+    packages = []
+    for tool in re.findall(r"[^\s,]+", tools):
+        name, _, version = tool.partition(":")
+        if name in {"composer", "pecl", "phpize", "php-config", "none"} and version != "v1":
+            continue  # there is nothing to install
+        if name not in _PHP_TOOLS or not re.fullmatch(r"[\w.]*", version):
+            raise NotConvertedError(f"write the command that installs {shortened(name)}")
+        constraint = f":^{version.lstrip('v')}" if version else ""
+        packages.append(_PHP_TOOLS[name] + constraint)
+    return packages
 
 
 def _beam(step: ActionStep) -> str:
@@ -384,7 +406,8 @@ def _uv(step: ActionStep) -> str:
 def _pnpm(step: ActionStep) -> str:
     package = step.job.conversion.read(step.text("package_json_file").removeprefix("./") or "package.json")
     declared = re.search(r'"packageManager"\s*:\s*"pnpm@([\d.]+)', package or "")
-    if not (version := step.text("version") or (declared[1] if declared else "")):
+    version = step.text("version") or (declared[1] if declared else "")
+    if not version:
         raise NotConvertedError("neither the step nor package.json names a version: write npm install --global pnpm@N")
     if (install := step.text("run_install")) not in {"", "true", "false"}:
         raise NotConvertedError("write the commands of 'run_install' as 'run'")

@@ -49,24 +49,28 @@ def _upload(step: ActionStep) -> str:
     kept = job.task.setdefault("artifacts", {})
     name = re.sub(r"[\W_]+", "-", written, flags=re.ASCII).strip("-")[:100] or "artifact"
     name = f"{name}-{len(kept) + 1}" if name in kept else name
-    hidden = [] if step.text("include-hidden-files") == "true" else ["**/.*"]  # hidden files often hold credentials
-    if hidden and any(re.search(r"^(?!!)(?:.*/)?\.\w", re.sub(EMBEDDED, "x", one)) for one in lines):
+    hidden = ["**/.*"]  # hidden files often hold credentials
+    if step.text("include-hidden-files") == "true":
+        hidden = []
+    elif any(map(_names_hidden_file, lines)):
         hidden = []
         step.say(f"'{name}' names a hidden file or folder, so all hidden files in its paths are uploaded")
     if is_copy:
         script = script.replace("\0", f"{name}/{step.word(source)}")
-        script += '[ -e "$copy" ] || { echo "no files to upload" >&2; exit 1; }\n' if is_required else ""
+        if is_required:
+            script += '[ -e "$copy" ] || { echo "no files to upload" >&2; exit 1; }\n'
     elif not step.is_unconditional or not all(map(_is_upload, job.later)):
         script = "true"
         step.scope.step["name"] = f"Upload the artifact {name}"[:100]
     paths = [f"{_UPLOADS}/{name}/"] if is_copy or paths is None else paths
+    when = "" if script else step.state.removesuffix("success")
     options = {
         "paths": [one for one in paths if not one.startswith("!")],
         "exclude": [one[1:] for one in paths if one.startswith("!")] + hidden,
         "step": step.scope.step.get("name"),
-        "when": "always" if is_copy else not script and step.state.removesuffix("success"),
-        "keep": days not in {"", "0"} and f"{days}d",
-        "missing": (is_copy or not is_required) and "ignore",
+        "when": "always" if is_copy else when,
+        "keep": "" if days in {"", "0"} else f"{days}d",
+        "missing": "ignore" if is_copy or not is_required else "",
     }
     kept[name] = {key: value for key, value in options.items() if value}
     upload = UploadedArtifact(job=job.name, name=name, written=written, at=step.at, options=kept[name])
@@ -75,6 +79,11 @@ def _upload(step: ActionStep) -> str:
     upload.problem = "it comes from a matrix or has a condition" if is_inexact and not is_copy else ""
     job.uploads.append(upload)
     return script
+
+
+def _names_hidden_file(path: str) -> bool:
+    """Return whether `path` is not an exclusion, and has a part that starts with a dot."""
+    return re.search(r"^(?!!)(?:.*/)?\.\w", re.sub(EMBEDDED, "x", path)) is not None
 
 
 def _is_upload(node: Node) -> bool:
@@ -90,11 +99,13 @@ def _upload_pages(step: ActionStep) -> str:
 
 def _pattern_of(step: ActionStep, source: str) -> str:
     """Return a name with `*` for each expression whose value is not a constant."""
-    terms = step.scope.terms(source)
-    return "".join(
-        one.texts[step.scope.jobs[0]] if isinstance(one, KnownTerm) and step.scope.is_constant(one) else "*"
-        for one in terms
-    )
+    pattern = ""
+    for term in step.scope.terms(source):
+        if isinstance(term, KnownTerm) and step.scope.is_constant(term):
+            pattern += term.texts[step.scope.jobs[0]]
+        else:
+            pattern += "*"
+    return pattern
 
 
 def _workspace_paths(step: ActionStep, lines: list[str]) -> list[str] | None:
@@ -128,7 +139,7 @@ def _copy_script(step: ActionStep, lines: list[str]) -> str:
     globs = [one for one in words if not one.startswith("\\!")]
     if len({one[0] if one[0] in "/~" else "" for one in globs}) != 1:
         raise NotConvertedError("its paths must all be in the workspace, or all outside: write a step that copies them")
-    fixed = [posixpath.dirname(one[: found.start()]) if (found := _WILDCARD.search(one)) else one for one in globs]
+    fixed = [_before_wildcards(one) for one in globs]
     root = posixpath.commonpath(fixed).rstrip("/")
     target = f'to="$copy/${{file#{root}/}}"' if root or globs[0][0] == "/" else 'to="$copy/$file"'
     if globs == fixed and len(globs) == 1:
@@ -143,18 +154,25 @@ def _copy_script(step: ActionStep, lines: list[str]) -> str:
     return f"shopt -s globstar\n{script}" if "**" in script else script
 
 
+def _before_wildcards(glob: str) -> str:
+    """Return the directory that contains all matches of `glob`, or `glob` itself if it has no wildcard."""
+    wildcard = _WILDCARD.search(glob)
+    return posixpath.dirname(glob[: wildcard.start()]) if wildcard else glob
+
+
 def _download(step: ActionStep) -> str:
     job = step.job
     name = step.source("name")
     path = step.source("path")
     wanted = name or step.source("pattern") or "*"
     pattern = _pattern_of(step, wanted)
-    found = [one for one in job.uploads if one.job in job.earlier and _may_match(one.written, pattern)]
-    if not found or any(one.problem for one in found) or re.search("[{!]", pattern):
-        why = next(
-            (one.problem for one in found if one.problem), "it must name artifacts of jobs in this job's 'needs'"
-        )
-        raise NotConvertedError(f"{why}: write 'files'")
+    earlier = [one for one in job.uploads if one.job in job.earlier]
+    found = [one for one in earlier if _may_match(one.written, pattern)]
+    for upload in found:
+        if upload.problem:
+            raise NotConvertedError(f"{upload.problem}: write 'files'")
+    if not found or re.search("[{!]", pattern):
+        raise NotConvertedError("it must name artifacts of jobs in this job's 'needs': write 'files'")
     # Since version 5 of the action, a single matching artifact does not get its own directory.
     is_single = len(found) == 1 and not found[0].is_of_matrix and not re.match(r"v[1-4]\b", step.version)
     is_merged = step.text("merge-multiple") == "true" or bool(name) or is_single
@@ -163,9 +181,13 @@ def _download(step: ActionStep) -> str:
     base = _pattern_of(step, path).removeprefix("/workspace/")
     direct = {posixpath.normpath(posixpath.join(base, "" if is_merged else one.written)): one for one in found}
     is_plain = "${{" not in wanted and step.is_unconditional and not job.contexts.has_own_script
-    is_free = len(direct) == len(found) and not any(one in files or re.search(r"^[/~]|\.\.|\*", one) for one in direct)
+    is_taken = len(direct) < len(found) or any(directory in files for directory in direct)
+    # `files` needs a fixed directory inside the workspace.
+    has_bad_path = any(re.search(r"^[/~]|\.\.|\*", directory) for directory in direct)
     is_of_caller = any("." in one.job for one in found)  # all tasks of the call receive such files
-    if not is_plain or not is_free or is_of_caller or any(one.is_copy for one in found):
+    has_copy = any(one.is_copy for one in found)
+    fits_files = is_plain and not is_taken and not has_bad_path
+    if not fits_files or is_of_caller or has_copy:
         return _move_script(step, found, wanted, path or ".", is_merged=is_merged, is_required=bool(name))
     for directory, one in direct.items():
         files[directory] = f"{one.job}.{one.name}"

@@ -18,6 +18,15 @@ _DOWNLOADS: Final = re.compile(r"~/(?:\.cache|\.npm|\.m2|\.gradle|\.composer|\.c
 #: The official image of Rust keeps these directories outside the home directory.
 _MOVED: Final = {"~/.cargo/registry": "/usr/local/cargo/registry", "~/.cargo/git": "/usr/local/cargo/git"}
 _OF_TOOLCHAINS: Final = re.compile(r"~/(?:\.cargo|\.rustup|\.gem)\b")  # official images install programs elsewhere
+#: A part of a key that differs for each commit or run.
+_OF_RUN: Final = r"github\.(?:sha|run_id|run_number)"
+#: The expressions that are removed from a key, with their separator: a hash of files, or a part of `_OF_RUN`.
+_VARYING: Final = rf"[-|_]?\$\{{\{{\s*(?:hashFiles\([^()]*\)|{_OF_RUN})\s*\}}\}}"
+#: The arguments of `hashFiles`, if all are literal patterns and none is an exclusion.
+_PLAIN_PATTERNS: Final = r"(?:\s*'[^'!]+'\s*,?)+"
+#: Paths that are not converted: an exclusion, a parent directory, or the layer cache of Buildx.
+_UNSUPPORTED_PATHS: Final = r"(?m)^\s*!|\.\.|buildx"
+#: A condition that only tests `cache-hit`, perhaps after `always() &&` or `!cancelled() &&`.
 _ON_MISS: Final = re.compile(
     r"(?:\$\{\{)? *(?:(?:always|!cancelled)\(\) *&& *)?"
     r"(?:! *)?steps\.[\w-]+\.outputs\.cache-hit(?: *!= *'true')? *(?:\}\})?"
@@ -62,7 +71,8 @@ def with_caches(job: JobDraft, step: Draft) -> list[Draft]:
     for cache in (one for one in caches if "step" not in one):
         cache["save"] = "task"  # in place, so that a later `actions/cache/save` can change it
     # The paths of a cache are relative to `workdir`, and a login step may be removed later.
-    if caches and step.get("when") is None and not step.get("workdir") and LOGIN not in step["run"]:
+    can_have_cache = step.get("when") is None and not step.get("workdir")
+    if caches and can_have_cache and LOGIN not in step["run"]:
         step["cache"] = caches.pop()
     return [*({"name": "Restore a cache", "cache": one, "run": "true"} for one in caches), step]
 
@@ -84,38 +94,42 @@ def _cache(step: ActionStep) -> str:
     key = step.source("key")
     paths = step.source("path")
     may_be_older = step.source("restore-keys")
-    of_run = r"[-|_]?\$\{\{\s*github\.(?:sha|run_id|run_number)\s*\}\}"
-    is_of_run = re.search(r"github\.(?:sha|run_id|run_number)", key)
+    is_of_run = re.search(_OF_RUN, key)
     if is_of_run and not may_be_older:
         raise NotConvertedError("this cache passes files between jobs: write 'artifacts' and 'files'")
     hashed = re.findall(r"hashFiles\(([^()]*)\)", key)
     files = [one for call in hashed for one in re.findall(r"'([^']+)'", call)]
     try:
         made = [step.scope.template(line.strip()) for line in paths.splitlines() if line.strip()]
-        name = (
-            step.scope.template(re.sub(rf"[-|_]?\$\{{\{{\s*hashFiles\([^()]*\)\s*\}}\}}|{of_run}", "", key)) or "cache"
-        )
+        name = step.scope.template(re.sub(_VARYING, "", key)) or "cache"
     except NotConvertedError:
         made = []
-    # After another job, GitHub would find this run's own files, whereas the newest cache may be of any commit.
     is_downloads = all(map(_DOWNLOADS.match, made))
     readers = _readers_of_hit(step)
-    is_safe = ((may_be_older or not (files or readers)) and not (is_of_run and step.job.earlier)) or is_downloads
+    accepts_older = bool(may_be_older) or not (files or readers)
+    # After another job, GitHub would find this run's own files, whereas the newest cache may be of any commit.
+    may_be_from_this_run = bool(is_of_run and step.job.earlier)
+    is_safe = is_downloads or (accepts_older and not may_be_from_this_run)
     # A hit must mean what it does on GitHub: the same key, saved after the job, and filled by the job's own scripts.
-    is_whole = bool(readers) and all(_is_bash(step.job, one) for one in readers) and _is_saved(step, paths)
-    is_whole &= not is_of_run and all(re.fullmatch(r"(?:\s*'[^'!]+'\s*,?)+", one) for one in hashed)
+    is_read_by_bash = bool(readers) and all(_is_bash(step.job, one) for one in readers)
+    is_whole = is_read_by_bash and _is_saved(step, paths)
+    is_whole &= not is_of_run and all(re.fullmatch(_PLAIN_PATTERNS, one) for one in hashed)
     is_whole &= not any(map(_OF_TOOLCHAINS.match, made))
-    if "'false'" in "".join(one.text for node in readers for one in walk_nodes(node) if isinstance(one, ScalarNode)):
+    if _compares_with_false(readers):
         is_safe = is_whole = False  # a script cannot tell an older cache from none
-    if not (made and (is_safe or is_whole) and step.is_unconditional) or re.search(r"(?m)^\s*!|\.\.|buildx", paths):
+    has_supported_paths = bool(made) and not re.search(_UNSUPPORTED_PATHS, paths)
+    is_equivalent = is_safe or is_whole
+    if not (has_supported_paths and is_equivalent and step.is_unconditional):
         message = f"{step.name} of {shortened(paths)}: the steps run as on a cache miss; see 'cache'"
         step.job.conversion.drop(step.at, message)
         return ""
-    moved = [one.replace(old, new) for one in made for old, new in _MOVED.items() if one.startswith(old)]
-    moved = [] if "rust" in step.job.tools else moved
-    cache: Draft = {"paths": [*made, *moved], "key": name} | ({"files": files} if files else {})
+    moved = [] if "rust" in step.job.tools else _moved_paths(made)
+    cache: Draft = {"paths": [*made, *moved], "key": name}
+    if files:
+        cache["files"] = files
     step.job.caches.append(cache)
-    step.job.restored |= {paths: cache} if step.name == "actions/cache/restore" else {}
+    if step.name == "actions/cache/restore":
+        step.job.restored[paths] = cache
     if not is_whole or is_downloads:  # the images may keep their downloads elsewhere
         return ""
     # Unlike GitHub, Pistage also saves changes after a hit, which another job must not get.
@@ -128,7 +142,9 @@ def _save(step: ActionStep) -> str:
     """Convert `actions/cache/save` to a step at which the cache that this job restored with the same paths is saved."""
     step.ignore("enablecrossosarchive upload-chunk-size")
     step.source("key")
-    if (cache := step.job.restored.get(paths := step.source("path"))) is None:
+    paths = step.source("path")
+    cache = step.job.restored.get(paths)
+    if cache is None:
         step.job.conversion.drop(
             step.at, f"{step.name} of {shortened(paths)}: the job has no converted cache with these paths"
         )
@@ -147,22 +163,45 @@ def _is_save(node: MapNode) -> bool:
 
 
 def _is_saved(step: ActionStep, paths: str) -> bool:
-    saves = (one for one in step.job.later if isinstance(one, MapNode) and _is_save(one))
-    return step.name == "actions/cache" or any(
-        as_text(as_mapping(one.get("with")).get("path")).strip() == paths for one in saves
-    )
+    """Return whether the action itself, or a later `actions/cache/save`, saves `paths`."""
+    if step.name == "actions/cache":
+        return True
+    return any(_saved_paths(one) == paths for one in step.job.later if isinstance(one, MapNode))
+
+
+def _saved_paths(node: MapNode) -> str | None:
+    """Return the paths that a step saves, or None if it is not `actions/cache/save`."""
+    return as_text(as_mapping(node.get("with")).get("path")).strip() if _is_save(node) else None
 
 
 def _is_bash(job: JobDraft, step: MapNode) -> bool:
-    shell = as_text(step.get("shell")) or job.defaults.get("shell") or job.task.get("shell") or "bash"
+    own_shell = as_text(step.get("shell")) or job.defaults.get("shell")
+    shell = own_shell or job.task.get("shell") or "bash"
     return step.get("run") is not None and shell.startswith("bash")
 
 
 def _readers_of_hit(step: ActionStep) -> list[MapNode]:
-    later = [one for one in step.job.later if step.id and isinstance(one, MapNode) and not _is_save(one)]
+    """Return the later steps that read the outputs of a cache action, except those that save a cache."""
+    steps = [one for one in step.job.later if isinstance(one, MapNode)]
+    later = [one for one in steps if not _is_save(one)] if step.id else []
     texts = [repr(text_values(one)).lower() for one in later]
     step.job.conversion.spend(sum(map(len, texts)) // 100)
     return [one for one, text in zip(later, texts, strict=True) if f"steps.{step.id.lower()}.outputs" in text]
+
+
+def _compares_with_false(steps: list[MapNode]) -> bool:
+    text = ""
+    for step in steps:
+        text += "".join(one.text for one in walk_nodes(step) if isinstance(one, ScalarNode))
+    return "'false'" in text
+
+
+def _moved_paths(paths: list[str]) -> list[str]:
+    """Return where the official image of Rust keeps those of `paths` that it has moved."""
+    moved: list[str] = []
+    for path in paths:
+        moved += [path.replace(old, new) for old, new in _MOVED.items() if path.startswith(old)]
+    return moved
 
 
 CACHE_ACTIONS: Final[Mapping[str, ActionConverter]] = {

@@ -126,16 +126,22 @@ def filled(step: ActionStep, script: str) -> str:
                 raise NotConvertedError(f"write the command that installs version {shortened(given)}")
         if not given and not sign:
             raise NotConvertedError(f"it is converted only with '{name}'")
-        return given and text + given if sign == "?" else given or text
+        if sign == "?":  # `text` is a prefix, such as an option
+            return text + given if given else ""
+        return given or text
 
     return "".join(f"{line.rstrip()}\n" for line in _INPUT.sub(value, script).splitlines() if line)
+
+
+def _tools_for(script: str) -> list[str]:
+    return next((tools for start, tools in _TOOLS.items() if script.startswith(start)), [])
 
 
 def _command(script: str, ignored: str) -> ActionConverter:
     def convert(step: ActionStep) -> str:
         step.ignore(ignored)
         step.say("it became commands, which use the program's newest version unless an input names one")
-        step.need(*(tool for start, tools in _TOOLS.items() if script.startswith(start) for tool in tools))
+        step.need(*_tools_for(script))
         return filled(step, script)
 
     return convert

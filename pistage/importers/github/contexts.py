@@ -32,7 +32,8 @@ REF: Final = f".git.ref ~ ('/merge' if {_IS_PULL} else '')"
 _REF_NAME: Final = f".git.pull_request.number ~ '/merge' if {_IS_PULL} else .git.branch ~ .git.tag"
 #: The condition for each value of `github.event_name`.
 EVENT_NAMES: Final = {
-    name: among(".git.event", [event for event in EVENTS if EVENTS[event][0] == name]) for name, _ in EVENTS.values()
+    name: among(".git.event", [event for event, (of_github, _) in EVENTS.items() if of_github == name])
+    for name, _ in EVENTS.values()
 }
 _IS_CLOSED: Final = ".git.event == 'pull_request_closed'"
 #: The properties that are known both while a pull request is open and when it is closed: names, expression, variable.
@@ -274,7 +275,8 @@ def _in_script(term: Term, scope: ExpressionScope, quoting: str, before: str, af
     if isinstance(term, KnownTerm):
         texts = term.texts
         plain = _OPTIONS if before[-1:].isspace() else WORD
-        is_plain = quoting == "'" or all(WORD.fullmatch(one) or plain.fullmatch(one) for one in texts.values())
+        are_words = all(WORD.fullmatch(one) or plain.fullmatch(one) for one in texts.values())
+        is_plain = quoting == "'" or are_words
         if len(set(texts.values())) == 1 and not (term.variable and is_open):
             return texts[scope.jobs[0]]
         if not (is_open and is_plain) or "'" in "".join(texts.values()):

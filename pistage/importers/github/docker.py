@@ -32,7 +32,8 @@ def add_engine(job: JobDraft, reason: str, at: SourcePosition) -> None:
     Otherwise remove the `docker login` steps, because each build has its own logins.
     """
     steps = job.task["steps"]
-    if not reason and job.has_docker_setup and not any("build" in one for one in steps):
+    has_build = any("build" in one for one in steps)
+    if not reason and job.has_docker_setup and not has_build:
         reason = "it sets up Docker"
     if reason:
         job.task["docker"] = True
@@ -102,8 +103,10 @@ def _build(step: ActionStep) -> None:
     }
     if step.job.logins and pushes is not True:
         step.say("a login is used only for a push: for private base images, run pistage registry login")
-    cache = {"cache": False} if step.text("no-cache") == "true" else {}
-    step.scope.step["build"] = {key: value for key, value in build.items() if value} | cache or True
+    options = {key: value for key, value in build.items() if value}
+    if step.text("no-cache") == "true":
+        options["cache"] = False
+    step.scope.step["build"] = options or True
     for directory in re.findall(r"\bdest=([\w/.-]+)", step.given.get("cache-to", "")):
         step.prepare(f"mkdir -p {directory}")  # later scripts usually move it
     step.ignore("cache-from cache-to", "the agent keeps a layer cache")

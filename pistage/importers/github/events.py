@@ -61,11 +61,9 @@ def without_spare_events(workflow: MapNode, conversion: Conversion) -> MapNode:
     has_tags = "push" in events and bool(filters & {"tags", "tags-ignore"} or not filters & set(_FILTERS[:2]))
     is_spare = dict.fromkeys(_CONVERTED, False)
     is_spare |= {"release": has_tags, "create": has_tags, "pull_request_target": "pull_request" in events}
-    spare = [
-        one
-        for one in events
-        if is_spare.get(one, True) and not re.search(rf"(?:['\"]|event\.){re.escape(one)}\b", rest)
-    ]
+    candidates = [one for one in events if is_spare.get(one, True)]
+    # An event is named as in `event_name == 'release'` or `github.event.release`.
+    spare = [one for one in candidates if not re.search(rf"(?:['\"]|event\.){re.escape(one)}\b", rest)]
     for one in spare:
         conversion.drop(on, f"the event '{shortened(one)}': it has no equivalent, so only the other events start a run")
     kept = node_of({name: one for name, one in events.items() if name not in spare}, on)
@@ -105,7 +103,8 @@ def set_events(node: Node, scope: ExpressionScope, contexts: WorkflowContexts) -
                 raise NotConvertedError(_HINTS.get(event, "see pistage webhook add for events that have no commit"))
     lists = [changed.get(event, []) for event in ("push", "pull_request") if event in on]
     if any(lists):
-        on["changed"] = lists[0] if lists[0] == lists[-1] else {key: one for key, one in changed.items() if one}
+        by_event = {event: files for event, files in changed.items() if files}
+        on["changed"] = lists[0] if lists[0] == lists[-1] else by_event
     special = {name: when for name, when in (("release", IS_TAG), ("merge_group", IS_QUEUED)) if name in events}
     if special:
         rest = {name: both([when, *(f"not ({one})" for one in special.values())]) for name, when in EVENT_NAMES.items()}
@@ -118,8 +117,10 @@ def _filters_of(event: str, node: Node, conversion: Conversion) -> tuple[Draft, 
     filters = as_mapping(node, *_FILTERS, *(("tags", "tags-ignore") if event == "push" else ("types",)))
     branches, tags, paths = (patterns_in(filters, key, conversion) for key in ("branches", "tags", "paths"))
     if event == "push":
+        if not branches and not tags:
+            return {"push": True, "tag": True}, paths
         refs = {"push": branches, "tag": tags}
-        return {key: some or True for key, some in refs.items() if some or not (branches or tags)}, paths
+        return {key: patterns for key, patterns in refs.items() if patterns}, paths
     if types := set(as_texts(filters.get("types"))):
         when = "a pull request runs when it is opened or reopened, at each commit, and if an edit alters its plan"
         if "closed" in types:

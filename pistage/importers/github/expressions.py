@@ -120,7 +120,8 @@ def planned_choice(cases: Mapping[str, str], otherwise: str) -> PlannedTerm:
     other.
     """
     cases = {value: when for value, when in cases.items() if when != "false" and value != otherwise}
-    if certain := [value for value in cases if cases[value] == "true"]:
+    certain = [value for value, when in cases.items() if when == "true"]
+    if certain:
         cases = {}
         otherwise = certain[0]
     expression = "".join(f"{literal(value)} if {when} else " for value, when in cases.items()) + literal(otherwise)
@@ -253,15 +254,16 @@ class ExpressionScope(Frozen):
 
     def _formatted(self, form: str, terms: Sequence[Term]) -> Term:
         known = {"{{": self.constant("{"), "}}": self.constant("}")} | {f"{{{n}}}": t for n, t in enumerate(terms)}
-        parts = re.split(r"(\{\{|\}\}|\{\d+\})", form)
-        return self.joined([known.get(part) or self.constant(part) for part in parts if part])
+        parts = [part for part in re.split(r"(\{\{|\}\}|\{\d+\})", form) if part]
+        return self.joined([known.get(part) or self.constant(part) for part in parts])
 
     def joined(self, terms: Sequence[Term]) -> Term:
         """Concatenate the evaluated parts of a workflow string into one value.
 
         The result is a constant, a template expression or shell code, depending on when its parts are known.
         """
-        if len(known := [one.texts for one in terms if isinstance(one, KnownTerm)]) == len(terms):
+        known = [one.texts for one in terms if isinstance(one, KnownTerm)]
+        if len(known) == len(terms):
             self.conversion.spend(sum(len(text) for texts in known for text in texts.values()) // 100)
             return KnownTerm({job: "".join(texts[job] for texts in known) for job in self.jobs})
         self.conversion.spend(sum(len(repr(one)) for one in terms) // 100)
@@ -270,16 +272,13 @@ class ExpressionScope(Frozen):
         if any(isinstance(one, RunningTerm) for one in terms):
             word = "".join(map(self.word, terms))
             return RunningTerm(word, f'[[ -n "{word}" ]]')
-        if len(terms) == 1 and True in (only := self.planned(terms[0])).cases:
-            return planned_choice({"true": only.truth}, "false")
-        if len(terms) == 1 and only.is_text:
-            return only
-        return planned_text(
-            " ~ ".join([*(atom(self.planned(one).expression) for one in terms), "''"][: max(2, len(terms))])
-        )
+        if len(terms) > 1:
+            return planned_text(" ~ ".join(atom(self.planned(one).expression) for one in terms))
+        return _stringified(self.planned(terms[0]))
 
     def _operation(self, name: str, terms: Sequence[Term]) -> Term:
-        if len(known := [one.values for one in terms if isinstance(one, KnownTerm)]) == len(terms):
+        known = [one.values for one in terms if isinstance(one, KnownTerm)]
+        if len(known) == len(terms):
             return KnownTerm({job: OPERATIONS[name](*(values[job] for values in known)) for job in self.jobs})
         if name == "!=":
             return self._operation("!", [self._operation("==", terms)])
@@ -293,31 +292,25 @@ class ExpressionScope(Frozen):
         first, last = terms[0], terms[-1]
         if name == "contains()" and isinstance(first, PlannedTerm) and first.items is not None:
             return planned_condition(either_state(self._tested("==", [one, last]).truth for one in first.items))
-        if (
-            name == "contains()"
-            and isinstance(first, KnownTerm)
-            and isinstance(items := first.values[self.jobs[0]], list)
-            and self.is_constant(first)
-        ):
-            tests = (self._operation("==", [last, self.constant(item)]) for item in items)
-            return planned_condition(either(self.planned(one).truth for one in tests))
-        few, other = (last, first) if name == "==" and isinstance(first, KnownTerm) else (first, last)
-        if (
-            name in _TESTS
-            and isinstance(few, PlannedTerm)
-            and few.cases
-            and isinstance(other, KnownTerm)
-            and self.is_constant(other)
-        ):
-            holds = [when for value, when in few.cases.items() if OPERATIONS[name](value, other.values[self.jobs[0]])]
-            return planned_condition("true" if len(holds) == len(few.cases) else either(holds))
+        if name == "contains()" and isinstance(first, KnownTerm):
+            items = first.values[self.jobs[0]]
+            if isinstance(items, list) and self.is_constant(first):
+                tests = (self._operation("==", [last, self.constant(item)]) for item in items)
+                return planned_condition(either(self.planned(one).truth for one in tests))
+        # `==` is symmetric, so its constant may come first.
+        subject, other = (last, first) if name == "==" and isinstance(first, KnownTerm) else (first, last)
+        # A value with few cases is compared with a constant now, case by case.
+        cases = subject.cases if name in _TESTS and isinstance(subject, PlannedTerm) else {}
+        if cases and isinstance(other, KnownTerm) and self.is_constant(other):
+            holds = [when for value, when in cases.items() if OPERATIONS[name](value, other.values[self.jobs[0]])]
+            return planned_condition("true" if len(holds) == len(cases) else either(holds))
         self._check_strings(name, terms)
         one, two = map(self._lower, terms)
         if getattr(first, "variable", "") == "GITHUB_REF" and two.startswith(("'refs/heads", "'refs/tags")):
             one = ".git.ref | lower"  # shorter, and differs only in the suffix of a pull request's ref
         test = _TESTS[name][0].format(one, two)
         # Such a test keeps forks from running a job. A local run has no repository, but is the user's own.
-        if getattr(few, "variable", "").startswith("GITHUB_REPOSITORY") and self.is_constant(other):
+        if getattr(subject, "variable", "").startswith("GITHUB_REPOSITORY") and self.is_constant(other):
             test = either([test, ".git.event == 'local'"])
         return planned_condition(test)
 
@@ -327,9 +320,7 @@ class ExpressionScope(Frozen):
 
         Other operands are not converted, because GitHub coerces them to numbers.
         """
-        values = [value for one in terms if isinstance(one, KnownTerm) for value in one.values.values()]
-        are_texts = all(one.is_text for one in terms if isinstance(one, PlannedTerm))
-        if name not in _TESTS or not are_texts or not all(isinstance(value, str | None) for value in values):
+        if name not in _TESTS or not all(map(_is_string, terms)):
             raise NotConvertedError(f"'{name}' is converted only for constant values, or as a string comparison")
 
     def _lower(self, term: Term) -> str:
@@ -341,14 +332,7 @@ class ExpressionScope(Frozen):
         if name == "!":
             return RunningTerm(None, f"! {{ {self.test(terms[0])}; }}", is_boolean=True)
         if name in {"&&", "||"}:
-            word = terms[0].word if isinstance(terms[0], RunningTerm) and name == "||" else None
-            variable = re.fullmatch(r"\$\{(\w+)-\}", word or "")
-            other = variable and (not isinstance(terms[1], RunningTerm) or terms[1].word) and self.word(terms[1])
-            word = (
-                f"${{{variable[1]}:-{other}}}"
-                if variable and other and not re.search(r"['\\]|^[^$]*\}", other)
-                else None
-            )
+            word = self._with_default(terms[0], terms[1]) if name == "||" else None
             is_boolean = all(
                 one.is_boolean if isinstance(one, RunningTerm) else True in self.planned(one).cases for one in terms
             )
@@ -357,6 +341,19 @@ class ExpressionScope(Frozen):
             )
         self._check_strings(name, terms)
         return RunningTerm(None, _TESTS[name][1].format(*map(self.word, terms)), is_boolean=True)
+
+    def _with_default(self, first: Term, second: Term) -> str | None:
+        """Return `${NAME:-second}`, the shell's form of `first || second`, or None if the operands do not allow it."""
+        if not isinstance(first, RunningTerm):
+            return None
+        variable = re.fullmatch(r"\$\{(\w+)-\}", first.word or "")
+        if not variable or (isinstance(second, RunningTerm) and not second.word):
+            return None
+        default = self.word(second)
+        # Inside the braces, a quote or a backslash means something else, and a literal `}` would end them.
+        if not default or re.search(r"['\\]|^[^$]*\}", default):
+            return None
+        return f"${{{variable[1]}:-{default}}}"
 
     def planned(self, term: Term) -> PlannedTerm:
         """Convert `term`, an evaluated GitHub Actions expression, to a Pistage expression for a template or a
@@ -374,13 +371,14 @@ class ExpressionScope(Frozen):
             return planned_condition(truth)
         texts = term.texts
         last, *others = dict.fromkeys(texts.values())
-        cases = (
-            f"{literal(one)} if {self.rows.condition([j for j in texts if texts[j] == one], texts)} else "
-            for one in others
-        )
         name = self.rows.name_of(texts) if others else None
-        is_text = all(isinstance(value, str | None) for value in term.values.values())
-        return PlannedTerm(f".matrix.{name}" if name else "".join(cases) + literal(last), truth, is_text)
+        if name:
+            return PlannedTerm(f".matrix.{name}", truth, _is_string(term))
+        cases = ""
+        for text in others:
+            jobs = [job for job in texts if texts[job] == text]
+            cases += f"{literal(text)} if {self.rows.condition(jobs, texts)} else "
+        return PlannedTerm(cases + literal(last), truth, _is_string(term))
 
     def test(self, term: Term) -> str:
         """Convert `term`, an evaluated GitHub Actions expression, to a bash command that succeeds if the expression is
@@ -412,9 +410,8 @@ class ExpressionScope(Frozen):
             return f"${{{matrix_variable_of(name)}}}"
         env = self.step.setdefault("env", {})
         template = self._template(term)
-        variable = next(
-            (name for name in env if name.startswith("VALUE_") and env[name] == template), f"VALUE_{len(env) + 1}"
-        )
+        equal = [name for name in env if name.startswith("VALUE_") and env[name] == template]
+        variable = equal[0] if equal else f"VALUE_{len(env) + 1}"
         env[variable] = template
         return f"${{{variable}}}"
 
@@ -465,3 +462,16 @@ def _logic(name: str, left: PlannedTerm, right: PlannedTerm | None = None) -> Pl
         return PlannedTerm(expression, truth, left.is_text and right.is_text, if_true=right.if_true or right.expression)
     expression = f"{atom(left.if_true or left.expression)} if {left.truth} else {atom(right.expression)}"
     return PlannedTerm(expression, truth, left.is_text and right.is_text)
+
+
+def _stringified(term: PlannedTerm) -> PlannedTerm:
+    if True in term.cases:  # a boolean
+        return planned_choice({"true": term.truth}, "false")
+    return term if term.is_text else planned_text(f"{atom(term.expression)} ~ ''")
+
+
+def _is_string(term: Term) -> bool:
+    """Return whether `term` can be compared as a string. Null counts as the empty string."""
+    if isinstance(term, KnownTerm):
+        return all(isinstance(value, str | None) for value in term.values.values())
+    return term.is_text if isinstance(term, PlannedTerm) else True

@@ -105,8 +105,12 @@ def _further_outputs(step: ActionStep) -> list[str]:
 def _attributes(line: str) -> dict[str, str]:
     """Parse `type=raw,value=x`. A field without a name is the value."""
     fields = re.findall(rf'"([^"]*)"|((?:{EMBEDDED}|[^,])+)', line)
-    pairs = (re.fullmatch(r"(?s)(?:([\w-]+) *=)?(.*)", "".join(one).strip()) for one in fields)
-    return {(one[1] or "value").lower(): one[2].strip() for one in pairs if one}
+    attributes = {}
+    for quoted, plain in fields:
+        if pair := re.fullmatch(r"(?s)(?:([\w-]+) *=)?(.*)", (quoted + plain).strip()):
+            name = pair[1] or "value"
+            attributes[name.lower()] = pair[2].strip()
+    return attributes
 
 
 def _priority(rule: Mapping[str, str]) -> int:

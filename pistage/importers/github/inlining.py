@@ -133,9 +133,11 @@ def with_outcomes(job: MapNode, shell: str) -> MapNode:
         keys = {key: one.text for key, one in getattr(step, "entries", {}).items() if isinstance(one, ScalarNode)}
         name = keys.get("id", "").lower()
         names = ("outcome",) if "continue-on-error" in keys else ("outcome", "conclusion")
-        read = [reference for one in names if name and (reference := f"steps.{name}.{one}") in source]
+        references = [f"steps.{name}.{one}" for one in names] if name else []
+        read = [one for one in references if one in source]
+        is_shell_script = keys.get("run") and keys.get("shell", shell) != "python"
         # A step that times out may not pass on its variables.
-        if read and keys.get("run") and "timeout-minutes" not in keys and keys.get("shell", shell) != "python":
+        if read and is_shell_script and "timeout-minutes" not in keys:
             path = f'"$PISTAGE_ENV/{output_variable_of(name, "step_outcome")}"'
             script = keys["run"].rstrip()
             run = f"echo failure >{path}\n(\n{script}\n)\n[ $? = 0 ] || exit 1\necho success >{path}\n"
@@ -149,9 +151,12 @@ def with_outcomes(job: MapNode, shell: str) -> MapNode:
 
 def read_called(conversion: Conversion, paths: Sequence[str], chain: Sequence[str]) -> tuple[str, MapNode]:
     """Read the first of `paths` that exists, and return its path and content. `chain` holds the calling files."""
-    path, text = next(((one, text) for one in paths if (text := conversion.read(one)) is not None), (paths[0], None))
-    if text is None:
-        raise NotConvertedError(f"{shortened(path)} cannot be read: run pistage import in its repository")
+    for path in paths:
+        text = conversion.read(path)
+        if text is not None:
+            break
+    else:
+        raise NotConvertedError(f"{shortened(paths[0])} cannot be read: run pistage import in its repository")
     if path in chain or len(chain) >= _DEPTH_MAX:
         raise NotConvertedError(f"{shortened(path)} calls itself, or is nested more than {_DEPTH_MAX} deep")
     conversion.spend(1_000 + len(text))
@@ -170,8 +175,12 @@ def substituted(node: Node, resolve: ReferenceResolver, *, at: SourcePosition | 
     def value_of(found: re.Match[str]) -> str | None:
         return found[1] and resolve(re.sub(r"\['([\w-]+)'\]", r".\1", found[1]).lower())
 
+    def replacement(found: re.Match[str]) -> str:
+        text = value_of(found)
+        return found[0] if text is None else expression_for(text)
+
     def rewritten(source: str) -> str:
-        return _REFERENCE.sub(lambda one: one[0] if (text := value_of(one)) is None else expression_for(text), source)
+        return _REFERENCE.sub(replacement, source)
 
     def pasted(found: re.Match[str]) -> str:
         whole = _REFERENCE.fullmatch(found[1].strip()) if key != "if" else None

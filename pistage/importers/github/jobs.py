@@ -107,7 +107,8 @@ class WorkflowJobs(Mutable):
             condition = convert("")
             with self.conversion.attempt(task, node.keys.get("if", node), "if"):
                 condition = convert(as_text(node.get("if")))
-            if (self.call and self.call.is_needed) or any(name in some for some in needs.values()):
+            is_call_needed = self.call and self.call.is_needed
+            if is_call_needed or any(name in some for some in needs.values()):
                 self.needed.add(name)
             # A task that runs only after a failure would block its dependents when it is skipped.
             if condition.keyword == "failure" and name in self.needed:
@@ -122,12 +123,11 @@ class WorkflowJobs(Mutable):
         return name
 
     def _unique(self, name: str) -> str:
-        name = re.sub(r"[^\w-]+", "-", name, flags=re.ASCII)[-55:].strip("-")
-        name = next(
-            one
-            for number in count(1)
-            if (one := f"{name}-{number}".removesuffix("-1" * (number == 1))) not in self.taken
-        )
+        stem = re.sub(r"[^\w-]+", "-", name, flags=re.ASCII)[-55:].strip("-")
+        name = stem
+        numbers = count(2)
+        while name in self.taken:
+            name = f"{stem}-{next(numbers)}"
         self.taken.add(name)
         return name
 
@@ -298,10 +298,15 @@ class WorkflowJobs(Mutable):
             for job, label in labels.items():
                 with self.conversion.attempt(scope.step, at, "runs-on"):
                     images[job] = image_of_runner(self._standard_runner(label, at)) or ""
-            if others := dict.fromkeys(labels[job] for job in labels if not images[job]):
+            others = dict.fromkeys(labels[job] for job in labels if not images[job])
+            if others:
                 self.conversion.drop(at, f"'{shortened(name)}' with runs-on {', '.join(others)}: agents run on Linux")
-        arm = re.compile(r"(?i)\b(?:arm|arm64)\b")
-        return {job: (image, "arm64" if arm.search(labels[job]) else "amd64") for job, image in images.items() if image}
+        runners = {}
+        for job, image in images.items():
+            if image:
+                is_arm = re.search(r"(?i)\b(?:arm|arm64)\b", labels[job])
+                runners[job] = (image, "arm64" if is_arm else "amd64")
+        return runners
 
     def _standard_runner(self, label: str, at: Node) -> str:
         """Return the standard label for an ARM runner or a larger runner with Ubuntu, and any other label unchanged."""
@@ -317,8 +322,10 @@ class WorkflowJobs(Mutable):
 
 def _in_order(needs: Mapping[str, list[str]]) -> Iterator[str]:
     """Yield the jobs in the order of the file, except that each job follows its dependencies."""
-    if strange := [one for names in needs.values() for one in names if one not in needs]:
-        raise NotConvertedError(f"there is no job '{shortened(strange[0])}'")
+    for names in needs.values():
+        for name in names:
+            if name not in needs:
+                raise NotConvertedError(f"there is no job '{shortened(name)}'")
     sorter = TopologicalSorter(needs)
     positions = {name: at for at, name in enumerate(needs)}
     ready = list[str]()
@@ -327,17 +334,24 @@ def _in_order(needs: Mapping[str, list[str]]) -> Iterator[str]:
     except CycleError:
         raise NotConvertedError("the jobs have a circular dependency") from None
     while ready := sorted([*ready, *sorter.get_ready()], key=positions.__getitem__):
-        yield (name := ready.pop(0))
+        name = ready.pop(0)
+        yield name
         sorter.done(name)
 
 
 def _waiting(task: Draft, condition: JobCondition) -> Draft:
     """Set the `when` and `needs` of a task, which must list every task that its templates read."""
-    task["when"], own = condition.when, task.get("needs", ())
+    task["when"] = condition.when
+    own = task.get("needs", ())
     text = repr(task)
-    read = (one for one in condition.earlier if f".needs.{one}." in text or re.search(rf"needs\[\\?'{one}\\?'", text))
+    read = (one for one in condition.earlier if _reads_task(text, one))
     task["needs"] = list(dict.fromkeys([*condition.waits, *own, *read]))
     return task
+
+
+def _reads_task(text: str, name: str) -> bool:
+    """Return whether `text`, the `repr` of a task, has `.needs.NAME.` or `needs['NAME']`."""
+    return f".needs.{name}." in text or re.search(rf"needs\[\\?'{name}\\?'", text) is not None
 
 
 def drop_concurrency(conversion: Conversion, node: MapNode, *, has_environment: bool) -> None:
@@ -471,11 +485,7 @@ def _add_services(job: JobDraft, node: Node) -> None:
 
 def _options(text: str, health: str | None, job: JobDraft, at: Node) -> Draft:
     """Convert the `docker create` options of a GitHub service to the keys of a Pistage service."""
-    words: list[str] = [text]
-    with suppress(ValueError):
-        words = [
-            part for word in shlex.split(text[:5_000]) for part in (word.split("=", 1) if word[:2] == "--" else [word])
-        ]
+    words = _option_words(text)
     made: Draft = {"health": health} if health else {}
     for option, value in zip(words[::2], [*words[1::2], ""], strict=False):
         if option == "--health-cmd":
@@ -496,13 +506,26 @@ def _options(text: str, health: str | None, job: JobDraft, at: Node) -> Draft:
     return made
 
 
+def _option_words(text: str) -> list[str]:
+    """Split a command line into words, and `--option=value` into two. Unbalanced quotes leave it as one word."""
+    try:
+        written = shlex.split(text[:5_000])
+    except ValueError:
+        return [text]
+    words = []
+    for word in written:
+        words += word.split("=", 1) if word.startswith("--") else [word]
+    return words
+
+
 def _constant_outputs(job: JobDraft, node: MapNode, condition: JobCondition) -> dict[str, Term] | None:
     """Return the outputs of a job that has no work left, so that later tasks can use them directly. Otherwise None."""
     if job.task["steps"] or job.task.keys() & {"todo", "artifacts", "deploys"}:
         return None
     texts = {_plain(name).lower(): as_text(one) for name, one in as_mapping(node.get("outputs")).entries.items()}
     terms = {name: job.scope.joined(job.scope.terms(text)) for name, text in texts.items()}
-    if terms and (job.task["matrix"] or any(isinstance(one, RunningTerm) for one in terms.values())):
+    needs_script = any(isinstance(one, RunningTerm) for one in terms.values())
+    if needs_script or (terms and job.task["matrix"]):
         return None
     planned = {name: job.scope.planned(one) for name, one in terms.items()}
     return {

@@ -26,8 +26,11 @@ def rust_channel(job: JobDraft, default: str) -> str:
     text = job.conversion.read("rust-toolchain") or job.conversion.read("rust-toolchain.toml")
     if text is None:
         return default
+    # The channel is the start of a plain file, or the key `channel` in TOML. Only "stable" and 1.x releases match.
     found = re.search(r"""(?m)(?:\A|^\s*channel\s*=\s*["'])(?:stable|(1\.\d+)[\d.]*)["'\s]""", f"{text}\n")
-    return "" if not found or re.search("targets|llvm-tools|miri", text) else found[1] or "*"
+    if not found or re.search("targets|llvm-tools|miri", text):
+        return ""
+    return found[1] or "*"
 
 
 def engine_reason(job: JobDraft, scripts: str, directories: list[str]) -> str:

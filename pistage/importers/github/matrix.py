@@ -36,11 +36,14 @@ def legs_in(node: Node | None, scope: ExpressionScope) -> list[Leg]:
     for row in include:
         # An `include` entry extends every combination whose original values it does not change. If there is no such
         # combination, it becomes a new job.
-        extended = [leg for leg in original if _matches(leg, {name: row[name] for name in row if name in lists})]
+        wanted = {name: value for name, value in row.items() if name in lists}
+        extended = [leg for leg in original if _matches(leg, wanted)]
         for leg in extended:
             leg.update({name: value for name, value in row.items() if name not in lists})
-        added += [] if extended else [row]
-    if not 0 < len(legs := original + added) <= _JOBS_MAX:
+        if not extended:
+            added.append(row)
+    legs = original + added
+    if not 0 < len(legs) <= _JOBS_MAX:
         raise NotConvertedError(f"a matrix has 1 to {_JOBS_MAX} jobs")
     return legs
 
@@ -71,7 +74,7 @@ def _evaluated(value: Any, scope: ExpressionScope) -> Any:
 
 def _matches(value: Any, wanted: Any) -> bool:
     if isinstance(wanted, dict):
-        return isinstance(value, dict) and all(
-            name in value and _matches(value[name], one) for name, one in wanted.items()
-        )
+        if not isinstance(value, dict):
+            return False
+        return all(name in value and _matches(value[name], one) for name, one in wanted.items())
     return bool(value == wanted if isinstance(wanted, list) else OPERATIONS["=="](value, wanted))

@@ -23,7 +23,8 @@ _WILDCARDS_MAX: Final = 4  # each `?` or `**` within a name doubles the number o
 def patterns_in(filters: MapNode, key: str, conversion: Conversion) -> list[str]:
     """Convert the filters `key` and `key-ignore` of an event to one list of patterns."""
     written = [*as_texts(filters.get(key)), *(f"!{one}" for one in as_texts(filters.get(f"{key}-ignore")))]
-    written = [moved for one in written for moved in _with_new_paths(one, conversion)] if key == "paths" else written
+    if key == "paths":
+        written = [moved for one in written for moved in _with_new_paths(one, conversion)]
     patterns: list[str] = []
     for is_excluded, group in groupby(written, lambda one: one.startswith("!")):
         sign, opposite = ("!", "") if is_excluded else ("", "!")
@@ -33,9 +34,12 @@ def patterns_in(filters: MapNode, key: str, conversion: Conversion) -> list[str]
         is_first = not patterns
         for one, exceptions in sorted(found, key=lambda pair: _size(pair[0]) if pair[1] else (999, 0)):
             glob = one.replace(_DIGITS, "[0-9]*").replace("]**", "]*").replace("\\+", "[+]")
-            patterns += [sign + glob, *(opposite + other for other in exceptions or () if is_first)]
+            patterns.append(sign + glob)
+            if exceptions and is_first:
+                patterns += [opposite + other for other in exceptions]
             is_directory = key == "paths" and re.search(r"(?:^|/)[a-z_-]+/?$", one) and conversion.read(one) is None
-            if exceptions is None or (exceptions and not is_first) or is_directory:
+            lacks_exceptions = exceptions is None or (exceptions and not is_first)
+            if lacks_exceptions or is_directory:
                 said = "also matches the files below a directory" if key == "paths" else f"became '{shortened(glob)}'"
                 conversion.change(filters, f"the pattern '{shortened(one)}' {said}, so it can match more names")
     return patterns
@@ -64,7 +68,8 @@ def _variants(pattern: str) -> list[str]:
         first, *rest = re.split(r"(?<=[^/])\*\*", text)
         tails = [(f"*{one}", f"*/**{one}" if one[:1] in {"", "/"} else f"*/**/*{one}") for one in rest]
         variants += ["".join((first, *tail)) for tail in product(*tails)]
-    return [one for one in variants if ".." not in one] or variants  # no Git ref has two dots in a row
+    possible = [one for one in variants if ".." not in one]  # no Git ref has two dots in a row
+    return possible or variants
 
 
 def _exceptions(pattern: str, key: str) -> Sequence[str] | None:

@@ -44,7 +44,9 @@ def programs_in(scripts: str) -> set[str]:
     found: set[str] = set()
     for words in _commands(scripts):
         if _TOOLS.fullmatch(words[0]):
-            found |= {words[0], *(one for one in words if one == "docker" and words[0] != "pip")}
+            found.add(words[0])
+            if "docker" in words and words[0] != "pip":  # for pip, it is the name of a package
+                found.add("docker")
         else:
             found.update(words[:1] if _PLAIN.fullmatch(words[0]) else words)
     return found
@@ -77,7 +79,8 @@ def with_called_files(scripts: str, directories: list[str], conversion: Conversi
 
 def _called(words: list[str], directory: str, conversion: Conversion) -> Iterator[str]:
     def read(name: str) -> str:
-        conversion.spend(len(text := conversion.read(posixpath.normpath(posixpath.join(directory, name))) or "") // 500)
+        text = conversion.read(posixpath.normpath(posixpath.join(directory, name))) or ""
+        conversion.spend(len(text) // 500)
         return text
 
     if words[0] in _RECIPE_FILES:
@@ -86,9 +89,9 @@ def _called(words: list[str], directory: str, conversion: Conversion) -> Iterato
         program = f"{words[0]} -C {below}" if below else words[0]
         yield from _recipes(program, [one for one in words[1:] if one != below], text)
     elif words[0] in {"npm", "pnpm", "yarn", "bun"}:
-        if name := next((one for one in words[1:] if one != "run" and not one.startswith("-")), ""):
-            scripts = "".join(re.findall(r'"scripts"\s*:\s*\{((?:[^}"]|"(?:[^"\\]|\\.)*")*)', read("package.json")))
-            yield from re.findall(rf'"(?:pre|post)?{re.escape(name)}"\s*:\s*"((?:[^"\\]|\\.)*)"', scripts)
+        names = [one for one in words[1:] if one != "run" and not one.startswith("-")]
+        if names and names[0]:
+            yield from _package_scripts(names[0], read("package.json"))
     elif not _PLAIN.fullmatch(words[0]):
         for path in (one for one in words[:2] if re.fullmatch(r"[\w.][\w./-]*(?:/[\w-]+|\.sh)", one)):
             text = read(path)
@@ -96,11 +99,19 @@ def _called(words: list[str], directory: str, conversion: Conversion) -> Iterato
                 yield text
 
 
+def _package_scripts(name: str, package_json: str) -> list[str]:
+    """Return the script `name` of a package.json, and its `pre` and `post` scripts."""
+    scripts = "".join(re.findall(r'"scripts"\s*:\s*\{((?:[^}"]|"(?:[^"\\]|\\.)*")*)', package_json))
+    return re.findall(rf'"(?:pre|post)?{re.escape(name)}"\s*:\s*"((?:[^"\\]|\\.)*)"', scripts)
+
+
 def _recipes(program: str, arguments: list[str], text: str) -> Iterator[str]:
     """Yield the recipes that a command of Make, Just or Task runs, and commands for their prerequisites."""
     variables = dict(re.findall(r"(?m)^(\w+)[ \t]*[:?]?=[ \t]*(.*)", text)) | {"MAKE": "make"}
     first = re.findall(r"(?m)^(\w[\w.-]*) *:(?!=)", text)[:1] if program != "task" else ["default"]
-    for target in [one for one in arguments if re.fullmatch(r"\w[\w./:-]*", one)] or first:
+    targets = [one for one in arguments if re.fullmatch(r"\w[\w./:-]*", one)]
+    for target in targets or first:
+        # A rule is the target's line, with prerequisites after the colon, and the lines that are indented further.
         rule = rf"(?m)^( *){re.escape(target)}(?: [^:=\n]*)?:(?!=)([^#\n]*).*((?:\n\1[ \t].*)*)"
         for _, needs, recipe in re.findall(rule, text):
             expanded = re.sub(r"\$[({](\w+)[)}]", lambda one: variables.get(one[1], "")[:200], recipe)

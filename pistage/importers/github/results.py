@@ -87,18 +87,20 @@ def condition_of(
         "cancelled": either(job.results["cancelled"] for job in needs.values()),
     }
     events = caller.events.intersection(*(job.condition.events for job in earlier if not has_status))
+    waits = [job.condition.waits for job in needs.values()] if needs else [caller.waits]
     if_green = (*caller.if_green, *(() if has_status else inherited), truth(green, success=both(inherited)))
     made = JobCondition(
         events=frozenset(one for one in events if truth(exact | _event_is(one), **statuses) != "false"),
         if_green=tuple(dict.fromkeys(if_green)),
         exact=both([caller.exact, "true" if has_status else statuses["success"], truth(exact, **statuses)]),
-        waits=_merged([caller.waits * (not needs), *(job.condition.waits for job in needs.values())]),
+        waits=_merged(waits),
         earlier=_merged([caller.earlier, *(job.condition.earlier for job in needs.values())]),
         values=exact,
     )
-    failed, cancelled = (
-        truth(exact, **{one: "true"}) if has_status and earlier else "false" for one in list(_STATES)[1:]
-    )
+    failed = cancelled = "false"
+    if has_status and earlier:
+        failed = truth(exact, failure="true")
+        cancelled = truth(exact, cancelled="true")
     if caller.keyword == "success" and failed == cancelled == "false":
         return replace(made, values=green)
     is_handler = caller.exact == "true" and cancelled == both(made.if_green) == "false"
@@ -130,10 +132,13 @@ def dropped_job(condition: JobCondition, outputs: Mapping[str, Term] | None = No
 def converted_call(caller: JobCondition, jobs: Sequence[ConvertedJob]) -> ConvertedJob:
     """Describe a job that became the calls `jobs`, one for each matrix job. It is skipped if all of them are."""
     passed, failed, cancelled = (either(job.results[one] for job in jobs) for one in _STATES)
-    rests = (both(one for one in job.condition.if_green if one not in caller.if_green) for job in jobs)
+
+    def own_condition(job: ConvertedJob) -> str:
+        return both(one for one in job.condition.if_green if one not in caller.if_green)
+
     condition = replace(
         caller,
-        if_green=(*caller.if_green, either(rests)),
+        if_green=(*caller.if_green, either(map(own_condition, jobs))),
         waits=_merged(job.condition.waits for job in jobs),
         earlier=_merged(job.condition.earlier for job in jobs),
     )

@@ -142,7 +142,9 @@ def _copies(job: JobDraft, node: MapNode, jobs: Sequence[int], most: int) -> lis
     try:
         return _converted(job, node, jobs)
     except VariesError as error:
-        groups = {text: [job for job in error.texts if error.texts[job] == text] for text in set(error.texts.values())}
+        groups: dict[str, list[int]] = {}
+        for matrix_job, text in error.texts.items():
+            groups.setdefault(text, []).append(matrix_job)
         if len(groups) > most:
             raise
         return [step for some in sorted(groups.values()) for step in _copies(job, node, some, most // len(groups))]
@@ -194,8 +196,9 @@ def _without_script(action: ActionStep, node: MapNode, when: str | None) -> list
         raise NotConvertedError("only a script can test this condition: write the step with a 'when' of its own")
     if env := as_mapping(node.get("env")).entries:
         read = re.findall(r"(?:\$\{|'from_env': ')(\w+)", repr([action.preparation, scope.step]))
-        if unset := [name for name in read if name in env]:
-            raise NotConvertedError(f"write the expression of env.{shortened(unset[0])} in 'with', and import again")
+        for name in read:
+            if name in env:
+                raise NotConvertedError(f"write the expression of env.{shortened(name)} in 'with', and import again")
         job.conversion.drop(node, f"'env' of {action.name}: the step does not read it")
     _set_options(node, scope, action.state, when)
     if not (script := action.preparation.get("run")):
@@ -221,8 +224,9 @@ def _exports(env: dict[str, str], of_job: ExpressionScope) -> list[str]:
     """
     lines = {name: of_job.set_variable(name, text) for name, text in env.items()}
     exported = " ".join(filter(None, lines.values()))
-    if hidden := [name for name in re.findall(r"\$\{(\w+):?-", exported) if lines.get(name) == ""]:
-        raise NotConvertedError(f"'env' both reads and replaces {shortened(hidden[0])}: let the script do that")
+    for name in re.findall(r"\$\{(\w+):?-", exported):
+        if lines.get(name) == "":  # the step's `env` key sets it before the script starts
+            raise NotConvertedError(f"'env' both reads and replaces {shortened(name)}: let the script do that")
     return [f"export {exported}"] if exported else []
 
 
@@ -238,8 +242,10 @@ def _name_of(node: MapNode, scope: ExpressionScope) -> str | None:
     name = name or ("" if scope.step["run"].strip().startswith(first) else first)
     with suppress(NotConvertedError):
         name = replace(scope, step={}).text(name)
+    # An expression that ends in `matrix.os` becomes "OS". Any other becomes "…".
     name = re.sub(r"\$\{\{(?:[^{}]*matrix\.([\w-]+) *|.{0,500}?)\}\}", lambda found: (found[1] or "…").upper(), name)
-    return shortened("".join(char for char in name if char.isprintable()), 100) or None
+    printable = "".join(char for char in name if char.isprintable())
+    return shortened(printable, 100) or None
 
 
 def _action_of(job: JobDraft, node: MapNode, scope: ExpressionScope, state: str, *, truth: str) -> ActionStep:
@@ -284,8 +290,9 @@ def _own_script(job: JobDraft, node: MapNode, scope: ExpressionScope, env: dict[
     # In Pistage, a value written to $GITHUB_ENV overrides only the `env` of the step that wrote it, so the job's `env`
     # would still win.
     writes = re.findall(r"\b(\w{1,99})(?:=|<<)", source) if "GITHUB_ENV" in source else ()
-    if twice := [name for name in writes if name in env and name.lower() in job.contexts.env]:
-        raise NotConvertedError(f"the job, this step and $GITHUB_ENV all set {twice[0]}: rename the step's variable")
+    for name in writes:
+        if name in env and name.lower() in job.contexts.env:
+            raise NotConvertedError(f"the job, this step and $GITHUB_ENV all set {name}: rename the step's variable")
     if name := as_text(node.get("id")):
         scope.step.setdefault("env", {})["GITHUB_ACTION"] = name
     directory = as_text(node.get("working-directory")) or job.defaults.get("working-directory", "")
@@ -293,7 +300,8 @@ def _own_script(job: JobDraft, node: MapNode, scope: ExpressionScope, env: dict[
     path = scope.text(directory) if scope.is_constant(term) else None
     top = posixpath.normpath(path or ".").removeprefix("/workspace/").partition("/")[0]
     # Pistage creates a `workdir` before the first step, which would break a `mkdir` in an earlier script.
-    if path is None or ".." in path or (top != "." and any(top in one for one in job.scripts)):
+    may_be_made_earlier = top != "." and any(top in one for one in job.scripts)
+    if path is None or ".." in path or may_be_made_earlier:
         return script, [f'cd "{scope.word(term)}" || exit']
     scope.step["workdir"] = None if top == "." else escaped(path)
     return script, []

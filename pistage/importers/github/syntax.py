@@ -84,7 +84,9 @@ def _operand(tokens: list[str]) -> Tree:
         else:
             key = _binary(tokens, 0)
             _expect(tokens, "]")
-        is_name = tree[0] == "name" and key[0] == "value" and (isinstance(key[1], str) or tree[1] == "job")
+        # A literal key extends a dotted name. A number does so only below `job`, as in `job.services.db.ports[5432]`.
+        has_literal_key = tree[0] == "name" and key[0] == "value"
+        is_name = has_literal_key and (isinstance(key[1], str) or tree[1] == "job")
         tree = (*tree, text_of(key[1]).lower()) if is_name else ("[", tree, key)
     return tree
 
@@ -131,7 +133,10 @@ def is_true(value: Any) -> bool:
 
     Only false, 0, NaN, null and the empty string are false. The string 'false' is true.
     """
-    return isinstance(value, list | dict) or (bool(value) and not (isinstance(value, float) and math.isnan(value)))
+    if isinstance(value, list | dict):
+        return True
+    is_nan = isinstance(value, float) and math.isnan(value)
+    return bool(value) and not is_nan
 
 
 def text_of(value: Any) -> str:

@@ -30,12 +30,7 @@ _REGISTRY_FILES: Final = (
 
 def request_tokens(task: Draft, permissions: Node | None, at: Node, conversion: Conversion) -> None:
     """Replace the secret `TOKEN` in a converted task and its steps by a provider token with the job's permissions."""
-    written = (
-        {name: as_text(one) for name, one in permissions.entries.items()} if isinstance(permissions, MapNode) else {}
-    )
-    granted = {
-        name.replace("-", "_"): one for name, one in written.items() if one != "none" and name not in _OF_OTHER_APIS
-    }
+    granted = _granted(permissions)
     shared: list[str] = []
     for one in (task, *task["steps"]):
         names = [name for name, secret in one.get("secrets", {}).items() if secret == TOKEN]
@@ -61,6 +56,18 @@ def request_tokens(task: Draft, permissions: Node | None, at: Node, conversion: 
             "GitHub Packages accepts no token of a GitHub App: where a step uses it, replace 'provider_token' with"
             f" a secret that holds a personal access token with {scope}:packages",
         )
+
+
+def _granted(permissions: Node | None) -> dict[str, str]:
+    """Convert a job's `permissions` to those of a provider token."""
+    if not isinstance(permissions, MapNode):
+        return {}
+    granted = {}
+    for name, node in permissions.entries.items():
+        level = as_text(node)
+        if level != "none" and name not in _OF_OTHER_APIS:
+            granted[name.replace("-", "_")] = level
+    return granted
 
 
 def _names_github_packages(task: Draft, conversion: Conversion) -> bool:

@@ -102,7 +102,11 @@ def _add_defaults(job: JobDraft, scripts: str, directories: list[str]) -> None:
 
     def declared(language: str, manifests: tuple[str, ...], default: str = "") -> str:
         """Return the version that the first directory with one of the manifests declares."""
-        directory = next(one for one in directories if has_file(job, [posixpath.join(one, name) for name in manifests]))
+
+        def has_manifest(directory: str) -> bool:
+            return has_file(job, [posixpath.join(directory, name) for name in manifests])
+
+        directory = next(one for one in directories if has_manifest(one))
         return version_of(
             language, lambda name: job.conversion.read(posixpath.normpath(posixpath.join(directory, name))), default
         )
@@ -139,7 +143,8 @@ def _choose_image(job: JobDraft, runners: list[str], at: SourcePosition) -> None
         # Lines that only prepare a build need a shell and no more.
         is_bare = not job.runs_programs and any("build" in one for one in job.task["steps"])
         is_bare &= all(one.get("name") == "Prepare the next step" for one in job.task["steps"] if "run" in one)
-        job.images = {at: job.conversion.image or ("alpine:3" if is_bare else one) for at, one in enumerate(runners)}
+        common = job.conversion.image or ("alpine:3" if is_bare else "")
+        job.images = {index: common or image for index, image in enumerate(runners)}
         if job.conversion.image and job.runs_programs:  # another shell would silently skip conditional steps
             job.task["shell"] = "bash -e"
         if languages:

@@ -63,9 +63,10 @@ def _with_includes(root: MapNode, conversion: Conversion, draft: Draft, chain: t
     made = as_mapping(None)
     for item in as_items(root.get("include")):
         with conversion.attempt(draft, item, "include"):
-            is_local = not isinstance(item, MapNode) or item.entries.keys() == {"local"}
-            path = as_text(item.get("local") if isinstance(item, MapNode) else item).lstrip("/") if is_local else ""
-            if not path or path in chain or len(chain) > _LEVELS_MAX or (text := conversion.read(path)) is None:
+            path = _local_path(item)
+            may_be_read = path and path not in chain and len(chain) <= _LEVELS_MAX
+            text = conversion.read(path) if may_be_read else None
+            if text is None:
                 named = " ".join(one.text for one in walk_nodes(item) if isinstance(one, ScalarNode))
                 raise NotConvertedError(f"only plain local files are read: copy the jobs of {shortened(named)} here")
             conversion.spend(len(text) // 5 + 1_000)
@@ -74,6 +75,13 @@ def _with_includes(root: MapNode, conversion: Conversion, draft: Draft, chain: t
             )
             made = _merged(made, other, conversion)
     return _merged(made, root.without("include"), conversion)
+
+
+def _local_path(item: Node) -> str:
+    """Return the path of an `include` entry that only names a local file. Otherwise return ""."""
+    if not isinstance(item, MapNode):
+        return as_text(item).lstrip("/")
+    return as_text(item.get("local")).lstrip("/") if item.entries.keys() == {"local"} else ""
 
 
 def _placed(node: Node, at: Node) -> Node:

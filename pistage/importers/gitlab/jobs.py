@@ -134,7 +134,9 @@ def convert_job(job: GitLabJob) -> None:
         "tags": partial(_set_agent, job),
         "interruptible": CANCELS,
         "coverage": "it only shows a number; 'reports' reads coverage here",
-    } | ({"resource_group": "'deploys' lets one task run at a time"} if node.get("environment") else {})
+    }
+    if node.get("environment"):
+        rules["resource_group"] = "'deploys' lets one task run at a time"
     conversion.apply(node, rules, task, _HINTS)
     steps = task.get("steps", ())
     if task.get("when") in {"always", "failure"} and job.rule.condition != "true":
@@ -142,8 +144,12 @@ def convert_job(job: GitLabJob) -> None:
         if len(steps) != 1 or "deploys" in task:
             raise NotConvertedError(f"a task has either when: {task['when']} or a condition: test it in the scripts")
         steps[0]["when"] = job.rule.condition
-    if "todo" not in task and not (steps and (task.get("image") or "build" in steps[0])):
-        raise NotConvertedError("its runner chose the image: set 'image'" if steps else "it has no script")
+    if "todo" in task:
+        return
+    if not steps:
+        raise NotConvertedError("it has no script")
+    if not task.get("image") and "build" not in steps[0]:
+        raise NotConvertedError("its runner chose the image: set 'image'")
 
 
 def texts_in(node: Node) -> str:
@@ -166,7 +172,8 @@ def _set_stage_and_variables(job: GitLabJob, root: MapNode) -> None:
     node = job.node
     variables = job.variables
     stages = [".pre", *(as_texts(root.get("stages")) or ("build", "test", "deploy")), ".post"]
-    if (stage := as_text(node.get("stage")) or "test") not in stages:
+    stage = as_text(node.get("stage")) or "test"
+    if stage not in stages:
         raise NotConvertedError(f"there is no stage '{shortened(stage)}'")
     job.stage = stages.index(stage)
     variables.conversion.spend(len(variables.written) + len(stages))
@@ -229,11 +236,13 @@ def _set_matrix(job: GitLabJob) -> None:
         rows += (dict(zip(lists, values, strict=True)) for values in product(*lists.values()))
     if isinstance(node, ScalarNode) and re.fullmatch("[0-9]{1,3}", node.text):
         rows = [{"CI_NODE_INDEX": str(number + 1), "CI_NODE_TOTAL": node.text} for number in range(int(node.text))]
-    if not 0 < len(rows) <= limits.LEGS_MAX or any("$" in value for row in rows for value in row.values()):
+    has_variables = any("$" in "".join(row.values()) for row in rows)
+    if not 0 < len(rows) <= limits.LEGS_MAX or has_variables:
         raise NotConvertedError("it must be a number, or a matrix of plain values")
     written = job.variables.written
     matrix = MatrixRows(rows)
-    if any(name in written and name not in row for row in rows for name in matrix.names):
+    overridden = {name for name in matrix.names if name in written}
+    if any(overridden.difference(row) for row in rows):
         raise NotConvertedError("a variable is in some items of the matrix only: give it a value in each")
     job.variables = replace(job.variables.overridden(rows[0]), matrix=frozenset(matrix.names))
     job.task["matrix"] = matrix.written()
@@ -393,7 +402,8 @@ def _add_services(job: GitLabJob, node: Node) -> None:
         service["pull"] = _pull_of(item) or (_pull_of(job.node.get("image")) and "always")
         service["command"] = [escaped(word) for word in as_texts(said and said.get("command"))]
         job.task.setdefault("services", {})[hosts[0]] = {key: value for key, value in service.items() if value}
-        if missing := ", ".join(name for name in (*job.exports, *withheld) if name not in own):
+        missing = ", ".join(name for name in (*job.exports, *withheld) if name not in own)
+        if missing:
             hint = "if it needs them, set them in its 'env' or 'secrets'"
             job.variables.conversion.change(item, f"the service '{hosts[0]}' does not get {missing}: {hint}")
         if not service["health"]:
@@ -408,12 +418,10 @@ def _set_cache(job: GitLabJob, node: Node) -> None:
     if not paths or not job.task.get("steps"):
         return
     keys = [one.get("key") for one in caches]
-    files = [
-        file
-        for key in keys
-        if isinstance(key, MapNode)
-        for file in as_texts(as_mapping(key, "files", "prefix").get("files"))
-    ]
+    files: list[str] = []
+    for key in keys:
+        if isinstance(key, MapNode):
+            files += as_texts(as_mapping(key, "files", "prefix").get("files"))
     name = "-".join(as_text(key.get("prefix") if isinstance(key, MapNode) else key) for key in keys)
     # Remove the ref from the key, since Pistage already scopes caches by ref.
     name = re.sub(
@@ -434,7 +442,8 @@ def _set_artifacts(job: GitLabJob, node: Node) -> None:
         key: [job.variables.template(one) for one in as_texts(said.get(key))] for key in ("paths", "exclude")
     }
     files |= {"when": when.removesuffix("success"), "keep": keep and _duration(keep), "missing": "ignore"}
-    job.task["artifacts"] = {"files": {key: value for key, value in files.items() if value}} if files["paths"] else {}
+    options = {key: value for key, value in files.items() if value}
+    job.task["artifacts"] = {"files": options} if files["paths"] else {}
     for kind, report in as_mapping(said.get("reports")).entries.items():
         if kind == "dotenv":
             _add_outputs_step(job, [job.variables.template(file) for file in as_texts(report)])
@@ -471,7 +480,8 @@ def _set_environment(job: GitLabJob, node: Node) -> None:
 def _set_retry(job: GitLabJob, node: Node) -> None:
     said = as_mapping(node, "max", "when") if isinstance(node, MapNode) else None
     count = as_text(said.get("max") if said else node)
-    if said and (causes := as_texts(said.get("when"))) and {"always", "script_failure"}.isdisjoint(causes):
+    causes = as_texts(said.get("when")) if said else []
+    if causes and {"always", "script_failure"}.isdisjoint(causes):
         job.variables.conversion.drop(node, "'retry' for failures of the runner: such tasks are retried anyway")
     else:
         job.task["retry"] = int(count) if re.fullmatch("[0-9]", count) else count

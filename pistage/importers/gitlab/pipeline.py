@@ -45,8 +45,10 @@ def converted_pipeline(root: MapNode, conversion: Conversion) -> Draft:
     draft["checkout"] = {"depth": 20} | ({"lfs": True} if has_lfs else {})  # the defaults of GitLab's runner
     root = whole_document(root, conversion, draft)
     texts = texts_in(root)
-    draft["on"] |= {"pull_request": True} if "merge_request" in texts.lower() else {}
-    draft["on"] |= {"manual": True} if re.search(r"\bweb\b(?![/.-])|\bpushes\b|!= *.push\b", texts) else {}
+    if "merge_request" in texts.lower():
+        draft["on"]["pull_request"] = True
+    if re.search(r"\bweb\b(?![/.-])|\bpushes\b|!= *.push\b", texts):  # a rule tells pushes from manual pipelines
+        draft["on"]["manual"] = True
     variables = JobVariables(conversion=conversion, written={})
     with conversion.attempt(draft, root.keys.get("variables", root), "variables"):
         variables = _global_variables(root, draft, conversion)
@@ -102,7 +104,8 @@ def _global_variables(root: MapNode, draft: Draft, conversion: Conversion) -> Jo
         if not isinstance(node, MapNode) or not node.entries.keys() & {"description", "options"}:
             continue
         options = as_texts(node.get("options"))
-        if "$" in written[name] or not name.isidentifier() or (not options and chooses_code(name)):
+        is_plain = "$" not in written[name] and name.isidentifier()
+        if not is_plain or (not options and chooses_code(name)):
             hint = "to choose it in a manual run, declare an input with 'options'"
             conversion.change(node, f"the form's variable {shortened(name)} always has its default: {hint}")
             continue
@@ -110,9 +113,12 @@ def _global_variables(root: MapNode, draft: Draft, conversion: Conversion) -> Jo
         draft.setdefault("inputs", {})[name] = {"default": written[name]} | {
             key: one for key, one in said.items() if one
         }
-        draft["on"]["manual"], given[name] = True, f".{name}"
-        free |= set() if options else {name}
-    if names := [name for name in OF_REGISTRY if name not in written and re.search(rf"{name}\b", texts_in(root))]:
+        draft["on"]["manual"] = True
+        given[name] = f".{name}"
+        if not options:
+            free.add(name)
+    names = [name for name in OF_REGISTRY if name not in written and re.search(rf"{name}\b", texts_in(root))]
+    if names:
         draft["with"] = {"registry": _REGISTRY}
         given |= {name: OF_REGISTRY[name] for name in names}
         conversion.change(root, "$CI_REGISTRY is known only for gitlab.com: elsewhere, set 'registry' in 'with'")
@@ -123,7 +129,8 @@ def _global_variables(root: MapNode, draft: Draft, conversion: Conversion) -> Jo
 def _set_workflow(draft: Draft, variables: JobVariables, node: Node | None) -> JobVariables:
     """Convert the `rules` of `workflow`, and return the global variables with those that the rules set."""
     rules = rules_of(node, variables, usual="always") if node else [JobRule()]
-    if any(rule.paths and (len(rules) > 1 or rule.unless != "false") for rule in rules):
+    with_changes = [rule for rule in rules if rule.paths]
+    if with_changes and (len(rules) > 1 or with_changes[0].unless != "false"):
         raise NotConvertedError("only some of them have 'changes': write 'changed' in 'on' or in the tasks")
     if files := changed_files(rules[0], variables.conversion):
         draft["on"]["changed"] = files
@@ -148,11 +155,7 @@ def _connect(job: GitLabJob, jobs: Sequence[GitLabJob]) -> list[GitLabJob]:
     """
     job.variables.conversion.spend(len(jobs))
     if job.node.get("needs") is None:
-        earlier = sorted((one for one in jobs if one.stage < job.stage), key=lambda one: one.stage)
-        last = max((one.stage for one in earlier if _waits_for_stages(one) and not one.is_optional), default=0)
-        needed = [one for one in earlier if one.stage >= last and not one.is_optional]
-        # People start manual jobs in order, so a manual job gets the artifacts of an optional one.
-        sources = [one for one in earlier if not one.is_optional or job.task.get("approve")]
+        needed, sources = _by_stage(job, jobs)
     else:
         items = [
             as_mapping(one, "job", "artifacts", "optional") if isinstance(one, MapNode) else one
@@ -172,18 +175,38 @@ def _connect(job: GitLabJob, jobs: Sequence[GitLabJob]) -> list[GitLabJob]:
         job.variables.conversion.change(job.node, f"'{shortened(job.name)}' can never run: no job before it can fail")
     if (chosen := job.node.get("dependencies")) is not None:
         sources = [one for one in sources if one.origin in as_texts(chosen)]
-    job.task["needs"] = list(dict.fromkeys(one.name for one in (*needed, *(s for s in sources if "outputs" in s.task))))
-    given = dict(job.variables.given)
-    for source, name in ((one, name) for one in sources for name in one.task.get("outputs", ())):
-        task = f".{source.name}" if source.name.isidentifier() else f"[{literal(source.name)}]"
-        output = f".needs{task}.outputs.{name}"
-        usual = job.variables.written.get(name, "")
-        if "$" in usual:
-            raise NotConvertedError(f"a dotenv report overrides {shortened(name)}, which has variables: rename one")
-        other = given.get(name, usual and literal(usual))
-        given[name] = f"{output} if {output} != '' else {atom(other)}" if other else output
-    job.variables = replace(job.variables, given=given)
+    with_outputs = [one for one in sources if "outputs" in one.task]
+    job.task["needs"] = list(dict.fromkeys(one.name for one in (*needed, *with_outputs)))
+    _take_outputs(job, with_outputs)
     return sources
+
+
+def _by_stage(job: GitLabJob, jobs: Sequence[GitLabJob]) -> tuple[list[GitLabJob], list[GitLabJob]]:
+    """Return the jobs that a job without `needs` waits for, and the jobs whose artifacts it gets."""
+    earlier = [one for one in jobs if one.stage < job.stage]
+    earlier.sort(key=lambda one: one.stage)
+    required = [one for one in earlier if not one.is_optional]
+    # A job that waits for all stages before its own stands in for them.
+    last = max((one.stage for one in required if _waits_for_stages(one)), default=0)
+    needed = [one for one in required if one.stage >= last]
+    # People start manual jobs in order, so a manual job gets the artifacts of an optional one.
+    sources = earlier if job.task.get("approve") else required
+    return needed, sources
+
+
+def _take_outputs(job: GitLabJob, sources: Sequence[GitLabJob]) -> None:
+    """Give a job the dotenv variables of `sources`. An empty output leaves the variable's earlier value."""
+    given = dict(job.variables.given)
+    for source in sources:
+        task = f".{source.name}" if source.name.isidentifier() else f"[{literal(source.name)}]"
+        for name in source.task["outputs"]:
+            output = f".needs{task}.outputs.{name}"
+            usual = job.variables.written.get(name, "")
+            if "$" in usual:
+                raise NotConvertedError(f"a dotenv report overrides {shortened(name)}, which has variables: rename one")
+            other = given.get(name, literal(usual) if usual else "")
+            given[name] = f"{output} if {output} != '' else {atom(other)}" if other else output
+    job.variables = replace(job.variables, given=given)
 
 
 def _check_need(job: GitLabJob, needed: GitLabJob, *, is_optional: bool) -> None:
@@ -201,7 +224,8 @@ def _check_need(job: GitLabJob, needed: GitLabJob, *, is_optional: bool) -> None
 
 
 def _take_artifacts(job: GitLabJob, sources: Sequence[GitLabJob]) -> None:
-    if names := [one.name for one in sources if one.task.get("artifacts")]:
+    names = [one.name for one in sources if one.task.get("artifacts")]
+    if names:
         job.task["files"] = [escaped(f"{name}.files") for name in names]
         job.task["needs"] = list(dict.fromkeys([*job.task["needs"], *names]))
 

@@ -28,8 +28,10 @@ from pistage.importers.conversion import (
 from pistage.value import Frozen, field, replace
 
 _IS_MERGE: Final = ".git.event == 'pull_request'"
+#: The condition for each value of `$CI_PIPELINE_SOURCE`.
 _SOURCES: Final = {
-    name: among(".git.event", [event for event in EVENTS if EVENTS[event][1] == name]) for _, name in EVENTS.values()
+    name: among(".git.event", [event for event, (_, of_gitlab) in EVENTS.items() if of_gitlab == name])
+    for _, name in EVENTS.values()
 }
 _OF_MERGE: Final = f"{{}} if {_IS_MERGE} else ''"
 _REF: Final = f".git.pull_request.branch if {_IS_MERGE} else .git.branch ~ .git.tag"
@@ -112,7 +114,9 @@ class JobVariables(Frozen):
     def constant(self, text: str) -> str | None:
         """Return `text` with all variables expanded, or None if the file does not define all of them."""
         parts = list(self.parts(text))
-        return None if any(name for _, name in parts) else "".join(plain for plain, _ in parts)
+        if any(name for _, name in parts):
+            return None
+        return "".join(plain for plain, _ in parts)
 
     def template(self, text: str) -> str:
         """Convert a GitLab string with `$NAME` variables to a Pistage template, for keys whose values no shell expands.
@@ -122,13 +126,17 @@ class JobVariables(Frozen):
         if (constant := self.constant(text)) is not None:
             return escaped(constant)
         parts = [(escaped(plain), name) for plain, name in self.parts(text)]
-        if free := next((name for _, name in parts if name in self.free), None):
-            raise NotConvertedError(f"the input {shortened(free)} is free text: give it 'options' to use it here")
-        made = (
-            plain + ("/workspace" if n == "CI_PROJECT_DIR" else n and f"{{{{ {self._expression(n)} }}}}")
-            for plain, n in parts
-        )
-        return "".join(made).removeprefix("/workspace/")
+        for _, name in parts:
+            if name and name in self.free:
+                raise NotConvertedError(f"the input {shortened(name)} is free text: give it 'options' to use it here")
+        template = ""
+        for plain, name in parts:
+            template += plain
+            if name == "CI_PROJECT_DIR":
+                template += "/workspace"
+            elif name:
+                template += f"{{{{ {self._expression(name)} }}}}"
+        return template.removeprefix("/workspace/")
 
     def _expression(self, name: str) -> str:
         if name in self.matrix:
@@ -198,8 +206,12 @@ class JobVariables(Frozen):
         if one[0] in "'\"" and other[0] in "'\"":
             return str(one == other and right != "null").lower()
         is_set = left[1:] in self.written or left[1:] in self.matrix
-        if (right == "null" and is_set) or (right in {"''", '""'} and left[:1] == "$" and not is_set):
-            return "false"  # in GitLab, an unset variable is null, which differs from the empty string
+        is_unset = left.startswith("$") and not is_set
+        # In GitLab, an unset variable is null, which differs from the empty string.
+        if right == "null" and is_set:
+            return "false"
+        if right in {"''", '""'} and is_unset:
+            return "false"
         return f"{atom(one)} == {atom(other)}"
 
     def _operand(self, token: str) -> str:
@@ -284,13 +296,16 @@ def rule_of(node: Node, variables: JobVariables, *, usual: str) -> JobRule:
 def _joined(outcome: JobRule, ways: list[tuple[str, tuple[str, ...]]]) -> JobRule:
     """Combine the rules that have the same outcome. Each way is a condition, and the files that must have changed."""
     by_condition: dict[str, set[str]] = {}
-    for condition, paths in (way for way in ways if way[1]):
-        by_condition.setdefault(condition, set()).update(paths)
+    for condition, paths in ways:
+        if paths:
+            by_condition.setdefault(condition, set()).update(paths)
     if len(set(map(frozenset, by_condition.values()))) > 1:
         raise NotConvertedError("its rules differ in both 'if' and 'changes': write a task for each")
     condition = either(one for one, _ in ways)
     unless = either(one for one, paths in ways if not paths)
-    files = dict.fromkeys(path for _, paths in ways for path in paths if unless != condition)
+    files: dict[str, None] = {}
+    if unless != condition:  # otherwise the job runs whatever has changed
+        files = dict.fromkeys(path for _, paths in ways for path in paths)
     return replace(outcome, condition=condition, paths=tuple(files), unless=unless)
 
 
@@ -315,17 +330,16 @@ def refs_rule_of(job: MapNode, variables: JobVariables, *, has_workflow: bool) -
     parts: dict[str, list[str]] = {}
     for key in ("only", "except"):
         node = job.get(key)
-        said = (
-            as_mapping(node, "refs", "variables", *(["changes"] if key == "only" else []))
-            if isinstance(node, MapNode)
-            else None
-        )
+        known = ("refs", "variables", "changes") if key == "only" else ("refs", "variables")
+        said = as_mapping(node, *known) if isinstance(node, MapNode) else None
         refs = as_texts(said.get("refs") if said else node)
         tests = as_texts(said and said.get("variables"))
         parts[key] = [either(_ref(name, variables) for name in refs)] if refs else []
-        if key == "only" and not refs and (node is not None or not has_workflow):
+        has_default_refs = not refs and (node is not None or not has_workflow)
+        if key == "only" and has_default_refs:
             parts[key].append(negated(_IS_MERGE))
-        parts[key] += [either(map(variables.condition, tests))] if tests else []
+        if tests:
+            parts[key].append(either(map(variables.condition, tests)))
     only = job.get("only")
     paths = _changes(only.get("changes") if isinstance(only, MapNode) else None, variables)
     return JobRule(condition=both([*parts["only"], negated(either(parts["except"]))]), paths=paths)
@@ -364,11 +378,7 @@ def changed_files(rule: JobRule, conversion: Conversion) -> list[str]:
     There, a pattern that matches a directory does not select its files. Each such pattern is followed by an exclusion,
     and they come first, by depth, so that no exclusion hides what another pattern selects.
     """
-    shallow = {
-        path: path.rstrip("/")
-        for path in rule.paths
-        if "**" not in path and not re.search(r"[^/]\.[^/]+$", path) and conversion.read(path) is None
-    }
+    shallow = {path: path.rstrip("/") for path in rule.paths if _may_be_directory(path, conversion)}
     if rule.paths:
         said = "'changes': a new branch is compared with the default branch; at GitLab, all its files count as changed"
         conversion.change(as_mapping(None), said)
@@ -377,6 +387,13 @@ def changed_files(rule: JobRule, conversion: Conversion) -> list[str]:
         *(one for path in first for one in (path, f"!{path}/*")),
         *(one for one in rule.paths if one not in shallow),
     ]
+
+
+def _may_be_directory(path: str, conversion: Conversion) -> bool:
+    """Return whether a pattern is not recursive, has no file extension, and names no existing file."""
+    if "**" in path or re.search(r"[^/]\.[^/]+$", path):
+        return False
+    return conversion.read(path) is None
 
 
 def matching(expression: str, pattern: str) -> str:

@@ -68,7 +68,8 @@ def unset_variables(lines: Sequence[str], known: Collection[str]) -> Iterator[tu
     script = "\n".join(lines)
     start = 0
     settings = _first_settings(script)
-    deferred_at = found.start() if (found := _DEFERS.search(script)) else len(script)
+    deferral = _DEFERS.search(script)
+    deferred_at = deferral.start() if deferral else len(script)
     reads: dict[str, list[tuple[int, str]]] = {}
     for at, line in enumerate(lines):
         expanded = {one[2] or one[4] for one in _READ.finditer(_QUOTED.sub(r"\1", line))}
@@ -81,13 +82,17 @@ def unset_variables(lines: Sequence[str], known: Collection[str]) -> Iterator[tu
             is_extended = value is not None and position in value and _extends(name, script[value.start : value.stop])
             # A name in single quotes may still be expanded, as in `sh -c`. A lowercase one is usually just text.
             if name.isupper() or name in expanded:
-                reads.setdefault(name, []).append((at, read[1] or read[3] or ("+=" if is_extended else "")))
+                handling = read[1] or read[3] or ""
+                if not handling and is_extended:
+                    handling = "+="
+                reads.setdefault(name, []).append((at, handling))
         start += len(line) + 1
     sourced_at = next((at for at, line in enumerate(lines) if _SOURCES.search(line)), len(lines))
     for name, places in reads.items():
         if not (name in known or is_of_system(name) or is_set_by(Compat.GITLAB, name)):
             first, handling = places[0]
-            is_handled = all(how for _, how in places) or handling.endswith("=") or handling[:2] in {"-n", "-z"}
+            is_first_set_or_tested = handling.endswith("=") or handling.startswith(("-n", "-z"))
+            is_handled = is_first_set_or_tested or all(how for _, how in places)
             is_login = all(" login " in lines[at] for at, _ in places)
             yield name, _kind_of(name, is_handled=is_handled, is_sourced=sourced_at < first, is_login=is_login), first
 
@@ -146,7 +151,8 @@ def dotenv_names(lines: Sequence[str], file: str) -> list[str]:
     base = re.escape(file.rpartition("/")[2])
     writes = [line for line in "\n".join(lines).splitlines() if re.search(rf"(?:>|\btee\b).{{0,200}}{base}", line)]
     names = [re.findall(r"""\b(?:echo|printf) +["']?([A-Za-z_]\w*)=""", line) for line in writes]
-    if not names or not all(names) or any(re.search(r"\\n\w", line) for line in writes):
+    has_several_in_line = any(re.search(r"\\n\w", line) for line in writes)
+    if not names or not all(names) or has_several_in_line:
         raise NotConvertedError(
             f"the variables in '{shortened(file)}' are unknown: write them as 'outputs' of the task"
         )
@@ -166,6 +172,7 @@ def kaniko_build(lines: Sequence[str], template: Callable[[str], str]) -> Draft 
     `template` converts an argument's variables.
     """
     rows = "\n".join(lines).replace("\\\n", " ").splitlines()
+    # Comments and the commands that write the registry login do not count.
     commands = [row for row in rows if row.strip() and not re.match(r"\s*(?:#|(?:mkdir|echo) .*/kaniko/\.docker)", row)]
     if len(commands) != 1 or re.search(r"[;&|`'\\<>*]|\$\(|\$\{\w+[^\w}]", commands[0]):
         return None
@@ -189,8 +196,7 @@ def kaniko_build(lines: Sequence[str], template: Callable[[str], str]) -> Draft 
         return None
     # kaniko also looks for a relative Dockerfile in the context, and reads an argument without a value from a variable.
     is_ambiguous = build.get("context", ".") != "." and "/" not in build.get("dockerfile", "/")
-    return (
-        None
-        if is_ambiguous or "context" not in build or any("=" not in one for one in build.get("args", ()))
-        else build
-    )
+    has_bare_argument = any("=" not in one for one in build.get("args", ()))
+    if is_ambiguous or has_bare_argument or "context" not in build:
+        return None
+    return build

@@ -60,11 +60,14 @@ def _lifted(owners: list[Draft], *keys: str) -> Draft:
 def _anchor(draft: Draft, owners: list[Draft], key: str) -> None:
     """Replace each value of `key` that several `owners` have with an alias, and define its anchor in the draft."""
     groups: dict[str, list[dict[str, Any]]] = {}
-    for one in (one for one in owners if one.get(key)):
-        groups.setdefault(repr(one[key]), []).append(one)
-    repeated = (
-        some for text, some in groups.items() if len(some) > 1 and (len(text) > _SHORT_CHARS or key == "before_script")
-    )
+    for one in owners:
+        if one.get(key):
+            groups.setdefault(repr(one[key]), []).append(one)
+    repeated = []
+    for text, some in groups.items():
+        is_worth_an_anchor = len(text) > _SHORT_CHARS or key == "before_script"
+        if len(some) > 1 and is_worth_an_anchor:
+            repeated.append(some)
     for number, some in enumerate(repeated):
         name = f"{key}_{number + 1}" if number else key
         draft[f"x-{name}"] = anchored = Anchored(name, some[0][key])

@@ -81,7 +81,9 @@ class _Cluster:
     def warnings_about(self, approver: str) -> list[Finding]:
         text = json.dumps({"name": "lint", "run": "true", "approve": {"by": [approver]}})
         told = self._ask(lambda client: client.lint({"definition": text}))
-        return [] if told is None else [one for one in told["findings"] if one["code"] == "no-approver"]
+        if told is None:
+            return []
+        return [one for one in told["findings"] if one["code"] == "no-approver"]
 
     def _ask(self, question: Callable[[Client], Awaitable[T]]) -> T | None:
         if self._is_silent:

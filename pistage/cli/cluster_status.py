@@ -147,29 +147,33 @@ def health_summary(status: Mapping[str, Any]) -> str:
     """
     voters = status["voters"]
     may_fail = status["may_fail"]
-    silent = [master["url"] or master["id"] for master in status["masters"] if master["error"] is not None]
-    wrong = [
-        (one["url"] or one["id"], off)
-        for one in status["masters"]
-        if (off := clock(one["clock_offset_ms"])) not in _NO_NEWS
-    ]
-    clocks = "".join(f"; the clock of {who} is {off} and is ignored: synchronise it by NTP" for who, off in wrong)
-    away = f"; no answer from {', '.join(silent)}" if silent else ""
-    away += "".join(
-        f"; the disk of {one['url'] or one['id']} is full" for one in status["masters"] if one["is_disk_full"]
-    )
-    away += "".join(
-        f"; {one['url'] or one['id']} is {one['catching_up']}" for one in status["masters"] if one.get("catching_up")
-    )
-    led = "" if status["leader"] else "no leader; "
-    clocks += f"; {UNENCRYPTED_WARNING}: {SET_TLS}" if is_unencrypted(status["masters"]) else ""
     if voters == 1 and may_fail == 0:
-        return f"{led}a single master, without failover{away}{clocks}"
-    if may_fail >= 0:
-        return f"{led}{may_fail or 'none'} of {voters} voting masters may fail{away}{clocks}"
-    return (
-        f"{led}{-may_fail} of {voters} voting masters must come back before the cluster accepts changes{away}{clocks}"
-    )
+        summary = "a single master, without failover"
+    elif may_fail >= 0:
+        summary = f"{may_fail or 'none'} of {voters} voting masters may fail"
+    else:
+        summary = f"{-may_fail} of {voters} voting masters must come back before the cluster accepts changes"
+    if not status["leader"]:
+        summary = f"no leader; {summary}"
+    return "; ".join([summary, *_health_warnings(status["masters"])])
+
+
+def _health_warnings(masters: Sequence[Any]) -> list[str]:
+    silent = [_url_or_id(one) for one in masters if one["error"] is not None]
+    warnings = [f"no answer from {', '.join(silent)}"] if silent else []
+    warnings += [f"the disk of {_url_or_id(one)} is full" for one in masters if one["is_disk_full"]]
+    warnings += [f"{_url_or_id(one)} is {one['catching_up']}" for one in masters if one.get("catching_up")]
+    for master in masters:
+        offset = clock(master["clock_offset_ms"])
+        if offset not in _NO_NEWS:
+            warnings.append(f"the clock of {_url_or_id(master)} is {offset} and is ignored: synchronise it by NTP")
+    if is_unencrypted(masters):
+        warnings.append(f"{UNENCRYPTED_WARNING}: {SET_TLS}")
+    return warnings
+
+
+def _url_or_id(master: Mapping[str, Any]) -> str:
+    return str(master["url"] or master["id"])
 
 
 def outgoing_lines(status: Mapping[str, Any]) -> Iterator[tuple[str, bool]]:
@@ -216,7 +220,10 @@ def _is_plain_and_remote(url: str | None) -> bool:
 def _distinct(ids: Sequence[str]) -> int:
     """Return how many leading characters are needed to distinguish these ids. Ids are never cut below `_ID_CHARS`."""
     longest = max(map(len, ids), default=0)
-    return next((n for n in range(_ID_CHARS, longest) if len({one[:n] for one in ids}) == len(ids)), longest)
+    for length in range(_ID_CHARS, longest):
+        if len({one[:length] for one in ids}) == len(ids):
+            return length
+    return longest
 
 
 def _applied(said: Cluster | PistageError) -> int:
@@ -289,13 +296,14 @@ async def fetch_group(urls: Sequence[str], token: str | None, authorities: str =
     said = {url: answer for url, answer in answers.items() if isinstance(answer, dict)}
     if not said:
         errors = [answer for answer in answers.values() if isinstance(answer, PistageError)]
-        first = next((error for error in errors if error.code is not Code.UNAVAILABLE), None)
-        raise first or PistageError(
-            Code.UNAVAILABLE,
-            f"none of the peers responds: {'; '.join(error.message for error in errors)}",
-            hint="the cluster must be running for a master to join; check peers"
-            + (", and that all masters have the same cluster_key_file" if authorities else ""),
-        )
+        for error in errors:
+            if error.code is not Code.UNAVAILABLE:
+                raise error
+        hint = "the cluster must be running for a master to join; check peers"
+        if authorities:
+            hint += ", and that all masters have the same cluster_key_file"
+        reasons = "; ".join(error.message for error in errors)
+        raise PistageError(Code.UNAVAILABLE, f"none of the peers responds: {reasons}", hint=hint)
     if len({answer["group_id"] for answer in said.values()}) > 1:
         raise PistageError(
             Code.CONFLICT,

@@ -71,8 +71,11 @@ def complete_example(context: Context, parameter: Parameter, begun: str) -> list
 
 def complete_definition(context: Context, parameter: Parameter, begun: str) -> list[CompletionItem]:
     """Complete a pipeline file's path, or the name of an action if no file matches."""
-    parent = Path(begun or ".").parent if begun and not begun.endswith("/") else Path(begun or ".")
-    name = "" if begun.endswith("/") else Path(begun).name
+    path = Path(begun)
+    if begun.endswith("/"):
+        parent, name = path, ""
+    else:
+        parent, name = path.parent, path.name
     with suppress(OSError, RuntimeError):  # RuntimeError: `~name` with an unknown user
         if any(entry.name.startswith(name) for entry in parent.expanduser().iterdir()):
             return [CompletionItem(begun, type="file")]

@@ -282,7 +282,8 @@ async def _owned(
         # A closed pipe (`pistage queue ls | head`) or a rejected request does not mean that the cluster failed. So
         # still wait for the other commands that are connected to it.
         is_refused = isinstance(error, PistageError) and error.code in _REFUSALS
-        if kind is None or ((kind is BrokenPipeError or is_refused) and not needs_agent):
+        is_harmless = kind is BrokenPipeError or is_refused
+        if kind is None or (is_harmless and not needs_agent):
             await _wait_for_guests(leaving, home)
 
     stack.push_async_exit(leave)

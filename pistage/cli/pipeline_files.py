@@ -97,7 +97,8 @@ def mount(text: str) -> dict[str, object]:
     """Parse `--mount PATH:/WHERE[:ro]`. Raise ValueError if it is malformed or the path does not exist."""
     is_read_only = text.endswith(":ro")
     source, colon, target = text.removesuffix(":ro").removesuffix(":rw").rpartition(":")
-    if not colon or not source or not target.startswith("/") or target == "/":
+    is_below_root = target.startswith("/") and target != "/"
+    if not (source and colon and is_below_root):
         raise ValueError(f"expected PATH:/WHERE or PATH:/WHERE:ro, such as .:/src, got {text!r}")
     path = expand_home(Path(source)).resolve()
     if not path.exists():

@@ -44,6 +44,7 @@ async def find_run(client: Client, what: str, *, is_reading: bool = False) -> tu
     """
     parts = what.split("/")
     misses = []
+    abbreviations = []
     for count in range(1, len(parts) + 1):
         reference = "/".join(parts[:count])
         rest = "/".join(parts[count:])
@@ -53,9 +54,10 @@ async def find_run(client: Client, what: str, *, is_reading: bool = False) -> tu
             if error.code != Code.NOT_FOUND:
                 raise
             misses.append((error, reference, rest))
-    # In shop/prices/CI#9, the prefix `shop` must not be taken for the newest run of a pipeline called `shop`.
-    near = [miss for miss in misses if miss[0].details.get("candidates") and not _NUMBER.search(miss[2])]
-    missed, reference, rest = (near or misses)[-1]
+            # In shop/prices/CI#9, the prefix `shop` must not be taken for the newest run of a pipeline called `shop`.
+            if error.details.get("candidates") and not _NUMBER.search(rest):
+                abbreviations.append((error, reference, rest))
+    missed, reference, rest = (abbreviations or misses)[-1]
     return await client.fetch_run(_only_candidate(missed, reference, is_reading=is_reading)), rest
 
 

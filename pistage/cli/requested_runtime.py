@@ -50,7 +50,8 @@ async def _fetch_runtimes(client: Client) -> set[str]:
     deadline = time.monotonic() + _AGENT_WAIT_S
     while True:
         agents = (await client.fetch_agents())["items"]
-        runtimes = {runtime for agent in agents if agent["is_connected"] for runtime in agent["runtimes"]}
+        connected = [agent for agent in agents if agent["is_connected"]]
+        runtimes = {runtime for agent in connected for runtime in agent["runtimes"]}
         if runtimes or time.monotonic() >= deadline:
             return runtimes
         await pause(POLL_S)

@@ -179,7 +179,7 @@ def _say_request(run: Run, event: Event, server_hint: str = "") -> None:
 
 
 def _is_decided(run: Run, asked: Event) -> bool:
-    tasks = (task for task in run.get("tasks") or [] if task["name"] == asked.fields["task"])
+    tasks = (task for task in _tasks_of(run) if task["name"] == asked.fields["task"])
     return any((task.get("approval") or {}).get("decided_at") for task in tasks)
 
 
@@ -188,10 +188,20 @@ def _is_past(run: Run, held: Event) -> bool:
 
     It is out of date if `run` shows that the pause has already ended, or that the run is being cancelled.
     """
-    attempts = (one for task in run.get("tasks") or [] for one in task.get("attempts") or [])
-    holds = (hold for one in attempts if one["id"] == held.fields["attempt"] for hold in one.get("holds") or [])
-    is_decided = any(hold["number"] == held.fields["number"] and hold["outcome"] for hold in holds)
-    return is_decided or bool(run.get("is_cancelling"))
+    if run.get("is_cancelling"):
+        return True
+    for task in _tasks_of(run):
+        for attempt in task.get("attempts") or []:
+            if attempt["id"] != held.fields["attempt"]:
+                continue
+            for hold in attempt.get("holds") or []:
+                if hold["number"] == held.fields["number"] and hold["outcome"]:
+                    return True
+    return False
+
+
+def _tasks_of(run: Run) -> list[Task]:
+    return run.get("tasks") or []
 
 
 def _show(told: object, screen: Screen) -> None:
@@ -213,7 +223,8 @@ async def _watch_for_unplaceable(client: Client, run: Run, *, is_alone: bool) ->
         stuck: list[str] = []
         with suppress(PistageError):  # this poll is best-effort; the event stream reports the run's outcome
             tasks = (await client.fetch_run(run["id"]))["tasks"]
-            stuck = [task["name"] for task in tasks if task["state"] == "queued" and not task.get("is_placeable", True)]
+            queued = [task for task in tasks if task["state"] == "queued"]
+            stuck = [task["name"] for task in queued if not task.get("is_placeable", True)]
         if not stuck:
             since = None
             backoff.increase()
@@ -272,10 +283,11 @@ def exit_code(run: Run) -> int:
 def failed_step_in(task: Task) -> Step | None:
     """Return the step that failed a task's last attempt. Before 0.6.0, masters do not say which of several it was."""
     last = (task.get("attempts") or [{}])[-1]
-    failed = [step for step in last.get("steps") or [] if step["state"] in {"failed", "lost"}]
-    return next(
-        (one for one in failed if one["state"] == "lost" or last.get("failed_step", one["id"]) == one["id"]), None
-    )
+    for step in last.get("steps") or []:
+        is_cause = "failed_step" not in last or last["failed_step"] == step["id"]
+        if step["state"] == "lost" or (step["state"] == "failed" and is_cause):
+            return step
+    return None
 
 
 def _ran_nothing(run: Run) -> bool:
@@ -284,13 +296,18 @@ def _ran_nothing(run: Run) -> bool:
 
 
 def _is_skipped(task: Task) -> bool:
-    states = {step["state"] for attempt in task.get("attempts") or [] for step in attempt.get("steps") or []}
-    return task["state"] == "skipped" or (task["state"] == "succeeded" and states == {"skipped"})
+    """Return whether a task was skipped, or succeeded by skipping all of its steps."""
+    if task["state"] != "succeeded":
+        return task["state"] == "skipped"
+    steps: list[Step] = []
+    for attempt in task.get("attempts") or []:
+        steps += attempt.get("steps") or []
+    return bool(steps) and all(step["state"] == "skipped" for step in steps)
 
 
 def _failed_tasks(run: Run) -> list[Task]:
     """Return the failed tasks, without the calls that have failed because of them."""
-    failed = [task for task in run.get("tasks") or [] if task["state"] in {"failed", "lost"}]
+    failed = [task for task in _tasks_of(run) if task["state"] in {"failed", "lost"}]
     calls = {task.get("called_by") for task in failed}
     return [task for task in failed if task["name"] not in calls]
 
@@ -300,7 +317,8 @@ def _failures(run: Run) -> list[str]:
     for task in _failed_tasks(run):
         failed = failed_step_in(task)
         step = f"/{failed['name']}" if failed else ""
-        reason = (failed.get("reason") if failed else "") or task.get("reason") or task["state"]
+        step_reason = failed.get("reason") if failed else ""
+        reason = step_reason or task.get("reason") or task["state"]
         lines.append(f"{task['name']}{step}: {reason}")
     return lines
 
@@ -327,24 +345,33 @@ async def _poll_waiting(client: Client, run_id: str, tell: SendResult, *, is_alo
             run = await client.fetch_run(run_id)
         except PistageError:
             continue  # this poll is best-effort; the event stream reports the run's outcome
-        waiting = [task for task in run["tasks"] if task["state"] == "queued" and task.get("waiting")]
         for task in run["tasks"]:
-            # A pending task that has a reason and does not await approval waits for its environment, or has `wait`.
-            is_held = task["state"] == "pending" and task["name"] not in run.get("awaits_approval", ())
-            reason = task["reason"] if is_held else task["state"] == "queued" and task.get("waiting")
+            reason = _waiting_reason(run, task)
             if reason and said.get(task["name"]) != reason:
                 said[task["name"]] = reason
                 tell(WaitingReason(task["name"], reason))
-        is_stuck = any(not task.get("is_placeable", True) for task in waiting) and not any(
-            task["state"] == "running" for task in TaskTree(run["tasks"]).leaves()
-        )
-        if is_alone and is_stuck:  # an embedded agent registers before the run is submitted
-            task = next(task for task in waiting if not task.get("is_placeable", True))
-            raise PistageError(
-                Code.UNPLACEABLE,
-                f"task {task['name']!r} cannot be placed: {task['waiting']}",
-                hint=_ALONE,
-            )
+        if is_alone:  # an embedded agent registers before the run is submitted
+            _check_placeable(run)
+
+
+def _waiting_reason(run: Run, task: Task) -> str | None:
+    if task["state"] == "queued":
+        return task.get("waiting")
+    # A pending task that has a reason and does not await approval waits for its environment, or has `wait`.
+    if task["state"] == "pending" and task["name"] not in run.get("awaits_approval", ()):
+        return task["reason"]
+    return None
+
+
+def _check_placeable(run: Run) -> None:
+    """Raise PistageError if no agent can take a queued task, and no other task of the run is still running."""
+    if any(task["state"] == "running" for task in TaskTree(run["tasks"]).leaves()):
+        return
+    for task in run["tasks"]:
+        is_waiting = task["state"] == "queued" and task.get("waiting")
+        if is_waiting and not task.get("is_placeable", True):
+            message = f"task {task['name']!r} cannot be placed: {task['waiting']}"
+            raise PistageError(Code.UNPLACEABLE, message, hint=_ALONE)
 
 
 async def _tell_events(client: Client, run_id: str, tell: SendResult) -> None:

@@ -71,10 +71,11 @@ class EventChoice:
         tree = TaskTree(self.run["tasks"] if self.run and is_same_file else ())
         chosen = {task["name"] for name in only for task in tree.leaves(name)}
         for task in tree.leaves():
-            if (step := failed_step_in(task)) is None or (only and task["name"] not in chosen):
+            step = failed_step_in(task)
+            is_chosen = not only or task["name"] in chosen
+            if step is None or not is_chosen:
                 continue
-            attempts = (one for again in run["tasks"] if again["name"] == task["name"] for one in again["attempts"])
-            if not _has_started(step, [one for attempt in attempts for one in attempt["steps"]]):
+            if not _has_started(step, _steps_of(run, task["name"])):
                 yield f"step {step['id']} of task {task['name']!r}"
 
 
@@ -84,7 +85,8 @@ def confirm_effects(plan: Mapping[str, Any]) -> None:
     from pistage.core.plans.plan import Task
 
     tasks: list[Task] = codec.from_plain(list[Task], plan["tasks"])
-    names = [task.name for task in tasks if task.skip_reason is None and (task.deploys or any(task.secret_uses()))]
+    running = [task for task in tasks if task.skip_reason is None]
+    names = [task.name for task in running if task.deploys or any(task.secret_uses())]
     if names and plan["git"]["simulated"]["event"] != "local":
         message = terminal.one_line(
             f"with this event, tasks would deploy or use this machine's secrets: {', '.join(names)}"
@@ -103,7 +105,8 @@ def choose_event(
     labels: Sequence[str] = (),
 ) -> EventChoice:
     """Check the options, and fetch the run that `like` names. Raises PistageError."""
-    if (is_draft or labels) and not (event or "").startswith("pull_request"):
+    is_pull_request = event is not None and event.startswith("pull_request")
+    if (is_draft or labels) and not is_pull_request:
         raise PistageError(Code.USAGE, "--draft and --pr-label need a pull request", hint="write --event pull_request")
     if event is not None and like is not None:
         raise PistageError(Code.USAGE, "--event and --like both choose the event", hint="omit one of them")
@@ -128,7 +131,19 @@ async def _fetch_choice(client: Client, like: str) -> EventChoice:
     return EventChoice(run=run, context=codec.from_plain(SimulatedEvent, git.get("simulated") or git), file=git["file"])
 
 
+def _steps_of(run: Run, name: str) -> list[Step]:
+    """Return the steps of all attempts of the task `name`."""
+    steps: list[Step] = []
+    for task in run["tasks"]:
+        if task["name"] == name:
+            for attempt in task["attempts"]:
+                steps += attempt["steps"]
+    return steps
+
+
 def _has_started(step: Step, steps: Sequence[Step]) -> bool:
     """Find `step` among those of another run. An edit of the file may have changed its position or its name."""
     named = [one for one in steps if one["name"] == step["name"]]
-    return any(one["started_at"] for one in [one for one in named or steps if one["id"] == step["id"]] or named)
+    candidates = named or steps
+    at_same_position = [one for one in candidates if one["id"] == step["id"]]
+    return any(one["started_at"] for one in at_same_position or named)

@@ -179,7 +179,8 @@ class Client(
         page = await self._page("/runs", {**(git or {}), **asked, "waiting": awaits_person or None})
         if awaits_person:  # an older master ignores this filter
             page["items"] = [run for run in page["items"] if run.get("awaits_approval") or run.get("held")]
-        if any(value is not None for value in (git or {}).values()) and any("git" not in run for run in page["items"]):
+        has_git_filter = any(value is not None for value in (git or {}).values())
+        if has_git_filter and any("git" not in run for run in page["items"]):
             # An older master ignores the Git filters, and has no runs that would match them.
             return {**page, "items": [], "next": None}
         return page
@@ -636,7 +637,9 @@ class Client(
     async def remove_master(self, master: str) -> dict[str, Any]:
         """Remove a master, given by id prefix or URL, from the cluster. Return {removed, masters}."""
         known = (await self.fetch_cluster())["masters"]
-        found = [one["id"] for one in known if one["id"].startswith(master.lower()) or one["url"] == master.rstrip("/")]
+        id_prefix = master.lower()
+        url = master.rstrip("/")
+        found = [one["id"] for one in known if one["id"].startswith(id_prefix) or one["url"] == url]
         # Send the full id, so that a retry after a lost response does not fail because the master is already gone.
         named = found[0] if len(found) == 1 else master
         return cast(dict[str, Any], await self._post("/cluster/remove", {"master": named}))

@@ -110,7 +110,8 @@ class Output:
         still counts all lines.
         """
         offset = -(tail or 0)
-        if tail is not None and (is_followed or tail == 0 or selection.is_by_time):
+        needs_first_line = is_followed or tail == 0 or selection.is_by_time
+        if tail is not None and needs_first_line:
             # Resolve `tail` once, so that logs that arrive during a reconnection do not move the starting point.
             offset = await self._first_line(selection, tail)
         place = LinePosition(offset, limit, come_again=selection.is_by_time)

@@ -50,14 +50,17 @@ class PiecePosition:
         end = start if is_gap else start + len(bytes_of(piece))
         origin = _origin(piece)
         last = self._had.get(origin)
-        if last is not None and (number < last[0] or (number == last[0] and end <= last[1])):
+        if last is not None and (number, end) <= last:
             return None
         self._had[origin] = number, end
         if not self._is_by_time:
             self._next = max(self._next, number)
-        if last is None or number > last[0] or start >= last[1]:
+        if last is None:
             return dict(piece)
-        return _without(piece, last[1] - start)
+        last_number, last_end = last
+        if number > last_number or start >= last_end:
+            return dict(piece)
+        return _without(piece, last_end - start)
 
 
 class LinePosition:

@@ -174,10 +174,15 @@ class ArtifactExtractor:
 
         Only the file system knows which names it treats as equal, such as the file `BUILD` and the directory `build`.
         """
-        name, number = (first := self._target.valid_name(wanted)), 1
-        while (identity := self._identity(name)) and any(identity in one for one in taken):
-            name = f"{first}~{(number := number + 1)}"
-        return name
+        first = self._target.valid_name(wanted)
+        name = first
+        number = 1
+        while True:
+            identity = self._identity(name)
+            if not identity or not any(identity in one for one in taken):
+                return name
+            number += 1
+            name = f"{first}~{number}"
 
     def _identity(self, name: str) -> _Identity | None:
         """Return what identifies a file in the current directory under any of its names, or None if it is missing."""

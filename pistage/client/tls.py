@@ -33,9 +33,7 @@ def cluster_tls_context(authorities: str) -> ssl.SSLContext:
     `usage`.
     """
     context = _trusting(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), authorities)
-    subjects: list[Any] = [one["subject"] for one in context.get_ca_certs()]
-    names = [value for subject in subjects for part in subject for key, value in part if key == "commonName"]
-    if any(map(_CLUSTER_CA.fullmatch, names)):
+    if any(map(_CLUSTER_CA.fullmatch, _common_names(context))):
         context = _trusting(_ToMasters(ssl.PROTOCOL_TLS_CLIENT), authorities)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
     else:
@@ -45,6 +43,16 @@ def cluster_tls_context(authorities: str) -> ssl.SSLContext:
             context = _trusting(pinned, authorities)
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # companies often hand out an intermediate CA
     return context
+
+
+def _common_names(context: ssl.SSLContext) -> list[str]:
+    """Return the common names of the CAs that `context` trusts."""
+    names: list[str] = []
+    for certificate in context.get_ca_certs():
+        subject: Any = certificate["subject"]
+        for attributes in subject:
+            names += [value for key, value in attributes if key == "commonName"]
+    return names
 
 
 def _trusting(context: ssl.SSLContext, authorities: str) -> ssl.SSLContext:

@@ -109,7 +109,10 @@ class Workers:
         deadline = time.monotonic() + _LEAVING_S
         for worker in self._workers:
             worker.leave()
-        while not all(worker.is_over for worker in self._workers) and (left_s := deadline - time.monotonic()) > 0:
+        while not all(worker.is_over for worker in self._workers):
+            left_s = deadline - time.monotonic()
+            if left_s <= 0:
+                break
             self._next(left_s)  # drain the queue so that no worker stays blocked on it
 
     def start(self, work: Work) -> Worker:

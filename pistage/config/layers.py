@@ -95,7 +95,10 @@ def read_token(settings: MasterConfig | AgentConfig | ClientConfig) -> str | Non
 def read_authority(settings: AgentConfig | ClientConfig) -> str:
     """Return the CA certificates in the `tls_ca` setting, or in the file that it names. Return "" if it is unset."""
     told = settings.tls_ca.strip()
-    if len(told) >= _PATH_CHARS_MAX or not (told.startswith(("/", "~")) or "." in told or Path(told).is_file()):
+    if len(told) >= _PATH_CHARS_MAX:
+        return told
+    looks_like_path = told.startswith(("/", "~")) or "." in told
+    if not looks_like_path and not Path(told).is_file():
         return told
     try:
         file = expand_home(Path(told))

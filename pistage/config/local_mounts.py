@@ -83,7 +83,8 @@ def _read(file: Path) -> tuple[str, ...]:
 
 
 def _add(file: Path, paths: Sequence[str]) -> None:
-    if new := dict.fromkeys(path for path in paths if path not in _read(file)):
+    new = dict.fromkeys(path for path in paths if path not in _read(file))
+    if new:
         file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)  # the agent may not have created it yet
         fd = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
         with os.fdopen(fd, "wb") as stream:  # a single write, because other processes may append at the same time

@@ -84,7 +84,8 @@ def read_logins(file: Path) -> list[SavedLogin]:
     except (ValueError, TypeError, KeyError, RecursionError):
         raise _damaged(file) from None
     for servers, *texts in logins:
-        if not (isinstance(servers, list) and servers and all(isinstance(text, str) for text in (*servers, *texts))):
+        has_servers = isinstance(servers, list) and len(servers) > 0
+        if not has_servers or not all(isinstance(text, str) for text in (*servers, *texts)):
             raise _damaged(file)
     return logins
 

@@ -607,9 +607,10 @@ def as_written(kind: type, key: str, value: object) -> object:
     """Format a size or duration setting as users write it, such as 256Mi or 90s. Return other values unchanged."""
     match value, _unit(kind, key):
         case int(), "size":
-            units = [unit for power, unit in enumerate(" KMGT") if value and value % 1024**power == 0]
-            unit = units[-1] if units else " "
-            return f"{value // 1024 ** ' KMGT'.index(unit)}{unit}i" if unit != " " else str(value)
+            for unit, size in (("Ti", 1024**4), ("Gi", 1024**3), ("Mi", 1024**2), ("Ki", 1024)):
+                if value and value % size == 0:
+                    return f"{value // size}{unit}"
+            return str(value)
         case float(), "duration":
             for unit, seconds in (("d", 86400), ("h", 3600), ("m", 60), ("s", 1)):
                 if value % seconds == 0:

@@ -216,4 +216,5 @@ def _last_words(errors: bytes) -> str:
     cause = max((at for at, line in enumerate(lines) if line.startswith("fatal: ")), default=len(lines))
     last = lines[max(0, min(cause, len(lines) - 2)) :]  # Git may print advice after the cause
     said = "; ".join(line.removeprefix("fatal: ").removeprefix("error: ") for line in last)
-    return "".join(char if char.isprintable() else " " for char in said)[:500] or "no error output"
+    printable = "".join(char if char.isprintable() else " " for char in said)
+    return printable[:500] or "no error output"

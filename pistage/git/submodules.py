@@ -29,13 +29,12 @@ def submodules_in(listed: bytes) -> list[Submodule]:
         if key.startswith("submodule."):
             name, _, setting = key.removeprefix("submodule.").rpartition(".")
             sections[name][setting] = value
-    return [
-        Submodule(
-            name=name,
-            path=one["path"].rstrip("/"),
-            url=one["url"],
-            is_shallow=one.get("shallow", "no").lower() in _TRUE,
-        )
-        for name, one in sections.items()
-        if "path" in one and "url" in one and one.get("update") != "none"
-    ]
+    submodules = []
+    for name, section in sections.items():
+        is_complete = "path" in section and "url" in section
+        if not is_complete or section.get("update") == "none":
+            continue
+        path = section["path"].rstrip("/")
+        is_shallow = section.get("shallow", "no").lower() in _TRUE
+        submodules.append(Submodule(name=name, path=path, url=section["url"], is_shallow=is_shallow))
+    return submodules

@@ -117,11 +117,15 @@ def colliding_paths(top: Path, paths: Iterable[str]) -> list[str]:
         alike[unicodedata.normalize("NFD", path).casefold()].append(path)
     names: defaultdict[tuple[str, int], list[str]] = defaultdict(list)
     for folded, group in alike.items():
-        for path in group if len(group) > 1 else ():
+        if len(group) == 1:
+            continue
+        for path in group:
             with suppress(OSError):
-                if not stat.S_ISDIR((status := (top / path).lstat()).st_mode):
+                status = (top / path).lstat()
+                if not stat.S_ISDIR(status.st_mode):
                     names[folded, status.st_ino].append(path)
-    return sorted(path for group in names.values() if len(group) > 1 for path in group)
+    collisions = [group for group in names.values() if len(group) > 1]
+    return sorted(path for group in collisions for path in group)
 
 
 def _rows(listed: bytes) -> list[str]:

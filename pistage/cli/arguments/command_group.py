@@ -49,7 +49,11 @@ class CommandGroup(click.Group):
     def aliases(self) -> dict[str, str]:
         """Return a mapping from each alias to the name of its command."""
         known = {**{name: name for name in self._summaries()}, **self._given_aliases}
-        synonyms = {word: known[name] for words in _SYNONYMS for name in words if name in known for word in words}
+        synonyms: dict[str, str] = {}
+        for words in _SYNONYMS:
+            for word in words:
+                if word in known:
+                    synonyms |= dict.fromkeys(words, known[word])
         return {word: name for word, name in (synonyms | known).items() if word != name}
 
     def aliases_of(self, name: str) -> list[str]:
@@ -76,7 +80,8 @@ class CommandGroup(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         name = args[0] if args else ""
-        if name and not (name.startswith("-") or ctx.resilient_parsing or self.get_command(ctx, name)):
+        is_command_name = bool(name) and not name.startswith("-")
+        if is_command_name and not ctx.resilient_parsing and self.get_command(ctx, name) is None:
             near = self._nearest(name)
             advice = f"did you mean {near}?" if near else f"see {ctx.command_path} --help"
             raise click.UsageError(f"unknown command {name!r}; {advice}", ctx)
@@ -90,7 +95,9 @@ class CommandGroup(click.Group):
         """Complete command names. Aliases are offered only if no name matches, so each command is listed once."""
         from click.shell_completion import CompletionItem
 
-        return super().shell_complete(ctx, incomplete) or [
+        if names := super().shell_complete(ctx, incomplete):
+            return names
+        return [
             CompletionItem(alias, help=f"Same as {name}.")
             for alias, name in self.aliases.items()
             if alias.startswith(incomplete)

@@ -55,7 +55,12 @@ def for_this_shell(words: str) -> str:
 def _commands_in(text: str) -> list[re.Match[str]]:
     """Return the commands that a message suggests, last first."""
     steps = [range(*step.span()) for step in re.finditer(_STEP, text)]
-    return [found for found in re.finditer(_COMMAND, text) if not any(found.start() in step for step in steps)][::-1]
+    commands = []
+    for found in re.finditer(_COMMAND, text):
+        is_in_step_name = any(found.start() in step for step in steps)
+        if not is_in_step_name:
+            commands.append(found)
+    return commands[::-1]
 
 
 def _add_project(text: str) -> str:

@@ -151,12 +151,17 @@ async def remove_actions(client: Client, *, names: tuple[str, ...], force: bool,
 
 def _confirmed(action: dict[str, Any]) -> str:
     """Print an action's source and ask the user to accept it. Return its SHA-256, or raise PistageError if declined."""
-    terminal.echo("".join(one if one.isprintable() or one in "\n\t" else ascii(one)[1:-1] for one in action["text"]))
+    terminal.echo("".join(map(_visible, action["text"])))
     if not sys.stdin.isatty() or not terminal.confirms(f"Accept version {action['version']}?"):
         raise PistageError(
             Code.USAGE, "the action was not accepted", hint=f"to accept this version: --sha256 {action['sha256']}"
         )
     return str(action["sha256"])
+
+
+def _visible(char: str) -> str:
+    """Escape a control character, which could hide a part of the source."""
+    return char if char.isprintable() or char in "\n\t" else ascii(char)[1:-1]
 
 
 def _named(text: str, file: str) -> tuple[str, str]:

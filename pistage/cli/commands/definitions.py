@@ -367,16 +367,17 @@ def _value_lines(task: Mapping[str, Any]) -> Iterator[str]:
     during the run.
     """
     matrix = task.get("matrix") or {}
-    late = {one["name"] for one in task.get("late") or [] if one["kind"] == "matrix"}
+    late = task.get("late") or []
+    late_lists = {one["name"] for one in late if one["kind"] == "matrix"}
     for name, text in matrix.get("lists") or []:
-        yield f"for each {name} in {text}{_LATER if name in late else ''}"
+        yield f"for each {name} in {text}{_LATER if name in late_lists else ''}"
     for key in ("include", "exclude"):
         if matrix.get(key, "[]") != "[]":
             yield f"{key} {matrix[key]}"
     if approval := task.get("approval"):
         by = " or ".join(approval["by"]) or "a user with the runner role"
-        message = approval["message"]
-        yield f"waits up to {stdio.duration(approval['timeout_s'])} for an approval by {by}{message and ': '}{message}"
+        message = f": {approval['message']}" if approval["message"] else ""
+        yield f"waits up to {stdio.duration(approval['timeout_s'])} for an approval by {by}{message}"
     if wait := task.get("wait"):
         yield _wait_line(wait)
     if task.get("concurrency"):
@@ -386,7 +387,7 @@ def _value_lines(task: Mapping[str, Any]) -> Iterator[str]:
     for output in task.get("outputs") or []:
         yield f"output {output['name']}{'' if output['declared'] == '{}' else ' ' + output['declared']}"
     yield from artifacts_and_caches.lines_of_task(task)
-    for one in task.get("late") or []:
+    for one in late:
         # Skip the conditions of agent constraints (ids "a1", ...), because they only repeat the conditions of steps.
         if one["kind"] in {"env", "when"} and not one["at"].startswith("a"):
             where = f" of step {one['at']}" if one["at"] else ""
@@ -424,11 +425,17 @@ def _step_lines(step: Mapping[str, Any], contexts: Mapping[str, Any], indent: st
 
 def _terms(work: Mapping[str, Any]) -> str:
     """Format the condition, timeout, shell and retries of a task or step, if they differ from the defaults."""
-    terms = [f"when {work['when']}"] if work.get("when", "success") != "success" else []
-    terms += [f"timeout {stdio.duration(work['timeout_s'])}"] if work.get("timeout_s") else []
-    terms += [" ".join(work["shell"])] if work.get("shell") else []
-    again = work.get("retries") or ((work.get("retry") or {}).get("limits") or {}).get("failure")
-    terms += [f"retry {again}"] if again else []
+    terms = []
+    if work.get("when", "success") != "success":
+        terms.append(f"when {work['when']}")
+    if work.get("timeout_s"):
+        terms.append(f"timeout {stdio.duration(work['timeout_s'])}")
+    if work.get("shell"):
+        terms.append(" ".join(work["shell"]))
+    retry_limits = (work.get("retry") or {}).get("limits") or {}
+    retries = work.get("retries") or retry_limits.get("failure")
+    if retries:
+        terms.append(f"retry {retries}")
     return f" ({', '.join(terms)})" if terms else ""
 
 

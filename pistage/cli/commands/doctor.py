@@ -170,7 +170,8 @@ async def _runtimes(directory: Path, images: Sequence[str]) -> AsyncIterator[Che
     sandbox = await probes.probe_sandbox()
     oci = None if find_programs() and would_move_processes() else await oci_probes.probe_oci(settings)
     may_use_oci = oci is None or oci.is_usable
-    missing: Literal["note", "bad"] = "note" if engine.is_usable or may_use_oci or sandbox.is_usable else "bad"
+    has_runtime = engine.is_usable or may_use_oci or sandbox.is_usable
+    missing: Literal["note", "bad"] = "note" if has_runtime else "bad"
     if engine.is_usable:
         yield Check(name="engine", verdict="fine", text=engine.reason)
         for lack in engine.lacks:

@@ -35,8 +35,10 @@ _WHERE = "needs WSL 2" if IS_WINDOWS else "no server needed"
 @click.argument("directory", type=click.Path(file_okay=False, path_type=Path), required=False, metavar="[DIRECTORY]")
 def init_verb(directory: Path | None) -> None:
     top = find_tree_root(directory or Path())
-    is_for_tree = top is not None and (directory is None or directory.resolve() == top)
-    rows = _begin_tree(top) if top is not None and is_for_tree else _begin_directory(directory or Path())
+    if top is not None and (directory is None or directory.resolve() == top):
+        rows = _begin_tree(top)
+    else:
+        rows = _begin_directory(directory or Path())
     width = max(map(len, rows))
     for command, about in rows.items():
         stdio.print_message(f"  {command:{width}}  {about}")

@@ -76,18 +76,35 @@ def import_verb(files: tuple[str, ...], to: Path | None, is_system: bool, fmt: s
             items += _converted(name, to, schema, is_system=is_system, image=image)
         except PistageError as error:
             items.append({"source": name, "error": error.message + (f": {error.hint}" if error.hint else "")})
-    sources = {Path(item["source"]).name for item in items if "file" in item}
-    items = [item for item in items if not item.get("is_only_called") or Path(item["source"]).name not in sources]
-    first = {item.get("file"): item for item in reversed(items)}  # several callers may share a called file
-    items = [item for item in items if "file" not in item or first[item["file"]] is item]
+    items = _without_repeats(items)
     _mark_ignored([item for item in items if "file" in item])
     _print(items)
     _print_summary(items)
     stdio.print_result({"items": items}, fmt=fmt)
     if any("error" in item for item in items):
         raise click.exceptions.Exit(2)
-    if any(one["kind"] == "todo" for item in items for one in item["remarks"]):
+    if any(map(_count_todos, items)):
         raise click.exceptions.Exit(1)
+
+
+def _without_repeats(items: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """List a called workflow once, even if it was also named as a source, or has several callers."""
+    converted_sources = {Path(item["source"]).name for item in items if "file" in item}
+    files = set()
+    kept = []
+    for item in items:
+        if item.get("is_only_called") and Path(item["source"]).name in converted_sources:
+            continue
+        if "file" in item:
+            if item["file"] in files:
+                continue
+            files.add(item["file"])
+        kept.append(item)
+    return kept
+
+
+def _count_todos(item: dict[str, Any]) -> int:
+    return sum(note["kind"] == "todo" for note in item.get("remarks", ()))
 
 
 def _converted(
@@ -104,9 +121,9 @@ def _converted(
 
     def target_of(one: ImportedFile) -> Path:
         stem = one.name or ("ci" if name == "-" else file.stem.lstrip("."))
-        return Path(
-            relative_path((to or (Path() if one.name and not one.source else top / DIRECTORY)) / f"{stem}.yaml")
-        )
+        is_cron_entry = one.name and not one.source
+        default_directory = Path() if is_cron_entry else top / DIRECTORY
+        return Path(relative_path((to or default_directory) / f"{stem}.yaml"))
 
     def is_written(one: ImportedFile) -> bool:
         with suppress(OSError, ValueError):
@@ -212,16 +229,20 @@ def _print_summary(items: list[dict[str, Any]]) -> None:
     written = [item for item in items if "file" in item]
     lines = []
     for item in items:
-        left = list(_left_of(item))
-        lines += [f"  {item.get('file', item['source'])}", *(f"    {one}" for one in left)] if left else []
-    if dropped := [item["source"] for item in items if item.get("is_dropped")]:
+        if left := list(_left_of(item)):
+            lines.append(f"  {item.get('file', item['source'])}")
+            lines += [f"    {one}" for one in left]
+    dropped = [item["source"] for item in items if item.get("is_dropped")]
+    if dropped:
         lines.append(f"  dropped workflows: {', '.join(dropped)}")
-    for line in ["", "What is left:", *lines] if lines else ():
-        stdio.print_message(terminal.clean(line))
-    if secrets := sorted({name for item in written for name in item["secrets"]}):
+    if lines:
+        for line in ("", "What is left:", *lines):
+            stdio.print_message(terminal.clean(line))
+    secrets = sorted({name for item in written for name in item["secrets"]})
+    if secrets:
         stdio.print_message("Store the secrets; --repo and --branch restrict who gets them:")
         stdio.print_message("\n".join(f"  pistage secret set {name}" for name in secrets))
-    if left_todos := sum(one["kind"] == "todo" for item in written for one in item["remarks"]):
+    if left_todos := sum(map(_count_todos, written)):
         stdio.print_message(f"{left_todos} left to do: edit each `todo`, then check with pistage lint")
     elif written:
         stdio.print_message(f"Next: pistage run {shlex.quote(written[0]['file'])}")
@@ -234,6 +255,6 @@ def _left_of(item: dict[str, Any]) -> Iterator[str]:
         yield "not converted: see the error above"
     if item.get("is_ignored"):
         yield f"Git ignores this file, so no push would run it: {UNIGNORE}"
-    if todos := sum(one["kind"] == "todo" for one in item.get("remarks", ())):
+    if todos := _count_todos(item):
         yield f"todos: {todos}"
     yield from (f"{label}: {', '.join(item[key])}" for key, label in _LEFT.items() if item.get(key))

@@ -198,12 +198,15 @@ def _print_outcome(name: str, secret: Any, value: str | None) -> None:
         stdio.print_message(note, fg="yellow")
     for finding in secret.get("warnings") or []:
         stdio.print_message(findings.line(finding, name), fg="yellow")
-    if value is not None and len(value.strip()) < limits.MASK_CHARS_MIN:
+    if value is None:
+        return
+    if len(value.strip()) < limits.MASK_CHARS_MIN:
         least = limits.MASK_CHARS_MIN
         stdio.print_message(
             f"note: the value is shorter than {least} characters, so it is not masked in logs", fg="yellow"
         )
-    if value is not None and "\n" not in (bare := strip_invisible(value)) and bare != value:
+    bare = strip_invisible(value)
+    if "\n" not in bare and bare != value:
         stdio.print_message("note: the value has leading or trailing whitespace, which steps receive too", fg="yellow")
 
 
@@ -220,12 +223,18 @@ def _rule_of_repositories(
     The arguments are the command-line options. Giving `branches` or `tags` replaces both the existing branch list and
     the existing tag list. `any_ref` clears both lists. `no_repo` clears both lists and the list of repositories.
     """
-    if no_repo and (repositories or branches or tags):
+    has_refs = bool(branches or tags)
+    if no_repo and (repositories or has_refs):
         raise click.UsageError("--no-repo cannot be used with --repo, --branch or --tag")
-    if any_ref and (branches or tags):
+    if any_ref and has_refs:
         raise click.UsageError("--any-ref cannot be used with --branch or --tag")
-    refs = {"branches": list(branches), "tags": list(tags)} if branches or tags or any_ref or no_repo else {}
-    return refs | ({"repositories": list(repositories)} if repositories or no_repo else {})
+    rule = {}
+    if has_refs or any_ref or no_repo:
+        rule["branches"] = list(branches)
+        rule["tags"] = list(tags)
+    if repositories or no_repo:
+        rule["repositories"] = list(repositories)
+    return rule
 
 
 def _value(name: str, file: Path | None, *, is_needed: bool) -> str | None:

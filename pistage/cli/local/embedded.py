@@ -243,13 +243,11 @@ async def _chosen(
 ) -> RuntimeChoice:
     if platforms.IS_MACOS:
         return await _chosen_on_macos(asked, may_wait=may_wait)
-    if asked == "docker" and not may_wait and not (engine := await probes.probe_engine()).is_usable:
-        raise PistageError(
-            Code.UNAVAILABLE,
-            f"--runtime docker: {engine.reason}",
-            hint=engine.hint
-            or "start a Docker engine, set DOCKER_HOST, or omit --runtime; `pistage doctor` shows details",
-        )
+    if asked == "docker" and not may_wait:
+        engine = await probes.probe_engine()
+        if not engine.is_usable:
+            hint = "start a Docker engine, set DOCKER_HOST, or omit --runtime; `pistage doctor` shows details"
+            raise PistageError(Code.UNAVAILABLE, f"--runtime docker: {engine.reason}", hint=engine.hint or hint)
     if asked is not None:
         assert asked in RUNTIMES
         return RuntimeChoice(runtime=asked, ignores_images=asked not in WITH_IMAGES, note=_note(asked, ""))
@@ -283,8 +281,11 @@ async def _chosen_on_macos(asked: str | None, *, may_wait: bool) -> RuntimeChoic
     if asked not in {None, "docker"}:
         hint = "omit --runtime: on macOS, steps run in Docker Desktop, Colima or a Podman machine"
         raise PistageError(Code.USAGE, f"the runtime {asked} needs Linux", hint=hint)
-    if not (asked and may_wait) and not (engine := await probes.probe_engine()).is_usable:
-        raise PistageError(Code.UNAVAILABLE, engine.reason, hint=engine.hint or START_MACOS_ENGINE)
+    waits_for_engine = asked == "docker" and may_wait
+    if not waits_for_engine:
+        engine = await probes.probe_engine()
+        if not engine.is_usable:
+            raise PistageError(Code.UNAVAILABLE, engine.reason, hint=engine.hint or START_MACOS_ENGINE)
     return RuntimeChoice(runtime="docker", ignores_images=False)
 
 

@@ -130,7 +130,8 @@ def _read(top: Path, name: str) -> str | None:
 def _starter_of(row: _Row, read: Read) -> StarterTask:
     task, marker, has, recipe = row
     recipe = recipe if isinstance(recipe, Recipe) else recipe(read)
-    recipe = replace(recipe, locks=tuple(one for one in recipe.locks if one != marker and read(one) is not None))
+    existing_locks = tuple(one for one in recipe.locks if one != marker and read(one) is not None)
+    recipe = replace(recipe, locks=existing_locks)
     commands = (*recipe.install, *recipe.build, *recipe.test)
     return StarterTask(task, marker, recipe.image, commands, recipe.install_cache or recipe.build_cache, has, recipe)
 

@@ -100,8 +100,10 @@ def probe_oci_mounts(settings: AgentConfig, paths: Sequence[str]) -> Probe:
     """
     own = [one.resolve() for one in (settings.data_dir, settings.images_dir or settings.data_dir)]
     for path in paths:
-        if inside := next((one for one in own if one.is_relative_to(os.path.realpath(path))), None):
-            return Probe(is_usable=False, reason=f"cannot mount {path}: it contains the runtime's data in {inside}")
+        for inside in own:
+            if inside.is_relative_to(os.path.realpath(path)):
+                reason = f"cannot mount {path}: it contains the runtime's data in {inside}"
+                return Probe(is_usable=False, reason=reason)
     return Probe(is_usable=True, reason="")
 
 

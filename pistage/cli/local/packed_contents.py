@@ -74,7 +74,8 @@ class StagedFiles:
         await self._refuse_invalid_names()
         self._with_crlf = set(await self._repository.paths_with("eol=crlf"))
         self.files = await run_in_thread(self._scan, top, found.sizes)
-        if unsure := [path for path in {*self.files, *found.filters} if not self._is_settled(path, head)]:
+        unsure = [path for path in {*self.files, *found.filters} if not self._is_settled(path, head)]
+        if unsure:
             await self._store_blobs(unsure)
         self.lfs = {path: one for path, one in self.files.items() if self._is_lfs_content(path, one)}
         replaced = {path for path in {*found.filters, *found.overlooked} if self._is_replaced(path)}

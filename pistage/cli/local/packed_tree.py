@@ -70,7 +70,8 @@ class PackedTree:
                 yield await run_in_thread(next, chunks)
 
     def _chunks(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Generator[bytearray, None, None]:
-        pieces = (piece for file in files if file.size for piece in self._sources[file.path]())
+        with_content = (file for file in files if file.size)
+        pieces = (piece for file in with_content for piece in self._sources[file.path]())
         rest = bytearray()
         with closing(pieces):
             for length in lengths:

@@ -41,8 +41,9 @@ def declared_for_tests(read: Read) -> DeclaredTestDependencies:
     groups = {*table_at(project, "dependency-groups"), *table_at(project, "tool", "poetry", "group")}
     extras = {*table_at(project, "project", "optional-dependencies"), *table_at(project, "tool", "poetry", "extras")}
     for text in (read("setup.cfg") or "", read("setup.py") or ""):
-        # A wrong guess only causes a warning from pip.
-        extras.update(re.findall(r"""(?m)(?:^|["'(, ])(\w+)["']?]? *[:=]""", text) if "extras_require" in text else ())
+        if "extras_require" in text:
+            # Take every key in the file for an extra. A wrong guess only causes a warning from pip.
+            extras.update(re.findall(r"""(?m)(?:^|["'(, ])(\w+)["']?]? *[:=]""", text))
     for names in (("test", "tests", "testing"), ("dev", "develop", "development")):
         files = (pattern.format(name) for name in names for pattern in (*_FILES, *_FILES_BELOW))
         found = DeclaredTestDependencies(

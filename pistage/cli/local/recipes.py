@@ -47,7 +47,9 @@ class Recipe:
 
 def pip(read: Read, *, is_package: bool = True) -> Recipe:
     declared = declared_for_tests(read)
-    files = ("requirements.txt",) * (not is_package or bool(read("requirements.txt"))) + declared.files
+    files = declared.files
+    if not is_package or read("requirements.txt"):
+        files = ("requirements.txt", *files)
     # If one requirement has a hash, pip demands hashes for all requirements in the same command.
     hashed = [file for file in files if "--hash" in (read(file) or "")]
     words = [f"-e '.[{','.join(declared.extras)}]'" if declared.extras else "-e ."] if is_package else []
@@ -174,12 +176,18 @@ def composer(read: Read) -> Recipe:
 def with_make(recipe: Recipe, others: Sequence[Recipe], target: str) -> Recipe:
     """Return a recipe that tests with a Make target. The languages of `others` become tools in its image."""
     every = (recipe, *others)
-    tools = [one.image.partition(":")[::2] for one in others] + [tool for one in every for tool in one.tools]
-    tools += [("make", "*")] * recipe.image.startswith(("eclipse-temurin:", "maven:"))
+    tools = []
+    for other in others:
+        name, _, version = other.image.partition(":")
+        tools.append((name, version))
+    tools += [tool for one in every for tool in one.tools]
+    if recipe.image.startswith(("eclipse-temurin:", "maven:")):  # these images lack Make
+        tools.append(("make", "*"))
+    install = [command for one in every for command in one.install]
     return replace(
         recipe,
         tools=tuple(tools),
-        install=tuple(command for one in every for command in one.install if command != _GO_REPORTER),
+        install=tuple(command for command in install if command != _GO_REPORTER),
         install_cache=", ".join(one.install_cache for one in every if one.install_cache),
         locks=tuple(lock for one in every for lock in one.locks),
         build=tuple(command for one in reversed(every) for command in one.build),
@@ -205,7 +213,9 @@ def _python(read: Read, install: list[str], runner: str, cached: str, locks: tup
 def _java_of(read: Read) -> int:
     """Return the project's Java version, or the next one that has official images."""
     declared = int(version_of("java", read))
-    return declared if declared >= _FIRST_JAVA_WITH_IMAGES else next(one for one in (8, 11, 17) if one >= declared)
+    if declared >= _FIRST_JAVA_WITH_IMAGES:
+        return declared
+    return next(one for one in (8, 11, 17) if one >= declared)
 
 
 CARGO: Final = Recipe(

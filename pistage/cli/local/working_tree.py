@@ -36,18 +36,21 @@ def read_tree(top: Path, named: str | None = None) -> Commit:
     PistageError if the tree has no pipeline file.
     """
     git, tags = asyncio.run(_ask_git(top))
-    paths = {path for path in tags if path.endswith(ENDINGS) and os.path.lexists(top / path)}
-    sparse = sorted(
-        path for path, tag in tags.items() if tag == _SPARSE and path.endswith(ENDINGS) and path not in paths
-    )
+    listed = [path for path in tags if path.endswith(ENDINGS)]
+    paths = {path for path in listed if os.path.lexists(top / path)}
+    absent = [path for path in listed if path not in paths]
+    sparse = sorted(path for path in absent if tags[path] == _SPARSE)
     if sparse and named is None:
         hint = f"git sparse-checkout add {DIRECTORY}"
         raise PistageError(Code.NOT_FOUND, f"the sparse checkout leaves out {sparse[0]!r}", hint=hint)
     if named is not None and (top / named).is_symlink():  # the masters also reject symbolic links
         raise PistageError(Code.INVALID, f"{named!r} is a symbolic link", hint="put the file itself there")
-    commit = Commit(git=git, files=_definitions(top, sorted(paths | ({named} if named else set()))))
+    if named:
+        paths.add(named)
+    commit = Commit(git=git, files=_definitions(top, sorted(paths)))
     if named is None and not commit.pipelines:
-        if hidden := [path for path in list_ignored(top, DIRECTORY) if path.endswith(ENDINGS)]:
+        hidden = [path for path in list_ignored(top, DIRECTORY) if path.endswith(ENDINGS)]
+        if hidden:
             message = f"Git ignores {hidden[0]!r}, so there is no pipeline file in {top / DIRECTORY}"
             raise PistageError(Code.NOT_FOUND, message, hint=UNIGNORE)
         hint = "create one with pistage init, or name a FILE"
@@ -149,9 +152,11 @@ async def _ask_git(top: Path) -> tuple[GitFacts, dict[str, str]]:
 
 
 def _definitions(top: Path, paths: list[str]) -> Mapping[str, bytes]:
-    sizes = {
-        path: (top / path).lstat().st_size for path in paths if (top / path).is_symlink() or (top / path).is_file()
-    }
+    sizes = {}
+    for path in paths:
+        file = top / path
+        if file.is_symlink() or file.is_file():
+            sizes[path] = file.lstat().st_size
     check_file_limits(sizes)
     return {path: _content_of(top / path) for path in sizes}
 

@@ -20,10 +20,15 @@ def start_logging(verbose: int, *, quiet: bool = False, is_brief: bool = False, 
     `quiet` shows only warnings and errors, which suits a command that runs an embedded cluster. `is_brief` selects a
     short log format that matches ordinary CLI messages. A nonzero `verbose` overrides both `quiet` and `is_brief`.
     """
-    base = logging.WARNING if quiet else logging.INFO
-    level = [base, logging.INFO if quiet else logging.DEBUG, logging.DEBUG][min(verbose, 2)]
+    if not verbose:
+        level = logging.WARNING if quiet else logging.INFO
+    elif verbose == 1 and quiet:
+        level = logging.INFO
+    else:
+        level = logging.DEBUG
+    text_format = _BRIEF if is_brief and not verbose else _FULL
     handler = logging.StreamHandler()
-    handler.setFormatter(JsonFormatter() if is_json else SafeFormatter(_BRIEF if is_brief and not verbose else _FULL))
+    handler.setFormatter(JsonFormatter() if is_json else SafeFormatter(text_format))
     logging.basicConfig(level=level, handlers=[handler])
     if is_json:
         logging.captureWarnings(capture=True)

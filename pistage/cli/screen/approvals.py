@@ -12,8 +12,9 @@ from pistage.core.wording import actor_name
 
 def request_lines(asked: Mapping[str, Any]) -> list[str]:
     """Format an `approval_asked` event: who may approve, the message, and the command that approves."""
-    lines = [f"task {asked['task']}: {asked['reason']}", asked["message"], f"to continue: {asked['command']}"]
-    return [("  " if number else "") + terminal.one_line(line) for number, line in enumerate(lines) if line]
+    details = [asked["message"], f"to continue: {asked['command']}"]
+    title = terminal.one_line(f"task {asked['task']}: {asked['reason']}")
+    return [title, *(f"  {terminal.one_line(line)}" for line in details if line)]
 
 
 def verdict(state: str, owner: str, comment: str) -> str:

@@ -62,7 +62,8 @@ def lines_of_split(summaries: Iterable[Mapping[str, Any]]) -> Iterator[str]:
         jobs = parts[0]["split"]["jobs"]
         counts = ", ".join(f"{count:,} {end}" for end, count in tests.items() if count or end == "passed")
         is_whole = len(parts) >= jobs and not any(one["tests"].get("is_incomplete") for one in parts)
-        yield f"{title}: {counts} in {jobs} job{'s' * (jobs != 1)}{'' if is_whole else ' (incomplete)'}"
+        in_jobs = "in 1 job" if jobs == 1 else f"in {jobs} jobs"
+        yield f"{title}: {counts} {in_jobs}{'' if is_whole else ' (incomplete)'}"
         yield from lines_of_report({"tests": tests, "failures": [test for one in parts for test in one["failures"]]})
         yield from (f"flaky test {short_line(name, _FAILURE_CHARS_MAX)}" for name in flaky[:_FAILURES_NAMED_MAX])
 

@@ -27,11 +27,15 @@ def plain(found: Sequence[Any]) -> list[Finding]:
 
 def line(finding: Finding, file: str = "") -> str:
     """Format a diagnostic as one line, omitting the parts that are unknown."""
-    action = finding.get("action")
     from pistage.core.repositories.commits import DIRECTORY
 
-    is_file = str(action).startswith(f"{DIRECTORY}/")
-    origin = str(action) if is_file else f"action {action}" if action else str(file or "definition")
+    action = finding.get("action")
+    if not action:
+        origin = str(file or "definition")
+    elif str(action).startswith(f"{DIRECTORY}/"):  # a called file
+        origin = str(action)
+    else:
+        origin = f"action {action}"
     numbers = [str(finding[key]) for key in ("line", "column") if finding.get(key)]
     where = ":".join([origin, *numbers])
     path = f" {finding['path']}:" if finding.get("path") else ""

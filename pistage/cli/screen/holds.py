@@ -57,7 +57,8 @@ def notes_of_step(holds: Sequence[Mapping[str, Any]], step: str) -> Iterator[str
 
     Identical notes are merged and counted.
     """
-    ended = [outcome_text(hold["outcome"], hold["by"]) for hold in holds if hold["step"] == step and hold["outcome"]]
+    of_step = [hold for hold in holds if hold["step"] == step]
+    ended = [outcome_text(hold["outcome"], hold["by"]) for hold in of_step if hold["outcome"]]
     for text in dict.fromkeys(ended):
         yield text if ended.count(text) == 1 else f"{text} {ended.count(text)} times"
 

@@ -118,13 +118,16 @@ class LiveScreen:
         asked = [task.asked for task in self._progress.every_task.values() if task.asked][:_ASKING_SHOWN]
         held = [task for task in self._progress.every_task.values() if task.held][:_ASKING_SHOWN]
         asked += map(self._progress.hold_lines, held)
-        lines = [*(f"note: {note}" for note in self._progress.notes), *(line for one in asked for line in one)]
+        lines = [f"note: {note}" for note in self._progress.notes]
+        for request in asked:
+            lines += request
         return [Text(line, style="bold yellow") for line in lines]
 
     def _summary(self, now: datetime) -> Text:
         run = self._progress.run
-        tops = self._progress.tasks.values()
-        tasks = [one for top in tops for one in (top.legs.values() if top.is_call and top.legs else [top])]
+        tasks: list[TaskProgress] = []
+        for top in self._progress.tasks.values():
+            tasks += top.legs.values() if top.is_call and top.legs else [top]
         over = sum(task.state in {"succeeded", "skipped"} for task in tasks)
         text = Text()
         text.append(f"{_glyph(run, now)} {self._progress.title} ", style=_style(run.state))
@@ -155,13 +158,13 @@ class LiveScreen:
     def _panel(self, task: TaskProgress, now: datetime, height: int) -> Panel:
         title = Text(f"{_glyph(task, now)} {terminal.one_line(task.name)}", style=_style(task.state))
         again = f"attempt {task.attempts}" if task.attempts > 1 else ""
-        about = " · ".join(part for part in ("held" if task.held else "", again, task.elapsed(now)) if part)
+        held = "held" if task.held else ""
+        about = " · ".join(part for part in (held, again, task.elapsed(now)) if part)
         needs = f"after {', '.join(task.needs)}" if task.needs else None
-        lines = (
-            [_leg_line(task), *(self._leg(one, now) for one in _notable_legs(task))]
-            if task.legs
-            else [self._step(task, row, now) for row in _visible_rows(task)]
-        )
+        if task.legs:
+            lines = [_leg_line(task), *(self._leg(one, now) for one in _notable_legs(task))]
+        else:
+            lines = [self._step(task, row, now) for row in _visible_rows(task)]
         if _has_reason_to_show(task):
             lines.append(Text(task.reason, style=_style(task.state), no_wrap=True, overflow="ellipsis"))
         title.append(f"  {about}" if about else "", style="bright_black")
@@ -242,9 +245,12 @@ def _visible_rows(task: TaskProgress) -> list[Row]:
     rows = [] if task.is_reused else list(task.rows)
     if len(rows) <= _STEPS_SHOWN:
         return rows
-    current = [n for n, row in enumerate(rows) if row.step and task.steps[row.step].state in _CURRENT]
-    last = max((n for n, row in enumerate(rows) if row.step and task.steps[row.step].state != "pending"), default=0)
-    start = max(0, min((current[0] if current else last) - 3, len(rows) - _STEPS_SHOWN + 2))
+    states = {index: task.steps[row.step].state for index, row in enumerate(rows) if row.step}
+    current = [index for index, state in states.items() if state in _CURRENT]
+    begun = [index for index, state in states.items() if state != "pending"]
+    focus = current[0] if current else max(begun, default=0)
+    # Show three rows before the focus, and keep two lines for the counts of hidden rows.
+    start = max(0, min(focus - 3, len(rows) - _STEPS_SHOWN + 2))
     end = start + _STEPS_SHOWN - 2
     above = [Row(0, f"… {start} above")] if start else []
     below = [Row(0, f"… {len(rows) - end} below")] if end < len(rows) else []
@@ -264,7 +270,11 @@ def _leg_line(task: TaskProgress) -> Text:
 
 def _reused(tasks: Iterable[TaskProgress]) -> str:
     """Format the number of reused tasks. A matrix task counts only if all its jobs were reused."""
-    count = sum(all(one.is_reused for one in task.legs.values() or [task]) for task in tasks)
+    count = 0
+    for task in tasks:
+        jobs = task.legs.values() or [task]
+        if all(job.is_reused for job in jobs):
+            count += 1
     return f", {count} reused" if count else ""
 
 

@@ -35,7 +35,9 @@ def gap_warnings(run: Run, progress: RunProgress, selection: Selection, count: i
                 )
     # A task carried over from a retried run has its logs in that run, where they may have been deleted.
     has_kept = any(task.get("kept_from") for task in run.get("tasks") or [])
-    if count is not None and kept is not None and count < kept and run["state"] in FINISHED_STATES and not has_kept:
+    if count is None or kept is None or has_kept:
+        return
+    if count < kept and run["state"] in FINISHED_STATES:
         yield f"{kept - count:,} of {kept:,} bytes were lost with the masters that stored them"
 
 

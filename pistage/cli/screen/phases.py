@@ -23,8 +23,13 @@ def format_phases(seconds: Mapping[str, float]) -> str:
     """
     total = sum(seconds.values())
     least = max(_TRIVIAL_S, _TRIVIAL_SHARE * total)
-    shown = {name: s for name, s in seconds.items() if name == "step" or (s >= least and name != "other")}
-    if rest := sum(s for name, s in seconds.items() if name not in shown):
+    shown = {}
+    for name, phase_s in seconds.items():
+        is_notable = phase_s >= least and name != "other"
+        if name == "step" or is_notable:
+            shown[name] = phase_s
+    rest = sum(phase_s for name, phase_s in seconds.items() if name not in shown)
+    if rest:
         shown["other"] = rest
     parts = (f"{_LABELS.get(name, name.replace('_', ' '))} {stdio.duration(s)}" for name, s in shown.items())
     return terminal.one_line(f"{stdio.duration(total)}: {', '.join(parts)}")
@@ -39,7 +44,8 @@ def phase_lines(task: Task) -> Iterator[str]:
 def critical_path_lines(run: Run) -> Iterator[str]:
     """Yield the line of `show` with the critical path of a finished run that has several tasks."""
     tasks = {task["name"]: task for task in run.get("tasks") or []}
-    if len(tasks) > 1 and (path := [name for name in run.get("critical_path") or [] if name in tasks]):
+    path = [name for name in run.get("critical_path") or [] if name in tasks]
+    if len(tasks) > 1 and path:
         parts = (f"{name} {stdio.duration(sum(_seconds_by_phase(tasks[name]).values()))}" for name in path)
         yield terminal.one_line(f"critical path: {' > '.join(parts)}")
 

@@ -25,7 +25,9 @@ def problem_lines(problems: RunProblems) -> Iterator[str]:
 
 def _line(problem: Problem) -> str:
     # Editors and terminals recognize the prefix `file:line:`.
-    place = "".join(f"{part}:" for part in (problem["file"], problem["line"]) if part) if problem["file"] else ""
+    place = ""
+    if problem["file"]:
+        place = f"{problem['file']}:{problem['line']}:" if problem["line"] else f"{problem['file']}:"
     kind = terminal.one_line("failed test:" if problem["test"] else f"{problem['severity']}:")
     color = _COLORS.get(problem["severity"])
     text = terminal.one_line(": ".join(filter(None, (problem["test"], problem["title"], problem["message"]))))

@@ -123,14 +123,8 @@ class RunProgress:
         self._busy: set[str] = set()  # names of the tasks that are queued or running
         self._asking: set[str] = set()
         self.tail: deque[str] = deque(maxlen=TAIL_LINES)
-        self._cleanup_s = max(
-            (
-                task.get("cleanup_s", limits.CLEANUP_S)
-                for task in plan["tasks"]
-                if _cleans_up(task["body"]) or _is_cleanup(task)
-            ),
-            default=0.0,
-        )
+        with_cleanup = [task for task in plan["tasks"] if _cleans_up(task["body"]) or _is_cleanup(task)]
+        self._cleanup_s = max((task.get("cleanup_s", limits.CLEANUP_S) for task in with_cleanup), default=0.0)
 
     @property
     def is_over(self) -> bool:
@@ -234,9 +228,8 @@ class RunProgress:
         if name in self.every_task:
             return self.every_task[name]
         prefixes = (name[: colon.start()] for colon in re.finditer(":", name))
-        if (above := max((one for one in prefixes if one in self._matrices), key=len, default=None)) is None:
-            return None
-        if self.every_task[above].is_call:
+        above = max((one for one in prefixes if one in self._matrices), key=len, default=None)
+        if above is None or self.every_task[above].is_call:
             return None
         return self._add({**self._matrices[above], "matrix": None}, name, self.every_task[above])
 
@@ -309,7 +302,8 @@ class RunProgress:
             step.reason = ""
 
     def _note(self, notes: Sequence[str]) -> None:
-        self.notes += [clean for note in notes if (clean := terminal.one_line(str(note))) not in self.notes]
+        lines = [terminal.one_line(str(note)) for note in notes]
+        self.notes += [line for line in lines if line not in self.notes]
 
     def _end(self, work: ProgressItem, fields: Mapping[str, Any], at: datetime) -> None:
         work.state = str(fields.get("state", ""))
@@ -364,7 +358,9 @@ def format_cleanup(run: Run, task: str | None = None, *, ending: str = "cancel a
 
     With `task`, consider only that task. Return "" if no cleanup time is left.
     """
-    tasks = [one for one in run.get("tasks") or [] if one.get("cleanup_until") and task in {None, one["name"]}]
+    tasks = [one for one in run.get("tasks") or [] if one.get("cleanup_until")]
+    if task is not None:
+        tasks = [one for one in tasks if one["name"] == task]
     if cleanup_left_s(tasks) <= 0:
         return ""
     names = ", ".join(shortened(one["name"]) for one in tasks[:_CLEANING_NAMED_MAX])
@@ -398,7 +394,8 @@ def _is_cleanup(node: Mapping[str, Any]) -> bool:
 
 
 def _cleans_up(block: Mapping[str, Any]) -> bool:
-    return any(_is_cleanup(child) or _cleans_up(child) for child in block.get("children") or ())
+    children = block.get("children") or ()
+    return any(_is_cleanup(child) or _cleans_up(child) for child in children)
 
 
 def _task(plan: Mapping[str, Any]) -> TaskProgress:

@@ -71,11 +71,15 @@ def _failed_tests(task: Mapping[str, Any], problems: Sequence[Problem]) -> str:
     if task["state"] != "failed" or not count:
         return ""
     text = "1 test failed" if count == 1 else f"{count:,} tests failed"
-    first = next((one for one in problems if one["task"] == task["name"] and one["test"]), None)
+    of_task = (one for one in problems if one["task"] == task["name"])
+    first = next((one for one in of_task if one["test"]), None)
     if first is None:
         return text
-    place = ":".join(str(part) for part in (first["file"], first["line"]) if part) if first["file"] else ""
-    return f"{text}: {place}{place and ' '}{first['test']}{', …' if count > 1 else ''}"
+    place = ""
+    if first["file"]:
+        place = f"{first['file']}:{first['line']} " if first["line"] else f"{first['file']} "
+    more = ", …" if count > 1 else ""
+    return f"{text}: {place}{first['test']}{more}"
 
 
 def _describe(task: str, causes: Sequence[Mapping[str, Any]]) -> str:

@@ -124,8 +124,11 @@ class AccountCalls(Calls):
         autoscaler can only add agents with the `agent_labels` and `agent_projects`.
         """
         given: dict[str, object] = {"user": user, "project": project, "role": role, "age_s": age_s, "scope": scope}
-        given |= {"agent_labels": dict(agent_labels or {}) or None, "agent_projects": list(agent_projects) or None}
         body = {key: value for key, value in given.items() if value is not None}
+        if agent_labels:
+            body["agent_labels"] = dict(agent_labels)
+        if agent_projects:
+            body["agent_projects"] = list(agent_projects)
         body |= {"all_projects": is_for_all_projects, "name": name}
         try:
             return cast(

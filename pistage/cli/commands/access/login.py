@@ -151,7 +151,8 @@ async def _by_code(client: Client, project: str | None, *, has_browser: bool | N
 
 def _warn_if_in_clear(servers: Sequence[str]) -> None:
     urls = [urlsplit(server) for server in servers]
-    if any(url.scheme == "http" and not is_loopback(url.hostname or "") for url in urls):
+    unencrypted = (url for url in urls if url.scheme == "http")
+    if any(not is_loopback(url.hostname or "") for url in unencrypted):
         stdio.print_message("note: without https://, the password crosses the network unencrypted", fg="yellow")
 
 

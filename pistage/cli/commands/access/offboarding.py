@@ -89,7 +89,9 @@ async def _announce(
         stdio.print_message(f"{name}: not removed{'' if dependents else '; nothing would stop'}")
         if heir is not None:
             stdio.print_message(f"a dry run does not check that {heir} exists and has the required roles")
-    elif dependents and not is_sure and terminal.is_interactive() and not terminal.confirms(f"Remove {name}?"):
+        return dependents
+    must_confirm = bool(dependents) and not is_sure
+    if must_confirm and terminal.is_interactive() and not terminal.confirms(f"Remove {name}?"):
         raise PistageError(Code.CONFLICT, f"{name} was not removed")
     return dependents
 
@@ -103,7 +105,8 @@ def print_renewed(transferred: Sequence[UserDependent], *, fmt: str = "table") -
         if "secret" in one and fmt == "table":
             stdio.print_message(f"{_described(one)} has a new secret, which is not shown again:")
             terminal.echo(terminal.one_line(f"{one['kind']} {one['project'] or '-'} {one['name']} {one['secret']}"))
-    if failed := [f"{_described(one)}: {one['problem']}" for one in transferred if "problem" in one]:
+    failed = [f"{_described(one)}: {one['problem']}" for one in transferred if "problem" in one]
+    if failed:
         raise PistageError(Code.CONFLICT, f"no new secret for {'; '.join(failed)}", hint="set each of them up again")
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
@@ -50,7 +50,7 @@ async def list_agents(client: Client, *, fmt: str) -> None:
         "CPUS": lambda agent: _of(agent, "cpus_milli", lambda milli: f"{milli / 1000:g}"),
         "MEMORY": lambda agent: _of(agent, "memory_bytes", stdio.size),
         "GPUS": lambda agent: _of(agent, "gpus"),
-        "LABELS": lambda agent: ",".join(f"{key}={value}" for key, value in (agent.get("labels") or {}).items()) or "-",
+        "LABELS": _labels_of,
         "PROJECTS": projects_of,
         "EPOCH": lambda agent: str(agent.get("epoch") or "-"),
         "SEEN": stdio.age_of("last_seen"),
@@ -301,14 +301,24 @@ async def _print_changed(client: Client, agent: Agent, fmt: str) -> None:
         stdio.print_value(next((one for one in agents if one["id"] == agent["id"]), agent), fmt=fmt)
 
 
+def _labels_of(agent: Mapping[str, Any]) -> str:
+    labels = agent.get("labels") or {}
+    return ",".join(f"{key}={value}" for key, value in labels.items()) or "-"
+
+
 async def _find(client: Client, name: str) -> Agent:
+    """Fetch the agent with this id, or else with this name, or else whose id starts with `name`."""
     agents: list[Agent] = (await client.fetch_agents())["items"]
-    found = [agent for agent in agents if agent["id"] == name] or [agent for agent in agents if agent["name"] == name]
-    found = found or [agent for agent in agents if agent["id"].startswith(name)]
+    with_id = [agent for agent in agents if agent["id"] == name]
+    with_name = [agent for agent in agents if agent["name"] == name]
+    with_prefix = [agent for agent in agents if agent["id"].startswith(name)]
+    found = with_id or with_name or with_prefix
     if len(found) == 1:
         return found[0]
     if found:
-        ids = ", ".join(agent["id"] for agent in found[:_NAMED_MAX]) + ", …" * (len(found) > _NAMED_MAX)
+        ids = ", ".join(agent["id"] for agent in found[:_NAMED_MAX])
+        if len(found) > _NAMED_MAX:
+            ids += ", …"
         raise PistageError(Code.CONFLICT, f"{len(found)} agents match {name}", hint=f"use the id: {ids}")
     raise PistageError(Code.NOT_FOUND, f"no agent {name}", hint="see `pistage agent ls`")
 

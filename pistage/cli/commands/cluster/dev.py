@@ -78,8 +78,9 @@ def dev_verb(
         embedded.load_services(needs_agent=True)
     start_logging(verbose, quiet=True)
     home = LocalDataDir(config.settings.data_dir)
+    paths = [path.strip() for path in bind_paths.split(",") if path.strip()]
     try:
-        open_paths = [one for path in bind_paths.split(",") if path.strip() for one in _spellings(path.strip())]
+        open_paths = [spelling for path in paths for spelling in _spellings(path)]
     except ValueError as error:
         raise PistageError(Code.USAGE, f"--bind-paths: {error}") from None
 

@@ -29,7 +29,8 @@ def write_configuration(directory: Path, masters: Sequence[str]) -> None:
     from pistage.master.secrets.cluster_key import make_key_file
     from pistage.master.tls.certificates import read_authorities
 
-    urls = [master_url(one) for text in masters for one in text.split(",") if one.strip()]
+    addresses = ",".join(masters).split(",")  # each option may name several
+    urls = [master_url(one) for one in addresses if one.strip()]
     if not urls or len(set(urls)) < len(urls):
         raise click.UsageError("name each master once, with the address at which others reach it: --master 10.0.0.1")
     directory = directory.absolute()

@@ -179,7 +179,8 @@ def set_project(
         if is_dry:
             stdio.print_result(strictness, fmt=fmt)
             return 0
-        if effects and not strictness["is_strict"] and terminal.is_interactive() and not terminal.confirms("Continue?"):
+        would_break_something = bool(effects) and not strictness["is_strict"]
+        if would_break_something and terminal.is_interactive() and not terminal.confirms("Continue?"):
             return 1
     project = call_cluster(config, change, may_found=True)
     stdio.print_message(f"{name}: {_describe(project)}")
@@ -204,9 +205,13 @@ async def remove_project(client: Client, *, name: str, is_purged: bool, fmt: str
 
 
 def _body_of(settings: Mapping[str, int | None]) -> dict[str, Any]:
-    given = {key: None if value == _NONE else value for key, value in settings.items() if value is not None}
-    quota = {key: value for key, value in given.items() if key in _LIMITS}
-    return {key: value for key, value in given.items() if key not in _LIMITS} | {"quota": quota}
+    body: dict[str, Any] = {}
+    quota: dict[str, Any] = {}
+    for key, value in settings.items():
+        if value is not None:
+            section = quota if key in _LIMITS else body
+            section[key] = None if value == _NONE else value
+    return body | {"quota": quota}
 
 
 def _use_of(key: str) -> stdio.Cell:

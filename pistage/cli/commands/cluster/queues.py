@@ -87,7 +87,7 @@ def set_queue(
     allows_untrusted: bool | None = None,
     fmt: str = "table",
 ) -> None:
-    if priority is None and limit is None and placing is None and allows_untrusted is None:
+    if all(value is None for value in (priority, limit, placing, allows_untrusted)):
         raise click.UsageError("nothing to set: give --priority, --limit, --placing or --untrusted")
 
     async def put(client: Client) -> Queue:
@@ -101,9 +101,10 @@ def set_queue(
         )
 
     queue = call_cluster(config, put, may_found=True)
-    most = (
-        "any number of runs" if queue["limit"] is None else f"{queue['limit']} run{'s' * (queue['limit'] != 1)} at once"
-    )
+    if queue["limit"] is None:
+        most = "any number of runs"
+    else:
+        most = "1 run at once" if queue["limit"] == 1 else f"{queue['limit']} runs at once"
     stdio.print_message(f"{queue['name']}: priority {queue['priority']}, {most}, placing {queue['placing']}")
     stdio.print_result(queue, fmt=fmt)
 

@@ -276,9 +276,10 @@ def _confirm_replacing(shown: Any) -> None:
     """Warn that a rollback would replace a running deployment, which may be the fix, and ask on a terminal."""
     current = shown["current"]
     target = shown.get("rollback_to")
-    if not (current and target) or current["state"] != "running" or current["is_rollback"]:
+    if not current or not target:
         return
-    if current["repository"] != target["repository"]:
+    is_deploying = current["state"] == "running" and not current["is_rollback"]
+    if not is_deploying or current["repository"] != target["repository"]:
         return
     warning = (
         f"{_run_of(current)} is still deploying, and the rollback would then replace it with {_run_of(target)}; "
@@ -300,7 +301,8 @@ async def _clear_the_way(client: Client, shown: Any, run: Any, *, cancel_running
             lines.append(f"other deployments wait until `{resume}`")
         elif pause["kind"] == PauseKind.LOST:
             lines.append(f"it is {pause['reason']}; once that has stopped, confirm with `{resume} --only {run_id}`")
-    if (current := shown["current"]) and current["state"] == "running" and current["run_id"] != run_id:
+    current = shown["current"]
+    if current and current["state"] == "running" and current["run_id"] != run_id:
         repository = (run.get("git") or {}).get("repository") or None
         cancels = cancel_running and current["repository"] == repository
         if cancels:

@@ -52,9 +52,11 @@ def run_pipeline(
     **ref: str | None,
 ) -> int:
     body = pipeline_files.inputs_of(pipeline_files.parameters(pairs, with_files), None)
-    body |= {
-        key: value for key, value in {**ref, "hold_s": hold_s, "fresh": is_fresh or None}.items() if value is not None
-    }
+    body |= {key: value for key, value in ref.items() if value is not None}
+    if hold_s is not None:
+        body["hold_s"] = hold_s
+    if is_fresh:
+        body["fresh"] = True
     return signals.run(run_and_follow(config, target, body, follow.in_format(fmt)))
 
 
@@ -75,7 +77,8 @@ async def run_and_follow(config: Config[ClientConfig], target: str, body: dict[s
 async def start_repository_pipeline(client: Client, target: str, body: dict[str, Any]) -> Run | None:
     """Start the pipeline named REPOSITORY/PIPELINE. Return None if `target` does not start with a repository's name."""
     names = (one["name"] for one in await all_items(client.fetch_repositories))
-    if not (repository := max((name for name in names if target.startswith(f"{name}/")), key=len, default="")):
+    repository = max((name for name in names if target.startswith(f"{name}/")), key=len, default="")
+    if not repository:
         return None
     if body.keys() & {"start_node", "only", "mounts", "untrusted"}:
         raise PistageError(

@@ -79,10 +79,7 @@ async def _add(client: Client, one: AvailableRepository, body: Mapping[str, Any]
 def _notes_of(added: AddedRepository) -> list[str]:
     hook = added["hook"]
     polled = [f"the masters poll it: {hook['problem']}", hook["hint"]] if hook and not hook["has_arrived"] else []
-    errors = [
-        findings.line(one, file["path"])
-        for file in added["files"]
-        for one in file["findings"]
-        if one["severity"] == "error"
-    ]
+    errors: list[str] = []
+    for file in added["files"]:
+        errors += [findings.line(one, file["path"]) for one in file["findings"] if one["severity"] == "error"]
     return polled + added["warnings"] + errors

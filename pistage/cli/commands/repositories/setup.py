@@ -130,8 +130,10 @@ def add_repository(
     else:
         body["url"] = url
     lasting = "a repository can start runs at any time"
-    if "*" in target or follows:
-        if "*" not in target or url or name or is_move:
+    is_pattern = "*" in target
+    if is_pattern or follows:
+        is_for_one_repository = url or name or is_move
+        if not is_pattern or is_for_one_repository:
             raise PistageError(Code.USAGE, "expected a pattern such as 'git/shop/*', without --url, --name and --move")
         call_cluster(config, lambda client: add_matching(client, body, follows=follows, fmt=fmt), lasting=lasting)
         return

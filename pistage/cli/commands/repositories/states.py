@@ -124,7 +124,9 @@ def _events_of(repository: Any) -> str:
 
 
 def _state_of(head: Any) -> str:
-    return str(head.get("summary") or head["state"] or "no runs") if head else "-"
+    if not head:
+        return "-"
+    return str(head.get("summary") or head["state"] or "no runs")
 
 
 def _short(one: Any) -> str:

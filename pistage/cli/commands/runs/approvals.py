@@ -57,7 +57,9 @@ def approve_verb(
 async def _list_waiting(client: Client, fmt: str) -> None:
     items: list[Any] = await all_items(client.fetch_approvals)
     _print_waiting(items, fmt)
-    deployments = [one for one in items if one.get("environment") and fmt == "table"]
+    if fmt != "table":
+        return
+    deployments = [one for one in items if one.get("environment")]
     for one in deployments[-_WITH_CHANGES_MAX:]:
         terminal.echo("")
         terminal.echo(terminal.one_line(f"{one['name']}#{one['number']}/{one['task']} deploys to {one['environment']}"))
@@ -77,10 +79,12 @@ def _print_waiting(items: list[Any], fmt: str) -> None:
         "APPROVERS": _approvers_of,
         "CAN APPROVE": lambda one: "yes" if one["may_approve"] else "no",
         "INPUTS": lambda one: ", ".join((one["schema"] or {}).get("properties", ())) or "-",
-        **({"TITLE": lambda one: captions.caption_of(one) or "-"} if any(map(captions.caption_of, items)) else {}),
-        **({"COMMIT": _commit_of} if any(one.get("git") for one in items) else {}),
-        "MESSAGE": _message_of,
     }
+    if any(map(captions.caption_of, items)):
+        columns["TITLE"] = lambda one: captions.caption_of(one) or "-"
+    if any(one.get("git") for one in items):
+        columns["COMMIT"] = _commit_of
+    columns["MESSAGE"] = _message_of
     stdio.print_items(items, columns, fmt=fmt)
 
 
@@ -101,14 +105,20 @@ def _approvers_of(waiting: Any) -> str:
     on all of these lists.
     """
     lists = dict.fromkeys(", ".join(by) for by in (waiting["by"], *waiting.get("demands", {}).values()) if by)
-    return " and ".join(f"({one})" if len(lists) > 1 else one for one in lists) or "role:runner"
+    if len(lists) > 1:
+        return " and ".join(f"({one})" for one in lists)
+    return next(iter(lists), "") or "role:runner"
 
 
 def _message_of(waiting: Any) -> str:
     first = waiting.get("first_approver")
-    remarks = [waiting.get("debugged") and "debugged", waiting.get("unknown_starter"), first and f"approved by {first}"]
-    remarks.append(waiting.get("shortage"))
-    return "".join(f"({one}) " for one in remarks if one) + str(waiting["message"])
+    notes = [
+        "debugged" if waiting.get("debugged") else "",
+        waiting.get("unknown_starter"),
+        f"approved by {first}" if first else "",
+        waiting.get("shortage"),
+    ]
+    return "".join(f"({note}) " for note in notes if note) + str(waiting["message"])
 
 
 async def _decide(

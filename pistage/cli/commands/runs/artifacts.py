@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final
 
@@ -115,17 +116,30 @@ async def remove_artifacts(client: Client, *, run: str, artifact: str, fmt: str 
 async def _artifacts(client: Client, run: str, wanted: str = "") -> list[dict[str, Any]]:
     """Fetch all artifacts of a run, or only those that `wanted` selects by TASK/NAME, NAME or TASK."""
     known = await all_items(partial(client.fetch_artifacts, run))
-    for key in (_title, lambda one: one["name"], lambda one: one["task"]) if wanted else ():
-        if found := [one for one in known if key(one) == wanted]:
+    if not wanted:
+        return known
+    for key in (_title, itemgetter("name"), itemgetter("task")):
+        found = [one for one in known if key(one) == wanted]
+        if found:
             return found
-    if wanted:
-        tree = TaskTree((await client.fetch_run(run))["tasks"])
-        group, _, name = wanted.rpartition("/")
-        whole, named = ({task["name"] for task in tree.leaves(one)} for one in (wanted, group))
-        if found := [one for one in known if one["task"] in whole or (one["task"] in named and one["name"] == name)]:
-            return found
+    found = _of_group(known, TaskTree((await client.fetch_run(run))["tasks"]), wanted)
+    if not found:
         raise PistageError(Code.NOT_FOUND, f"the run has no artifact {wanted!r}", hint=f"it has {_titles(known)}")
-    return known
+    return found
+
+
+def _of_group(artifacts: list[dict[str, Any]], tree: TaskTree, wanted: str) -> list[dict[str, Any]]:
+    """Return the artifacts that `wanted` selects as GROUP or GROUP/NAME. A group is a call or a matrix."""
+    group, _, name = wanted.rpartition("/")
+    tasks_with_any_name = {task["name"] for task in tree.leaves(wanted)}
+    tasks_with_name = {task["name"] for task in tree.leaves(group)}
+
+    def is_selected(artifact: dict[str, Any]) -> bool:
+        if artifact["task"] in tasks_with_any_name:
+            return True
+        return artifact["task"] in tasks_with_name and artifact["name"] == name
+
+    return [one for one in artifacts if is_selected(one)]
 
 
 def _titles(artifacts: list[dict[str, Any]]) -> str:

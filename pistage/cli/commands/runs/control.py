@@ -229,9 +229,12 @@ def _owner_of(run: Any) -> str:
     the pull request's author instead. The owner of such a run is the user who added the repository, who did not start
     the run.
     """
-    git = run.get("git") if (run.get("started_by") or {}).get("kind") == "repository" else None
-    login = git and (git["sender"] or (git["pull_request"] or {}).get("author"))
-    return f"@{login}" if login else str(run.get("owner") or "-")
+    git = run.get("git")
+    if git and (run.get("started_by") or {}).get("kind") == "repository":
+        login = git["sender"] or (git["pull_request"] or {}).get("author")
+        if login:
+            return f"@{login}"
+    return str(run.get("owner") or "-")
 
 
 def _reason_of(run: Any) -> str:
@@ -241,7 +244,9 @@ def _reason_of(run: Any) -> str:
 def _commit_and_reason_of(run: Any) -> str:
     commit = commits.commit_of(run["git"]) if run.get("git") else ""
     reason = _reason_of(run)
-    return f"{terminal.truncate_to_width(commit, _BEFORE_REASON)}: {reason}" if commit and reason else commit or reason
+    if commit and reason:
+        return f"{terminal.truncate_to_width(commit, _BEFORE_REASON)}: {reason}"
+    return commit or reason
 
 
 async def _print_annotations(client: Client, run_id: str) -> None:
@@ -252,7 +257,8 @@ async def _print_annotations(client: Client, run_id: str) -> None:
             raise
         return
     # Failed tests are already shown with their tasks.
-    if items := [one for one in problems["items"] if not one["test"]]:
+    items = [one for one in problems["items"] if not one["test"]]
+    if items:
         terminal.echo("  problems")
         for line in problem_lines({"items": items, "omitted": problems["omitted"]}):
             terminal.echo(f"    {line}")
@@ -318,16 +324,19 @@ def _described(run: Run, reports: Sequence[Any] = (), opened: str | None = None)
     for note in run.get("notes") or []:
         yield terminal.styled(f"  note     {with_project(terminal.one_line(note))}", fg="yellow", bold=True)
     yield from findings.warning_lines(run)
-    if any(
-        is_retried_by_default(task.get("retry_limits"), attempt.get("failure"))
-        for task in run.get("tasks") or []
-        for attempt in (task.get("attempts") or [])[: None if task["state"] == "queued" else -1]
-        if not attempt.get("is_not_yet")  # a probe uses no retry
-    ):
+    if any(map(_was_retried_by_default, run.get("tasks") or [])):
         yield f"  note     {RETRIES}"
     yield from _tasks_with_reports(run, reports, opened)
     for notice in run.get("notices") or []:
         yield _notice_line(notice)
+
+
+def _was_retried_by_default(task: Task) -> bool:
+    attempts = task.get("attempts") or []
+    # Each attempt but the last was retried. So is the last, if the task is queued again.
+    retried = attempts if task["state"] == "queued" else attempts[:-1]
+    failures = (one.get("failure") for one in retried if not one.get("is_not_yet"))  # a probe uses no retry
+    return any(is_retried_by_default(task.get("retry_limits"), failure) for failure in failures)
 
 
 def _tasks_with_reports(run: Run, reports: Sequence[Any], opened: str | None) -> Iterator[str]:
@@ -357,7 +366,8 @@ def _overview(tree: TaskTree) -> Iterator[tuple[str, Any]]:
         yield "", top
         notable = [one for one in called if one["state"] in {"failed", "lost"}]
         notable += [one for one in called if one["state"] == "running"]
-        notable += [one for one in called if one["state"] == "pending" and (one["reason"] or one.get("approval"))]
+        pending = [one for one in called if one["state"] == "pending"]
+        notable += [one for one in pending if one["reason"] or one.get("approval")]
         notable += [one for one in called if one["state"] == "queued"]
         yield from (("  ", one) for one in notable[:_CALLED_SHOWN])
 
@@ -392,22 +402,37 @@ def _started(run: Run) -> str:
 
 def _tests_of(run: Run) -> str:
     """Summarize the test results of all tasks, such as "120 passed, 1 failed". Return "" without test reports."""
-    counts = [tests for task in run.get("tasks") or [] if (tests := task.get("tests"))]
-    ends = {
-        "passed": sum(one["passed"] for one in counts),
-        "failed": sum(one["failed"] for one in counts),
-        "skipped": sum(one["skipped"] for one in counts),
-    }
-    told = ", ".join(f"{count} {end}" for end, count in ends.items() if count or (counts and end == "passed"))
-    if cut := [task for task in run.get("tasks") or [] if (tests := task.get("tests")) and tests.get("is_incomplete")]:
-        told = f"incomplete: {f'{told} in what was read' if any(ends.values()) else 'no test was read'}; see the notes"
-        if all(task.get("kept_from") for task in cut):
-            told += f" of the run {cut[0]['kept_from']}"
-    return told
+    reports = _test_reports(run)
+    if not reports:
+        return ""
+    passed = sum(tests["passed"] for _, tests in reports)
+    failed = sum(tests["failed"] for _, tests in reports)
+    skipped = sum(tests["skipped"] for _, tests in reports)
+    summary = f"{passed} passed"
+    if failed:
+        summary += f", {failed} failed"
+    if skipped:
+        summary += f", {skipped} skipped"
+    incomplete = [task for task, tests in reports if tests.get("is_incomplete")]
+    if not incomplete:
+        return summary
+    read = f"{summary} in what was read" if passed or failed or skipped else "no test was read"
+    summary = f"incomplete: {read}; see the notes"
+    if all(task.get("kept_from") for task in incomplete):
+        summary += f" of the run {incomplete[0]['kept_from']}"
+    return summary
+
+
+def _test_reports(run: Run) -> list[tuple[Task, Any]]:
+    """Return each task that has test results, with those results."""
+    tasks = run.get("tasks") or []
+    return [(task, task["tests"]) for task in tasks if task.get("tests")]
 
 
 def _hit_lines(run: Run) -> Iterator[str]:
-    if hits := [reuse for task in run.get("tasks") or [] if (reuse := task.get("reuse")) and reuse["is_hit"]]:
+    reuses = [task.get("reuse") for task in run.get("tasks") or []]
+    hits = [reuse for reuse in reuses if reuse and reuse["is_hit"]]
+    if hits:
         saved = stdio.duration(sum(hit["saved_s"] or 0 for hit in hits))
         yield f"  reused   {len(hits)} task{'' if len(hits) == 1 else 's'}, which saved {saved} of task time"
 
@@ -427,14 +452,26 @@ def _place_of(run: Any) -> str:
     return f"{run.get('queue') or '-'}{priority}"
 
 
+def _state_and_wait(task: Task) -> tuple[str, str]:
+    """Return the state to show for a task, and what the task waits for, if anything."""
+    if task.get("holds"):
+        return "held", ""
+    waiting = ""
+    if task["state"] == "queued" and task.get("waiting"):
+        waiting = format_waiting(task["waiting"])
+    background_steps = task.get("background_steps")
+    if background_steps and not waiting:
+        waiting = format_background_wait(background_steps)
+    return task["state"], waiting
+
+
 def _task_lines(task: Task, after: Sequence[str], title: str) -> Iterator[str]:
     attempts = task.get("attempts") or []
     needs = f" (after {', '.join(after)})" if after else ""
-    waiting = format_waiting(task["waiting"]) if task["state"] == "queued" and task.get("waiting") else ""
-    waiting = waiting or (format_background_wait(steps) if (steps := task.get("background_steps")) else "")
-    state, waiting = ("held", "") if task.get("holds") else (task["state"], waiting)
+    state, waiting = _state_and_wait(task)
     reuse = task.get("reuse")
-    saved = f", saved {stdio.duration(saved_s)}" if reuse and (saved_s := reuse["saved_s"]) else ""
+    saved_s = reuse["saved_s"] if reuse else None
+    saved = f", saved {stdio.duration(saved_s)}" if saved_s else ""
     yield _line(f"  {task['name']}{needs}", state, "", (waiting or task.get("reason") or "") + saved)
     if reuse and not reuse["is_hit"]:
         # Anonymous visitors are not given the reason.
@@ -469,7 +506,8 @@ def _notice_line(notice: NoticeOfRun) -> str:
 
 
 def _step_lines(attempt: Attempt, indent: str) -> Iterator[str]:
-    held = {hold["step"]: hold for hold in attempt.get("holds") or [] if hold["outcome"] is None}
+    pauses = attempt.get("holds") or []
+    held = {hold["step"]: hold for hold in pauses if hold["outcome"] is None}
     services: list[Step] = [{**one, "name": f"service {one['name']}"} for one in attempt.get("services") or []]
     for used in attempt.get("images") or []:
         if used["digest"]:
@@ -483,10 +521,13 @@ def _step_lines(attempt: Attempt, indent: str) -> Iterator[str]:
         printed = (step.get("stdout_bytes") or 0) + (step.get("stderr_bytes") or 0)
         missing = (step.get("stdout_missing") or 0) + (step.get("stderr_missing") or 0)
         notes = [step.get("reason") or "", step.get("note") or ""]
-        notes += holds.notes_of_step(attempt.get("holds") or [], step["id"])
-        notes += [f"{stdio.size(printed)} of logs"] if printed else []
-        notes += [f"{stdio.size(missing)} of it not stored"] if missing else []
-        notes += [_used(usage)] if (usage := step.get("usage")) else []
+        notes += holds.notes_of_step(pauses, step["id"])
+        if printed:
+            notes.append(f"{stdio.size(printed)} of logs")
+        if missing:
+            notes.append(f"{stdio.size(missing)} of it not stored")
+        if usage := step.get("usage"):
+            notes.append(_used(usage))
         about = ", ".join(note for note in notes if note)
         state = "not yet" if attempt.get("is_not_yet") and step["id"] == attempt["failed_step"] else step["state"]
         yield _line(f"{indent}{step['name']}{image}", state, stdio.elapsed_of(step), about)

@@ -101,8 +101,9 @@ async def _wait_for_agent(client: Client, run: Run, task: str) -> None:
 def _only_task(run: Run, group: str | None = None) -> str:
     title = references.title_of(run)
     within = TaskTree(run.get("tasks") or []).leaves(group)
-    tasks = [task for task in within if task["state"] == "running" and task.get("attempts")]
-    names = [task["name"] for task in tasks if task.get("holds")] or [task["name"] for task in tasks]
+    running = [task for task in within if task["state"] == "running" and task.get("attempts")]
+    paused = [task for task in running if task.get("holds")]
+    names = [task["name"] for task in paused or running]
     if not names:
         hint = hint_without_hold(title, run["state"])
         raise PistageError(

@@ -73,8 +73,10 @@ class LogOptions:
             return "name a RUN, or search all runs with --grep TEXT"
         of_one = {"--follow": self.is_followed, "--tail": self.tail is not None, "--order": self.order is not None}
         of_many = {"--name": self.name, "--state": self.state, "--cursor": self.cursor}
-        if strange := [flag for flag, given in (of_many if has_run else of_one).items() if given]:
-            return f"{strange[0]} needs {'a search without RUN' if has_run else 'a RUN'}"
+        unsuitable = of_many if has_run else of_one
+        for flag, is_given in unsuitable.items():
+            if is_given:
+                return f"{flag} needs {'a search without RUN' if has_run else 'a RUN'}"
         return next((sentence for sentence, is_so in self._contradictions() if is_so), None)
 
     def _contradictions(self) -> Iterator[tuple[str, bool]]:

@@ -96,7 +96,7 @@ async def _print(
     try:
         if wanted.fmt == "json":
             await _print_json(client, progress, selection, wanted)
-        elif wanted.has_times or wanted.grep is not None or (sys.stdout.isatty() and not wanted.is_raw):
+        elif wanted.grep is not None or _is_decorated(wanted):
             await _print_lines(client, progress, selection, wanted, is_single=is_single)
         else:
             count = await _print_bytes(client, progress, selection, wanted)
@@ -105,6 +105,11 @@ async def _print(
                 stdio.print_message(warning, fg="yellow")
     finally:
         sys.stdout.flush()
+
+
+def _is_decorated(wanted: LogOptions) -> bool:
+    """Return whether text logs are printed as lines for people to read, instead of as exact bytes."""
+    return wanted.has_times or (sys.stdout.isatty() and not wanted.is_raw)
 
 
 async def _print_bytes(client: Client, progress: RunProgress, selection: Selection, wanted: LogOptions) -> int:
@@ -176,8 +181,9 @@ def _select(progress: RunProgress, rest: str, wanted: LogOptions) -> tuple[Selec
     is_single = progress.is_single(task, step)
     # For human readers, logs from several agents are merged by timestamp. Logs that are followed, searched or copied
     # exactly stay in order of arrival.
-    is_for_people = wanted.fmt == "text" and (wanted.has_times or (sys.stdout.isatty() and not wanted.is_raw))
-    is_merged = not is_single and is_for_people and not wanted.is_followed and wanted.grep is None
+    is_for_people = wanted.fmt == "text" and _is_decorated(wanted)
+    is_streamed = wanted.is_followed or wanted.grep is not None
+    is_merged = not is_single and is_for_people and not is_streamed
     return Selection(
         task=task,
         step=step,

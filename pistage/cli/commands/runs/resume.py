@@ -54,7 +54,8 @@ async def _resume(config: Config[ClientConfig], what: str, step: str | None, *, 
         how = "no agent is running here; to continue" if connection.is_embedded else "to follow it"
         done = "will fail" if is_failed else "is resumed"
         stdio.print_message(terminal.one_line(f"{title}/{task} {done}; {how}: pistage watch {shlex.quote(title)}"))
-        if not is_failed and run.get("debugged") and (run.get("git") or {}).get("repository"):
+        has_check = (run.get("git") or {}).get("repository")
+        if not is_failed and run.get("debugged") and has_check:
             clean = f"to get a passing check, push the fix, or run: pistage retry {shlex.quote(title)}"
             stdio.print_message(
                 terminal.one_line(f"note: the run was debugged in a shell, so its check cannot turn green; {clean}"),
@@ -80,8 +81,9 @@ def _id_of(run: Run, task: str, step: str) -> str:
     """Return the id of the step with this id or name. If several steps have the name, prefer a paused one."""
     shown = next(one for one in run["tasks"] if one["name"] == task)
     held = {hold["step"] for hold in shown.get("holds") or []}
-    found = [one["id"] for one in shown["steps"] if one["id"] == step]
-    found = found or [one["id"] for one in shown["steps"] if one["name"] == step]
+    with_id = [one["id"] for one in shown["steps"] if one["id"] == step]
+    with_name = [one["id"] for one in shown["steps"] if one["name"] == step]
+    found = with_id or with_name
     if not found:
         raise references.unknown_name_error("step", step, (f"{one['id']} ({one['name']})" for one in shown["steps"]))
     return next((one for one in found if one in held), found[0])

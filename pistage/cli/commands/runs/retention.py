@@ -121,11 +121,10 @@ def _number(value: str) -> int:
 def set_retention(*, name: str, config: Config[ClientConfig], fmt: str = "table", **bounds: float | None) -> None:
     if all(bound is None for bound in bounds.values()):
         raise click.UsageError("nothing to set: give --age, --size, --runs, --history or --history-runs")
-    history = {
-        key: None if bounds[option] == _NONE else bounds[option]
-        for option, key in (("history", "history_age_s"), ("history_runs", "history_runs_max"))
-        if bounds[option] is not None
-    }
+    history: dict[str, Any] = {}
+    for option, key in (("history", "history_age_s"), ("history_runs", "history_runs_max")):
+        if bounds[option] is not None:
+            history[key] = None if bounds[option] == _NONE else bounds[option]
 
     async def put(client: Client) -> Retention:
         listed = {one["name"]: one for one in await client.fetch_retention()}

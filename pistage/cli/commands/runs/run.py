@@ -131,7 +131,8 @@ def run_verb(
         raise PistageError(Code.USAGE, "--repo applies only to a remote run", hint="add --remote")
     tree = None if chosen else tree_of(target)
     choice = choose_event(event, like, config, is_in_tree=tree is not None, is_draft=is_draft, labels=labels)
-    more |= {"untrusted": True} if is_untrusted or (choice.run and choice.run.get("is_untrusted")) else {}
+    if is_untrusted or (choice.run and choice.run.get("is_untrusted")):
+        more["untrusted"] = True
     if chosen:
         from pistage.cli.commands.repositories.manual_runs import run_and_follow
 
@@ -149,7 +150,7 @@ def run_verb(
     assert target is not None, "without a target, tree_of returns a tree or raises"
     body = pipeline_files.submission(target, parameters={}, start_node=None) | more
     again = _at_once(target, pairs, with_files, start_node, mounts)
-    is_now = is_now or is_untrusted or is_fresh or bool(hold_s or only)
+    is_now = any((is_now, is_untrusted, is_fresh, hold_s, only))
     return signals.run(_run(config, target, body, follow, is_now=is_now, again=again, fmt=fmt))
 
 

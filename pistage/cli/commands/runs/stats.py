@@ -84,7 +84,11 @@ def _print_details(pipeline: PipelineDetails) -> None:
 def _used(columns: dict[str, stdio.Cell], items: Sequence[Any]) -> dict[str, stdio.Cell]:
     """Return the table columns to show, omitting any column about result reuse that is empty for all `items`."""
     optional = {"WITH HITS", *_REUSE}
-    return {name: cell for name, cell in columns.items() if name not in optional or set(map(cell, items)) - {"-"}}
+
+    def is_empty(cell: stdio.Cell) -> bool:
+        return all(cell(item) == "-" for item in items)
+
+    return {name: cell for name, cell in columns.items() if not (name in optional and is_empty(cell))}
 
 
 def _cell(key: str, written: stdio.Cell) -> stdio.Cell:

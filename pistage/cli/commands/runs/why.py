@@ -163,21 +163,24 @@ def _lines(told: Why, *, is_of_task: bool) -> Iterator[str]:
     yield from map(with_project, findings.warning_lines(told))
     yield from (f"  {line}" for line in problem_lines({"items": told.get("contradictions", [])}))
     tree = TaskTree(told["tasks"])
-    for indent, task in (one for top in tree.uncalled for one in tree.walk(top["name"])):
-        yield from (indent + line for line in _task_lines(task, title))
-    if any(
-        attempt.get("retried_at") and is_retried_by_default(task.get("retry_limits"), attempt.get("failure"))
-        for task in told["tasks"]
-        for attempt in task["attempts"]
-    ):
+    for top in tree.uncalled:
+        for indent, task in tree.walk(top["name"]):
+            yield from (indent + line for line in _task_lines(task, title))
+    if any(map(_was_retried_by_default, told["tasks"])):
         yield f"  {RETRIES}"
     failed = [task for task in told["tasks"] if task["state"] == "failed" and task["attempts"]]
     if 0 < sum("failure" in task for task in failed) < len(failed):  # an older master describes no failure
         yield with_project(f"  for the details of another failed task, name it: pistage why '{title}/TASK'")
     if told.get("more"):
         yield with_project(f"  … and {told['more']} more tasks; name one: pistage why '{title}/TASK'")
-    if not told["tasks"] and not is_of_task and told["state"] != "succeeded" and told.get("started_at"):
+    has_nothing_to_explain = not told["tasks"] and not is_of_task
+    if has_nothing_to_explain and told["state"] != "succeeded" and told.get("started_at"):
         yield "  all its tasks have succeeded"
+
+
+def _was_retried_by_default(task: Any) -> bool:
+    retried = (attempt for attempt in task["attempts"] if attempt.get("retried_at"))
+    return any(is_retried_by_default(task.get("retry_limits"), attempt.get("failure")) for attempt in retried)
 
 
 def _task_lines(task: Any, title: str) -> Iterator[str]:

@@ -60,7 +60,8 @@ def backfill_verb(
     **more: Any,
 ) -> None:
     body = {key: value for key, value in {"from": first, "to": last, **more}.items() if value}
-    if body and (cancel or not (more["resume"] or (first and last))):
+    has_times = more["resume"] or (first and last)
+    if body and (cancel or not has_times):
         raise PistageError(Code.USAGE, "a backfill needs --from and --to, or --resume; --cancel takes no other option")
     is_followed = not (detach or cancel or more["dry_run"])
 
@@ -77,8 +78,9 @@ def backfill_verb(
     found = call_cluster(config, begin, lasting="a backfill runs on the server")
     stdio.print_result(found, fmt=fmt)
     if more["dry_run"]:
-        for at in found["times"] if fmt == "table" else ():
-            terminal.echo(at)
+        if fmt == "table":
+            for at in found["times"]:
+                terminal.echo(at)
         stdio.print_message(f"{name}: times to run: {found['total']}; nothing was started")
         return
     stdio.print_message(f"{name}: backfill {progress_of(found)}")

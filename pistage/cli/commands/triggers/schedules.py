@@ -253,8 +253,8 @@ def _times_of(expression: str, timezone: str, count: int) -> list[datetime]:
         cron, zone = parse_cron(expression), zone_named(timezone)
     except CronError as error:
         raise PistageError(Code.USAGE, error.message, hint=error.hint) from None
-    for remark in cron_step_warnings(cron):
-        stdio.print_message(f"{remark.message} ({remark.hint})", fg="yellow")
+    for warning in cron_step_warnings(cron):
+        stdio.print_message(f"{warning.message} ({warning.hint})", fg="yellow")
     times: list[datetime] = []
     at = next_after(cron, zone, int(datetime.now(UTC).timestamp() * 1000))
     while at is not None and len(times) < count:

@@ -6,7 +6,7 @@ The original stays as a backup. It is renamed before the copy, so that two clust
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -37,14 +37,16 @@ def pending_takeover(machine: LocalMachine, dev_dir: Path) -> Iterator[InstallSt
     if has_files(machine.master_dir):
         message = f"{machine.master_dir} already has the data of a cluster"
         raise PistageError(Code.CONFLICT, message, hint="omit --from-dev, or move that data away")
-    if link := next((one for one in (home.master_dir, moved, dev_dir / "lock") if one.is_symlink()), None):
-        raise PistageError(Code.USAGE, f"{link} is a symbolic link", hint="replace it with what it points to")
+    for path in (home.master_dir, moved, dev_dir / "lock"):
+        if path.is_symlink():
+            raise PistageError(Code.USAGE, f"{path} is a symbolic link", hint="replace it with what it points to")
     if home.is_used():
         if moved.exists():
             message = f"{dev_dir} has the data of two clusters, in master and {_MOVED}"
             raise PistageError(Code.CONFLICT, message, hint="move away the one that you do not want")
-        with _stopped(home) if (dev_dir / "lock").exists() else nullcontext():  # a plan creates no file
-            pass
+        if (dev_dir / "lock").exists():  # a plan creates no file
+            with _stopped(home):  # raises if the cluster is running
+                pass
         yield InstallStep(title=f"rename {home.master_dir} to {_MOVED}", apply=partial(_retire, home, moved))
     yield InstallStep(title=f"copy {moved} to {machine.master_dir}", apply=partial(_copy, machine, moved))
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Final
 
 from pistage.agent.session.credential import has_joined, join_cluster
 from pistage.cli.commands.cluster.install.dev_data import read_dev_agent
@@ -59,16 +60,16 @@ def invite_administrator(machine: LocalMachine, name: str) -> None:
             stdio.print_message("  nothing to do: a cluster administrator has retired the cluster token")
             return ""
         users = await all_items(client.fetch_users)
-        people = [one for one in users if one["kind"] != "service"]
-        administrators = {one["name"]: one for one in people if one["is_operator"] or one["is_operator_by_group"]}
-        if active := [key for key, one in administrators.items() if one["has_password"] or one["kind"] == "sso"]:
+        administrators = [one for one in users if _is_administrator(one)]
+        active = [one["name"] for one in administrators if _can_log_in(one)]
+        if active:
             stdio.print_message(
                 f"  nothing to do: {active[0]} is a cluster administrator, so the project stays as it is"
             )
             again = f"pistage user invite NAME --config {machine.config_dir / 'client.yaml'}"
             stdio.print_message(f"  to replace a forgotten password: {again}")
             return ""
-        if name not in administrators:
+        if not any(one["name"] == name for one in administrators):
             if any(one["name"] == name for one in users):
                 message = f"the user {name} exists, and is not a cluster administrator"
                 raise PistageError(Code.CONFLICT, message, hint="choose another name with --admin")
@@ -93,3 +94,12 @@ def _client_config(machine: LocalMachine) -> Config[ClientConfig]:
     if not config.settings.server:
         raise PistageError(Code.USAGE, f"{file} names no server", hint="remove the file, and repeat the command")
     return config
+
+
+def _is_administrator(user: Mapping[str, Any]) -> bool:
+    """Return whether `user` is a person who administers the cluster."""
+    return user["kind"] != "service" and bool(user["is_operator"] or user["is_operator_by_group"])
+
+
+def _can_log_in(user: Mapping[str, Any]) -> bool:
+    return bool(user["has_password"]) or user["kind"] == "sso"

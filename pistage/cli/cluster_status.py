@@ -63,7 +63,8 @@ async def fetch_group_status(client: Client, *, with_disk_usage: bool = False) -
     alive = sum(master["error"] is None and not master["is_disk_full"] for master in voters)
     status = {key: view.get(key) for key in ("cluster_id", "leader", "leader_url", "term", "version", "restore")}
     status["runs_to_compact"] = view.get("runs_to_compact")
-    status |= {"backup_at": view["backup_at"]} if "backup_at" in view else {}
+    if "backup_at" in view:
+        status["backup_at"] = view["backup_at"]
     # `may_fail` is the number of live voters beyond a quorum. If it is negative, that many voters must come back.
     return status | {"voters": len(voters), "may_fail": alive - len(voters) // 2 - 1, "masters": masters}
 

@@ -179,7 +179,8 @@ def local_actions(directory: Path | None) -> Catalogue:
 
     texts = {name: (text, True) for name, text in predefined_actions().items()}
     unreadable: list[str] = []
-    for file in _documents_below(directory) if directory else ():
+    files = _documents_below(directory) if directory else ()
+    for file in files:
         try:
             text = read_text(str(file))
         except PistageError as error:

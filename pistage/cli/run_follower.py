@@ -81,7 +81,8 @@ async def show_until_finished(
     `screen` replaces the default display. `is_alone` means that no more agents will join the cluster. In that case,
     raise PistageError `unplaceable` if no existing agent can ever run one of the run's tasks.
     """
-    client, run_id = workers.client, run["id"]
+    client = workers.client
+    run_id = run["id"]
     events = workers.start(lambda client, tell: _tell_events(client, run_id, tell))
     printed = workers.start(lambda client, tell: _tell_output(client, run_id, tell))
     # An embedded cluster has already printed its runtime at startup, except when it runs a script.
@@ -241,7 +242,8 @@ async def _unplaceable_error(client: Client, run: Run, name: str, *, is_alone: b
     told: Any = (await client.fetch_why(run["id"], task=name))["tasks"][0]
     agents = ((told.get("waiting") or {}).get("agents") or [])[: _AGENTS_NAMED_MAX + 1]
     reasons = [f"{one['name']}: {', '.join(one['reasons'])}" for one in agents[:_AGENTS_NAMED_MAX]]
-    reasons += ["…"] if len(agents) > _AGENTS_NAMED_MAX else []
+    if len(agents) > _AGENTS_NAMED_MAX:
+        reasons.append("…")
     return PistageError(
         Code.UNPLACEABLE,
         f"task {name!r} cannot be placed on any existing agent: {'; '.join(reasons) or 'no agent has registered'}",

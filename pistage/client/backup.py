@@ -142,7 +142,8 @@ async def _unbroken(
             return await fetch()
         except CONNECTION_ERRORS as error:
             if patience is None or advance() > furthest:
-                patience, furthest = transport.patience(), advance()
+                patience = transport.patience()
+                furthest = advance()
             if patience.is_over():
                 raise PistageError(
                     Code.UNAVAILABLE, f"{what} was interrupted: {error or type(error).__name__}", hint="try again"
@@ -160,8 +161,9 @@ class _Download:
         self._path = path
         self._part, self._saved = (path.with_name(f".{path.name}.{suffix}") for suffix in ("part", "transfer"))
         self._file = open(self._part, "a+b", opener=_open_private)  # noqa: SIM115 - closed by `close`
+        fd = self._file.fileno()
         try:
-            is_own = try_lock(fd := self._file.fileno()) and os.path.samestat(os.fstat(fd), self._part.stat())
+            is_own = try_lock(fd) and os.path.samestat(os.fstat(fd), self._part.stat())
         except FileNotFoundError:
             is_own = False
         if not is_own:
@@ -250,7 +252,10 @@ class _Download:
             saved.write(f"{self._transfer} {self._etag}")
 
     def _reset_hashes(self) -> None:
-        self._size, self._tail, self._digest, self._part_digest = 0, b"", hashlib.sha256(), hashlib.sha256()
+        self._size = 0
+        self._tail = b""
+        self._digest = hashlib.sha256()
+        self._part_digest = hashlib.sha256()
         self._part_hashes: list[str] = []
 
     def _take(self, piece: bytes) -> None:
@@ -264,7 +269,8 @@ class _Download:
         self._tail = self._tail[-TRAILER_BYTES:]
         while head := piece[: limits.MIB - self._size % limits.MIB]:
             self._part_digest.update(head)
-            self._size, piece = self._size + len(head), piece[len(head) :]
+            self._size += len(head)
+            piece = piece[len(head) :]
             if not self._size % limits.MIB:
                 self._part_hashes.append(self._part_digest.hexdigest())
                 self._part_digest = hashlib.sha256()

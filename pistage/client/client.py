@@ -208,7 +208,8 @@ class Client(
         debugged. `request_key` is an idempotency key, as in `submit_run`.
         """
         body: dict[str, Any] = {"failed": True} if is_failed_only else {}
-        body |= {"hold_s": hold_s} if hold_s else {}
+        if hold_s:
+            body["hold_s"] = hold_s
         headers = {"Idempotency-Key": request_key or new_idempotency_key()}
         given = body if start is None else body | {"from": start}
         return cast("Run", await self._post(f"{_run_path(run)}/retry", given, headers=headers))
@@ -248,7 +249,8 @@ class Client(
         get time to run. With `is_now` they get none, and a cleanup that is in progress is stopped.
         """
         parameters = {} if task is None else {"task": task}
-        parameters |= {"now": "1"} if is_now else {}
+        if is_now:
+            parameters["now"] = "1"
         return cast("Run", await self._post(f"{_run_path(run)}/cancel", {}, parameters=parameters))
 
     async def set_run_priority(self, run: str, priority: int) -> Run:
@@ -451,7 +453,8 @@ class Client(
     ) -> Queue:
         """Configure a queue. `allows_untrusted` sets whether untrusted runs may use it; None leaves that unchanged."""
         body = {"priority": priority, "limit": limit, "placing": placing}
-        body |= {} if allows_untrusted is None else {"allows_untrusted": allows_untrusted}
+        if allows_untrusted is not None:
+            body["allows_untrusted"] = allows_untrusted
         return cast("Queue", await self._send("PUT", f"/queues/{quoted(name)}", body))
 
     async def delete_queue(self, name: str) -> None:

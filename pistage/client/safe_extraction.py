@@ -130,7 +130,8 @@ class ArtifactExtractor:
         with _explained(self._root / entry["path"]):
             self._enter(entry["path"])
             self._file = os.open(self._remove_unfinished(), _NEW_FILE, 0o600, dir_fd=self._target.fd)
-        self._current, self._left = entry, entry["size"]
+        self._current = entry
+        self._left = entry["size"]
 
     def _end_file(self) -> None:
         assert self._file is not None
@@ -165,7 +166,8 @@ class ArtifactExtractor:
             self._parent = parent
             self._saved_parent = ""
             for part in filter(None, parent.split("/")):
-                self._target.enter(name := self._free_name(part, self._files))
+                name = self._free_name(part, self._files)
+                self._target.enter(name)
                 self._saved_parent += f"{name}/"
                 self._directories.add(self._identity("."))
 

@@ -140,7 +140,8 @@ class Selection(ClientValue):
             "until": self.until,
         }
         given = {key: value for key, value in named.items() if value is not None}
-        given |= {} if self.has_kept else {"kept": "0"}
+        if not self.has_kept:
+            given["kept"] = "0"
         return given | ({"order": "time"} if self.is_by_time else {})
 
 

@@ -69,7 +69,8 @@ def tree_name(data_dir: Path, top: Path) -> str:
         name = stem = re.sub(r"[^\w.-]+", "-", Path(path).name).strip(".-")[:_TREE_NAME_CHARS_MAX] or "tree"
         number = 1
         while name in names:
-            name = f"{stem}-{(number := number + 1)}"
+            number += 1
+            name = f"{stem}-{number}"
         names[name] = path
     return next(name for name, path in names.items() if path == str(top))
 

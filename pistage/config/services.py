@@ -130,7 +130,9 @@ def _checked_subnet(value: str) -> str:
 
 def _checked_variables(value: object) -> object:
     """Check the names before the types, whose errors would quote a name such as `HTTP_PROXY=http://ann:password@…`."""
-    for name, text in value.items() if isinstance(value, dict) else ():
+    if not isinstance(value, dict):
+        return value
+    for name, text in value.items():
         if not re.fullmatch(r"(?!PISTAGE_)[A-Za-z_]\w*", str(name), re.ASCII) or "\0" in str(text):
             raise ValueError("expected `NAME: value`; a name has letters, digits and _, and PISTAGE_* is reserved")
     return value

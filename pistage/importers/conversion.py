@@ -348,7 +348,8 @@ def report_conversion(root: MapNode, report: DocumentReport, converter: Converte
     Return an empty mapping, so that the caller has nothing left to check as a Pistage pipeline.
     """
     report.error(root, "no-dialect", f"this is {what}", "convert it with pistage import FILE")
-    draft_by(converter, root, conversion := Conversion())
+    conversion = Conversion()
+    draft_by(converter, root, conversion)
     for one in conversion.remarks:
         if one.kind == "todo":
             report.error(

@@ -39,7 +39,9 @@ def with_project(text: str) -> str:
     On Windows, also change the command's quotes. Use this only on Pistage's own messages, never on logs or other data.
     """
     text = _add_project(text)
-    for found in _commands_in(text) if IS_WINDOWS else ():
+    if not IS_WINDOWS:
+        return text
+    for found in _commands_in(text):
         text = text[: found.end()] + for_this_shell(text[found.end() : found.end(3)]) + text[found.end(3) :]
     return text
 

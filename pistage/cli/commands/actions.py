@@ -71,7 +71,8 @@ def put_actions(
                 put_items.append(await client.put_action(name, text, allows_untrusted=allows_untrusted))
         return put_items
 
-    for action in (put_items := call_cluster(config, put, may_found=True)):
+    put_items = call_cluster(config, put, may_found=True)
+    for action in put_items:
         for finding in action.get("warnings") or action.get("findings") or []:
             stdio.print_message(findings.line(finding, str(action.get("name"))), fg="yellow")
         if fmt == "table":

@@ -77,7 +77,8 @@ def lint_verb(
         look_up = with_cluster_actions(config, look_up)
     reports = []
     for file in files:
-        reports.append(_report(file, checked := _checked(file, look_up, choice, is_alone=len(files) == 1)))
+        checked = _checked(file, look_up, choice, is_alone=len(files) == 1)
+        reports.append(_report(file, checked))
         if actions is None:
             reports[-1]["findings"] += approver_warnings(config, checked.approvers)
     if fmt == "table":
@@ -125,7 +126,8 @@ def _checked(file: str, actions: Actions, choice: EventChoice, *, is_alone: bool
     from pistage.value import replace
 
     try:
-        text, commit = read_text(file), _commit_with(file)
+        text = read_text(file)
+        commit = _commit_with(file)
         checked = lint_pipeline(text, actions=actions, commit=commit, check_import=check_import)
     except PistageError as error:
         if is_alone:
@@ -338,7 +340,8 @@ def _described(plan: Mapping[str, Any]) -> Iterator[str]:
         yield f"  action {terminal.one_line(pin['name'])} ({kind}, sha256 {pin['sha256'][:12]})"
     tree = TaskTree(plan["tasks"])
     for indent, task in (one for top in tree.uncalled for one in tree.walk(top["name"])):
-        needs = f" after {', '.join(names)}" if (names := tree.needs_of(task)) else ""
+        names = tree.needs_of(task)
+        needs = f" after {', '.join(names)}" if names else ""
         call = task.get("call")
         needs += f" calls {call['pipeline']}" if call else ""
         # `timeout` limits only steps. A wait and an approval have their own lines.

@@ -73,7 +73,8 @@ def _begin_tree(top: Path) -> dict[str, str]:
             stdio.print_message(f"note: found no test command, so the task '{one.task}' runs no tests")
         if one.recipe and one.recipe.note:
             stdio.print_message(f"note: {one.recipe.note}")
-    stdio.print_message(f"wrote {_quoted(file)}{markers and ' for '}{markers}; check its commands. Next:")
+    purpose = f" for {markers}" if markers else ""
+    stdio.print_message(f"wrote {_quoted(file)}{purpose}; check its commands. Next:")
     named = "" if find_tree_root(Path()) == top else f" {_quoted(file)}"
     rows = {
         f"pistage run{named}": f"runs it on your working tree; {_WHERE}",

@@ -136,17 +136,19 @@ def _converted(
     items: list[dict[str, Any]] = []
     read = partial(_file_in, top)
     for one in import_foreign_file(_text_of(name), origin, read=read, machine=machine, image=image, is_free=is_free):
-        remarks = [{"kind": said.kind, "line": said.at.line, "message": said.message} for said in one.remarks]
+        notes = [{"kind": note.kind, "line": note.at.line, "message": note.message} for note in one.remarks]
         if not one.text:
             why = "is_only_called" if one.is_only_called else "is_dropped"
-            items.append({"source": origin, why: True, "remarks": remarks, "secrets": []})
+            items.append({"source": origin, why: True, "remarks": notes, "secrets": []})
             continue
         if one.source and "error" in items[0]:
             continue
-        made: dict[str, Any] = {"file": str(target := target_of(one)), "remarks": remarks}
+        target = target_of(one)
+        made: dict[str, Any] = {"file": str(target), "remarks": notes}
         made |= {key: list(getattr(one, key)) for key in _LEFT}
         line = schema.line.replace(f"={SCHEMA_FILE}", f"=../{SCHEMA_FILE}") if one.source else schema.line
-        made |= {"is_kept": True} if one.source and is_written(one) else {}
+        if one.source and is_written(one):
+            made["is_kept"] = True
         problem = None if "is_kept" in made else _write(target, line + one.text)
         if not problem and not one.source:
             schema.provide_for(target)
@@ -207,7 +209,8 @@ def _mark_ignored(items: list[dict[str, Any]]) -> None:
         file = Path(item["file"]).resolve()
         item["is_ignored"] = False
         with suppress(PistageError):  # Git is missing, or refuses the tree
-            item["is_ignored"] = bool((top := find_tree_root(file.parent)) and list_ignored(top, str(file)))
+            top = find_tree_root(file.parent)
+            item["is_ignored"] = bool(top and list_ignored(top, str(file)))
 
 
 def _print(items: list[dict[str, Any]]) -> None:

@@ -46,7 +46,9 @@ async def list_registries(client: Client, *, fmt: str) -> None:
         "SCOPE": _users,
     }
     stdio.print_items(await all_items(client.fetch_registries), columns, fmt=fmt, name="name")
-    for secret in await all_items(client.fetch_secrets) if fmt == "table" else ():
+    if fmt != "table":
+        return
+    for secret in await all_items(client.fetch_secrets):
         if secret["name"].startswith(PUSH_LOGIN):
             stdio.print_message(_pushers(secret))
 
@@ -117,7 +119,9 @@ def log_in(
     if username is None and source and source.startswith("helper:"):
         username = ""
     else:
-        check_registry_username(username := _asked_username(host) if username is None else username)
+        if username is None:
+            username = _asked_username(host)
+        check_registry_username(username)
     password, external = ("", {"source": source}) if source else (_password(username, host), {})
     if push:
         refs: dict[str, list[str]] = {"branches": [], "tags": []} if rule.keys() & {"branches", "tags"} else {}

@@ -61,7 +61,10 @@ def scope_text(secret: Any) -> str:
         runs = f"{runs + ' in ' if secret['actions'] else ''}runs without a repository (the project is strict)"
     if repositories := secret.get("repositories"):
         refs = refs_text(secret["branches"], secret["tags"])
-        runs = f"{runs + ' in' if secret['actions'] else 'runs of'} {' or '.join(repositories)}{refs and f' ({refs})'}"
+        subject = f"{runs} in" if secret["actions"] else "runs of"
+        runs = f"{subject} {' or '.join(repositories)}"
+        if refs:
+            runs += f" ({refs})"
     if environments := secret.get("environments"):
         deployments = f"deployments to {' or '.join(environments)}"
         runs = f"{deployments}, by {runs}" if repositories or secret["actions"] else deployments
@@ -168,17 +171,23 @@ def set_secret(
     if source is not None and file is not None:
         raise click.UsageError("--from cannot be used with --file")
     body: dict[str, Any] = {} if untrusted is None else {"untrusted": untrusted}
-    body |= {"actions": list(actions)} if actions or everywhere else {}
-    body |= {"agents": list(agents)} if agents or everywhere else {}
-    body |= {"approved_by": list(approved_by)} if approved_by or no_approval else {}
-    body |= {"environments": list(environments)} if environments or no_environment else {}
+    for key, given, is_cleared in (
+        ("actions", actions, everywhere),
+        ("agents", agents, everywhere),
+        ("approved_by", approved_by, no_approval),
+        ("environments", environments, no_environment),
+    ):
+        if given or is_cleared:
+            body[key] = list(given)
     body |= _rule_of_repositories(**of_repositories)
     value = None if source is not None else _value(name, file, is_needed=is_new or not body)
     may_prompt = value is None and source is None and sys.stdin.isatty()
     if may_prompt and _selects_value(config, name, body):
         value = _prompted(name, may_keep=True) or None
-    body |= {"source": source} if source is not None else {}
-    body |= {} if value is None else {"value": value}
+    if source is not None:
+        body["source"] = source
+    if value is not None:
+        body["value"] = value
 
     try:
         secret = call_cluster(config, lambda client: client.put_secret(name, body, is_new=is_new), may_found=True)

@@ -34,7 +34,8 @@ class StarterTask:
     recipe: Recipe | None = None  # splits the commands into steps; without it they form one step
 
     def fits(self, top: Path) -> bool:
-        return (text := _read(top, self.marker)) is not None and re.search(f"(?m)^{self.has}", text) is not None
+        text = _read(top, self.marker)
+        return text is not None and re.search(f"(?m)^{self.has}", text) is not None
 
 
 #: Task name, marker file, `has` pattern and recipe. For each task name, the first matching row is used.

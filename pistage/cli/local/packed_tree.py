@@ -183,7 +183,8 @@ async def _pack_repositories(
     waiting = [want(prefix="", commit=git.commit, remote_name=remote_name, depths=depths)]
     packed = []
     for number, wanted in enumerate(waiting):  # submodules are appended during the loop
-        (directory := scratch / str(number)).mkdir()
+        directory = scratch / str(number)
+        directory.mkdir()
         repository = LocalRepository(top / wanted.prefix, _GIT_S)
         packed.append(await pack_repository(repository, wanted, directory, add_sizes))
         submodules = packed[-1].submodules

@@ -117,7 +117,8 @@ def body_of(commit: Commit) -> dict[str, Any]:
     texts = {path: _text_of(content) for path, content in commit.files.items() if path != git.file}
     facts = {"commit": git.commit, "branch": git.branch, "default_branch": git.default_branch, "tree": git.tree}
     facts |= {"directory": git.directory, "file": git.file, "message": git.message, "author": git.author}
-    facts |= {"simulated": codec.to_json(SimulatedEvent, git.simulated)} if git.simulated else {}
+    if git.simulated:
+        facts["simulated"] = codec.to_json(SimulatedEvent, git.simulated)
     return {"definition": decoded(commit.files[git.file], git.file), "working_tree": {**facts, "files": texts}}
 
 

@@ -10,7 +10,10 @@ from typing import Final
 
 from pistage.core import limits
 
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # constants from malloc.h
+# Constants from malloc.h.
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
+_M_ARENA_MAX = -8
 _KEPT_BYTES: Final = 32 * limits.MIB  # the maximum that glibc accepts for both thresholds
 _ARENAS_MAX: Final = 2
 

@@ -19,7 +19,8 @@ def request_lines(asked: Mapping[str, Any]) -> list[str]:
 
 def verdict(state: str, owner: str, comment: str) -> str:
     """Format an approval decision, such as "approved by ada: looks good"."""
-    return terminal.one_line(f"{state} by {owner}{comment and ': '}{comment}")
+    decision = f"{state} by {owner}"
+    return terminal.one_line(f"{decision}: {comment}" if comment else decision)
 
 
 def explained_lines(approval: Mapping[str, Any] | None) -> Iterator[str]:

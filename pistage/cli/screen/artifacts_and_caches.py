@@ -42,9 +42,10 @@ def lines_of_report(summary: Mapping[str, Any]) -> Iterator[str]:
     for one in failures:
         texts = (short_line(one[key], _FAILURE_CHARS_MAX) for key in ("name", "message"))
         place = ":".join(str(one[key]) for key in ("file", "line") if one.get(key))
-        yield f"failed test {': '.join(filter(None, texts))}{place and f' ({place})'}"
+        where = f" ({place})" if place else ""
+        yield f"failed test {': '.join(filter(None, texts))}{where}"
     if (more := summary.get("tests", {}).get("failed", 0) - len(failures)) > 0:
-        yield f"and {more:,} more failed test{'s' * (more != 1)}"
+        yield f"and {more:,} more failed test{'' if more == 1 else 's'}"
     if coverage := summary.get("coverage"):
         part = " in what was read" if coverage.get("is_incomplete") else ""
         yield f"coverage {coverage['percent']:g}% ({coverage['covered']:,} of {coverage['lines']:,} lines){part}"

@@ -36,4 +36,5 @@ def _scheduled_time(run: Mapping[str, Any]) -> str:
 
 def _parameters(run: Mapping[str, Any]) -> str:
     pairs = [f"{name}={shlex.quote(value)}" for name, value in (run.get("parameters") or {}).items()]
-    return " ".join(pairs) + (f" and {count} more" if (count := run.get("parameters_left_out")) else "")
+    left_out = run.get("parameters_left_out")
+    return " ".join(pairs) + (f" and {left_out} more" if left_out else "")

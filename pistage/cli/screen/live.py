@@ -142,7 +142,8 @@ class LiveScreen:
             return self._list(levels, now, height)
         parts: list[RenderableType] = []
         for number, level in enumerate(levels):
-            parts += [Text("  ▼", style="bright_black")] if number else []
+            if number:
+                parts.append(Text("  ▼", style="bright_black"))
             parts += [self._row(row, width, now) for row in _fit(level, width)]
         return Group(*parts)
 

@@ -21,7 +21,9 @@ def progress_meter() -> Iterator[Callable[[str, int, int], None]]:
 
     A terminal gets one line that is updated in place. A log gets occasional lines, and none for a short operation.
     """
-    began, is_terminal, ended = time.monotonic(), sys.stderr.isatty(), threading.Event()
+    began = time.monotonic()
+    is_terminal = sys.stderr.isatty()
+    ended = threading.Event()
     latest = ("starting", 0, 0)
 
     def update(phase: str, done: int, total: int) -> None:

@@ -112,14 +112,15 @@ class PlainScreen:
                 line = f"task {task.name}: {task.reason}"
             case "step_started" if task and step:
                 note = terminal.one_line(str(fields.get("note") or ""))
-                line = f"step {name}: started{note and '; '}{note}"
+                line = f"step {name}: started; {note}" if note else f"step {name}: started"
             case "step_held" if task:
                 line = "\n".join(progress.hold_lines(task))
             case "hold_ended" if task and step:
                 line = f"step {name}: {outcome_text(fields['outcome'], fields['by'])}"
             case "step_finished" if task and step:
                 line = f"step {name}: {format_state(step.state, step.elapsed(now), step.reason)}"
-                self._told += (step.reason,) if step.reason and step.reason not in self._told else ()
+                if step.reason and step.reason not in self._told:
+                    self._told += (step.reason,)
             case "task_retried" if task:
                 reason = self._untold(task.reason)
                 verb = "queued again" if fields.get("is_returned") else "retried"

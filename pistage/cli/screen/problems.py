@@ -20,7 +20,7 @@ def problem_lines(problems: RunProblems) -> Iterator[str]:
     items = problems["items"]
     yield from map(_line, items[:_SHOWN_MAX])
     if more := len(items[_SHOWN_MAX:]) + problems.get("omitted", 0):
-        yield f"and {more:,} more problem{'s' * (more != 1)}"
+        yield f"and {more:,} more problem{'' if more == 1 else 's'}"
 
 
 def _line(problem: Problem) -> str:

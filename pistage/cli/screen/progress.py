@@ -178,7 +178,8 @@ class RunProgress:
                 task.asked = request_lines(fields) if event.kind == "approval_asked" else []
                 task.reason = "waits for an approval" if task.asked else ""
             case "task_waits":
-                task.state, task.reason = "pending", terminal.one_line(str(fields["reason"]))
+                task.state = "pending"
+                task.reason = terminal.one_line(str(fields["reason"]))
             case "task_queued":
                 task.state = "queued"
                 task.reason = ""
@@ -211,7 +212,8 @@ class RunProgress:
                 is_not_yet = task.is_probe and (step.state, step.exit_code) == ("failed", NOT_YET)
                 step.state = "not yet" if is_not_yet else step.state
             case "task_retried":
-                task.state, task.reason = "queued", str(fields.get("reason") or "")
+                task.state = "queued"
+                task.reason = str(fields.get("reason") or "")
                 if is_retried_by_default(task.retry_limits, fields.get("failure")):
                     self._note([RETRIES])
             case "task_finished":
@@ -240,7 +242,8 @@ class RunProgress:
     def _add(self, plan: Mapping[str, Any], name: str, group: TaskProgress | None = None) -> TaskProgress:
         """Track a planned task and its members under `name`. In all counts, it takes the place of its `group`."""
         task = self.every_task[name] = _task({**plan, "name": name, "needs": self._planned.needs_of(plan)})
-        task.groups, task.is_call = (group, *group.groups) if group else (), bool(plan.get("call"))
+        task.groups = (group, *group.groups) if group else ()
+        task.is_call = bool(plan.get("call"))
         for outer in task.groups:
             outer.legs.pop(task.groups[0].name, None)
             outer.legs[name] = task
@@ -379,7 +382,8 @@ def _apply_hold(event: Event, task: TaskProgress) -> None:
     step_id = str(event.fields["step"])
     step = task.steps.setdefault(step_id, ProgressItem(step_id))
     if event.kind == "step_held":
-        step.state, name = "held", f"{shortened(task.name)}/{shortened(step.name)}"
+        step.state = "held"
+        name = f"{shortened(task.name)}/{shortened(step.name)}"
         held = f"step {name}: paused for {stdio.duration(fields['hold_s'])}: {fields['reason']}"
         task.held[step_id] = terminal.one_line(held)
     elif task.held.pop(step_id, None) is not None:
@@ -417,7 +421,8 @@ def _keep(task: TaskProgress, kept: Task) -> None:
     last = (kept.get("attempts") or [{}])[-1]
     for step in last.get("steps") or []:
         if (known := task.steps.get(step["id"])) is not None:
-            known.state, known.exit_code = step["state"], step.get("exit_code")
+            known.state = step["state"]
+            known.exit_code = step.get("exit_code")
             known.started_at = stdio.parse_time(step.get("started_at"))
             known.finished_at = stdio.parse_time(step.get("finished_at"))
 

@@ -43,8 +43,9 @@ class ScriptScreen:
         assert self._progress is not None, "a screen is entered once it follows a run"
         known = len(self._progress.notes)
         self._progress.apply(event)
-        for note in self._progress.notes[known:] if self._has_notes else ():
-            stdio.print_message(f"note: {note}", fg="yellow", bold=True)
+        if self._has_notes:
+            for note in self._progress.notes[known:]:
+                stdio.print_message(f"note: {note}", fg="yellow", bold=True)
 
     def on_chunk(self, chunk: Chunk) -> None:
         self._streams["stderr" if chunk.stream == "stderr" else "stdout"].write(chunk.data)

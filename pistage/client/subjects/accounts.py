@@ -47,8 +47,10 @@ class AccountCalls(Calls):
         Raises PistageError `conflict` if the name is taken.
         """
         body: dict[str, Any] = {"kind": "service" if is_service else "local", "is_operator": is_operator}
-        body |= {} if password is None else {"password": password}
-        body |= {} if subject is None else {"kind": "sso", "subject": subject}
+        if password is not None:
+            body["password"] = password
+        if subject is not None:
+            body |= {"kind": "sso", "subject": subject}
         headers = {"Idempotency-Key": new_idempotency_key()}
         return cast("User", await self._send("PUT", f"/users/{quoted(name)}", body, headers=headers))
 

@@ -45,8 +45,10 @@ class EnvironmentCalls(Calls):
     ) -> ShownEnvironment:
         """Replace the rule that restricts deployments to an environment. Without `repositories`, remove the rule."""
         body: dict[str, object] = {"repositories": list(repositories), "branches": list(branches), "tags": list(tags)}
-        body |= {"approved_by": list(approved_by)} if approved_by else {}
-        body |= {} if is_shared is None else {"shared": is_shared}
+        if approved_by:
+            body["approved_by"] = list(approved_by)
+        if is_shared is not None:
+            body["shared"] = is_shared
         with needs_masters("0.5.0", "these options", "approved_by", "shared"):
             return cast("ShownEnvironment", await self._send("PUT", _path(name), body, parameters=_query(repository)))
 

@@ -103,7 +103,9 @@ def _checkout(step: ActionStep) -> str:
     step.ignore("persist-credentials clean show-progress set-safe-directory filter")
     if not _is_own(step.given.get("repository", ""), _OWN_REPOSITORY):
         return _clone(step)
-    ref = "" if _is_own(ref := step.source("ref"), _OWN_REF) else ref
+    ref = step.source("ref")
+    if _is_own(ref, _OWN_REF):
+        ref = ""
     if step.source("path") not in {"", ".", "./"} or (ref and step.given.keys() & {"submodules", "lfs"}):
         raise NotConvertedError(
             "a task starts with the run's commit in /workspace: for another checkout, write dep: Clone Repository"
@@ -118,7 +120,8 @@ def _checkout(step: ActionStep) -> str:
         {"depth": int(depth) if re.fullmatch("[0-9]{1,6}", depth) else depth} if depth not in {"", "1"} else {}
     )
     asked |= {key: True for key in ("submodules", "lfs") if step.text(key) not in {"", "false"}}
-    step.job.has_checkout, step.job.task["checkout"] = True, step.job.task.get("checkout", {}) | asked
+    step.job.has_checkout = True
+    step.job.task["checkout"] = step.job.task.get("checkout", {}) | asked
     if not ref:
         return ""
     step.say("'ref' became git fetch, which has no credentials: for a private repository, write dep: Clone Repository")
@@ -448,7 +451,8 @@ def _golangci_lint(step: ActionStep) -> str:
 def _govulncheck(step: ActionStep) -> str:
     step.given["go-version"] = step.source("go-version-input")
     if step.text("repo-checkout") != "false":
-        step.job.has_checkout, step.job.task["checkout"] = True, step.job.task.get("checkout", {})
+        step.job.has_checkout = True
+        step.job.task.setdefault("checkout", {})
     install = "GOTOOLCHAIN=auto go install golang.org/x/vuln/cmd/govulncheck@latest"
     return _set_up(step, "go") + filled(step, f"{install}\ngovulncheck -C <work-dir:.> <go-package:./...>")
 

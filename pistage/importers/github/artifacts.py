@@ -215,7 +215,8 @@ def _move_script(
     for one in found:
         directory = f"{DOWNLOADS}/{one.job}.{one.name}"
         step.job.task["files"][directory if one.is_copy else f"{directory}/{one.written}"] = f"{one.job}.{one.name}"
-        globs.append(f'"$RUNNER_TEMP"/{directory}/{"*/" * one.is_of_matrix}{_glob(step, wanted)}')
+        any_job = "*/" if one.is_of_matrix else ""
+        globs.append(f'"$RUNNER_TEMP"/{directory}/{any_job}{_glob(step, wanted)}')
     target = re.sub("^~", "$HOME", step.word(path)) + ("" if is_merged else "/${artifact##*/}")
     return (
         f'to=\nfor artifact in {" ".join(globs)}; do\n  [ -d "$artifact" ] || continue\n'
@@ -252,7 +253,7 @@ def _release(step: ActionStep) -> None:
     given: Draft = {}
     step.job.releases[step.id.lower()] = {key: one for key, one in step.given.items() if key in _OF_IDENTITY}
     for name, keys in _OF_RELEASE.items():
-        key = next(filter(step.given.__contains__, keys.split()), "")
+        key = next((one for one in keys.split() if one in step.given), "")
         source = "\n".join(step.lines(key, ",\n")) if name == "files" else step.source(key)
         source = re.sub(r"^\$\{\{\s*github\.ref\s*\}\}$", "", source) if name == "tag" else source
         term = step.scope.term(source)

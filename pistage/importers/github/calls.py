@@ -160,7 +160,8 @@ def _pass_inputs(
         while plain in call.draft["inputs"]:
             plain += "_"
         made: Draft = {"description": about} if about else {}
-        made |= {"type": kind} if is_typed else {}
+        if is_typed:
+            made["type"] = kind
         is_required = "${{" in default or (
             name.lower() in given and as_text(as_mapping(node).get("required")) == "true"
         )

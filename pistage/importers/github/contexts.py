@@ -158,7 +158,9 @@ class WorkflowContexts(Mutable):
         name = ".".join(tree[1:])
         if path[-2:-1] == ("outputs",) and path[0] != "steps":  # the outputs of tasks have no dashes
             name = ".".join((*path[:-1], path[-1].replace("-", "_")))
-            name = any_name if (any_name := ".".join((*path[:-1], "*"))) in self.values else name
+            any_name = ".".join((*path[:-1], "*"))
+            if any_name in self.values:
+                name = any_name
         if path[0] == "matrix":
             values: dict[int, Any] = {job: self.legs[job] for job in scope.jobs}
             for key in path[1:]:
@@ -263,7 +265,8 @@ def converted_script(text: str, scope: ExpressionScope) -> str:
             made.append(part)
             continue
         quoting, found = next(places)
-        before, after = masked[max(0, found.start() - 200) : found.start()], masked[found.end() : found.end() + 2]
+        before = masked[max(0, found.start() - 200) : found.start()]
+        after = masked[found.end() : found.end() + 2]
         made.append(_in_script(scope.evaluate(part), scope, quoting, before, after))
     return "".join(made)
 

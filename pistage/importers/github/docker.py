@@ -73,8 +73,10 @@ def _login(step: ActionStep) -> str:
     if not given["username"] or not given["password"]:
         raise NotConvertedError("a login needs 'username' and 'password'")
     export = step.scope.set_variable("REGISTRY_PASSWORD", given["password"])
-    registry = given["registry"] and f' "{step.word(given["registry"])}"'
-    script = f'{export and export + chr(10)}{LOGIN} --username "{step.word(given["username"])}"{registry}\n'
+    registry = f' "{step.word(given["registry"])}"' if given["registry"] else ""
+    script = f'{LOGIN} --username "{step.word(given["username"])}"{registry}\n'
+    if export:
+        script = f"{export}\n{script}"
     step.job.logins.append(replace(step, given=given))
     step.job.has_docker_setup = True
     return script
@@ -103,7 +105,7 @@ def _build(step: ActionStep) -> None:
     }
     if step.job.logins and pushes is not True:
         step.say("a login is used only for a push: for private base images, run pistage registry login")
-    options = {key: value for key, value in build.items() if value}
+    options: dict[str, object] = {key: value for key, value in build.items() if value}
     if step.text("no-cache") == "true":
         options["cache"] = False
     step.scope.step["build"] = options or True
@@ -126,7 +128,8 @@ def _context(step: ActionStep) -> tuple[str, str]:
     if not (of_git := re.fullmatch(r"|\{\{ *defaultContext *\}\}:?(.*)", context)):
         return context, dockerfile
     # The action fetches the commit itself.
-    step.job.has_checkout, step.job.task["checkout"] = True, step.job.task.get("checkout", {"submodules": True})
+    step.job.has_checkout = True
+    step.job.task.setdefault("checkout", {"submodules": True})
     if step.job.contexts.has_own_script:
         step.say("the context is the workspace with the changes of earlier steps, and not the commit")
     context = of_git[1] or ""
@@ -225,7 +228,8 @@ def _secrets(step: ActionStep) -> dict[str, str]:
 
 def _secret_in(step: ActionStep, source: str) -> str:
     """Return the name of the secret that an input consists of, or ""."""
-    return term.secret if isinstance(term := step.scope.term(source), RunningTerm) else ""
+    term = step.scope.term(source)
+    return term.secret if isinstance(term, RunningTerm) else ""
 
 
 def _secret(step: ActionStep, source: str) -> str:
@@ -244,7 +248,8 @@ def _logins(step: ActionStep) -> list[Draft]:
         entry = {key: value for key, value in names.items() if value} | {
             "password": _secret(own, login.given["password"])
         }
-        found += [] if entry in found else [entry]
+        if entry not in found:
+            found.append(entry)
     return found
 
 

@@ -58,7 +58,8 @@ class JobDraft(Mutable):
 
     def is_read_later(self, text: str) -> bool:
         """Return whether any key of a later step contains `text`, in any case."""
-        self.conversion.spend(len(written := repr([text_values(one) for one in self.later])) // 100)
+        written = repr([text_values(one) for one in self.later])
+        self.conversion.spend(len(written) // 100)
         return text.lower() in written.lower()
 
     def later_scripts(self) -> str:

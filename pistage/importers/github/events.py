@@ -175,8 +175,10 @@ def _set_inputs(inputs: MapNode, draft: Draft, contexts: WorkflowContexts, *, is
             made |= {"type": "enum", "options": options, "default": default or options[0]}
         elif kind in {"", "string", "environment", "number"}:
             is_required = not default and as_boolean(said.get("required"))
-            made |= {"required": is_alone or "manual"} if is_required else {}
-            made |= {} if is_required and is_alone else {"default": default}
+            if is_required:
+                made["required"] = is_alone or "manual"
+            if not (is_required and is_alone):
+                made["default"] = default
         else:
             raise NotConvertedError(f"the input '{shortened(name)}' has a type that is not converted")
         draft.setdefault("inputs", {})[plain] = made

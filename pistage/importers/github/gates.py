@@ -76,7 +76,7 @@ def _all_green(step: MapNode, needs: Sequence[str]) -> MapNode:
     lines = []
     for need in (one for one in needs if one not in names["allowed-failures"]):
         result = f"${{{{ needs.{need}.result }}}}"
-        good = "success" + "|skipped" * (need in names["allowed-skips"])
+        good = "success|skipped" if need in names["allowed-skips"] else "success"
         lines.append(f'case "{result}" in {good}) ;; *) echo "{need}: {result}"; exit 1 ;; esac\n')
     keys = {"name": "Check the results", **step.without("uses", "with").entries}
     return node_of(keys | {"run": "".join(lines) or "true", "working-directory": "."}, step)

@@ -205,7 +205,8 @@ def _expanded(step: ActionStep, source: str, known: Mapping[str, str]) -> str:
     """Convert a string with GitHub's expressions and the action's placeholders to shell text for double quotes."""
     words = []
     for expression, placeholder, text in re.findall(rf"({EMBEDDED})|\{{\{{([^{{}}]*)\}}\}}|([^${{]+|.)", source):
-        date = re.fullmatch(rf"date '((?:{'|'.join(_DATE_FIELDS)}|[._T-]){{1,20}})'", name := placeholder.strip())
+        name = placeholder.strip()
+        date = re.fullmatch(rf"date '((?:{'|'.join(_DATE_FIELDS)}|[._T-]){{1,20}})'", name)
         if date:
             words.append(f"$(date -u +{re.sub('|'.join(_DATE_FIELDS), lambda one: _DATE_FIELDS[one[0]], date[1])})")
         elif name and name not in known:

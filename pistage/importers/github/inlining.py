@@ -196,8 +196,9 @@ def substituted(node: Node, resolve: ReferenceResolver, *, at: SourcePosition | 
 def expression_for(text: str) -> str:
     """Return a GitHub expression with the value of `text`, a string that may contain `${{ }}`."""
     parts = EXPRESSIONS.split(text)
-    if len(parts) == 3 and not parts[0] + parts[2]:
-        return source if re.fullmatch(r"[\w.*-]+", source := parts[1].strip()) else f"({source})"
+    if len(parts) == 3 and not parts[0] + parts[2]:  # the text is exactly one expression
+        source = parts[1].strip()
+        return source if re.fullmatch(r"[\w.*-]+", source) else f"({source})"
     arguments = parts[1::2]
     if arguments:
         parts = [f"{{{at // 2}}}" if at % 2 else re.sub(r"[{}]", r"\g<0>\g<0>", one) for at, one in enumerate(parts)]

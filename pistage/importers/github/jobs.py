@@ -119,7 +119,8 @@ class WorkflowJobs(Mutable):
 
     def add_gate(self, name: str, keys: Draft) -> str:
         """Add a task that does no work, but decides whether others run. Return its name."""
-        self.tasks[name := self._unique(name)] = _GATE | keys
+        name = self._unique(name)
+        self.tasks[name] = _GATE | keys
         return name
 
     def _unique(self, name: str) -> str:
@@ -215,7 +216,8 @@ class WorkflowJobs(Mutable):
             return dropped_job(replace(condition, exact="false"))
         if call.task["files"] and len(call.draft["tasks"]) > 1:
             self.conversion.change(at, f"'{shortened(name)}': all called tasks get the artifacts, in _downloads/")
-        self.tasks[name], self.conversion.called[name] = _waiting(call.task, condition), (call.draft, call.conversion)
+        self.tasks[name] = _waiting(call.task, condition)
+        self.conversion.called[name] = (call.draft, call.conversion)
         self.uploads += uploads_of(name, call, is_matrix=is_matrix)
         if all(both(job.condition.if_green) != "true" for job in call.jobs.values()):  # all of them may be skipped
             condition = replace(condition, if_green=(*condition.if_green, f"{task_reference(name)}.state != 'skipped'"))
@@ -252,7 +254,8 @@ class WorkflowJobs(Mutable):
         if not runners:
             self.conversion.has_idle_jobs = True
             return {}
-        contexts.legs, contexts.positions = [contexts.legs[job] for job in runners], list(runners)
+        contexts.legs = [contexts.legs[job] for job in runners]
+        contexts.positions = list(runners)
         scope = replace(scope, rows=MatrixRows([row_of(leg) for leg in contexts.legs]), jobs=range(len(runners)))
         job = JobDraft(
             name=name,
@@ -265,7 +268,9 @@ class WorkflowJobs(Mutable):
             defaults=dict(self.defaults),
             is_needed=name in self.needed,
         )
-        task["needs"], task["steps"], task["matrix"] = [], [], scope.rows.written()
+        task["needs"] = []
+        task["steps"] = []
+        task["matrix"] = scope.rows.written()
         self.conversion.apply(node, _rules_for(job, node, strategy), task, {})
         if (outputs := _constant_outputs(job, node, condition)) is not None:
             self.conversion.drop(node, f"the job '{shortened(name)}': none of its steps remains after conversion")
@@ -545,7 +550,8 @@ def _add_outputs(job: JobDraft, node: MapNode) -> None:
                 term = replace(term, word=f"$(shopt -s nocasematch; {term.test} && echo true || echo false)")
             words[_plain(name)] = scope.word(term)
     lines = (f'printf \'%s\\n\' "{word}" >"$PISTAGE_OUTPUTS/{name}"\n' for name, word in words.items())
-    job.task["steps"] += [scope.step | {"run": escaped("".join(lines))}] if words else []
+    if words:
+        job.task["steps"].append(scope.step | {"run": escaped("".join(lines))})
     job.task["outputs"] = {name: {"default": ""} for name in words}
 
 

@@ -51,8 +51,12 @@ def _with_new_paths(pattern: str, conversion: Conversion) -> list[str]:
         return [pattern]
     name = re.sub("[.]yml$", ".yaml", found["name"] or "**")
     is_called = "workflow_call" in (conversion.read(pattern.removeprefix("!")) or "")
-    names = [name, *[f"{CALLED}/{name.rpartition('.')[0]}{end}.yaml" for end in ("", "-[0-9]*")] * is_called]
-    names += [f"{CALLED}/{name}"] * ("*" in name and "**" not in name)
+    names = [name]
+    if is_called:
+        stem = name.rpartition(".")[0]
+        names += [f"{CALLED}/{stem}.yaml", f"{CALLED}/{stem}-[0-9]*.yaml"]
+    if "*" in name and "**" not in name:
+        names.append(f"{CALLED}/{name}")
     return [pattern, *(f"{found['sign']}.pistage/{one}" for one in names)]
 
 

@@ -134,7 +134,8 @@ def manifest_with(libraries: str, languages: list[str], directories: list[str], 
     names = [name for language in languages for name in MANIFESTS.get(language, "").split()]
     files = [posixpath.normpath(posixpath.join(directory, name)) for directory in directories for name in names]
     for file in files:
-        conversion.spend(1 + len(text := conversion.read(file) or "") // 500)
+        text = conversion.read(file) or ""
+        conversion.spend(1 + len(text) // 500)
         if library := re.search(rf"(?i)({libraries})(?!.*// indirect)", text):
             return f"{file} names {library[1]}"
         if file.endswith("pom.xml") or "settings.gradle" in file:

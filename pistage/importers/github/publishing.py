@@ -51,7 +51,8 @@ def _dispatch(step: ActionStep) -> str:
 
 def _pages(step: ActionStep) -> str:
     """Convert the action that replaces the files of a branch with a site."""
-    if (token := next(filter(step.given.get, ("github_token", "personal_token")), None)) is None:
+    token = next((key for key in ("github_token", "personal_token") if step.given.get(key)), None)
+    if token is None:
         raise NotConvertedError("it is converted only with 'github_token' or 'personal_token'")
     step.ignore("user_name user_email commit_message full_commit_message", "the commit names the actor and its source")
     step.ignore("force_orphan", "the branch keeps its history")

@@ -48,7 +48,8 @@ class JobCondition(Frozen):
         if self.keyword != "success":
             condition = self.exact if self.keyword == "always" else self.if_failed
             return self.keyword if condition == "true" else [self.keyword, condition]
-        return {"true": None, "false": False}.get(condition := both(self.if_green), condition)
+        condition = both(self.if_green)
+        return {"true": None, "false": False}.get(condition, condition)
 
 
 class ConvertedJob(Frozen):
@@ -69,7 +70,8 @@ def condition_of(
     caller: JobCondition,
 ) -> JobCondition:
     """Convert `source`, the `if` of a job. `earlier` holds its direct and indirect dependencies."""
-    tree, has_status = _tree_of(source), has_status_function(source)
+    tree = _tree_of(source)
+    has_status = has_status_function(source)
     green = _context_of(needs, scope, is_green=True)
     exact = _context_of(needs, scope, is_green=False)
 

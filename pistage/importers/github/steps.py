@@ -70,7 +70,8 @@ def _add_step(job: JobDraft, node: Node) -> None:
             job.conversion.drop(node, "a problem matcher: it only marks lines of the log")
             return
         as_mapping(step, *_KEYS, *(("uses", "with") if action else ("run", "shell", "working-directory")))
-        job.task["steps"] += (made := _steps_for(job, step))
+        made = _steps_for(job, step)
+        job.task["steps"] += made
         if name := as_text(step.get("id")).lower():
             job.contexts.steps[name] = not action or any("GITHUB_ACTION" in one.get("env", ()) for one in made)
         if "GITHUB_ENV" in (script := as_text(step.get("run"))):
@@ -118,11 +119,17 @@ def condition_in(node: Node | None, scope: ExpressionScope) -> tuple[str, Term]:
     term = scope.evaluate(tree)
     if node is None or not _OF_STATES.search(re.sub("'[^']*'", "", source)):
         return "success", term
-    terms = [term, *(replace(scope, outcome=one).evaluate(tree) for one in ("failure", "cancelled"))]
+    after_failure, after_cancel = (replace(scope, outcome=one).evaluate(tree) for one in ("failure", "cancelled"))
+    terms = [term, after_failure, after_cancel]
     passed, failed, cancelled = (
         one.test if isinstance(one, RunningTerm) else scope.planned(one).truth for one in terms
     )
-    state = "success" if failed == "false" else "always" if passed == failed else "failure"
+    if failed == "false":
+        state = "success"
+    elif passed == failed:
+        state = "always"
+    else:
+        state = "failure"
     if state == "failure" and passed != "false":
         raise NotConvertedError("the condition differs after a failure: write two steps, one with when: failure")
     if state == "success" and cancelled != "false":
@@ -130,7 +137,7 @@ def condition_in(node: Node | None, scope: ExpressionScope) -> tuple[str, Term]:
     if cancelled != (passed if state == "always" else "false"):
         does = "also runs" if state == "always" else "does not run"
         scope.conversion.change(node, f"'{shortened(source)}' became '{state}', which {does} after a cancellation")
-    return state, terms[state == "failure"]
+    return state, after_failure if state == "failure" else term
 
 
 def minutes_in(node: Node | None, scope: ExpressionScope) -> str | None:
@@ -249,7 +256,8 @@ def _name_of(node: MapNode, scope: ExpressionScope) -> str | None:
 
 
 def _action_of(job: JobDraft, node: MapNode, scope: ExpressionScope, state: str, *, truth: str) -> ActionStep:
-    name, _, version = (uses := as_text(node.get("uses"))).partition("@")
+    uses = as_text(node.get("uses"))
+    name, _, version = uses.partition("@")
     if name.lower() not in ACTIONS:
         raise NotConvertedError(f"actions are not run: {hint_for_action(uses) or 'write its commands as run'}")
     given = inputs_of(as_mapping(node.get("with")))

@@ -105,7 +105,8 @@ def _simple(token: str, tokens: list[str]) -> Tree:
     arguments: list[Tree] = []
     while tokens[-1] != ")":
         _expect(tokens, "," if arguments else "(")
-        arguments += [] if tokens[-1] == ")" else [_binary(tokens, 0)]
+        if tokens[-1] != ")":
+            arguments.append(_binary(tokens, 0))
     tokens.pop()
     return (f"{token.lower()}()", *arguments)
 

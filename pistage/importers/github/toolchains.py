@@ -82,7 +82,8 @@ def finish_task(job: JobDraft, runners: list[str], node: MapNode) -> None:
     _choose_image(job, runners, at)
     remove_contexts(task["steps"])
     lines = _preparation(job, at)
-    first += [{"name": "Prepare the task", "run": escaped("\n".join(lines))}] if lines else []
+    if lines:
+        first.append({"name": "Prepare the task", "run": escaped("\n".join(lines))})
     image = job.scope.rows.template(job.images)
     task["steps"][:0] = first
     if not task["steps"] or not all(one.keys() & {"build", "dep"} for one in task["steps"]):

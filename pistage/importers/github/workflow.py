@@ -59,7 +59,9 @@ def _converted(root: MapNode, conversion: Conversion, call: WorkflowCall | None)
     if call and call.permissions and not root.get("permissions"):
         shared = replace(shared, entries=shared.entries | {"permissions": call.permissions})
     made = WorkflowJobs(conversion=conversion, contexts=contexts, defaults={}, convert_called=_converted, call=call)
-    made.workflow, made.taken, made.uploads = shared, set(jobs.entries), call.uploads if call else []
+    made.workflow = shared
+    made.taken = set(jobs.entries)
+    made.uploads = call.uploads if call else []
 
     def set_name(node: Node) -> None:
         draft["name"] = shortened(as_text(node), 100)
@@ -109,9 +111,9 @@ def ported_workflow(root: MapNode, report: DocumentReport) -> Node:
 
 def _start_of(events: frozenset[str], contexts: WorkflowContexts, jobs: WorkflowJobs) -> JobCondition:
     """Return the condition of all jobs, for the events that start fewer runs than their equivalents do."""
-    only = (f".git.event != 'pull_request' or {IS_QUEUED}",) * (
-        events & {"merge_group", "pull_request"} == {"merge_group"}
-    )
+    only: tuple[str, ...] = ()
+    if "merge_group" in events and "pull_request" not in events:
+        only = (f".git.event != 'pull_request' or {IS_QUEUED}",)
     start = JobCondition(events=events or frozenset({"push"}), if_green=only, exact=both(only))
     if "github.event.release" not in contexts.values:
         return start

@@ -28,9 +28,11 @@ def read_gitlab(text: str, conversion: Conversion, at: Node | None = None) -> Ma
                 raise fault
     except UnreadableError as error:
         raise NotConvertedError(f"line {error.at.line}: {error.message}") from None
-    first, second, *_ = *roots, None, None
-    root = as_mapping(first)
-    return _merged(root, as_mapping(second), conversion) if root.entries.keys() == {"spec"} else root
+    root = as_mapping(roots[0] if roots else None)
+    if root.entries.keys() != {"spec"}:
+        return root
+    # The first document is only a header, and the pipeline is the second.
+    return _merged(root, as_mapping(roots[1] if len(roots) > 1 else None), conversion)
 
 
 def whole_document(root: MapNode, conversion: Conversion, draft: Draft) -> MapNode:

@@ -230,7 +230,8 @@ def _set_matrix(job: GitLabJob) -> None:
     if (node := job.node.get("parallel")) is None:
         return
     rows: list[dict[str, str]] = []
-    for item in as_items(as_mapping(node, "matrix").get("matrix")) if isinstance(node, MapNode) else ():
+    items = as_items(as_mapping(node, "matrix").get("matrix")) if isinstance(node, MapNode) else ()
+    for item in items:
         lists = {name: as_texts(values) for name, values in as_mapping(item).entries.items()}
         job.variables.conversion.spend(prod(map(len, lists.values())) * 20)
         rows += (dict(zip(lists, values, strict=True)) for values in product(*lists.values()))

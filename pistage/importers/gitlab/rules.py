@@ -174,7 +174,8 @@ class JobVariables(Frozen):
     def _any(self, tokens: list[str]) -> str:
         ways = [[self._test(tokens)]]
         while tokens[-1] in {"&&", "||"}:
-            ways += [[]] if tokens.pop() == "||" else []
+            if tokens.pop() == "||":
+                ways.append([])
             ways[-1].append(self._test(tokens))
         return either(map(both, ways))
 
@@ -411,8 +412,11 @@ def matching(expression: str, pattern: str) -> str:
         subject = f"({subject} | lower)"
     group = re.fullmatch(r"(\^?)\((?:\?:)?([^()]*)\)(\$?)", source)
     ways = []
-    for way in [f"{group[1]}{one}{group[3]}" for one in group[2].split("|")] if group else source.split("|"):
-        start, end = way.startswith("^") and not way.startswith("^.*"), way.endswith("$") and not way.endswith(".*$")
+    # `^(a|b)$` has the alternatives `^a$` and `^b$`.
+    alternatives = [f"{group[1]}{one}{group[3]}" for one in group[2].split("|")] if group else source.split("|")
+    for way in alternatives:
+        start = way.startswith("^") and not way.startswith("^.*")
+        end = way.endswith("$") and not way.endswith(".*$")
         text = way.removeprefix("^").removeprefix(".*").removesuffix("$").removesuffix(".*")
         if not text or not _PLAIN.fullmatch(text):
             try:

@@ -27,7 +27,7 @@ def share_repeated(draft: Draft) -> None:
     steps = [step for task in tasks for step in task["steps"]]
     scripts = [step for step in steps if isinstance(step.get("run"), dict)]
     for step in scripts:
-        step["run"] = {name: escaped(text + "\n" * ("\n" in text)) for name, text in step["run"].items()}
+        step["run"] = {name: escaped(f"{text}\n" if "\n" in text else text) for name, text in step["run"].items()}
     for key in ("variables", "before_script", "script", "after_script"):
         _anchor(draft, [step["run"] for step in scripts], key)
     for step in scripts:

@@ -24,7 +24,7 @@ _COLUMNS: Final[dict[str, stdio.Cell]] = {
     "ADDRESS": lambda row: row["address"] or "-",
     "PROJECT": lambda row: row["project"] or "-",
     "ACTION": lambda row: row["action"],
-    "OUTCOME": lambda row: row["outcome"] + f" {row['count']} times" * (row["count"] > 1),
+    "OUTCOME": lambda row: f"{row['outcome']} {row['count']} times" if row["count"] > 1 else row["outcome"],
     "DETAILS": lambda row: " ".join([row["target"], *_details_of(row)]),
 }
 

@@ -182,7 +182,8 @@ def _password(prompt: str) -> str:
 
 def _tell_of(login: SavedLogin, made: TerminalToken) -> None:
     scope = f"project {made['project']}" if made["project"] else "all your projects"
-    until = f", until {ends[:10]}" if (ends := made["expires_at"]) else ""
+    expires_at = made["expires_at"]
+    until = f", until {expires_at[:10]}" if expires_at else ""
     stdio.print_message(f"logged in to {', '.join(login.servers)} as {login.user}, for {scope}{until}")
     usual = options.load_client(None, {})
     if login_for(usual.settings.server, [login]) is None or not usual.settings.server:

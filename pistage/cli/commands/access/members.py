@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -58,11 +58,20 @@ def list_members(*, fmt: str, config: Config[ClientConfig]) -> None:
     columns: dict[str, stdio.Cell] = {
         "MEMBER": lambda one: str(one["name"]),
         "KIND": lambda one: str(one["kind"]),
-        "ROLE": lambda one: f"{one['role']}{', from a group' * one['is_by_group']}{', operator' * one['is_operator']}",
+        "ROLE": _role_of,
     }
     stdio.print_items(
         call_with_accounts(config, lambda client: all_items(client.fetch_members)), columns, fmt=fmt, name="name"
     )
+
+
+def _role_of(member: Any) -> str:
+    role = str(member["role"])
+    if member["is_by_group"]:
+        role += ", from a group"
+    if member["is_operator"]:
+        role += ", operator"
+    return role
 
 
 @member_verb.command(

@@ -347,7 +347,7 @@ def _state(agent: Any) -> str:
 
 
 def _tasks(count: int) -> str:
-    return f"{count} task{'s' * (count != 1)}"
+    return f"{count} task{'' if count == 1 else 's'}"
 
 
 def _of(agent: Any, key: str, text: Any = str) -> str:

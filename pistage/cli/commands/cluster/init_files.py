@@ -61,7 +61,8 @@ def master_url(text: str, default_port: int = DEFAULT_PORT) -> str:
     text = text.strip()
     parts = urlsplit(text if "://" in text else f"//{text}")
     try:
-        host, port = parts.hostname, parts.port or default_port
+        host = parts.hostname
+        port = parts.port or default_port
     except ValueError:
         host = None
     if not host or parts.scheme not in {"", "http", "https"} or parts.path not in {"", "/"}:

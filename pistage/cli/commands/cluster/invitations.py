@@ -49,7 +49,10 @@ async def list_invitations(client: Client, *, with_ended: bool, fmt: str) -> Non
 async def revoke_invitation(client: Client, *, invitation_id: str, with_agents: bool, fmt: str = "table") -> None:
     answer = await client.revoke_invitation(invitation_id, with_agents=with_agents)
     count = len(answer["revoked"])
-    agents = f"{count} agent{'s' * (count != 1)} revoked" if with_agents else "agents that joined with it keep working"
+    if with_agents:
+        agents = "1 agent revoked" if count == 1 else f"{count} agents revoked"
+    else:
+        agents = "agents that joined with it keep working"
     stdio.print_message(f"{invitation_id}: revoked; {agents}")
     stdio.print_result(answer, fmt=fmt)
 
@@ -59,9 +62,14 @@ def _until(invitation: Any) -> str:
         return "ended"
     if token_id := invitation.get("ends_with_token"):
         return f"{invitation['expires_at']}, or token {token_id} ends"
-    return f"{invitation['expires_at']}{', or its session ends' * invitation['ends_with_session']}"
+    if invitation["ends_with_session"]:
+        return f"{invitation['expires_at']}, or its session ends"
+    return str(invitation["expires_at"])
 
 
 def _joined(invitation: Any) -> str:
     names = [agent["name"] for agent in invitation["joined"]]
-    return ",".join(names[:_NAMED_MAX]) + f" and {len(names) - _NAMED_MAX} more" * (len(names) > _NAMED_MAX) or "-"
+    shown = ",".join(names[:_NAMED_MAX])
+    if len(names) > _NAMED_MAX:
+        return f"{shown} and {len(names) - _NAMED_MAX} more"
+    return shown or "-"

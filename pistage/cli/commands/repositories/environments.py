@@ -43,16 +43,23 @@ async def list_environments(client: Client, *, fmt: str) -> None:
         return lambda one: cell(one["current"]) if one["current"] else "-"
 
     columns: dict[str, stdio.Cell] = {
-        "ENVIRONMENT": lambda one: (
-            one["name"]
-            + (" (frozen)" if one.get("freeze") else " (paused)" * bool(one.get("pauses")))
-            + " (retired)" * one.get("is_retired", False)
-        ),
+        "ENVIRONMENT": _name_with_marks,
         "REPOSITORY": lambda one: one.get("scope") or "(shared)",
         **{heading: of_current(cell) for heading, cell in _columns().items()},
         "WAITING": lambda one: str(one["waiting"]),
     }
     stdio.print_items(await all_items(client.fetch_environments), columns, fmt=fmt, name="name")
+
+
+def _name_with_marks(environment: Any) -> str:
+    name = str(environment["name"])
+    if environment.get("freeze"):
+        name += " (frozen)"
+    elif environment.get("pauses"):
+        name += " (paused)"
+    if environment.get("is_retired"):
+        name += " (retired)"
+    return name
 
 
 @environment_verb.command("show", help="Show an environment: its rule, its current deployment and its history.")
@@ -104,7 +111,7 @@ def _run_of(deployment: Any) -> str:
 
 def _state_of(one: Any) -> str:
     is_untested = one["state"] == "succeeded" and not (one.get("is_good", True) or one["is_retirement"])
-    return f"{one['state']}{' (tests not passed)' * is_untested}"
+    return f"{one['state']} (tests not passed)" if is_untested else str(one["state"])
 
 
 def _remaining_pauses(shown: Any) -> str:
@@ -119,8 +126,9 @@ def _rule_line(shown: Any) -> str:
     text = "no rule; once a default branch has deployed here, only that branch and its tags may deploy"
     if shown["rule"] is not None:
         text = f"only {EnvironmentRule(**shown['rule']).text} may deploy".replace("only any", "any")
-    approvers = " or ".join(shown.get("approved_by", ()))
-    return terminal.one_line(f"{shown['name']}: {text}{approvers and f', if approved by {approvers}'}")
+    if approvers := " or ".join(shown.get("approved_by", ())):
+        text += f", if approved by {approvers}"
+    return terminal.one_line(f"{shown['name']}: {text}")
 
 
 @environment_verb.command(
@@ -155,7 +163,8 @@ async def set_environment(
     client: Client, *, name: str, is_cleared: bool, fmt: str, is_shared: bool | None = None, **rule: Any
 ) -> None:
     if is_cleared and len(rule["repositories"]) == 1:
-        [repository], rule["repositories"] = rule["repositories"], ()
+        [repository] = rule["repositories"]
+        rule["repositories"] = ()
     else:
         repository = ""
     if is_cleared == any(rule.values()):

@@ -37,7 +37,8 @@ async def list_forges(client: Client, *, fmt: str) -> None:
         "OWNER": lambda one: str(one["owner"]),
         "EXPIRES": _first_expiry,
     }
-    stdio.print_items(forges := await all_items(client.fetch_forges), columns, fmt=fmt, name="name")
+    forges = await all_items(client.fetch_forges)
+    stdio.print_items(forges, columns, fmt=fmt, name="name")
     for followed in (f"{forge['name']}/{one}" for forge in forges for one in forge.get("followed", ())):
         stdio.print_message(f"following {followed}")
     for warning in (one for forge in forges for one in forge.get("warnings", ())):

@@ -33,13 +33,16 @@ async def add_matching(client: Client, body: Mapping[str, Any], *, follows: bool
     failed = list[str]()
     for number, one in enumerate(found, 1):  # one at a time, as GitHub asks of requests that create something
         try:
-            added.append(result := await _add(client, one, body))
-            outcome, notes = "added" if result["is_new"] else "updated", _notes_of(result)
+            result = await _add(client, one, body)
+            added.append(result)
+            outcome = "added" if result["is_new"] else "updated"
+            notes = _notes_of(result)
         except PistageError as error:
             if error.code in {Code.UNAVAILABLE, Code.UNAUTHENTICATED}:  # the cluster's errors, not the provider's
                 raise
             failed.append(one["path"])
-            outcome, notes = "failed", [error.message, error.hint or ""]
+            outcome = "failed"
+            notes = [error.message, error.hint or ""]
         stdio.print_message(terminal.one_line(f"[{number}/{len(found)}] {one['path']}: {outcome}"))
         for note in filter(None, notes):
             stdio.print_message(f"  {terminal.one_line(note)}", fg="yellow")

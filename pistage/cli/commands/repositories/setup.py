@@ -232,7 +232,8 @@ def _say_files(added: AddedRepository) -> None:
 @connected()
 async def renew_branch(client: Client, *, name: str, branch: str, fmt: str = "table") -> None:
     await client.renew_branch(name, branch)
-    stdio.print_message(terminal.one_line(f"{name}: renewed{branch and f' branch {branch}'}"))
+    renewed = f"renewed branch {branch}" if branch else "renewed"
+    stdio.print_message(terminal.one_line(f"{name}: {renewed}"))
     stdio.print_result({"repository": name, "branch": branch}, fmt=fmt)
 
 

@@ -95,7 +95,8 @@ def _described(repository: Mapping[str, Any], server: str) -> Iterator[str]:
             yield f"  untrusted {kind}: {line(', '.join(marked))}"
     if written := repository.get("token_write"):
         refs = refs_text(repository.get("token_branches", ()), repository.get("token_tags", ()))
-        yield f"  provider tokens may write: {line(', '.join(written))}{refs and ' on '}{line(refs)}"
+        on_refs = f" on {line(refs)}" if refs else ""
+        yield f"  provider tokens may write: {line(', '.join(written))}{on_refs}"
     yield from (f"  {text}" for key, text in _FLAGS.items() if repository.get(key))
     yield f"  owner    {line(repository['owner'])}"
 

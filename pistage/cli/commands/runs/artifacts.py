@@ -163,7 +163,8 @@ def _subdirectories(artifacts: list[dict[str, Any]]) -> list[str]:
         place = first = f"{_directory(one['task'])}/{_directory(one['name'])}"
         number = 1
         while (key := place if IS_LINUX else place.casefold()) in places:
-            place = f"{first}~{(number := number + 1)}"
+            number += 1
+            place = f"{first}~{number}"
         places[key] = place
     return list(places.values()) if len(places) > 1 else [""]
 
@@ -175,4 +176,4 @@ def _directory(name: str) -> str:
 
 
 def _files(number: int) -> str:
-    return f"{number:,} file{'s' * (number != 1)}"
+    return f"{number:,} file{'' if number == 1 else 's'}"

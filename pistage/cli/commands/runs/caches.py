@@ -73,7 +73,7 @@ def remove_caches(
 ) -> None:
     ref = _ref_in(**named)
     count = call_cluster(config, lambda client: client.remove_caches(pipeline, key=key, ref=ref))
-    stdio.print_message(f"{pipeline}: {count:,} cache{'s' * (count != 1)} removed")
+    stdio.print_message(f"{pipeline}: {count:,} cache{'' if count == 1 else 's'} removed")
     stdio.print_result({"count": count}, fmt=fmt)
 
 
@@ -89,7 +89,8 @@ def _user(cache: dict[str, Any]) -> str:
     if cache.get("is_apart") and not cache["is_untrusted"]:
         return f"some tasks on {ref_text(cache['ref'])}" if cache.get("ref") else "some tasks"
     if cache.get("ref") and not cache["is_untrusted"]:
-        return f"{'the action on ' * cache['is_of_action']}{ref_text(cache['ref'])}"
+        ref = ref_text(cache["ref"])
+        return f"the action on {ref}" if cache["is_of_action"] else ref
     if cache["is_untrusted"]:
         return f"untrusted: {cache['stranger'] or 'any'}"
     return "the action" if cache["is_of_action"] else "every run"

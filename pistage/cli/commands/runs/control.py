@@ -214,7 +214,8 @@ def _columns_of(runs: Sequence[Any], *, is_wide: bool) -> dict[str, stdio.Cell]:
             "OWNER": _owner_of,
             "ID": lambda run: str(run["id"]),
         }
-    columns |= {"TITLE": caption} if has_captions else {}
+    if has_captions:
+        columns["TITLE"] = caption
     if not has_commits:
         return columns | {"REASON": _reason_of}
     if is_wide:
@@ -375,7 +376,8 @@ def _overview(tree: TaskTree) -> Iterator[tuple[str, Any]]:
 def _call_lines(call: Task, tree: TaskTree, title: str, *, is_open: bool) -> Iterator[str]:
     counts = Counter(one["state"] for one in tree.leaves(call["name"]) if one is not call)
     states = ", ".join(f"{count} {state}" for state, count in counts.most_common())
-    yield f"    calls {terminal.one_line(str(call['call']))}{states and '; tasks: '}{states}"
+    tasks = f"; tasks: {states}" if states else ""
+    yield f"    calls {terminal.one_line(str(call['call']))}{tasks}"
     if not is_open and counts.total() > _CALLED_SHOWN:
         name = terminal.one_line(f"{title}/{call['name']}")
         yield with_project(f"    to list them all: pistage show {shlex.quote(name)}")

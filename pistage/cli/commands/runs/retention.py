@@ -231,8 +231,10 @@ def _history_of(one: Retention) -> str:
 
 def _describe(said: Retention) -> str:
     told = [] if said["age_s"] is None else [f"for {_age_of(said['age_s'])}"]
-    told += [] if said["bytes_max"] is None else [f"up to {stdio.size(said['bytes_max'])}"]
-    told += [] if said["runs_max"] is None else [f"for the newest {_runs(said['runs_max'])}"]
+    if said["bytes_max"] is not None:
+        told.append(f"up to {stdio.size(said['bytes_max'])}")
+    if said["runs_max"] is not None:
+        told.append(f"for the newest {_runs(said['runs_max'])}")
     output_told = f"logs are kept {', '.join(told)}" if told else "all logs are kept"
     history = _history_of(said)
     return output_told if history == "-" else f"{output_told}; runs are kept for {history}"
@@ -249,4 +251,4 @@ def _age_of(seconds: float | None) -> str:
 
 
 def _runs(number: int) -> str:
-    return f"{number:,} run{'s' * (number != 1)}"
+    return f"{number:,} run{'' if number == 1 else 's'}"

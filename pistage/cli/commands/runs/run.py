@@ -327,15 +327,15 @@ async def _run_tree(top: Path, files: TreeFiles, more: dict[str, Any], follow: F
         files.config, needs_agent=True, may_found=True, runtime=follow.runtime, open_paths=open_paths
     ) as connection:
         require_detachable(connection, follow)
-        open_tree(
-            agent_dir := LocalDataDir(files.config.settings.data_dir).agent_dir, top
-        )  # this also settles the working tree's name, which `with_name` reads below
+        agent_dir = LocalDataDir(files.config.settings.data_dir).agent_dir
+        open_tree(agent_dir, top)  # this also settles the working tree's name, which `with_name` reads below
         bodies = {file: body_of(with_name(commit, agent_dir)) | more for file, commit in files.commits.items()}
-        for file, body in bodies.items() if len(bodies) > 1 or must_ask else ():  # check all before starting any
-            with pipeline_files.naming_file_in_errors(file):
-                planned = await connection.client.plan(body)
-            if must_ask:
-                confirm_effects(planned["plan"])
+        if len(bodies) > 1 or must_ask:  # check all before starting any
+            for file, body in bodies.items():
+                with pipeline_files.naming_file_in_errors(file):
+                    planned = await connection.client.plan(body)
+                if must_ask:
+                    confirm_effects(planned["plan"])
         for file, body in bodies.items():
             with pipeline_files.naming_file_in_errors(file):
                 run = await connection.client.submit_run(body)

@@ -111,12 +111,18 @@ def add_receiver(
     if when_named and pipelines:
         raise click.UsageError("--when-named and --pipeline cannot be used together")
     asked: dict[str, Any] = {"url": url, "headers": dict(map(_header, headers))}
-    asked |= {"allows_untrusted": True} if allows_untrusted else {}
-    asked |= {"format": chat} if chat else {}
-    asked |= {"on": list(on)} if on else {}
-    asked |= {"pipelines": list(pipelines)} if pipelines or when_named else {}
-    asked |= {"body": read_text(body_file, code=Code.USAGE)} if body_file is not None else {}
-    asked |= {"secret": read_secret(secret_file)} if secret_file is not None else {}
+    if allows_untrusted:
+        asked["allows_untrusted"] = True
+    if chat:
+        asked["format"] = chat
+    if on:
+        asked["on"] = list(on)
+    if pipelines or when_named:
+        asked["pipelines"] = list(pipelines)
+    if body_file is not None:
+        asked["body"] = read_text(body_file, code=Code.USAGE)
+    if secret_file is not None:
+        asked["secret"] = read_secret(secret_file)
     said = call_cluster(config, lambda client: client.put_receiver(name, asked), may_found=True)
     for finding in said.get("warnings") or []:
         stdio.print_message(findings.line(finding, name), fg="yellow")

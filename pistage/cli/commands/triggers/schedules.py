@@ -210,8 +210,9 @@ async def run_schedule(
 ) -> None:
     given = to_request(pipeline_files.parameters(pairs, ())) if pairs else None
     made = await client.run_schedule(name, at=at, parameters=given)
-    for finding in made.get("warnings") or [] if pairs else ():
-        stdio.print_message(findings.line(finding, name), fg="yellow")
+    if pairs:
+        for finding in made.get("warnings") or []:
+            stdio.print_message(findings.line(finding, name), fg="yellow")
     started = f"{made['name']}#{made['number']}"
     stdio.print_result(made, fmt=fmt, text=started)
     stdio.print_message(f"to follow it: pistage logs -f {shlex.quote(started)}")
@@ -250,7 +251,8 @@ def _times_of(expression: str, timezone: str, count: int) -> list[datetime]:
     from pistage.core.cron import CronError, cron_step_warnings, next_after, parse_cron, zone_named
 
     try:
-        cron, zone = parse_cron(expression), zone_named(timezone)
+        cron = parse_cron(expression)
+        zone = zone_named(timezone)
     except CronError as error:
         raise PistageError(Code.USAGE, error.message, hint=error.hint) from None
     for warning in cron_step_warnings(cron):

@@ -138,7 +138,8 @@ def add_webhook(
         body["changes"] = list(changes)
     if untrusted:
         body["untrusted"] = "all" in untrusted or _wanted("--untrusted", untrusted)
-    body |= {} if window_s is None else {"window_s": window_s}
+    if window_s is not None:
+        body["window_s"] = window_s
     if secret_file is not None:
         body["secret"] = read_secret(secret_file)
 

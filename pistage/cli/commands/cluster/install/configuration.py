@@ -72,7 +72,8 @@ def _read_key(machine: LocalMachine, options: InstallOptions) -> tuple[str, str]
         raise PistageError(Code.CONFLICT, message, hint="omit --from-dev, or move the existing installation away")
     with TemporaryDirectory() as scratch:
         if known is None:
-            make_key_file(known := Path(scratch, "key"))
+            known = Path(scratch, "key")
+            make_key_file(known)
         authority = read_authorities(known)
         return decode_text(known.read_bytes()), authority
 

@@ -90,7 +90,8 @@ async def _make_strict(client: Client) -> None:
 
 def _client_config(machine: LocalMachine) -> Config[ClientConfig]:
     """Load the machine's own file, and ignore the variables and logins that may name another cluster."""
-    config = load(ClientConfig, environ={}, file=(file := machine.config_dir / "client.yaml"))
+    file = machine.config_dir / "client.yaml"
+    config = load(ClientConfig, environ={}, file=file)
     if not config.settings.server:
         raise PistageError(Code.USAGE, f"{file} names no server", hint="remove the file, and repeat the command")
     return config

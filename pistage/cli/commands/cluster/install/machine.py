@@ -96,7 +96,8 @@ class LocalMachine:
     def write(self, file: Path, text: str, mode: int, owner: str) -> None:
         """Create a file, which appears only once it has its contents, mode and owner."""
         file.parent.mkdir(parents=True, exist_ok=True)
-        replace_file(draft := file.with_name(f"{file.name}.draft"), text, mode=0o600)
+        draft = file.with_name(f"{file.name}.draft")
+        replace_file(draft, text, mode=0o600)
         draft.chmod(mode)
         self.run("chown", owner, draft)
         draft.replace(file)

@@ -51,8 +51,13 @@ async def run_git_in_tree(
 
     See `run_git` for the result and the errors.
     """
-    own = {name: value for name, value in os.environ.items() if name[:4] != "GIT_" or name.startswith(_CONFIGURING)}
+    own = {name: value for name, value in os.environ.items() if _is_inherited(name)}
     every = _SETTINGS | dict(settings or {})
     return await run_git(
         top, *words, settings=every, variables=variables, personal=own, stdin=stdin, timeout_s=timeout_s
     )
+
+
+def _is_inherited(variable: str) -> bool:
+    """Return whether Git gets this variable. Of its own variables, it gets only those that configure it."""
+    return not variable.startswith("GIT_") or variable.startswith(_CONFIGURING)

@@ -301,6 +301,7 @@ def has_word(script: str, names: str) -> bool:
 def local_commands(script: str) -> str:
     """Return a shell script without its comments, and without the arguments that start no program on this machine."""
     script = re.sub(r"(?m)^[ \t]*#.*", "", script).replace("\\\n", " ")
+    # A here-document for `ssh` runs on the other machine.
     script = re.sub(r"""(?ms)\bssh [^\n<]{0,500}<<-? *["'\\]?(\w+).*?(?:^[ \t]*\1$|\Z)""", "ssh", script)
     return _INERT.sub(r"\1 ", script)
 

@@ -96,6 +96,7 @@ _DECLARATIONS: Final = {
 }
 #: Bundler and rustup insist on the patch release that a project names.
 _KEEPS_PATCH: Final = frozenset({"ruby", "rust"})
+#: A constraint such as `>=3.9` or `v20.x`. The groups are its operator, its numbers and its wildcards.
 _CONSTRAINT: Final = re.compile(r"([<>=~^!]{0,2}) ?(?:v|ruby-)?(\d{1,4}(?:\.\d{1,4}){0,2})((?:\.[xX*]){0,2})", re.ASCII)
 _RANGE: Final = re.compile(rf"(?:{_CONSTRAINT.pattern}(?:[ ,]+|\Z)){{1,10}}", re.ASCII)
 _RANGE_CHARS_MAX: Final = 200

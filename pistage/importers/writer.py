@@ -18,6 +18,7 @@ _ORDER: Final = """name description todo # on schedule inputs dep call with conc
     timeout retry services workdir env secrets provider_token files cache build run steps x- tasks outputs artifacts
     reports""".split()  # noqa: SIM905 - as a list it would fill a screen
 _WIDTH: Final = 100
+#: A string that may need no quotes: it starts like a word or a path, and does not end with a space or a colon.
 _PLAIN: Final = re.compile(r"(?:[^\W\d]|[./]\w|\./|~/)[^\n]*(?<![\s:])")
 _OF_OLD_YAML: Final = re.compile(r"y|n|yes|no|on|off", re.IGNORECASE)  # editors treat these as booleans
 

@@ -31,7 +31,9 @@ class Example:
         self.name = Path(file).stem
         found = _ABOUT.match(text)
         assert found is not None, "an example has no description"
-        self.about = " ".join((found[1] or found[2]).replace("\n# ", " ").split()).partition(". ")[0].rstrip(".")
+        description = (found[1] or found[2]).replace("\n# ", " ")
+        first_sentence = " ".join(description.split()).partition(". ")[0]
+        self.about = first_sentence.rstrip(".")
 
 
 @cache

@@ -14,6 +14,7 @@ from pistage.importers.declared_versions import DEFAULT_VERSIONS, version_of
 
 _REPORT: Final = "junit: junit.xml"
 _PYTEST: Final = "python -m pytest --junitxml=junit.xml"
+#: The key `commands` in the section `[testenv]` of tox.ini.
 _TOX_COMMANDS: Final = re.compile(r"(?m)^\[testenv\].*\n(?:(?!\[).*\n)*?commands *=")
 _PYTEST_DJANGO: Final = re.compile(r"pytest[-_]django|DJANGO_SETTINGS_MODULE|--ds\b")
 _YARN_CACHES: Final = "~/.cache/yarn, /usr/local/share/.cache/yarn, ~/.yarn/berry/cache"

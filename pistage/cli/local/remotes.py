@@ -74,7 +74,12 @@ def remote_of(remotes: Remotes, repository: RepositoryState) -> str:
 def _names_with(
     matches: Callable[[str, RepositoryState], bool], remotes: Remotes, repository: RepositoryState
 ) -> list[str]:
-    return [name for name, addresses in remotes.items() if any(matches(one, repository) for one in addresses)]
+    """Return the names of the remotes that have an address which `matches` the repository."""
+    names = []
+    for name, addresses in remotes.items():
+        if any(matches(address, repository) for address in addresses):
+            names.append(name)
+    return names
 
 
 def _is_alias_of(address: str, repository: RepositoryState) -> bool:

@@ -11,7 +11,9 @@ from typing import Final
 
 from pistage.agent.logs.masked_log import masked
 
+#: A placeholder in a format string, with its key if it has one, as in `run=%s`.
 _PLACEHOLDER: Final = re.compile(r"(?:(?<!\S)(\w+)=)?(%[-+#\d.]*[a-zA-Z])")
+#: The pairs that start a message, as in `run=7 task=build: started`.
 _LEADING_PAIRS: Final = re.compile(r"(?:[a-z_]+=[\w.-]+(?::? |$))+")
 
 
@@ -35,7 +37,8 @@ class JsonFormatter(logging.Formatter):
             entry["traceback"] = traceback
         for key, value in _fields_of(record):
             # A secret can span several arguments, so add a field only if its value also appears in the masked message.
-            if f"{key}={(shown := masked(value))}" in message:
+            shown = masked(value)
+            if f"{key}={shown}" in message:
                 entry.setdefault(key, shown)
         # Strict parsers reject the lone surrogates that represent undecodable bytes.
         return json.dumps({key: text.encode(errors="backslashreplace").decode() for key, text in entry.items()})

@@ -24,7 +24,9 @@ if TYPE_CHECKING:
 TAIL_LINES: Final = 200
 LABEL_CHARS_MAX: Final = 32
 _CLEANING_NAMED_MAX: Final = 5
+#: In a line of shell code: an escaped character, a complete quoted string or a comment.
 _QUOTED: Final = re.compile(r"""\\.|'[^']*'|"(?:[^"\\]|\\.)*"|\s#.*""")
+#: Shows that a line without `_QUOTED` parts continues: an open quote, a here-document, or a last word such as `&&`.
 _OPENS: Final = re.compile(r"""['"]|<<|(?:[\\({|]|&&|; *(?:do|then))$""")
 #: Shown at the first retry of a task with the default limit, which its file may also have set explicitly.
 RETRIES: Final = "a failed task is retried once; set `retry: 0` to turn this off"

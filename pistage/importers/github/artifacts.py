@@ -44,7 +44,8 @@ def _upload(step: ActionStep) -> str:
     paths = _workspace_paths(step, lines)
     is_inexact = is_of_matrix or not step.is_unconditional or "*" in written
     is_inexact |= isinstance(step.at, MapNode) and "continue-on-error" in step.at.entries
-    is_copy = paths is None or (is_inexact and job.is_needed) or step.is_tested_by_script
+    is_inexact_for_later_jobs = is_inexact and job.is_needed
+    is_copy = paths is None or is_inexact_for_later_jobs or step.is_tested_by_script
     script = _copy_script(step, lines) if is_copy else ""
     kept = job.task.setdefault("artifacts", {})
     name = re.sub(r"[\W_]+", "-", written, flags=re.ASCII).strip("-")[:100] or "artifact"

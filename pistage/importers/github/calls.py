@@ -35,6 +35,7 @@ from pistage.value import Mutable, field, replace
 #: The prefix with which a called workflow names the jobs of its caller. No job's name has a dot.
 OUTER: Final = "caller."
 _RESERVED: Final = r"^(?=\d|(?:git|matrix|needs|schedule|vars)$)"
+#: `.needs.TASK.outputs.NAME`. The task and the name may each be written as `['…']` instead.
 _OUTPUT: Final = re.compile(r"\.needs(?:\.(\w+)|\['([\w-]+)'\])\.outputs(?:\.(\w+)|\['([\w/-]+)'\])")
 
 
@@ -185,10 +186,9 @@ def _with_secrets(root: MapNode, job: MapNode) -> MapNode:
     secrets = {name.lower(): as_text(one) for name, one in as_mapping(job.get("secrets")).entries.items()}
     if re.search(r"(?i)\b(?:needs|inputs|matrix|strategy) *[.\[]", " ".join(secrets.values())):
         raise NotConvertedError("its 'secrets' depend on values that the called file cannot read: name each secret")
-
-    if re.search(
-        r"(?i)\bsecrets\[(?! *'[\w-]+' *\])|tojson\( *secrets *\)", repr(text_values(root)).replace("\\'", "'")
-    ):
+    source = repr(text_values(root)).replace("\\'", "'")
+    # Look for `secrets[…]` with anything but a literal name, and for `toJSON(secrets)`.
+    if re.search(r"(?i)\bsecrets\[(?! *'[\w-]+' *\])|tojson\( *secrets *\)", source):
         raise NotConvertedError("the called workflow computes the name of a secret: write secrets: inherit")
 
     def resolve(reference: str) -> str | None:

@@ -125,7 +125,11 @@ _DIFFERENCES: Final = {
 #: behaves the same. `_OPTIONS` allows several words.
 WORD: Final = re.compile(r"[\w./:@+,-]*")
 _OPTIONS: Final = re.compile(r"(?:-[\w./:@+,= -]*)?")
+#: The tokens that change the quoting in a shell script, and NUL, which stands for an expression. For the start of a
+#: here-document, group 1 is the quote around its delimiter, and group 2 is the delimiter.
 _OF_SHELL: Final = re.compile(r"""\\[^\0]|<<<|<<-?[ \t]*(['"\\]?)([\w-]+)['"]?|\$?['(]|(?<!\S)#|["`)\n\0]""", re.DOTALL)
+#: Matches the text before the name of a command.
+_BEFORE_COMMAND: Final = re.compile(r"(?:^|[;&|(]|(?<!\\)\n)[ \t]*\Z")
 
 
 class WorkflowContexts(Mutable):
@@ -272,7 +276,8 @@ def converted_script(text: str, scope: ExpressionScope) -> str:
 
 
 def _in_script(term: Term, scope: ExpressionScope, quoting: str, before: str, after: str) -> str:
-    is_open = quoting != "closed" and not before.endswith(("$", "\\", "{")) and after[:1] != "="
+    """Return the shell text for one expression, given its quoting and the script's text around it."""
+    can_expand = quoting != "closed" and not before.endswith(("$", "\\", "{")) and after[:1] != "="
     # Before an argument, a variable names a program. Alone, it may hold a whole script.
     is_alone = not after[:1].strip() and not (isinstance(term, RunningTerm) and re.fullmatch(r" [\w+-]", after))
     if isinstance(term, KnownTerm):
@@ -280,13 +285,13 @@ def _in_script(term: Term, scope: ExpressionScope, quoting: str, before: str, af
         plain = _OPTIONS if before[-1:].isspace() else WORD
         are_words = all(WORD.fullmatch(one) or plain.fullmatch(one) for one in texts.values())
         is_plain = quoting == "'" or are_words
-        if len(set(texts.values())) == 1 and not (term.variable and is_open):
+        if len(set(texts.values())) == 1 and not (term.variable and can_expand):
             return texts[scope.jobs[0]]
-        if not (is_open and is_plain) or "'" in "".join(texts.values()):
+        if not (can_expand and is_plain) or "'" in "".join(texts.values()):
             raise VariesError(texts)
-    elif not is_open:
+    elif not can_expand:
         raise NotConvertedError("the shell does not expand variables at this position: pass its value through 'env'")
-    elif quoting in {"", "("} and is_alone and re.search(r"(?:^|[;&|(]|(?<!\\)\n)[ \t]*\Z", before):
+    elif quoting in {"", "("} and is_alone and _BEFORE_COMMAND.search(before):
         raise NotConvertedError("an expression is run as a command: pass it through 'env', and run that with eval")
     return f"'\"{scope.word(term)}\"'" if quoting == "'" else scope.word(term)
 
@@ -320,6 +325,7 @@ def _quoting_in(script: str) -> Iterator[str]:
         elif found[2]:
             documents.append((found[2], "closed" if found[1] else ""))
         elif token == "#" or (token == "\n" and documents):
+            # Skip a comment up to the end of its line, or a here-document up to its delimiter.
             end, quoting = (None, "") if token == "#" else documents.pop(0)
             rest = re.compile(rf"(?m)^\t*{end}$|\Z" if end else r"(?=\n)|\Z").search(script, at)
             assert rest is not None, "a script has an end"

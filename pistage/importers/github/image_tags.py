@@ -188,14 +188,11 @@ def _parts(step: ActionStep, kind: str, rule: dict[str, str]) -> tuple[str, str,
         return f'[ "$PISTAGE_GIT_BRANCH" = "{branch}" ]' if branch else _IS_DEFAULT, "edge", False
     if kind == "raw" and "value" in rule:
         return "", _expanded(step, rule.pop("value"), _GLOBALS), False
-    # Only the syntax that JavaScript and POSIX share. Without `|`, both find the same match.
     pattern = step.scope.text(rule.pop("pattern", "")).replace(r"\d", "[0-9]")
     group = rule.pop("group", "0")
-    if (
-        kind == "match"
-        and group.isdecimal()
-        and re.fullmatch(r"(?:[\w.()^$-]|\[[\w-]+\]|\\\.|(?<![(*+?])[*+?])+", pattern)
-    ):
+    # Only the syntax that JavaScript and POSIX share. Without `|`, both find the same match.
+    portable = r"(?:[\w.()^$-]|\[[\w-]+\]|\\\.|(?<![(*+?])[*+?])+"
+    if kind == "match" and group.isdecimal() and re.fullmatch(portable, pattern):
         value = _value(step, rule)  # empty for a branch, which no pattern may match
         return f'[[ "{value}" && "{value}" =~ {pattern} ]]', f"${{BASH_REMATCH[{group}]}}", True
     raise NotConvertedError(f"this rule of type '{kind}' is not converted: write the tags in 'build'")
@@ -204,11 +201,13 @@ def _parts(step: ActionStep, kind: str, rule: dict[str, str]) -> tuple[str, str,
 def _expanded(step: ActionStep, source: str, known: Mapping[str, str]) -> str:
     """Convert a string with GitHub's expressions and the action's placeholders to shell text for double quotes."""
     words = []
+    # Each part is a `${{ expression }}`, a `{{ placeholder }}` or plain text.
     for expression, placeholder, text in re.findall(rf"({EMBEDDED})|\{{\{{([^{{}}]*)\}}\}}|([^${{]+|.)", source):
         name = placeholder.strip()
         date = re.fullmatch(rf"date '((?:{'|'.join(_DATE_FIELDS)}|[._T-]){{1,20}})'", name)
         if date:
-            words.append(f"$(date -u +{re.sub('|'.join(_DATE_FIELDS), lambda one: _DATE_FIELDS[one[0]], date[1])})")
+            date_format = re.sub("|".join(_DATE_FIELDS), lambda one: _DATE_FIELDS[one[0]], date[1])
+            words.append(f"$(date -u +{date_format})")
         elif name and name not in known:
             raise NotConvertedError(f"the placeholder '{shortened(name)}' is not converted")
         else:

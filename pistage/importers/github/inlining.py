@@ -24,7 +24,9 @@ InlinedStep = tuple[list[Node], dict[str, str]]
 #: The only key of the placeholder for a step that cannot be inlined. Its value is the reason.
 PROBLEM: Final = "$problem"
 _DEPTH_MAX: Final = 10  # GitHub's limit
+#: Captures a reference such as `inputs.name` or `inputs['name']`. String literals match too, so that they are skipped.
 _REFERENCE: Final = re.compile(r"'[^']*'|(?<![\w.-])([A-Za-z_][\w-]*(?:\.[\w*-]+|\['[\w-]+'\])*)", re.ASCII)
+#: A reference whose value is always a string.
 _IS_STRING: Final = re.compile(r"(?:secrets|env|steps|needs|github(?!\.event\.))\.[\w.-]+")
 
 

@@ -277,7 +277,8 @@ class WorkflowJobs(Mutable):
             return outputs
         _add_outputs(job, as_mapping(node.get("outputs")))
         finish_task(job, [image for image, _ in runners.values()], node)
-        if "arm64" in (architectures := [one for _, one in runners.values()]):
+        architectures = [architecture for _, architecture in runners.values()]
+        if "arm64" in architectures:
             task["agent"] = f"arch={scope.rows.template(dict(enumerate(architectures)))}"
         permissions = node.get("permissions") or self.workflow.get("permissions")
         request_tokens(task, permissions, node, self.conversion)

@@ -52,6 +52,7 @@ def row_of(leg: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
     """Flatten the values of a matrix job to strings, with keys that are valid variable names."""
     row: dict[str, str] = {}
     for key, value in leg.items():
+        # `_` replaces each invalid character, precedes a leading digit, and follows the reserved name `may_fail`.
         name = prefix + re.sub(r"\W|^(?=\d)|(?<=^may_fail)$", "_", key, flags=re.ASCII)
         if isinstance(value, dict):
             row |= row_of(value, f"{name}_")
@@ -67,7 +68,8 @@ def _evaluated(value: Any, scope: ExpressionScope) -> Any:
         return [_evaluated(item, scope) for item in value]
     if not isinstance(value, str) or "${{" not in value:
         return value
-    if not isinstance(term := scope.term(value), KnownTerm):
+    term = scope.term(value)
+    if not isinstance(term, KnownTerm):
         raise NotConvertedError(_DYNAMIC)
     return term.values[0]
 

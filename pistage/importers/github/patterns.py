@@ -15,7 +15,9 @@ from pistage.core.values.nodes import MapNode, shortened
 from pistage.importers.conversion import CALLED, Conversion, NotConvertedError, as_texts
 
 _DIGITS: Final = "[0-9]+"
+#: A character or a class of characters that `?` makes optional.
 _OPTIONAL: Final = re.compile(r"(\[[^]]*\]|[^*?+])\?")
+#: A path pattern that may select workflow files. `name` is the pattern for their names.
 _WORKFLOWS: Final = re.compile(r"(?P<sign>!?)\.github/(?:\*\*|(?:workflows/|(?=\*\*/))(?P<name>.+))")
 _WILDCARDS_MAX: Final = 4  # each `?` or `**` within a name doubles the number of patterns
 
@@ -88,4 +90,5 @@ def _exceptions(pattern: str, key: str) -> Sequence[str] | None:
 
 
 def _size(pattern: str) -> tuple[int, int]:
+    """Return the depth of a pattern, and its length without digits."""
     return pattern.count("/"), len(re.sub(r"\[[\d-]*\]\+?|\d", "", pattern))

@@ -16,6 +16,7 @@ _PLAIN: Final = re.compile(
 )
 #: Commands whose arguments name their own targets, packages or containers.
 _TOOLS: Final = re.compile(r"docker|docker-compose|kubectl|helm|npm|pnpm|yarn|bun|make|just|task|pip3?|go|cargo|gh")
+#: A word that may precede the name of a command: a keyword, a wrapper, a wrapper's option or an assignment.
 _PREFIX: Final = re.compile(r"if|then|elif|else|do|while|until|!|\{|sudo|exec|time|env|-\w*|\w+=.*")
 _FILES_MAX: Final = 50
 _RECIPE_FILES: Final = {
@@ -36,6 +37,7 @@ MANIFESTS: Final = {
     "elixir": "mix.exs",
     "dotnet": "Directory.Packages.props",
 }
+#: Captures the name of a module in a Maven POM or in Gradle's settings.
 _MODULE: Final = r"""<module>([\w./-]+)</module>|(?:include[ (]|,)\s*['"]:?([\w:-]+)['"]"""
 
 
@@ -93,6 +95,7 @@ def _called(words: list[str], directory: str, conversion: Conversion) -> Iterato
         if names and names[0]:
             yield from _package_scripts(names[0], read("package.json"))
     elif not _PLAIN.fullmatch(words[0]):
+        # A script of the repository is the command, or its first argument as in `bash ci/test.sh`.
         for path in (one for one in words[:2] if re.fullmatch(r"[\w.][\w./-]*(?:/[\w-]+|\.sh)", one)):
             text = read(path)
             if not path.endswith(("gradlew", "mvnw")) and (path.endswith(".sh") or re.match(r"#!.*sh\b", text)):

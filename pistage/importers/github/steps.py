@@ -42,6 +42,7 @@ from pistage.value import replace
 _KEYS: Final = ("name", "id", "if", "env", "timeout-minutes", "continue-on-error")
 _COPIES_MAX: Final = 20
 _PLAIN: Final = re.compile(r"[\w./:@+,= -]*")  # such a value behaves the same in a variable as when it is pasted
+#: A script that only adds or removes problem matchers.
 _MATCHERS: Final = re.compile(r"""(?:echo ["']?::(?:add|remove)-matcher[^\n;&|]*(?:\n|\Z))+""")
 _OF_STATES: Final = re.compile(r"\b(?:always|cancelled|failure|success)\(", re.IGNORECASE)
 

@@ -19,7 +19,9 @@ from pistage.importers.conversion import NotConvertedError
 #: A parsed expression: ("value", VALUE), ("name", PART, …), or a lowercase operator or function name followed by its
 #: operands.
 Tree = tuple[Any, ...]
+#: Captures the inside of `${{ … }}`. A `}}` in a string literal does not end it.
 EXPRESSIONS: Final = re.compile(r"\$\{\{((?:'[^']*'|[^'}]|\}(?!\})){0,1000})\}\}")
+#: A string, a number, a name, an operator or any other character.
 _TOKEN: Final = re.compile(r"'(?:[^']|'')*'|-?\d+(?:\.\d+)?|[A-Za-z_][\w-]*|&&|\|\||[=!<>]=|\S", re.ASCII)
 _LEVELS: Final = (("||",), ("&&",), ("==", "!="), ("<", "<=", ">", ">="))
 _WORDS: Final = {"true": True, "false": False, "null": None}

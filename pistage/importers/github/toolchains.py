@@ -171,7 +171,8 @@ def _preparation(job: JobDraft, at: SourcePosition) -> list[str]:
         needs = "".join([job.conversion.read("composer.json") or "", *locked])
         required = re.findall(r'"ext-([\w-]+)"\s*:\s*"[*^~>\d]', needs)
         services = repr(job.task.get("services"))
-        databases = [one for one, of in (("mysql", "mysql|mariadb"), ("pgsql", "postgres")) if re.search(of, services)]
+        servers = {"mysql": "mysql|mariadb", "pgsql": "postgres"}
+        databases = [extension for extension, images in servers.items() if re.search(images, services)]
         lines.append(_PHP_EXTENSIONS.format(php_extensions(["zip", *required, *databases])))
         message = "PHP has only the extensions of its image, and those that Composer's files or the workflow name"
         job.conversion.change(at, f"'runs-on': {message}")
@@ -181,10 +182,10 @@ def _preparation(job: JobDraft, at: SourcePosition) -> list[str]:
 def _report_missing(job: JobDraft, scripts: str, at: SourcePosition) -> None:
     """Leave a `todo` for each command that a runner has and the task lacks, unless a script installs or defines it."""
     job.conversion.spend(len(scripts) // 10)
+    # These lines install or download something, or define a function.
     own = "\n".join(re.findall(r"(?m)^.*\b(?:install|curl|wget|function)\b.*|^.*\(\) *\{", scripts))
-    own = re.sub(
-        r"(?m)^\s*(?:go|cargo|mvn|gem|bundle|composer|helm|dotnet|brew|conda) .*", "", own
-    )  # these use the program
+    # A line such as `go install` uses its program instead of installing it.
+    own = re.sub(r"(?m)^\s*(?:go|cargo|mvn|gem|bundle|composer|helm|dotnet|brew|conda) .*", "", own)
     present = [name for language in job.toolchains for name in _IN_IMAGES.get(language, "").split()]
     remedies = {
         **{name: f"add `{tool}: '*'` to 'tools'" for name, tool in _IN_TOOLS.items() if tool not in job.tools},

@@ -9,6 +9,7 @@ from pistage.core.values.nodes import shortened
 from pistage.importers.conversion import NotConvertedError
 from pistage.importers.declared_versions import DEFAULT_VERSIONS, NODE_CODE_NAMES, declarations_in
 
+#: A version such as `^v1.2.x`. Group 1 is the operator, and group 2 has the numbers.
 VERSION: Final = re.compile(r"(\^|~>?|>=|==?|)\s*v?(\d{1,4}(?:\.\d{1,4}){0,2})(?:\.[x*]){0,2}", re.ASCII)
 _NEWEST: Final = frozenset({"", "*", "latest", "stable", "current", "highest"})
 _ALIASES: Final = {"1.8": "8"}
@@ -22,10 +23,16 @@ def series_of(name: str, version: str, depth: int) -> str:
         return "*"
     if name == "node" and version.startswith("lts/") and version[4:].lower() in _NODE_LTS:
         return _NODE_LTS[version[4:].lower()]
-    if not (found := VERSION.fullmatch(newest_in(_ALIASES.get(version, version) if name == "java" else version))):
+    canonical = _ALIASES.get(version, version) if name == "java" else version
+    found = VERSION.fullmatch(newest_in(canonical))
+    if not found:
         raise NotConvertedError(f"{name} '{shortened(version)}' is not converted: write 'tools' or 'image'")
-    parts = found[2].split(".")[: min(depth, {"^": 1, ">=": 1, "~": 2}.get(found[1], 3))]
-    return str(max(int(parts[0]), _NODE_OF_RUNNER)) if (name, found[1]) == ("node", ">=") else ".".join(parts)
+    operator, numbers = found.groups()
+    fixed_numbers = {"^": 1, ">=": 1, "~": 2}.get(operator, 3)
+    parts = numbers.split(".")[: min(depth, fixed_numbers)]
+    if name == "node" and operator == ">=":
+        return str(max(int(parts[0]), _NODE_OF_RUNNER))
+    return ".".join(parts)
 
 
 def newest_in(version: str) -> str:
@@ -33,6 +40,7 @@ def newest_in(version: str) -> str:
     version = version.rpartition("||")[2].strip()
     if found := re.fullmatch(r"~= *([\d.]+)\.\d+", version):
         return found[1]
+    # An exclusive upper bound gives the release before it: `<3.13` gives 3.12.
     if found := re.fullmatch(r">=? *[\d.]+[ ,]+< *((?:\d+\.)?)([1-9]\d{0,3})(?:\.0)*", version):
         return f"{found[1]}{int(found[2]) - 1}"
     return version

@@ -302,7 +302,8 @@ def _add_step(job: GitLabJob, name: str, before: list[str], lines: list[str], **
     step: Draft = {"name": name, **keys}
     job.task.setdefault("steps", []).append(step)
     known = {*(variables.written.keys() - job.exports.keys()), *variables.matrix, *variables.given}
-    known |= {"DOCKER_HOST"} if job.task.get("docker") else set()
+    if job.task.get("docker"):
+        known.add("DOCKER_HOST")
     for variable, kind, at in list(unset_variables(commands, known)):
         said = f"nothing in this file sets ${shortened(variable)}"
         if kind is UnsetVariable.SECRET:
@@ -315,7 +316,8 @@ def _add_step(job: GitLabJob, name: str, before: list[str], lines: list[str], **
             effect = "the script fails without it" if is_guarded else "the script treats it as optional"
             conversion.change(job.node, f"{said}, and {effect}: if the project set it, write it in 'env' or 'secrets'")
             conversion.variables[variable] = None
-    first, last = len(exports), len(exports) + len(before)
+    first = len(exports)
+    last = first + len(before)
     parts = {"variables": commands[:first], "before_script": commands[first:last], name: commands[last:]}
     step["run"] = {key: "\n".join(some).strip("\n") for key, some in parts.items() if some}  # see `share_repeated`
     _check_programs(job, "\n".join(commands))

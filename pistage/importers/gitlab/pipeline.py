@@ -60,7 +60,8 @@ def converted_pipeline(root: MapNode, conversion: Conversion) -> Draft:
     if "$[[" in texts and "spec" in root.entries:
         conversion.todo(draft, root.keys["spec"], "'spec': write its 'inputs', and {{ .name }} for $[[ inputs.name ]]")
     has_merges = "pull_request" in draft["on"] and not workflow.get("rules")
-    names = (name for name in root.entries if name not in GITLAB_SETTINGS and not name.startswith("."))
+    visible = (name for name in root.entries if not name.startswith("."))  # a hidden job is only a template
+    names = (name for name in visible if name not in GITLAB_SETTINGS)
     jobs = [job for name in names for job in jobs_of(name, root, variables, has_merges=has_merges)]
     sources: dict[str, list[GitLabJob]] = {}
     for job in jobs:

@@ -67,8 +67,11 @@ _REFS: Final = {
     "web": _SOURCES["web"],
 }
 _OTHER_REFS: Final = frozenset({"api", "chat", "external", "external_pull_requests", "pipelines", "triggers"})
+#: `$$`, which is an escaped dollar sign, `${NAME}` or `$NAME`.
 _REFERENCE: Final = re.compile(r"\$(?:(\$)|\{(\w+)\}|([A-Za-z_]\w*))", re.ASCII)
+#: A token of `rules:if`: a variable, a string, a regular expression, `null`, an operator or any other character.
 _TOKEN: Final = re.compile(r"""\$\w+|"[^"]*"|'[^']*'|/(?:\\.|[^/\\])*/i?|null|&&|\|\||[=!][=~]|\S""")
+#: A regular expression that matches only one literal text.
 _PLAIN: Final = re.compile(r"(?:\\[^\w\s]|[\w /:@#,-])*")
 
 
@@ -188,16 +191,19 @@ class JobVariables(Frozen):
             return inner
         if tokens[-1] not in {"==", "!=", "=~", "!~"}:
             value = self._operand(left)
-            return str(value != "''").lower() if value[0] in "'\"" else f"{atom(value)} != ''"
-        sign = tokens.pop()
+            is_literal = value[0] in "'\""
+            return str(value != "''").lower() if is_literal else f"{atom(value)} != ''"
+        operator = tokens.pop()
         right = tokens.pop()
-        right = self.written.get(right[1:], right) if sign[1] == "~" and right[1:] not in self.given else right
-        holds = (
-            matching(self._operand(left), right)
-            if sign[1] == "~"
-            else self._equal(*sorted((left, right), key=lambda one: one[:1] != "$"))
-        )
-        return negated(holds) if sign[0] == "!" else holds
+        if operator in {"=~", "!~"}:
+            variable = right[1:]
+            pattern = right if variable in self.given else self.written.get(variable, right)
+            holds = matching(self._operand(left), pattern)
+        elif right.startswith("$") and not left.startswith("$"):  # put the variable first
+            holds = self._equal(right, left)
+        else:
+            holds = self._equal(left, right)
+        return negated(holds) if operator in {"!=", "!~"} else holds
 
     def _equal(self, left: str, right: str) -> str:
         if left == "$CI_PIPELINE_SOURCE" and right[:1] in "'\"":
@@ -363,7 +369,8 @@ def _changes(node: Node | None, variables: JobVariables) -> tuple[str, ...]:
     waiting = as_texts(as_mapping(node, "paths").get("paths") if isinstance(node, MapNode) else node)
     paths = []
     while waiting:
-        if (path := variables.constant(waiting.pop(0))) is None or path.startswith(("!", "/", "./")):
+        path = variables.constant(waiting.pop(0))
+        if path is None or path.startswith(("!", "/", "./")):
             raise NotConvertedError("'changes' has a variable, or a pattern that matches nothing: write 'changed'")
         variables.conversion.spend(100)
         if found := re.search(r"\{([^{}]*)\}", path):
@@ -415,8 +422,8 @@ def matching(expression: str, pattern: str) -> str:
     # `^(a|b)$` has the alternatives `^a$` and `^b$`.
     alternatives = [f"{group[1]}{one}{group[3]}" for one in group[2].split("|")] if group else source.split("|")
     for way in alternatives:
-        start = way.startswith("^") and not way.startswith("^.*")
-        end = way.endswith("$") and not way.endswith(".*$")
+        at_start = way.startswith("^") and not way.startswith("^.*")
+        at_end = way.endswith("$") and not way.endswith(".*$")
         text = way.removeprefix("^").removeprefix(".*").removesuffix("$").removesuffix(".*")
         if not text or not _PLAIN.fullmatch(text):
             try:
@@ -424,6 +431,16 @@ def matching(expression: str, pattern: str) -> str:
             except PatternError as error:
                 raise NotConvertedError(f"{shortened(pattern)} {error.message}: rewrite the condition") from None
             return f"{atom(expression)} | matches({literal(whole.text)})"
-        forms = {(True, True): "{} == {}", (True, False): "{} | starts_with({})", (False, True): "{} | ends_with({})"}
-        ways.append(forms.get((start, end), "{1} in {0}").format(subject, literal(re.sub(r"\\(.)", r"\1", text))))
+        unescaped = re.sub(r"\\(.)", r"\1", text)
+        ways.append(_comparison(subject, literal(unescaped), at_start=at_start, at_end=at_end))
     return either(ways)
+
+
+def _comparison(subject: str, text: str, *, at_start: bool, at_end: bool) -> str:
+    if at_start and at_end:
+        return f"{subject} == {text}"
+    if at_start:
+        return f"{subject} | starts_with({text})"
+    if at_end:
+        return f"{subject} | ends_with({text})"
+    return f"{text} in {subject}"

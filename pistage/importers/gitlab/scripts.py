@@ -14,8 +14,10 @@ from pistage.core.plans.plan import Compat
 from pistage.core.values.nodes import shortened
 from pistage.importers.conversion import SECRET_LIKE, Draft, NotConvertedError, local_commands
 
+#: The value of an assignment: any sequence of command substitutions, quoted strings and plain text.
 _VALUE: Final = r"""(?>(?:\$\([^)]*|`[^`]*`?|"(?:\\.|[^"\\])*"?|'[^']*'?|[^\s;&|][^\s;&|$`"']*)*)"""
 _ASSIGNMENT: Final = re.compile(rf"([A-Za-z_]\w{{0,99}})\+?=({_VALUE})")
+#: Ends where a command starts: at the start of a line, after an operator or a keyword, or before `for`.
 _COMMAND: Final = re.compile(
     r"(?m)(?:^|[;&|(){`]|(?<![\w./-])(?:(?:if|while|until|then|do|else|let|export|readonly) |(?=for )))[ \t]*+(?=\w)"
 )
@@ -28,15 +30,23 @@ _SETTING: Final = re.compile(
 _SETTING_CHARS_MAX: Final = 500
 _DEFERS: Final = re.compile(r"\w ?\(\)\s{0,20}\{|\b(?:function|trap) ")  # code that runs later than it is written
 _DOCKER_COMMAND: Final = re.compile(r"\bdocker[ -][^\n;&|]*")
+#: An option of Docker with only a name after it, which passes on the variable of that name.
 _PASSED_ON: Final = re.compile(r"( (?:-e|--env|--build-arg)[ =])(?=[A-Z][A-Z0-9_]*(?!\S))")
-_READ: Final = re.compile(r'(?<!\\)(-[nz] "?)?\$(?:\{[#!]?([A-Za-z_]\w*)(:?[-=+?])?|([A-Za-z_]\w*))', re.ASCII)
+#: A use of a variable. `test` is a `-n` or `-z` before it, and `operator` is that of `${NAME:-default}` and the like.
+_READ: Final = re.compile(
+    r'(?<!\\)(?P<test>-[nz] "?)?'
+    r"\$(?:\{[#!]?(?P<braced>[A-Za-z_]\w*)(?P<operator>:?[-=+?])?|(?P<bare>[A-Za-z_]\w*))",
+    re.ASCII,
+)
 #: Text in which `$` has another meaning: comments, literal here-documents, and programs in other languages.
 _NOT_SHELL: Final = re.compile(
     r"""^[ \t]*#[^\n]*|<<-? *["'\\](\w+).*?(?:^[ \t]*\1$|\Z)"""
     r"""|\b(?:g?awk|jq|yq|perl|php|sed|envsubst)\b(?:[^'"\n;&|$]{0,200}'[^']*')+""",
     re.MULTILINE | re.DOTALL,
 )
+#: Matches quoted text, and captures all but a string in single quotes, so that a substitution can remove just those.
 _QUOTED: Final = re.compile(r"""(\\.|"(?:\\.|[^"\\])*")|'[^']*'""", re.DOTALL)
+#: A command that may set any variable: `source`, `.`, `eval` or `export $(…)`.
 _SOURCES: Final = re.compile(r"(?m)(?:^|[;&])[ \t]{0,200}(?:source|\.|eval|export +\$\(\w+) ")
 #: Names that an image may set as well as a project.
 _DOUBTFUL: Final = re.compile(r".*[a-z].*|\w*PATH|\w+_(?:HOME|VERSION)|USER|TMPDIR|CC|CXX|GOROOT")
@@ -65,6 +75,23 @@ def unset_variables(lines: Sequence[str], known: Collection[str]) -> Iterator[tu
     The number is the index of the first command that reads it.
     """
     lines = [_expansions_of(line) for line in lines]
+    sourced_at = next((at for at, line in enumerate(lines) if _SOURCES.search(line)), len(lines))
+    for name, places in _reads_before_setting(lines).items():
+        if name in known or is_of_system(name) or is_set_by(Compat.GITLAB, name):
+            continue
+        first, handling = places[0]
+        is_first_set_or_tested = handling.endswith("=") or handling.startswith(("-n", "-z"))
+        is_handled = is_first_set_or_tested or all(how for _, how in places)
+        is_login = all(" login " in lines[at] for at, _ in places)
+        yield name, _kind_of(name, is_handled=is_handled, is_sourced=sourced_at < first, is_login=is_login), first
+
+
+def _reads_before_setting(lines: Sequence[str]) -> dict[str, list[tuple[int, str]]]:
+    """Return, for each variable, the places that read it while it may be unset.
+
+    A place is the index of a command, and how that handles an unset variable: by a test such as `-n`, by an operator
+    such as `:-`, by extending it (`+=`), or not at all ("").
+    """
     script = "\n".join(lines)
     start = 0
     settings = _first_settings(script)
@@ -72,9 +99,9 @@ def unset_variables(lines: Sequence[str], known: Collection[str]) -> Iterator[tu
     deferred_at = deferral.start() if deferral else len(script)
     reads: dict[str, list[tuple[int, str]]] = {}
     for at, line in enumerate(lines):
-        expanded = {one[2] or one[4] for one in _READ.finditer(_QUOTED.sub(r"\1", line))}
+        expanded = {one["braced"] or one["bare"] for one in _READ.finditer(_QUOTED.sub(r"\1", line))}
         for read in _READ.finditer(line):
-            name = read[2] or read[4]
+            name = read["braced"] or read["bare"]
             position = start + read.start()
             value = settings.get(name)
             if value is not None and (position >= value.stop or deferred_at < position < value.start):
@@ -82,19 +109,12 @@ def unset_variables(lines: Sequence[str], known: Collection[str]) -> Iterator[tu
             is_extended = value is not None and position in value and _extends(name, script[value.start : value.stop])
             # A name in single quotes may still be expanded, as in `sh -c`. A lowercase one is usually just text.
             if name.isupper() or name in expanded:
-                handling = read[1] or read[3] or ""
+                handling = read["test"] or read["operator"] or ""
                 if not handling and is_extended:
                     handling = "+="
                 reads.setdefault(name, []).append((at, handling))
         start += len(line) + 1
-    sourced_at = next((at for at, line in enumerate(lines) if _SOURCES.search(line)), len(lines))
-    for name, places in reads.items():
-        if not (name in known or is_of_system(name) or is_set_by(Compat.GITLAB, name)):
-            first, handling = places[0]
-            is_first_set_or_tested = handling.endswith("=") or handling.startswith(("-n", "-z"))
-            is_handled = is_first_set_or_tested or all(how for _, how in places)
-            is_login = all(" login " in lines[at] for at, _ in places)
-            yield name, _kind_of(name, is_handled=is_handled, is_sourced=sourced_at < first, is_login=is_login), first
+    return reads
 
 
 def _expansions_of(command: str) -> str:
@@ -135,7 +155,8 @@ def _extends(name: str, value: str) -> bool:
 def _kind_of(name: str, *, is_handled: bool, is_sourced: bool, is_login: bool) -> UnsetVariable:
     if name in _OF_REGISTRY or (name in {"CI_JOB_TOKEN", "CI_BUILD_TOKEN"} and is_login):
         return UnsetVariable.SECRET
-    if name.startswith(("CI_", "GITLAB_")) and not (name[0] == "G" and SECRET_LIKE.search(name)):
+    is_gitlab_secret = name.startswith("GITLAB_") and SECRET_LIKE.search(name)
+    if name.startswith(("CI_", "GITLAB_")) and not is_gitlab_secret:
         return UnsetVariable.MISSING
     if SECRET_LIKE.search(name):
         return UnsetVariable.SECRET
@@ -174,6 +195,7 @@ def kaniko_build(lines: Sequence[str], template: Callable[[str], str]) -> Draft 
     rows = "\n".join(lines).replace("\\\n", " ").splitlines()
     # Comments and the commands that write the registry login do not count.
     commands = [row for row in rows if row.strip() and not re.match(r"\s*(?:#|(?:mkdir|echo) .*/kaniko/\.docker)", row)]
+    # The command must be simple: no operator, single quote, escape, glob, command substitution or `${NAME:-…}`.
     if len(commands) != 1 or re.search(r"[;&|`'\\<>*]|\$\(|\$\{\w+[^\w}]", commands[0]):
         return None
     build: Draft = {"push": True}

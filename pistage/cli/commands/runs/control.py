@@ -200,8 +200,11 @@ def _columns_of(runs: Sequence[Any], *, is_wide: bool) -> dict[str, stdio.Cell]:
 
     has_commits = any(run.get("git") for run in runs)
     has_captions = any(map(captions.caption_of, runs))
-    beside = _BESIDE_RUN + (max(terminal.width(ref(run)) for run in runs) + 2 if has_commits else 0)
-    beside += max(terminal.width(caption(run)) for run in runs) + 2 if has_captions else 0
+    beside = _BESIDE_RUN  # the width of all columns other than RUN
+    if has_commits:
+        beside += max(terminal.width(ref(run)) for run in runs) + 2
+    if has_captions:
+        beside += max(terminal.width(caption(run)) for run in runs) + 2
     columns: dict[str, stdio.Cell] = {
         "RUN": lambda run: _title_within(run, math.inf if is_wide else terminal.columns() - beside),
         "STATE": stdio.state_of,

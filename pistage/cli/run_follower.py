@@ -367,13 +367,16 @@ def _waiting_reason(run: Run, task: Task) -> str | None:
 
 def _check_placeable(run: Run) -> None:
     """Raise PistageError if no agent can take a queued task, and no other task of the run is still running."""
-    if any(task["state"] == "running" for task in TaskTree(run["tasks"]).leaves()):
+    unplaceable = (task for task in run["tasks"] if not task.get("is_placeable", True))
+    stuck = [task for task in unplaceable if _is_waiting_for_agent(task)]
+    if not stuck or any(task["state"] == "running" for task in TaskTree(run["tasks"]).leaves()):
         return
-    for task in run["tasks"]:
-        is_waiting = task["state"] == "queued" and task.get("waiting")
-        if is_waiting and not task.get("is_placeable", True):
-            message = f"task {task['name']!r} cannot be placed: {task['waiting']}"
-            raise PistageError(Code.UNPLACEABLE, message, hint=_ALONE)
+    message = f"task {stuck[0]['name']!r} cannot be placed: {stuck[0]['waiting']}"
+    raise PistageError(Code.UNPLACEABLE, message, hint=_ALONE)
+
+
+def _is_waiting_for_agent(task: Task) -> bool:
+    return task["state"] == "queued" and bool(task.get("waiting"))
 
 
 async def _tell_events(client: Client, run_id: str, tell: SendResult) -> None:

@@ -97,7 +97,8 @@ def mount(text: str) -> dict[str, object]:
     """Parse `--mount PATH:/WHERE[:ro]`. Raise ValueError if it is malformed or the path does not exist."""
     is_read_only = text.endswith(":ro")
     source, colon, target = text.removesuffix(":ro").removesuffix(":rw").rpartition(":")
-    if not colon or not source or not target.startswith("/") or target == "/":
+    is_below_root = target.startswith("/") and target != "/"
+    if not (source and colon and is_below_root):
         raise ValueError(f"expected PATH:/WHERE or PATH:/WHERE:ro, such as .:/src, got {text!r}")
     path = expand_home(Path(source)).resolve()
     if not path.exists():
@@ -178,7 +179,8 @@ def local_actions(directory: Path | None) -> Catalogue:
 
     texts = {name: (text, True) for name, text in predefined_actions().items()}
     unreadable: list[str] = []
-    for file in _documents_below(directory) if directory else ():
+    files = _documents_below(directory) if directory else ()
+    for file in files:
         try:
             text = read_text(str(file))
         except PistageError as error:

@@ -179,7 +179,8 @@ class Client(
         page = await self._page("/runs", {**(git or {}), **asked, "waiting": awaits_person or None})
         if awaits_person:  # an older master ignores this filter
             page["items"] = [run for run in page["items"] if run.get("awaits_approval") or run.get("held")]
-        if any(value is not None for value in (git or {}).values()) and any("git" not in run for run in page["items"]):
+        has_git_filter = any(value is not None for value in (git or {}).values())
+        if has_git_filter and any("git" not in run for run in page["items"]):
             # An older master ignores the Git filters, and has no runs that would match them.
             return {**page, "items": [], "next": None}
         return page
@@ -207,7 +208,8 @@ class Client(
         debugged. `request_key` is an idempotency key, as in `submit_run`.
         """
         body: dict[str, Any] = {"failed": True} if is_failed_only else {}
-        body |= {"hold_s": hold_s} if hold_s else {}
+        if hold_s:
+            body["hold_s"] = hold_s
         headers = {"Idempotency-Key": request_key or new_idempotency_key()}
         given = body if start is None else body | {"from": start}
         return cast("Run", await self._post(f"{_run_path(run)}/retry", given, headers=headers))
@@ -247,7 +249,8 @@ class Client(
         get time to run. With `is_now` they get none, and a cleanup that is in progress is stopped.
         """
         parameters = {} if task is None else {"task": task}
-        parameters |= {"now": "1"} if is_now else {}
+        if is_now:
+            parameters["now"] = "1"
         return cast("Run", await self._post(f"{_run_path(run)}/cancel", {}, parameters=parameters))
 
     async def set_run_priority(self, run: str, priority: int) -> Run:
@@ -450,7 +453,8 @@ class Client(
     ) -> Queue:
         """Configure a queue. `allows_untrusted` sets whether untrusted runs may use it; None leaves that unchanged."""
         body = {"priority": priority, "limit": limit, "placing": placing}
-        body |= {} if allows_untrusted is None else {"allows_untrusted": allows_untrusted}
+        if allows_untrusted is not None:
+            body["allows_untrusted"] = allows_untrusted
         return cast("Queue", await self._send("PUT", f"/queues/{quoted(name)}", body))
 
     async def delete_queue(self, name: str) -> None:
@@ -636,7 +640,9 @@ class Client(
     async def remove_master(self, master: str) -> dict[str, Any]:
         """Remove a master, given by id prefix or URL, from the cluster. Return {removed, masters}."""
         known = (await self.fetch_cluster())["masters"]
-        found = [one["id"] for one in known if one["id"].startswith(master.lower()) or one["url"] == master.rstrip("/")]
+        id_prefix = master.lower()
+        url = master.rstrip("/")
+        found = [one["id"] for one in known if one["id"].startswith(id_prefix) or one["url"] == url]
         # Send the full id, so that a retry after a lost response does not fail because the master is already gone.
         named = found[0] if len(found) == 1 else master
         return cast(dict[str, Any], await self._post("/cluster/remove", {"master": named}))

@@ -130,7 +130,8 @@ class ArtifactExtractor:
         with _explained(self._root / entry["path"]):
             self._enter(entry["path"])
             self._file = os.open(self._remove_unfinished(), _NEW_FILE, 0o600, dir_fd=self._target.fd)
-        self._current, self._left = entry, entry["size"]
+        self._current = entry
+        self._left = entry["size"]
 
     def _end_file(self) -> None:
         assert self._file is not None
@@ -165,7 +166,8 @@ class ArtifactExtractor:
             self._parent = parent
             self._saved_parent = ""
             for part in filter(None, parent.split("/")):
-                self._target.enter(name := self._free_name(part, self._files))
+                name = self._free_name(part, self._files)
+                self._target.enter(name)
                 self._saved_parent += f"{name}/"
                 self._directories.add(self._identity("."))
 
@@ -174,10 +176,15 @@ class ArtifactExtractor:
 
         Only the file system knows which names it treats as equal, such as the file `BUILD` and the directory `build`.
         """
-        name, number = (first := self._target.valid_name(wanted)), 1
-        while (identity := self._identity(name)) and any(identity in one for one in taken):
-            name = f"{first}~{(number := number + 1)}"
-        return name
+        first = self._target.valid_name(wanted)
+        name = first
+        number = 1
+        while True:
+            identity = self._identity(name)
+            if not identity or not any(identity in one for one in taken):
+                return name
+            number += 1
+            name = f"{first}~{number}"
 
     def _identity(self, name: str) -> _Identity | None:
         """Return what identifies a file in the current directory under any of its names, or None if it is missing."""

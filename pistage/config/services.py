@@ -130,7 +130,9 @@ def _checked_subnet(value: str) -> str:
 
 def _checked_variables(value: object) -> object:
     """Check the names before the types, whose errors would quote a name such as `HTTP_PROXY=http://ann:password@…`."""
-    for name, text in value.items() if isinstance(value, dict) else ():
+    if not isinstance(value, dict):
+        return value
+    for name, text in value.items():
         if not re.fullmatch(r"(?!PISTAGE_)[A-Za-z_]\w*", str(name), re.ASCII) or "\0" in str(text):
             raise ValueError("expected `NAME: value`; a name has letters, digits and _, and PISTAGE_* is reserved")
     return value
@@ -607,9 +609,10 @@ def as_written(kind: type, key: str, value: object) -> object:
     """Format a size or duration setting as users write it, such as 256Mi or 90s. Return other values unchanged."""
     match value, _unit(kind, key):
         case int(), "size":
-            units = [unit for power, unit in enumerate(" KMGT") if value and value % 1024**power == 0]
-            unit = units[-1] if units else " "
-            return f"{value // 1024 ** ' KMGT'.index(unit)}{unit}i" if unit != " " else str(value)
+            for unit, size in (("Ti", 1024**4), ("Gi", 1024**3), ("Mi", 1024**2), ("Ki", 1024)):
+                if value and value % size == 0:
+                    return f"{value // size}{unit}"
+            return str(value)
         case float(), "duration":
             for unit, seconds in (("d", 86400), ("h", 3600), ("m", 60), ("s", 1)):
                 if value % seconds == 0:

@@ -182,21 +182,29 @@ def as_mapping(node: Node | None, *known: str) -> MapNode:
         return MapNode(entries={}, keys={})
     if not isinstance(node, MapNode):
         raise NotConvertedError("expected a mapping")
-    if known and (strange := [name for name in node.entries if name not in known]):
-        raise NotConvertedError(f"'{shortened(strange[0])}' is not converted")
+    if known:
+        for name in node.entries:
+            if name not in known:
+                raise NotConvertedError(f"'{shortened(name)}' is not converted")
     return node
 
 
 def as_text(node: Node | None) -> str:
     """Return a scalar as it is written in the file, or "" if it is absent."""
-    if node is not None and (not isinstance(node, ScalarNode) or node.is_unknown):
+    if node is None:
+        return ""
+    if not isinstance(node, ScalarNode) or node.is_unknown:
         raise NotConvertedError("expected a single value")
-    return "" if node is None or is_null(node) else node.text.lower() if node.kind is ScalarKind.BOOLEAN else node.text
+    if is_null(node):
+        return ""
+    return node.text.lower() if node.kind is ScalarKind.BOOLEAN else node.text
 
 
 def as_items(node: Node | None) -> tuple[Node, ...]:
     """Return the items of a list. A single value counts as a list of one item."""
-    return () if node is None or is_null(node) else node.items if isinstance(node, ListNode) else (node,)
+    if node is None or is_null(node):
+        return ()
+    return node.items if isinstance(node, ListNode) else (node,)
 
 
 def as_texts(node: Node | None) -> list[str]:
@@ -293,6 +301,7 @@ def has_word(script: str, names: str) -> bool:
 def local_commands(script: str) -> str:
     """Return a shell script without its comments, and without the arguments that start no program on this machine."""
     script = re.sub(r"(?m)^[ \t]*#.*", "", script).replace("\\\n", " ")
+    # A here-document for `ssh` runs on the other machine.
     script = re.sub(r"""(?ms)\bssh [^\n<]{0,500}<<-? *["'\\]?(\w+).*?(?:^[ \t]*\1$|\Z)""", "ssh", script)
     return _INERT.sub(r"\1 ", script)
 
@@ -340,7 +349,8 @@ def report_conversion(root: MapNode, report: DocumentReport, converter: Converte
     Return an empty mapping, so that the caller has nothing left to check as a Pistage pipeline.
     """
     report.error(root, "no-dialect", f"this is {what}", "convert it with pistage import FILE")
-    draft_by(converter, root, conversion := Conversion())
+    conversion = Conversion()
+    draft_by(converter, root, conversion)
     for one in conversion.remarks:
         if one.kind == "todo":
             report.error(

@@ -39,7 +39,9 @@ def with_project(text: str) -> str:
     On Windows, also change the command's quotes. Use this only on Pistage's own messages, never on logs or other data.
     """
     text = _add_project(text)
-    for found in _commands_in(text) if IS_WINDOWS else ():
+    if not IS_WINDOWS:
+        return text
+    for found in _commands_in(text):
         text = text[: found.end()] + for_this_shell(text[found.end() : found.end(3)]) + text[found.end(3) :]
     return text
 
@@ -55,7 +57,12 @@ def for_this_shell(words: str) -> str:
 def _commands_in(text: str) -> list[re.Match[str]]:
     """Return the commands that a message suggests, last first."""
     steps = [range(*step.span()) for step in re.finditer(_STEP, text)]
-    return [found for found in re.finditer(_COMMAND, text) if not any(found.start() in step for step in steps)][::-1]
+    commands = []
+    for found in re.finditer(_COMMAND, text):
+        is_in_step_name = any(found.start() in step for step in steps)
+        if not is_in_step_name:
+            commands.append(found)
+    return commands[::-1]
 
 
 def _add_project(text: str) -> str:

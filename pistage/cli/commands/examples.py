@@ -35,8 +35,10 @@ _WHERE = "needs WSL 2" if IS_WINDOWS else "no server needed"
 @click.argument("directory", type=click.Path(file_okay=False, path_type=Path), required=False, metavar="[DIRECTORY]")
 def init_verb(directory: Path | None) -> None:
     top = find_tree_root(directory or Path())
-    is_for_tree = top is not None and (directory is None or directory.resolve() == top)
-    rows = _begin_tree(top) if top is not None and is_for_tree else _begin_directory(directory or Path())
+    if top is not None and (directory is None or directory.resolve() == top):
+        rows = _begin_tree(top)
+    else:
+        rows = _begin_directory(directory or Path())
     width = max(map(len, rows))
     for command, about in rows.items():
         stdio.print_message(f"  {command:{width}}  {about}")
@@ -71,7 +73,8 @@ def _begin_tree(top: Path) -> dict[str, str]:
             stdio.print_message(f"note: found no test command, so the task '{one.task}' runs no tests")
         if one.recipe and one.recipe.note:
             stdio.print_message(f"note: {one.recipe.note}")
-    stdio.print_message(f"wrote {_quoted(file)}{markers and ' for '}{markers}; check its commands. Next:")
+    purpose = f" for {markers}" if markers else ""
+    stdio.print_message(f"wrote {_quoted(file)}{purpose}; check its commands. Next:")
     named = "" if find_tree_root(Path()) == top else f" {_quoted(file)}"
     rows = {
         f"pistage run{named}": f"runs it on your working tree; {_WHERE}",

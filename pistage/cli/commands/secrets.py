@@ -61,7 +61,10 @@ def scope_text(secret: Any) -> str:
         runs = f"{runs + ' in ' if secret['actions'] else ''}runs without a repository (the project is strict)"
     if repositories := secret.get("repositories"):
         refs = refs_text(secret["branches"], secret["tags"])
-        runs = f"{runs + ' in' if secret['actions'] else 'runs of'} {' or '.join(repositories)}{refs and f' ({refs})'}"
+        subject = f"{runs} in" if secret["actions"] else "runs of"
+        runs = f"{subject} {' or '.join(repositories)}"
+        if refs:
+            runs += f" ({refs})"
     if environments := secret.get("environments"):
         deployments = f"deployments to {' or '.join(environments)}"
         runs = f"{deployments}, by {runs}" if repositories or secret["actions"] else deployments
@@ -168,17 +171,23 @@ def set_secret(
     if source is not None and file is not None:
         raise click.UsageError("--from cannot be used with --file")
     body: dict[str, Any] = {} if untrusted is None else {"untrusted": untrusted}
-    body |= {"actions": list(actions)} if actions or everywhere else {}
-    body |= {"agents": list(agents)} if agents or everywhere else {}
-    body |= {"approved_by": list(approved_by)} if approved_by or no_approval else {}
-    body |= {"environments": list(environments)} if environments or no_environment else {}
+    for key, given, is_cleared in (
+        ("actions", actions, everywhere),
+        ("agents", agents, everywhere),
+        ("approved_by", approved_by, no_approval),
+        ("environments", environments, no_environment),
+    ):
+        if given or is_cleared:
+            body[key] = list(given)
     body |= _rule_of_repositories(**of_repositories)
     value = None if source is not None else _value(name, file, is_needed=is_new or not body)
     may_prompt = value is None and source is None and sys.stdin.isatty()
     if may_prompt and _selects_value(config, name, body):
         value = _prompted(name, may_keep=True) or None
-    body |= {"source": source} if source is not None else {}
-    body |= {} if value is None else {"value": value}
+    if source is not None:
+        body["source"] = source
+    if value is not None:
+        body["value"] = value
 
     try:
         secret = call_cluster(config, lambda client: client.put_secret(name, body, is_new=is_new), may_found=True)
@@ -198,12 +207,15 @@ def _print_outcome(name: str, secret: Any, value: str | None) -> None:
         stdio.print_message(note, fg="yellow")
     for finding in secret.get("warnings") or []:
         stdio.print_message(findings.line(finding, name), fg="yellow")
-    if value is not None and len(value.strip()) < limits.MASK_CHARS_MIN:
+    if value is None:
+        return
+    if len(value.strip()) < limits.MASK_CHARS_MIN:
         least = limits.MASK_CHARS_MIN
         stdio.print_message(
             f"note: the value is shorter than {least} characters, so it is not masked in logs", fg="yellow"
         )
-    if value is not None and "\n" not in (bare := strip_invisible(value)) and bare != value:
+    bare = strip_invisible(value)
+    if "\n" not in bare and bare != value:
         stdio.print_message("note: the value has leading or trailing whitespace, which steps receive too", fg="yellow")
 
 
@@ -220,12 +232,18 @@ def _rule_of_repositories(
     The arguments are the command-line options. Giving `branches` or `tags` replaces both the existing branch list and
     the existing tag list. `any_ref` clears both lists. `no_repo` clears both lists and the list of repositories.
     """
-    if no_repo and (repositories or branches or tags):
+    has_refs = bool(branches or tags)
+    if no_repo and (repositories or has_refs):
         raise click.UsageError("--no-repo cannot be used with --repo, --branch or --tag")
-    if any_ref and (branches or tags):
+    if any_ref and has_refs:
         raise click.UsageError("--any-ref cannot be used with --branch or --tag")
-    refs = {"branches": list(branches), "tags": list(tags)} if branches or tags or any_ref or no_repo else {}
-    return refs | ({"repositories": list(repositories)} if repositories or no_repo else {})
+    rule = {}
+    if has_refs or any_ref or no_repo:
+        rule["branches"] = list(branches)
+        rule["tags"] = list(tags)
+    if repositories or no_repo:
+        rule["repositories"] = list(repositories)
+    return rule
 
 
 def _value(name: str, file: Path | None, *, is_needed: bool) -> str | None:

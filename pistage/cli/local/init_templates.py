@@ -34,7 +34,8 @@ class StarterTask:
     recipe: Recipe | None = None  # splits the commands into steps; without it they form one step
 
     def fits(self, top: Path) -> bool:
-        return (text := _read(top, self.marker)) is not None and re.search(f"(?m)^{self.has}", text) is not None
+        text = _read(top, self.marker)
+        return text is not None and re.search(f"(?m)^{self.has}", text) is not None
 
 
 #: Task name, marker file, `has` pattern and recipe. For each task name, the first matching row is used.
@@ -130,7 +131,8 @@ def _read(top: Path, name: str) -> str | None:
 def _starter_of(row: _Row, read: Read) -> StarterTask:
     task, marker, has, recipe = row
     recipe = recipe if isinstance(recipe, Recipe) else recipe(read)
-    recipe = replace(recipe, locks=tuple(one for one in recipe.locks if one != marker and read(one) is not None))
+    existing_locks = tuple(one for one in recipe.locks if one != marker and read(one) is not None)
+    recipe = replace(recipe, locks=existing_locks)
     commands = (*recipe.install, *recipe.build, *recipe.test)
     return StarterTask(task, marker, recipe.image, commands, recipe.install_cache or recipe.build_cache, has, recipe)
 

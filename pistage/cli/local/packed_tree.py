@@ -70,7 +70,8 @@ class PackedTree:
                 yield await run_in_thread(next, chunks)
 
     def _chunks(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Generator[bytearray, None, None]:
-        pieces = (piece for file in files if file.size for piece in self._sources[file.path]())
+        with_content = (file for file in files if file.size)
+        pieces = (piece for file in with_content for piece in self._sources[file.path]())
         rest = bytearray()
         with closing(pieces):
             for length in lengths:
@@ -182,7 +183,8 @@ async def _pack_repositories(
     waiting = [want(prefix="", commit=git.commit, remote_name=remote_name, depths=depths)]
     packed = []
     for number, wanted in enumerate(waiting):  # submodules are appended during the loop
-        (directory := scratch / str(number)).mkdir()
+        directory = scratch / str(number)
+        directory.mkdir()
         repository = LocalRepository(top / wanted.prefix, _GIT_S)
         packed.append(await pack_repository(repository, wanted, directory, add_sizes))
         submodules = packed[-1].submodules

@@ -42,9 +42,10 @@ def lines_of_report(summary: Mapping[str, Any]) -> Iterator[str]:
     for one in failures:
         texts = (short_line(one[key], _FAILURE_CHARS_MAX) for key in ("name", "message"))
         place = ":".join(str(one[key]) for key in ("file", "line") if one.get(key))
-        yield f"failed test {': '.join(filter(None, texts))}{place and f' ({place})'}"
+        where = f" ({place})" if place else ""
+        yield f"failed test {': '.join(filter(None, texts))}{where}"
     if (more := summary.get("tests", {}).get("failed", 0) - len(failures)) > 0:
-        yield f"and {more:,} more failed test{'s' * (more != 1)}"
+        yield f"and {more:,} more failed test{'' if more == 1 else 's'}"
     if coverage := summary.get("coverage"):
         part = " in what was read" if coverage.get("is_incomplete") else ""
         yield f"coverage {coverage['percent']:g}% ({coverage['covered']:,} of {coverage['lines']:,} lines){part}"
@@ -62,7 +63,8 @@ def lines_of_split(summaries: Iterable[Mapping[str, Any]]) -> Iterator[str]:
         jobs = parts[0]["split"]["jobs"]
         counts = ", ".join(f"{count:,} {end}" for end, count in tests.items() if count or end == "passed")
         is_whole = len(parts) >= jobs and not any(one["tests"].get("is_incomplete") for one in parts)
-        yield f"{title}: {counts} in {jobs} job{'s' * (jobs != 1)}{'' if is_whole else ' (incomplete)'}"
+        in_jobs = "in 1 job" if jobs == 1 else f"in {jobs} jobs"
+        yield f"{title}: {counts} {in_jobs}{'' if is_whole else ' (incomplete)'}"
         yield from lines_of_report({"tests": tests, "failures": [test for one in parts for test in one["failures"]]})
         yield from (f"flaky test {short_line(name, _FAILURE_CHARS_MAX)}" for name in flaky[:_FAILURES_NAMED_MAX])
 

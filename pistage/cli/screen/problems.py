@@ -20,12 +20,14 @@ def problem_lines(problems: RunProblems) -> Iterator[str]:
     items = problems["items"]
     yield from map(_line, items[:_SHOWN_MAX])
     if more := len(items[_SHOWN_MAX:]) + problems.get("omitted", 0):
-        yield f"and {more:,} more problem{'s' * (more != 1)}"
+        yield f"and {more:,} more problem{'' if more == 1 else 's'}"
 
 
 def _line(problem: Problem) -> str:
     # Editors and terminals recognize the prefix `file:line:`.
-    place = "".join(f"{part}:" for part in (problem["file"], problem["line"]) if part) if problem["file"] else ""
+    place = ""
+    if problem["file"]:
+        place = f"{problem['file']}:{problem['line']}:" if problem["line"] else f"{problem['file']}:"
     kind = terminal.one_line("failed test:" if problem["test"] else f"{problem['severity']}:")
     color = _COLORS.get(problem["severity"])
     text = terminal.one_line(": ".join(filter(None, (problem["test"], problem["title"], problem["message"]))))

@@ -24,7 +24,9 @@ if TYPE_CHECKING:
 TAIL_LINES: Final = 200
 LABEL_CHARS_MAX: Final = 32
 _CLEANING_NAMED_MAX: Final = 5
+#: In a line of shell code: an escaped character, a complete quoted string or a comment.
 _QUOTED: Final = re.compile(r"""\\.|'[^']*'|"(?:[^"\\]|\\.)*"|\s#.*""")
+#: Shows that a line without `_QUOTED` parts continues: an open quote, a here-document, or a last word such as `&&`.
 _OPENS: Final = re.compile(r"""['"]|<<|(?:[\\({|]|&&|; *(?:do|then))$""")
 #: Shown at the first retry of a task with the default limit, which its file may also have set explicitly.
 RETRIES: Final = "a failed task is retried once; set `retry: 0` to turn this off"
@@ -123,14 +125,8 @@ class RunProgress:
         self._busy: set[str] = set()  # names of the tasks that are queued or running
         self._asking: set[str] = set()
         self.tail: deque[str] = deque(maxlen=TAIL_LINES)
-        self._cleanup_s = max(
-            (
-                task.get("cleanup_s", limits.CLEANUP_S)
-                for task in plan["tasks"]
-                if _cleans_up(task["body"]) or _is_cleanup(task)
-            ),
-            default=0.0,
-        )
+        with_cleanup = [task for task in plan["tasks"] if _cleans_up(task["body"]) or _is_cleanup(task)]
+        self._cleanup_s = max((task.get("cleanup_s", limits.CLEANUP_S) for task in with_cleanup), default=0.0)
 
     @property
     def is_over(self) -> bool:
@@ -184,7 +180,8 @@ class RunProgress:
                 task.asked = request_lines(fields) if event.kind == "approval_asked" else []
                 task.reason = "waits for an approval" if task.asked else ""
             case "task_waits":
-                task.state, task.reason = "pending", terminal.one_line(str(fields["reason"]))
+                task.state = "pending"
+                task.reason = terminal.one_line(str(fields["reason"]))
             case "task_queued":
                 task.state = "queued"
                 task.reason = ""
@@ -217,7 +214,8 @@ class RunProgress:
                 is_not_yet = task.is_probe and (step.state, step.exit_code) == ("failed", NOT_YET)
                 step.state = "not yet" if is_not_yet else step.state
             case "task_retried":
-                task.state, task.reason = "queued", str(fields.get("reason") or "")
+                task.state = "queued"
+                task.reason = str(fields.get("reason") or "")
                 if is_retried_by_default(task.retry_limits, fields.get("failure")):
                     self._note([RETRIES])
             case "task_finished":
@@ -234,9 +232,8 @@ class RunProgress:
         if name in self.every_task:
             return self.every_task[name]
         prefixes = (name[: colon.start()] for colon in re.finditer(":", name))
-        if (above := max((one for one in prefixes if one in self._matrices), key=len, default=None)) is None:
-            return None
-        if self.every_task[above].is_call:
+        above = max((one for one in prefixes if one in self._matrices), key=len, default=None)
+        if above is None or self.every_task[above].is_call:
             return None
         return self._add({**self._matrices[above], "matrix": None}, name, self.every_task[above])
 
@@ -247,7 +244,8 @@ class RunProgress:
     def _add(self, plan: Mapping[str, Any], name: str, group: TaskProgress | None = None) -> TaskProgress:
         """Track a planned task and its members under `name`. In all counts, it takes the place of its `group`."""
         task = self.every_task[name] = _task({**plan, "name": name, "needs": self._planned.needs_of(plan)})
-        task.groups, task.is_call = (group, *group.groups) if group else (), bool(plan.get("call"))
+        task.groups = (group, *group.groups) if group else ()
+        task.is_call = bool(plan.get("call"))
         for outer in task.groups:
             outer.legs.pop(task.groups[0].name, None)
             outer.legs[name] = task
@@ -309,7 +307,8 @@ class RunProgress:
             step.reason = ""
 
     def _note(self, notes: Sequence[str]) -> None:
-        self.notes += [clean for note in notes if (clean := terminal.one_line(str(note))) not in self.notes]
+        lines = [terminal.one_line(str(note)) for note in notes]
+        self.notes += [line for line in lines if line not in self.notes]
 
     def _end(self, work: ProgressItem, fields: Mapping[str, Any], at: datetime) -> None:
         work.state = str(fields.get("state", ""))
@@ -364,7 +363,9 @@ def format_cleanup(run: Run, task: str | None = None, *, ending: str = "cancel a
 
     With `task`, consider only that task. Return "" if no cleanup time is left.
     """
-    tasks = [one for one in run.get("tasks") or [] if one.get("cleanup_until") and task in {None, one["name"]}]
+    tasks = [one for one in run.get("tasks") or [] if one.get("cleanup_until")]
+    if task is not None:
+        tasks = [one for one in tasks if one["name"] == task]
     if cleanup_left_s(tasks) <= 0:
         return ""
     names = ", ".join(shortened(one["name"]) for one in tasks[:_CLEANING_NAMED_MAX])
@@ -383,7 +384,8 @@ def _apply_hold(event: Event, task: TaskProgress) -> None:
     step_id = str(event.fields["step"])
     step = task.steps.setdefault(step_id, ProgressItem(step_id))
     if event.kind == "step_held":
-        step.state, name = "held", f"{shortened(task.name)}/{shortened(step.name)}"
+        step.state = "held"
+        name = f"{shortened(task.name)}/{shortened(step.name)}"
         held = f"step {name}: paused for {stdio.duration(fields['hold_s'])}: {fields['reason']}"
         task.held[step_id] = terminal.one_line(held)
     elif task.held.pop(step_id, None) is not None:
@@ -398,7 +400,8 @@ def _is_cleanup(node: Mapping[str, Any]) -> bool:
 
 
 def _cleans_up(block: Mapping[str, Any]) -> bool:
-    return any(_is_cleanup(child) or _cleans_up(child) for child in block.get("children") or ())
+    children = block.get("children") or ()
+    return any(_is_cleanup(child) or _cleans_up(child) for child in children)
 
 
 def _task(plan: Mapping[str, Any]) -> TaskProgress:
@@ -420,7 +423,8 @@ def _keep(task: TaskProgress, kept: Task) -> None:
     last = (kept.get("attempts") or [{}])[-1]
     for step in last.get("steps") or []:
         if (known := task.steps.get(step["id"])) is not None:
-            known.state, known.exit_code = step["state"], step.get("exit_code")
+            known.state = step["state"]
+            known.exit_code = step.get("exit_code")
             known.started_at = stdio.parse_time(step.get("started_at"))
             known.finished_at = stdio.parse_time(step.get("finished_at"))
 

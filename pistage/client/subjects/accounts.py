@@ -47,8 +47,10 @@ class AccountCalls(Calls):
         Raises PistageError `conflict` if the name is taken.
         """
         body: dict[str, Any] = {"kind": "service" if is_service else "local", "is_operator": is_operator}
-        body |= {} if password is None else {"password": password}
-        body |= {} if subject is None else {"kind": "sso", "subject": subject}
+        if password is not None:
+            body["password"] = password
+        if subject is not None:
+            body |= {"kind": "sso", "subject": subject}
         headers = {"Idempotency-Key": new_idempotency_key()}
         return cast("User", await self._send("PUT", f"/users/{quoted(name)}", body, headers=headers))
 
@@ -124,8 +126,11 @@ class AccountCalls(Calls):
         autoscaler can only add agents with the `agent_labels` and `agent_projects`.
         """
         given: dict[str, object] = {"user": user, "project": project, "role": role, "age_s": age_s, "scope": scope}
-        given |= {"agent_labels": dict(agent_labels or {}) or None, "agent_projects": list(agent_projects) or None}
         body = {key: value for key, value in given.items() if value is not None}
+        if agent_labels:
+            body["agent_labels"] = dict(agent_labels)
+        if agent_projects:
+            body["agent_projects"] = list(agent_projects)
         body |= {"all_projects": is_for_all_projects, "name": name}
         try:
             return cast(

@@ -32,7 +32,8 @@ REF: Final = f".git.ref ~ ('/merge' if {_IS_PULL} else '')"
 _REF_NAME: Final = f".git.pull_request.number ~ '/merge' if {_IS_PULL} else .git.branch ~ .git.tag"
 #: The condition for each value of `github.event_name`.
 EVENT_NAMES: Final = {
-    name: among(".git.event", [event for event in EVENTS if EVENTS[event][0] == name]) for name, _ in EVENTS.values()
+    name: among(".git.event", [event for event, (of_github, _) in EVENTS.items() if of_github == name])
+    for name, _ in EVENTS.values()
 }
 _IS_CLOSED: Final = ".git.event == 'pull_request_closed'"
 #: The properties that are known both while a pull request is open and when it is closed: names, expression, variable.
@@ -124,7 +125,11 @@ _DIFFERENCES: Final = {
 #: behaves the same. `_OPTIONS` allows several words.
 WORD: Final = re.compile(r"[\w./:@+,-]*")
 _OPTIONS: Final = re.compile(r"(?:-[\w./:@+,= -]*)?")
+#: The tokens that change the quoting in a shell script, and NUL, which stands for an expression. For the start of a
+#: here-document, group 1 is the quote around its delimiter, and group 2 is the delimiter.
 _OF_SHELL: Final = re.compile(r"""\\[^\0]|<<<|<<-?[ \t]*(['"\\]?)([\w-]+)['"]?|\$?['(]|(?<!\S)#|["`)\n\0]""", re.DOTALL)
+#: Matches the text before the name of a command.
+_BEFORE_COMMAND: Final = re.compile(r"(?:^|[;&|(]|(?<!\\)\n)[ \t]*\Z")
 
 
 class WorkflowContexts(Mutable):
@@ -157,7 +162,9 @@ class WorkflowContexts(Mutable):
         name = ".".join(tree[1:])
         if path[-2:-1] == ("outputs",) and path[0] != "steps":  # the outputs of tasks have no dashes
             name = ".".join((*path[:-1], path[-1].replace("-", "_")))
-            name = any_name if (any_name := ".".join((*path[:-1], "*"))) in self.values else name
+            any_name = ".".join((*path[:-1], "*"))
+            if any_name in self.values:
+                name = any_name
         if path[0] == "matrix":
             values: dict[int, Any] = {job: self.legs[job] for job in scope.jobs}
             for key in path[1:]:
@@ -262,26 +269,29 @@ def converted_script(text: str, scope: ExpressionScope) -> str:
             made.append(part)
             continue
         quoting, found = next(places)
-        before, after = masked[max(0, found.start() - 200) : found.start()], masked[found.end() : found.end() + 2]
+        before = masked[max(0, found.start() - 200) : found.start()]
+        after = masked[found.end() : found.end() + 2]
         made.append(_in_script(scope.evaluate(part), scope, quoting, before, after))
     return "".join(made)
 
 
 def _in_script(term: Term, scope: ExpressionScope, quoting: str, before: str, after: str) -> str:
-    is_open = quoting != "closed" and not before.endswith(("$", "\\", "{")) and after[:1] != "="
+    """Return the shell text for one expression, given its quoting and the script's text around it."""
+    can_expand = quoting != "closed" and not before.endswith(("$", "\\", "{")) and after[:1] != "="
     # Before an argument, a variable names a program. Alone, it may hold a whole script.
     is_alone = not after[:1].strip() and not (isinstance(term, RunningTerm) and re.fullmatch(r" [\w+-]", after))
     if isinstance(term, KnownTerm):
         texts = term.texts
         plain = _OPTIONS if before[-1:].isspace() else WORD
-        is_plain = quoting == "'" or all(WORD.fullmatch(one) or plain.fullmatch(one) for one in texts.values())
-        if len(set(texts.values())) == 1 and not (term.variable and is_open):
+        are_words = all(WORD.fullmatch(one) or plain.fullmatch(one) for one in texts.values())
+        is_plain = quoting == "'" or are_words
+        if len(set(texts.values())) == 1 and not (term.variable and can_expand):
             return texts[scope.jobs[0]]
-        if not (is_open and is_plain) or "'" in "".join(texts.values()):
+        if not (can_expand and is_plain) or "'" in "".join(texts.values()):
             raise VariesError(texts)
-    elif not is_open:
+    elif not can_expand:
         raise NotConvertedError("the shell does not expand variables at this position: pass its value through 'env'")
-    elif quoting in {"", "("} and is_alone and re.search(r"(?:^|[;&|(]|(?<!\\)\n)[ \t]*\Z", before):
+    elif quoting in {"", "("} and is_alone and _BEFORE_COMMAND.search(before):
         raise NotConvertedError("an expression is run as a command: pass it through 'env', and run that with eval")
     return f"'\"{scope.word(term)}\"'" if quoting == "'" else scope.word(term)
 
@@ -315,6 +325,7 @@ def _quoting_in(script: str) -> Iterator[str]:
         elif found[2]:
             documents.append((found[2], "closed" if found[1] else ""))
         elif token == "#" or (token == "\n" and documents):
+            # Skip a comment up to the end of its line, or a here-document up to its delimiter.
             end, quoting = (None, "") if token == "#" else documents.pop(0)
             rest = re.compile(rf"(?m)^\t*{end}$|\Z" if end else r"(?=\n)|\Z").search(script, at)
             assert rest is not None, "a script has an end"

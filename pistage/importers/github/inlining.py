@@ -24,7 +24,9 @@ InlinedStep = tuple[list[Node], dict[str, str]]
 #: The only key of the placeholder for a step that cannot be inlined. Its value is the reason.
 PROBLEM: Final = "$problem"
 _DEPTH_MAX: Final = 10  # GitHub's limit
+#: Captures a reference such as `inputs.name` or `inputs['name']`. String literals match too, so that they are skipped.
 _REFERENCE: Final = re.compile(r"'[^']*'|(?<![\w.-])([A-Za-z_][\w-]*(?:\.[\w*-]+|\['[\w-]+'\])*)", re.ASCII)
+#: A reference whose value is always a string.
 _IS_STRING: Final = re.compile(r"(?:secrets|env|steps|needs|github(?!\.event\.))\.[\w.-]+")
 
 
@@ -133,9 +135,11 @@ def with_outcomes(job: MapNode, shell: str) -> MapNode:
         keys = {key: one.text for key, one in getattr(step, "entries", {}).items() if isinstance(one, ScalarNode)}
         name = keys.get("id", "").lower()
         names = ("outcome",) if "continue-on-error" in keys else ("outcome", "conclusion")
-        read = [reference for one in names if name and (reference := f"steps.{name}.{one}") in source]
+        references = [f"steps.{name}.{one}" for one in names] if name else []
+        read = [one for one in references if one in source]
+        is_shell_script = keys.get("run") and keys.get("shell", shell) != "python"
         # A step that times out may not pass on its variables.
-        if read and keys.get("run") and "timeout-minutes" not in keys and keys.get("shell", shell) != "python":
+        if read and is_shell_script and "timeout-minutes" not in keys:
             path = f'"$PISTAGE_ENV/{output_variable_of(name, "step_outcome")}"'
             script = keys["run"].rstrip()
             run = f"echo failure >{path}\n(\n{script}\n)\n[ $? = 0 ] || exit 1\necho success >{path}\n"
@@ -149,9 +153,12 @@ def with_outcomes(job: MapNode, shell: str) -> MapNode:
 
 def read_called(conversion: Conversion, paths: Sequence[str], chain: Sequence[str]) -> tuple[str, MapNode]:
     """Read the first of `paths` that exists, and return its path and content. `chain` holds the calling files."""
-    path, text = next(((one, text) for one in paths if (text := conversion.read(one)) is not None), (paths[0], None))
-    if text is None:
-        raise NotConvertedError(f"{shortened(path)} cannot be read: run pistage import in its repository")
+    for path in paths:
+        text = conversion.read(path)
+        if text is not None:
+            break
+    else:
+        raise NotConvertedError(f"{shortened(paths[0])} cannot be read: run pistage import in its repository")
     if path in chain or len(chain) >= _DEPTH_MAX:
         raise NotConvertedError(f"{shortened(path)} calls itself, or is nested more than {_DEPTH_MAX} deep")
     conversion.spend(1_000 + len(text))
@@ -170,8 +177,12 @@ def substituted(node: Node, resolve: ReferenceResolver, *, at: SourcePosition | 
     def value_of(found: re.Match[str]) -> str | None:
         return found[1] and resolve(re.sub(r"\['([\w-]+)'\]", r".\1", found[1]).lower())
 
+    def replacement(found: re.Match[str]) -> str:
+        text = value_of(found)
+        return found[0] if text is None else expression_for(text)
+
     def rewritten(source: str) -> str:
-        return _REFERENCE.sub(lambda one: one[0] if (text := value_of(one)) is None else expression_for(text), source)
+        return _REFERENCE.sub(replacement, source)
 
     def pasted(found: re.Match[str]) -> str:
         whole = _REFERENCE.fullmatch(found[1].strip()) if key != "if" else None
@@ -187,8 +198,9 @@ def substituted(node: Node, resolve: ReferenceResolver, *, at: SourcePosition | 
 def expression_for(text: str) -> str:
     """Return a GitHub expression with the value of `text`, a string that may contain `${{ }}`."""
     parts = EXPRESSIONS.split(text)
-    if len(parts) == 3 and not parts[0] + parts[2]:
-        return source if re.fullmatch(r"[\w.*-]+", source := parts[1].strip()) else f"({source})"
+    if len(parts) == 3 and not parts[0] + parts[2]:  # the text is exactly one expression
+        source = parts[1].strip()
+        return source if re.fullmatch(r"[\w.*-]+", source) else f"({source})"
     arguments = parts[1::2]
     if arguments:
         parts = [f"{{{at // 2}}}" if at % 2 else re.sub(r"[{}]", r"\g<0>\g<0>", one) for at, one in enumerate(parts)]

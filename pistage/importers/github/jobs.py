@@ -107,7 +107,8 @@ class WorkflowJobs(Mutable):
             condition = convert("")
             with self.conversion.attempt(task, node.keys.get("if", node), "if"):
                 condition = convert(as_text(node.get("if")))
-            if (self.call and self.call.is_needed) or any(name in some for some in needs.values()):
+            is_call_needed = self.call and self.call.is_needed
+            if is_call_needed or any(name in some for some in needs.values()):
                 self.needed.add(name)
             # A task that runs only after a failure would block its dependents when it is skipped.
             if condition.keyword == "failure" and name in self.needed:
@@ -118,16 +119,16 @@ class WorkflowJobs(Mutable):
 
     def add_gate(self, name: str, keys: Draft) -> str:
         """Add a task that does no work, but decides whether others run. Return its name."""
-        self.tasks[name := self._unique(name)] = _GATE | keys
+        name = self._unique(name)
+        self.tasks[name] = _GATE | keys
         return name
 
     def _unique(self, name: str) -> str:
-        name = re.sub(r"[^\w-]+", "-", name, flags=re.ASCII)[-55:].strip("-")
-        name = next(
-            one
-            for number in count(1)
-            if (one := f"{name}-{number}".removesuffix("-1" * (number == 1))) not in self.taken
-        )
+        stem = re.sub(r"[^\w-]+", "-", name, flags=re.ASCII)[-55:].strip("-")
+        name = stem
+        numbers = count(2)
+        while name in self.taken:
+            name = f"{stem}-{next(numbers)}"
         self.taken.add(name)
         return name
 
@@ -215,7 +216,8 @@ class WorkflowJobs(Mutable):
             return dropped_job(replace(condition, exact="false"))
         if call.task["files"] and len(call.draft["tasks"]) > 1:
             self.conversion.change(at, f"'{shortened(name)}': all called tasks get the artifacts, in _downloads/")
-        self.tasks[name], self.conversion.called[name] = _waiting(call.task, condition), (call.draft, call.conversion)
+        self.tasks[name] = _waiting(call.task, condition)
+        self.conversion.called[name] = (call.draft, call.conversion)
         self.uploads += uploads_of(name, call, is_matrix=is_matrix)
         if all(both(job.condition.if_green) != "true" for job in call.jobs.values()):  # all of them may be skipped
             condition = replace(condition, if_green=(*condition.if_green, f"{task_reference(name)}.state != 'skipped'"))
@@ -252,7 +254,8 @@ class WorkflowJobs(Mutable):
         if not runners:
             self.conversion.has_idle_jobs = True
             return {}
-        contexts.legs, contexts.positions = [contexts.legs[job] for job in runners], list(runners)
+        contexts.legs = [contexts.legs[job] for job in runners]
+        contexts.positions = list(runners)
         scope = replace(scope, rows=MatrixRows([row_of(leg) for leg in contexts.legs]), jobs=range(len(runners)))
         job = JobDraft(
             name=name,
@@ -265,14 +268,17 @@ class WorkflowJobs(Mutable):
             defaults=dict(self.defaults),
             is_needed=name in self.needed,
         )
-        task["needs"], task["steps"], task["matrix"] = [], [], scope.rows.written()
+        task["needs"] = []
+        task["steps"] = []
+        task["matrix"] = scope.rows.written()
         self.conversion.apply(node, _rules_for(job, node, strategy), task, {})
         if (outputs := _constant_outputs(job, node, condition)) is not None:
             self.conversion.drop(node, f"the job '{shortened(name)}': none of its steps remains after conversion")
             return outputs
         _add_outputs(job, as_mapping(node.get("outputs")))
         finish_task(job, [image for image, _ in runners.values()], node)
-        if "arm64" in (architectures := [one for _, one in runners.values()]):
+        architectures = [architecture for _, architecture in runners.values()]
+        if "arm64" in architectures:
             task["agent"] = f"arch={scope.rows.template(dict(enumerate(architectures)))}"
         permissions = node.get("permissions") or self.workflow.get("permissions")
         request_tokens(task, permissions, node, self.conversion)
@@ -298,10 +304,15 @@ class WorkflowJobs(Mutable):
             for job, label in labels.items():
                 with self.conversion.attempt(scope.step, at, "runs-on"):
                     images[job] = image_of_runner(self._standard_runner(label, at)) or ""
-            if others := dict.fromkeys(labels[job] for job in labels if not images[job]):
+            others = dict.fromkeys(labels[job] for job in labels if not images[job])
+            if others:
                 self.conversion.drop(at, f"'{shortened(name)}' with runs-on {', '.join(others)}: agents run on Linux")
-        arm = re.compile(r"(?i)\b(?:arm|arm64)\b")
-        return {job: (image, "arm64" if arm.search(labels[job]) else "amd64") for job, image in images.items() if image}
+        runners = {}
+        for job, image in images.items():
+            if image:
+                is_arm = re.search(r"(?i)\b(?:arm|arm64)\b", labels[job])
+                runners[job] = (image, "arm64" if is_arm else "amd64")
+        return runners
 
     def _standard_runner(self, label: str, at: Node) -> str:
         """Return the standard label for an ARM runner or a larger runner with Ubuntu, and any other label unchanged."""
@@ -317,8 +328,10 @@ class WorkflowJobs(Mutable):
 
 def _in_order(needs: Mapping[str, list[str]]) -> Iterator[str]:
     """Yield the jobs in the order of the file, except that each job follows its dependencies."""
-    if strange := [one for names in needs.values() for one in names if one not in needs]:
-        raise NotConvertedError(f"there is no job '{shortened(strange[0])}'")
+    for names in needs.values():
+        for name in names:
+            if name not in needs:
+                raise NotConvertedError(f"there is no job '{shortened(name)}'")
     sorter = TopologicalSorter(needs)
     positions = {name: at for at, name in enumerate(needs)}
     ready = list[str]()
@@ -327,17 +340,24 @@ def _in_order(needs: Mapping[str, list[str]]) -> Iterator[str]:
     except CycleError:
         raise NotConvertedError("the jobs have a circular dependency") from None
     while ready := sorted([*ready, *sorter.get_ready()], key=positions.__getitem__):
-        yield (name := ready.pop(0))
+        name = ready.pop(0)
+        yield name
         sorter.done(name)
 
 
 def _waiting(task: Draft, condition: JobCondition) -> Draft:
     """Set the `when` and `needs` of a task, which must list every task that its templates read."""
-    task["when"], own = condition.when, task.get("needs", ())
+    task["when"] = condition.when
+    own = task.get("needs", ())
     text = repr(task)
-    read = (one for one in condition.earlier if f".needs.{one}." in text or re.search(rf"needs\[\\?'{one}\\?'", text))
+    read = (one for one in condition.earlier if _reads_task(text, one))
     task["needs"] = list(dict.fromkeys([*condition.waits, *own, *read]))
     return task
+
+
+def _reads_task(text: str, name: str) -> bool:
+    """Return whether `text`, the `repr` of a task, has `.needs.NAME.` or `needs['NAME']`."""
+    return f".needs.{name}." in text or re.search(rf"needs\[\\?'{name}\\?'", text) is not None
 
 
 def drop_concurrency(conversion: Conversion, node: MapNode, *, has_environment: bool) -> None:
@@ -471,11 +491,7 @@ def _add_services(job: JobDraft, node: Node) -> None:
 
 def _options(text: str, health: str | None, job: JobDraft, at: Node) -> Draft:
     """Convert the `docker create` options of a GitHub service to the keys of a Pistage service."""
-    words: list[str] = [text]
-    with suppress(ValueError):
-        words = [
-            part for word in shlex.split(text[:5_000]) for part in (word.split("=", 1) if word[:2] == "--" else [word])
-        ]
+    words = _option_words(text)
     made: Draft = {"health": health} if health else {}
     for option, value in zip(words[::2], [*words[1::2], ""], strict=False):
         if option == "--health-cmd":
@@ -496,13 +512,26 @@ def _options(text: str, health: str | None, job: JobDraft, at: Node) -> Draft:
     return made
 
 
+def _option_words(text: str) -> list[str]:
+    """Split a command line into words, and `--option=value` into two. Unbalanced quotes leave it as one word."""
+    try:
+        written = shlex.split(text[:5_000])
+    except ValueError:
+        return [text]
+    words = []
+    for word in written:
+        words += word.split("=", 1) if word.startswith("--") else [word]
+    return words
+
+
 def _constant_outputs(job: JobDraft, node: MapNode, condition: JobCondition) -> dict[str, Term] | None:
     """Return the outputs of a job that has no work left, so that later tasks can use them directly. Otherwise None."""
     if job.task["steps"] or job.task.keys() & {"todo", "artifacts", "deploys"}:
         return None
     texts = {_plain(name).lower(): as_text(one) for name, one in as_mapping(node.get("outputs")).entries.items()}
     terms = {name: job.scope.joined(job.scope.terms(text)) for name, text in texts.items()}
-    if terms and (job.task["matrix"] or any(isinstance(one, RunningTerm) for one in terms.values())):
+    needs_script = any(isinstance(one, RunningTerm) for one in terms.values())
+    if needs_script or (terms and job.task["matrix"]):
         return None
     planned = {name: job.scope.planned(one) for name, one in terms.items()}
     return {
@@ -522,7 +551,8 @@ def _add_outputs(job: JobDraft, node: MapNode) -> None:
                 term = replace(term, word=f"$(shopt -s nocasematch; {term.test} && echo true || echo false)")
             words[_plain(name)] = scope.word(term)
     lines = (f'printf \'%s\\n\' "{word}" >"$PISTAGE_OUTPUTS/{name}"\n' for name, word in words.items())
-    job.task["steps"] += [scope.step | {"run": escaped("".join(lines))}] if words else []
+    if words:
+        job.task["steps"].append(scope.step | {"run": escaped("".join(lines))})
     job.task["outputs"] = {name: {"default": ""} for name in words}
 
 

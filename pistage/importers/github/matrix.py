@@ -36,11 +36,14 @@ def legs_in(node: Node | None, scope: ExpressionScope) -> list[Leg]:
     for row in include:
         # An `include` entry extends every combination whose original values it does not change. If there is no such
         # combination, it becomes a new job.
-        extended = [leg for leg in original if _matches(leg, {name: row[name] for name in row if name in lists})]
+        wanted = {name: value for name, value in row.items() if name in lists}
+        extended = [leg for leg in original if _matches(leg, wanted)]
         for leg in extended:
             leg.update({name: value for name, value in row.items() if name not in lists})
-        added += [] if extended else [row]
-    if not 0 < len(legs := original + added) <= _JOBS_MAX:
+        if not extended:
+            added.append(row)
+    legs = original + added
+    if not 0 < len(legs) <= _JOBS_MAX:
         raise NotConvertedError(f"a matrix has 1 to {_JOBS_MAX} jobs")
     return legs
 
@@ -49,6 +52,7 @@ def row_of(leg: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
     """Flatten the values of a matrix job to strings, with keys that are valid variable names."""
     row: dict[str, str] = {}
     for key, value in leg.items():
+        # `_` replaces each invalid character, precedes a leading digit, and follows the reserved name `may_fail`.
         name = prefix + re.sub(r"\W|^(?=\d)|(?<=^may_fail)$", "_", key, flags=re.ASCII)
         if isinstance(value, dict):
             row |= row_of(value, f"{name}_")
@@ -64,14 +68,15 @@ def _evaluated(value: Any, scope: ExpressionScope) -> Any:
         return [_evaluated(item, scope) for item in value]
     if not isinstance(value, str) or "${{" not in value:
         return value
-    if not isinstance(term := scope.term(value), KnownTerm):
+    term = scope.term(value)
+    if not isinstance(term, KnownTerm):
         raise NotConvertedError(_DYNAMIC)
     return term.values[0]
 
 
 def _matches(value: Any, wanted: Any) -> bool:
     if isinstance(wanted, dict):
-        return isinstance(value, dict) and all(
-            name in value and _matches(value[name], one) for name, one in wanted.items()
-        )
+        if not isinstance(value, dict):
+            return False
+        return all(name in value and _matches(value[name], one) for name, one in wanted.items())
     return bool(value == wanted if isinstance(wanted, list) else OPERATIONS["=="](value, wanted))

@@ -42,6 +42,7 @@ from pistage.value import replace
 _KEYS: Final = ("name", "id", "if", "env", "timeout-minutes", "continue-on-error")
 _COPIES_MAX: Final = 20
 _PLAIN: Final = re.compile(r"[\w./:@+,= -]*")  # such a value behaves the same in a variable as when it is pasted
+#: A script that only adds or removes problem matchers.
 _MATCHERS: Final = re.compile(r"""(?:echo ["']?::(?:add|remove)-matcher[^\n;&|]*(?:\n|\Z))+""")
 _OF_STATES: Final = re.compile(r"\b(?:always|cancelled|failure|success)\(", re.IGNORECASE)
 
@@ -70,7 +71,8 @@ def _add_step(job: JobDraft, node: Node) -> None:
             job.conversion.drop(node, "a problem matcher: it only marks lines of the log")
             return
         as_mapping(step, *_KEYS, *(("uses", "with") if action else ("run", "shell", "working-directory")))
-        job.task["steps"] += (made := _steps_for(job, step))
+        made = _steps_for(job, step)
+        job.task["steps"] += made
         if name := as_text(step.get("id")).lower():
             job.contexts.steps[name] = not action or any("GITHUB_ACTION" in one.get("env", ()) for one in made)
         if "GITHUB_ENV" in (script := as_text(step.get("run"))):
@@ -118,11 +120,17 @@ def condition_in(node: Node | None, scope: ExpressionScope) -> tuple[str, Term]:
     term = scope.evaluate(tree)
     if node is None or not _OF_STATES.search(re.sub("'[^']*'", "", source)):
         return "success", term
-    terms = [term, *(replace(scope, outcome=one).evaluate(tree) for one in ("failure", "cancelled"))]
+    after_failure, after_cancel = (replace(scope, outcome=one).evaluate(tree) for one in ("failure", "cancelled"))
+    terms = [term, after_failure, after_cancel]
     passed, failed, cancelled = (
         one.test if isinstance(one, RunningTerm) else scope.planned(one).truth for one in terms
     )
-    state = "success" if failed == "false" else "always" if passed == failed else "failure"
+    if failed == "false":
+        state = "success"
+    elif passed == failed:
+        state = "always"
+    else:
+        state = "failure"
     if state == "failure" and passed != "false":
         raise NotConvertedError("the condition differs after a failure: write two steps, one with when: failure")
     if state == "success" and cancelled != "false":
@@ -130,7 +138,7 @@ def condition_in(node: Node | None, scope: ExpressionScope) -> tuple[str, Term]:
     if cancelled != (passed if state == "always" else "false"):
         does = "also runs" if state == "always" else "does not run"
         scope.conversion.change(node, f"'{shortened(source)}' became '{state}', which {does} after a cancellation")
-    return state, terms[state == "failure"]
+    return state, after_failure if state == "failure" else term
 
 
 def minutes_in(node: Node | None, scope: ExpressionScope) -> str | None:
@@ -142,7 +150,9 @@ def _copies(job: JobDraft, node: MapNode, jobs: Sequence[int], most: int) -> lis
     try:
         return _converted(job, node, jobs)
     except VariesError as error:
-        groups = {text: [job for job in error.texts if error.texts[job] == text] for text in set(error.texts.values())}
+        groups: dict[str, list[int]] = {}
+        for matrix_job, text in error.texts.items():
+            groups.setdefault(text, []).append(matrix_job)
         if len(groups) > most:
             raise
         return [step for some in sorted(groups.values()) for step in _copies(job, node, some, most // len(groups))]
@@ -194,8 +204,9 @@ def _without_script(action: ActionStep, node: MapNode, when: str | None) -> list
         raise NotConvertedError("only a script can test this condition: write the step with a 'when' of its own")
     if env := as_mapping(node.get("env")).entries:
         read = re.findall(r"(?:\$\{|'from_env': ')(\w+)", repr([action.preparation, scope.step]))
-        if unset := [name for name in read if name in env]:
-            raise NotConvertedError(f"write the expression of env.{shortened(unset[0])} in 'with', and import again")
+        for name in read:
+            if name in env:
+                raise NotConvertedError(f"write the expression of env.{shortened(name)} in 'with', and import again")
         job.conversion.drop(node, f"'env' of {action.name}: the step does not read it")
     _set_options(node, scope, action.state, when)
     if not (script := action.preparation.get("run")):
@@ -221,8 +232,9 @@ def _exports(env: dict[str, str], of_job: ExpressionScope) -> list[str]:
     """
     lines = {name: of_job.set_variable(name, text) for name, text in env.items()}
     exported = " ".join(filter(None, lines.values()))
-    if hidden := [name for name in re.findall(r"\$\{(\w+):?-", exported) if lines.get(name) == ""]:
-        raise NotConvertedError(f"'env' both reads and replaces {shortened(hidden[0])}: let the script do that")
+    for name in re.findall(r"\$\{(\w+):?-", exported):
+        if lines.get(name) == "":  # the step's `env` key sets it before the script starts
+            raise NotConvertedError(f"'env' both reads and replaces {shortened(name)}: let the script do that")
     return [f"export {exported}"] if exported else []
 
 
@@ -238,12 +250,15 @@ def _name_of(node: MapNode, scope: ExpressionScope) -> str | None:
     name = name or ("" if scope.step["run"].strip().startswith(first) else first)
     with suppress(NotConvertedError):
         name = replace(scope, step={}).text(name)
+    # An expression that ends in `matrix.os` becomes "OS". Any other becomes "…".
     name = re.sub(r"\$\{\{(?:[^{}]*matrix\.([\w-]+) *|.{0,500}?)\}\}", lambda found: (found[1] or "…").upper(), name)
-    return shortened("".join(char for char in name if char.isprintable()), 100) or None
+    printable = "".join(char for char in name if char.isprintable())
+    return shortened(printable, 100) or None
 
 
 def _action_of(job: JobDraft, node: MapNode, scope: ExpressionScope, state: str, *, truth: str) -> ActionStep:
-    name, _, version = (uses := as_text(node.get("uses"))).partition("@")
+    uses = as_text(node.get("uses"))
+    name, _, version = uses.partition("@")
     if name.lower() not in ACTIONS:
         raise NotConvertedError(f"actions are not run: {hint_for_action(uses) or 'write its commands as run'}")
     given = inputs_of(as_mapping(node.get("with")))
@@ -284,8 +299,9 @@ def _own_script(job: JobDraft, node: MapNode, scope: ExpressionScope, env: dict[
     # In Pistage, a value written to $GITHUB_ENV overrides only the `env` of the step that wrote it, so the job's `env`
     # would still win.
     writes = re.findall(r"\b(\w{1,99})(?:=|<<)", source) if "GITHUB_ENV" in source else ()
-    if twice := [name for name in writes if name in env and name.lower() in job.contexts.env]:
-        raise NotConvertedError(f"the job, this step and $GITHUB_ENV all set {twice[0]}: rename the step's variable")
+    for name in writes:
+        if name in env and name.lower() in job.contexts.env:
+            raise NotConvertedError(f"the job, this step and $GITHUB_ENV all set {name}: rename the step's variable")
     if name := as_text(node.get("id")):
         scope.step.setdefault("env", {})["GITHUB_ACTION"] = name
     directory = as_text(node.get("working-directory")) or job.defaults.get("working-directory", "")
@@ -293,7 +309,8 @@ def _own_script(job: JobDraft, node: MapNode, scope: ExpressionScope, env: dict[
     path = scope.text(directory) if scope.is_constant(term) else None
     top = posixpath.normpath(path or ".").removeprefix("/workspace/").partition("/")[0]
     # Pistage creates a `workdir` before the first step, which would break a `mkdir` in an earlier script.
-    if path is None or ".." in path or (top != "." and any(top in one for one in job.scripts)):
+    may_be_made_earlier = top != "." and any(top in one for one in job.scripts)
+    if path is None or ".." in path or may_be_made_earlier:
         return script, [f'cd "{scope.word(term)}" || exit']
     scope.step["workdir"] = None if top == "." else escaped(path)
     return script, []

@@ -19,7 +19,9 @@ from pistage.importers.conversion import NotConvertedError
 #: A parsed expression: ("value", VALUE), ("name", PART, …), or a lowercase operator or function name followed by its
 #: operands.
 Tree = tuple[Any, ...]
+#: Captures the inside of `${{ … }}`. A `}}` in a string literal does not end it.
 EXPRESSIONS: Final = re.compile(r"\$\{\{((?:'[^']*'|[^'}]|\}(?!\})){0,1000})\}\}")
+#: A string, a number, a name, an operator or any other character.
 _TOKEN: Final = re.compile(r"'(?:[^']|'')*'|-?\d+(?:\.\d+)?|[A-Za-z_][\w-]*|&&|\|\||[=!<>]=|\S", re.ASCII)
 _LEVELS: Final = (("||",), ("&&",), ("==", "!="), ("<", "<=", ">", ">="))
 _WORDS: Final = {"true": True, "false": False, "null": None}
@@ -84,7 +86,9 @@ def _operand(tokens: list[str]) -> Tree:
         else:
             key = _binary(tokens, 0)
             _expect(tokens, "]")
-        is_name = tree[0] == "name" and key[0] == "value" and (isinstance(key[1], str) or tree[1] == "job")
+        # A literal key extends a dotted name. A number does so only below `job`, as in `job.services.db.ports[5432]`.
+        has_literal_key = tree[0] == "name" and key[0] == "value"
+        is_name = has_literal_key and (isinstance(key[1], str) or tree[1] == "job")
         tree = (*tree, text_of(key[1]).lower()) if is_name else ("[", tree, key)
     return tree
 
@@ -103,7 +107,8 @@ def _simple(token: str, tokens: list[str]) -> Tree:
     arguments: list[Tree] = []
     while tokens[-1] != ")":
         _expect(tokens, "," if arguments else "(")
-        arguments += [] if tokens[-1] == ")" else [_binary(tokens, 0)]
+        if tokens[-1] != ")":
+            arguments.append(_binary(tokens, 0))
     tokens.pop()
     return (f"{token.lower()}()", *arguments)
 
@@ -131,7 +136,10 @@ def is_true(value: Any) -> bool:
 
     Only false, 0, NaN, null and the empty string are false. The string 'false' is true.
     """
-    return isinstance(value, list | dict) or (bool(value) and not (isinstance(value, float) and math.isnan(value)))
+    if isinstance(value, list | dict):
+        return True
+    is_nan = isinstance(value, float) and math.isnan(value)
+    return bool(value) and not is_nan
 
 
 def text_of(value: Any) -> str:

@@ -82,7 +82,8 @@ def finish_task(job: JobDraft, runners: list[str], node: MapNode) -> None:
     _choose_image(job, runners, at)
     remove_contexts(task["steps"])
     lines = _preparation(job, at)
-    first += [{"name": "Prepare the task", "run": escaped("\n".join(lines))}] if lines else []
+    if lines:
+        first.append({"name": "Prepare the task", "run": escaped("\n".join(lines))})
     image = job.scope.rows.template(job.images)
     task["steps"][:0] = first
     if not task["steps"] or not all(one.keys() & {"build", "dep"} for one in task["steps"]):
@@ -102,7 +103,11 @@ def _add_defaults(job: JobDraft, scripts: str, directories: list[str]) -> None:
 
     def declared(language: str, manifests: tuple[str, ...], default: str = "") -> str:
         """Return the version that the first directory with one of the manifests declares."""
-        directory = next(one for one in directories if has_file(job, [posixpath.join(one, name) for name in manifests]))
+
+        def has_manifest(directory: str) -> bool:
+            return has_file(job, [posixpath.join(directory, name) for name in manifests])
+
+        directory = next(one for one in directories if has_manifest(one))
         return version_of(
             language, lambda name: job.conversion.read(posixpath.normpath(posixpath.join(directory, name))), default
         )
@@ -139,7 +144,8 @@ def _choose_image(job: JobDraft, runners: list[str], at: SourcePosition) -> None
         # Lines that only prepare a build need a shell and no more.
         is_bare = not job.runs_programs and any("build" in one for one in job.task["steps"])
         is_bare &= all(one.get("name") == "Prepare the next step" for one in job.task["steps"] if "run" in one)
-        job.images = {at: job.conversion.image or ("alpine:3" if is_bare else one) for at, one in enumerate(runners)}
+        common = job.conversion.image or ("alpine:3" if is_bare else "")
+        job.images = {index: common or image for index, image in enumerate(runners)}
         if job.conversion.image and job.runs_programs:  # another shell would silently skip conditional steps
             job.task["shell"] = "bash -e"
         if languages:
@@ -165,7 +171,8 @@ def _preparation(job: JobDraft, at: SourcePosition) -> list[str]:
         needs = "".join([job.conversion.read("composer.json") or "", *locked])
         required = re.findall(r'"ext-([\w-]+)"\s*:\s*"[*^~>\d]', needs)
         services = repr(job.task.get("services"))
-        databases = [one for one, of in (("mysql", "mysql|mariadb"), ("pgsql", "postgres")) if re.search(of, services)]
+        servers = {"mysql": "mysql|mariadb", "pgsql": "postgres"}
+        databases = [extension for extension, images in servers.items() if re.search(images, services)]
         lines.append(_PHP_EXTENSIONS.format(php_extensions(["zip", *required, *databases])))
         message = "PHP has only the extensions of its image, and those that Composer's files or the workflow name"
         job.conversion.change(at, f"'runs-on': {message}")
@@ -175,10 +182,10 @@ def _preparation(job: JobDraft, at: SourcePosition) -> list[str]:
 def _report_missing(job: JobDraft, scripts: str, at: SourcePosition) -> None:
     """Leave a `todo` for each command that a runner has and the task lacks, unless a script installs or defines it."""
     job.conversion.spend(len(scripts) // 10)
+    # These lines install or download something, or define a function.
     own = "\n".join(re.findall(r"(?m)^.*\b(?:install|curl|wget|function)\b.*|^.*\(\) *\{", scripts))
-    own = re.sub(
-        r"(?m)^\s*(?:go|cargo|mvn|gem|bundle|composer|helm|dotnet|brew|conda) .*", "", own
-    )  # these use the program
+    # A line such as `go install` uses its program instead of installing it.
+    own = re.sub(r"(?m)^\s*(?:go|cargo|mvn|gem|bundle|composer|helm|dotnet|brew|conda) .*", "", own)
     present = [name for language in job.toolchains for name in _IN_IMAGES.get(language, "").split()]
     remedies = {
         **{name: f"add `{tool}: '*'` to 'tools'" for name, tool in _IN_TOOLS.items() if tool not in job.tools},

@@ -28,8 +28,10 @@ from pistage.importers.conversion import (
 from pistage.value import Frozen, field, replace
 
 _IS_MERGE: Final = ".git.event == 'pull_request'"
+#: The condition for each value of `$CI_PIPELINE_SOURCE`.
 _SOURCES: Final = {
-    name: among(".git.event", [event for event in EVENTS if EVENTS[event][1] == name]) for _, name in EVENTS.values()
+    name: among(".git.event", [event for event, (_, of_gitlab) in EVENTS.items() if of_gitlab == name])
+    for _, name in EVENTS.values()
 }
 _OF_MERGE: Final = f"{{}} if {_IS_MERGE} else ''"
 _REF: Final = f".git.pull_request.branch if {_IS_MERGE} else .git.branch ~ .git.tag"
@@ -65,8 +67,11 @@ _REFS: Final = {
     "web": _SOURCES["web"],
 }
 _OTHER_REFS: Final = frozenset({"api", "chat", "external", "external_pull_requests", "pipelines", "triggers"})
+#: `$$`, which is an escaped dollar sign, `${NAME}` or `$NAME`.
 _REFERENCE: Final = re.compile(r"\$(?:(\$)|\{(\w+)\}|([A-Za-z_]\w*))", re.ASCII)
+#: A token of `rules:if`: a variable, a string, a regular expression, `null`, an operator or any other character.
 _TOKEN: Final = re.compile(r"""\$\w+|"[^"]*"|'[^']*'|/(?:\\.|[^/\\])*/i?|null|&&|\|\||[=!][=~]|\S""")
+#: A regular expression that matches only one literal text.
 _PLAIN: Final = re.compile(r"(?:\\[^\w\s]|[\w /:@#,-])*")
 
 
@@ -112,7 +117,9 @@ class JobVariables(Frozen):
     def constant(self, text: str) -> str | None:
         """Return `text` with all variables expanded, or None if the file does not define all of them."""
         parts = list(self.parts(text))
-        return None if any(name for _, name in parts) else "".join(plain for plain, _ in parts)
+        if any(name for _, name in parts):
+            return None
+        return "".join(plain for plain, _ in parts)
 
     def template(self, text: str) -> str:
         """Convert a GitLab string with `$NAME` variables to a Pistage template, for keys whose values no shell expands.
@@ -122,13 +129,17 @@ class JobVariables(Frozen):
         if (constant := self.constant(text)) is not None:
             return escaped(constant)
         parts = [(escaped(plain), name) for plain, name in self.parts(text)]
-        if free := next((name for _, name in parts if name in self.free), None):
-            raise NotConvertedError(f"the input {shortened(free)} is free text: give it 'options' to use it here")
-        made = (
-            plain + ("/workspace" if n == "CI_PROJECT_DIR" else n and f"{{{{ {self._expression(n)} }}}}")
-            for plain, n in parts
-        )
-        return "".join(made).removeprefix("/workspace/")
+        for _, name in parts:
+            if name and name in self.free:
+                raise NotConvertedError(f"the input {shortened(name)} is free text: give it 'options' to use it here")
+        template = ""
+        for plain, name in parts:
+            template += plain
+            if name == "CI_PROJECT_DIR":
+                template += "/workspace"
+            elif name:
+                template += f"{{{{ {self._expression(name)} }}}}"
+        return template.removeprefix("/workspace/")
 
     def _expression(self, name: str) -> str:
         if name in self.matrix:
@@ -166,7 +177,8 @@ class JobVariables(Frozen):
     def _any(self, tokens: list[str]) -> str:
         ways = [[self._test(tokens)]]
         while tokens[-1] in {"&&", "||"}:
-            ways += [[]] if tokens.pop() == "||" else []
+            if tokens.pop() == "||":
+                ways.append([])
             ways[-1].append(self._test(tokens))
         return either(map(both, ways))
 
@@ -179,16 +191,19 @@ class JobVariables(Frozen):
             return inner
         if tokens[-1] not in {"==", "!=", "=~", "!~"}:
             value = self._operand(left)
-            return str(value != "''").lower() if value[0] in "'\"" else f"{atom(value)} != ''"
-        sign = tokens.pop()
+            is_literal = value[0] in "'\""
+            return str(value != "''").lower() if is_literal else f"{atom(value)} != ''"
+        operator = tokens.pop()
         right = tokens.pop()
-        right = self.written.get(right[1:], right) if sign[1] == "~" and right[1:] not in self.given else right
-        holds = (
-            matching(self._operand(left), right)
-            if sign[1] == "~"
-            else self._equal(*sorted((left, right), key=lambda one: one[:1] != "$"))
-        )
-        return negated(holds) if sign[0] == "!" else holds
+        if operator in {"=~", "!~"}:
+            variable = right[1:]
+            pattern = right if variable in self.given else self.written.get(variable, right)
+            holds = matching(self._operand(left), pattern)
+        elif right.startswith("$") and not left.startswith("$"):  # put the variable first
+            holds = self._equal(right, left)
+        else:
+            holds = self._equal(left, right)
+        return negated(holds) if operator in {"!=", "!~"} else holds
 
     def _equal(self, left: str, right: str) -> str:
         if left == "$CI_PIPELINE_SOURCE" and right[:1] in "'\"":
@@ -198,8 +213,12 @@ class JobVariables(Frozen):
         if one[0] in "'\"" and other[0] in "'\"":
             return str(one == other and right != "null").lower()
         is_set = left[1:] in self.written or left[1:] in self.matrix
-        if (right == "null" and is_set) or (right in {"''", '""'} and left[:1] == "$" and not is_set):
-            return "false"  # in GitLab, an unset variable is null, which differs from the empty string
+        is_unset = left.startswith("$") and not is_set
+        # In GitLab, an unset variable is null, which differs from the empty string.
+        if right == "null" and is_set:
+            return "false"
+        if right in {"''", '""'} and is_unset:
+            return "false"
         return f"{atom(one)} == {atom(other)}"
 
     def _operand(self, token: str) -> str:
@@ -284,13 +303,16 @@ def rule_of(node: Node, variables: JobVariables, *, usual: str) -> JobRule:
 def _joined(outcome: JobRule, ways: list[tuple[str, tuple[str, ...]]]) -> JobRule:
     """Combine the rules that have the same outcome. Each way is a condition, and the files that must have changed."""
     by_condition: dict[str, set[str]] = {}
-    for condition, paths in (way for way in ways if way[1]):
-        by_condition.setdefault(condition, set()).update(paths)
+    for condition, paths in ways:
+        if paths:
+            by_condition.setdefault(condition, set()).update(paths)
     if len(set(map(frozenset, by_condition.values()))) > 1:
         raise NotConvertedError("its rules differ in both 'if' and 'changes': write a task for each")
     condition = either(one for one, _ in ways)
     unless = either(one for one, paths in ways if not paths)
-    files = dict.fromkeys(path for _, paths in ways for path in paths if unless != condition)
+    files: dict[str, None] = {}
+    if unless != condition:  # otherwise the job runs whatever has changed
+        files = dict.fromkeys(path for _, paths in ways for path in paths)
     return replace(outcome, condition=condition, paths=tuple(files), unless=unless)
 
 
@@ -315,17 +337,16 @@ def refs_rule_of(job: MapNode, variables: JobVariables, *, has_workflow: bool) -
     parts: dict[str, list[str]] = {}
     for key in ("only", "except"):
         node = job.get(key)
-        said = (
-            as_mapping(node, "refs", "variables", *(["changes"] if key == "only" else []))
-            if isinstance(node, MapNode)
-            else None
-        )
+        known = ("refs", "variables", "changes") if key == "only" else ("refs", "variables")
+        said = as_mapping(node, *known) if isinstance(node, MapNode) else None
         refs = as_texts(said.get("refs") if said else node)
         tests = as_texts(said and said.get("variables"))
         parts[key] = [either(_ref(name, variables) for name in refs)] if refs else []
-        if key == "only" and not refs and (node is not None or not has_workflow):
+        has_default_refs = not refs and (node is not None or not has_workflow)
+        if key == "only" and has_default_refs:
             parts[key].append(negated(_IS_MERGE))
-        parts[key] += [either(map(variables.condition, tests))] if tests else []
+        if tests:
+            parts[key].append(either(map(variables.condition, tests)))
     only = job.get("only")
     paths = _changes(only.get("changes") if isinstance(only, MapNode) else None, variables)
     return JobRule(condition=both([*parts["only"], negated(either(parts["except"]))]), paths=paths)
@@ -348,7 +369,8 @@ def _changes(node: Node | None, variables: JobVariables) -> tuple[str, ...]:
     waiting = as_texts(as_mapping(node, "paths").get("paths") if isinstance(node, MapNode) else node)
     paths = []
     while waiting:
-        if (path := variables.constant(waiting.pop(0))) is None or path.startswith(("!", "/", "./")):
+        path = variables.constant(waiting.pop(0))
+        if path is None or path.startswith(("!", "/", "./")):
             raise NotConvertedError("'changes' has a variable, or a pattern that matches nothing: write 'changed'")
         variables.conversion.spend(100)
         if found := re.search(r"\{([^{}]*)\}", path):
@@ -364,11 +386,7 @@ def changed_files(rule: JobRule, conversion: Conversion) -> list[str]:
     There, a pattern that matches a directory does not select its files. Each such pattern is followed by an exclusion,
     and they come first, by depth, so that no exclusion hides what another pattern selects.
     """
-    shallow = {
-        path: path.rstrip("/")
-        for path in rule.paths
-        if "**" not in path and not re.search(r"[^/]\.[^/]+$", path) and conversion.read(path) is None
-    }
+    shallow = {path: path.rstrip("/") for path in rule.paths if _may_be_directory(path, conversion)}
     if rule.paths:
         said = "'changes': a new branch is compared with the default branch; at GitLab, all its files count as changed"
         conversion.change(as_mapping(None), said)
@@ -377,6 +395,13 @@ def changed_files(rule: JobRule, conversion: Conversion) -> list[str]:
         *(one for path in first for one in (path, f"!{path}/*")),
         *(one for one in rule.paths if one not in shallow),
     ]
+
+
+def _may_be_directory(path: str, conversion: Conversion) -> bool:
+    """Return whether a pattern is not recursive, has no file extension, and names no existing file."""
+    if "**" in path or re.search(r"[^/]\.[^/]+$", path):
+        return False
+    return conversion.read(path) is None
 
 
 def matching(expression: str, pattern: str) -> str:
@@ -394,8 +419,11 @@ def matching(expression: str, pattern: str) -> str:
         subject = f"({subject} | lower)"
     group = re.fullmatch(r"(\^?)\((?:\?:)?([^()]*)\)(\$?)", source)
     ways = []
-    for way in [f"{group[1]}{one}{group[3]}" for one in group[2].split("|")] if group else source.split("|"):
-        start, end = way.startswith("^") and not way.startswith("^.*"), way.endswith("$") and not way.endswith(".*$")
+    # `^(a|b)$` has the alternatives `^a$` and `^b$`.
+    alternatives = [f"{group[1]}{one}{group[3]}" for one in group[2].split("|")] if group else source.split("|")
+    for way in alternatives:
+        at_start = way.startswith("^") and not way.startswith("^.*")
+        at_end = way.endswith("$") and not way.endswith(".*$")
         text = way.removeprefix("^").removeprefix(".*").removesuffix("$").removesuffix(".*")
         if not text or not _PLAIN.fullmatch(text):
             try:
@@ -403,6 +431,16 @@ def matching(expression: str, pattern: str) -> str:
             except PatternError as error:
                 raise NotConvertedError(f"{shortened(pattern)} {error.message}: rewrite the condition") from None
             return f"{atom(expression)} | matches({literal(whole.text)})"
-        forms = {(True, True): "{} == {}", (True, False): "{} | starts_with({})", (False, True): "{} | ends_with({})"}
-        ways.append(forms.get((start, end), "{1} in {0}").format(subject, literal(re.sub(r"\\(.)", r"\1", text))))
+        unescaped = re.sub(r"\\(.)", r"\1", text)
+        ways.append(_comparison(subject, literal(unescaped), at_start=at_start, at_end=at_end))
     return either(ways)
+
+
+def _comparison(subject: str, text: str, *, at_start: bool, at_end: bool) -> str:
+    if at_start and at_end:
+        return f"{subject} == {text}"
+    if at_start:
+        return f"{subject} | starts_with({text})"
+    if at_end:
+        return f"{subject} | ends_with({text})"
+    return f"{text} in {subject}"

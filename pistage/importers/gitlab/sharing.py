@@ -27,7 +27,7 @@ def share_repeated(draft: Draft) -> None:
     steps = [step for task in tasks for step in task["steps"]]
     scripts = [step for step in steps if isinstance(step.get("run"), dict)]
     for step in scripts:
-        step["run"] = {name: escaped(text + "\n" * ("\n" in text)) for name, text in step["run"].items()}
+        step["run"] = {name: escaped(f"{text}\n" if "\n" in text else text) for name, text in step["run"].items()}
     for key in ("variables", "before_script", "script", "after_script"):
         _anchor(draft, [step["run"] for step in scripts], key)
     for step in scripts:
@@ -60,11 +60,14 @@ def _lifted(owners: list[Draft], *keys: str) -> Draft:
 def _anchor(draft: Draft, owners: list[Draft], key: str) -> None:
     """Replace each value of `key` that several `owners` have with an alias, and define its anchor in the draft."""
     groups: dict[str, list[dict[str, Any]]] = {}
-    for one in (one for one in owners if one.get(key)):
-        groups.setdefault(repr(one[key]), []).append(one)
-    repeated = (
-        some for text, some in groups.items() if len(some) > 1 and (len(text) > _SHORT_CHARS or key == "before_script")
-    )
+    for one in owners:
+        if one.get(key):
+            groups.setdefault(repr(one[key]), []).append(one)
+    repeated = []
+    for text, some in groups.items():
+        is_worth_an_anchor = len(text) > _SHORT_CHARS or key == "before_script"
+        if len(some) > 1 and is_worth_an_anchor:
+            repeated.append(some)
     for number, some in enumerate(repeated):
         name = f"{key}_{number + 1}" if number else key
         draft[f"x-{name}"] = anchored = Anchored(name, some[0][key])

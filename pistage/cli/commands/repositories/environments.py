@@ -43,16 +43,23 @@ async def list_environments(client: Client, *, fmt: str) -> None:
         return lambda one: cell(one["current"]) if one["current"] else "-"
 
     columns: dict[str, stdio.Cell] = {
-        "ENVIRONMENT": lambda one: (
-            one["name"]
-            + (" (frozen)" if one.get("freeze") else " (paused)" * bool(one.get("pauses")))
-            + " (retired)" * one.get("is_retired", False)
-        ),
+        "ENVIRONMENT": _name_with_marks,
         "REPOSITORY": lambda one: one.get("scope") or "(shared)",
         **{heading: of_current(cell) for heading, cell in _columns().items()},
         "WAITING": lambda one: str(one["waiting"]),
     }
     stdio.print_items(await all_items(client.fetch_environments), columns, fmt=fmt, name="name")
+
+
+def _name_with_marks(environment: Any) -> str:
+    name = str(environment["name"])
+    if environment.get("freeze"):
+        name += " (frozen)"
+    elif environment.get("pauses"):
+        name += " (paused)"
+    if environment.get("is_retired"):
+        name += " (retired)"
+    return name
 
 
 @environment_verb.command("show", help="Show an environment: its rule, its current deployment and its history.")
@@ -104,7 +111,7 @@ def _run_of(deployment: Any) -> str:
 
 def _state_of(one: Any) -> str:
     is_untested = one["state"] == "succeeded" and not (one.get("is_good", True) or one["is_retirement"])
-    return f"{one['state']}{' (tests not passed)' * is_untested}"
+    return f"{one['state']} (tests not passed)" if is_untested else str(one["state"])
 
 
 def _remaining_pauses(shown: Any) -> str:
@@ -119,8 +126,9 @@ def _rule_line(shown: Any) -> str:
     text = "no rule; once a default branch has deployed here, only that branch and its tags may deploy"
     if shown["rule"] is not None:
         text = f"only {EnvironmentRule(**shown['rule']).text} may deploy".replace("only any", "any")
-    approvers = " or ".join(shown.get("approved_by", ()))
-    return terminal.one_line(f"{shown['name']}: {text}{approvers and f', if approved by {approvers}'}")
+    if approvers := " or ".join(shown.get("approved_by", ())):
+        text += f", if approved by {approvers}"
+    return terminal.one_line(f"{shown['name']}: {text}")
 
 
 @environment_verb.command(
@@ -155,7 +163,8 @@ async def set_environment(
     client: Client, *, name: str, is_cleared: bool, fmt: str, is_shared: bool | None = None, **rule: Any
 ) -> None:
     if is_cleared and len(rule["repositories"]) == 1:
-        [repository], rule["repositories"] = rule["repositories"], ()
+        [repository] = rule["repositories"]
+        rule["repositories"] = ()
     else:
         repository = ""
     if is_cleared == any(rule.values()):
@@ -276,9 +285,10 @@ def _confirm_replacing(shown: Any) -> None:
     """Warn that a rollback would replace a running deployment, which may be the fix, and ask on a terminal."""
     current = shown["current"]
     target = shown.get("rollback_to")
-    if not (current and target) or current["state"] != "running" or current["is_rollback"]:
+    if not current or not target:
         return
-    if current["repository"] != target["repository"]:
+    is_deploying = current["state"] == "running" and not current["is_rollback"]
+    if not is_deploying or current["repository"] != target["repository"]:
         return
     warning = (
         f"{_run_of(current)} is still deploying, and the rollback would then replace it with {_run_of(target)}; "
@@ -300,7 +310,8 @@ async def _clear_the_way(client: Client, shown: Any, run: Any, *, cancel_running
             lines.append(f"other deployments wait until `{resume}`")
         elif pause["kind"] == PauseKind.LOST:
             lines.append(f"it is {pause['reason']}; once that has stopped, confirm with `{resume} --only {run_id}`")
-    if (current := shown["current"]) and current["state"] == "running" and current["run_id"] != run_id:
+    current = shown["current"]
+    if current and current["state"] == "running" and current["run_id"] != run_id:
         repository = (run.get("git") or {}).get("repository") or None
         cancels = cancel_running and current["repository"] == repository
         if cancels:

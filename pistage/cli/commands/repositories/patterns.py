@@ -33,13 +33,16 @@ async def add_matching(client: Client, body: Mapping[str, Any], *, follows: bool
     failed = list[str]()
     for number, one in enumerate(found, 1):  # one at a time, as GitHub asks of requests that create something
         try:
-            added.append(result := await _add(client, one, body))
-            outcome, notes = "added" if result["is_new"] else "updated", _notes_of(result)
+            result = await _add(client, one, body)
+            added.append(result)
+            outcome = "added" if result["is_new"] else "updated"
+            notes = _notes_of(result)
         except PistageError as error:
             if error.code in {Code.UNAVAILABLE, Code.UNAUTHENTICATED}:  # the cluster's errors, not the provider's
                 raise
             failed.append(one["path"])
-            outcome, notes = "failed", [error.message, error.hint or ""]
+            outcome = "failed"
+            notes = [error.message, error.hint or ""]
         stdio.print_message(terminal.one_line(f"[{number}/{len(found)}] {one['path']}: {outcome}"))
         for note in filter(None, notes):
             stdio.print_message(f"  {terminal.one_line(note)}", fg="yellow")
@@ -79,10 +82,7 @@ async def _add(client: Client, one: AvailableRepository, body: Mapping[str, Any]
 def _notes_of(added: AddedRepository) -> list[str]:
     hook = added["hook"]
     polled = [f"the masters poll it: {hook['problem']}", hook["hint"]] if hook and not hook["has_arrived"] else []
-    errors = [
-        findings.line(one, file["path"])
-        for file in added["files"]
-        for one in file["findings"]
-        if one["severity"] == "error"
-    ]
+    errors: list[str] = []
+    for file in added["files"]:
+        errors += [findings.line(one, file["path"]) for one in file["findings"] if one["severity"] == "error"]
     return polled + added["warnings"] + errors

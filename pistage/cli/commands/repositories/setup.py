@@ -130,8 +130,10 @@ def add_repository(
     else:
         body["url"] = url
     lasting = "a repository can start runs at any time"
-    if "*" in target or follows:
-        if "*" not in target or url or name or is_move:
+    is_pattern = "*" in target
+    if is_pattern or follows:
+        is_for_one_repository = url or name or is_move
+        if not is_pattern or is_for_one_repository:
             raise PistageError(Code.USAGE, "expected a pattern such as 'git/shop/*', without --url, --name and --move")
         call_cluster(config, lambda client: add_matching(client, body, follows=follows, fmt=fmt), lasting=lasting)
         return
@@ -230,7 +232,8 @@ def _say_files(added: AddedRepository) -> None:
 @connected()
 async def renew_branch(client: Client, *, name: str, branch: str, fmt: str = "table") -> None:
     await client.renew_branch(name, branch)
-    stdio.print_message(terminal.one_line(f"{name}: renewed{branch and f' branch {branch}'}"))
+    renewed = f"renewed branch {branch}" if branch else "renewed"
+    stdio.print_message(terminal.one_line(f"{name}: {renewed}"))
     stdio.print_result({"repository": name, "branch": branch}, fmt=fmt)
 
 

@@ -121,11 +121,10 @@ def _number(value: str) -> int:
 def set_retention(*, name: str, config: Config[ClientConfig], fmt: str = "table", **bounds: float | None) -> None:
     if all(bound is None for bound in bounds.values()):
         raise click.UsageError("nothing to set: give --age, --size, --runs, --history or --history-runs")
-    history = {
-        key: None if bounds[option] == _NONE else bounds[option]
-        for option, key in (("history", "history_age_s"), ("history_runs", "history_runs_max"))
-        if bounds[option] is not None
-    }
+    history: dict[str, Any] = {}
+    for option, key in (("history", "history_age_s"), ("history_runs", "history_runs_max")):
+        if bounds[option] is not None:
+            history[key] = None if bounds[option] == _NONE else bounds[option]
 
     async def put(client: Client) -> Retention:
         listed = {one["name"]: one for one in await client.fetch_retention()}
@@ -232,8 +231,10 @@ def _history_of(one: Retention) -> str:
 
 def _describe(said: Retention) -> str:
     told = [] if said["age_s"] is None else [f"for {_age_of(said['age_s'])}"]
-    told += [] if said["bytes_max"] is None else [f"up to {stdio.size(said['bytes_max'])}"]
-    told += [] if said["runs_max"] is None else [f"for the newest {_runs(said['runs_max'])}"]
+    if said["bytes_max"] is not None:
+        told.append(f"up to {stdio.size(said['bytes_max'])}")
+    if said["runs_max"] is not None:
+        told.append(f"for the newest {_runs(said['runs_max'])}")
     output_told = f"logs are kept {', '.join(told)}" if told else "all logs are kept"
     history = _history_of(said)
     return output_told if history == "-" else f"{output_told}; runs are kept for {history}"
@@ -250,4 +251,4 @@ def _age_of(seconds: float | None) -> str:
 
 
 def _runs(number: int) -> str:
-    return f"{number:,} run{'s' * (number != 1)}"
+    return f"{number:,} run{'' if number == 1 else 's'}"

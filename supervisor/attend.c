@@ -21,7 +21,6 @@
 #define START_TENTHS 300        /* maximum time from creating a command's spool to its first process */
 
 static char order[ORDER_BYTES_MAX + 1];
-static char answer[HEAD + 65536];
 
 static struct {
     char key[64];               /* "" while no command is being followed */
@@ -39,23 +38,8 @@ static struct {                 /* requests that were read ahead */
     size_t begin, end;
 } input;
 
-static void send(char kind, size_t length) {
-    answer[0] = kind;
-    for (int at = 1; at < HEAD; at++) answer[at] = length >> 8 * (HEAD - 1 - at);
-    if (write_all(1, answer, HEAD + length)) leave(0);
-}
-
-#define ANSWER(kind, ...) send(kind, join(answer + HEAD, sizeof answer - HEAD, (const char *const[]){__VA_ARGS__, NULL}))
-
-void tell_agent(int stream, const char *bytes, size_t count) {
-    if (is_kept) memcpy(answer + HEAD, bytes, count), send('0' + stream, count);
-    else write_all(stream, bytes, count);
-}
-
-/* Report that the command has started. Write errors are ignored, because the agent may have disconnected. */
-void tell_begun(void) {
-    write_all(1, "B\0\0\0\0", HEAD);
-}
+#define ANSWER(kind, ...) \
+    send_answer(kind, join(answer_payload(), ANSWER_BYTES_MAX, (const char *const[]){__VA_ARGS__, NULL}))
 
 static size_t receive(char *bytes, size_t most) {
     struct pollfd wait = {0, POLLIN, 0};
@@ -104,15 +88,6 @@ static const char *pinned(const char *path) {
 
 /* --- commands --------------------------------------------------------------------------------------------- */
 
-int is_named(const char *variable, char **among, size_t count) {
-    for (size_t at = 0; at < count; at++) {
-        const char *one = variable, *other = among[at];
-        while (*one && *one != '=' && *one == *other) one++, other++;
-        if (*one == '=' && *other == '=') return 1;
-    }
-    return 0;
-}
-
 /* COUNT VARIABLE… KEY NONCE DIRECTORY INPUT WORD… */
 static void start_command(size_t count, char **words, int (*begin)(char **)) {
     size_t own = number_in(words[0]), all = 0;
@@ -143,7 +118,7 @@ static void follow(char **words) {
         ANSWER('N', is_there(AGAIN) ? "restarted" : end_of_pod());
         return;
     }
-    send('B', 0);
+    send_answer('B', 0);
     is_told = 0;
     JOIN(followed.key, words[0]);
     followed.since = tenths_since_boot();
@@ -155,8 +130,8 @@ static int has_sent_output(int at) {
         followed.files[at] = open_spool(followed.key, at ? "err" : "out");
         skip_to(followed.files[at], followed.offsets[at]);
     }
-    long count = read(followed.files[at], answer + HEAD, sizeof answer - HEAD);
-    if (count > 0) send('1' + at, count);
+    long count = read(followed.files[at], answer_payload(), ANSWER_BYTES_MAX);
+    if (count > 0) send_answer('1' + at, count);
     return count > 0;
 }
 
@@ -184,7 +159,7 @@ static int has_told_more(void) {
     int is_gone = *followed.key && !end && is_wrapper_gone() && !end_of_pod();
     if (*followed.key && has_sent_output(0) | has_sent_output(1)) return 1;
     if (end) ANSWER('O', end);
-    if (is_gone) send('G', 0);
+    if (is_gone) send_answer('G', 0);
     is_told = end || is_gone;
     return 0;
 }
@@ -200,7 +175,7 @@ static void signal_command(char **words) {
 
 /* Hand the rest of the connection over to a file subcommand, a shell, a tunnel or a program. */
 static _Noreturn void turn_to_verb(size_t count, char **words) {
-    send('V', 0);
+    send_answer('V', 0);
     if (is_same(words[0], "shell")) leave(shell(0, NULL));
     if (is_same(words[0], "list")) leave(list(count - 1, words + 1));
     if (is_same(words[0], "contents")) leave(contents(count - 1, words + 1));

@@ -96,3 +96,16 @@ pid_t start(char **words, const char *directory, const char *input, int output, 
 int code_of(int status) {
     return status & 127 ? 128 + (status & 127) : status >> 8 & 255;
 }
+
+/* feed FILE WORD…: exec a command with FILE as its standard input, and a high limit of open files. */
+int feed(int count, char **words) {
+    if (count < 2) return 2;
+    words[count] = NULL;        /* `attend` pads its words with empty strings instead */
+    raise_open_files();
+    int from = open(words[0], O_RDONLY);
+    if (from > 0) copy_fd(from, 0), close(from);
+    int cause = from < 0 ? -from : turn_into(words + 1);
+    if (from < 0) SAY(2, words[0], ": ", error_text(cause), "\n");
+    else SAY(2, "[pistage] exec ", words[1], " failed: ", error_text(cause), "\n");      /* read by docker/inits.py */
+    return cause == ENOENT ? 127 : 126;
+}

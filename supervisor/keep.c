@@ -7,8 +7,6 @@
 
 #define LISTENER 3
 
-int is_kept;
-
 static void serve(int signals) {
     int link = accept_link(LISTENER);
     if (link < 0) return;

@@ -237,6 +237,22 @@ int is_alive(pid_t pid) {
     return described(digits_of(pid, digits), &process) && process.state != 'Z' && process.state != 'X';
 }
 
+/* Return the number of OOM kills in this container, or -1 if it is unknown. A container that shares the host's
+ * cgroup namespace finds its own cgroup below the root. */
+long kills_for_memory(void) {
+    char group[512], below[600];
+    size_t length = read_text("/proc/self/cgroup", group, sizeof group);
+    if (length) group[length - 1] = 0;
+    JOIN(below, "/sys/fs/cgroup", begins_with(group, "0::") ? group + 3 : "", "/memory.events");
+    const char *files[] = {"/sys/fs/cgroup/memory.events", "/sys/fs/cgroup/memory/memory.oom_control", below};
+    for (int at = 0; at < 3; at++) {
+        char text[1024] = "\n", *found;
+        if (read_text(files[at], text + 1, sizeof text - 1) && (found = find(text, "\noom_kill ")))
+            return number_in(found + 10);
+    }
+    return -1;
+}
+
 /* clear: exit with 0 once a container has only process 1, the channel and this process. The channel kills the rest. */
 int clear(int count, char **words) {
     struct list list = {0};

@@ -61,22 +61,6 @@ static void tell_end(struct stream *stream) {
     if (is_main) close_once(&stream->from);
 }
 
-/* Return the number of OOM kills in this container, or -1 if it is unknown. A container that shares the host's
- * cgroup namespace finds its own cgroup below the root. */
-long kills_for_memory(void) {
-    char group[512], below[600];
-    size_t length = read_text("/proc/self/cgroup", group, sizeof group);
-    if (length) group[length - 1] = 0;
-    JOIN(below, "/sys/fs/cgroup", begins_with(group, "0::") ? group + 3 : "", "/memory.events");
-    const char *files[] = {"/sys/fs/cgroup/memory.events", "/sys/fs/cgroup/memory/memory.oom_control", below};
-    for (int at = 0; at < 3; at++) {
-        char text[1024] = "\n", *found;
-        if (read_text(files[at], text + 1, sizeof text - 1) && (found = find(text, "\noom_kill ")))
-            return number_in(found + 10);
-    }
-    return -1;
-}
-
 /* oom KEY: report whether an OOM kill occurred since a command started. Used if its wrapper wrote no trailer. */
 int oom(int count, char **words) {
     char path[256], before[16];

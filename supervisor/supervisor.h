@@ -20,6 +20,7 @@ size_t length_of(const char *text);
 int is_same(const char *text, const char *other);
 int begins_with(const char *text, const char *part);
 char *find(const char *text, const char *part);
+int is_named(const char *variable, char **among, size_t count);
 char *digits_of(unsigned value, char text[12]);
 unsigned long long next_number(const char **text);
 unsigned long long number_in(const char *text);
@@ -42,6 +43,7 @@ struct tree {
     pid_t spared[BEFORE_MAX];   /* children of the root that do not belong to the command */
 };
 int is_alive(pid_t pid);
+long kills_for_memory(void);
 int may_print_more(unsigned ended_at);
 void stop_tree(const struct tree *tree);
 void kill_tree(const struct tree *tree);
@@ -66,17 +68,16 @@ pid_t wrapper_of(const char *key);
 int open_spool(const char *key, const char *name);
 const char *become_user(const char *name);
 
-/* keep.c */
+/* frames.c: responses to the agent. */
+#define ANSWER_BYTES_MAX 65536
 extern int is_kept;             /* whether the standard streams belong to the socket of `keep` or to a channel */
-
-/* attend.c */
-/* Send at most 65,536 bytes to the agent, wrapped in a frame if `is_kept` is set. */
+char *answer_payload(void);     /* the buffer of ANSWER_BYTES_MAX bytes that `send_answer` sends from */
+void send_answer(char kind, size_t length);                 /* exits with 0 if the agent has disconnected */
+/* Send at most ANSWER_BYTES_MAX bytes to the agent, wrapped in a frame if `is_kept` is set. */
 void tell_agent(int stream, const char *bytes, size_t count);
 void tell_begun(void);
-int is_named(const char *variable, char **among, size_t count);    /* whether `among` has a variable of that name */
 
 /* run.c */
-long kills_for_memory(void);
 int run_kept(char **words);
 int run_detached(char **words);
 

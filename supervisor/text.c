@@ -26,6 +26,16 @@ char *find(const char *text, const char *part) {
     return NULL;
 }
 
+/* Check whether `among` has a variable with the name of `variable`. Each has the form NAME=VALUE. */
+int is_named(const char *variable, char **among, size_t count) {
+    for (size_t at = 0; at < count; at++) {
+        const char *one = variable, *other = among[at];
+        while (*one && *one != '=' && *one == *other) one++, other++;
+        if (*one == '=' && *other == '=') return 1;
+    }
+    return 0;
+}
+
 char *digits_of(unsigned value, char text[12]) {
     char *at = text + 11;
     *at = 0;

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from enum import StrEnum
 from typing import Annotated
 
+from pistage.core.features import Feature
 from pistage.core.field_versions import Since
 from pistage.core.plans.service_steps import is_service_step
 from pistage.core.values.structures import INSIDE
@@ -138,4 +139,4 @@ class Output(Frozen):
     """
 
     name: str
-    declared: Annotated[str, Since(5, has_newer_type)] = "{}"
+    declared: Annotated[str, Since(5, has_newer_type, needs=Feature.DATES)] = "{}"

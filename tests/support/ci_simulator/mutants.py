@@ -276,8 +276,8 @@ _OF_REUSE = (
         "variables-are-not-keyed",
         "a changed variable or output is a hit",
         _KEYS,
-        "(place, text)) for one",
-        "place) for one",
+        '{variable}", (place, text)',
+        '{variable}", place',
     ),
     _mutant(
         "scripts-are-not-keyed",

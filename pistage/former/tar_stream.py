@@ -40,6 +40,13 @@ async def tar_stream(
         yield part
 
 
+def archive_of(name: str, content: bytes) -> bytes:
+    """Return a tar archive that contains a single file."""
+    member = tarfile.TarInfo(name)
+    member.size = len(content)
+    return member.tobuf() + content + bytes(-len(content) % _BLOCK + 2 * _BLOCK)
+
+
 class _Tar:
     def __init__(self, entries: Sequence[BundleEntry], top: str, owner: Owner) -> None:
         self._entries = iter(entries)

@@ -264,14 +264,6 @@ def health_of(image: str) -> str | None:
     return next((command for names, command in _HEALTH.items() if re.fullmatch(names, name)), None)
 
 
-def check_script(text: str) -> None:
-    """Raise `NotConvertedError` if a script needs Docker or systemd, which are not available in a container."""
-    if has_word(text, r"docker(?:-compose)?|podman"):
-        raise NotConvertedError("steps have no Docker engine: write docker: true, or a 'build' step")
-    if has_command(text, "systemctl|snap"):
-        raise NotConvertedError("containers have no systemd: use 'services'")
-
-
 def has_command(script: str, names: str) -> bool:
     """Return whether a shell script starts a command with a program that matches the regular expression `names`.
 

@@ -43,11 +43,6 @@ def pack_command(command: Command, audited: AuditEntry | None = None) -> bytes:
         raise PistageError(Code.INVALID, f"it has a value that cannot be stored: {str(error)[:200]}") from None
 
 
-def unpack_command(payload: bytes) -> Command:
-    """Deserialize the command in a log entry. Raise `PistageError` (`invalid`) if this version cannot read it."""
-    return unpack_entry(payload)[0]
-
-
 def unpack_entry(payload: bytes) -> tuple[Command, AuditEntry | None]:
     """Deserialize the command in a Raft log entry, together with its audit log entry if it has one."""
     plain = unpack_value(payload)

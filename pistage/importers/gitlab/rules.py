@@ -273,14 +273,6 @@ def rules_of(node: Node, variables: JobVariables, *, usual: str) -> list[JobRule
     return [_joined(outcome, some) for outcome, some in ways.items()] or [JobRule(condition="false")]
 
 
-def rule_of(node: Node, variables: JobVariables, *, usual: str) -> JobRule:
-    """Convert a GitLab `rules` list whose rules all have the same outcome. See `rules_of`."""
-    first, *others = rules_of(node, variables, usual=usual)
-    if others:
-        raise NotConvertedError("its rules differ in 'when', 'allow_failure' or 'variables': write a task for each")
-    return first
-
-
 def _joined(outcome: JobRule, ways: list[tuple[str, tuple[str, ...]]]) -> JobRule:
     """Combine the rules that have the same outcome. Each way is a condition, and the files that must have changed."""
     by_condition: dict[str, set[str]] = {}

@@ -74,14 +74,6 @@ def pack(block: IndexBlock, check: int) -> bytes:
     return zlib.crc32(body).to_bytes(4, "little") + body
 
 
-def read(path: Path) -> list[IndexBlock]:
-    """Read a file of log index summaries, each of which describes one group of index records.
-
-    Reading stops at the first damaged or truncated summary. A missing file counts as empty.
-    """
-    return list(each(path))
-
-
 def each(path: Path) -> Iterator[IndexBlock]:
     """Read a file of log index summaries, each of which describes one group of index records, and yield them one at a
     time.

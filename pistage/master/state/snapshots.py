@@ -282,17 +282,6 @@ def read_position(path: Path) -> raft.SnapInstalled:
     )
 
 
-def manifest_of(path: Path, index: int) -> Manifest:
-    """Describe the snapshot file at `path` for transfer to another master: its Raft log `index`, its size, and the
-    SHA-256 of each chunk.
-    """
-    sums = []
-    with path.open("rb") as file:
-        while part := file.read(PART_BYTES):
-            sums.append(hashlib.sha256(part).hexdigest())
-    return Manifest(index=index, size=path.stat().st_size, sha256=tuple(sums))
-
-
 def check_part(manifest: Manifest, number: int, part: bytes) -> None:
     """Raise PistageError `storage` unless a snapshot chunk matches its checksum in the manifest."""
     if hashlib.sha256(part).hexdigest() != manifest.sha256[number]:
@@ -318,11 +307,6 @@ def answer_from_json(text: bytes) -> Manifest | SnapshotProgress:
         progress: SnapshotProgress = codec.from_json(SnapshotProgress, text)
         return progress
     return manifest_from_json(text)
-
-
-def manifest_to_json(manifest: Manifest) -> object:
-    """Convert a snapshot manifest to JSON-compatible values."""
-    return codec.to_jsonable(Manifest, manifest)
 
 
 def manifest_from_json(text: bytes) -> Manifest:

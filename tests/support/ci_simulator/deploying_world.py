@@ -21,12 +21,12 @@ from pistage.core.plans.git import TAGS
 from pistage.core.repositories.environments import EnvironmentRule, PauseKind
 from pistage.errors import PistageError
 from pistage.master.state.queries import run_queries
-from pistage.master.state.queries.repositories import environment_queries
 from tests.support.ci_simulator.contents import deploying_contents
 from tests.support.ci_simulator.developers import MAIN
 from tests.support.ci_simulator.environments import AttemptModel, EnvironmentOracle
 from tests.support.ci_simulator.pauses import PauseOracle
 from tests.support.ci_simulator.world import World
+from tests.support.master.state.rollback_targets import previous_success
 from tests.support.raft_simulator.violation import Violation
 
 _RELEASED_VERSION = versions.ENVIRONMENT_RULES_SINCE - 1
@@ -317,7 +317,7 @@ class DeployingWorld(World):
         """Roll back to the previous or any successful deployment. Return the run id, or "" if there is none."""
         task, name = self._rng.choice(list(_ENVIRONMENTS.items()))
         async with self.leader.snapshot() as snapshot:
-            previous = await environment_queries.previous_success(snapshot, "default", name)
+            previous = await previous_success(snapshot, "default", name)
             targets = self.leader.rows(f"{_SUCCESSES} ORDER BY begun", name, State.SUCCEEDED)
             if previous and previous["has_run"] and self._rng.random() < 0.5:
                 targets = [previous]

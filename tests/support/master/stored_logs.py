@@ -19,7 +19,7 @@ def records_in(store: OutputStore, run_id: str, start: int, count: int) -> list[
 
 def blocks_in(store: OutputStore, run_id: str) -> list[IndexBlock]:
     """Return the run's index blocks."""
-    return index_blocks.read(store.directory / run_id / "blocks")
+    return list(index_blocks.each(store.directory / run_id / "blocks"))
 
 
 def bytes_in(store: OutputStore, run_id: str, key: StreamKey, place: int, length: int) -> bytes:

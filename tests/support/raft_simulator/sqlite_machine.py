@@ -10,7 +10,7 @@ from pistage import raft
 from pistage.core import commands as c
 from pistage.core import machine
 from pistage.core.plans.plan import Backoff, FailureClass, Plan, Retry
-from pistage.wire.entries import unpack_command
+from pistage.wire.entries import unpack_entry
 from tests.support.core.plans import a_plan, a_task
 from tests.support.databases import open_database
 from tests.support.raft_simulator.machine import KNOWS, RAISE, words_of
@@ -98,7 +98,7 @@ class SqliteMachine:
 def commands_in(entry: raft.Entry) -> list[c.Command]:
     """Return the commands of a payload: the packed command itself, or the translation of a client's request."""
     if entry.payload[0] >= 0x80:  # a msgpack map rather than text
-        return [unpack_command(entry.payload)]
+        return [unpack_entry(entry.payload)[0]]
     words = words_of(entry.payload)
     if words[0] == KNOWS:
         name, version = words[1], int(words[2])

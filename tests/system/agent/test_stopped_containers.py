@@ -15,7 +15,6 @@ import pytest
 
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError
-from pistage.agent.runtimes.docker.engine.tar_stream import archive_of
 from pistage.agent.session.lease import Lease, boottime_s
 from pistage.core.commands import StepStarted
 from pistage.core.model import State
@@ -24,6 +23,7 @@ from pistage.wire import Assign, GapReason
 from tests.support.agent.agent_process import AgentProcess, agent_process
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import nothing_left
+from tests.support.agent.runtimes.archives import archive_of
 from tests.support.e2e.processes import until
 
 pytestmark = [pytest.mark.engine]

@@ -43,7 +43,7 @@ def test_sparse_plans_decode_to_the_same_canonical_json() -> None:
     assert len(planned) > 10
     for plan in planned:
         command = SubmitRun(at=1, run_id="1", project="p", owner="o", plan=plan, source="")
-        decoded = entries.unpack_command(entries.pack_command(command))
+        decoded = entries.unpack_entry(entries.pack_command(command))[0]
         assert codec.to_json(Command, decoded) == codec.to_json(Command, command)
 
 

@@ -74,11 +74,6 @@ class ForeignKey(Frozen, kw_only=False):
 Rule = Callable[[ForeignKey], Entries]
 
 
-def renamed_to(name: str, hint: str) -> Rule:
-    """Build the porting rule for a key of another CI tool that works the same in Pistage but is called `name`."""
-    return lambda key: key.is_called(name, hint, key.value)
-
-
 def unsupported_key(hint: str) -> Rule:
     """Build the porting rule for a key of another CI tool that Pistage does not support.
 

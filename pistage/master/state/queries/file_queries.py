@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import posixpath
 import shlex
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from sqlite3 import Row
 from typing import Final
 
@@ -22,7 +22,7 @@ from pistage.core.plans.git import BRANCHES, UPLOADED_TREE
 from pistage.core.plans.job_directories import JobAliases, directory_of_leg
 from pistage.core.plans.plan import Task
 from pistage.errors import Code, PistageError
-from pistage.master.state.database import Reader, Snapshot
+from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.artifact_sources import ArtifactSource, sources_of
 from pistage.master.state.queries.history_queries import reads_details
 from pistage.master.state.queries.job_artifacts import merged_files
@@ -296,34 +296,6 @@ _STORED_BUNDLES: Final = """
 SELECT value, (
   SELECT at FROM artifact INDEXED BY artifact_by_bundle WHERE bundle = value ORDER BY run_id DESC LIMIT 1) AS at
 FROM json_each(?) WHERE at IS NOT NULL OR EXISTS (SELECT 1 FROM cache WHERE bundle = value)
-"""
-
-
-async def bundles(reader: Reader) -> AsyncIterator[tuple[str, ArtifactKey | None]]:
-    """Yield (digest of the stored files, artifact key) for the artifacts and caches that exist.
-
-    This shows which stored files are still in use. For a cache, the artifact key is None. The same digest may be
-    yielded more than once.
-    """
-    for sql, first in ((_ARTIFACT_BUNDLES, ("", -1, "")), (_CACHE_BUNDLES, ("", *_BEFORE_ALL))):
-        after: tuple[object, ...] = first
-        while True:
-            async with reader.single() as snapshot:
-                rows = await snapshot.rows(sql, (*after, _READ_AT_ONCE))
-            for bundle, row in {row["bundle"]: row for row in rows}.items():
-                yield bundle, None if sql is _CACHE_BUNDLES else _artifact_key(row)
-            if len(rows) < _READ_AT_ONCE:
-                break
-            after = tuple(rows[-1])[1:]
-
-
-_READ_AT_ONCE: Final = 1_000
-_ARTIFACT_BUNDLES: Final = """
-SELECT bundle, run_id, position, name FROM artifact
-WHERE (run_id, position, name) > (?, ?, ?) ORDER BY run_id, position, name LIMIT ?
-"""
-_CACHE_BUNDLES: Final = f"""
-SELECT bundle, {CACHE_KEY} FROM cache WHERE ({CACHE_KEY}) > (?, ?, ?, ?, ?, ?, ?, ?, ?) ORDER BY {CACHE_KEY} LIMIT ?
 """
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
 from typing import Final
 
 from pistage.core.machine.deployments import IS_RELEASE
@@ -12,7 +11,6 @@ from pistage.core.retention import ALL_PIPELINES, EndedRun, RetainedTotals, Rete
 from pistage.master.state.database import Snapshot
 from pistage.value import Frozen, field
 
-_READ_AT_ONCE = 500
 # SQL expression: whether a notification about `run` is still pending.
 _IS_TOLD: Final = "EXISTS (SELECT 1 FROM delivery WHERE delivery.run_id = run.id AND delivery.state = 'waiting')"
 # SQL expression: whether an unfinished direct or indirect retry may resume from the checkpoints of `run`; see
@@ -107,25 +105,6 @@ FROM retained_total AS total ORDER BY project, name, is_untrusted
 """
 
 
-async def pipelines(snapshot: Snapshot) -> AsyncIterator[tuple[Pipeline, int]]:
-    """Yield each pipeline that has logs subject to retention, with the finish time of its oldest such run."""
-    at = ("", "")
-    while rows := await snapshot.rows(PIPELINES, (*at, _READ_AT_ONCE)):
-        at = (rows[-1]["project"], rows[-1]["name"])
-        for row in rows:
-            if row["oldest"] is not None:
-                yield (row["project"], row["name"]), row["oldest"]
-
-
-PIPELINES: Final = f"""
-SELECT pipeline.project, pipeline.name, (
-  SELECT run.finished_at FROM run WHERE run.project = pipeline.project AND run.name = pipeline.name
-  AND {IS_SUBJECT_TO_RETENTION}
-  ORDER BY run.finished_at LIMIT 1) AS oldest
-FROM pipeline WHERE (pipeline.project, pipeline.name) > (?, ?) ORDER BY pipeline.project, pipeline.name LIMIT ?
-"""
-
-
 async def usage(snapshot: Snapshot, pipeline: Pipeline, *, is_untrusted: bool | None = None) -> RetainedTotals:
     """Return how many of a pipeline's runs have logs subject to retention, and their total size.
 
@@ -164,11 +143,6 @@ FROM run WHERE run.project = ? AND run.name = ? AND {IS_SUBJECT_TO_RETENTION}
 AND (run.finished_at, run.id) > (?, ?) AND {{}}
 ORDER BY run.finished_at, run.id LIMIT ?
 """
-
-
-async def every_pipeline(snapshot: Snapshot) -> list[Pipeline]:
-    """Return every pipeline that has ever had a run."""
-    return [(row["project"], row["name"]) for row in await snapshot.rows("SELECT project, name FROM pipeline")]
 
 
 async def history(snapshot: Snapshot, pipeline: Pipeline, *, is_untrusted: bool | None = None) -> RetainedTotals:

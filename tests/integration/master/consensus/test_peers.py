@@ -14,6 +14,7 @@ from aiohttp.test_utils import TestServer
 from pistage import wire
 from pistage.background import running
 from pistage.client.tls import cluster_tls_context
+from pistage.core import codec
 from pistage.core.clocks import ClockReading
 from pistage.errors import PistageError
 from pistage.master.consensus import handshake as hellos
@@ -27,6 +28,7 @@ from pistage.wire import clock
 from pistage.wire.peers import PeerHello, pack_hello, pack_peer_message, unpack_hello
 from tests.support.master.consensus.replicas import eventually
 from tests.support.master.fakes import a_master
+from tests.support.master.state.manifests import manifest_of
 
 NO_HOSTS = ["http://host..lan:8470", f"http://{'a' * 64}.lan:8470", "http://[::", "http://h:99999", "nothing", ""]
 
@@ -56,7 +58,7 @@ async def test_download_outlasts_a_silent_master_and_fetches_only_missing_parts(
     parts = [bytes([n]) * snapshots.PART_BYTES for n in range(3)]
     (tmp_path / "source").write_bytes(b"".join(parts))
     (tmp_path / "state.db").write_bytes(parts[0] + bytes(snapshots.PART_BYTES) + parts[2] + b"surplus")
-    manifest = snapshots.manifest_to_json(snapshots.manifest_of(tmp_path / "source", 7))
+    manifest = codec.to_jsonable(snapshots.Manifest, manifest_of(tmp_path / "source", 7))
     answers, fetched = [None, {"done_bytes": 1, "total_bytes": 2}], set()
 
     async def offer(request: web.Request) -> web.Response:

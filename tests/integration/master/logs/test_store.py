@@ -260,7 +260,7 @@ async def test_index_blocks_match_the_records_even_if_their_file_was_damaged(tmp
         whole = path.read_bytes()
     for damaged in (b"", whole[:-1], whole[:50] + b"x" + whole[51:], whole + b"more"):
         path.write_bytes(damaged)
-        known = index_blocks.read(path)
+        known = list(index_blocks.each(path))
         assert known == expected[: len(known)]
         async with a_store(tmp_path) as store:
             await put(store, a_frame(b"", step="3"))

@@ -15,6 +15,7 @@ from pistage.master.state import page_copy, snapshots
 from pistage.master.state.checksums import DamagedError
 from pistage.master.state.snapshots import Manifest, SnapshotProgress, Snapshots
 from tests.support.master.consensus.replicas import eventually
+from tests.support.master.state.manifests import manifest_of
 from tests.support.master.state_files import a_padded_state, entry_at
 
 
@@ -77,7 +78,7 @@ async def test_copy_is_complete_and_has_no_deleted_rows(tmp_path: Path, offered:
     assert isinstance(manifest, Manifest)
     parts = [offered.part(1, number) for number in range(len(manifest.sha256))]
     (tmp_path / "copy.db").write_bytes(raw := b"".join(parts))
-    assert snapshots.manifest_of(tmp_path / "copy.db", 1) == manifest
+    assert manifest_of(tmp_path / "copy.db", 1) == manifest
     assert b"hunter2" not in raw
     with closing(sqlite3.connect(tmp_path / "copy.db")) as db:
         assert db.execute("PRAGMA integrity_check").fetchall() == [("ok",)]

@@ -21,7 +21,6 @@ from pistage.core.plans.reuse import ObservedInputs
 from pistage.core.reasons import Reason
 from pistage.master.planning import planner
 from pistage.master.state.queries import artifact_queries, assignment_queries, file_queries
-from pistage.master.state.queries.repositories import environment_queries
 from tests.support.ci_simulator.builds import ArtifactModel
 from tests.support.ci_simulator.developers import MAIN
 from tests.support.ci_simulator.generated import generator, program
@@ -34,6 +33,7 @@ from tests.support.ci_simulator.pauses import PauseOracle
 from tests.support.ci_simulator.stores import SimSessions, new_reuser
 from tests.support.ci_simulator.triggers import SimTriggers
 from tests.support.ci_simulator.world import FAILED, PASSED, TaskRow, World
+from tests.support.master.state.rollback_targets import previous_success
 from tests.support.raft_simulator.violation import Violation
 
 _NEW_RUNS = "SELECT rowid, *, name || '#' || number AS title FROM run WHERE rowid > ? ORDER BY rowid"
@@ -340,7 +340,7 @@ class GeneratingWorld(World):
         """Roll back to the previous release. Return the run id, or "" if that is not possible."""
         environment = environment or self._rng.choice(generator.ENVIRONMENTS)
         async with self.leader.snapshot() as snapshot:
-            previous = await environment_queries.previous_success(snapshot, "default", environment)
+            previous = await previous_success(snapshot, "default", environment)
         if not previous:
             return ""
         target = self.oracle.runs[previous["run_id"]]

@@ -16,9 +16,9 @@ from pistage.core.repositories.environments import PauseKind
 from pistage.master.repositories.deployer import Deployer
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import run_queries
-from pistage.master.state.queries.repositories import environment_queries
 from tests.support.core.machine.cluster import DONE, Cluster
 from tests.support.core.plans import a_plan, a_task, retrying
+from tests.support.master.state.rollback_targets import previous_success
 
 _DUE = "SELECT run_id, position, legs_max FROM task WHERE late_state = 'due' AND state = 'pending'"
 _LEGS = (c.Leg(label="a", matrix="{}"), c.Leg(label="b", matrix="{}"))
@@ -94,7 +94,7 @@ async def decide(shop: DeployingCluster, run_id: str, owner: str = "cluster", ta
 
 async def roll_back(shop: DeployingCluster, run_id: str, name: str = "production") -> str:
     async with shop.snapshot() as snapshot:
-        target = await environment_queries.previous_success(snapshot, "default", name)
+        target = await previous_success(snapshot, "default", name)
         assert target is not None
         ended = await run_queries.run_to_retry(snapshot, target["run_id"])
     kept = kept_when_rolling_back(ended.tasks, target["task"], ended.title, keeps_failures=True)

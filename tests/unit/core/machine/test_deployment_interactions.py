@@ -14,7 +14,7 @@ from pistage.core.quotas import Quota
 from pistage.core.repositories.releases import OrderedDeployment, previous_release
 from pistage.core.retention import Drop
 from pistage.master.repositories.deployer import Deployer
-from pistage.master.state.queries.repositories import deployment_queries, environment_queries
+from pistage.master.state.queries.repositories import deployment_queries
 from tests.support.core.machine.cluster import FAILED
 from tests.support.core.machine.deployments import (
     DeployingCluster,
@@ -27,6 +27,7 @@ from tests.support.core.machine.deployments import (
     start,
 )
 from tests.support.core.plans import a_plan, a_task, retrying
+from tests.support.master.state.rollback_targets import previous_success
 
 
 @pytest.fixture
@@ -138,7 +139,7 @@ async def test_an_environment_cannot_be_removed_while_it_is_tested(shop: Deployi
 
 async def rollback_target_is_retained(shop: DeployingCluster) -> bool:
     async with shop.snapshot() as snapshot:
-        target = await environment_queries.previous_success(snapshot, "default", "production")
+        target = await previous_success(snapshot, "default", "production")
     assert target is not None
     return bool(shop.db.execute("SELECT is_kept FROM deployment WHERE run_id = ?", (target["run_id"],)).fetchone()[0])
 

@@ -17,13 +17,6 @@ def without_padding(*archives: bytes) -> bytes:
     return b"".join(map(_members_of, archives)) + bytes(2 * _BLOCK)
 
 
-def archive_of(name: str, content: bytes) -> bytes:
-    """Return a tar archive that contains a single file."""
-    member = tarfile.TarInfo(name)
-    member.size = len(content)
-    return member.tobuf() + content + bytes(-len(content) % _BLOCK + 2 * _BLOCK)
-
-
 def _members_of(archive: bytes) -> bytes:
     with tarfile.open(fileobj=io.BytesIO(archive), mode="r:") as tar:
         tar.getmembers()

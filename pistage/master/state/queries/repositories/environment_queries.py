@@ -78,12 +78,6 @@ async def success_of(snapshot: Snapshot, name: str, run_id: str) -> Row | None:
     return await snapshot.row(sql, (run_id, name))
 
 
-async def previous_success(snapshot: Snapshot, project: str, name: str, scope: str | None = None) -> Row | None:
-    """Return the deployment that a rollback repeats by default. Return None if there is none, or several parts."""
-    parts = await load_parts(snapshot, await key_in(snapshot, project, name, scope))
-    return await target_of(snapshot, name, parts[0]) if len(parts) == 1 else None
-
-
 async def target_of(snapshot: Snapshot, name: str, part: EnvironmentPart) -> Row | None:
     """Return the deployment that the rollback of one part of an environment repeats, or None."""
     return None if part.target is None else await success_of(snapshot, name, part.target.run_id)

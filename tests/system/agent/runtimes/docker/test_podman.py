@@ -5,7 +5,6 @@ from collections import Counter
 
 import pytest
 
-from pistage.agent.runtimes.docker.engine.tar_stream import archive_of
 from pistage.background import all_of
 from pistage.core.model import State
 from pistage.core.plans.builds import ENGINE_IMAGE
@@ -13,6 +12,7 @@ from pistage.core.plans.plan import HealthCheck, Service
 from pistage.core.plans.runtime_expressions import Output
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent, StopAgent, nothing_left
+from tests.support.agent.runtimes.archives import archive_of
 from tests.support.agent.runtimes.contexts import client_of
 
 pytestmark = pytest.mark.podman

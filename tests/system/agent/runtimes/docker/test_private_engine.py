@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from pistage.agent.runtimes.common.private_engine import DOCKER_HOST
-from pistage.agent.runtimes.docker.engine.tar_stream import archive_of
 from pistage.agent.service import AgentService
 from pistage.core.attempt_events import StepStarted
 from pistage.core.limits import MIB, OPEN_FILES_MAX
@@ -24,6 +23,7 @@ from tests import support
 from tests.support.agent.agent_process import agent_process
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent, StopAgent, nothing_left
+from tests.support.agent.runtimes.archives import archive_of
 from tests.support.agent.runtimes.contexts import client_of, with_contexts
 from tests.support.engine import leftovers, remove_packages, require_engine
 from tests.support.suite.needs import require

@@ -76,8 +76,8 @@ def build_options(build: Build, workdir: str, env: Mapping[str, str]) -> BuildOp
         target=_text(build.target, env).strip(),
         args=dict(_pairs(build.args, env, defaults=env)),
         labels=dict(_pairs(build.labels, env)),
-        tags=tuple(dict.fromkeys(checked_tag(one) for tag in build.tags for one in entries_in(_text(tag, env)))),
-        platforms=tuple(checked_platform(one) for some in build.platforms for one in entries_in(_text(some, env))),
+        tags=tuple(dict.fromkeys(map(checked_tag, _entries(build.tags, env)))),
+        platforms=tuple(map(checked_platform, _entries(build.platforms, env))),
         secrets=secrets,
         logins=logins,
         pushes=_text(build.push, env) == "true",
@@ -98,9 +98,11 @@ def without_incomplete_names(build: Build, env: Mapping[str, str]) -> tuple[Buil
 
     A build that loses a name does not push.
     """
-    tags = [one for tag in build.tags for one in entries_in(_text(tag, env))]
+    tags = list(_entries(build.tags, env))
     cache = _text(build.cache, env).strip()
-    if not (removed := [name for name in (*tags, cache) if name and _GAP.search(name)]):
+    names = [*tags, cache] if cache else tags
+    removed = [name for name in names if _GAP.search(name)]
+    if not removed:
         return build, []
     kept = tuple(BuildValue(text=tag) for tag in tags if tag not in removed)
     kept_cache = BuildValue() if cache in removed else build.cache
@@ -120,7 +122,8 @@ def entries_in(text: str) -> list[str]:
 
 def checked_tag(name: str) -> str:
     """Return the name of an image to build, with its host in lower case."""
-    if re.fullmatch(NAME_AND_TAG, rest := without_registry(name)):
+    rest = without_registry(name)
+    if re.fullmatch(NAME_AND_TAG, rest):
         with suppress(PistageError):  # `shop:feature/login` seems to have a bad host, but has a bad tag
             return name if rest == name else f"{registry_host(registry_of(name))}/{rest}"
     hint = "write [REGISTRY/]NAME[:TAG], with NAME in lower case and only letters, digits, '_', '.' and '-' in TAG"
@@ -145,9 +148,16 @@ def workspace_path(workdir: str, text: str) -> str:
 
 def _may_push_to(task: Task, registry: str) -> bool:
     """Return whether a step of the task may push to `registry`. A name from a variable may be on any registry."""
-    builds = (one for step in task.steps() if (one := step.as_build) and one.may_push and step.skip_reason is None)
-    names = [name for build in builds for name in (*build.tags, build.cache) if name.text not in {"true", "false"}]
-    return any(name.variable or registry in map(registry_of, entries_in(name.text)) for name in names)
+    for step in task.steps():
+        build = step.as_build
+        if build is None or not build.may_push or step.skip_reason is not None:
+            continue
+        for name in (*build.tags, build.cache):
+            if name.text in {"true", "false"}:  # `cache` names no image
+                continue
+            if name.variable or registry in map(registry_of, entries_in(name.text)):
+                return True
+    return False
 
 
 def _full_name(name: str) -> str:
@@ -155,11 +165,18 @@ def _full_name(name: str) -> str:
     registry = registry_of(name)
     rest = without_registry(name)
     namespace = "library/" if registry == DOCKER_HUB and "/" not in rest else ""
-    return f"{registry}/{namespace}{rest}{'' if ':' in rest else ':latest'}"
+    default_tag = "" if ":" in rest else ":latest"
+    return f"{registry}/{namespace}{rest}{default_tag}"
+
+
+def _entries(values: Iterable[BuildValue], env: Mapping[str, str]) -> Iterator[str]:
+    for value in values:
+        yield from entries_in(_text(value, env))
 
 
 def _text(value: BuildValue, env: Mapping[str, str]) -> str:
-    if (text := value.value_in(env)) is None:
+    text = value.value_in(env)
+    if text is None:
         hint = "set it in 'env', or write it to $PISTAGE_ENV in an earlier step"
         raise PistageError(Code.INVALID, f"the step reads the variable {value.variable}, which is not set", hint=hint)
     return text
@@ -186,10 +203,12 @@ def _pairs(
 def _login(login: BuildLogin, env: Mapping[str, str]) -> tuple[str, RegistryAuth]:
     # As `docker login` does, accept a URL or the name of a repository.
     host = _text(login.registry, env).strip().rpartition("://")[2].partition("/")[0]
-    if not (username := _text(login.username, env).strip()):
+    username = _text(login.username, env).strip()
+    if not username:
         raise PistageError(Code.INVALID, "the user name of a login is empty", hint="set 'username'")
     check_registry_username(username)
-    if not (password := _text(BuildValue(variable=login.password), env)).strip() and login.is_from_env:
+    password = _text(BuildValue(variable=login.password), env)
+    if login.is_from_env and not password.strip():
         hint = "check the step that sets it"
         raise PistageError(Code.INVALID, f"the password in the variable {login.password} is empty", hint=hint)
     return registry_host(host or DOCKER_HUB), RegistryAuth(username=username, password=password)

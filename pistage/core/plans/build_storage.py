@@ -21,7 +21,8 @@ OWN_REF: Final = "-own"
 
 def image_artifact(digest: str, *, is_private: bool) -> str:
     """Return the name of an image's artifact. A private image may hold secrets, so it stays within its run."""
-    return f"{IMAGE_ARTIFACT}{digest.partition(':')[2]}{'-private' * is_private}"
+    suffix = "-private" if is_private else ""
+    return f"{IMAGE_ARTIFACT}{digest.partition(':')[2]}{suffix}"
 
 
 def secrets_in_layers(step: Step) -> list[StepSecret]:
@@ -29,13 +30,17 @@ def secrets_in_layers(step: Step) -> list[StepSecret]:
     if step.build is None:
         return [] if step.publish else list(step.secrets)
     logins = {name for one in step.build.logins for name in (one.password, one.username.variable)}
-    return [one for one in step.secrets if one.variable not in logins - set(dict(step.build.secrets).values())]
+    only_for_logins = logins - set(dict(step.build.secrets).values())
+    return [one for one in step.secrets if one.variable not in only_for_logins]
 
 
 def content_secrets(task: Task) -> list[str]:
     """Return the names of the secrets that a task's images can hold, since any step can write to the context."""
-    uses = [one for step in task.steps() if step.skip_reason is None for one in secrets_in_layers(step)]
-    return sorted({one.name for one in uses} | {one.name for service in task.services for one in service.secrets})
+    uses = [one for service in task.services for one in service.secrets]
+    for step in task.steps():
+        if step.skip_reason is None:
+            uses += secrets_in_layers(step)
+    return sorted({one.name for one in uses})
 
 
 def layers_prefix(task: Task) -> str:
@@ -43,7 +48,8 @@ def layers_prefix(task: Task) -> str:
     secrets = content_secrets(task)
     if any(name.startswith(ID_TOKEN) for name in secrets):  # what such a token grants depends on its ref and task
         return f"{LAYERS_KEY}{OWN_REF}-{short_hash(secrets, task.deploys, task.name)}"
-    return f"{LAYERS_KEY}-{short_hash(secrets, secrets and task.deploys)}"  # each environment has its own values
+    environment: object = task.deploys if secrets else []  # each environment has its own values of the secrets
+    return f"{LAYERS_KEY}-{short_hash(secrets, environment)}"
 
 
 def short_hash(*values: object) -> str:

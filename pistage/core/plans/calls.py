@@ -45,14 +45,16 @@ def free_name(name: str, taken: Container[str], endings: Collection[str] = ("",)
     number = 2
     while any(free + ending in taken for ending in endings):
         free = f"{name} ({number})"
-        number = number + 1
+        number += 1
     return free
 
 
 def calls_around(task: K, callers: Mapping[K, K | None]) -> Iterator[K]:
     """Yield the calls that contain a task, innermost first. `callers` maps each task to its call."""
-    while (call := callers.get(task)) is not None:
-        yield (task := call)
+    call = callers.get(task)
+    while call is not None:
+        yield call
+        call = callers.get(call)
 
 
 def tasks_within(calls: Collection[K], callers: Mapping[K, K | None]) -> set[K]:

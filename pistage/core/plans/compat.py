@@ -42,7 +42,7 @@ def compat_variables(compat: Compat, git: GitFacts | None, own: Mapping[str, str
     `compat` selects the CI system. The values come from the Git context and from `own`, the run's PISTAGE_ variables.
     """
     facts = git or GitFacts(repository="", event=GitEvent.LOCAL, commit="")
-    made = (_of_github if compat is Compat.GITHUB else _of_gitlab)(facts, own)
+    made = _variables_of(compat, facts, own)
     return {"CI": "true"} | {name: as_variable(value) for name, value in made.items() if value is not None}
 
 
@@ -66,7 +66,7 @@ def is_fact_of_run(compat: Compat, name: str) -> bool:
 def compat_names(compat: Compat) -> Set[str]:
     """Return the names of all variables that `compat_variables` may set."""
     facts = GitFacts(repository="", event=GitEvent.LOCAL, commit="")
-    return {"CI", *(_of_github if compat is Compat.GITHUB else _of_gitlab)(facts, {})}
+    return {"CI", *_variables_of(compat, facts, {})}
 
 
 def output_variable_of(step_id: str, name: str) -> str:
@@ -76,6 +76,11 @@ def output_variable_of(step_id: str, name: str) -> str:
     gets its `step_id` from the variable GITHUB_ACTION.
     """
     return re.sub("[^A-Z0-9]", "_", f"STEPS_{step_id}_{name}".upper())
+
+
+def _variables_of(compat: Compat, git: GitFacts, own: Mapping[str, str]) -> dict[str, str | None]:
+    """Return all variables of the emulated system, with None for those that it does not set in this run."""
+    return _of_github(git, own) if compat is Compat.GITHUB else _of_gitlab(git, own)
 
 
 def _of_github(git: GitFacts, own: Mapping[str, str]) -> dict[str, str | None]:

@@ -20,9 +20,10 @@ def dependents_of(
     found: set[str] = set()
     waiting = list(names)
     while waiting:
-        new = {name for name in next_of.get(waiting.pop(), ()) if name not in found and may_pass(name)}
-        found |= new
-        waiting += new
+        for name in next_of.get(waiting.pop(), ()):
+            if name not in found and may_pass(name):
+                found.add(name)
+                waiting.append(name)
     return found
 
 
@@ -31,6 +32,7 @@ def all_needs_of(names: Iterable[str], needs: Mapping[str, Sequence[str]]) -> se
     found = set(names)
     waiting = list(found)
     while waiting:
-        waiting += (new := set(needs.get(waiting.pop(), ())) - found)
+        new = set(needs.get(waiting.pop(), ())) - found
         found |= new
+        waiting += new
     return found

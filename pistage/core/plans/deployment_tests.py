@@ -24,8 +24,12 @@ def tests_of(
     """
     callers = callers or {}
     calls = {call for name in deployments for call in calls_around(name, callers)}
-    followed = {one for name, own in needs.items() for one in own if callers.get(one) == callers.get(name)}
-    last = {
-        call: [one for one in needs.get(call, ()) if callers.get(one) == call and one not in followed] for call in calls
-    }
-    return dependents_of([deployment], {**needs, **last}, lambda name: name not in deployments) - calls
+    # The tasks that another member of the same call needs are not the last of that call.
+    followed: set[str] = set()
+    for name, needed in needs.items():
+        followed.update(one for one in needed if callers.get(one) == callers.get(name))
+    last_members = {}
+    for call in calls:
+        members = [one for one in needs.get(call, ()) if callers.get(one) == call]
+        last_members[call] = [one for one in members if one not in followed]
+    return dependents_of([deployment], {**needs, **last_members}, lambda name: name not in deployments) - calls

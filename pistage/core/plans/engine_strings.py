@@ -69,7 +69,9 @@ def _is_placeholder(task: Task, image: str) -> bool:
     created.
     """
     users = [step for step in task.steps() if task.context_of(step).image == image]
-    return image.startswith("<") and bool(users) and all(step.skip_reason is not None for step in users)
+    if not image.startswith("<") or not users:
+        return False
+    return all(step.skip_reason is not None for step in users)
 
 
 def _strings_of(task: Task) -> Iterator[tuple[str, Alphabet, str]]:

@@ -35,9 +35,12 @@ def text_of(content: bytes, label: str) -> str:
 
 def names_env(steps: Iterable[Step]) -> bool:
     """Return whether any step mentions PISTAGE_ENV in a command or variable, or uses it for `compat` or an image."""
-    return any(
-        step.compat is Compat.GITHUB or step.as_build or any(map(_NAMES_ENV.search, texts_in(step))) for step in steps
-    )
+    for step in steps:
+        if step.compat is Compat.GITHUB or step.as_build:
+            return True
+        if any(map(_NAMES_ENV.search, texts_in(step))):
+            return True
+    return False
 
 
 def names_mask(step: Step) -> bool:
@@ -47,15 +50,18 @@ def names_mask(step: Step) -> bool:
 
 def names_mask_or_summary(steps: Iterable[Step]) -> bool:
     """Return whether any step mentions `::add-mask::`, which older agents ignore, or PISTAGE_SUMMARY."""
-    return any(names_mask(step) or any("PISTAGE_SUMMARY" in text for text in texts_in(step)) for step in steps)
+    return any(names_mask(step) or _mentions(step, "PISTAGE_SUMMARY") for step in steps)
 
 
 def names_schedule(plan: Plan) -> bool:
     """Return whether any step of the plan mentions a PISTAGE_SCHEDULE_* variable, which holds the run's scheduled
     time.
     """
-    tasks = (one for task in plan.tasks for one in task.variants or [task])
-    return any(SCHEDULE_PREFIX in text for task in tasks for step in task.steps() for text in texts_in(step))
+    for task in plan.tasks:
+        for job in task.variants or [task]:
+            if any(_mentions(step, SCHEDULE_PREFIX) for step in job.steps()):
+                return True
+    return False
 
 
 def variables_in(files: Mapping[str, bytes]) -> dict[str, str]:
@@ -72,6 +78,10 @@ def texts_in(step: Step) -> Iterable[str]:
     program = () if step.program is None else (step.program.text, *step.program.args)
     words = (*(step.entrypoint or ()), *(step.command or ()))
     return (step.script or "", *program, *words, *step.reentry, *step.failed, *step.env.values())
+
+
+def _mentions(step: Step, name: str) -> bool:
+    return any(name in text for text in texts_in(step))
 
 
 def _variable(name: str, content: bytes) -> str:

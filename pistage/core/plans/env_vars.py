@@ -39,17 +39,23 @@ def omitted_parameters(step: Step) -> Sequence[Parameter]:
 
     These are all that exceed the limit for one variable, and then the longest until the total is small enough.
     """
-    sizes = [(_variable_bytes(variable_of(p.name), p.value), p) for p in step.parameters]
-    gone = [parameter for size, parameter in sizes if size > _VARIABLE_BYTES_MAX]
-    kept = [one for one in sizes if one[0] <= _VARIABLE_BYTES_MAX]
-    excess = sum(size for size, _ in kept) + _given_bytes(step) - limits.ARGUMENTS_BYTES_MAX
-    if excess > 0:
-        for size, parameter in sorted(kept, key=lambda one: (-one[0], one[1].name)):
-            if excess <= 0:
+    omitted = []
+    kept = []
+    total = _given_bytes(step)
+    for parameter in step.parameters:
+        size = _parameter_bytes(parameter)
+        if size > _VARIABLE_BYTES_MAX:
+            omitted.append(parameter)
+        else:
+            kept.append(parameter)
+            total += size
+    if total > limits.ARGUMENTS_BYTES_MAX:
+        for parameter in sorted(kept, key=lambda one: (-_parameter_bytes(one), one.name)):
+            omitted.append(parameter)
+            total -= _parameter_bytes(parameter)
+            if total <= limits.ARGUMENTS_BYTES_MAX:
                 break
-            gone.append(parameter)
-            excess -= size
-    return gone
+    return omitted
 
 
 def oversized_arguments(step: Step) -> Iterator[str]:
@@ -63,10 +69,11 @@ def oversized_arguments(step: Step) -> Iterator[str]:
         if _variable_bytes(name, value) > _VARIABLE_BYTES_MAX:
             most = max(0, _VARIABLE_BYTES_MAX - _variable_bytes(name, ""))
             yield f"the variable {name} has {bytes_of(value)} bytes; a variable with this name can have at most {most}"
-    for word in (*(step.entrypoint or ()), *(step.command or ())):
+    for word in _arguments_of(step):
         if bytes_of(word) > limits.WORD_BYTES_MAX:
             yield f"an argument of the command has {bytes_of(word)} bytes; Linux allows at most {limits.WORD_BYTES_MAX}"
-    if (size := _given_bytes(step)) > limits.ARGUMENTS_BYTES_MAX:
+    size = _given_bytes(step)
+    if size > limits.ARGUMENTS_BYTES_MAX:
         yield f"the command and its variables have {size} bytes; the limit is {limits.ARGUMENTS_BYTES_MAX}"
 
 
@@ -75,9 +82,17 @@ def bytes_of(text: str) -> int:
     return len(text) if text.isascii() else len(text.encode(errors="replace"))
 
 
+def _arguments_of(step: Step) -> tuple[str, ...]:
+    return (*(step.entrypoint or ()), *(step.command or ()))
+
+
 def _given_bytes(step: Step) -> int:
-    words = (step.script or "", *(step.entrypoint or ()), *(step.command or ()))
+    words = (step.script or "", *_arguments_of(step))
     return sum(map(_word_bytes, words)) + sum(_variable_bytes(name, value) for name, value in step.env.items())
+
+
+def _parameter_bytes(parameter: Parameter) -> int:
+    return _variable_bytes(variable_of(parameter.name), parameter.value)
 
 
 def _variable_bytes(name: str, value: str) -> int:

@@ -85,17 +85,21 @@ class SimulatedEvent(Frozen):
     @staticmethod
     def of(event: GitEvent, name: str, tree: GitFacts) -> SimulatedEvent:
         """Describe an event of a working tree. `name` is the branch, the tag or a pull request's base, or ""."""
-        repository = "local/" + ("-".join(re.findall("[a-z0-9]+", PurePath(tree.directory).name.lower())) or "tree")
+        words = re.findall("[a-z0-9]+", PurePath(tree.directory).name.lower())
+        repository = "local/" + ("-".join(words) or "tree")
         known = SimulatedEvent(event=event, default_branch=tree.default_branch, repository=repository)
+        if event is GitEvent.TAG:
+            return replace(known, tag=name)
         if event not in {GitEvent.PULL_REQUEST, GitEvent.PULL_REQUEST_CLOSED}:
-            return replace(known, tag=name) if event is GitEvent.TAG else replace(known, branch=name or tree.branch)
+            return replace(known, branch=name or tree.branch)
         branch = tree.branch or "HEAD"
         title = tree.message.partition("\n")[0]
         about = PullRequest(number=1, branch=branch, base=name or tree.default_branch, is_fork=False, title=title)
         return replace(known, pull_request=replace(about, base_commit=tree.commit))
 
     def __str__(self) -> str:
-        name = self.branch or self.tag or (self.pull_request.base if self.pull_request else "")
+        base = self.pull_request.base if self.pull_request else ""
+        name = self.branch or self.tag or base
         return f"{self.event}:{name}".removesuffix(":")
 
 
@@ -131,12 +135,10 @@ class GitFacts(Frozen):
     commit_url: str = ""
     directory: str = ""  # the root of a working tree; "" for a remote run
     tree: Annotated[str, Since(5)] = ""  # the working tree's name on its machine, which prefixes the names of its runs
-    queue_branch: Annotated[str, Since(5)] = (
-        ""  # the merge queue branch, if the run tests a merge from that queue and not the pull request's own commit
-    )
-    is_marked_untrusted: Annotated[bool, Since(5)] = (
-        False  # the repository's settings mark this branch or author as untrusted
-    )
+    # The merge queue branch, if the run tests a merge from that queue and not the pull request's own commit.
+    queue_branch: Annotated[str, Since(5)] = ""
+    # The repository's settings mark this branch or author as untrusted.
+    is_marked_untrusted: Annotated[bool, Since(5)] = False
     simulated: Annotated[SimulatedEvent | None, Since(7)] = None  # only for a working tree
     remote: Annotated[RemoteTree | None, Since(8)] = None  # only for a working tree that runs on another machine
 
@@ -182,4 +184,6 @@ class Checkout(Frozen):
     @property
     def artifact_name(self) -> str:
         """Return the name under which a checkout with these settings is stored for rollbacks."""
-        return f"{STORED_CHECKOUT}-{self.depth}{'-submodules' * self.has_submodules}{'-lfs' * self.has_lfs}"
+        submodules = "-submodules" if self.has_submodules else ""
+        lfs = "-lfs" if self.has_lfs else ""
+        return f"{STORED_CHECKOUT}-{self.depth}{submodules}{lfs}"

@@ -11,7 +11,7 @@ from enum import StrEnum
 from pathlib import PurePosixPath
 from typing import Final
 
-from pistage.value import Frozen
+from pistage.value import Frozen, replace
 
 
 class Installer(StrEnum):
@@ -52,7 +52,7 @@ TOOLS_IMAGE: Final = "debian:13"
 _NAME = re.compile(r"[a-z][a-z0-9+#._-]{0,39}")
 ENDING: Final = re.compile(r"\.[A-Za-z0-9]{1,10}")  # restricted because it becomes part of a file name
 _VERSION = re.compile(r"[0-9.]+$")
-_ALSO = {"nodejs": "node", "dash": "sh", "ash": "sh", "pypy": "python"}
+_ALIASES = {"nodejs": "node", "dash": "sh", "ash": "sh", "pypy": "python"}
 
 
 def merged(
@@ -67,15 +67,16 @@ def merged(
 
     An argument that is None takes the language's built-in default.
     """
-    known = DEFAULTS.get(name, Language(command=(name,)))
-    return Language(
-        image=known.image if image is None else image,
-        command=command or known.command,
-        endings=known.endings
-        if endings is None
-        else tuple(f".{ending.lower().removeprefix('.')}" for ending in endings),
-        installer=known.installer if installer is None else Installer(installer) if installer != "none" else None,
-    )
+    language = DEFAULTS.get(name, Language(command=(name,)))
+    if image is not None:
+        language = replace(language, image=image)
+    if command:
+        language = replace(language, command=command)
+    if endings is not None:
+        language = replace(language, endings=tuple(f".{ending.lower().removeprefix('.')}" for ending in endings))
+    if installer is not None:
+        language = replace(language, installer=None if installer == "none" else Installer(installer))
+    return language
 
 
 def is_name(text: str) -> bool:
@@ -92,8 +93,12 @@ def ending_of(file: str) -> str:
 def detected(text: str, file: str | None, known: Mapping[str, Language]) -> str | None:
     """Detect a script's language from its file extension, or else from its `#!` line. Return None if it is unknown."""
     ending = ending_of(file or "").lower()
-    by_ending = next((name for name, language in known.items() if ending and ending in language.endings), None)
+    by_ending = _by_ending(ending, known) if ending else None
     return by_ending or _by_first_line(text, known)
+
+
+def _by_ending(ending: str, known: Mapping[str, Language]) -> str | None:
+    return next((name for name, language in known.items() if ending in language.endings), None)
 
 
 def _by_first_line(text: str, known: Mapping[str, Language]) -> str | None:
@@ -108,11 +113,12 @@ def interpreter_of(text: str) -> str | None:
         return None
     words = text[2:].partition("\n")[0][:200].split()
     if words and PurePosixPath(words[0]).name == "env":
+        # Skip `env` itself, its options and its variables.
         words = [word for word in words[1:] if not word.startswith("-") and "=" not in word]
     if not words:
         return None
     program = _VERSION.sub("", PurePosixPath(words[0]).name)
-    return _ALSO.get(program, program)
+    return _ALIASES.get(program, program)
 
 
 def _program(language: Language) -> str:

@@ -36,10 +36,11 @@ FROM_PARAMETERS: Final[tuple[tuple[tuple[str, ...], tuple[str, ...]], ...]] = (
 )
 #: Parameters that also apply in a run with a Git context, because they are not properties of the commit.
 _CHOSEN: Final = ("deploy_to", "forge")
+_NOT_CHOSEN: Final = [variables for names, variables in FROM_PARAMETERS if names[0] not in _CHOSEN]
 #: The variables that a pipeline file cannot set in a run with a Git context.
 OF_COMMITS: Final = frozenset(
     (
-        *(variable for names, variables in FROM_PARAMETERS if names[0] not in _CHOSEN for variable in variables),
+        *(variable for variables in _NOT_CHOSEN for variable in variables),
         *("CI_REPO", "CI_REPO_OWNER", "CI_REPO_NAME", "CI_REPO_URL", "CI_REPO_CLONE_URL", "CI_FORGE_URL"),
         *("DRONE_REPO", "DRONE_REPO_OWNER", "DRONE_REPO_NAMESPACE", "DRONE_REPO_NAME", "DRONE_REPO_LINK"),
         *("DRONE_REPO_SCM", "DRONE_REMOTE_URL", "DRONE_GIT_HTTP_URL", "CI_REPO_CLONE_SSH_URL", "DRONE_GIT_SSH_URL"),
@@ -54,7 +55,9 @@ OF_STEPS: Final = frozenset(
 _HASHES: Final = ("commit", "sha", "commit_sha", "before")
 _HASH: Final = re.compile(r"[0-9a-fA-F]{8,64}")
 _REPOSITORY: Final = ("repo", "repository")
+#: Finds the last two segments of a path or URL, without `.git`.
 _OWNER_AND_NAME: Final = re.compile(r"(?:.*[/:])?([^/:\s]+)/([^/:\s]+?)(?:\.git)?/?")
+#: Splits an HTTP URL into its scheme, host and path, without credentials and `.git`.
 _PAGE: Final = re.compile(r"(https?://)(?:[^/]*@)?([^/]+)(/.*?)(?:\.git)?/?")
 _PREFIXES: Final = {"branch": "refs/heads/", "tag": "refs/tags/"}
 _PULL_REQUEST: Final = re.compile(r"refs/(?:pull|merge-requests)/([0-9]+)/\w+")
@@ -83,13 +86,23 @@ class PluginStepInfo(Frozen):
 def plugin_variables(facts: PluginStepInfo, parameters: Mapping[str, str]) -> dict[str, str]:
     """Return the Woodpecker and Drone variables for a plugin step. Variables with unknown values are omitted."""
     if facts.git is None:
-        known = {name: value for name, value in parameters.items() if name not in _HASHES or _HASH.fullmatch(value)}
-        given = _with_ref({name: value for name, value in known.items() if value})
+        given = _with_ref({name: value for name, value in parameters.items() if _is_usable(name, value)})
         given["event"] = _event(given, is_scheduled=facts.is_scheduled)
     else:
         given = {name: parameters[name] for name in _CHOSEN if name in parameters} | _as_parameters(facts.git)
     given.setdefault("run_url", facts.run_url)
     return dict(_of_run(facts)) | dict(_of_commit(given)) | dict(_of_repository(given))
+
+
+def _is_usable(name: str, value: str) -> bool:
+    if name in _HASHES:
+        return _HASH.fullmatch(value) is not None
+    return bool(value)
+
+
+def _first_value(given: Mapping[str, str], names: tuple[str, ...]) -> str:
+    """Return the value of the first of `names` that is not empty, or ""."""
+    return next((given[name] for name in names if given.get(name)), "")
 
 
 def _as_parameters(git: GitFacts) -> dict[str, str]:
@@ -105,7 +118,8 @@ def _as_parameters(git: GitFacts) -> dict[str, str]:
         "default_branch": git.default_branch,
         "commit_url": git.commit_url,
     }
-    if (about := git.pull_request) is not None:
+    about = git.pull_request
+    if about is not None:
         given |= {"pull_request": str(about.number), "source_branch": about.branch, "target_branch": about.base}
         if git.is_of_pull_request:
             given["ref"] += "/head"
@@ -134,7 +148,7 @@ def _of_run(facts: PluginStepInfo) -> Iterator[tuple[str, str]]:
 
 def _of_commit(given: Mapping[str, str]) -> Iterator[tuple[str, str]]:
     for names, variables in FROM_PARAMETERS:
-        if value := next((given[name] for name in names if given.get(name)), None):
+        if value := _first_value(given, names):
             yield from ((variable, value) for variable in variables)
 
 
@@ -152,7 +166,8 @@ def _with_ref(given: Mapping[str, str]) -> dict[str, str]:
     elif "branch" in given and ref in ("", given["branch"]):
         ref = _full_ref(given, "branch")
     named = {kind: ref.removeprefix(prefix) for kind, prefix in _PREFIXES.items() if ref.startswith(prefix)}
-    if "pr" not in given and (found := _PULL_REQUEST.fullmatch(ref)):
+    found = _PULL_REQUEST.fullmatch(ref)
+    if found and "pr" not in given:
         named["pull_request"] = found[1]
     return {**named, **given, "ref": ref}
 
@@ -181,7 +196,7 @@ def _event(given: Mapping[str, str], *, is_scheduled: bool) -> str:
 
 def _of_repository(parameters: Mapping[str, str]) -> Iterator[tuple[str, str]]:
     """Yield the repository variables, from `owner/name` or a URL such as https://example.org/owner/name.git."""
-    text = next((parameters[name] for name in _REPOSITORY if parameters.get(name)), "")
+    text = _first_value(parameters, _REPOSITORY)
     found = _OWNER_AND_NAME.fullmatch(text)
     if found is None:
         return

@@ -18,6 +18,7 @@ _NAMES_OF_DOCKER_HUB: Final = frozenset(
 #: The URL form of Docker Hub, as used in Docker's own configuration.
 _URL_OF_DOCKER_HUB: Final = re.compile(r"https://([a-z0-9.-]+)(?:/v[12])?/?")
 _LABEL: Final = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
+#: A DNS name or an IPv6 address in brackets, and an optional port. The groups are the two parts.
 _HOST: Final = re.compile(rf"({_LABEL}(?:\.{_LABEL})*|\[[0-9a-f:.]+\])(?::([0-9]{{1,5}}))?")
 _HOST_CHARS_MAX: Final = 253 + len(":65535")
 _PORT_MAX: Final = 65_535
@@ -35,7 +36,8 @@ def registry_host(text: str) -> str:
     """
     host = text.lower()
     url = _URL_OF_DOCKER_HUB.fullmatch(host)
-    if (host if url is None else url[1]) in _NAMES_OF_DOCKER_HUB:
+    name = host if url is None else url[1]
+    if name in _NAMES_OF_DOCKER_HUB:
         return DOCKER_HUB
     if "/" in host:
         inner = host.partition("://")[2] or host
@@ -45,7 +47,7 @@ def registry_host(text: str) -> str:
             Code.INVALID, f"{text[:100]!r} must be only a registry host, without a scheme or path", hint=hint
         )
     found = _HOST.fullmatch(host)
-    if found is None or len(host) > _HOST_CHARS_MAX or not 0 < int(found[2] or 1) <= _PORT_MAX:
+    if found is None or len(host) > _HOST_CHARS_MAX or not _is_port_or_absent(found[2]):
         hint = "write the host as in an image name: ghcr.io, or registry.example.org:5000"
         raise PistageError(Code.INVALID, f"{text[:100]!r} is not the host of a registry", hint=hint)
     if not _is_host(host):
@@ -88,8 +90,12 @@ def address_of(registry: str) -> str:
 
 def registries_of(task: Task) -> frozenset[str]:
     """Return the registries of the task's images that have no credentials in the pipeline file."""
-    images = [(one.image, one.auth) for one in task.containers]
-    return frozenset(registry_of(image) for image, auth in images if image and not (auth and auth.username))
+    registries = set()
+    for container in task.containers:
+        has_login = container.auth is not None and bool(container.auth.username)
+        if container.image and not has_login:
+            registries.add(registry_of(container.image))
+    return frozenset(registries)
 
 
 def policies_of(task: Task, default: PullPolicy | None = None) -> dict[str, PullPolicy | None]:
@@ -99,7 +105,7 @@ def policies_of(task: Task, default: PullPolicy | None = None) -> dict[str, Pull
     then applies.
     """
     ranked = sorted(task.containers, key=lambda one: _POLICIES.index(one.pull or default))
-    return {one.image: one.pull or default for one in ranked if one.image}
+    return {one.image: one.pull or default for one in ranked if one.image}  # the last container of an image wins
 
 
 def digest_in(image: str) -> str:
@@ -110,6 +116,10 @@ def digest_in(image: str) -> str:
 def with_digest(image: str, digest: str) -> str:
     """Pin a container image to `digest`, by returning the reference `NAME@DIGEST`."""
     return f"{image.partition('@')[0]}@{digest}"
+
+
+def _is_port_or_absent(digits: str | None) -> bool:
+    return digits is None or 0 < int(digits) <= _PORT_MAX
 
 
 def _is_host(first: str) -> bool:

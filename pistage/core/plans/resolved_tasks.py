@@ -8,8 +8,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from pistage.core import codec
-from pistage.core.plans.artifacts_and_caches import Cache
+from pistage.core.plans.artifacts_and_caches import Cache, ReportPaths
 from pistage.core.plans.plan import Block, Node, Parameter, Service, Step, Task
+from pistage.core.plans.reuse import Reuse
 from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.plans.service_steps import service_step
 from pistage.core.plans.splits import Share, Split
@@ -40,8 +41,7 @@ def with_runtime_values(task: Task, values: Sequence[str]) -> Task:
         task,
         late=(),
         unchanged_jobs=None,
-        reuse=task.reuse
-        and replace(task.reuse, paths=_patterns(task.reuse.paths, "", known, LateKind.CHECKOUT_PATTERN)),
+        reuse=task.reuse and _reuse(task.reuse, known),
         split=task.split and _split(task.split, known),
         contexts=tuple(
             replace(context, image=known.get((LateKind.IMAGE, context.id, ""), context.image))
@@ -53,12 +53,7 @@ def with_runtime_values(task: Task, values: Sequence[str]) -> Task:
             replace(one, paths=_patterns(one.paths, "", known), exclude=_patterns(one.exclude, "", known))
             for one in task.artifacts
         ),
-        reports=task.reports
-        and replace(
-            task.reports,
-            junit=_patterns(task.reports.junit, "", known),
-            coverage=_patterns(task.reports.coverage, "", known),
-        ),
+        reports=task.reports and _reports(task.reports, known),
         body=_block(task.body, known),
     )
 
@@ -76,7 +71,9 @@ def texts_of(matrix: Mapping[str, object]) -> dict[str, str]:
 def _text_of(value: object) -> str:
     if isinstance(value, list):  # an output, in a matrix over the jobs of another task
         return dumps(value)
-    return ("true" if value else "false") if isinstance(value, bool) else str(getattr(value, "text", value))
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    return str(getattr(value, "text", value))  # a number keeps its original spelling in `text`
 
 
 def _block(block: Block, known: _Values) -> Block:
@@ -101,6 +98,14 @@ def _step(step: Step, known: _Values) -> Step:
 def _service(service: Service, at: str, known: _Values) -> Service:
     env = {name: known.get((LateKind.ENV, at, name), value) for name, value in service.env.items()}
     return replace(service, image=known.get((LateKind.IMAGE, at, ""), service.image), env=env)
+
+
+def _reuse(reuse: Reuse, known: _Values) -> Reuse:
+    return replace(reuse, paths=_patterns(reuse.paths, "", known, LateKind.CHECKOUT_PATTERN))
+
+
+def _reports(reports: ReportPaths, known: _Values) -> ReportPaths:
+    return replace(reports, junit=_patterns(reports.junit, "", known), coverage=_patterns(reports.coverage, "", known))
 
 
 def _split(split: Split, known: _Values) -> Split:

@@ -127,8 +127,12 @@ def secret_uses_of(task: Mapping[str, Any], late_values: str | None) -> list[Ste
     `late_values`, the JSON list of the values of the task's runtime expressions.
     """
     late = zip(task.get("late") or (), json.loads(late_values or "[]"), strict=False)
-    skipped = {one["at"] for one, reason in late if one["kind"] == "when" and reason}
-    return [use for node in (task["body"], *(task.get("services") or ())) for use in secret_uses_in(node, skipped)]
+    skipped = set()
+    for expression, value in late:
+        if expression["kind"] == "when" and value:  # the value of a condition is the reason to skip
+            skipped.add(expression["at"])
+    services = task.get("services") or ()
+    return [use for node in (task["body"], *services) for use in secret_uses_in(node, skipped)]
 
 
 def secret_uses_in(node: Mapping[str, Any], skipped: Container[str] = ()) -> Iterator[StepSecret]:

@@ -41,14 +41,23 @@ class SharedParameters(Mutable, kw_only=False):
         `around` holds the parameters that the step inherits. The step is returned unchanged unless `around` is the set
         of parameters that the task stores.
         """
-        if not self._known and (size := size_of(around)) > limits.PARAMETERS_APART_BYTES_MAX:
-            self.parameters, self.size, self._known = around, size, {each.name: each for each in around}
-            self._sent = sum(len(f"{each.name}{each.value}".encode()) + _SENT_BYTES for each in around)
+        if not self._known:
+            self._share_if_large(around)
         if not self._known or around is not self.parameters:
             return step
-        own = () if step.parameters is around else tuple(p for p in step.parameters if self._known.get(p.name) != p)
+        own: tuple[Parameter, ...] = ()
+        if step.parameters is not around:
+            own = tuple(each for each in step.parameters if self._known.get(each.name) != each)
         self.spread_bytes += self._sent
         return replace(step, parameters=own, shares_parameters=True)
+
+    def _share_if_large(self, parameters: tuple[Parameter, ...]) -> None:
+        size = size_of(parameters)
+        if size > limits.PARAMETERS_APART_BYTES_MAX:
+            self.parameters = parameters
+            self.size = size
+            self._known = {each.name: each for each in parameters}
+            self._sent = sum(len(f"{each.name}{each.value}".encode()) + _SENT_BYTES for each in parameters)
 
 
 def with_shared_parameters(task: Task, *, has_origins: bool = False) -> Task:

@@ -28,7 +28,11 @@ def package_of(name: str) -> str:
 
 def match_specs(tools: ToolSet) -> list[str]:
     """Return the tools as conda's match specifications, in which `=1.2` means any 1.2.x."""
-    return sorted({package_of(name) + "=" * (version[0] not in "<>=!") + version for name, version in tools})
+    specs = set()
+    for name, version in tools:
+        operator = "" if version[0] in "<>=!" else "="
+        specs.add(package_of(name) + operator + version)
+    return sorted(specs)
 
 
 def tools_directory(tools: ToolSet) -> str:
@@ -38,8 +42,12 @@ def tools_directory(tools: ToolSet) -> str:
 
 def tools_directories(sets: Iterable[ToolSet]) -> list[str]:
     """Return all directories that a container may need for these sets: that of each set, and that of each tool."""
-    parts = (part for tools in sets if tools for part in (tools, *((tool,) for tool in tools)))
-    return sorted(set(map(tools_directory, parts)))
+    directories = set()
+    for tools in sets:
+        if tools:
+            directories.add(tools_directory(tools))
+            directories.update(tools_directory((tool,)) for tool in tools)
+    return sorted(directories)
 
 
 def with_own_variables(env: Mapping[str, str], names: Iterable[str]) -> Mapping[str, str]:
@@ -50,7 +58,8 @@ def with_own_variables(env: Mapping[str, str], names: Iterable[str]) -> Mapping[
 
 def own_variables(env: Mapping[str, str]) -> list[str]:
     """Return the names from `with_own_variables` that a package could set. Tools always add to PATH."""
-    return [name for name in env.get(OWN_VARIABLES, "").split() if _SHELL_NAME.fullmatch(name) and name != "PATH"]
+    names = env.get(OWN_VARIABLES, "").split()
+    return [name for name in names if _SHELL_NAME.fullmatch(name) and name != "PATH"]
 
 
 def tools_line(tools: ToolSet) -> str:

@@ -14,6 +14,7 @@ from pistage.core.plans.plan import (
     Compat,
     Context,
     Mount,
+    Node,
     Plan,
     RegistryAuth,
     Resources,
@@ -193,8 +194,13 @@ def without_publish_steps(task: Task) -> Task:
     """Return the part of a task that runs in containers, or the whole task if no part does."""
 
     def pruned(block: Block) -> Block:
-        kept = (one for one in block.children if not (isinstance(one, Step) and one.publish))
-        return replace(block, children=tuple(one if isinstance(one, Step) else pruned(one) for one in kept))
+        kept: list[Node] = []
+        for child in block.children:
+            if isinstance(child, Block):
+                kept.append(pruned(child))
+            elif not child.publish:
+                kept.append(child)
+        return replace(block, children=tuple(kept))
 
     unused = {step.context for step in task.steps() if step.publish}
     contexts = tuple(one for one in task.contexts if one.id not in unused)
@@ -208,8 +214,10 @@ def without_computed_lists(plan: Plan) -> Plan:
         matrix = task.matrix and replace(task.matrix, computed=())
         return replace(task, matrix=matrix, call=task.call and replace(task.call, computed=()))
 
-    has_marks = any(part.computed for task in plan.tasks for part in (task.matrix, task.call) if part)
-    return with_each_task(plan, unmarked) if has_marks else plan
+    def is_marked(task: Task) -> bool:
+        return any(part.computed for part in (task.matrix, task.call) if part)
+
+    return with_each_task(plan, unmarked) if any(map(is_marked, plan.tasks)) else plan
 
 
 def without_caches(plan: Plan) -> Plan:

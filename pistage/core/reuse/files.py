@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import pairwise
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage.core import limits
 from pistage.core.paths.filters import NOT, expression_of_list, reached_submodules
@@ -19,17 +19,25 @@ from pistage.errors import Code, PistageError
 FILE: Final = "the file "
 _ATTRIBUTES: Final = ".gitattributes"
 _SUBMODULE: Final = "160000"
-# Suffixes that bound the sorted range of a path itself, and of everything below it.
+# Suffixes that bound the sorted range of a path itself, and of everything below it. "0" follows "/" in ASCII.
 _AT_OR_BELOW: Final = (("", "\0"), ("/", "0"))
 _AT_ONCE: Final = 5_000  # lines per call, limited because the call holds the GIL
 _CHUNK_BYTES: Final = 1 << 19  # bytes per call, for the same reason
 _NAMED_MAX: Final = 2_000  # files of a working tree that are named individually; more are grouped by directory
 
 
+class _Listing(NamedTuple):
+    """A commit's paths in sorted order, and the line of `git ls-tree` output for each."""
+
+    paths: list[str]
+    lines: list[str]
+
+
 class CommitFiles:
     """Computes digests of the files in a commit, from the output of `git ls-tree -r -z`.
 
-    The work is proportional to the size of that listing, so use this class in a thread.
+    The work is proportional to the size of that listing, so use this class in a thread. Results are cached by "term":
+    an include pattern with the exclusions that follow it.
     """
 
     def __init__(self, listed: bytes) -> None:
@@ -54,7 +62,8 @@ class CommitFiles:
 
     def paths(self) -> list[str]:
         """Return the paths of the files and links, without submodules."""
-        return [path for path, line in zip(*self._sorted, strict=True) if not line.startswith(_SUBMODULE)]
+        paths, lines = self._sorted
+        return [path for path, line in zip(paths, lines, strict=True) if not line.startswith(_SUBMODULE)]
 
     def empty_patterns(self, patterns: Sequence[str]) -> tuple[str, ...]:
         """Return the patterns that select no file.
@@ -62,24 +71,25 @@ class CommitFiles:
         A pattern is assumed to select files if it reaches into a submodule. Raise a `too_large` error if matching
         exceeds the limit.
         """
-        return tuple(term[0] for term in _terms_of(patterns) if term != ("**",) and self._is_empty(term))
+        terms = (term for term in _terms_of(patterns) if term != ("**",))
+        return tuple(term[0] for term in terms if self._is_empty(term))
 
     def _is_empty(self, term: tuple[str, ...]) -> bool:
         if term in self._digests:
             self._empty[term] = self._digests[term] == _hashed(())
         elif term not in self._empty:
-            paths = self._sorted[0]
-            passes = expression_of_list(term).fullmatch
-            root = root_of(term[0])
-            near = (paths[at] for span in self._spans_of(root) for at in range(span.start, span.stop))
-            for path in near:
-                if passes(path):
-                    self._empty[term] = False
-                    break
-                self._count_matches(len(term))
-            else:
-                self._empty[term] = True
+            self._empty[term] = not self._selects_a_file(term)
         return self._empty[term] and not reached_submodules(term, self._submodules)
+
+    def _selects_a_file(self, term: tuple[str, ...]) -> bool:
+        paths = self._sorted.paths
+        passes = expression_of_list(term).fullmatch
+        for span in self._spans_of(root_of(term[0])):
+            for at in range(span.start, span.stop):
+                if passes(paths[at]):
+                    return True
+                self._count_matches(len(term))
+        return False
 
     def _count_matches(self, count: int) -> None:
         """Charge `count` pattern matches to a budget that limits the time spent matching a run's file globs.
@@ -92,38 +102,40 @@ class CommitFiles:
             raise PistageError(Code.TOO_LARGE, "the run's patterns take too long to match", hint=hint)
 
     def _spans_of(self, root: str) -> list[slice]:
-        """Find the commit's files that are at or below the path `root`, and return them as slices of the sorted list of
-        paths.
-        """
-        paths = self._sorted[0]
+        """Return the slices of the sorted listing that have the files at or below the path `root`."""
+        paths = self._sorted.paths
         if not root:
             return [slice(0, len(paths))]
         return [slice(bisect_left(paths, root + low), bisect_left(paths, root + high)) for low, high in _AT_OR_BELOW]
 
     def _digest_of_term(self, term: tuple[str, ...]) -> str:
         if term not in self._digests:
-            (paths, lines), root = self._sorted, root_of(term[0])
-            spans = self._spans_of(root)
-            near = [line for span in spans for line in lines[span]] if root else lines
-            if term != (root,):
-                self._count_matches(len(near) * len(term))
-                passes = expression_of_list(term).fullmatch
-                names = [path for span in spans for path in paths[span]] if root else paths
-                near = [line for path, line in zip(names, near, strict=True) if passes(path)]
-            self._digests[term] = _hashed(near)
+            self._digests[term] = _hashed(self._lines_selected_by(term))
         return self._digests[term]
 
-    @cached_property
-    def _sorted(self) -> tuple[list[str], list[str]]:
-        """Return the commit's file paths in sorted order, and the line of `git ls-tree` output for each.
+    def _lines_selected_by(self, term: tuple[str, ...]) -> list[str]:
+        root = root_of(term[0])
+        lines = self._at_or_below(root, self._sorted.lines)
+        if term == (root,):  # a path without wildcards or exclusions
+            return lines
+        self._count_matches(len(lines) * len(term))
+        passes = expression_of_list(term).fullmatch
+        paths = self._at_or_below(root, self._sorted.paths)
+        return [line for path, line in zip(paths, lines, strict=True) if passes(path)]
 
-        The output is usually sorted already, but Git does not guarantee that.
-        """
+    def _at_or_below(self, root: str, column: list[str]) -> list[str]:
+        """Return those of the listing's paths, or of its lines, that belong to files at or below `root`."""
+        if not root:
+            return column
+        return [entry for span in self._spans_of(root) for entry in column[span]]
+
+    @cached_property
+    def _sorted(self) -> _Listing:
         lines = [line for some in _lines_of(self._listed) for line in some]
         paths = [line.partition("\t")[2] for line in lines]
-        if all(one < other for one, other in pairwise(paths)):
-            return paths, lines
-        return sorted(paths), [line for _, line in sorted(zip(paths, lines, strict=True))]
+        if all(one < other for one, other in pairwise(paths)):  # this is usual, but Git does not guarantee it
+            return _Listing(paths, lines)
+        return _Listing(sorted(paths), [line for _, line in sorted(zip(paths, lines, strict=True))])
 
     @cached_property
     def _special(self) -> dict[str, str]:
@@ -132,7 +144,7 @@ class CommitFiles:
 
         The result maps each path to its line in the commit's file listing.
         """
-        pairs = zip(*self._sorted, strict=True)
+        pairs = zip(self._sorted.paths, self._sorted.lines, strict=True)
         return {path: line for path, line in pairs if line.startswith(_SUBMODULE) or ".git" in path}
 
     @cached_property
@@ -146,7 +158,8 @@ def checked_patterns(patterns: Sequence[str], *, without: Collection[str] = ()) 
     Three kinds of pattern need no check: `!` exclusions, the patterns in `without`, and a `**` that no exclusion
     follows. The check itself is in `CommitFiles.empty_patterns`.
     """
-    return tuple(term[0] for term in _terms_of(patterns) if term != ("**",) and term[0] not in without)
+    includes = [term[0] for term in _terms_of(patterns) if term != ("**",)]
+    return tuple(pattern for pattern in includes if pattern not in without)
 
 
 def selecting_patterns(patterns: Sequence[str], paths: Collection[str]) -> tuple[str, ...]:
@@ -163,15 +176,22 @@ def shapes_checkout(patterns: Sequence[str], path: str, submodules: Sequence[str
     directory, _, name = path.rpartition("/")
     if name != _ATTRIBUTES:
         return path == ".gitmodules" and bool(submodules)
-    roots = _roots_of(patterns)
-    return any(not root or not directory or _is_within(root, directory) or _is_within(path, root) for root in roots)
+    for root in _roots_of(patterns):
+        is_at_top = not root or not directory
+        if is_at_top or _is_within(root, directory) or _is_within(path, root):
+            return True
+    return False
 
 
 def differing_paths(one: bytes, other: bytes) -> tuple[str, ...]:
     """Return the sorted paths in which two outputs of `git ls-tree -r -z` differ. A submodule's ends in a slash."""
     lines = {line for some in _lines_of(one) for line in some}
     lines ^= {line for some in _lines_of(other) for line in some}
-    return tuple(sorted({line.partition("\t")[2] + "/" * line.startswith(_SUBMODULE) for line in lines}))
+    paths = set()
+    for line in lines:
+        path = line.partition("\t")[2]
+        paths.add(f"{path}/" if line.startswith(_SUBMODULE) else path)
+    return tuple(sorted(paths))
 
 
 def digest_of_files(paths: Sequence[str], contents: Mapping[str, str]) -> str:
@@ -202,11 +222,13 @@ def named_files(digests: Mapping[str, str]) -> dict[str, str]:
         merged: defaultdict[str, list[str]] = defaultdict(list)
         for path in sorted(digests):
             names = path.split("/")
-            merged[path if len(names) <= depth else "/".join([*names[:depth], "**"])].append(path)
+            group = path if len(names) <= depth else "/".join([*names[:depth], "**"])
+            merged[group].append(path)
         groups = merged
-        depth = depth - 1
-    few = groups if len(groups) <= _NAMED_MAX else {}
-    return {FILE + printable(name): digest_of_files(paths, digests)[:8] for name, paths in few.items()}
+        depth -= 1
+    if len(groups) > _NAMED_MAX:
+        return {}
+    return {FILE + printable(name): digest_of_files(paths, digests)[:8] for name, paths in groups.items()}
 
 
 def printable(path: str) -> str:
@@ -232,7 +254,9 @@ def _hashed(lines: Sequence[str]) -> str:
 
 
 def _roots_of(patterns: Sequence[str]) -> Sequence[str]:
-    return ("",) if patterns[0].startswith(NOT) else Selection(one for one in patterns if one[0] != NOT).roots
+    if patterns[0].startswith(NOT):
+        return ("",)
+    return Selection(one for one in patterns if one[0] != NOT).roots
 
 
 def _is_within(path: str, directory: str) -> bool:
@@ -240,6 +264,7 @@ def _is_within(path: str, directory: str) -> bool:
 
 
 def _lines_of(listed: bytes) -> Iterator[list[str]]:
+    """Yield the lines of `git ls-tree -z` output in batches, so that other threads can run in between."""
     at = 0
     while at < len(listed):
         end = listed.find(b"\0", min(at + _CHUNK_BYTES, len(listed) - 1))

@@ -74,8 +74,10 @@ def absent_parameters(task: Task, names: Iterable[str]) -> list[str]:
     """Return the variables of parameters that a task's own steps read, but that `reuse.parameters` leaves out."""
     given = set(map(variable_of, names))
     found = set[str]()
-    for step in (one for one in task.steps() if one.action is None):
-        named = {name for text in texts_in(step) for name in PARAMETER_VARIABLE.findall(_COMMENT.sub("", text))}
+    for step in task.steps():
+        if step.action is not None:
+            continue
+        named = set(_mentions(step, PARAMETER_VARIABLE))
         found |= named - given - {variable_of(one.name) for one in step.parameters}
     return sorted(found)
 
@@ -86,7 +88,14 @@ def absent_variables(step: Step) -> Iterator[str]:
     A task with `reuse`, whose result may be reused by other runs, does not get the variables that describe the run or
     its commit.
     """
-    named = dict.fromkeys(name for text in texts_in(step) for name in _VARIABLE.findall(_COMMENT.sub("", text)))
-    for name in (name for name in named if name not in step.env):
+    for name in dict.fromkeys(_mentions(step, _VARIABLE)):
+        if name in step.env:
+            continue
         if RUN_VARIABLE.fullmatch(name) or (step.compat is not None and is_fact_of_run(step.compat, name)):
             yield name
+
+
+def _mentions(step: Step, variable: re.Pattern[str]) -> Iterator[str]:
+    """Yield the variable names in a step's commands and values, outside comments."""
+    for text in texts_in(step):
+        yield from variable.findall(_COMMENT.sub("", text))

@@ -264,13 +264,13 @@ _OF_REUSE = (
         "'$.artifacts'), 0)\nAND NOT COALESCE(json_array_length(planned.spec, '$.outputs'",
         "'$.absent'",
     ),
-    _mutant("files-are-not-keyed", "a changed file is a hit", _KEYS, "(FILES, inputs.files),", ""),
+    _mutant("files-are-not-keyed", "a changed file is a hit", _KEYS, "yield FILES, inputs.files", "pass"),
     _mutant(
         "names-are-not-keyed",
         "a renamed file is a hit",
         "core.reuse.files",
-        "_hashed(near)",
-        "_hashed([line[:52] for line in near])",
+        "_hashed(self._lines_selected_by(term))",
+        "_hashed([line[:52] for line in self._lines_selected_by(term)])",
     ),
     _mutant(
         "variables-are-not-keyed",
@@ -290,8 +290,8 @@ _OF_REUSE = (
         "artifacts-are-not-keyed",
         "a task is reused behind another artifact",
         _KEYS,
-        '{place}", digest)',
-        '{place}", "")',
+        '{place}", digest',
+        '{place}", ""',
     ),
     _mutant(
         "modes-are-not-keyed",

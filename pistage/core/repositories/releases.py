@@ -1,6 +1,7 @@
 """Reads the history of an environment as a series of releases: which were rolled back, and which is the previous one.
 
-Deployments belong to the same release if their tasks received the same contents.
+Deployments belong to the same release if their tasks received the same contents. Every `history` lists the started
+deployments, latest first. The rules are in the section "Rollbacks" of `docs/reference/environments.md`.
 """
 
 from __future__ import annotations
@@ -46,37 +47,6 @@ class OrderedDeployment(Frozen):
         return "." in self.contents and self.contents.partition(".")[0] == other.contents.partition(".")[0]
 
 
-def since_retirement(history: Sequence[OrderedDeployment]) -> tuple[OrderedDeployment, ...]:
-    """Return the deployments in `history`, latest first, that no retirement has removed. Retirements are left out."""
-    recent = takewhile(lambda one: not (one.is_retirement and one.has_succeeded), history)
-    return tuple(one for one in recent if not one.is_retirement)
-
-
-def rolled_back(history: Sequence[OrderedDeployment]) -> dict[int, OrderedDeployment]:
-    """Map each release that was rolled back or reverted, and has not been deployed since, to its last deployment.
-
-    `history` lists the started deployments, latest first. A rollback rejects the releases that its task deployed after
-    the rollback's target. If there are none, it rejects those of other tasks, since the task may have been renamed.
-
-    Any other return to an earlier release rejects those in between. The return to a rejected release spares the
-    releases from before it, so that undoing a revert does not reject what the revert had restored.
-    """
-    found: dict[int, OrderedDeployment] = {}
-    ordinary: list[OrderedDeployment] = []
-    for one in reversed(history):
-        was_rejected = found.pop(one.release, None) is not None
-        target = max((index for index, old in enumerate(ordinary) if old.release == one.release), default=-1)
-        if one.is_rollback:
-            later = ordinary[target + 1 :] if target >= 0 else [old for old in ordinary if old.age > one.release]
-            found |= {old.release: old for old in [old for old in later if old.has_task_of(one)] or later}
-            continue
-        if target >= 0:
-            spared = {old.release for old in ordinary[:target] if was_rejected}
-            found |= {old.release: old for old in ordinary[target + 1 :] if old.release not in spared}
-        ordinary.append(one)
-    return found
-
-
 def previous_release(history: Sequence[OrderedDeployment]) -> OrderedDeployment | None:
     """Return the deployment that a rollback repeats by default, or None.
 
@@ -87,17 +57,94 @@ def previous_release(history: Sequence[OrderedDeployment]) -> OrderedDeployment 
     `history` must have the deployments of one part of the environment. Releases of the current task are preferred to
     those that the part had under an earlier name.
     """
-    if not (history := since_retirement(history)):
+    history = since_retirement(history)
+    if not history:
         return None
     current = history[0]
     successes = [one for one in history if one.has_succeeded]
     if current.is_rollback and not current.has_succeeded:
         return next((one for one in successes if one.release == current.release), None)
-    excluded = set(rolled_back(history))
-    is_revert = bool(excluded - rolled_back(history[1:]).keys())
-    if current.has_succeeded or not is_revert:
-        excluded.add(current.release)
-    good = (one for one in successes if not one.is_untested)
-    earlier = [one for one in good if one.release not in excluded and one.is_protected >= current.is_protected]
-    of_other_commits = (one for one in earlier if not one.commit or one.commit != current.commit)
-    return next((one for one in earlier if one.has_task_of(current)), None) or next(of_other_commits, None)
+    excluded = _excluded_releases(history)
+    good = [one for one in successes if not one.is_untested]
+    candidates = [one for one in good if one.release not in excluded]
+    if current.is_protected:
+        candidates = [one for one in candidates if one.is_protected]
+    return _preferred(candidates, current)
+
+
+def rolled_back(history: Sequence[OrderedDeployment]) -> dict[int, OrderedDeployment]:
+    """Map each release that was rolled back or reverted, and has not been deployed since, to its last deployment."""
+    rejected: dict[int, OrderedDeployment] = {}
+    earlier: list[OrderedDeployment] = []  # oldest first, without rollbacks
+    for deployment in reversed(history):
+        was_rejected = rejected.pop(deployment.release, None) is not None
+        if deployment.is_rollback:
+            undone = _undone_by_rollback(deployment, earlier)
+        else:
+            undone = _undone_by_revert(deployment, earlier, was_rejected=was_rejected)
+            earlier.append(deployment)
+        for one in undone:
+            rejected[one.release] = one
+    return rejected
+
+
+def since_retirement(history: Sequence[OrderedDeployment]) -> tuple[OrderedDeployment, ...]:
+    """Return the deployments in `history`, latest first, that no retirement has removed. Retirements are left out."""
+    recent = takewhile(lambda one: not (one.is_retirement and one.has_succeeded), history)
+    return tuple(one for one in recent if not one.is_retirement)
+
+
+def _excluded_releases(history: Sequence[OrderedDeployment]) -> set[int]:
+    """Return the releases that a rollback passes over. The current one is among them, unless it is a failed revert."""
+    current = history[0]
+    rejected = set(rolled_back(history))
+    rejected_by_current = rejected - rolled_back(history[1:]).keys()
+    is_failed_revert = bool(rejected_by_current) and not current.has_succeeded
+    return rejected if is_failed_revert else rejected | {current.release}
+
+
+def _preferred(candidates: Sequence[OrderedDeployment], current: OrderedDeployment) -> OrderedDeployment | None:
+    """Return the latest candidate of the current task, or else the latest that is not known to have the same commit."""
+    for one in candidates:
+        if one.has_task_of(current):
+            return one
+    for one in candidates:
+        if not one.commit or one.commit != current.commit:
+            return one
+    return None
+
+
+def _undone_by_rollback(rollback: OrderedDeployment, earlier: Sequence[OrderedDeployment]) -> list[OrderedDeployment]:
+    """Return the deployments that a rollback rejects: those that its task made after the rollback's target.
+
+    If there are none, it rejects those of other tasks, since the task may have been renamed.
+    """
+    later = _after_target(rollback, earlier)
+    of_same_task = [one for one in later if one.has_task_of(rollback)]
+    return of_same_task or later
+
+
+def _after_target(rollback: OrderedDeployment, earlier: Sequence[OrderedDeployment]) -> list[OrderedDeployment]:
+    target = _last_index_of(rollback.release, earlier)
+    if target is None:  # the history does not reach back that far
+        return [one for one in earlier if one.age > rollback.release]
+    return list(earlier[target + 1 :])
+
+
+def _undone_by_revert(
+    deployment: OrderedDeployment, earlier: Sequence[OrderedDeployment], *, was_rejected: bool
+) -> list[OrderedDeployment]:
+    """If a deployment returns to an earlier release, return the deployments in between.
+
+    The return to a release that `was_rejected` spares the releases from before it, so that undoing a revert does not
+    reject what the revert had restored.
+    """
+    target = _last_index_of(deployment.release, earlier)
+    if target is None:
+        return []
+    spared = {one.release for one in earlier[:target]} if was_rejected else set()
+    return [one for one in earlier[target + 1 :] if one.release not in spared]
+
+
+def _last_index_of(release: int, deployments: Sequence[OrderedDeployment]) -> int | None:
+    return max((index for index, one in enumerate(deployments) if one.release == release), default=None)

@@ -1,6 +1,12 @@
 """Commit statuses that are reported to the Git provider.
 
-Each pipeline file has one status per commit: the worst result among the refs that ran it.
+Each pipeline file has one status per commit. The rules are those of `docs/concepts/checks.md`:
+
+1. A run's result gives a state and a description, and a debugged run never passes (`state_and_description`).
+2. If the commit ran on several refs, the worst result counts (`verdict_of`).
+3. The status is named after the pipeline file and the event (`context_of`).
+4. A deployment that needs approval is ignored until it has run (`RunStatusInputs.without_gates`), and each deployment
+   has a status of its own (`RunStatusInputs.of_deployments`).
 """
 
 from __future__ import annotations
@@ -88,12 +94,14 @@ class RunStatusInputs(Frozen):
         deployments that have not run are ignored. `failed_before` names the tasks that failed in earlier runs of the
         commit, which are never ignored.
         """
-        if (found := check_without_gates(tasks, failed_before)) is None:
+        result = check_without_gates(tasks, failed_before)
+        if result is None:
             return self
-        # The run may still be unfinished.
-        seconds = (self.seconds or 0) if any(task.has_run for task in tasks) else None
+        state, reason = result
+        has_started = any(task.has_run for task in tasks)
+        seconds = (self.seconds or 0) if has_started else None  # an unfinished run has no duration yet
         return replace(
-            self, state=found[0], reason=found[1], seconds=seconds, success="succeeded, not counting its deployment"
+            self, state=state, reason=reason, seconds=seconds, success="succeeded, not counting its deployment"
         )
 
     def of_deployments(self, tasks: Sequence[CheckedTask]) -> dict[str, RunStatusInputs]:
@@ -102,20 +110,22 @@ class RunStatusInputs(Frozen):
         An environment is included only once its deployment is paused, or has requested approval, started or ended.
         Others get no status, since most commits are never deployed everywhere.
         """
-        return {
-            task.environment: self.of_deployment(task)
-            for task in tasks
-            if task.environment and task.state != State.SKIPPED
-            if task.approval or task.pauses or task.has_begun or task.has_failed or task.state == State.SUCCEEDED
-        }
+        deployments = {}
+        for task in tasks:
+            if task.environment and _has_own_status(task):
+                deployments[task.environment] = self.of_deployment(task)
+        return deployments
 
     def of_deployment(self, task: CheckedTask) -> RunStatusInputs:
         """Return the details for the commit status of one deployment. A skipped deployment counts as cancelled."""
-        state = State.CANCELLED if task.state == State.SKIPPED else State(task.state)
+        state = State(task.state)
+        if state is State.SKIPPED:
+            state = State.CANCELLED
+        elif state is State.PENDING and task.has_run:  # a matrix task stays pending while its jobs run
+            state = State.RUNNING
         return replace(
             self,
-            # A matrix task stays pending while its jobs run.
-            state=State.RUNNING if state is State.PENDING and task.has_run else state,
+            state=state,
             reason=task.reason,
             waits_for_approval=task.approval == ApprovalState.WAITING,
             pauses=tuple(task.pauses.split()),
@@ -147,13 +157,35 @@ class RefStatusInputs(Frozen):
         """
         if self.is_at_head or self.run is None:
             return False
-        return self.run.state is State.CANCELLED or (self.run.state is State.FAILED and self.run.seconds is None)
+        has_failed_to_start = self.run.state is State.FAILED and self.run.seconds is None
+        return self.run.state is State.CANCELLED or has_failed_to_start
 
     @property
     def state_and_description(self) -> tuple[StatusState, str]:
         if self.run is None:
             return StatusState.FAILURE, "its run has not passed, and was removed"
         return state_and_description(self.run)
+
+
+def state_and_description(run: RunStatusInputs) -> tuple[StatusState, str]:
+    """Return the state and description of the commit status for one run.
+
+    A run in which a debug shell was opened never counts as passed. That note comes first, because Git providers
+    truncate descriptions.
+    """
+    state, description = _result_of(run) if run.state.is_terminal else _progress_of(run)
+    if run.contradictions and state is StatusState.SUCCESS and _may_show_details(run):
+        description += f": {run.contradictions[0]}"
+    description = _with_warning_count(description, run.warnings + len(run.contradictions))
+    if run.is_debugged and state is StatusState.SUCCESS:
+        state = StatusState.FAILURE
+        description = f"#{run.number} does not count as passed; retry the whole run"
+    elif run.repeats_blind_skip and state is StatusState.SUCCESS:
+        state = StatusState.FAILURE
+        description = f"#{run.number} skips a task without proof; push a new commit"
+    if run.is_debugged:
+        description = f"Debugged in a shell: {description}"
+    return state, description
 
 
 def verdict_of(refs: Sequence[RefStatusInputs]) -> tuple[StatusState, str, str]:
@@ -164,12 +196,13 @@ def verdict_of(refs: Sequence[RefStatusInputs]) -> tuple[StatusState, str, str]:
     Anyone can open a pull request from a fork with any commit. A fork's run therefore counts only if it has steps that
     no trusted run has.
     """
-    counted = [one for one in refs if not (one.is_abandoned or one.is_covered)] or refs
+    counted = [one for one in refs if _affects_status(one)] or refs
     newest_first = sorted(counted, key=lambda one: one.run_id, reverse=True)
-    worst = min(newest_first, key=lambda one: _WORST_FIRST.index(one.state_and_description[0]))
+    worst = min(newest_first, key=_severity_rank)
     state, description = worst.state_and_description
-    is_one_of_several = len(counted) > 1 and state is not StatusState.SUCCESS
-    return state, f"On {ref_text(worst.ref)}: {description}" if is_one_of_several else description, worst.run_id
+    if len(counted) > 1 and state is not StatusState.SUCCESS:
+        description = f"On {ref_text(worst.ref)}: {description}"
+    return state, description, worst.run_id
 
 
 def context_of(git: GitFacts) -> str:
@@ -179,7 +212,9 @@ def context_of(git: GitFacts) -> str:
     one required check covers both.
     """
     name = f"{_PREFIX}/{PurePosixPath(git.file).stem}" if git.file else _PREFIX
-    return f"{name} ({git.event})" if git.event in {GitEvent.TAG, GitEvent.SCHEDULE, GitEvent.MANUAL} else name
+    if git.event in {GitEvent.TAG, GitEvent.SCHEDULE, GitEvent.MANUAL}:
+        return f"{name} ({git.event})"
+    return name
 
 
 def deployment_context(context: str, environment: str) -> str:
@@ -207,8 +242,11 @@ def source_ref_of(git: GitFacts) -> str:
     For a merge request within the repository, this is its source branch, because GitLab shows that branch's statuses on
     the merge request. Otherwise it is the run's own ref.
     """
-    is_of_branch = git.event is GitEvent.PULL_REQUEST and not (git.is_of_fork or git.queue_branch)
-    return BRANCHES + git.pull_request.branch if is_of_branch and git.pull_request is not None else git.ref
+    if git.event is not GitEvent.PULL_REQUEST or git.pull_request is None:
+        return git.ref
+    if git.is_of_fork or git.queue_branch:
+        return git.ref
+    return BRANCHES + git.pull_request.branch
 
 
 def rank_of(git: GitFacts) -> int:
@@ -221,70 +259,90 @@ def rank_of(git: GitFacts) -> int:
     return 2 if git.branch and git.branch == git.default_branch else 1
 
 
-def state_and_description(run: RunStatusInputs) -> tuple[StatusState, str]:
-    """Return the state and description of the commit status for one run.
-
-    A run in which a debug shell was opened never counts as passed. That note comes first, because Git providers
-    truncate descriptions.
-    """
-    state, description = _standing(run)
-    if run.contradictions and state is StatusState.SUCCESS and not (run.is_untrusted or run.has_private_files):
-        description += f": {run.contradictions[0]}"
-    warnings = run.warnings + len(run.contradictions)
-    if warnings:  # before the reason, because Git providers truncate descriptions
-        count = f"over {limits.RUN_WARNINGS_MAX}" if warnings > limits.RUN_WARNINGS_MAX else warnings
-        outcome, colon, reason = description.partition(": ")
-        description = f"{outcome} ({count} warning{'s' * (warnings != 1)}){colon}{reason}"
-    if run.is_debugged and state is StatusState.SUCCESS:
-        state = StatusState.FAILURE
-        description = f"#{run.number} does not count as passed; retry the whole run"
-    elif run.repeats_blind_skip and state is StatusState.SUCCESS:
-        state = StatusState.FAILURE
-        description = f"#{run.number} skips a task without proof; push a new commit"
-    return state, f"Debugged in a shell: {description}" if run.is_debugged else description
-
-
 def duration_text(seconds: int) -> str:
     return f"{seconds} s" if seconds < 120 else f"{round(seconds / 60)} min"
 
 
-def _standing(run: RunStatusInputs) -> tuple[StatusState, str]:
-    if not run.state.is_terminal:
-        if run.waits_for_approval or run.pauses:
-            pause = f": the environment is {paused_text(run.pauses)}" if run.pauses else ""
-            return StatusState.PENDING, f"#{run.number} is waiting{' for approval' * run.waits_for_approval}{pause}"
-        is_running = run.state is State.RUNNING
-        return (
-            (StatusState.RUNNING, f"#{run.number} is running")
-            if is_running
-            else (StatusState.PENDING, f"#{run.number} is queued")
-        )
+def _progress_of(run: RunStatusInputs) -> tuple[StatusState, str]:
+    """Return the state and description of an unfinished run."""
+    if run.waits_for_approval or run.pauses:
+        description = f"#{run.number} is waiting"
+        if run.waits_for_approval:
+            description += " for approval"
+        if run.pauses:
+            description += f": the environment is {paused_text(run.pauses)}"
+        return StatusState.PENDING, description
+    if run.state is State.RUNNING:
+        return StatusState.RUNNING, f"#{run.number} is running"
+    return StatusState.PENDING, f"#{run.number} is queued"
+
+
+def _result_of(run: RunStatusInputs) -> tuple[StatusState, str]:
+    """Return the state and description of a finished run."""
     if run.state is State.SUCCEEDED:
-        how = "had nothing to do" if run.seconds is None else f"succeeded in {duration_text(run.seconds)}"
-        return StatusState.SUCCESS, f"#{run.number} {run.success or how}"
-    sentence = sentence_of(run.reason)
-    said = _for_strangers(sentence) if run.is_untrusted else " ".join(sentence.split())
-    said = _WITHHELD if run.has_private_files else said
+        default = "had nothing to do" if run.seconds is None else f"succeeded in {duration_text(run.seconds)}"
+        return StatusState.SUCCESS, f"#{run.number} {run.success or default}"
+    reason = _public_reason(run)
     if run.state is State.CANCELLED:
-        return StatusState.CANCELLED, f"#{run.number} was cancelled: {said}".removesuffix(": ")
-    return StatusState.FAILURE, f"#{run.number} failed: {_failures(run)}{said}"
+        return StatusState.CANCELLED, f"#{run.number} was cancelled: {reason}".removesuffix(": ")
+    return StatusState.FAILURE, f"#{run.number} failed: {_failures(run)}{reason}"
+
+
+def _public_reason(run: RunStatusInputs) -> str:
+    """Return the reason of a failed or cancelled run, as far as readers at the Git provider may see it.
+
+    The real reason may name any resource of the project. An untrusted run therefore reveals at most a position in the
+    contributor's own pipeline files.
+    """
+    sentence = sentence_of(run.reason)
+    if run.has_private_files:
+        return _WITHHELD
+    if run.is_untrusted:
+        place = place_in(sentence)
+        return f"{place}: `pistage lint` checks this file" if place else _WITHHELD
+    return " ".join(sentence.split())
 
 
 def _failures(run: RunStatusInputs) -> str:
     """Return the part of a commit status description that counts and names the failed tests and tasks, or "".
 
-    It goes before the failure reason, because Git providers truncate descriptions. Untrusted runs always get "", so
-    that an external contributor cannot publish text in the project's name.
+    It goes before the failure reason, because Git providers truncate descriptions.
     """
     text = failures_text(run.failed_tests, run.failed_test_names, run.failed_tasks, run.failed_task_names)
-    return f"{text}; " if text and not (run.is_untrusted or run.has_private_files) else ""
+    return f"{text}; " if text and _may_show_details(run) else ""
 
 
-def _for_strangers(reason: str) -> str:
-    """Return the failure reason to show in an untrusted run's commit status, where external contributors can read it.
+def _may_show_details(run: RunStatusInputs) -> bool:
+    """Return whether a description may quote text from the run, such as the names of its tests.
 
-    The real reason is withheld, since it may name any resource of the project. The result reveals at most a position in
-    the contributor's own pipeline files.
+    An external contributor must not publish text in the project's name, and private files must stay private.
     """
-    place = place_in(reason)
-    return f"{place}: `pistage lint` checks this file" if place else _WITHHELD
+    return not (run.is_untrusted or run.has_private_files)
+
+
+def _with_warning_count(description: str, warnings: int) -> str:
+    """Insert the number of warnings before the reason, because Git providers truncate descriptions."""
+    if not warnings:
+        return description
+    count = f"over {limits.RUN_WARNINGS_MAX}" if warnings > limits.RUN_WARNINGS_MAX else warnings
+    noun = "warning" if warnings == 1 else "warnings"
+    outcome, colon, reason = description.partition(": ")
+    return f"{outcome} ({count} {noun}){colon}{reason}"
+
+
+def _affects_status(ref: RefStatusInputs) -> bool:
+    return not (ref.is_abandoned or ref.is_covered)
+
+
+def _severity_rank(ref: RefStatusInputs) -> int:
+    """Return a sort key that puts the worst result first."""
+    state, _ = ref.state_and_description
+    return _WORST_FIRST.index(state)
+
+
+def _has_own_status(deployment: CheckedTask) -> bool:
+    if deployment.state == State.SKIPPED:
+        return False
+    if deployment.approval or deployment.pauses:
+        return True
+    return deployment.has_begun or deployment.has_failed or deployment.state == State.SUCCEEDED

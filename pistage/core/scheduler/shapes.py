@@ -1,6 +1,13 @@
 """Groups queued tasks that have the same project and agent requirements, and ranks the suitable agents for each group.
 
-Such a group is called a "shape".
+Such a group is an equivalence class: an agent that can take one of its tasks can take any. The scheduler therefore
+checks agents once per group, not once per task. It uses these terms:
+
+- A *shape* is such a group.
+- A *band* is the unit of fair scheduling: the tasks of one project, user, queue and priority.
+- A *line* is a sorted queue of waiting tasks, which all have the same shape and band.
+- A shape is *blocked* while no agent has capacity for it. The scheduler skips it then.
+- A *sweep* checks the blocked shapes against the agents that have freed capacity. It may span several passes.
 """
 
 from __future__ import annotations
@@ -21,21 +28,26 @@ from pistage.value import Mutable, field, replace
 
 #: Identifies a band, the unit of fair scheduling, by queue, priority, user, untrusted flag, backfill flag and project.
 BandKey = tuple[str, int, str, bool, bool, str]
-_IDLE_MAX = 1_000
-_CHECKS_AT_ONCE = 20_000  # per pass, checks of one agent's capacity against one group of similar tasks; about 10 ms
-_CHECKS_IN_A_ROW = 32
+_CACHED_MIN = 1_000  # unused shapes are evicted only once the cache has this many
+_CHECKS_AT_ONCE = 20_000  # per pass, checks of one agent's capacity against one shape; about 10 ms
+_AGENTS_PER_BATCH = 32
+
+#: An agent's score, the sequence number of the entry, and the agent's ID.
+_HeapEntry = tuple[Score, int, str]
+#: The requirements as JSON, `pin`, the untrusted flag, the project and `refused_by`.
+_ShapeKey = tuple[str, str | None, bool, str, frozenset[str]]
 
 
 class _Ranking(Mutable, kw_only=False):
-    """A heap of the agents that have capacity for a group of similar tasks, with the best agent on top.
+    """A heap of the agents that have capacity for a shape, with the best agent on top.
 
     Scores are updated lazily. An agent's score in the heap may be better than its real score, but is never worse.
     Finding the best agent therefore only requires rechecking the top entry.
     """
 
-    heap: list[tuple[Score, int, str]] = field(default_factory=list)
-    latest: dict[str, int] = field(default_factory=dict)  # agent ID -> the sequence number of its valid heap entry
-    read: int = -1  # position in the `AgentChangeLog` log up to which changes are included
+    heap: list[_HeapEntry] = field(default_factory=list)
+    valid_numbers: dict[str, int] = field(default_factory=dict)  # agent ID -> the sequence number of its valid entry
+    log_position: int = -1  # the heap includes the changes in the `AgentChangeLog` up to here
 
 
 class Shape(Mutable, kw_only=False, eq=False):
@@ -46,9 +58,9 @@ class Shape(Mutable, kw_only=False, eq=False):
     """
 
     demand: Demand
-    kind: AgentKind
+    kind: AgentKind  # the agents that match `demand`, regardless of their size
     pin: str | None
-    lines: dict[SortedTaskQueue, None] = field(default_factory=dict)
+    lines: dict[SortedTaskQueue, None] = field(default_factory=dict)  # an ordered set
     is_blocked: bool = False  # no agent had capacity for these tasks, and none has gained any since
     _rankings: dict[PlacementStrategy, _Ranking] = field(default_factory=dict)
     project: ProjectLoad = field(default_factory=ProjectLoad)
@@ -56,97 +68,99 @@ class Shape(Mutable, kw_only=False, eq=False):
     bands: dict[BandKey, None] = field(default_factory=dict)  # the bands of its waiting lines
 
     def suits(self, agent: AgentLoad) -> bool:
-        """Return whether `agent` meets the requirements of this group of tasks, ignoring what it is currently
-        running.
-        """
+        """Return whether `agent` meets the requirements of these tasks, ignoring what it is currently running."""
+        if self.pin:
+            if agent.info.id != self.pin:
+                return False
+        elif agent.is_spent or agent.info.id in self.refused_by:
+            return False
         return (
-            (self.pin == agent.info.id if self.pin else not agent.is_spent and agent.info.id not in self.refused_by)
-            and agent.info.id in self.kind.agents
+            agent.info.id in self.kind.agents
             and demands.is_large_enough(self.demand, agent.info.capacity)
             and self.project.may_use(agent)
         )
 
     def fits(self, agent: AgentLoad) -> bool:
-        """Return whether `agent` could take one of this group's tasks right now: it is available, suitable and has free
-        resources.
-        """
-        return (
-            (agent.finishes_gangs if self.pin else agent.takes_work)
-            and agent.kept_for is None
-            and agent.has_room(self.demand.resources)
-            and self.suits(agent)
-        )
+        """Return whether `agent` could take one of these tasks now: it is available, has capacity and is suitable."""
+        is_available = agent.finishes_gangs if self.pin else agent.takes_work
+        if not is_available or agent.kept_for is not None:
+            return False
+        return agent.has_room(self.demand.resources) and self.suits(agent)
 
     def block(self) -> None:
-        """Record that no agent has capacity for this group of similar tasks, so that the scheduler skips them.
+        """Record that no agent has capacity for these tasks, so that the scheduler skips them.
 
-        The group's list of candidate agents is emptied. An agent returns to the list when the agent frees capacity.
+        The rankings are emptied. An agent returns to them when it frees capacity.
         """
         self.is_blocked = True
         for ranking in self._rankings.values():
             ranking.heap.clear()
-            ranking.latest.clear()
+            ranking.valid_numbers.clear()
 
     def best(self, fleet: Fleet, placing: PlacementStrategy, avoided: Collection[str]) -> AgentLoad | None:
-        """Choose the agent for the next task of this group: the best one with free capacity under the strategy
-        `placing`.
+        """Choose the agent for the next task: the best one with free capacity under the strategy `placing`.
 
         Return None if there is none. Agents in `avoided` are used only as a last resort.
         """
         ranking = self._ranking(fleet, placing)
         heap = ranking.heap
         want = self.demand.resources
-        passed: list[tuple[Score, int, str]] = []
+        set_aside: list[_HeapEntry] = []  # the entries of avoided agents, best first
         found: AgentLoad | None = None
         while heap and found is None:
             score, number, agent_id = heap[0]
             agent = fleet.agents.get(agent_id)
-            if ranking.latest.get(agent_id) != number or agent is None or not self.fits(agent):
+            is_outdated = ranking.valid_numbers.get(agent_id) != number
+            if is_outdated or agent is None or not self.fits(agent):
                 heappop(heap)
-            elif (now := agent.score(want, placing)) != score:
-                heapreplace(heap, (now, number, agent_id))
+                continue
+            current_score = agent.score(want, placing)
+            if current_score != score:
+                heapreplace(heap, (current_score, number, agent_id))
             elif agent_id in avoided:
-                passed.append(heappop(heap))
+                set_aside.append(heappop(heap))
             else:
                 found = agent
-        for entry in passed:
+        for entry in set_aside:
             heappush(heap, entry)
-        return fleet.agents[passed[0][2]] if found is None and passed else found
+        if found is None and set_aside:
+            _, _, agent_id = set_aside[0]
+            return fleet.agents[agent_id]
+        return found
 
     def _ranking(self, fleet: Fleet, placing: PlacementStrategy) -> _Ranking:
+        """Return the ranking for a strategy, updated with the agents that have changed since it was last used."""
         ranking = self._rankings.setdefault(placing, _Ranking())
         want = self.demand.resources
-        moves = fleet.moves_for(placing)
-        moved = moves.since(ranking.read)
-        if moved is None:
+        change_log = fleet.moves_for(placing)
+        changed = change_log.since(ranking.log_position)
+        if changed is None:  # the log does not reach back that far, so rank all agents
             fleet.ranked += 1
             candidates = self.kind.agents if self.pin is None else self.kind.agents & {self.pin}
-            fitting = (fleet.agents[agent_id] for agent_id in candidates)
-            ranking.heap = [(one.score(want, placing), 0, one.info.id) for one in fitting if self.fits(one)]
+            agents = (fleet.agents[agent_id] for agent_id in candidates)
+            ranking.heap = [(one.score(want, placing), 0, one.info.id) for one in agents if self.fits(one)]
             heapify(ranking.heap)
-            ranking.latest = dict.fromkeys((agent_id for _, _, agent_id in ranking.heap), 0)
+            ranking.valid_numbers = dict.fromkeys((agent_id for _, _, agent_id in ranking.heap), 0)
         else:
-            for agent_id in moved:
+            for agent_id in changed:
                 agent = fleet.agents.get(agent_id)
                 if agent is not None and self.fits(agent):
-                    number = ranking.latest.get(agent_id, 0) + 1
-                    ranking.latest[agent_id] = number
+                    number = ranking.valid_numbers.get(agent_id, 0) + 1
+                    ranking.valid_numbers[agent_id] = number
                     heappush(ranking.heap, (agent.score(want, placing), number, agent_id))
-        ranking.read = moves.end
+        ranking.log_position = change_log.end
         return ranking
 
 
 class Shapes:
-    """A cache of the scheduler's groups of queued tasks.
+    """A cache of the scheduler's shapes.
 
-    Each group (a `Shape`) holds tasks with the same requirements on an agent.
-
-    A group is retained after its last task has left the queue, since new tasks often resemble earlier ones.
+    A shape is retained after its last task has left the queue, since new tasks often resemble earlier ones.
     """
 
     def __init__(self) -> None:
-        self._shapes: dict[tuple[str, str | None, bool, str, frozenset[str]], Shape] = {}
-        self._most = _IDLE_MAX
+        self._shapes: dict[_ShapeKey, Shape] = {}
+        self._evict_at = _CACHED_MIN
         self._sweep: Iterator[Shape | None] = iter(())
         self._is_swept = True
 
@@ -163,31 +177,30 @@ class Shapes:
         project: str = DEFAULT_PROJECT,
         refused_by: frozenset[str] = frozenset(),
     ) -> Shape:
-        """Return the shared record (`Shape`) for all queued tasks that have the same requirements on an agent.
+        """Return the shape of the tasks with these requirements, and create it on first use.
 
-        The record is created on first use. `demand` holds the requirements as JSON. `pin` is the only agent on which
-        the tasks may run, or None if any suitable agent will do.
+        `demand` holds the requirements as JSON. `pin` is the only agent on which the tasks may run, or None if any
+        suitable agent will do.
         """
-        shape = self._shapes.get((demand, pin, is_untrusted, project, refused_by))
+        key = (demand, pin, is_untrusted, project, refused_by)
+        shape = self._shapes.get(key)
         if shape is None:
-            if len(self._shapes) >= self._most:
-                self._shapes = {key: shape for key, shape in self._shapes.items() if shape.lines}
-                self._most = max(_IDLE_MAX, 2 * len(self._shapes))
-            asked = replace(demands.from_json(demand), is_untrusted=is_untrusted)
-            shape = Shape(asked, fleet.kind_of(asked), pin, project=fleet.project_of(project), refused_by=refused_by)
-            self._shapes[demand, pin, is_untrusted, project, refused_by] = shape
+            if len(self._shapes) >= self._evict_at:
+                self._evict_unused()
+            wanted = replace(demands.from_json(demand), is_untrusted=is_untrusted)
+            shape = Shape(wanted, fleet.kind_of(wanted), pin, project=fleet.project_of(project), refused_by=refused_by)
+            self._shapes[key] = shape
         return shape
 
     def which_may_fit(self, fleet: Fleet) -> Iterator[Shape]:
-        """Yield the blocked groups of similar tasks to try again because an agent has freed capacity.
+        """Continue the sweep, and yield the blocked shapes to try again because an agent has freed capacity.
 
-        Each call checks only a limited number of groups. Repeat the call until `is_swept` reports that all groups have
-        been checked.
+        Each call checks only a limited number of shapes. Repeat the call until `is_swept` returns True.
         """
         if self._is_swept and fleet.has_grown:
-            self._sweep = self._sweeping(fleet.grown())
+            self._sweep = self._sweep_steps(fleet.grown())
             self._is_swept = False
-        for shape in islice(self._sweep, _CHECKS_AT_ONCE // _CHECKS_IN_A_ROW):
+        for shape in islice(self._sweep, _CHECKS_AT_ONCE // _AGENTS_PER_BATCH):
             if shape is not None:
                 yield shape
 
@@ -198,16 +211,22 @@ class Shapes:
         """
         return self._is_swept and not fleet.has_grown
 
-    def _sweeping(self, grown: Sequence[AgentLoad]) -> Iterator[Shape | None]:
-        """Search for waiting tasks that can now be placed because agents have freed capacity.
+    def _evict_unused(self) -> None:
+        self._shapes = {key: shape for key, shape in self._shapes.items() if shape.lines}
+        self._evict_at = max(_CACHED_MIN, 2 * len(self._shapes))
 
-        `grown` lists these agents, which are checked in batches against each blocked group of similar tasks (`Shape`).
-        Every check yields a value, so that the caller can pause the search: the group if it should be tried again, and
+    def _sweep_steps(self, freed: Sequence[AgentLoad]) -> Iterator[Shape | None]:
+        """Check each blocked shape against the agents that have `freed` capacity, in batches of agents.
+
+        Every check yields a value, so that the caller can pause the sweep: the shape if it should be tried again, and
         otherwise None.
         """
-        for begin in range(0, len(grown), _CHECKS_IN_A_ROW):
-            some = grown[begin : begin + _CHECKS_IN_A_ROW]
+        for start in range(0, len(freed), _AGENTS_PER_BATCH):
+            batch = freed[start : start + _AGENTS_PER_BATCH]
             for shape in list(self._shapes.values()):
-                if shape.is_blocked:  # always unblock a shape without tasks, because it is not checked again later
-                    yield shape if not shape.lines or any(shape.fits(agent) for agent in some) else None
+                if not shape.is_blocked:
+                    continue
+                # Always unblock a shape without tasks, because it is not checked again later.
+                should_retry = not shape.lines or any(shape.fits(agent) for agent in batch)
+                yield shape if should_retry else None
         self._is_swept = True

@@ -636,8 +636,8 @@ _OF_INCIDENTS = (
         "a-revert-is-a-release",
         "a rollback deploys the commit that was reverted",
         "core.repositories.releases",
-        "        if target >= 0:\n",
-        "        if False:\n",
+        "    if target is None:\n        return []\n",
+        "    if True:\n        return []\n",
     ),
     _mutant("a-rollback-discards", "a rollback supersedes the fix", _ORDER, "if not case.has_pauses:", "if True:"),
     _mutant(

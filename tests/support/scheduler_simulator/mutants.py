@@ -158,8 +158,8 @@ MUTANTS = (
         "room-is-forgotten",
         "room that came while nobody asked for it is not seen by who asks next",
         "shapes",
-        "yield shape if not shape.lines or any(",
-        "yield shape if shape.lines and any(",
+        "should_retry = not shape.lines or any(",
+        "should_retry = shape.lines and any(",
     ),
     _view(
         "an-end-lets-nobody-begin",

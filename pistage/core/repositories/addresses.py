@@ -11,10 +11,11 @@ from pistage.core import limits
 from pistage.core.repositories.settings import ForgeKind
 from pistage.errors import Code, PistageError
 
+# The scheme, a host name or a bracketed IPv6 address, an optional port and an optional path.
 _URL: Final = re.compile(
     r"https?://(?:\w[\w.-]*|\[(?P<ip>[0-9A-Fa-f:.]+)\])(?::(?P<port>[0-9]{1,5}))?(?:/[\w.~%+@:=,/-]*)?", re.ASCII
 )
-_PART: Final = re.compile(r"(?!\.\.?$)[\w.][\w.+-]*", re.ASCII)
+_PART: Final = re.compile(r"(?!\.\.?$)[\w.][\w.+-]*", re.ASCII)  # one segment of a path, but not "." or ".."
 _PARTS: Final = "letters, digits and . _ + -"
 _PORT_MAX: Final = 65_535
 
@@ -24,8 +25,7 @@ def checked_url(text: str) -> str:
 
     The `invalid` error does not quote the URL, because it may contain a password.
     """
-    found = _URL.fullmatch(text)
-    if found is None or not 0 < int(found["port"] or 1) <= _PORT_MAX or not _is_ipv6(found["ip"] or "::1"):
+    if not _is_url(text):
         raise PistageError(
             Code.INVALID,
             "the address must be https://HOST/PATH or http://HOST/PATH, without a login and without a query",
@@ -41,7 +41,8 @@ def checked_path(text: str, kind: ForgeKind) -> str:
     """
     path = text.removesuffix("/").removesuffix(".git")
     parts = path.split("/")
-    if len(parts) < 2 or (len(parts) > 2 and kind is not ForgeKind.GITLAB) or not all(map(_PART.fullmatch, parts)):
+    has_valid_depth = len(parts) >= 2 if kind is ForgeKind.GITLAB else len(parts) == 2
+    if not has_valid_depth or not all(map(_PART.fullmatch, parts)):
         message = f"expected OWNER/REPOSITORY as the path at the Git provider, got {text[:100]!r}"
         raise PistageError(Code.INVALID, message, hint="for example: pistage repo add git/shop/prices")
     return path
@@ -76,6 +77,15 @@ def check_name(name: str, what: str, *, has_slashes: bool = False) -> None:
     if len(name) > limits.NAME_CHARS_MAX or not all(map(_PART.fullmatch, parts)):
         hint = f"use up to {limits.NAME_CHARS_MAX} {_PARTS}" + (", with / between words" if has_slashes else "")
         raise PistageError(Code.INVALID, f"{name[:100]!r} is not a valid name for {what}", hint=hint)
+
+
+def _is_url(text: str) -> bool:
+    found = _URL.fullmatch(text)
+    if found is None:
+        return False
+    if found["port"] and not 0 < int(found["port"]) <= _PORT_MAX:
+        return False
+    return not found["ip"] or _is_ipv6(found["ip"])
 
 
 def _is_ipv6(text: str) -> bool:

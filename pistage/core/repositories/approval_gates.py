@@ -77,26 +77,30 @@ def check_without_gates(tasks: Sequence[CheckedTask], failed_before: Collection[
     approval must not hide a failure.
     """
     behind, called_off = _behind_gates(tasks)
-    unrun = behind & {task.name for task in tasks if not (State(task.state).is_terminal or task.has_bad_leg)}
-    unrun |= {task.name for task in tasks if task.name in called_off and task.is_cancelled_unrun}
+    unfinished = {task.name for task in tasks if _is_undecided(task)}
+    cancelled_unrun = {task.name for task in tasks if task.is_cancelled_unrun}
     replaced = _replaced_alone(tasks)
+    unrun = behind & unfinished
+    unrun |= called_off & cancelled_unrun
     unrun |= replaced
     counted = [task for task in tasks if task.name not in unrun or _is_among(task, failed_before)]
     if not all(State(task.state).is_terminal for task in counted):
         return None
-    bad = [task for task in counted if task.has_failed] or [task for task in counted if task.state == State.CANCELLED]
-    if bad:
-        reason = ReasonCode.TASK_ENDED.of(task=bad[0].name, cause=Reason.load(bad[0].reason)).dump()
-        return (State(bad[0].state), reason) if len(counted) < len(tasks) else None
+    ignores_tasks = len(counted) < len(tasks)
+    worst = _first_failed_or_cancelled(counted)
+    if worst is not None:
+        reason = ReasonCode.TASK_ENDED.of(task=worst.name, cause=Reason.load(worst.reason)).dump()
+        return (State(worst.state), reason) if ignores_tasks else None
     is_rollback = any(task.is_rollback for task in tasks)  # a rollback skips the other environments
     for task in counted:
-        if task.state == State.SKIPPED and _is_among(task, failed_before) and (is_rollback or task.name in called_off):
+        skips_failure = task.state == State.SKIPPED and _is_among(task, failed_before)
+        if skips_failure and (is_rollback or task.name in called_off):
             return State.FAILED, f"task {task.name!r} has not passed in an earlier run"
-    has_proof = any(
-        task.state == State.SUCCEEDED or task.has_passed_before for task in tasks if task.name not in behind
-    )
-    has_proof = has_proof or unrun == replaced  # nothing is left that could have run
-    return (State.SUCCEEDED, "") if has_proof and len(counted) < len(tasks) else None
+    has_proof = any(_has_passed(task) for task in tasks if task.name not in behind)
+    has_nothing_to_run = unrun == replaced
+    if ignores_tasks and (has_proof or has_nothing_to_run):
+        return State.SUCCEEDED, ""
+    return None
 
 
 def failed_after(tasks: Sequence[CheckedTask], failed_before: Collection[str]) -> list[str]:
@@ -105,13 +109,7 @@ def failed_after(tasks: Sequence[CheckedTask], failed_before: Collection[str]) -
     These are the tasks that failed in this run or were cancelled after they started. The tasks in `failed_before`,
     which failed in earlier runs, are included too unless they have now succeeded.
     """
-    return [
-        task.name
-        for task in tasks
-        if task.has_failed
-        or (task.state == State.CANCELLED and task.has_run)
-        or (task.state != State.SUCCEEDED and _is_among(task, failed_before))
-    ]
+    return [task.name for task in tasks if _counts_as_failed(task, failed_before)]
 
 
 def _behind_gates(tasks: Sequence[CheckedTask]) -> tuple[set[str], set[str]]:
@@ -124,8 +122,8 @@ def _behind_gates(tasks: Sequence[CheckedTask]) -> tuple[set[str], set[str]]:
     A deployment is included only once it has requested approval or was superseded. Before that, the environment's rule
     may still forbid the deployment.
     """
-    gates = {task.name for task in tasks if task.is_gated and (task.approval or task.is_superseded)}
-    needs = {task.name: json.loads(task.needs) for task in tasks} if gates else {}
+    gates = {task.name for task in tasks if _is_gate(task)}
+    needs = _needs_of(tasks) if gates else {}
     behind = gates | dependents_of(gates, needs)
     called_off = {task.name for task in tasks if task.name in behind and task.is_called_off}
     return behind, called_off | dependents_of(called_off, needs)
@@ -133,26 +131,58 @@ def _behind_gates(tasks: Sequence[CheckedTask]) -> tuple[set[str], set[str]]:
 
 def _replaced_alone(tasks: Sequence[CheckedTask]) -> set[str]:
     """Return the superseded deployments and the calls around them, or nothing if they have left another task unrun."""
-    if not (replaced := {task.name for task in tasks if task.is_replaced and task.is_cancelled_unrun}):
+    replaced = {task.name for task in tasks if task.is_replaced and task.is_cancelled_unrun}
+    if not replaced:
         return set()
     callers = {task.name: task.caller for task in tasks}
     optional = {task.name for task in tasks if task.is_optional} | _only_after_failure(tasks)
     skipped = {task.name for task in tasks if task.state == State.SKIPPED} - optional - tasks_within(optional, callers)
-    if skipped & dependents_of(replaced, {task.name: json.loads(task.needs) for task in tasks}):
+    if skipped & dependents_of(replaced, _needs_of(tasks)):
         return set()
     calls = {call for name in replaced for call in calls_around(name, callers)}
-    return replaced | {task.name for task in tasks if task.name in calls and task.state == State.CANCELLED}
+    cancelled = {task.name for task in tasks if task.state == State.CANCELLED}
+    return replaced | (calls & cancelled)
 
 
 def _only_after_failure(tasks: Sequence[CheckedTask]) -> set[str]:
     """Return the skipped tasks that need the success of a skipped task with `when: failure`, directly or indirectly."""
     skipped = {task.name: task for task in tasks if task.state == State.SKIPPED}
-    needs = {
-        name: [need for need in json.loads(task.needs) if need in skipped and skipped[need].caller == task.caller]
-        for name, task in skipped.items()
-        if task.when == When.SUCCESS
-    }
-    return dependents_of([name for name, task in skipped.items() if task.when == When.FAILURE], needs)
+    needs = {}
+    for name, task in skipped.items():
+        if task.when == When.SUCCESS:
+            skipped_needs = [need for need in json.loads(task.needs) if need in skipped]
+            needs[name] = [need for need in skipped_needs if skipped[need].caller == task.caller]
+    on_failure = [name for name, task in skipped.items() if task.when == When.FAILURE]
+    return dependents_of(on_failure, needs)
+
+
+def _first_failed_or_cancelled(tasks: Sequence[CheckedTask]) -> CheckedTask | None:
+    """Return the first task that failed, or else the first that was cancelled."""
+    failed = [task for task in tasks if task.has_failed]
+    cancelled = [task for task in tasks if task.state == State.CANCELLED]
+    return next(iter(failed + cancelled), None)
+
+
+def _counts_as_failed(task: CheckedTask, failed_before: Collection[str]) -> bool:
+    if task.has_failed or (task.state == State.CANCELLED and task.has_run):
+        return True
+    return task.state != State.SUCCEEDED and _is_among(task, failed_before)
+
+
+def _is_gate(task: CheckedTask) -> bool:
+    return task.is_gated and bool(task.approval or task.is_superseded)
+
+
+def _is_undecided(task: CheckedTask) -> bool:
+    return not (State(task.state).is_terminal or task.has_bad_leg)
+
+
+def _has_passed(task: CheckedTask) -> bool:
+    return task.state == State.SUCCEEDED or task.has_passed_before
+
+
+def _needs_of(tasks: Sequence[CheckedTask]) -> dict[str, list[str]]:
+    return {task.name: json.loads(task.needs) for task in tasks}
 
 
 def _is_among(task: CheckedTask, names: Collection[str]) -> bool:

@@ -70,25 +70,25 @@ def events_between(
     requests as they were last processed, so that a changed base branch also yields an event. Events from forks come
     last.
     """
-    bases = {about.ref: about.base for one in pull_requests if (about := one.pull_request) is not None}
-    retargeted = {
-        ref for ref, base in bases.items() if ref in seen and (now := seen[ref].pull_request) and now.base != base
-    }
-    together: dict[str, list[str]] = {}
+    retargeted = _retargeted(pull_requests, seen)
+    refs_by_git_ref: dict[str, list[str]] = {}
     for ref, head in seen.items():
-        together.setdefault(head.git_ref, []).append(ref)
+        refs_by_git_ref.setdefault(head.git_ref, []).append(ref)
     events = [
         RepositoryEvent(moves=(HeadMove(ref=ref, before=commit, after=""),))
         for ref, commit in known.items()
         if ref not in seen
     ]
-    for git_ref, refs in together.items():
-        moved = (ref for ref in refs if known.get(ref) != seen[ref].commit or ref in retargeted)
-        if moves := tuple(move_to(ref, seen[ref], known.get(ref, "")) for ref in moved):
-            opened = tuple(about for ref in refs if (about := seen[ref].pull_request) is not None)
+    for git_ref, refs in refs_by_git_ref.items():
+        moves = []
+        for ref in refs:
+            if known.get(ref) != seen[ref].commit or ref in retargeted:
+                moves.append(move_to(ref, seen[ref], known.get(ref, "")))
+        if moves:
+            opened = _pull_requests_of(seen[ref] for ref in refs)
             has_new_base = not retargeted.isdisjoint(refs)
             events.append(
-                RepositoryEvent(moves=moves, git_ref=git_ref, pull_requests=opened, has_new_base=has_new_base)
+                RepositoryEvent(moves=tuple(moves), git_ref=git_ref, pull_requests=opened, has_new_base=has_new_base)
             )
     return sorted(events, key=lambda event: event.is_of_fork)
 
@@ -100,14 +100,21 @@ def edits_between(pull_requests: Iterable[ObservedHead], seen: Mapping[str, Obse
     The arguments are those of `events_between`.
     """
     known = list(pull_requests)
-    closed = {old.branch for one in known if (old := one.pull_request) and not old.is_fork and old.ref not in seen}
+    closed = [old for old in _pull_requests_of(known) if old.ref not in seen]
+    branches_of_closed = {old.branch for old in closed if not old.is_fork}
     for one in known:
-        if (old := one.pull_request) and (head := seen.get(old.ref)) and (now := head.pull_request):
-            about = old.with_edits_of(now)
-            is_successor = not old.is_fork and old.branch in closed
-            if (about != old or is_successor) and (head.commit, now.base) == (one.commit, old.base):
-                move = HeadMove(ref=old.ref, before=one.commit, after=one.commit, pull_request=about, edited_from=old)
-                yield RepositoryEvent(moves=(move,), git_ref=head.git_ref, pull_requests=(about,))
+        old = one.pull_request
+        if old is None or old.ref not in seen:
+            continue
+        head = seen[old.ref]
+        now = head.pull_request
+        if now is None or head.commit != one.commit or now.base != old.base:
+            continue
+        edited = old.with_edits_of(now)
+        is_successor = not old.is_fork and old.branch in branches_of_closed
+        if edited != old or is_successor:
+            move = HeadMove(ref=old.ref, before=one.commit, after=one.commit, pull_request=edited, edited_from=old)
+            yield RepositoryEvent(moves=(move,), git_ref=head.git_ref, pull_requests=(edited,))
 
 
 def move_to(ref: str, head: ObservedHead, before: str = "") -> HeadMove:
@@ -123,3 +130,18 @@ def kind_of(ref: str) -> GitEvent:
     if ref.startswith(BRANCHES):
         return GitEvent.PUSH
     return GitEvent.TAG if ref.startswith(TAGS) else GitEvent.PULL_REQUEST
+
+
+def _retargeted(known: Iterable[ObservedHead], seen: Mapping[str, ObservedHead]) -> set[str]:
+    """Return the refs of the known pull requests that now have another base branch."""
+    bases = {old.ref: old.base for old in _pull_requests_of(known)}
+    retargeted = set()
+    for ref, base in bases.items():
+        now = seen[ref].pull_request if ref in seen else None
+        if now is not None and now.base != base:
+            retargeted.add(ref)
+    return retargeted
+
+
+def _pull_requests_of(heads: Iterable[ObservedHead]) -> tuple[PullRequest, ...]:
+    return tuple(head.pull_request for head in heads if head.pull_request is not None)

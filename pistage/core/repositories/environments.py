@@ -82,21 +82,29 @@ class EnvironmentRule(Frozen):
 
     def weakenings(self, new: EnvironmentRule) -> Iterator[str]:
         """Describe what the rule `new` may allow beyond this one."""
-        if self.approved_by and not new.approved_by:
-            yield f"deployments no longer need approval by {' or '.join(self.approved_by)}"
-        elif self.approved_by and (added := [one for one in new.approved_by if one not in self.approved_by]):
-            yield f"{' and '.join(added)} may now approve"
-        has_more_refs = (
-            not (new.branches or new.tags) or {*new.branches} - {*self.branches} or {*new.tags} - {*self.tags}
-        )
-        has_more = {*new.repositories} - {*self.repositories} or ((self.branches or self.tags) and has_more_refs)
-        if self.repositories and (has_more or not new.repositories):
+        if self.approved_by:
+            added = [one for one in new.approved_by if one not in self.approved_by]
+            if not new.approved_by:
+                yield f"deployments no longer need approval by {' or '.join(self.approved_by)}"
+            elif added:
+                yield f"{' and '.join(added)} may now approve"
+        if self.repositories and (self._has_fewer_repositories(new) or self._has_fewer_refs(new)):
             yield f"deployments are no longer limited to {self.text}"
 
     @property
     def text(self) -> str:
         """Return a description of the rule, such as "branch main of shop/prices"."""
         return f"{refs_text(self.branches, self.tags) or 'any ref'} of {' or '.join(self.repositories)}"
+
+    def _has_fewer_repositories(self, other: EnvironmentRule) -> bool:
+        return not other.repositories or not set(other.repositories) <= set(self.repositories)
+
+    def _has_fewer_refs(self, other: EnvironmentRule) -> bool:
+        if not self.branches and not self.tags:  # any ref
+            return False
+        if not other.branches and not other.tags:
+            return True
+        return not (set(other.branches) <= set(self.branches) and set(other.tags) <= set(self.tags))
 
 
 def is_environment_name(text: str) -> bool:
@@ -110,10 +118,13 @@ def select_scope(name: str, scopes: Sequence[str], repository: str = "") -> str:
 
     `repository` is optional if there is only one. Raises PistageError `not_found` or `conflict` otherwise.
     """
-    if (scope := next((one for one in (repository, SHARED) if one in scopes), None)) is not None:
-        return scope
+    for scope in (repository, SHARED):
+        if scope in scopes:
+            return scope
     if repository or not scopes:
-        message = f"no environment {name!r}{repository and f' of {repository[:200]}'}"
+        message = f"no environment {name!r}"
+        if repository:
+            message += f" of {repository[:200]}"
         raise PistageError(Code.NOT_FOUND, message, hint="pistage environment ls lists them")
     if len(scopes) > 1:
         message = f"several repositories have an environment {name!r}, such as {scopes[0]} and {scopes[1]}"

@@ -48,12 +48,21 @@ def head_state_of(runs: Sequence[HeadRun], due: Mapping[str, bool], *, is_lost: 
     if state is None:
         return HeadState(None, "no runs")
     if state is not State.SUCCEEDED:
-        return HeadState(state, state if any(run.state is state for run in current) else f"{state} (older commit)")
+        is_of_latest_commit = any(run.state is state for run in current)
+        return HeadState(state, state if is_of_latest_commit else f"{state} (older commit)")
     if is_lost:
         return HeadState(None, "unknown")
-    asked = {run.file for run in runs if due.get(run.file, not run.is_scheduled)} | {file for file in due if due[file]}
-    if not current or not asked <= {run.file for run in current if not run.is_scheduled}:
+    passed_files = {run.file for run in current if not run.is_scheduled}
+    if not current or not _expected_files(runs, due) <= passed_files:
         return HeadState(None, "not run")
-    return (
-        HeadState(None, "succeeded (debugged)") if any(run.is_debugged for run in current) else HeadState(state, state)
-    )
+    is_debugged = any(run.is_debugged for run in current)
+    return HeadState(None, "succeeded (debugged)") if is_debugged else HeadState(state, state)
+
+
+def _expected_files(runs: Sequence[HeadRun], due: Mapping[str, bool]) -> set[str]:
+    """Return the pipeline files that need a run of the latest commit.
+
+    A file that `due` does not list needs one if it has had a run that was not scheduled.
+    """
+    unscheduled = {run.file for run in runs if not run.is_scheduled}
+    return {file for file, is_due in due.items() if is_due} | (unscheduled - due.keys())

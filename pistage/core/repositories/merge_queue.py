@@ -38,6 +38,17 @@ def has_code_of_fork(
     belongs to a queued pull request from a fork. The result is also true if the branch builds on a pull request that
     has since left the queue, because the origin of that pull request is unknown.
     """
-    entries = {ref: about for ref in seen if seen[ref].commit in added and (about := queued_in(ref, pull_requests))}
-    known = {seen[ref].commit for ref in entries}
-    return any(about.is_fork or ref.rpartition("-")[2] in added - known for ref, about in entries.items())
+    entries = {}
+    for ref, head in seen.items():
+        pull_request = queued_in(ref, pull_requests) if head.commit in added else None
+        if pull_request is not None:
+            entries[ref] = pull_request
+    unknown_commits = added - {seen[ref].commit for ref in entries}
+    has_fork = any(one.is_fork for one in entries.values())
+    builds_on_unknown = any(_merged_onto(ref) in unknown_commits for ref in entries)
+    return has_fork or builds_on_unknown
+
+
+def _merged_onto(ref: str) -> str:
+    """Return the commit that ends the name of a merge queue branch."""
+    return ref.rpartition("-")[2]

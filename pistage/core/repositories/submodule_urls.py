@@ -9,9 +9,10 @@ from urllib.parse import quote
 
 _HOST: Final = r"(?P<host>[A-Za-z0-9][A-Za-z0-9._-]*|\[[0-9A-Fa-f:.]+\])"
 _PATH: Final = r"(?P<path>[!\"$->@-\[\]-~]*)"  # printable ASCII without a query, a fragment or a backslash
+# Each of these accepts a login before the host, and does not capture it.
 _HTTP: Final = re.compile(rf"(?P<scheme>https?)://(?:[^/@\s]*@)?{_HOST}(?P<port>:[0-9]{{1,5}})?(?=/|$){_PATH}")
 _SSH: Final = re.compile(rf"(?:ssh|git|git\+ssh|ssh\+git)://(?:[^/@\s]*@)?{_HOST}(?::[0-9]{{1,5}})?/{_PATH}")
-_SCP: Final = re.compile(rf"(?:[^/@:\s]*@)?{_HOST}:(?!//|:){_PATH}")
+_SCP: Final = re.compile(rf"(?:[^/@:\s]*@)?{_HOST}:(?!//|:){_PATH}")  # such as git@example.org:shop/prices
 _PORTS: Final = {"http": ":80", "https": ":443"}
 _CHARS_MAX: Final = 2_000
 
@@ -25,15 +26,17 @@ def submodule_url(written: str, parent: str, forge: str = "") -> str | None:
     `forge` is the Git provider's home page, such as https://example.org/git. If `forge` is on that same server, an SSH
     URL is converted by appending its path to `forge`.
     """
-    if len(written) > _CHARS_MAX or (base := _HTTP.fullmatch(parent)) is None:
+    base = _HTTP.fullmatch(parent)
+    if len(written) > _CHARS_MAX or base is None:
         return None
-    written = re.sub(r"[^\0-\x7f]+", lambda found: quote(found[0], errors="replace"), written)
+    written = re.sub(r"[^\0-\x7f]+", lambda found: quote(found[0], errors="replace"), written)  # escape all but ASCII
     if written.startswith(("./", "../")):
-        written = _server(base) + posixpath.normpath(f"/{base['path'].strip('/')}/{written}")
-    elif (other := _SSH.fullmatch(written) or _SCP.fullmatch(written)) and other["host"].lower() == base[
-        "host"
-    ].lower():
-        written = f"{forge if is_same_server(forge, parent) else _server(base)}/{other['path'].lstrip('/')}"
+        path = posixpath.normpath(f"/{base['path'].strip('/')}/{written}")
+        return _without_login(_server(base) + path)
+    ssh = _SSH.fullmatch(written) or _SCP.fullmatch(written)
+    if ssh and ssh["host"].lower() == base["host"].lower():
+        root = forge if is_same_server(forge, parent) else _server(base)
+        return _without_login(f"{root}/{ssh['path'].lstrip('/')}")
     return _without_login(written)
 
 
@@ -51,9 +54,11 @@ def redirected_url(url: str, location: str) -> str | None:
 
 def public_url(written: str) -> str:
     """Return a Git remote's URL without credentials. Return "" unless it is HTTP(S), or SSH without a password."""
+    if http_url := _without_login(written):
+        return http_url
     is_ssh = _SSH.fullmatch(written) or _SCP.fullmatch(written)
     has_password = "@" in written and ":" in written.removeprefix("ssh://").rpartition("@")[0]
-    return _without_login(written) or (written if is_ssh and not has_password else "")
+    return written if is_ssh and not has_password else ""
 
 
 def is_same_server(one: str, other: str) -> bool:

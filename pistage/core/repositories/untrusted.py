@@ -56,9 +56,8 @@ class UntrustedRules(Frozen):
         if git.is_of_fork or (git.branch and git.branch == git.default_branch):
             return git
         # Nobody has pushed for a closed pull request, so only its branch and its author count.
-        is_of_author = git.event is not GitEvent.PULL_REQUEST_CLOSED and any(
-            one.casefold() in self.authors if one else self.needs_sender for one in (git.sender, *others)
-        )
+        is_closed = git.event is GitEvent.PULL_REQUEST_CLOSED
+        is_of_author = not is_closed and any(map(self._covers_pusher, (git.sender, *others)))
         is_of_request = git.pull_request is not None and self.covers(git.pull_request)
         is_marked = is_of_author or is_of_request or self._covers_branch(git.branch)
         return replace(git, is_marked_untrusted=True) if is_marked else git
@@ -66,6 +65,9 @@ class UntrustedRules(Frozen):
     def covers(self, request: PullRequest) -> bool:
         """Return whether the branch or the author of a pull request is untrusted."""
         return request.author.casefold() in self.authors or self._covers_branch(request.branch)
+
+    def _covers_pusher(self, login: str) -> bool:
+        return login.casefold() in self.authors if login else self.needs_sender
 
     def _covers_branch(self, branch: str) -> bool:
         return bool(branch and self.branches) and matches_in_full(self.branches, branch)

@@ -81,7 +81,10 @@ def decide(view: View, now: int, *, most: int = PLACED_AT_ONCE_MAX) -> Decision:
     view.due.update(dict.fromkeys(view.held.released()))
     turns = _Turns(view, now)
     ranked_max = view.fleet.ranked + _RANKED_AT_ONCE_MAX
-    while len(placements) < most and view.fleet.ranked < ranked_max and (line := turns.next()) is not None:
+    while len(placements) < most and view.fleet.ranked < ranked_max:
+        line = turns.next()
+        if line is None:
+            break
         entry = view.entry(task_at(line.first))
         assert entry is not None, "a task in a waiting line is queued"
         agent = line.shape.best(view.fleet, line.band.queue.placing, entry.task.tried_on)
@@ -142,9 +145,10 @@ class _Turns:
         # A heap with at least one entry per project. An entry's key may be outdated, but never sorts after the
         # project's real turn.
         self._projects: list[tuple[int, float, int, int, str]] = []
-        for band in view.bands.values() if view.due else ():
-            if band.lines:
-                self._add(band)
+        if view.due:
+            for band in view.bands.values():
+                if band.lines:
+                    self._add(band)
 
     def next(self) -> WaitingLine | None:
         """Choose the task that this scheduling pass should try to assign to an agent next.
@@ -153,10 +157,15 @@ class _Turns:
         """
         self._join_new_lines()
         while self._projects:
-            *said, _, project = self._projects[0]
-            if (line := self._next_in(self._bands[project])) is None:
+            *stored_turn, _, project = self._projects[0]
+            line = self._next_in(self._bands[project])
+            if line is None:
                 heappop(self._projects)
-            elif len(self._bands) > 1 and (turn := self._turn_among_projects(line.band)) > tuple(said):
+                continue
+            if len(self._bands) == 1:
+                return line
+            turn = self._turn_among_projects(line.band)
+            if turn > tuple(stored_turn):  # the project's rank has dropped since it was pushed
                 heapreplace(self._projects, (*turn, self._next_number(), project))
             else:
                 return line
@@ -169,9 +178,9 @@ class _Turns:
 
     def _next_in(self, bands: list[tuple[int, float, int, int, Band]]) -> WaitingLine | None:
         while bands:
-            *said, _, band = bands[0]
+            *stored_turn, _, band = bands[0]
             turn = self._turn_of(band)
-            if turn > tuple(said):  # the band's rank has dropped since it was pushed
+            if turn > tuple(stored_turn):  # the band's rank has dropped since it was pushed
                 heapreplace(bands, (*turn, self._next_number(), band))
                 continue
             line = self._first_of(band)
@@ -209,15 +218,15 @@ class _Turns:
         due = self._view.due
         # Discard the task groups (shapes) that the project's quota blocks, so that other bands do not check them again.
         if band.project.quota.limits_resources:
-            for shape in [one for one in band.lines if one in due and not self._view.held.admits(one)]:
-                del due[shape]
-        shapes = due if len(due) < len(band.lines) else band.lines
-        found = [
-            (line.first, self._next_number(), line)
-            for shape in shapes
-            if shape in due and not shape.is_blocked
-            for line in band.lines.get(shape, {}).values()
-        ]
+            for shape in band.lines:
+                if shape in due and not self._view.held.admits(shape):
+                    del due[shape]
+        shapes = due if len(due) < len(band.lines) else band.lines  # intersect by iterating over the smaller one
+        found = []
+        for shape in shapes:
+            if shape in due and not shape.is_blocked:
+                for line in band.lines.get(shape, {}).values():
+                    found.append((line.first, self._next_number(), line))
         heapify(found)
         return found
 
@@ -260,10 +269,16 @@ def _forget_refusals(view: View, now: int) -> None:
 
     The tasks then either run or fail on these agents, instead of waiting forever.
     """
-    for shape in [one for one in view.shapes if one.refused_by and one.lines]:
-        if not any(agent.is_up and shape.suits(agent) for agent in view.fleet.agents.values()):
-            while shape.lines and (entry := view.entry(task_at(next(iter(shape.lines)).first))) is not None:
-                view.take(TaskQueued(replace(entry.task, refused_by=frozenset())), now)
+    refused = [shape for shape in view.shapes if shape.refused_by and shape.lines]
+    for shape in refused:
+        if any(agent.is_up and shape.suits(agent) for agent in view.fleet.agents.values()):
+            continue
+        while shape.lines:
+            line = next(iter(shape.lines))
+            entry = view.entry(task_at(line.first))
+            if entry is None:
+                break
+            view.take(TaskQueued(replace(entry.task, refused_by=frozenset())), now)
 
 
 def _place_on_short_agents(view: View, now: int, most: int) -> list[Placement]:
@@ -273,14 +288,21 @@ def _place_on_short_agents(view: View, now: int, most: int) -> list[Placement]:
     task qualifies only if no other agent could run it.
     """
     agents = view.fleet.agents
-    short = {key for key, one in agents.items() if one.finishes_gangs and not (one.takes_work or one.is_draining)}
+    low_on_disk = set()
+    for agent_id, agent in agents.items():
+        if agent.finishes_gangs and not (agent.takes_work or agent.is_draining):
+            low_on_disk.add(agent_id)
+    if not low_on_disk:
+        return []
     has_other_agent = cache(partial(_has_agent, view))
     placements: list[Placement] = []
-    for entry, agent_id in view.waiting_beside_volumes(short) if short else ():
+    for entry, agent_id in view.waiting_beside_volumes(low_on_disk):
+        if len(placements) >= most:
+            break
         line = entry.line
-        agent = agents[agent_id]
-        if line is None or line.shape.pin or len(placements) >= most or has_other_agent(line.shape):
+        if line is None or line.shape.pin or has_other_agent(line.shape):
             continue
+        agent = agents[agent_id]
         if line.shape.suits(agent) and agent.has_room(line.shape.demand.resources) and _is_allowed(view, line):
             placements.append(_placed(view, entry, agent, now))
     return placements
@@ -293,20 +315,33 @@ def _keep_agents_for_starving_tasks(view: View, now: int) -> None:
     At most a quarter of the agents, but at least one, can be reserved. Backfill tasks get no reservation.
     """
     left = max(1, len(view.fleet.agents) // 4) - len(view.fleet.kept)
-    firsts = (view.entry(task_at(line.first)) for shape in view.shapes if shape.is_blocked for line in shape.lines)
-    starving = [entry for entry in firsts if entry is not None and now - entry.task.ready_at >= KEEP_AFTER_MS]
-    for entry in sorted(starving, key=lambda entry: (entry.task.ready_at, entry.task.id)):
+    for entry in _starving_tasks(view, now):
         if left <= 0:
             return
         line = entry.line
-        if line is None or line.band.is_backfill or entry.task.id in view.fleet.kept or not _is_allowed(view, line):
+        if line is None or line.band.is_backfill:
             continue
-        agents = (agent for agent in view.fleet.agents.values() if agent.takes_work and agent.kept_for is None)
-        takers = [agent for agent in agents if line.shape.suits(agent)]
-        if takers:
+        if entry.task.id in view.fleet.kept or not _is_allowed(view, line):
+            continue
+        unreserved = (agent for agent in view.fleet.agents.values() if agent.kept_for is None)
+        suitable = [agent for agent in unreserved if agent.takes_work and line.shape.suits(agent)]
+        if suitable:
             want = line.shape.demand.resources
-            view.fleet.keep(entry.task.id, min(takers, key=lambda agent: agent.score(want, "spread")))
+            view.fleet.keep(entry.task.id, min(suitable, key=lambda agent: agent.score(want, "spread")))
             left -= 1
+
+
+def _starving_tasks(view: View, now: int) -> list[QueuedTask]:
+    """Return the first task of each blocked line if it has waited for `KEEP_AFTER_MS`, oldest first."""
+    starving = []
+    for shape in view.shapes:
+        if not shape.is_blocked:
+            continue
+        for line in shape.lines:
+            entry = view.entry(task_at(line.first))
+            if entry is not None and now - entry.task.ready_at >= KEEP_AFTER_MS:
+                starving.append(entry)
+    return sorted(starving, key=lambda entry: (entry.task.ready_at, entry.task.id))
 
 
 def _keep_quota_for_starving_tasks(view: View, now: int) -> None:
@@ -316,12 +351,11 @@ def _keep_quota_for_starving_tasks(view: View, now: int) -> None:
     has waited for `KEEP_AFTER_MS` and is not part of a backfill.
     """
     for project, shapes in view.held.contenders().items():
-        lines = [
-            line
-            for shape in shapes
-            for line in shape.lines
-            if isinstance(line, WaitingLine) and view.gates.is_open(line.band, line.gate)
-        ]
+        lines = []
+        for shape in shapes:
+            for line in shape.lines:
+                if isinstance(line, WaitingLine) and view.gates.is_open(line.band, line.gate):
+                    lines.append(line)
         lines.sort(key=lambda line: (-line.band.level(now), view.fleet.share_of(line.band.owner), line.first))
         in_turn = islice(dict.fromkeys(line.shape for line in lines), _RANKED_AT_ONCE_MAX)
         chosen = next((shape for shape in in_turn if _could_run(view, shape)), None)

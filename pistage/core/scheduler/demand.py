@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Final
 
@@ -48,33 +48,56 @@ def shortages(view: View, now: int, *, is_detailed: bool = False) -> list[Shorta
     `is_detailed` adds two counts: tasks that share an agent with another task, and tasks whose run has started. These
     counts cover at most `LEGS_MAX` tasks in each of the scheduler's internal queues.
     """
-    lines = [line for one in view.shapes if one.pin is None for line in islice(_open_lines(view, one), LINES_MAX)]
+    lines: list[WaitingLine] = []
+    for shape in view.shapes:
+        if shape.pin is None:
+            lines += islice(_open_lines(view, shape), LINES_MAX)
     lines.sort(key=lambda line: (-line.band.level(now), line.first))
-    counts = dict[WaitingLine, int]()
-    begun = list[str]()
-    holders = list[TaskId]()
+    counts = _count_startable(view, lines)
+    gangs: set[tuple[str, str]] = set()
+    examined = LEGS_MAX if is_detailed else 0
+    return [_shortage(view, line, count, gangs, examined) for line, count in counts.items() if count]
+
+
+def _count_startable(view: View, lines: Sequence[WaitingLine]) -> dict[WaitingLine, int]:
+    """Count the tasks of each line that limits and quotas would allow, if those of the earlier lines had started.
+
+    The simulation takes slots in `view`, and releases them before it returns.
+    """
+    counts: dict[WaitingLine, int] = {}
+    begun_runs: list[str] = []
+    slot_holders: list[TaskId] = []
     reserved: dict[ProjectLoad, list[int]] = {}
     try:
         for line in lines:
-            project, want = line.shape.project, amounts_of(line.shape.demand.resources)
+            project = line.shape.project
+            want = amounts_of(line.shape.demand.resources)
             used = reserved.get(project, project.reserved)
-            amounts = zip(project.quota.resources, used, want, strict=True)
-            fitting = [max(0, most - taken) // each for most, taken, each in amounts if most is not None and each]
-            if (group := line.gate.task_group) is not None:
-                fitting.append(view.gates.slots.count_free(group, line.gate.task_limit))
-            counts[line] = count = _let_through(view.gates, line, min([len(line), *fitting]), begun)
-            for run_id, position in map(task_at, islice(line, 0 if group is None else count)):
-                if entry := view.entry((run_id, position)):
-                    view.gates.slots.take(entry.task.id, entry.task.slot)
-                    holders.append(entry.task.id)
+            bounds = [len(line), *_quota_bounds(project.quota, used, want)]
+            group = line.gate.task_group
+            if group is not None:
+                bounds.append(view.gates.slots.count_free(group, line.gate.task_limit))
+            count = _let_through(view.gates, line, min(bounds), begun_runs)
+            counts[line] = count
+            if group is not None:
+                for place in islice(line, count):
+                    if entry := view.entry(task_at(place)):
+                        view.gates.slots.take(entry.task.id, entry.task.slot)
+                        slot_holders.append(entry.task.id)
             reserved[project] = [taken + count * each for taken, each in zip(used, want, strict=True)]
     finally:
-        for task in holders:
+        for task in slot_holders:
             view.gates.slots.release(task)
-        for run_id in begun:
+        for run_id in begun_runs:
             view.gates.release(run_id)
-    gangs = set[tuple[str, str]]()
-    return [_shortage(view, line, n, gangs, LEGS_MAX if is_detailed else 0) for line, n in counts.items() if n]
+    return counts
+
+
+def _quota_bounds(quota: Quota, used: Sequence[int], want: Sequence[int]) -> Iterator[int]:
+    """Yield, for each limited resource that a task wants, how many such tasks the rest of the quota allows."""
+    for most, taken, each in zip(quota.resources, used, want, strict=True):
+        if most is not None and each:
+            yield max(0, most - taken) // each
 
 
 def _shortage(view: View, line: WaitingLine, count: int, gangs: set[tuple[str, str]], examined: int) -> Shortage:
@@ -87,10 +110,15 @@ def _shortage(view: View, line: WaitingLine, count: int, gangs: set[tuple[str, s
     """
     followers = begun = 0
     for run_id, position in map(task_at, islice(line, min(count, examined))):
-        begun += run_id in view.gates.begun
-        if (entry := view.entry((run_id, position))) and (gang := entry.task.gang) is not None:
-            followers += (run_id, gang) in gangs
-            gangs.add((run_id, gang))
+        if run_id in view.gates.begun:
+            begun += 1
+        entry = view.entry((run_id, position))
+        if entry is None or entry.task.gang is None:
+            continue
+        gang = (run_id, entry.task.gang)
+        if gang in gangs:
+            followers += 1
+        gangs.add(gang)
     shape = line.shape
     first = (view.entry(task_at(place)) for place in islice(line, min(count, _AGED_MAX)))
     oldest = min((entry.task for entry in first if entry), key=lambda task: task.ready_at)
@@ -124,7 +152,8 @@ def _let_through(gates: RunLimits, line: WaitingLine, most: int, begun: list[str
     """
     band = line.band
     gate = line.gate
-    if gate.is_begun or (gate.group is None and band.queue.limit is None and band.project.quota.runs is None):
+    has_run_limit = gate.group is not None or band.queue.limit is not None or band.project.quota.runs is not None
+    if gate.is_begun or not has_run_limit:
         return most
     for count, (_, run_id, _) in zip(range(most), line, strict=False):
         if run_id not in gates.begun:

@@ -75,13 +75,23 @@ class Explanation(Frozen):
             )
         if not all(one.reasons for one in self.agents):
             return "waits for its turn" if self.turn is None else _position_text(self.turn)
-        alike: dict[str, list[str]] = {}
-        for one in self.agents:
-            alike.setdefault(", ".join(one.reasons), []).append(one.agent)
-        said = [f"{names[0] if len(names) == 1 else f'{len(names)} agents'}: {why}" for why, names in alike.items()]
-        more = sum(len(names) for names in list(alike.values())[_NAMED_MAX:])
-        shared = _SHARED if self.is_colocated and not self.is_placeable else ""
-        return "; ".join(said[:_NAMED_MAX]) + (f"; and {more} more agents" if more else "") + shared
+        text = _obstacles_text(self.agents)
+        return text + _SHARED if self.is_colocated and not self.is_placeable else text
+
+
+def _obstacles_text(agents: Iterable[Obstacles]) -> str:
+    """Describe why each agent cannot take a task. Agents with the same reasons are counted together."""
+    names_by_reasons: dict[str, list[str]] = {}
+    for one in agents:
+        names_by_reasons.setdefault(", ".join(one.reasons), []).append(one.agent)
+    groups = list(names_by_reasons.items())
+    parts = []
+    for reasons, names in groups[:_NAMED_MAX]:
+        who = names[0] if len(names) == 1 else f"{len(names)} agents"
+        parts.append(f"{who}: {reasons}")
+    if more := sum(len(names) for _, names in groups[_NAMED_MAX:]):
+        parts.append(f"and {more} more agents")
+    return "; ".join(parts)
 
 
 def _position_text(turn: QueuePosition) -> str:
@@ -219,8 +229,11 @@ class Explainer:
                 ahead[whose] += length
             elif other_level == level:  # bands of one level take turns
                 ahead[whose] += min(length, before + is_first)
-        most = ahead.most_common(1)
-        behind = most[0][0] if most and most[0][1] > before else (own.owner if before else None)
+        behind = own.owner if before else None
+        if ahead:
+            [(whose, count)] = ahead.most_common(1)
+            if count > before:
+                behind = whose
         place_now = before + ahead.total() + 1
         # The task may have been queued after the counts were cached.
         return QueuePosition(place=place_now, count=max(total, place_now), behind=behind)

@@ -155,7 +155,10 @@ class Fleet:
         Do nothing if no agent is reserved for the task.
         """
         agent_id = self.kept.pop(task, None)
-        if agent_id is not None and (agent := self.agents.get(agent_id)) is not None and agent.kept_for == task:
+        if agent_id is None:
+            return
+        agent = self.agents.get(agent_id)
+        if agent is not None and agent.kept_for == task:
             agent.kept_for = None
             self._note_growth(agent_id)
 
@@ -168,7 +171,7 @@ class Fleet:
 
     def grown(self) -> list[AgentLoad]:
         """Return the agents that may have freed capacity since the last call, and reset that list."""
-        found = [agent for agent_id in self._grown if (agent := self.agents.get(agent_id)) is not None]
+        found = [self.agents[agent_id] for agent_id in self._grown if agent_id in self.agents]
         self._grown.clear()
         return found
 

@@ -40,18 +40,18 @@ def hints_of(tasks: Sequence[PastTask]) -> RunHints:
     for task in tasks:
         node = task.matrix or task.name  # a matrix takes as long as its longest job
         durations_ms[node] = max(durations_ms[node], task.duration_ms)
-        for need in filter(dependents.__contains__, task.needs):
-            dependents[need].append(node)
+        for need in task.needs:
+            if need in dependents:
+                dependents[need].append(node)
     after_ms: dict[str, int] = {}
     for name in TopologicalSorter(dependents).static_order():
         after_ms[name] = max((durations_ms[one] + after_ms[one] for one in dependents[name]), default=0)
-    return {
-        task.name: TaskHint(
-            agent_id=task.agent_id, path_s=(task.duration_ms + after_ms[task.matrix or task.name]) // 1000
-        )
-        for task in tasks
-        if task.agent_id is not None
-    }
+    hints = {}
+    for task in tasks:
+        if task.agent_id is not None:
+            path_ms = task.duration_ms + after_ms[task.matrix or task.name]
+            hints[task.name] = TaskHint(agent_id=task.agent_id, path_s=path_ms // 1000)
+    return hints
 
 
 def hint_for(name: str, history: Sequence[RunHints]) -> TaskHint:

@@ -49,10 +49,15 @@ def to_recall(view: View, unplaced: Sequence[UnplacedAttempt], now: int) -> list
         if (agent := _other_agent(view, one, task, now)) is not None:
             held.append(reservation_for(view.shape_of(task).demand, agent.info.id, task.owner, task.id, task.project))
             view.fleet.reserve(held[-1])
-            gangs.add((task.run_id, one.task.gang or task.position))
+            gangs.add(_gang_of(one))
     for reservation in held:
         view.fleet.free(reservation)
-    return [one for one in unplaced if (one.task.run_id, one.task.gang or one.task.position) in gangs]
+    return [one for one in unplaced if _gang_of(one) in gangs]
+
+
+def _gang_of(attempt: UnplacedAttempt) -> tuple[str, str | int]:
+    """Return a key that is equal for attempts that must share an agent."""
+    return attempt.task.run_id, attempt.task.gang or attempt.task.position
 
 
 def _other_agent(view: View, one: UnplacedAttempt, task: WaitingTask, now: int) -> AgentLoad | None:

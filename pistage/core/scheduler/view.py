@@ -118,12 +118,11 @@ class View:
 
         Return (task, agent id) pairs.
         """
-        return [
-            (entry, agent_id)
-            for run_id in sorted(self._volumes.keys() & self._waiting.keys())
-            for agent_id in sorted(agent_ids.intersection(self._volumes[run_id].values()))
-            for _, entry in sorted(self._waiting[run_id].items())
-        ]
+        pairs = []
+        for run_id in sorted(self._volumes.keys() & self._waiting.keys()):
+            for agent_id in sorted(agent_ids.intersection(self._volumes[run_id].values())):
+                pairs += [(entry, agent_id) for _, entry in sorted(self._waiting[run_id].items())]
+        return pairs
 
     def shape_of(self, task: WaitingTask) -> Shape:
         """Return the group (`Shape`) of tasks that have the same project and agent requirements as `task`.
@@ -386,7 +385,8 @@ class View:
                 self.joined.append(line)
 
     def _dequeue(self, entry: QueuedTask) -> None:
-        line, entry.line = entry.line, None
+        line = entry.line
+        entry.line = None
         if line is None:
             return
         line.remove(entry.place)
@@ -445,7 +445,8 @@ class View:
     def _gate(self, task: WaitingTask) -> ConcurrencyGate:
         queue = self.queues.get(task.queue)
         has_quota = self.fleet.project_of(task.project).quota.limits_runs
-        if task.group is None and (queue is None or queue.limit is None) and not has_quota:
+        has_queue_limit = queue is not None and queue.limit is not None
+        if task.group is None and not has_queue_limit and not has_quota:
             return _OPEN
         if task.run_id in self.gates.begun:
             return _BEGUN
@@ -467,9 +468,11 @@ class View:
 
     def _note_free_place(self, queue: str, group: str | None, name: str) -> None:
         waiting = list(self._lines_of_group.get(group, {})) if group is not None else []
-        if (settings := self.queues.get(queue)) is not None and settings.limit is not None:
-            waiting += [line for band in self.bands.values() if band.queue is settings for line in band.all_lines()]
-        if (project := self.fleet.project_of(name)).quota.runs is not None:
+        settings = self.queues.get(queue)
+        if settings is not None and settings.limit is not None:
+            waiting += self._lines_in(settings)
+        project = self.fleet.project_of(name)
+        if project.quota.runs is not None:
             waiting += self._lines_of(project)
         self._note_due_if_open(waiting)
 
@@ -525,10 +528,12 @@ class View:
         `gang` identifies the group by run ID and name. Requeuing is needed because the scheduler has separate internal
         queues for each required agent.
         """
-        members = (entry for entry in self._waiting.get(gang[0], {}).values() if entry.task.gang == gang[1])
-        self._requeue(
-            one for one in members if one.line is not None and one.line.shape.pin != self.gang_agent(one.task)
-        )
+        run_id, name = gang
+        members = (entry for entry in self._waiting.get(run_id, {}).values() if entry.task.gang == name)
+        self._requeue(filter(self._has_outdated_pin, members))
+
+    def _has_outdated_pin(self, entry: QueuedTask) -> bool:
+        return entry.line is not None and entry.line.shape.pin != self.gang_agent(entry.task)
 
     def _change_queue(self, settings: QueueSettings) -> None:
         before = self.queues.get(settings.name)
@@ -536,18 +541,18 @@ class View:
         for band in self.bands.values():
             if band.queue.name == settings.name:
                 band.queue = settings
-        if (before is None or before.limit is None) != (settings.limit is None):
+        had_limit = before is not None and before.limit is not None
+        if had_limit != (settings.limit is not None):
             waiting = (entry for tasks in self._waiting.values() for entry in tasks.values())
             self._requeue([entry for entry in waiting if entry.task.queue == settings.name])
-        self._note_due_if_open(
-            line for band in self.bands.values() if band.queue is settings for line in band.all_lines()
-        )
+        self._note_due_if_open(self._lines_in(settings))
 
     # --- projects -------------------------------------------------------------------------------------------------
 
     def _change_project(self, change: ch.ProjectChanged) -> None:
         project = self.fleet.project_of(change.name)
-        before, project.quota = project.quota, change.quota
+        before = project.quota
+        project.quota = change.quota
         self.fleet.share_agents(project, is_shared=change.uses_shared_agents)
         if before.limits_runs != change.quota.limits_runs:
             waiting = (entry for tasks in self._waiting.values() for entry in tasks.values())
@@ -564,7 +569,12 @@ class View:
             self._note_due_if_open(self._lines_of(project))
 
     def _lines_of(self, project: ProjectLoad) -> list[WaitingLine]:
-        return [line for band in self.bands.values() if band.project is project for line in band.all_lines()]
+        bands = (band for band in self.bands.values() if band.project is project)
+        return [line for band in bands for line in band.all_lines()]
+
+    def _lines_in(self, queue: QueueSettings) -> list[WaitingLine]:
+        bands = (band for band in self.bands.values() if band.queue is queue)
+        return [line for band in bands for line in band.all_lines()]
 
     # --- agents ---------------------------------------------------------------------------------------------------
 
@@ -583,7 +593,12 @@ class View:
         self._move_gangs_of(agent_id)
 
     def _move_gangs_of(self, agent_id: str) -> None:
-        for gang in [(run, gang) for run, bound in self._gangs.items() for gang in bound if bound[gang] == agent_id]:
+        gangs = []
+        for run_id, agents_by_gang in self._gangs.items():
+            for name, gang_agent in agents_by_gang.items():
+                if gang_agent == agent_id:
+                    gangs.append((run_id, name))
+        for gang in gangs:
             self._move_gang(gang)
 
 

@@ -145,8 +145,8 @@ _OF_VERDICTS = (
         "the-queue-is-trusted",
         "a pull request behind a fork's in the merge queue runs trusted",
         "core.repositories.merge_queue",
-        "    return any(about.is_fork",
-        "    return False and any(about.is_fork",
+        "    return has_fork or builds_on_unknown",
+        "    return False",
     ),
     _mutant(
         "an-older-run-is-shown",

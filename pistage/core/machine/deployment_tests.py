@@ -78,8 +78,13 @@ def record_for_kept(tx: Transaction, run_id: str) -> list[TaskKey]:
         return []
     tasks, needs = _load(tx, run_id)
     before = all_needs_of([one.name for one in tasks if one.is_unfinished], needs)
-    kept = (one for one in tasks if one.deployment_state == DeploymentState.KEPT and one.name in before)
-    return [key for one in kept if _record(tx, key := TaskKey(run_id, one.position, one.name), tasks, needs)]
+    keys = []
+    for task in tasks:
+        if task.deployment_state == DeploymentState.KEPT and task.name in before:
+            key = TaskKey(run_id, task.position, task.name)
+            if _record(tx, key, tasks, needs):
+                keys.append(key)
+    return keys
 
 
 def _load(tx: Transaction, run_id: str) -> tuple[list[_Task], dict[str, list[str]]]:
@@ -93,10 +98,12 @@ def _record(tx: Transaction, key: TaskKey, tasks: Sequence[_Task], needs: Mappin
     callers = {one.name: name_at.get(one.call_of) for one in tasks}
     tests = tests_of(key.name, needs, deployments, callers)
     reports = {one.name for one in tasks if one.when != When.SUCCESS}
-    if reports := (reports | tasks_within(reports, callers)) & tests:
+    reports = (reports | tasks_within(reports, callers)) & tests
+    if reports:
         # A final report or cleanup often needs all deployments of a run. It belongs to the last one.
         tests -= reports & dependents_of(dependents_of([key.name], needs) & deployments, needs)
-    text = "".join(f",{one.position}" for one in tasks if one.name in tests) + "," if tests else None
+    positions = "".join(f",{one.position}" for one in tasks if one.name in tests)
+    text = f"{positions}," if tests else None  # such as ",3,4,", so that SQL can search for ",3,"
     tx.db.execute("UPDATE deployment SET tests = ? WHERE run_id = ? AND position = ?", (text, *key.id))
     return text
 

@@ -89,12 +89,15 @@ def assign(tx: Transaction, task_id: tuple[str, int], *, may_adopt: bool = False
     project, name, old, repository = tx.db.execute(_TARGET, task_id).fetchone()
     scopes = _scopes(tx.db, project, name)
     wanted = (repository, SHARED) if repository else (SHARED, old, *scopes)
-    scope = next((one for one in wanted if one in scopes), repository or SUBMITTED)
-    if scope not in scopes and (orphan := tx.db.execute(_ORPHAN, (project, name)).fetchone()) is not None:
-        if may_adopt and orphan[2] is None and not codec.from_json(EnvironmentRule, orphan[1]).repositories:
-            _move(tx, EnvironmentKey(project, name, orphan[0]), scope, is_new_owner=True)
+    existing = [one for one in wanted if one in scopes]
+    scope = existing[0] if existing else (repository or SUBMITTED)
+    orphan = None if scope in scopes else tx.db.execute(_ORPHAN, (project, name)).fetchone()
+    if orphan is not None:
+        orphan_scope, rule, home = orphan
+        if may_adopt and home is None and not codec.from_json(EnvironmentRule, rule).repositories:
+            _move(tx, EnvironmentKey(project, name, orphan_scope), scope, is_new_owner=True)
         else:
-            scope = orphan[0]
+            scope = orphan_scope
     tx.db.execute("UPDATE deployment SET scope = ? WHERE run_id = ? AND position = ?", (scope, *task_id))
 
 

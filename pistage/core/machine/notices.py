@@ -161,8 +161,8 @@ def record(tx: Transaction, command: c.RecordTry) -> dict[str, object]:
     """Record an attempt to deliver a notification."""
     ended_at = None if command.verdict is NoticeState.WAITING else tx.at
     reason = command.reason[: limits.REASON_CHARS_MAX]
-    said = (command.verdict, command.number, command.due_at, ended_at, command.status, reason)
-    changed = tx.db.execute(_RECORD, (*said, command.run_id, command.position, command.number - 1)).rowcount
+    result = (command.verdict, command.number, command.due_at, ended_at, command.status, reason)
+    changed = tx.db.execute(_RECORD, (*result, command.run_id, command.position, command.number - 1)).rowcount
     if not changed:
         raise PistageError(Code.CONFLICT, "this try is not the next one of a notice that waits")
     tx.deliveries.append((command.run_id, command.position))
@@ -259,8 +259,12 @@ def forget_schedule(tx: Transaction, schedule_id: str) -> None:
 
 
 def _run(tx: Transaction, run_id: str) -> _Subject:
-    project, pipeline, owner, repository_id, state, short_name, said = tx.db.execute(_ENDED, (run_id,)).fetchone()
-    notifies: tuple[Notify, ...] = codec.from_json_or_none(tuple[Notify, ...], said) or () if said else ()
+    project, pipeline, owner, repository_id, state, short_name, notify_json = tx.db.execute(
+        _ENDED, (run_id,)
+    ).fetchone()
+    notifies: tuple[Notify, ...] = ()
+    if notify_json:
+        notifies = codec.from_json_or_none(tuple[Notify, ...], notify_json) or ()
     about = {"project": project, "pipeline": pipeline, "owner": owner, "repository_id": repository_id}
     return _Subject(id=run_id, **about, occasions=frozenset({state}), notifies=notifies, short_name=short_name)
 
@@ -321,9 +325,9 @@ def _due(pipeline: str, about: _Subject, receivers: dict[str, Receiver]) -> Iter
         yield _Due(notify.to or None, number, f"there is no receiver {notify.to!r}" if is_missing else "")
     names = {pipeline, about.short_name or pipeline}
     for name, receiver in receivers.items():
-        if name not in told and any(
-            receiver.is_told_of(one, occasion) for one in names for occasion in about.occasions
-        ):
+        if name in told:
+            continue
+        if any(receiver.is_told_of(one, occasion) for one in names for occasion in about.occasions):
             yield _Due(name, None)
 
 

@@ -71,7 +71,10 @@ def apply_with_offboarding(
                 _hand_over(tx, one, heir, reason)
             else:
                 _end(tx, one, reason)
-    return value | ({LOST: [list(astuple(one)) for one in every]} if every or heir else {})
+    extra: dict[str, object] = {}
+    if every or heir:
+        extra[LOST] = [list(astuple(one)) for one in every]
+    return value | extra
 
 
 def names_of(lost: Iterable[Sequence[Any]]) -> str | int | bool:
@@ -187,7 +190,8 @@ def _accounts_changed_by(tx: Transaction, command: c.Command) -> list[Account]:
             names = [name for (name,) in tx.db.execute("SELECT name FROM user WHERE subject = ?", (command.subject,))]
         case _:
             return []
-    return [account for name in names if (account := rows.account_of(tx.db, name)) is not None]
+    accounts = (rows.account_of(tx.db, name) for name in names)
+    return [account for account in accounts if account is not None]
 
 
 def _refuse_unfit(tx: Transaction, heir: str, leaver: str, lost: list[Dependent]) -> None:

@@ -153,7 +153,8 @@ def _remove(tx: Transaction, command: c.RemoveProject) -> dict[str, object]:
 
 def _refuse_unless_empty(tx: Transaction, name: str) -> None:
     counts = {noun: tx.db.execute(sql, (name,)).fetchone()[0] for noun, sql in _CONTENTS.items()}
-    if left := [_counted(count, noun) for noun, count in counts.items() if count]:
+    left = [_counted(count, noun) for noun, count in counts.items() if count]
+    if left:
         raise PistageError(
             Code.CONFLICT,
             f"project {name} still has {', '.join(left)}",
@@ -162,7 +163,7 @@ def _refuse_unless_empty(tx: Transaction, name: str) -> None:
 
 
 def _counted(count: int, noun: str) -> str:
-    return f"{count:,} {noun}{'s' * (count != 1)}"
+    return f"1 {noun}" if count == 1 else f"{count:,} {noun}s"
 
 
 def _remove_people(tx: Transaction, project: str) -> None:

@@ -81,9 +81,13 @@ def matches_pipeline_rule(
     """
     project, name, repository_id, ref = db.execute(_RUN, (run_id,)).fetchone()
     named = repository_named_in(db, project, name)
-    if named is None or named[0] != repository_id:
-        return named is None and repository_id is None and not branches and not tags
-    return is_among(ref, branches, tags) if branches or tags else bool(ref == BRANCHES + named[1])
+    has_ref_patterns = bool(branches or tags)
+    if named is None:
+        return repository_id is None and not has_ref_patterns
+    named_id, default_branch = named
+    if named_id != repository_id:
+        return False
+    return is_among(ref, branches, tags) if has_ref_patterns else bool(ref == BRANCHES + default_branch)
 
 
 def repository_named_in(db: sqlite3.Connection, project: str, name: str) -> tuple[str, str] | None:

@@ -165,13 +165,17 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
 
     `changed` relies on the record to find a failure, so a run of an older commit must not replace it at all.
     """
-    if plan.git is None or not plan.fingerprints or (head := tx.db.execute(_WITH_HEAD, (run_id,)).fetchone()) is None:
+    if plan.git is None or not plan.fingerprints:
+        return
+    head = tx.db.execute(_WITH_HEAD, (run_id,)).fetchone()
+    if head is None:
         return
     if plan.git.event is GitEvent.PULL_REQUEST_CLOSED:  # a retry after a reopen; its commit is not the pull request's
         return
     git = plan.git
+    repository_id, head_commit = head
     positions = dict(tx.db.execute(_POSITIONS, (run_id,)).fetchall())
-    about = {"repository_id": head[0], "ref": git.ref, "file": git.file, "run_id": run_id, "commit": git.commit}
+    about = {"repository_id": repository_id, "ref": git.ref, "file": git.file, "run_id": run_id, "commit": git.commit}
     templates = {task.name for task in plan.head.tasks}
     running = [one for one in plan.fingerprints if not one.relies_on and one.task not in templates]
     unproven = set()
@@ -179,7 +183,7 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
         unproven = {one.task for one in running}
     elif retry_of is not None:
         unproven = {task for (task,) in tx.db.execute(_OF_OTHER_RUNS, about | {"retry_of": retry_of})}
-    if git.commit != head[1]:
+    if git.commit != head_commit:
         running = [one for one in running if not (one.has_changed and one.task in unproven)]
     running = [replace(one, definitions=()) if one.task in unproven else one for one in running]
     tx.db.executemany(_RUNS, [about | _values_of(one) | {"position": positions.get(one.task)} for one in running])
@@ -211,7 +215,8 @@ def note_attempt(tx: Transaction, task: TaskKey, state: State, observed: Observe
     if (row := tx.db.execute(_FAILED, task.id).fetchone()) is None:
         return
     files_key, *pipeline, has_failed_step = row
-    if state is State.FAILED or has_failed_step or (state is State.SUCCEEDED and observed is None):
+    is_unobserved = state is State.SUCCEEDED and observed is None
+    if state is State.FAILED or has_failed_step or is_unobserved:
         if files_key:
             tx.db.execute(_WITH_FILES, (files_key,))
         elif has_failed_step:  # require a failed step: any branch without the secrets can get an attempt rejected

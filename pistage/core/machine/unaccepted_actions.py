@@ -51,7 +51,9 @@ def influencing_actions(unaccepted: str | None, task: str, *, is_isolated: bool 
     callers = {name: one.get("called_by") for name, one in tasks.items()}
     is_isolated = is_isolated and callers.get(task) is None  # the other tasks of a called action can pass it files
     sources = {task} if is_isolated else _with_sources(tasks, task)
-    if not sources <= tasks.keys() or (not is_isolated and any(_has_storage(tasks[name]) for name in sources)):
+    if not sources <= tasks.keys():  # the run does not list these tasks, so any action may influence them
+        return dict(sorted(pins.items()))
+    if not is_isolated and any(_has_storage(tasks[name]) for name in sources):
         return dict(sorted(pins.items()))
     actions = {name: set(_actions_in(one["body"])) for name, one in tasks.items()}
     near = set().union(*(actions[name] for name in sources))
@@ -66,18 +68,26 @@ def _with_sources(tasks: Mapping[str, Any], name: str) -> set[str]:
     found = {name}
     waiting = [name]
     while waiting:
-        if (task := tasks.get(waiting.pop())) is not None:
-            sources = {one["task"] for one in task.get("files") or ()}
-            sources |= {need for need in task["needs"] if task.get("late") and tasks.get(need, {}).get("outputs")}
-            if task.get("call"):
-                sources |= {other for other, one in tasks.items() if one.get("called_by") == task["name"]}
+        task = tasks.get(waiting.pop())
+        if task is not None:
+            sources = _direct_sources(tasks, task)
             waiting += sources - found
             found |= sources
     return found
 
 
+def _direct_sources(tasks: Mapping[str, Any], task: Mapping[str, Any]) -> set[str]:
+    sources = {one["task"] for one in task.get("files") or ()}
+    if task.get("late"):  # runtime expressions can read the outputs of the tasks that it needs
+        sources |= {need for need in task["needs"] if tasks.get(need, {}).get("outputs")}
+    if task.get("call"):
+        sources |= {name for name, one in tasks.items() if one.get("called_by") == task["name"]}
+    return sources
+
+
 def _has_storage(task: Mapping[str, Any]) -> bool:
-    return any(one.get("mounts") or one.get("networks") for one in (*task["contexts"], *(task.get("services") or ())))
+    containers = (*task["contexts"], *(task.get("services") or ()))
+    return any(one.get("mounts") or one.get("networks") for one in containers)
 
 
 def _actions_in(node: Mapping[str, Any]) -> Iterator[str]:

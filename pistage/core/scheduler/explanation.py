@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import shlex
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from pistage.core import demand as demands
@@ -281,12 +281,12 @@ def lacking_resources(project: ProjectLoad, want: Resources) -> Iterator[str]:
         if most is None or not wanted or used + wanted <= most:
             continue
         if wanted > most:
-            said = f"the task can never start: it asks for {text(wanted)} {unit}, and the quota of project"
-            said += f" {project.name} is {text(most)}"
+            message = f"the task can never start: it asks for {text(wanted)} {unit}, and the quota of project"
+            message += f" {project.name} is {text(most)}"
         else:
-            said = f"project {project.name} has reserved {text(used)} of its {text(most)} {unit}, and the task asks"
-            said += f" for {text(wanted)}"
-        yield f"{said} ({_remedy(project, option)})"
+            message = f"project {project.name} has reserved {text(used)} of its {text(most)} {unit}, and the task asks"
+            message += f" for {text(wanted)}"
+        yield f"{message} ({_remedy(project, option)})"
 
 
 def describe_reserved_quota(project: ProjectLoad) -> str:
@@ -299,8 +299,8 @@ def too_many_runs(project: ProjectLoad, count: int, named: str) -> str:
     `count` is the number of active runs, and `named` is text that names some of them.
     """
     which = f"{named}; " if named else ""
-    said = f"project {project.name}: {count} of {project.quota.runs} runs running"
-    return f"{said} ({which}{_remedy(project, '--runs N')})"
+    message = f"project {project.name}: {count} of {project.quota.runs} runs running"
+    return f"{message} ({which}{_remedy(project, '--runs N')})"
 
 
 def too_much_stored(project: ProjectLoad) -> str:

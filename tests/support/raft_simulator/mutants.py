@@ -403,7 +403,7 @@ MUTANTS = (
         "work for an agent that was lost, or was another then",
         (
             "runs.assignments",
-            'if agent is None or agent[0] != epoch or agent[1] != "up" or',
+            'if agent is None or agent.epoch != epoch or agent.state != "up" or',
             "if agent is None or",
         ),
     ),

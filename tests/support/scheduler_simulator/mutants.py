@@ -215,7 +215,7 @@ MUTANTS = (
         "old-epochs-take-work",
         "an assignment to an agent that has come back since is taken",
         "runs.assignments",
-        "if agent is None or agent[0] != epoch or",
+        "if agent is None or agent.epoch != epoch or",
         "if agent is None or",
     ),
     _state(

@@ -161,12 +161,13 @@ def stopped_dependents(
     candidates = [Dependent.of(row) for row in found]
     if after is None:
         return candidates
-    return [
-        one
-        for one in candidates
-        if not one.is_allowed_to(after) and one.id not in kept_after
-        if one.id in kept_before or _rank_of(after, one.project) < _rank_of(before, one.project)
-    ]
+    stopped = []
+    for one in candidates:
+        if one.is_allowed_to(after) or one.id in kept_after:
+            continue
+        if one.id in kept_before or _rank_of(after, one.project) < _rank_of(before, one.project):
+            stopped.append(one)
+    return stopped
 
 
 def stop_message(kind: DependentKind, name: str, maker: str, *, is_removed: bool) -> str:
@@ -249,17 +250,20 @@ def move(tx: Transaction, name: str, new: str, also: Sequence[str] = ()) -> None
     for table, kind in _DEMANDING.items():
         sql = f"SELECT DISTINCT rule FROM {table} WHERE INSTR(rule, ?) ORDER BY rule"
         for (text,) in tx.db.execute(sql, (json.dumps(name),)).fetchall():
-            if (rule := codec.from_json_or_none(kind, text)) is not None and name in rule.approved_by:
-                rule = replace(rule, approved_by=tuple(new if one == name else one for one in rule.approved_by))
+            rule = codec.from_json_or_none(kind, text)
+            if rule is not None and name in rule.approved_by:
+                rule = replace(rule, approved_by=_renamed(rule.approved_by, name, new))
                 tx.db.execute(f"UPDATE {table} SET rule = ? WHERE rule = ?", (codec.to_json(kind, rule), text))
     for (text,) in tx.db.execute(_FOLLOWING, (json.dumps(name),)).fetchall():
         forge: Forge = codec.from_json(Forge, text)
-        followed = tuple(
-            replace(one, owners=tuple(new if who == name else who for who in one.owners)) for one in forge.followed
-        )
+        followed = tuple(replace(one, owners=_renamed(one.owners, name, new)) for one in forge.followed)
         tx.db.execute(
             "UPDATE forge SET spec = ? WHERE spec = ?", (codec.to_json(Forge, replace(forge, followed=followed)), text)
         )
+
+
+def _renamed(names: Iterable[str], old: str, new: str) -> tuple[str, ...]:
+    return tuple(new if name == old else name for name in names)
 
 
 def _rank_of(account: Account, project: str) -> int:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from itertools import count
 from typing import assert_never
 
 from pistage.core import commands as c
@@ -73,5 +72,9 @@ def _numbered(tx: Transaction, name: str) -> str:
 
     This reproduces the behavior of older masters (command version 4).
     """
-    names = (name if number == 1 else f"{name}-{number}" for number in count(1))
-    return next(one for one in names if one not in RESERVED_NAMES and not rows.is_name_of_user(tx.db, one))
+    candidate = name
+    number = 1
+    while candidate in RESERVED_NAMES or rows.is_name_of_user(tx.db, candidate):
+        number += 1
+        candidate = f"{name}-{number}"
+    return candidate

@@ -151,9 +151,10 @@ def remove(tx: Transaction, command: c.RemoveAgent) -> dict[str, object]:
         raise PistageError(Code.CONFLICT, f"agent {row[0]} has come back")
     live = attempts.live_attempts_of(tx.db, command.agent_id)
     if live and not command.is_forced:
+        noun = "task" if len(live) == 1 else "tasks"
         raise PistageError(
             Code.CONFLICT,
-            f"agent {row[0]} is at work on {len(live)} task{'s' * (len(live) != 1)}",
+            f"agent {row[0]} is at work on {len(live)} {noun}",
             hint=f"run pistage agent drain {row[0]} first, or abandon its tasks with --force",
         )
     if command.keeps_gangs and tx.db.execute(_IS_NEEDED, (command.agent_id,)).fetchone():

@@ -164,7 +164,8 @@ def _take_id(tx: Transaction, agent_id: str, former: str) -> None:
     known = tx.db.execute(_CREDENTIALS_OF, (agent_id,)).fetchall()
     holders = [digest for digest, revoked_at in known if revoked_at is None]
     is_listed = tx.db.execute("SELECT 1 FROM agent WHERE id = ?", (agent_id,)).fetchone() is not None
-    if former not in holders and (holders or (is_listed and not known)):
+    uses_cluster_token = is_listed and not known
+    if former not in holders and (holders or uses_cluster_token):
         raise PistageError(
             Code.CONFLICT,
             f"another agent has the id {agent_id}",

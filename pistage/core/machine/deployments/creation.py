@@ -59,7 +59,9 @@ def note_run(tx: Transaction, run_id: str, plan: Plan) -> None:
     """
     if plan.remote is not None:  # its plan skips every deployment
         return
-    kept = {one.task for one in plan.fingerprints if one.relies_on and environment_scopes.is_scoped(tx.db)}
+    kept = {one.task for one in plan.fingerprints if one.relies_on}
+    if kept and not environment_scopes.is_scoped(tx.db):
+        kept = set()
     for position, task in enumerate(plan.tasks):
         if task.deploys is not None and (task.skip_reason is None or task.name in kept):
             about = {"run_id": run_id, "position": position, "task": task.name, "environment": task.deploys}
@@ -121,7 +123,8 @@ def tie_tests_to_kept(tx: Transaction, run_id: str, plan: Plan) -> list[TaskKey]
     origins = {one.task: one.relies_on for one in plan.fingerprints}
     stale = set[TaskKey]()
     for key in deployment_tests.record_for_kept(tx, run_id):
-        details.unpack(tx.db, origin := origins.get(key.name) or run_id)
+        origin = origins.get(key.name) or run_id
+        details.unpack(tx.db, origin)
         if tx.db.execute(_IS_TASK_REPLACED, (origin, key.name)).fetchone():
             stale.update(deployment_tests.unfinished(tx, key))
             tx.db.execute("UPDATE deployment SET tests = NULL WHERE run_id = ? AND position = ?", key.id)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage.core.machine import deployment_tests
 from pistage.core.machine.deployment_tests import IS_BEING_TESTED
@@ -36,7 +36,9 @@ WHERE deployment.state = 'succeeded' AND run.state != 'succeeded' ORDER BY deplo
 def update(tx: Transaction, run_id: str) -> None:
     """Judge the deployments of a run whose tasks have changed."""
     rows = tx.db.execute(_WITH_TESTS, (run_id,)).fetchall()
-    for position, task, tests, is_kept, is_being_tested, *place in rows if rows and has_pauses(tx.db) else ():
+    if not rows or not has_pauses(tx.db):
+        return
+    for position, task, tests, is_kept, is_being_tested, *place in rows:
         is_untested = is_being_tested or not _have_passed(tx, TaskKey(run_id, position, task), tests, is_retest=is_kept)
         tx.db.execute(_SET, (is_untested, run_id, position))
         if is_kept and not is_untested:  # a run that carries a deployment over has tested the current one
@@ -55,17 +57,28 @@ def adopt(tx: Transaction) -> None:
         tx.db.execute(_SET, (is_untested, *key.id))
 
 
+class _TaskRow(NamedTuple):
+    """A row of the query `_TASKS`."""
+
+    name: str
+    position: int
+    needs: str  # JSON
+    has_approval: int
+    state: str
+
+
 def _have_passed(tx: Transaction, key: TaskKey, tests: str, *, is_retest: bool = False) -> bool:
     """Return whether the tests and what they need have passed.
 
     Tests behind an approval only have to not fail, except in a retest, which may overrule their failure.
     """
-    rows = tx.db.execute(_TASKS, (key.run_id,)).fetchall()
+    tasks = [_TaskRow(*row) for row in tx.db.execute(_TASKS, (key.run_id,)).fetchall()]
     positions = set(tests.split(","))
-    needs = {row[0]: json.loads(row[2]) for row in rows}
-    states = {row[0]: row[4] for row in rows}
-    names = {row[0] for row in rows if str(row[1]) in positions}
-    gates = {row[0] for row in rows if row[3] and not is_retest} & names
+    needs = {task.name: json.loads(task.needs) for task in tasks}
+    states = {task.name: task.state for task in tasks}
+    names = {task.name for task in tasks if str(task.position) in positions}
+    with_approval = {task.name for task in tasks if task.has_approval}
+    gates = set() if is_retest else names & with_approval
     due = all_needs_of(names - gates - dependents_of(gates, needs), needs) - all_needs_of([key.name], needs)
     has_failed = any(states[name] in {State.FAILED, State.LOST} for name in names)
     return not has_failed and all(states[name] in {State.SUCCEEDED, State.SKIPPED} for name in due)

@@ -43,11 +43,18 @@ def uninterruptible_tasks(tx: Transaction, run_id: str) -> set[int]:
         return set()
     holders = tx.db.execute(_DEPLOYING, (run_id,)).fetchall()
     is_rollback = tx.db.execute(_IS_ROLLING_BACK, (run_id,)).fetchone() is not None
-    tasks = tx.db.execute(_UNFINISHED_TASKS, (run_id,)).fetchall() if holders or is_rollback else []
-    tests = {int(one) for _, text in holders for one in (text or "").split(",") if one}
+    if not holders and not is_rollback:
+        return set()
+    tasks = tx.db.execute(_UNFINISHED_TASKS, (run_id,)).fetchall()
+    if is_rollback:
+        return {position for position, _, _ in tasks}
+    tests: set[int] = set()
+    for _, text in holders:
+        positions = (text or "").split(",")
+        tests.update(int(one) for one in positions if one)
     tests -= {position for position, _, needs_approval in tasks if needs_approval}
     spared = tests | {position for position, _ in holders}
-    return {position for position, planned, _ in tasks if is_rollback or planned in spared}
+    return {position for position, planned, _ in tasks if planned in spared}
 
 
 def refuse_to_abandon(tx: Transaction, agent: str, attempt_ids: list[str]) -> None:

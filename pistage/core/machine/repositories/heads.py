@@ -119,17 +119,21 @@ def _edit(tx: Transaction, repository: StoredRepository, move: c.HeadMove, cause
     if commit != move.after or (stored and codec.from_json(PullRequest, stored) != move.edited_from):
         raise _changed()
     files = {run.plan.git.file for run in move.runs if run.plan.git is not None}
-    skips = skips and codec.canonical_json({file: one for file, one in json.loads(skips).items() if file not in files})
-    tx.db.execute(_EDIT, (move.pull_request and codec.to_json(PullRequest, move.pull_request), skips, *key))
+    if skips:
+        remaining = {file: one for file, one in json.loads(skips).items() if file not in files}
+        skips = codec.canonical_json(remaining)
+    pull_request = None if move.pull_request is None else codec.to_json(PullRequest, move.pull_request)
+    tx.db.execute(_EDIT, (pull_request, skips, *key))
     if move.runs:
         found = push_attribution.of_past_commit(tx.db, *key, commit) if causes else _causes_of(tx, repository, move)
         _record(tx, repository, cause, move, make_runs_of(tx, repository, move, found))
 
 
 def _causes_of(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> Causes | None:
-    if not move.after and move.runs and (git := move.runs[0].plan.git) is not None:
-        return push_attribution.of_close(tx.db, repository.id, git, tx.at)
-    if not move.after or command_version(tx.db) < versions.PUSHES_SINCE:
+    if not move.after:
+        git = move.runs[0].plan.git if move.runs else None
+        return None if git is None else push_attribution.of_close(tx.db, repository.id, git, tx.at)
+    if command_version(tx.db) < versions.PUSHES_SINCE:
         return None
     if move.pull_request is None:
         causes = push_attribution.of_commit(tx.db, repository.id, move.ref, move.after, tx.at, between=move.commits)
@@ -146,8 +150,10 @@ def _put(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> Non
         return
     pull_request = None if move.pull_request is None else codec.to_json(PullRequest, move.pull_request)
     files = None if move.files is None else codec.canonical_json(move.files)
-    passed = {one.file: one.fingerprint for one in move.skips or () if one.fingerprint is not None}
-    relied = {one.file: passed[one.file].relies_on if one.file in passed else "" for one in move.skips or ()}
+    skipped = move.skips or ()
+    passed = {one.file: one.fingerprint for one in skipped if one.fingerprint is not None}
+    relied = {one.file: "" for one in skipped}
+    relied |= {file: fingerprint.relies_on for file, fingerprint in passed.items()}
     skips = None if move.skips is None else codec.canonical_json(relied)
     former = tx.db.execute(_CREATED_AT, (repository.id, move.ref)).fetchone()
     may_have_caches = former[1] if former else command_version(tx.db) < versions.REF_CREATION_SINCE
@@ -178,8 +184,8 @@ def _record(
     tx: Transaction, repository: StoredRepository, cause: str, move: c.HeadMove, run_ids: Sequence[str] = ()
 ) -> None:
     number = tx.db.execute(_LAST_EVENT, (repository.id,)).fetchone()[0] + 1
-    said = (cause, move.ref, move.after, codec.canonical_json(run_ids), move.reason[: limits.REASON_CHARS_MAX])
-    tx.db.execute(_ADD_EVENT, (repository.id, number, tx.at, *said))
+    event = (cause, move.ref, move.after, codec.canonical_json(run_ids), move.reason[: limits.REASON_CHARS_MAX])
+    tx.db.execute(_ADD_EVENT, (repository.id, number, tx.at, *event))
     tx.db.execute(_FORGET_EVENTS, (repository.id, number - limits.REPOSITORY_EVENTS_KEPT))
 
 

@@ -224,17 +224,13 @@ def _planned(db: sqlite3.Connection, task_id: tuple[str, int]) -> Task | None:
 
 def _ask(tx: Transaction, key: TaskKey, task: Task | None, approval: Approval, message: str) -> None:
     project, pipeline, number = tx.db.execute(_RUN, (key.run_id,)).fetchone()
-    jobs = (task.variants or (task,)) if task else ()
-    named = {stored_name_of(use.name) for job in jobs for use in job.secret_uses()}
-    named = {name for name in named if ":" not in name}
-    for job in (one for one in jobs if one.has_build or one.has_publish):
-        named |= {*push_logins_of(job, _push_logins(tx.db, project))}
+    secrets = _secrets_of(tx, project, task) if task else set()
     mark = load_mark(tx.db, key.run_id)
     terms = ApprovalTerms(
         by=approval.by,
         allows_self=approval.allows_self,
         starters=tuple(sorted(mark.by if mark else ())),
-        secrets=tuple(sorted(named)),
+        secrets=tuple(sorted(secrets)),
         is_of_fork=approval.is_of_fork,
     )
     message = shortened(message, limits.APPROVAL_TEXT_CHARS_MAX)
@@ -245,11 +241,24 @@ def _ask(tx: Transaction, key: TaskKey, task: Task | None, approval: Approval, m
     secret_versions.record_secret_versions(tx.db, key)
     asked = review(tx, key)
     is_explained = command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE  # every master must store the same event
-    reason = "; ".join(filter(None, (asked.reason, shortage_of(tx, project, asked) if is_explained else "")))
+    shortage = shortage_of(tx, project, asked) if is_explained else ""
+    explanation = "; ".join(filter(None, (asked.reason, shortage)))
     command = approve_command(project, pipeline, number, key.name)
-    reason = stored_reason(tx, ReasonCode.APPROVAL_PENDING.of(message=reason, approvals=1 + asked.takes_two))
+    approvals = 2 if asked.takes_two else 1
+    reason = stored_reason(tx, ReasonCode.APPROVAL_PENDING.of(message=explanation, approvals=approvals))
     tx.record(key.run_id, "approval_asked", task=key.name, reason=reason, message=message, command=command)
     notices.approval_asked(tx, key)
+
+
+def _secrets_of(tx: Transaction, project: str, task: Task) -> set[str]:
+    """Return the stored secrets that a task or its variants use, including the logins with which they push images."""
+    jobs = task.variants or (task,)
+    names = {stored_name_of(use.name) for job in jobs for use in job.secret_uses()}
+    names = {name for name in names if ":" not in name}
+    for job in jobs:
+        if job.has_build or job.has_publish:
+            names.update(push_logins_of(job, _push_logins(tx.db, project)))
+    return names
 
 
 def review(tx: Transaction, key: TaskKey) -> ApprovalReview:
@@ -390,7 +399,8 @@ def demands_of(db: sqlite3.Connection, key: TaskKey, project: str, terms: Approv
 
 def environment_demand_in(rows: Iterable[Iterable[str]]) -> dict[str, tuple[str, ...]]:
     """Convert the result of the `ENVIRONMENT_DEMAND` query to `demands`."""
-    return {ENVIRONMENT + name: by for name, text in rows if (by := tuple(json.loads(text)))}
+    approvers = ((name, tuple(json.loads(text))) for name, text in rows)
+    return {ENVIRONMENT + name: by for name, by in approvers if by}
 
 
 def load_demands(

@@ -161,7 +161,9 @@ def _stored(who: Approver) -> str:
     An empty `former_names` is omitted, to match what masters of command version 4 store.
     """
     fields = codec.to_jsonable(Approver, who)
-    return codec.canonical_json({key: value for key, value in fields.items() if value or key != "former_names"})
+    if not who.former_names:
+        fields.pop("former_names", None)
+    return codec.canonical_json(fields)
 
 
 def expire(tx: Transaction, command: c.ExpireApprovals) -> dict[str, object]:

@@ -30,9 +30,14 @@ def approvers_in(rows: Iterable[Sequence[Any]]) -> list[Approver]:
         Approver(
             name=name,
             kind=UserKind(kind),
-            role=Role.ADMIN if is_operator else next((one for one in reversed(Role) if one in (roles or "")), None),
+            role=Role.ADMIN if is_operator else _highest_role(roles or ""),
             groups=tuple(json.loads(groups)),
             former_names=tuple(sorted(json.loads(former_names))),
         )
         for name, kind, is_operator, roles, groups, former_names in rows
     ]
+
+
+def _highest_role(roles: str) -> Role | None:
+    """Return the highest role in a comma-separated list."""
+    return next((role for role in reversed(Role) if role in roles), None)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sqlite3
+from typing import NamedTuple
 
 from pistage.core import commands as c
 from pistage.core.changes import AttemptPlaced
@@ -69,6 +70,23 @@ def assign(tx: Transaction, command: c.AssignTasks) -> dict[str, object]:
     return {"fence": tx.index, "refused": refused}
 
 
+class _AgentRow(NamedTuple):
+    """A row of the query `_AGENT`."""
+
+    epoch: int
+    state: str
+    is_draining: int
+    cpus_milli: int
+    memory_bytes: int
+    gpus: int
+    slots: int
+    drain_phase: str | None
+
+    @property
+    def is_past_drain(self) -> bool:
+        return bool(self.is_draining) and self.drain_phase != "finishing"
+
+
 class _Room:
     """Checks that the tasks which one command assigns to an agent do not exceed the agent's free resources.
 
@@ -78,8 +96,9 @@ class _Room:
     def __init__(self, db: sqlite3.Connection, agent_id: str) -> None:
         self._db = db
         self._agent_id = agent_id
-        self._agent = db.execute(_AGENT, (agent_id,)).fetchone()
-        self.is_draining = bool(self._agent and self._agent[2])
+        row = db.execute(_AGENT, (agent_id,)).fetchone()
+        self._agent = None if row is None else _AgentRow(*row)
+        self.is_draining = bool(self._agent and self._agent.is_draining)
         self._used = list(db.execute(_USED, (agent_id,)).fetchone())
         projects, self.once = db.execute(_GRANTED, (agent_id,)).fetchone()
         self.given_to: list[str] | None = None if projects is None else json.loads(projects)
@@ -92,9 +111,10 @@ class _Room:
         that increases when the agent restarts or returns after being lost.
         """
         agent = self._agent
-        if agent is None or agent[0] != epoch or agent[1] != "up" or (agent[2] and agent[7] != "finishing"):
+        if agent is None or agent.epoch != epoch or agent.state != "up" or agent.is_past_drain:
             raise PistageError(Code.CONFLICT, f"agent {self._agent_id} takes no work in epoch {epoch}")
-        if any(used + want > whole for used, want, whole in zip(self._used, (*wanted, 1), agent[3:7], strict=True)):
+        capacity = (agent.cpus_milli, agent.memory_bytes, agent.gpus, agent.slots)
+        if any(used + want > whole for used, want, whole in zip(self._used, (*wanted, 1), capacity, strict=True)):
             raise PistageError(Code.CONFLICT, f"agent {self._agent_id} has no room")
 
     def take(self, wanted: tuple[int, int, int]) -> None:

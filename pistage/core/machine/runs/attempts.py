@@ -190,10 +190,11 @@ def _finish_step(tx: Transaction, event: c.StepFinished, run_id: str, task: str)
         " WHERE step.state = 'running'",
         (event.attempt_id, event.step, *ended, *streams),
     )
-    # Older masters do not store usage.
-    if changed.rowcount and (used := event.usage) is not None and command_version(tx.db) >= 4:
-        tx.db.execute(_KEEP_USAGE, (used.cpu_ms, used.memory_bytes, event.attempt_id, event.step))
-    if changed.rowcount and not is_service_step(event.step):
+    if not changed.rowcount:
+        return
+    if event.usage is not None and command_version(tx.db) >= 4:  # older masters do not store usage
+        tx.db.execute(_KEEP_USAGE, (event.usage.cpu_ms, event.usage.memory_bytes, event.attempt_id, event.step))
+    if not is_service_step(event.step):
         tx.record(
             run_id,
             "step_finished",
@@ -277,23 +278,38 @@ def end(
             _wait_for_provider(tx, key, counted, *wait, attempt_id=attempt_id, result=result)
             return
         cause = _reason_of(tx, key, attempt_id, result)
-        reason = wait and ReasonCode.PROVIDER_TIMEOUT.of(timeout_s=provider_wait_ms / 1000, cause=cause)
+        if wait is not None:
+            reason = ReasonCode.PROVIDER_TIMEOUT.of(timeout_s=provider_wait_ms / 1000, cause=cause)
     if result.failure is not None and reason is None:
         counted[result.failure] = counted.get(result.failure, 0) + 1
         has_paused = result.state is State.LOST and pauses.note_loss(tx, attempt_id)
-        task = _load_task(tx.db, key) if cancel_reason is None and not has_paused else None
-        task = None if task and task.wait and probes.is_overdue(tx, key) else task
+        task = _task_to_retry(tx, key) if cancel_reason is None and not has_paused else None
         if task is not None and counted[result.failure] <= task.retry.limits.get(result.failure, 0):
             _retry(tx, key, task, counted, attempt_id=attempt_id, result=result)
             return
     _keep_outputs(tx, key, outputs)
-    if reuse_state is not None:
-        task_results.note_end(tx, key, result.state, observed)
-    if git_event is not None and result.state is State.SUCCEEDED:
-        task_results.note_pass(tx, key)
+    _note_result(tx, key, result.state, observed, has_reuse=reuse_state is not None, has_commit=git_event is not None)
     reason = reason or _reason_of(tx, key, attempt_id, result, cancel_reason, problem=problem)
     states.end_task(tx, key, State(state), result.state, reason)
     _propagate(tx, key, result)
+
+
+def _task_to_retry(tx: Transaction, key: TaskKey) -> Task | None:
+    """Load a task for a retry. Return None if it is unreadable, or is a probe whose deadline has passed."""
+    task = _load_task(tx.db, key)
+    if task is not None and task.wait and probes.is_overdue(tx, key):
+        return None
+    return task
+
+
+def _note_result(
+    tx: Transaction, key: TaskKey, state: State, observed: ObservedInputs | None, *, has_reuse: bool, has_commit: bool
+) -> None:
+    """Record a task's final result for the `reuse` and `paths` of later runs."""
+    if has_reuse:
+        task_results.note_end(tx, key, state, observed)
+    if has_commit and state is State.SUCCEEDED:
+        task_results.note_pass(tx, key)
 
 
 def _keep_outputs(tx: Transaction, key: TaskKey, outputs: str) -> None:

@@ -90,8 +90,8 @@ def cache_owner(row: Sequence[Any]) -> CacheOwner:
         return CacheOwner(project=project, pipeline=pipeline, is_untrusted=bool(is_untrusted))
     task = json.loads(spec)
     asking = {use.action for use in secret_uses_of(task, None)}
-    texts = (pin["sha256"] for pin in json.loads(plan)["pins"] if pin["name"] in asking and not pin["is_predefined"])
-    action = whole or " ".join(texts)
+    pins = (pin for pin in json.loads(plan)["pins"] if pin["name"] in asking)
+    action = whole or " ".join(pin["sha256"] for pin in pins if not pin["is_predefined"])
     if int(version) >= versions.GUARDED_CODE_SINCE and (apart := _apart_by(task, *guards, run_key=stranger)):
         action = APART + hashlib.sha256(json.dumps([action, apart]).encode()).hexdigest()
     return CacheOwner(
@@ -126,7 +126,8 @@ def _apart_by(
     In a submitted run that contains an approval, the other tasks can pass files to the approved task. These other tasks
     therefore share caches only with runs of an identical pipeline file.
     """
-    secrets = sorted({name for use in secret_uses_of(task, None) if ":" not in (name := stored_name_of(use.name))})
+    names = {stored_name_of(use.name) for use in secret_uses_of(task, None)}
+    secrets = sorted(name for name in names if ":" not in name)
     parts = {
         "unaccepted": influencing_actions(unaccepted, task["name"]),
         "approved": approver and [approver, secrets],

@@ -80,10 +80,12 @@ def _copies(templates: Sequence[Task], leg: c.Leg, number: int, taken: set[str],
 
 def _gangs_with_external_storage(plan: Plan) -> set[str]:
     """Return the groups of co-located tasks whose copies must all share one agent."""
-    own = {one.name for group in (plan.volumes, plan.networks) for one in group if not one.is_external}
-    return {
-        task.gang
-        for task in plan.tasks
-        if task.gang
-        and (mounted_volumes(task.containers) | {one.network for it in task.contexts for one in it.networks}) - own
-    }
+    own = {one.name for one in (*plan.volumes, *plan.networks) if not one.is_external}
+    gangs = set()
+    for task in plan.tasks:
+        if not task.gang:
+            continue
+        networks = {one.network for context in task.contexts for one in context.networks}
+        if (mounted_volumes(task.containers) | networks) - own:
+            gangs.add(task.gang)
+    return gangs

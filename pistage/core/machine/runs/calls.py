@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Iterable, Sequence
 from enum import StrEnum
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage.core import limits
 from pistage.core.machine.outcome import TaskKey, Transaction
@@ -105,18 +105,41 @@ def end_of(tx: Transaction, call: TaskKey, kind: str) -> tuple[State, Reason | s
     """Return the final state of an open call and its reason, or None while a member is unfinished."""
     if tx.db.execute(_UNFINISHED, call.id).fetchone():
         return None
-    rows = tx.db.execute(_ENDS, call.id).fetchall()
-    if failed := [(name, reason) for name, state, reason, _ in rows if state in {State.FAILED, State.LOST}]:
-        names = [name for name, _ in failed[:_NAMED_MAX]]
-        more = len(failed[_NAMED_MAX:])
-        of_items = ReasonCode.ITEMS_FAILED.of(names=names, more=more, total=len(rows))
-        return State.FAILED, of_items if kind == CallKind.ITEMS else task_ended(tx.db, *failed[0])
-    if cancelled := [reason for _, state, reason, _ in rows if state == State.CANCELLED]:
-        return State.CANCELLED, loaded_reason(tx.db, cancelled[0])
-    skips = [(loaded_reason(tx.db, row[2]), row[3]) for row in rows if row[1] == State.SKIPPED]
-    if left_out := [one for one, is_excused in skips if one.code is ReasonCode.ROLLBACK_ONLY and not is_excused]:
-        return State.SKIPPED, left_out[0]
-    return (State.SUCCEEDED, "") if len(skips) < len(rows) else (State.SKIPPED, skips[0][0])
+    members = [_EndedMember(*row) for row in tx.db.execute(_ENDS, call.id).fetchall()]
+    failed = [one for one in members if one.state in {State.FAILED, State.LOST}]
+    if failed and kind == CallKind.ITEMS:
+        names = [one.name for one in failed[:_NAMED_MAX]]
+        return State.FAILED, ReasonCode.ITEMS_FAILED.of(names=names, more=len(failed) - len(names), total=len(members))
+    if failed:
+        return State.FAILED, task_ended(tx.db, failed[0].name, failed[0].reason)
+    cancelled = [one for one in members if one.state == State.CANCELLED]
+    if cancelled:
+        return State.CANCELLED, loaded_reason(tx.db, cancelled[0].reason)
+    return _end_without_failure(tx, members)
+
+
+class _EndedMember(NamedTuple):
+    """A row of the query `_ENDS`."""
+
+    name: str
+    state: str
+    reason: str
+    is_skip_planned: int
+
+
+def _end_without_failure(tx: Transaction, members: Sequence[_EndedMember]) -> tuple[State, Reason | str]:
+    """Return the end of a call whose members have each succeeded or been skipped.
+
+    The call is skipped if a rollback has left out a member, or if all members were skipped.
+    """
+    skipped = [one for one in members if one.state == State.SKIPPED]
+    reasons = [loaded_reason(tx.db, one.reason) for one in skipped]
+    for member, reason in zip(skipped, reasons, strict=True):
+        if reason.code is ReasonCode.ROLLBACK_ONLY and not member.is_skip_planned:
+            return State.SKIPPED, reason
+    if len(skipped) < len(members):
+        return State.SUCCEEDED, ""
+    return State.SKIPPED, reasons[0]
 
 
 def set_needs(tx: Transaction, call: TaskKey, needs: Sequence[str]) -> None:

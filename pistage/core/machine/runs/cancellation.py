@@ -157,7 +157,8 @@ def cancel_task(tx: Transaction, command: c.CancelTask) -> dict[str, object]:
     if state.is_terminal or (is_cancelling and not command.is_final):
         return {"state": state, "is_new": False}
     until = _cleanup_until(tx, command.run_id, command.task, is_final=command.is_final)
-    stored = stored_reason(tx, reason := _requested(command))
+    reason = _requested(command)
+    stored = stored_reason(tx, reason)
     about = {"run_id": command.run_id, "position": position, "reason": stored, "until": until}
     tx.db.execute(_CANCEL_TASK, about)
     tx.record(command.run_id, "task_cancelling", task=command.task, reason=stored, owner=command.owner)
@@ -189,8 +190,10 @@ def cancel_other_items(tx: Transaction, failed: TaskKey) -> None:
     """Apply `fail_fast` in the calls around a task that has failed. Its own item continues, as it would alone."""
     key = failed
     while row := tx.db.execute(_FAILING_CALL, key.id).fetchone():
-        item, key = key, TaskKey(key.run_id, *row[:2])
-        if row[2]:
+        position, name, fails_fast = row
+        item = key
+        key = TaskKey(item.run_id, position, name)
+        if fails_fast:
             others = calls.positions_within(tx, key) - calls.positions_within(tx, item) - {item.position}
             tx.db.execute("UPDATE task SET fails_fast = 2 WHERE run_id = ? AND position = ?", key.id)
             cancel_some(tx, key.run_id, others, ReasonCode.FAIL_FAST.of(job=failed.name))
@@ -252,7 +255,10 @@ def _cleanup_tasks(tx: Transaction, run_id: str, spared: Container[int]) -> froz
     rows = tx.db.execute(
         "SELECT name, needs, run_when, attempts, position FROM task WHERE run_id = ? ORDER BY position", (run_id,)
     ).fetchall()
-    always = {name for name, _, run_when, _, position in rows if run_when == When.ALWAYS and position not in spared}
+    always = set()
+    for name, _, run_when, _, position in rows:
+        if run_when == When.ALWAYS and position not in spared:
+            always.add(name)
     if not always:
         return frozenset()
     needs = {name: json.loads(text) for name, text, *_ in rows}
@@ -260,6 +266,7 @@ def _cleanup_tasks(tx: Transaction, run_id: str, spared: Container[int]) -> froz
     started = {name for name, _, _, attempts, _ in rows if attempts}
     started |= {call for name in started for call in calls_around(name, callers)}
     # A called pipeline cleans up only after its own tasks, as it does alone.
-    needs = {name: [one for one in own if callers.get(one) == callers.get(name)] for name, own in needs.items()}
+    for name, own in needs.items():
+        needs[name] = [one for one in own if callers.get(one) == callers.get(name)]
     cleaning = always & dependents_of(started, needs)
     return frozenset(cleaning | tasks_within(cleaning, callers))

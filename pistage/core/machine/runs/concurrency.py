@@ -46,8 +46,10 @@ def stored_group(project: str, concurrency: Concurrency | None) -> str | None:
 
 def refuse_if_full(tx: Transaction, project: str, asked: Sequence[Concurrency | None]) -> None:
     """Raise PistageError `conflict` if the new runs would exceed the limit of a group with `overflow: refuse`."""
-    counts = Counter(one.group for one in asked if one is not None)
-    for concurrency in dict.fromkeys(one for one in asked if one is not None and one.overflow is Overflow.REFUSE):
+    limited = [one for one in asked if one is not None]
+    counts = Counter(one.group for one in limited)
+    refusing = dict.fromkeys(one for one in limited if one.overflow is Overflow.REFUSE)
+    for concurrency in refusing:
         active = tx.db.execute(_ACTIVE, (stored_group(project, concurrency),)).fetchall()
         is_full = len(active) + counts[concurrency.group] > concurrency.limit
         if is_full and not _queue_behind_backfill(tx, project, concurrency):

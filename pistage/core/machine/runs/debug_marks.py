@@ -64,7 +64,9 @@ def copy_to_retry(tx: Transaction, command: c.RetryRun) -> None:
     That is the case if the retry inherits task results or checkpoints, or if the shell was in an upstream run.
     """
     known = load_mark(tx.db, command.retry_of)
-    if known is not None and (known.is_of_cause or command.kept or _has_checkpoints(tx.db, command.retry_of)):
+    if known is None:
+        return
+    if known.is_of_cause or command.kept or _has_checkpoints(tx.db, command.retry_of):
         _write(tx, command.run_id, known)
 
 
@@ -77,7 +79,10 @@ def copy_to_downstream(tx: Transaction, run_id: str, earlier_id: str) -> None:
 def _has_checkpoints(db: sqlite3.Connection, run_id: str) -> bool:
     specs = db.execute("SELECT spec FROM task WHERE run_id = ? AND leg_of IS NULL", (run_id,)).fetchall()
     tasks: list[Task | None] = [codec.from_json_or_none(Task, spec) for (spec,) in specs]
-    return None in tasks or any(one.is_resumed for task in and_variants(filter(None, tasks)) for one in task.artifacts)
+    if None in tasks:  # an unreadable task may have one
+        return True
+    variants = and_variants(filter(None, tasks))
+    return any(artifact.is_resumed for task in variants for artifact in task.artifacts)
 
 
 def _write(tx: Transaction, run_id: str, known: DebugMark) -> None:

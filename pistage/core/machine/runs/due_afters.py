@@ -42,12 +42,7 @@ def mark_due_afters(tx: Transaction, run_id: str) -> list[tuple[str, bool]]:
         if rule is None or trigger is None:
             outcome = "failed"
             reason = UNREADABLE
-        elif not any(
-            after.pipeline == name
-            and after.is_met_by(State(state))
-            and matches_pipeline_rule(tx.db, run_id, after.branches, after.tags)
-            for after in rule.afters
-        ):
+        elif not _is_triggered(tx, rule, run_id, name, state):
             continue
         elif (depth := trigger.depth + 1) > limits.AFTER_DEPTH_MAX:
             outcome = "skipped"
@@ -58,3 +53,11 @@ def mark_due_afters(tx: Transaction, run_id: str) -> list[tuple[str, bool]]:
         noted[after_id] = not outcome
         tx.has_due_afters = True
     return list(noted.items())
+
+
+def _is_triggered(tx: Transaction, rule: AfterRule, run_id: str, pipeline: str, state: str) -> bool:
+    for after in rule.afters:
+        is_met = after.pipeline == pipeline and after.is_met_by(State(state))
+        if is_met and matches_pipeline_rule(tx.db, run_id, after.branches, after.tags):
+            return True
+    return False

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import sqlite3
+from collections.abc import Sequence
 from typing import Final
 
 from pistage.core import codec, limits
@@ -84,16 +85,17 @@ def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: boo
     logins = set()
     git: GitFacts | None = facts and codec.from_json_or_none(GitFacts, facts)
     if git is not None and (is_of_fork or kind in {Starter.REPOSITORY, Starter.SCHEDULE}):
-        author = git.pull_request.author if git.pull_request and git.is_of_pull_request else ""
-        names = logins = {author.lower(), "" if is_of_fork else git.sender.lower()} - {""}
+        logins = _logins_of(git, is_of_fork=is_of_fork)
+        names = logins
     if (causes := causes_of(db, run_id)) is None:
         return Starters(frozenset(names - {""}))
-    accounts = [one for one in causes.accounts if not is_of_fork or one.login.lower() in logins]
+    accounts = list(causes.accounts)
+    if is_of_fork:
+        accounts = [one for one in accounts if one.login.lower() in logins]
     is_of_bot = pushes.has_service_account(db, causes.forge_url, accounts)
     if is_of_bot and command_version(db) >= versions.POSITIVE_ANSWERS_SINCE:
         accounts += causes.authors  # they must be known too
-    known = {one.id or one for one in accounts if _is_known(db, causes, one)}
-    unmatched = tuple(one for one in accounts if (one.id or one) not in known)
+    unmatched = _unmatched(db, causes, accounts)
     strangers = sorted({one.login or "(deleted)" for one in unmatched})
     unknown = "" if is_of_fork else _unknown_closer(git) or _unknown_text(causes, strangers)
     # The user who merges a pull request is an initiator. If a bot or an unknown account merged it, the author counts
@@ -101,12 +103,10 @@ def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: boo
     # as unknown only after the wait for the Git provider's report has expired.
     if is_of_bot or (unknown and at >= causes.awaited_until):
         accounts += causes.authors
-    # Users choose their own email addresses, so a match by email is only used to exclude more approvers. An account
-    # that matches a user only by email still counts as unknown.
-    aliases = {*logins, *(text for one in accounts for text in (one.email, one.email.partition("@")[0]))} - {""}
-    guessed = (users_of(db, forge_url=causes.forge_url, account_id=None, login=one) for one in aliases)
-    found = frozenset(names - {""}).union(*(_users_of(db, causes, one) for one in accounts), *guessed)
-    unmatched = () if _unknown_closer(git) or _unknown_text(causes, []) else unmatched
+    guessed = _users_by_alias(db, causes, logins, accounts)
+    found = frozenset(names - {""}).union(*(_users_of(db, causes, one) for one in accounts), guessed)
+    if _unknown_closer(git) or _unknown_text(causes, []):  # more is unknown than the users of these accounts
+        unmatched = ()
     return Starters(found, unknown, 0 if is_of_fork else causes.awaited_until, causes, unmatched)
 
 
@@ -116,10 +116,15 @@ def starters_of_rollback(db: sqlite3.Connection, task_id: tuple[str, int]) -> St
     Return None for any other task. Its approval may never have been given, so the original starters still count.
     Nobody is excluded from approving a release that a second person has approved there before.
     """
-    rows = db.execute(_ROLLBACK, task_id).fetchall() if command_version(db) >= versions.ENVIRONMENT_RULES_SINCE else []
-    if command_version(db) >= versions.PAUSES_SINCE and any(_was_approved(db, task_id, row[2]) for row in rows):
+    version = command_version(db)
+    if version < versions.ENVIRONMENT_RULES_SINCE:
+        return None
+    rows = db.execute(_ROLLBACK, task_id).fetchall()
+    if not rows:
+        return None
+    if version >= versions.PAUSES_SINCE and any(_was_approved(db, task_id, original) for _, _, original in rows):
         return Starters(frozenset())
-    return Starters(frozenset(name for row in rows for name in credential_holders(*row[:2]))) if rows else None
+    return Starters(frozenset(name for owner, known_by, _ in rows for name in credential_holders(owner, known_by)))
 
 
 def _was_approved(db: sqlite3.Connection, task_id: tuple[str, int], original: str | None) -> bool:
@@ -189,6 +194,40 @@ def note_manual_start(tx: Transaction, run_id: str) -> None:
     """
     _, _, repository_id, ref, commit, _ = tx.db.execute(_CAUSES, (run_id,)).fetchone()
     note_causes(tx, run_id, pushes.of_past_commit(tx.db, repository_id, ref, commit))
+
+
+def _logins_of(git: GitFacts, *, is_of_fork: bool) -> set[str]:
+    """Return the logins of a pull request's author and, unless `is_of_fork`, of the event's sender."""
+    logins = set()
+    if git.pull_request and git.is_of_pull_request:
+        logins.add(git.pull_request.author.lower())
+    if not is_of_fork:
+        logins.add(git.sender.lower())
+    return logins - {""}
+
+
+def _unmatched(db: sqlite3.Connection, causes: Causes, accounts: Sequence[ForgeAccount]) -> tuple[ForgeAccount, ...]:
+    """Return the accounts that belong to no known user. Records with the same id count as one account."""
+    known = [one for one in accounts if _is_known(db, causes, one)]
+    keys = {one.id or one for one in known}
+    return tuple(one for one in accounts if (one.id or one) not in keys)
+
+
+def _users_by_alias(
+    db: sqlite3.Connection, causes: Causes, logins: set[str], accounts: Sequence[ForgeAccount]
+) -> set[str]:
+    """Return the users who match one of the `logins`, or an account's email address or its local part.
+
+    Users choose their own email addresses, so a match by email is only used to exclude more approvers. An account that
+    matches a user only by email still counts as unknown.
+    """
+    aliases = set(logins)
+    for account in accounts:
+        aliases |= {account.email, account.email.partition("@")[0]}
+    users: set[str] = set()
+    for alias in aliases - {""}:
+        users |= users_of(db, forge_url=causes.forge_url, account_id=None, login=alias)
+    return users
 
 
 def _users_of(db: sqlite3.Connection, causes: Causes, account: ForgeAccount) -> frozenset[str]:

@@ -45,7 +45,10 @@ _FORGET: Final = (
 def wait_again(tx: Transaction, key: TaskKey, result: Result) -> bool:
     """If the result of an attempt is a probe's "not yet", make its task pending again and return True."""
     is_not_yet = result.failure is FailureClass.FAILURE and result.exit_code == NOT_YET
-    if not is_not_yet or (wait := waits.load_wait(tx.db, key)) is None or not wait.every_s:
+    if not is_not_yet:
+        return False
+    wait = waits.load_wait(tx.db, key)
+    if wait is None or not wait.every_s:
         return False
     check_transition(str(key), State.RUNNING, State.PENDING)
     [(attempts, until)] = tx.db.execute(_SLEEP, key.id).fetchall()

@@ -58,14 +58,23 @@ def note_report(tx: Transaction, attempt_id: str, report: ShareReport) -> None:
     split = with_runtime_values(task, json.loads(late)).split if task else None
     if split is None or split.share is None:
         return
-    tx.db.execute(_SET_RERUN, (report.rerun and codec.to_json(Rerun, report.rerun), run_id, position))
+    rerun = None if report.rerun is None else codec.to_json(Rerun, report.rerun)
+    tx.db.execute(_SET_RERUN, (rerun, run_id, position))
+    if not is_measuring:
+        return
     measured = zip(split.share.files, report.times_ms, strict=False)
-    if is_measuring and (new := {timing_key(unit): time_ms for unit, time_ms in measured if time_ms != UNMEASURED}):
-        (text,) = tx.db.execute(TIMES, (*pipeline, split.share.title)).fetchone() or ("{}",)
-        older = [one for one in json.loads(text).items() if one[0] not in new]
-        times_ms = json.dumps(dict([*older, *new.items()][-limits.SPLIT_FILES_MAX :]))  # removed files drop out
-        tx.db.execute(_PUT_TIMES, (*pipeline, split.share.title, times_ms, tx.at))
-        tx.db.execute("DELETE FROM split_timing WHERE at < ?", (tx.at - _UNUSED_MS,))
+    new = {timing_key(unit): time_ms for unit, time_ms in measured if time_ms != UNMEASURED}
+    if new:
+        _store_times(tx, (*pipeline, split.share.title), new)
+
+
+def _store_times(tx: Transaction, key: tuple[object, ...], new: dict[str, int]) -> None:
+    """Merge `new` into the stored durations of one split task. Files that were not measured for longest drop out."""
+    (text,) = tx.db.execute(TIMES, key).fetchone() or ("{}",)
+    older = [(unit, time_ms) for unit, time_ms in json.loads(text).items() if unit not in new]
+    latest = [*older, *new.items()][-limits.SPLIT_FILES_MAX :]
+    tx.db.execute(_PUT_TIMES, (*key, json.dumps(dict(latest)), tx.at))
+    tx.db.execute("DELETE FROM split_timing WHERE at < ?", (tx.at - _UNUSED_MS,))
 
 
 def note_partitions(tx: Transaction, run_id: str, partitions: Mapping[str, Sequence[int]]) -> None:

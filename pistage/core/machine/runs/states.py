@@ -126,6 +126,11 @@ class _TaskRow(NamedTuple):
         """Return whether this task is a matrix that is waiting for its jobs, or a call for its members."""
         return self.legs_max is not None and self.late_state == "known" and self.state == State.PENDING
 
+    @property
+    def awaits_needs(self) -> bool:
+        """Return whether this task is pending, and is neither a matrix job nor waiting for its own jobs or members."""
+        return self.state == State.PENDING and self.leg_of is None and not self.is_split
+
 
 _ROWS = f"SELECT {', '.join(_TaskRow._fields[:-1])}, {FATAL_VOLUME_LOSS} FROM task"
 _TASKS = f"{_ROWS} WHERE run_id = ? AND +call_of IS ? ORDER BY position"
@@ -139,7 +144,8 @@ def _settle_upward(tx: Transaction, run_id: str, position: int) -> bool:
     found = tx.db.execute(_ROW, (run_id, position)).fetchone()
     if found is None:
         return False
-    if (row := _TaskRow(*found)).state == State.QUEUED and (row.call_of is not None or row.wait_until is not None):
+    row = _TaskRow(*found)
+    if row.state == State.QUEUED and (row.call_of is not None or row.wait_until is not None):
         return True
     if row.call_of is None:
         return False
@@ -162,8 +168,9 @@ def _settle_call(tx: Transaction, run_id: str, row: _TaskRow, *, is_deep: bool =
     if not row.is_split or row.call_kind is None:
         return state
     if row.call_kind == calls.CallKind.ITEMS:
-        for item in tx.db.execute(_MEMBERS, key.id).fetchall() if is_deep else ():
-            _settle_call(tx, run_id, _TaskRow(*item))
+        if is_deep:
+            for item in tx.db.execute(_MEMBERS, key.id).fetchall():
+                _settle_call(tx, run_id, _TaskRow(*item))
         _start_items(tx, key, row)
     else:
         while _settle_tasks(tx, run_id, row.position):
@@ -206,7 +213,9 @@ def _settle_tasks(tx: Transaction, run_id: str, call: int | None = None) -> bool
     rows = [_TaskRow(*row) for row in tx.db.execute(_TASKS if call is None else _MEMBERS, (run_id, call)).fetchall()]
     if call is None and _cancel_if_unapproved(tx, run_id, rows):
         return False
-    if [row for row in rows if row.call_kind and _settle_call(tx, run_id, row) != row.state]:
+    call_rows = [row for row in rows if row.call_kind]
+    moved_calls = [row for row in call_rows if _settle_call(tx, run_id, row) != row.state]
+    if moved_calls:
         return True
     states = {row.name: _state_for_others(State(row.state), row.may_fail) for row in rows}
     for row in rows:
@@ -222,7 +231,7 @@ def _settle_tasks(tx: Transaction, run_id: str, call: int | None = None) -> bool
     pending = [
         PendingTask(row.position, row.name, row.needs_among(states), When(row.run_when))
         for row in rows
-        if row.state == State.PENDING and row.leg_of is None and not row.is_split
+        if row.awaits_needs
     ]
     is_plain = State.CANCELLED not in states.values() and all(task.run_when is not When.FAILURE for task in pending)
     is_plain = is_plain or command_version(tx.db) == versions.FIRST
@@ -241,7 +250,8 @@ def _settle_tasks(tx: Transaction, run_id: str, call: int | None = None) -> bool
             queue_task(tx, key)
         else:
             end_task(tx, key, State.PENDING, move.to, move.reason)
-    return has_failed or any(row.call_kind and states[row.name] is State.SKIPPED != row.state for row in rows)
+    has_skipped_call = any(states[row.name] is State.SKIPPED and row.state != State.SKIPPED for row in call_rows)
+    return has_failed or has_skipped_call
 
 
 def _cancel_if_unapproved(tx: Transaction, run_id: str, rows: Sequence[_TaskRow]) -> bool:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import filterfalse
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
@@ -146,24 +145,28 @@ def _make_once(
     if read_from and read_from != repository_id_of(tx.db, command.project, plans[0].git):
         raise PistageError(Code.CONFLICT, "the repository was removed just now", hint="see pistage repo ls")
     drafts = [draft_of(tx, plan) for plan in plans]
-    is_untrusted = isinstance(command, c.SubmitRun) and command.is_untrusted
-    origin = Origin(
-        project=command.project,
-        owner=command.owner,
-        known_by=command.known_by,
-        source=command.source,
-        is_untrusted=is_untrusted,
-    )
-    if isinstance(command, c.SubmitRun) and (remote := command.plan.remote) is not None:
-        uploaded_trees.refuse_if_repository_removed(tx, command.project, remote)
-        uploaded_trees.refuse_if_name_taken(tx, command.project, remote)
-        origin = replace(origin, is_untrusted=True, stranger=untrusted.remote_contributor(tx.db, command.owner, remote))
-    if isinstance(command, c.SubmitRun) and (time := command.plan.scheduled) and time.nominal is not None:
-        schedule_results.refuse_if_running(tx, time)
-        origin = replace(origin, trigger=Trigger(name=command.schedule, nominal=time.nominal), timezone=time.timezone)
+    origin = Origin(project=command.project, owner=command.owner, known_by=command.known_by, source=command.source)
+    if isinstance(command, c.SubmitRun):
+        origin = _checked_origin(tx, command, origin)
     made = make_runs(tx, origin, [(run.run_id, drafts[run.plan]) for run in runs])
     store_idempotent_result(tx, command, made)
     return made, True
+
+
+def _checked_origin(tx: Transaction, command: c.SubmitRun, origin: Origin) -> Origin:
+    """Add to `origin` what only a single run can have. Raise PistageError if its upload or time is refused."""
+    if command.is_untrusted:
+        origin = replace(origin, is_untrusted=True)
+    remote = command.plan.remote
+    if remote is not None:
+        uploaded_trees.refuse_if_repository_removed(tx, command.project, remote)
+        uploaded_trees.refuse_if_name_taken(tx, command.project, remote)
+        origin = replace(origin, is_untrusted=True, stranger=untrusted.remote_contributor(tx.db, command.owner, remote))
+    time = command.plan.scheduled
+    if time is not None and time.nominal is not None:
+        schedule_results.refuse_if_running(tx, time)
+        origin = replace(origin, trigger=Trigger(name=command.schedule, nominal=time.nominal), timezone=time.timezone)
+    return origin
 
 
 def load_idempotent_result(
@@ -406,16 +409,14 @@ def draft_of(tx: Transaction, plan: Plan) -> Draft:
 
     Any number of runs can be created from the result, but only in the same transaction.
     """
-    whole, plan = plan, _without_templates(plan)
+    whole = plan
+    plan = _without_templates(whole)
     is_plain = all(task.when is not When.FAILURE for task in plan.tasks) or command_version(tx.db) == versions.FIRST
     states = {task.name: State.PENDING for task in plan.tasks}
     needs = None if is_plain else {task.name: task.needs for task in plan.tasks}
     moved = {move.name: move for move in _first_moves(plan, states, needs)}
-    due = {
-        task.name
-        for task in plan.tasks
-        if (_is_late(task) or task.reuse is not None) and task.name in moved and moved[task.name].to is State.QUEUED
-    }
+    ready = {name for name, move in moved.items() if move.to is State.QUEUED}
+    due = {task.name for task in plan.tasks if task.name in ready and _needs_leader(task)}
     moved = {name: move for name, move in moved.items() if name not in due}
     for move in moved.values():
         check_transition(f"task {move.name!r}", State.PENDING, move.to)
@@ -440,23 +441,32 @@ def draft_of(tx: Transaction, plan: Plan) -> Draft:
             for n, task in enumerate(plan.tasks)
         ),
         events=tuple((kind, codec.canonical_json(fields)) for kind, fields in events),
-        queued=tuple(
-            _Queued(move.position, move.name, asked[move.position], task.gang, _timeout_ms(task))
-            for move in moved.values()
-            if move.to is State.QUEUED and (task := plan.tasks[move.position])
-        ),
+        queued=tuple(_queued(move, plan, asked) for move in moved.values() if move.to is State.QUEUED),
         has_due_tasks=bool(due),
         reason=reason,
     )
 
 
 def _without_templates(plan: Plan) -> Plan:
-    if not (templates := {task.name for task in plan.tasks if task.is_template}):
+    templates = {task.name for task in plan.tasks if task.is_template}
+    if not templates:
         return plan
-    tasks = (task for task in plan.tasks if not task.is_template)
-    return replace(
-        plan, tasks=tuple(replace(one, needs=tuple(filterfalse(templates.__contains__, one.needs))) for one in tasks)
-    )
+    tasks = []
+    for task in plan.tasks:
+        if not task.is_template:
+            needs = tuple(name for name in task.needs if name not in templates)
+            tasks.append(replace(task, needs=needs))
+    return replace(plan, tasks=tuple(tasks))
+
+
+def _queued(move: Transition, plan: Plan, demands: Sequence[str]) -> _Queued:
+    task = plan.tasks[move.position]
+    return _Queued(move.position, move.name, demands[move.position], task.gang, _timeout_ms(task))
+
+
+def _needs_leader(task: Task) -> bool:
+    """Return whether the leader must evaluate a task, or look for a result to reuse, before the task is queued."""
+    return _is_late(task) or task.reuse is not None
 
 
 def add_tasks(tx: Transaction, run_id: str, first: int, tasks: Sequence[tuple[Task, str]]) -> None:
@@ -475,13 +485,9 @@ def _is_late(task: Task) -> bool:
     That is the case if the task has runtime expressions, a matrix, an approval, a wait or a deployment, or if planning
     rejected the task. The leader's decision also precedes any request for approval.
     """
-    return (
-        bool(task.late or task.refusal or task.wait)
-        or task.matrix is not None
-        or task.call is not None
-        or task.approval is not None
-        or task.deploys is not None
-    )
+    if task.late or task.refusal or task.wait:
+        return True
+    return task.matrix is not None or task.call is not None or task.approval is not None or task.deploys is not None
 
 
 def _first_moves(
@@ -501,11 +507,11 @@ def _first_moves(
             code = codes.get(task.name, ReasonCode.SKIPPED)
             yield Transition(position, task.name, State.SKIPPED, code.of(message=task.skip_reason))
     called = {task.name for task in plan.tasks if task.called_by is not None}
-    waiting = [
-        PendingTask(position, task.name, [name for name in task.needs if name not in called], task.when)
-        for position, task in enumerate(plan.tasks)
-        if task.name not in called
-    ]
+    waiting = []
+    for position, task in enumerate(plan.tasks):
+        if task.name not in called:
+            own_needs = [name for name in task.needs if name not in called]
+            waiting.append(PendingTask(position, task.name, own_needs, task.when))
     yield from transitions_of(waiting, states, excused, needs)
     for position, task in enumerate(plan.tasks):
         if task.called_by and (states[task.called_by], states[task.name]) == (State.SKIPPED, State.PENDING):
@@ -528,6 +534,7 @@ def _timeout_ms(task: Task) -> int | None:
 def _task_row(
     position: int, task: Task, move: Transition | None, demand: str, reason: str, *, is_due: bool
 ) -> tuple[State, tuple[object, ...]]:
+    """Return a new task's state, and its values for `_TASK_COLUMNS` from `position` on."""
     state = State.PENDING if move is None else move.to
     needs = codec.canonical_json(task.needs)
     is_skip_planned = int(task.skip_reason is not None)
@@ -535,9 +542,16 @@ def _task_row(
     wanted = (room.cpus_milli or 0, room.memory_bytes or 0, room.gpus)
     head = (position, task.name, state, reason, needs, task.when, is_skip_planned, task.gang)
     has_volumes = int(any(mount.kind == "volume" for one in task.containers for mount in one.mounts))
-    late_state = None if not _is_late(task) else "due" if is_due else "waiting"
-    reuse_state = None if task.reuse is None else "due" if is_due and late_state is None else "waiting"
+    late_state, reuse_state = _leader_states(task, is_due=is_due)
     matrix = task.matrix
     of_legs = (None, None) if matrix is None else (matrix.max_parallel or limits.LEGS_MAX, int(matrix.fail_fast))
     end = (0, "{}", *of_legs, 1 if task.may_fail else None, late_state, reuse_state, codec.to_json(Task, task))
     return state, (*head, has_volumes, demand, _timeout_ms(task), *wanted, *end, slot_column(task))
+
+
+def _leader_states(task: Task, *, is_due: bool) -> tuple[str | None, str | None]:
+    """Return the columns `late_state` and `reuse_state`. The leader evaluates a task before it looks for a result."""
+    first_step = "due" if is_due else "waiting"
+    if _is_late(task):
+        return first_step, None if task.reuse is None else "waiting"
+    return None, None if task.reuse is None else first_step

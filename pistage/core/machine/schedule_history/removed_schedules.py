@@ -61,11 +61,12 @@ class ScheduleIdentity(Frozen):
         has_name = self.name == former.name
         has_key = self.key == former.key
         has_values = self.parameters == former.parameters
+        is_same_work = has_content or has_pipeline
         similarity = self._similarity(former) if is_same_push and has_values else 0
         if self.repository_id != former.repository_id:  # the repository may have been removed and added again
-            is_related = has_name and (has_content or has_pipeline)
+            is_related = has_name and is_same_work
         else:
-            is_renamed = (has_content or has_pipeline) and (has_key or has_values)
+            is_renamed = is_same_work and (has_key or has_values)
             is_related = has_name or is_renamed or similarity >= _SIMILARITY_MIN
         return (has_content, has_name, has_pipeline, similarity, has_key, has_values) if is_related else None
 
@@ -118,13 +119,15 @@ def find(tx: Transaction, project: str, identity: ScheduleIdentity) -> str | Non
 
     Return None if no removed schedule matches. On a tie, the most recently removed one wins.
     """
-    related = [
-        (likeness, schedule_id)
-        for schedule_id, text, at in tx.db.execute(_OF_PROJECT, (project,)).fetchall()
-        if (former := codec.from_json_or_none(ScheduleIdentity, text))
-        and (likeness := identity.likeness(former, is_same_push=at == tx.at))
-    ]
-    return str(max(related, key=lambda one: one[0])[1]) if related else None
+    likenesses: dict[str, tuple[float, ...]] = {}
+    for schedule_id, text, removed_at in tx.db.execute(_OF_PROJECT, (project,)).fetchall():
+        former = codec.from_json_or_none(ScheduleIdentity, text)
+        if former is None:
+            continue
+        likeness = identity.likeness(former, is_same_push=removed_at == tx.at)
+        if likeness is not None:
+            likenesses[schedule_id] = likeness
+    return max(likenesses, key=lambda schedule_id: likenesses[schedule_id], default=None)
 
 
 def revive(tx: Transaction, schedule_id: str) -> str:

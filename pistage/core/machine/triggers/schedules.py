@@ -129,18 +129,18 @@ def put(
                 tx.db.execute(_ENABLE, (tx.index, 0, PAUSED_BY_HAND, 0, tx.at, former_id))
             tx.schedules.append(schedule_id)
             continue
-        schedule_id, was_enabled, reason, maker, was_known_by, said, *was = row
+        schedule_id, was_enabled, reason, maker, was_known_by, old_spec, *was = row
         is_enabled = 0 if reason == PAUSED_BY_HAND else is_enabled
         # Compared by value, since other versions of Pistage may write the same schedule differently.
-        is_same = codec.from_json_or_none(Schedule, said) == new.schedule and was == [*what]
+        is_same = codec.from_json_or_none(Schedule, old_spec) == new.schedule and was == [*what]
         is_taken_over = owners.is_takeover(tx, maker, command.owner) or was_known_by != known_by
-        if _times_of(said) != _times_of(spec):
+        if _times_of(old_spec) != _times_of(spec):
             backfill_rows.stop(tx, schedule_id, "the cron expression or the time zone of its schedule was changed")
             if backfill_rows.has_intervals(tx.db):
                 tx.db.execute("UPDATE schedule SET retimed_at = ? WHERE id = ?", (command.since, schedule_id))
         if not is_same or is_taken_over or was_enabled != is_enabled:
             # Occurrences that are already due still run, unless the schedule was paused or its times have changed.
-            goes_on = was_enabled and _times_of(said) == _times_of(spec)
+            goes_on = was_enabled and _times_of(old_spec) == _times_of(spec)
             since = 0 if goes_on else command.since
             state = (tx.index, is_enabled, reason if reason == PAUSED_BY_HAND else "", since, tx.at)
             tx.db.execute(_CHANGE, (command.owner, *state, spec, *what, command.source, known_by, schedule_id))
@@ -295,7 +295,8 @@ def _decide(tx: Transaction, known: _Known, one: c.Fire, drafts: Sequence[Draft]
             _refuse_if_too_many_wait(tx, known, draft)
             make_runs(tx, origin, [(one.run_id, draft.for_time(one.scheduled))])
         except PistageError as refusal:
-            outcome, reason = _SKIPPED, f"overlap: {refusal.message}"
+            outcome = _SKIPPED
+            reason = f"overlap: {refusal.message}"
         else:
             initiators.note_schedule(tx, one.run_id, known.name)
             outcome = _FAILED if is_refused else _RAN

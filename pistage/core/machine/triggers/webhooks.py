@@ -71,9 +71,9 @@ def put(tx: Transaction, command: c.PutWebhook) -> dict[str, object]:
     secret = _put_secret(tx, command, is_new=known is None)
     if known is not None:
         _note_who_knows(tx, command, known, is_renewed=secret is not None)
-        said = (command.owner, tx.index, tx.at, spec, command.action, secret, command.source)
+        settings = (command.owner, tx.index, tx.at, spec, command.action, secret, command.source)
         with secrets.securely_deleting(tx):
-            tx.db.execute(_CHANGE, (*said, known))
+            tx.db.execute(_CHANGE, (*settings, known))
         return {"is_new": False}
     _LIMIT.refuse_unless_room(tx, command.project, most=limits.WEBHOOKS_MAX)
     head = (command.id, command.project, command.name, command.owner, tx.index, tx.at, tx.at)

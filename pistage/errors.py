@@ -139,27 +139,36 @@ def closest_match(word: str, known: Iterable[str]) -> str | None:
     written = re.sub(_SEPARATORS, "", word[:_CHARS_MAX]).lower()
     digits = re.sub(_DIGITS, "", written)
     spellings = {other: re.sub(_SEPARATORS, "", other[:_CHARS_MAX]).lower() for other in known if other != word}
-    for typos in range(3 if written != written.upper() else 1):
+    has_case = written != written.upper()  # scripts without case may have words of one character
+    for typos in range(3 if has_case else 1):
         for other, spelling in spellings.items():
-            lengths = len(written), len(spelling)
-            is_long_enough = typos <= (max(lengths) > 2) + (min(lengths) > 7)
-            if is_long_enough and _is_within(written, spelling, typos) and digits == re.sub(_DIGITS, "", spelling):
+            is_close = typos <= _typos_max(written, spelling) and _is_within(written, spelling, typos)
+            if is_close and digits == re.sub(_DIGITS, "", spelling):
                 return other
     return None
+
+
+def _typos_max(one: str, other: str) -> int:
+    if min(len(one), len(other)) > 7:
+        return 2
+    return 1 if max(len(one), len(other)) > 2 else 0
 
 
 def _is_within(one: str, other: str, typos: int) -> bool:
     """Return whether two words differ by at most `typos` missing, extra, wrong or swapped letters."""
     if abs(len(one) - len(other)) > typos:
         return False
-    same = next((at for at, pair in enumerate(zip(one, other, strict=False)) if pair[0] != pair[1]), None)
-    if same is None:
-        return True  # the rest of the longer word is at most `typos` letters
+    same = 0
+    while same < min(len(one), len(other)) and one[same] == other[same]:
+        same += 1
     one = one[same:]
     other = other[same:]
-    return typos > 0 and (
-        _is_within(one[1:], other, typos - 1)
-        or _is_within(one, other[1:], typos - 1)
-        or _is_within(one[1:], other[1:], typos - 1)
-        or (one[:2] == other[1::-1] and _is_within(one[2:], other[2:], typos - 1))
-    )
+    if not one or not other:
+        return True  # the rest of the longer word is at most `typos` letters
+    if typos <= 0:
+        return False
+    rests = [(one[1:], other), (one, other[1:]), (one[1:], other[1:])]  # after an extra, missing or wrong letter
+    is_swapped = one[:2] == other[:2][::-1]
+    if is_swapped:
+        rests.append((one[2:], other[2:]))
+    return any(_is_within(rest, other_rest, typos - 1) for rest, other_rest in rests)

@@ -111,12 +111,14 @@ def checked_token(token: str, what: str = "the token") -> str:
     """Return `token` if it is valid in an HTTP header. Otherwise raise a `usage` error."""
     if "\n" in token:
         raise PistageError(Code.USAGE, f"{what} has more than one line", hint="remove all lines except the token")
-    if control := next((char for char in token if (char < " " and char != "\t") or char == "\x7f"), ""):
-        raise PistageError(
-            Code.USAGE,
-            f"{what} has {describe_character(control)} in it",
-            hint="write it again, without terminal color codes",
-        )
+    for char in token:
+        is_control = char < " " or char == "\x7f"
+        if is_control and char != "\t":
+            raise PistageError(
+                Code.USAGE,
+                f"{what} has {describe_character(char)} in it",
+                hint="write it again, without terminal color codes",
+            )
     return token
 
 

@@ -78,7 +78,9 @@ def secret_command(name: str, repositories: Sequence[str], environments: Sequenc
     """Return the command that sets the value of a secret for these repositories and environments."""
     words = ["pistage", "secret", "set", name]
     for option, names in (("--environment", environments), ("--repo", repositories)):
-        words += [word for one in names if one for word in (option, one)]
+        for one in names:
+            if one:
+                words += [option, one]
     return shlex.join([*words, *more])
 
 

@@ -161,8 +161,11 @@ class Model(Frozen, metaclass=_Validating, dict=True):
             return {key: dumped(one) for key, one in value.items()} if isinstance(value, dict) else value
 
         given = self.model_fields_set if exclude_unset else self.__struct_fields__
-        kept = {name: dumped(value) for name, value in asdict(self).items() if name in given and name not in exclude}
-        kept = {name: value for name, value in kept.items() if value is not None} if exclude_none else kept
+        kept = {}
+        for name, value in asdict(self).items():
+            is_excluded = name in exclude or (exclude_none and value is None)
+            if name in given and not is_excluded:
+                kept[name] = dumped(value)
         return json.loads(json.dumps(kept, default=_jsonable)) if mode == "json" else kept
 
     def model_dump_json(self) -> str:
@@ -238,10 +241,13 @@ def _read_model(kind: Any, given: object) -> Any:
         raise InvalidValueError("expected a mapping")
     known = kind.__struct_encode_fields__
     values = {}
-    if kind.__struct_config__.forbid_unknown_fields and (unknown := [key for key in given if key not in known]):
-        raise InvalidValueError("there is no such key", (str(unknown[0]),), known)
+    if kind.__struct_config__.forbid_unknown_fields:
+        for key in given:
+            if key not in known:
+                raise InvalidValueError("there is no such key", (str(key),), known)
     for name, keys, read, is_required in _readers_of(kind):
-        if (key := next((one for one in keys if one in given), None)) is not None:
+        key = next((one for one in keys if one in given), None)
+        if key is not None:
             values[name] = _read_at(key, read, given[key])
         elif is_required:
             raise InvalidValueError("this key is required", keys[:1])
@@ -280,30 +286,42 @@ def _from_text(hint: type, given: Any) -> Any:
     if isinstance(given, str | int) and str(given).isascii():
         with suppress(ValueError, OverflowError):
             return hint(re.sub(r"(?<=\d)\.0+\s*$", "", given) if isinstance(given, str) else given)
-    return int(given) if hint is int and isinstance(given, float) and given.is_integer() else given
+    is_whole_float = isinstance(given, float) and given.is_integer()
+    return int(given) if hint is int and is_whole_float else given
 
 
 def _expectation(hint: Any, message: str) -> str:
     """Reword a msgspec error in JSON and YAML terms. The result never quotes the value, which may be a secret."""
-    if choices := get_args(hint) if get_origin(hint) is Literal else hint if isinstance(hint, EnumType) else ():
+    if choices := _choices_of(hint):
         return f"expected one of {', '.join(map(str, choices))}"
     if found := re.fullmatch(r"Expected `([\w |]+)`, got `\w+`", message):
         return f"expected {' or '.join(_TYPE_WORDS.get(one, one) for one in found[1].split(' | '))}"
     return message[0].lower() + message[1:]
 
 
+def _choices_of(hint: Any) -> Collection[object]:
+    if get_origin(hint) is Literal:
+        return get_args(hint)
+    return list(hint) if isinstance(hint, EnumType) else ()
+
+
 def _constrained(limits: Meta, value: Any) -> Any:
     if value is None:
         return value
     for name, words in _BOUNDS.items():
-        if (bound := getattr(limits, name)) is not None and not getattr(operator, name)(value, bound):
+        bound = getattr(limits, name)
+        if bound is not None and not getattr(operator, name)(value, bound):
             raise InvalidValueError(f"expected {words} {bound:,}")
     unit = "character" if isinstance(value, str) else "item"
-    if (least := limits.min_length) is not None and len(value) < least:
-        raise InvalidValueError(f"expected at least {least:,} {unit}{'s' * (least != 1)}")
-    if (most := limits.max_length) is not None and len(value) > most:
+    least = limits.min_length
+    if least is not None and len(value) < least:
+        units = unit if least == 1 else f"{unit}s"
+        raise InvalidValueError(f"expected at least {least:,} {units}")
+    most = limits.max_length
+    if most is not None and len(value) > most:
         raise InvalidValueError(f"expected at most {most:,} {unit}s")
-    if isinstance(value, str) and (least or most or limits.pattern) and _SURROGATE.search(value):
+    has_text_limits = least or most or limits.pattern
+    if isinstance(value, str) and has_text_limits and _SURROGATE.search(value):
         raise InvalidValueError("expected text, not half of a surrogate pair")
     if limits.pattern is not None and not re.search(re.sub(r"\$$", r"\\Z", limits.pattern), value):
         raise InvalidValueError(f"expected a string that matches {limits.pattern}")
@@ -328,15 +346,16 @@ def _readers_of(kind: Any) -> list[tuple[str, tuple[str, ...], _Reader, bool]]:
 
 @cache
 def _fields_of(kind: Any) -> Mapping[str, ModelField]:
-    return {
-        one.name: ModelField(
+    found = {}
+    for one in fields(kind):
+        notes = _notes_of(one.type)
+        found[one.name] = ModelField(
             annotation=get_args(one.type)[0] if get_origin(one.type) is Annotated else one.type,
             alias=None if one.encode_name == one.name else one.encode_name,
-            description=next((note for note in _notes_of(one.type) if isinstance(note, str)), None),
-            notes=_notes_of(one.type),
+            description=next((note for note in notes if isinstance(note, str)), None),
+            notes=notes,
         )
-        for one in fields(kind)
-    }
+    return found
 
 
 def _notes_of(hint: Any) -> tuple[object, ...]:

@@ -51,7 +51,7 @@ def explain_approval(pool: ApproverPool, asked: OpenApproval) -> ApprovalExplana
     if not (pool.has_people or asked.demands):
         return ApprovalExplanation(who="The cluster token can approve.", why="The cluster has no users.")
     allowed = [one.name for one in pool.allowed(asked.terms, asked.demands)]
-    alone = [name for name in allowed if name in asked.cleared or not asked.takes_two]
+    alone = [name for name in allowed if name in asked.cleared] if asked.takes_two else allowed
     remedies = [*_links(asked)]
     if not alone and len({*allowed, *_counted_first(asked)}) < 2:
         remedies = [*_retry_by_another(pool, asked), *remedies, *_ways_to_more_approvers(pool, asked)]
@@ -112,12 +112,13 @@ def _links(asked: OpenApproval) -> Iterator[Remedy]:
 def _retry_by_another(pool: ApproverPool, asked: OpenApproval) -> list[Remedy]:
     """Return the retry that enough users could approve, if the only obstacle for one of them is having retried."""
     runners = [one for one in pool.users if one.is_person and one.has(Role.RUNNER)]
+    approvals = 2 if asked.takes_two else 1
     for run in asked.retried:
         eligible = list(pool.allowed(replace(asked.terms, starters=run.starters), asked.demands))
         for retrier in runners:
             allowed = [one for one in eligible if one is not retrier]
             freed = [one.name for one in allowed if one.is_named_in(asked.terms.starters)]
-            if freed and len(allowed) > asked.takes_two:
+            if freed and len(allowed) >= approvals:
                 fields = {"approver": freed[0], "retrier": retrier.name, "run": run.title, "run_id": run.id}
                 return [RemedyCode.RETRY_AS_OTHER_USER.of(**fields)]
     return []

@@ -24,7 +24,9 @@ class RunGraph:
     def __init__(self, created_at: int, tasks: Sequence[TaskEnd]) -> None:
         self._created_at = created_at
         self._ends = {task.name: math.inf if task.finished_at is None else task.finished_at for task in tasks}
-        needs = {task.name: [need for need in task.needs if need in self._ends] for task in tasks}
+        needs = {}
+        for task in tasks:
+            needs[task.name] = [need for need in task.needs if need in self._ends]
         for task in tasks:
             if task.matrix is not None:
                 needs[task.matrix].append(task.name)

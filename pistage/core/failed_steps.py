@@ -21,7 +21,8 @@ def first_failed_step_of(task: Task, attempt: _Row, steps: Mapping[str, _Row]) -
     decided = failed_step_of(task, attempt, steps)
     if decided is None or attempt["failure"] != FailureClass.TIMEOUT:
         return decided
-    failed = [step for step in _decisive(task.body) if step.id in steps and steps[step.id]["state"] == State.FAILED]
+    recorded = [step for step in _decisive(task.body) if step.id in steps]
+    failed = [step for step in recorded if steps[step.id]["state"] == State.FAILED]
     return min([decided, *failed], key=lambda step: steps[step.id]["finished_at"])
 
 
@@ -37,12 +38,13 @@ def failed_step_of(task: Task, attempt: _Row, steps: Mapping[str, _Row]) -> Step
         for key, row in steps.items()
         if (row["state"], row["failure"], row["exit_code"]) == ended
     }
-    if first := min(
-        (one for one in _decisive(task.body) if one.id in times), key=lambda one: times[one.id], default=None
-    ):
-        return first
-    stopped = (one for one in task.steps() if one.id in times and attempt["failure"] == FailureClass.TIMEOUT)
-    return max(stopped, key=lambda one: times[one.id], default=None)
+    decisive = [step for step in _decisive(task.body) if step.id in times]
+    if decisive:
+        return min(decisive, key=lambda step: times[step.id])
+    if attempt["failure"] != FailureClass.TIMEOUT:
+        return None
+    stopped = [step for step in task.steps() if step.id in times]
+    return max(stopped, key=lambda step: times[step.id], default=None)
 
 
 def _decisive(block: Block) -> Iterator[Step]:

@@ -31,6 +31,8 @@ def relevant_lines(log: Iterable[str]) -> list[str]:
     chosen = []
     previous = -1
     for at in (*errors, *range(start, len(lines))):
-        chosen += [lines[at]] if at == previous + 1 else [_GAP, lines[at]]
+        if at != previous + 1:
+            chosen.append(_GAP)
+        chosen.append(lines[at])
         previous = at
     return chosen

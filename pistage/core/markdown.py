@@ -87,7 +87,7 @@ def inert_markdown(text: str) -> str:
 def inert_code_span(code: str) -> str:
     """Return a line of printable text as a code span. Outside tables, it has no effect at a Git provider."""
     ticks = _backticks_around(code, 1)
-    space = " " * ("`" in code or code != code.strip())
+    space = " " if "`" in code or code != code.strip() else ""
     return f"{ticks}{space}{_inert_code(code)}{space}{ticks}"
 
 

@@ -100,7 +100,8 @@ def occasions_of(target: Notify | Receiver) -> tuple[str, ...]:
 
     The values are run results such as `failed`, then `approval`, then other events such as `fixed`.
     """
-    return (*target.on, *[ON_APPROVAL] * target.on_approval, *target.on_events)
+    approval = (ON_APPROVAL,) if target.on_approval else ()
+    return (*target.on, *approval, *target.on_events)
 
 
 def without_events(notifies: tuple[Notify, ...]) -> tuple[Notify, ...]:
@@ -109,7 +110,12 @@ def without_events(notifies: tuple[Notify, ...]) -> tuple[Notify, ...]:
     This removes the subscriptions to events such as `fixed` and `missed`. An entry that subscribes to nothing else is
     dropped.
     """
-    return tuple(replace(one, on_events=()) for one in notifies if one.on or one.on_approval or not one.on_events)
+    kept = []
+    for notify in notifies:
+        has_only_events = notify.on_events and not (notify.on or notify.on_approval)
+        if not has_only_events:
+            kept.append(replace(notify, on_events=()))
+    return tuple(kept)
 
 
 class MissedTimes(Frozen):

@@ -85,12 +85,18 @@ def kept_when_rolling_back(
     """
     begun = [start, *(task.name for task in tasks if task.leg_of == start)]
     again = _run_again([replace(task, lacks_files_of=()) for task in tasks], begun)
-    if makers := sorted({maker for task in tasks if task.name in again for maker in task.lacks_files_of} - again):
+    repeated = [task for task in tasks if task.name in again]
+    makers = sorted({maker for task in repeated for maker in task.lacks_files_of} - again)
+    if makers:
         message = f"the artifacts of {makers[0]!r} in {title} were removed, so that run cannot be deployed again"
         raise PistageError(Code.CONFLICT, message, hint="name another run with --to, or revert the commit and push")
     before = _with_upstream(tasks, {start}) if keeps_failures else set()
-    kept = (task for task in tasks if task.state is State.SUCCEEDED or (task.state in _FAILED and task.name in before))
-    return tuple(task.name for task in kept if task.name not in again)
+    kept = []
+    for task in tasks:
+        is_kept_failure = task.state in _FAILED and task.name in before
+        if (task.state is State.SUCCEEDED or is_kept_failure) and task.name not in again:
+            kept.append(task.name)
+    return tuple(kept)
 
 
 def kept_when_repeating_rollback(
@@ -111,7 +117,9 @@ def kept_when_repeating_rollback(
 
 def also_repeated(tasks: Sequence[RetryCandidate], kept: Sequence[str], start: str | None) -> list[str]:
     """Return the succeeded tasks and jobs that a partial retry repeats though they follow no failure and no `start`."""
-    begun = [task.name for task in tasks if task.state in _FAILED] + (_with_parts(tasks, start) if start else [])
+    begun = [task.name for task in tasks if task.state in _FAILED]
+    if start:
+        begun += _with_parts(tasks, start)
     asked = _run_again([replace(task, gang=None, lacks_files_of=()) for task in tasks], begun)
     others = {*asked, *kept, *(task.leg_of for task in tasks), *(task.called_by for task in tasks)}
     return [task.name for task in tasks if task.state is State.SUCCEEDED and task.name not in others]

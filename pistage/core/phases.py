@@ -81,18 +81,21 @@ def partition(whole: PhaseInterval, intervals: Iterable[PhaseInterval]) -> list[
     does not hide the others.
     """
     pending = sorted((whole, *intervals), key=lambda one: -one.start)
-    bounds = {at for one in pending for at in (one.start, one.end) if whole.start <= at <= whole.end}
-    active: list[tuple[int, int, int, str, Phase]] = []
+    times = {at for one in pending for at in (one.start, one.end)}
+    bounds = {at for at in times if whole.start <= at <= whole.end}
+    active: list[tuple[int, int, int, str, Phase]] = []  # a heap of (rank, -start, end, step, phase)
     parts: list[PhaseInterval] = []
     for start, end in pairwise(sorted(bounds)):
         while pending and pending[-1].start <= start:
             one = pending.pop()
             heappush(active, (_RANKS[one.phase], -one.start, one.end, one.step, one.phase))
-        while active[0][2] <= start:
+        while active[0][2] <= start:  # the winner has ended
             heappop(active)
         *_, step, phase = active[0]
-        is_continued = parts and (parts[-1].phase, parts[-1].step) == (phase, step)
-        parts.append(PhaseInterval(phase, parts.pop().start if is_continued else start, end, step))
+        if parts and (parts[-1].phase, parts[-1].step) == (phase, step):
+            parts[-1] = PhaseInterval(phase, parts[-1].start, end, step)
+        else:
+            parts.append(PhaseInterval(phase, start, end, step))
     return parts
 
 

@@ -16,15 +16,15 @@ SENTENCES: Final[Wordings] = {
     ReasonCode.TASK_ENDED: lambda r: f"task {r.task!r}: {r.cause}",
     ReasonCode.ALLOWED_FAILURES: lambda r: f"allowed failures ({r.count}): {', '.join(r.tasks)}",
     ReasonCode.NOTHING_RAN: lambda r: (
-        f"no step ran and nothing was reused: {'; '.join(r.causes)}" + f"; and {r.more} more" * bool(r.more)
+        f"no step ran and nothing was reused: {'; '.join(r.causes)}" + (f"; and {r.more} more" if r.more else "")
     )[: limits.REASON_CHARS_MAX],
     ReasonCode.MATRIX_FAILED: lambda r: (
         f"{len(r.jobs) + r.more} of {r.total} matrix jobs failed: {', '.join(r.jobs)}"
-        + f" and {r.more} more" * bool(r.more)
+        + (f" and {r.more} more" if r.more else "")
     ),
     ReasonCode.ITEMS_FAILED: lambda r: (
         f"{len(r.names) + r.more} of {r.total} items failed: {', '.join(r.names)}"
-        + f" and {r.more} more" * bool(r.more)
+        + (f" and {r.more} more" if r.more else "")
     ),
     ReasonCode.CALL_ENDED: lambda r: f"is part of the call {r.task!r}, which ended {r.state}",
     ReasonCode.QUEUE_TIMEOUT: lambda r: (
@@ -73,7 +73,7 @@ SENTENCES: Final[Wordings] = {
     ),
     ReasonCode.ENVIRONMENT_PAUSED: lambda r: (
         f"{pause_sentence(r.environment, r.pauses)}; "
-        + "check that nothing is still deploying, then " * ("lost" in r.pauses)
+        + ("check that nothing is still deploying, then " if "lost" in r.pauses else "")
         + f"let it through with `pistage environment resume {shlex.quote(r.environment)} --only {r.run_id}`"
     ),
     ReasonCode.ENVIRONMENT_MISSPELT: lambda r: (

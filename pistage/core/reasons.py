@@ -150,6 +150,7 @@ def problem_in(text: str) -> dict[str, Any] | None:
 
 
 def _decoded(fields: dict[str, Any]) -> Reason:
-    if any(isinstance(item, list) for value in fields.values() if isinstance(value, list) for item in value):
-        raise ValueError("nested lists could exhaust the stack")
+    for value in fields.values():
+        if isinstance(value, list) and any(isinstance(item, list) for item in value):
+            raise ValueError("nested lists could exhaust the stack")
     return Reason(ReasonCode(fields.pop("code")), fields)

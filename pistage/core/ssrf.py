@@ -114,12 +114,16 @@ class AddressRules(Frozen, kw_only=False):
 
         A host name that resolves to any forbidden address is not trusted, even if it also has allowed addresses.
         """
-        return next((problem for one in addresses if (problem := self.problem_of(one)) is not None), None)
+        for address in addresses:
+            problem = self.problem_of(address)
+            if problem is not None:
+                return problem
+        return None
 
     def _is_allowed(self, address: Address, inside: AddressRange | None = None) -> bool:
-        return any(
-            address in allowed and (inside is None or allowed.prefixlen >= inside.prefixlen) for allowed in self.allowed
-        )
+        """Return whether an allowed range has the address. That range must be at least as specific as `inside`."""
+        prefix_min = 0 if inside is None else inside.prefixlen
+        return any(address in allowed and allowed.prefixlen >= prefix_min for allowed in self.allowed)
 
 
 def literal_in(host: str) -> Address | None:

@@ -68,7 +68,8 @@ def usage_hint(own: StepLoad, reserved: Resources, most: StepLoad | None) -> str
             hints.append(f"it came close to its limit of {size_text(memory)}: raise resources.memory")
         elif is_spare and most is not None and own.memory_bytes == most.memory_bytes:
             hints.append(f"it used little of the {size_text(memory)} that it reserves: lower resources.memory")
-    if (cpus := (reserved.cpus_milli or 0) / 1000) and own.cpus:
+    cpus = (reserved.cpus_milli or 0) / 1000
+    if cpus and own.cpus:
         is_spare = own.cpus < _LITTLE * cpus and cpus - own.cpus >= _SPARE_CPUS_MIN
         if own.cpus >= _NEARLY_ALL * cpus:
             hints.append(f"it used all of its {cpus:g} CPU: raising resources.cpus may make it faster")

@@ -18,7 +18,9 @@ def begin(node: NodeState) -> None:
     Only an entry from the current term can be committed by counting replicas (§5.4.2, §8).
     """
     leadership = Leadership(node.log.last_index + 1, node.now)
-    node.role, node.leader, node.leadership = RoleName.LEADER, node.id, leadership
+    node.role = RoleName.LEADER
+    node.leader = node.id
+    node.leadership = leadership
     tail = node.log.entries(node.commit + 1, node.log.last_index)
     leadership.uncommitted_bytes = m.weight_of(entry.payload for entry in tail)
     replication.follow(node, leadership)

@@ -164,8 +164,10 @@ class NodeState:
         if term > self.term:
             self.term = term
             self.vote = None
-        leadership, self.leadership = self.leadership, None
-        leader_before, self.leader = self.leader, leader
+        leadership = self.leadership
+        leader_before = self.leader
+        self.leadership = None
+        self.leader = leader
         self.role = RoleName.FOLLOWER
         if leadership is not None:
             reject_pending_reads(self, leadership.reads)

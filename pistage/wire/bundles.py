@@ -232,7 +232,9 @@ def _entries_in(packed: bytes) -> list[BundleEntry]:
         raise _damaged() from None
     for row in rows:
         is_link = row.kind is FileKind.LINK
-        if (row.size and row.kind is not FileKind.FILE) or bool(row.target) is not is_link or 0 in row.target:
+        has_valid_size = row.kind is FileKind.FILE or not row.size
+        has_valid_target = bool(row.target) == is_link and 0 not in row.target  # no NUL byte
+        if not (has_valid_size and has_valid_target):
             raise _damaged()
     return [
         BundleEntry(

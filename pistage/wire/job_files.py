@@ -17,7 +17,8 @@ ReadBlock = Callable[[str], Awaitable[bytes]]
 async def find_conflict(received: Sequence[StoredFiles], read_index: ReadIndex, read_block: ReadBlock) -> str | None:
     """Return an error message if jobs of one matrix have different contents at a path, and no counterpart decides."""
     for source in dict.fromkeys(one.source for one in received if one.job):
-        if found := await _compare([one for one in received if one.source == source], read_index, read_block):
+        jobs = [one for one in received if one.source == source]
+        if found := await _compare(jobs, read_index, read_block):
             return found
     return None
 
@@ -34,13 +35,15 @@ async def _compare(jobs: Sequence[StoredFiles], read_index: ReadIndex, read_bloc
                 continue
             if (entry.kind, entry.size, entry.target) != (known.kind, known.size, known.target):
                 return _conflict(path, other, job)
-            for one in (other, job) if entry.size else ():
-                undecided.setdefault(one, set()).add(path)
+            if entry.size:
+                undecided.setdefault(other, set()).add(path)
+                undecided.setdefault(job, set()).add(path)
     seen: dict[str, tuple[StoredFiles, bytes]] = {}
     for job, paths in undecided.items():
         for path, digest in (await _fetch_digests(job.bundle, paths, read_index, read_block)).items():
-            if seen.setdefault(path, (job, digest))[1] != digest:
-                return _conflict(path, seen[path][0], job)
+            other, known_digest = seen.setdefault(path, (job, digest))
+            if known_digest != digest:
+                return _conflict(path, other, job)
     return None
 
 
@@ -51,7 +54,8 @@ async def _fetch_digests(
     root, entries = await read_index(bundle)
     digests = {}
     blocks = list(reversed(root.contents))
-    offset, content = 0, None  # within the current block, which is the last of `blocks`
+    offset = 0  # within the current block, which is the last of `blocks`
+    content = None  # of the current block, once it is downloaded
     for entry in entries:
         path = posixpath.join(root.top, entry.path)
         left = entry.size

@@ -82,12 +82,18 @@ def unpack_shell_frame(message: bytes, kinds: type[ShellOrder | ShellAnswer]) ->
     letter = message[:1].decode("latin-1")
     data = message[1:]
     kind = next((one for one in kinds if one == letter), None)
-    numbers = {ShellOrder.RESIZE: 2, ShellAnswer.TAKEN: 1, ShellAnswer.EXIT: 1}.get(kind, 0) if kind else 0
-    words = data.split(b" ") if numbers else []
-    are_numbers = len(words) == numbers and all(word.isdigit() and len(word) < 10 for word in words)
-    if kind is None or len(data) > DATA_BYTES_MAX or not are_numbers:
+    if kind is None or len(data) > DATA_BYTES_MAX or not _has_valid_numbers(kind, data):
         raise PistageError(Code.INVALID, f"invalid shell frame: {message[:40]!r}")
     return ShellFrame(kind, data)
+
+
+def _has_valid_numbers(kind: ShellOrder | ShellAnswer, data: bytes) -> bool:
+    """Return whether a message has the numbers that its type requires. Other types may carry any bytes."""
+    count = {ShellOrder.RESIZE: 2, ShellAnswer.TAKEN: 1, ShellAnswer.EXIT: 1}.get(kind)
+    if count is None:
+        return True
+    words = data.split(b" ")
+    return len(words) == count and all(word.isdigit() and len(word) < 10 for word in words)
 
 
 def error_frame(error: PistageError) -> ShellFrame:

@@ -259,9 +259,8 @@ def forget_schedule(tx: Transaction, schedule_id: str) -> None:
 
 
 def _run(tx: Transaction, run_id: str) -> _Subject:
-    project, pipeline, owner, repository_id, state, short_name, notify_json = tx.db.execute(
-        _ENDED, (run_id,)
-    ).fetchone()
+    row = tx.db.execute(_ENDED, (run_id,)).fetchone()
+    project, pipeline, owner, repository_id, state, short_name, notify_json = row
     notifies: tuple[Notify, ...] = ()
     if notify_json:
         notifies = codec.from_json_or_none(tuple[Notify, ...], notify_json) or ()

@@ -65,8 +65,10 @@ def _encoding(start: bytes) -> str:
     is needed because .NET declares UTF-16 in files that are really UTF-8.
     """
     with suppress(LookupError, UnicodeError):
-        if (declared := _DECLARED.match(start)) and b"<?xml".decode(name := declared[1].decode(), "replace") == "<?xml":
-            return name
+        if declared := _DECLARED.match(start):
+            name = declared[1].decode()
+            if b"<?xml".decode(name, "replace") == "<?xml":
+                return name
     try:
         return encoding_of(start)[1]
     except NoTextError:

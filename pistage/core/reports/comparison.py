@@ -24,9 +24,11 @@ def is_conclusive(same: Mapping[str, _Summary], succeeded: Container[str]) -> bo
 
     `succeeded` has the tasks that succeeded in their run. Any other task may have stopped early, as `pytest -x` does.
     """
-    return bool(same) and all(
-        task in succeeded
-        and not (one["tests"]["failed"] or one["tests"].get("is_incomplete"))
-        and one.get("split", {}).get("jobs", 1) == len(same)
-        for task, one in same.items()
-    )
+    for task, summary in same.items():
+        if task not in succeeded:
+            return False
+        if summary["tests"]["failed"] or summary["tests"].get("is_incomplete"):
+            return False
+        if summary.get("split", {}).get("jobs", 1) != len(same):  # a job has no summary
+            return False
+    return bool(same)

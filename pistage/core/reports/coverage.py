@@ -53,9 +53,9 @@ class CoverageReport:
     @property
     def covered(self) -> int:
         """Return the number of lines that the tests executed."""
-        return sum(marks.count(_COVERED) for marks in self._marks.values()) + sum(
-            count for count in self._blocks.values() if count > 0
-        )
+        of_marks = sum(marks.count(_COVERED) for marks in self._marks.values())
+        of_blocks = sum(count for count in self._blocks.values() if count > 0)
+        return of_marks + of_blocks
 
     def reader(self, path: str = "", written_ns: int = 0) -> CoverageReader:
         """Return a parser that adds the report at `path`. Reports with different paths need `merge_files`."""
@@ -201,7 +201,8 @@ class _Xml:
         number = about.get("number") or about.get("nr") or about.get("num", "")
         # Clover also lists the first line of each method, and for Java it has true and false counts for a condition
         # instead of one count.
-        if self._file is not None and number.isdecimal() and len(number) < 9 and about.get("type") != "method":
+        is_line_number = number.isdecimal() and len(number) < 9
+        if self._file is not None and is_line_number and about.get("type") != "method":
             hits = next((about[key] for key in ("hits", "ci", "count") if key in about), None)
             counts = [about.get("truecount", ""), about.get("falsecount", "")] if hits is None else [hits]
             is_covered = any(count.strip("0") not in {"", "-1"} for count in counts)
@@ -253,5 +254,5 @@ class _GoProfile(_Lines):
         if found := _GO.fullmatch(line):
             self.report.mark_block(found[1], int(found[2]), is_covered=int(found[3]) > 0)
         elif line and not line.startswith(b"mode:"):
-            said = truncate_end(line.decode("utf-8", "replace"), 60)
-            raise ReportError(f"has a line that does not belong in a Go coverage profile: '{said}'")
+            excerpt = truncate_end(line.decode("utf-8", "replace"), 60)
+            raise ReportError(f"has a line that does not belong in a Go coverage profile: '{excerpt}'")

@@ -13,9 +13,13 @@ _NAME_CHARS_MAX: Final = 60
 
 def failures_text(test_count: int, tests: Sequence[str], task_count: int, tasks: Sequence[str]) -> str:
     """Return text such as "1 test (a); 2 tasks (b, c)", or "". A single task is left to the run's reason."""
-    parts = ((test_count, "test", tests), (task_count if task_count > 1 else 0, "task", tasks))
-    return "; ".join(
-        counted_names(count, noun, [short_line(name, _NAME_CHARS_MAX) for name in names[:NAMES_MAX]])
-        for count, noun, names in parts
-        if count
-    )
+    parts = []
+    if test_count:
+        parts.append(counted_names(test_count, "test", _shortened_names(tests)))
+    if task_count > 1:
+        parts.append(counted_names(task_count, "task", _shortened_names(tasks)))
+    return "; ".join(parts)
+
+
+def _shortened_names(names: Sequence[str]) -> list[str]:
+    return [short_line(name, _NAME_CHARS_MAX) for name in names[:NAMES_MAX]]

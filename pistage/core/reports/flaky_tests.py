@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+_OUTCOMES = ("passed", "failed", "skipped")
+
 
 def passed_on_repeat(earlier: Sequence[Mapping[str, Any]], later: Mapping[str, Any]) -> list[str]:
     """Return the names of flaky tests: those that failed in an earlier attempt of a task and passed later.
@@ -15,16 +17,23 @@ def passed_on_repeat(earlier: Sequence[Mapping[str, Any]], later: Mapping[str, A
     Summaries name only failed tests, so a pass must be inferred. A test that is missing from `later` counts as passed
     only if the same number of tests ran, no more tests were skipped, and all reports were read.
     """
-    before = next((one for one in reversed(earlier) if any(one.get("tests", {}).get(key) for key in _ENDS)), None)
+    before = next(filter(_has_tests, reversed(earlier)), None)
     if before is None or not later.get("tests") or later["tests"].get("is_incomplete"):
         return []
     was = before["tests"]
     now = later["tests"]
-    is_same = sum(was[key] for key in _ENDS) == sum(now[key] for key in _ENDS) and now["skipped"] <= was["skipped"]
+    ran_same_tests = _total(was) == _total(now) and now["skipped"] <= was["skipped"]
     failing = [one["name"] for one in later["failures"]]
-    if not is_same or len(failing) < now["failed"]:
+    if not ran_same_tests or len(failing) < now["failed"]:
         return []
-    return [name for name in dict.fromkeys(one["name"] for one in before["failures"]) if name not in failing]
+    failed_before = dict.fromkeys(one["name"] for one in before["failures"])
+    return [name for name in failed_before if name not in failing]
 
 
-_ENDS = ("passed", "failed", "skipped")
+def _has_tests(summary: Mapping[str, Any]) -> bool:
+    counts = summary.get("tests", {})
+    return any(counts.get(outcome) for outcome in _OUTCOMES)
+
+
+def _total(counts: Mapping[str, int]) -> int:
+    return sum(counts[outcome] for outcome in _OUTCOMES)

@@ -108,7 +108,8 @@ class JUnitResults(Mutable, kw_only=False):
                 fixed.add((first, test))
             else:
                 repeated.add((again, test))
-        self.passed, self.failed = self.passed + len(fixed), self.failed - len(fixed) - len(repeated)
+        self.passed += len(fixed)
+        self.failed -= len(fixed) + len(repeated)
         self.flaky = [*self.flaky, *(one.name for one in self.failures if one.origin in fixed)][:FAILURES_MAX]
         self.failures = [one for one in self.failures if one.origin not in fixed and one.origin not in repeated]
 
@@ -317,9 +318,8 @@ def _tests_of(suite: _Suite, *, is_of_jest: bool) -> Iterator[ReportedTest]:
     elements = len(suite.tests) - (suite.number("ignored") or 0)  # TestNG excludes ignored tests from its count
     if is_of_jest:  # Jest writes `test.todo` as passed in zero time, and excludes it from the count
         has_tries = False
-        idle = [one for one in suite.tests if one.time == "0" and not (one.has_failed or one.is_skipped)]
-        for test in idle[: 0 if counted is None else max(0, elements - counted)]:
-            test.is_skipped = True
+        if counted is not None and counted < elements:
+            _skip_todos(suite.tests, elements - counted)
     elif suite.about.get("name") == "pytest":  # pytest also counts subtests, which have no elements
         has_tries = counted != elements
     else:  # Maven counts only the tests of its last rerun, so its count can be below the number of distinct names
@@ -328,14 +328,30 @@ def _tests_of(suite: _Suite, *, is_of_jest: bool) -> Iterator[ReportedTest]:
     by_name: defaultdict[int, list[ReportedTest]] = defaultdict(list)
     for test in suite.tests:
         same = by_name[test.identity]
-        if same and test.is_error and same[-1].has_failed and not same[-1].is_error and not same[-1].is_torn_down:
+        if same and _is_teardown_error(test, same[-1]):
             same[-1].is_torn_down = True
             continue
-        if same and has_tries and not (same[-1].has_failed and counts_failures):
+        is_retry = has_tries and bool(same)
+        if is_retry and not (counts_failures and same[-1].has_failed):  # a counted failure was final
             same.pop()
             test.is_repeated = True
         same.append(test)
     return (test for same in by_name.values() for test in same)
+
+
+def _skip_todos(tests: Sequence[ReportedTest], count: int) -> None:
+    """Mark as skipped the first `count` tests that passed in zero time."""
+    passed = [test for test in tests if not (test.has_failed or test.is_skipped)]
+    instant = [test for test in passed if test.time == "0"]
+    for test in instant[:count]:
+        test.is_skipped = True
+
+
+def _is_teardown_error(test: ReportedTest, previous: ReportedTest) -> bool:
+    """Return whether an element only reports an error in the teardown of the failed test `previous`."""
+    if previous.is_error or previous.is_torn_down:
+        return False
+    return test.is_error and previous.has_failed
 
 
 def _tests_of_go(suite: _Suite) -> Iterator[ReportedTest]:
@@ -353,7 +369,7 @@ def _test_of(about: Mapping[str, str], suite: _Suite) -> ReportedTest:
     line = _Suite(about).number("line") if "line" in about else None
     if line is not None and suite.about.get("name") == "pytest":  # pytest counts lines from 0
         line += 1
-    said = {about.get(key, "").lower() for key in ("status", "result")}
+    statuses = {about.get(key, "").lower() for key in ("status", "result")}
     return ReportedTest(
         name=_title(about),
         identity=hash((about.get("classname"), about.get("name"), about.get("file"))),
@@ -361,8 +377,8 @@ def _test_of(about: Mapping[str, str], suite: _Suite) -> ReportedTest:
         group=about.get("classname", ""),
         file=about.get("file", ""),
         line=line,
-        is_said_to_fail=not said.isdisjoint(_SAID_FAILED),
-        is_skipped=not said.isdisjoint(_SAID_SKIPPED),
+        is_said_to_fail=not statuses.isdisjoint(_SAID_FAILED),
+        is_skipped=not statuses.isdisjoint(_SAID_SKIPPED),
     )
 
 

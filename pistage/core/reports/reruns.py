@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterator, MutableSequence, Sequence
+from collections.abc import Iterator, Mapping, MutableSequence, Sequence
+from typing import NamedTuple
 
 from pistage.value import Mutable, field
 
@@ -29,18 +30,38 @@ def reruns_in(reports: Sequence[ReportOutcomes]) -> Iterator[tuple[int, int, int
     So do the reports of one Java class and its nested classes, among which Surefire divides the tries.
     """
     by_size = sorted(range(len(reports)), key=lambda at: (reports[at].count, reports[at].written_ns, -at))
+    # For each failed test of a directory, the largest report in which it failed.
     failed_in = {(reports[at].directory, test): at for at in by_size for test in reports[at].failed}
-    for at, report in enumerate(reports if failed_in else ()):
-        repeats = [
-            (test, first, at, has_passed)
-            for has_passed, tests in ((True, report.passed), (False, report.failed))
-            for test in tests
-            if (first := failed_in.get((report.directory, test), at)) != at
-        ]
-        if len({test for test, *_ in repeats}) < len(repeats):  # names are not unique, so they identify no test
+    if not failed_in:
+        return
+    for at, report in enumerate(reports):
+        repeats = list(_repeats_in(report, at, failed_in))
+        if len({one.test for one in repeats}) < len(repeats):  # names are not unique, so they identify no test
             continue
+        has_only_repeats = len(repeats) == report.count
         for repeat in repeats:
-            other = reports[repeat[1]]
-            is_nested = report.suite != other.suite and report.suite.split("$")[0] == other.suite.split("$")[0]
-            if is_nested or (len(repeats) == report.count < other.count and report.written_ns >= other.written_ns):
+            other = reports[repeat.first]
+            is_smaller_and_later = report.count < other.count and report.written_ns >= other.written_ns
+            if _are_of_one_class(report, other) or (has_only_repeats and is_smaller_and_later):
                 yield repeat
+
+
+class _Repeat(NamedTuple):
+    test: int
+    first: int  # the index of the report in which the test failed
+    again: int
+    has_passed: bool
+
+
+def _repeats_in(report: ReportOutcomes, at: int, failed_in: Mapping[tuple[str, int], int]) -> Iterator[_Repeat]:
+    """Yield the tests of the report with the index `at` that have failed in another report of its directory."""
+    for has_passed, tests in ((True, report.passed), (False, report.failed)):
+        for test in tests:
+            first = failed_in.get((report.directory, test), at)
+            if first != at:
+                yield _Repeat(test, first, at, has_passed)
+
+
+def _are_of_one_class(one: ReportOutcomes, other: ReportOutcomes) -> bool:
+    """Return whether two reports are of different parts of one Java class, such as `Outer` and `Outer$Inner`."""
+    return one.suite != other.suite and one.suite.split("$")[0] == other.suite.split("$")[0]

@@ -49,16 +49,10 @@ class SourcePaths:
         """
         if named.path.startswith("/"):
             return self.relative(named.path)
-        directories = named.report.split("/")[:-1]
-        ancestors = ["/".join(directories[:end]) for end in range(len(directories), 0, -1)]
         workdirs = sorted(self._workdirs - {"."})
-        common = workdirs if len(self._workdirs) == 1 else []
-        nearest = [
-            *(one for one in ancestors for workdir in common if one.startswith(f"{workdir}/")),
-            *common,
-            *ancestors,
-        ]
-        matches = self._by_ending.get(path := posixpath.normpath(named.path), [])
+        nearest = self._bases_near(named.report, workdirs)
+        path = posixpath.normpath(named.path)
+        matches = self._by_ending.get(path, [])
         if named.package is not None:
             return _in_package(matches, named.package, nearest)
         for bases in (named.bases, *([one] for one in nearest), workdirs, ["."]):
@@ -68,6 +62,16 @@ class SourcePaths:
             return _in_package(matches, None, nearest)
         stated = self.relative(*named.bases[:1], path)
         return path if leaves(stated) else stated
+
+    def _bases_near(self, report: str, workdirs: Sequence[str]) -> list[str]:
+        """Return the directories that the paths in a report may be relative to, the most likely first."""
+        directories = report.split("/")[:-1]
+        ancestors = ["/".join(directories[:end]) for end in range(len(directories), 0, -1)]
+        if len(self._workdirs) != 1 or not workdirs:
+            return ancestors
+        [common] = workdirs
+        inside = [one for one in ancestors if one.startswith(f"{common}/")]
+        return [*inside, common, *ancestors]
 
 
 def _in_package(matches: Sequence[str], package: str | None, bases: Sequence[str]) -> str | None:

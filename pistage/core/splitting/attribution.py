@@ -28,8 +28,9 @@ class FileIndex:
         self._root = next((at for at, unit in enumerate(units) if unit == "." or unit in workdirs), None)
         for at, unit in enumerate(units):
             stem = _words(unit if is_by_directory else posixpath.splitext(unit)[0])
-            for workdir in (one for one in workdirs if is_by_directory and unit.startswith(f"{one}/")):
-                self._whole.setdefault(_words(unit.removeprefix(workdir)), set()).add(at)  # a Go module's package
+            for workdir in workdirs:
+                if is_by_directory and unit.startswith(f"{workdir}/"):  # a Go module's package
+                    self._whole.setdefault(_words(unit.removeprefix(workdir)), set()).add(at)
             for words in {stem, _words(unit)}:
                 self._whole.setdefault(words, set()).add(at)
                 for start in range(1, len(stem)):
@@ -46,11 +47,18 @@ class FileIndex:
     def _search(self, words: _Words) -> int | None:
         """Take the longest run of words that names a unit. Class names may follow it, and a module path precede it."""
         for length in range(len(words), 0, -1):
-            found = self._whole.get(words[:length]) or self._endings.get(words[:length])
-            later = (self._whole.get(words[start : start + length]) for start in range(len(words) - length, 0, -1))
-            if found := found or next(filter(None, later), None):
+            if found := self._units_named(words, length):
                 return min(found) if len(found) == 1 else None
         return self._root if words else None
+
+    def _units_named(self, words: _Words, length: int) -> set[int]:
+        """Return the units that a run of `length` words names: the run at the start, or else the last one."""
+        if found := self._whole.get(words[:length]) or self._endings.get(words[:length]):
+            return found
+        for start in range(len(words) - length, 0, -1):
+            if found := self._whole.get(words[start : start + length]):
+                return found
+        return set()
 
 
 def _words(name: str) -> _Words:

@@ -41,9 +41,10 @@ def units_of(split: Split, files: Sequence[str]) -> list[str]:
     if len(units) > limits.SPLIT_FILES_MAX:
         message = f"split.files matches {len(units):,} files; the limit is {limits.SPLIT_FILES_MAX:,}"
         raise PistageError(Code.TOO_LARGE, f"{message}: use several tasks, or 'by: directory'")
-    if (odd := next(filter(_NOT_IN_A_LINE.search, units), None)) is not None:
-        message = f"{shortened(odd)!a} matches split.files, but has a line break or is not UTF-8"
-        raise PistageError(Code.INVALID, f"{message}: rename it, or exclude it with '!'")
+    for unit in units:
+        if _NOT_IN_A_LINE.search(unit):
+            message = f"{shortened(unit)!a} matches split.files, but has a line break or is not UTF-8"
+            raise PistageError(Code.INVALID, f"{message}: rename it, or exclude it with '!'")
     return units
 
 
@@ -59,17 +60,23 @@ def divide(units: Sequence[str], times_ms: Mapping[str, int], jobs: int) -> list
     median of the known ones. Only jobs beyond the number of units stay empty.
     """
     known = [times_ms.get(timing_key(one)) for one in units]
-    usual = median_low([one for one in known if one is not None] or [0])
+    measured = [one for one in known if one is not None]
+    usual = median_low(measured) if measured else 0
     weights = [1 + (usual if one is None else one) for one in known]
     loads = [(0, number) for number in range(1, jobs + 1)]
     numbers = [0] * len(units)
     for at in sorted(range(len(units)), key=lambda at: -weights[at]):
-        load, numbers[at] = loads[0]
-        heapq.heapreplace(loads, (load + weights[at], numbers[at]))
+        load, number = loads[0]
+        numbers[at] = number
+        heapq.heapreplace(loads, (load + weights[at], number))
     return numbers
 
 
 def lines_of(split: Split, units: Iterable[str]) -> str:
     """Return the content of $PISTAGE_SPLIT. `./` keeps a name from being read as an option or a Go import path."""
-    prefixed = (f"./{one}" if (split.is_by_directory and one != ".") or one[0] in "-@" else one for one in units)
-    return "".join(f"{one}\n" for one in prefixed)
+    lines = []
+    for unit in units:
+        is_subdirectory = split.is_by_directory and unit != "."
+        prefix = "./" if is_subdirectory or unit[0] in "-@" else ""
+        lines.append(f"{prefix}{unit}\n")
+    return "".join(lines)

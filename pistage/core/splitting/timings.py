@@ -45,8 +45,10 @@ class ShareTimings:
             names = (test.file, suite.get("file", ""), test.group or test.name, suite.get("name", ""))
             owner = next((at for at in map(self._index.find, names) if at is not None), None)
             times_s[owner] = times_s.get(owner, 0.0) + seconds_in(test.time)
-        if self._is_by_directory and not tests and (owner := self._index.find(suite.get("name", ""))) is not None:
-            times_s[owner] = 0.0  # build tags may exclude all tests of a package
+        if self._is_by_directory and not tests:  # build tags may exclude all tests of a package
+            owner = self._index.find(suite.get("name", ""))
+            if owner is not None:
+                times_s[owner] = 0.0
         if len(times_s) == 1:  # a suite's own time includes its setup, and counts parallel tests and subtests once
             times_s = {owner: seconds_in(suite.get("time", "")) or time_s for owner, time_s in times_s.items()}
         for owner, time_s in times_s.items():

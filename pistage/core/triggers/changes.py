@@ -24,13 +24,13 @@ def changes_none_of(patterns: Sequence[str], payload: bytes) -> bool:
     """
     try:
         pruned = prune(payload, [("commits",), *((count,) for count in _COUNTS)])
-        said: Any = json.loads(pruned) if len(pruned) <= limits.WEBHOOK_COMMITS_BYTES_MAX else None
+        payload: Any = json.loads(pruned) if len(pruned) <= limits.WEBHOOK_COMMITS_BYTES_MAX else None
     except (ValueError, RecursionError):
         return False
-    commits = said.get("commits") if isinstance(said, dict) else None
+    commits = payload.get("commits") if isinstance(payload, dict) else None
     if not isinstance(commits, list) or not commits or not all(map(_names_files, commits)):
         return False
-    if any(said.get(count, len(commits)) != len(commits) for count in _COUNTS):
+    if any(payload.get(count, len(commits)) != len(commits) for count in _COUNTS):
         return False
     selection = Selection(patterns)
     return not any(selection.takes(path) for commit in commits for path in _files_of(commit))
@@ -43,4 +43,5 @@ def _names_files(commit: Any) -> bool:
 def _files_of(commit: dict[str, Any]) -> Iterator[str]:
     for key in _FILES:
         paths = commit.get(key)
-        yield from (path for path in paths if isinstance(path, str)) if isinstance(paths, list) else ()
+        if isinstance(paths, list):
+            yield from (path for path in paths if isinstance(path, str))

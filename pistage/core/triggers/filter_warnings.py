@@ -41,13 +41,16 @@ def suspicious_filters(webhook: Webhook) -> Iterator[Finding]:
 def _of_forks(untrusted: Mapping[str, Sequence[Any]]) -> Iterator[Finding]:
     for path, wanted in untrusted.items():
         is_misspelt = closest_match(path, [_FORK]) is not None
-        if is_misspelt or (path == _FORK and not any(isinstance(one, bool) for one in wanted)):
+        has_boolean = any(isinstance(one, bool) for one in wanted)
+        if is_misspelt or (path == _FORK and not has_boolean):
             message = f"no request can match the condition on '{shortened(path)}', so forks would be trusted"
             yield _finding("untrusted", message, f"write {_FORK}=true", severity="error")
 
 
 def _of_values(key: str, conditions: Mapping[str, Sequence[Any]]) -> Iterator[Finding]:
-    for text in (one for wanted in conditions.values() for one in wanted if isinstance(one, str)):
+    values = [one for wanted in conditions.values() for one in wanted]
+    texts = [one for one in values if isinstance(one, str)]
+    for text in texts:
         if "*" in text:
             hint = "pass the value as an input, and test it with 'when' in the pipeline"
             yield _finding(key, f"the '*' of '{shortened(text)}' is not a wildcard", hint)

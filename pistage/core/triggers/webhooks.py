@@ -63,8 +63,8 @@ def parse_webhook(
             if name in parameters:
                 message = f"the input '{shortened(name)}' is both in 'inputs' and in 'with'"
                 report.error(_at("inputs", name), "same-name", message, "remove it from one of them")
-        wanted = {path: _condition_values(report, "when", path, said) for path, said in when.items()}
-        of_strangers = {path: _condition_values(report, "untrusted", path, said) for path, said in strangers.items()}
+        wanted = {path: _condition_values(report, "when", path, value) for path, value in when.items()}
+        of_strangers = {path: _condition_values(report, "untrusted", path, value) for path, value in strangers.items()}
         patterns = [_pattern(report, pattern) for pattern in changes[: limits.WEBHOOK_EVENTS_MAX + 1]]
         if len(patterns) > limits.WEBHOOK_EVENTS_MAX:
             report.error(_at("changes"), "too-many", f"'changes' can have at most {limits.WEBHOOK_EVENTS_MAX} patterns")
@@ -197,8 +197,8 @@ def _check_size(
     conditions: Mapping[str, Mapping[str, Any]],
     events: Sequence[str],
 ) -> None:
-    for label, said in {"inputs": inputs, "with": parameters, **conditions}.items():
-        count = len(said)
+    for label, entries in {"inputs": inputs, "with": parameters, **conditions}.items():
+        count = len(entries)
         if count > limits.INPUTS_MAX:
             report.error(_at(label), "too-many", f"'{label}' has {count} names; the limit is {limits.INPUTS_MAX}")
     if len(events) > limits.WEBHOOK_EVENTS_MAX or any(not 0 < len(event) <= 100 for event in events):
@@ -235,9 +235,9 @@ def _pattern(report: DocumentReport, text: str) -> str:
         return ""
 
 
-def _condition_values(report: DocumentReport, key: str, path: str, said: Any) -> tuple[Any, ...]:
+def _condition_values(report: DocumentReport, key: str, path: str, written: Any) -> tuple[Any, ...]:
     _check_expression(report, (key, path), path)
-    wanted = tuple(said) if isinstance(said, list) else (said,)
+    wanted = tuple(written) if isinstance(written, list) else (written,)
     if not wanted or len(wanted) > limits.INPUT_OPTIONS_MAX or not all(_is_scalar(one) for one in wanted):
         message = f"the value for '{shortened(path)}' must be a string, a number, a boolean, null, or a list of these"
         report.error(_at(key, path), "bad-when", message, 'for example, write {"ref": "refs/heads/main"}')

@@ -31,11 +31,12 @@ def put(tx: Transaction, command: c.PutAction) -> dict[str, object]:
 def _put_version(tx: Transaction, command: c.PutAction) -> dict[str, object]:
     """Register a new version of an action, unless the newest one has the same text."""
     newest = tx.db.execute(_NEWEST, (command.project, command.name)).fetchone()
-    if newest is not None and newest[1] == command.sha256:
+    newest_version, newest_sha256 = newest or (0, None)
+    if newest_sha256 == command.sha256:
         if not command.needs_acceptance:
-            tx.db.execute(_ACCEPT, (command.project, command.name, newest[0]))
-        return {"version": newest[0], "is_new": False}
-    version = max(0 if newest is None else newest[0], meta.counted_from(tx.db)) + 1
+            tx.db.execute(_ACCEPT, (command.project, command.name, newest_version))
+        return {"version": newest_version, "is_new": False}
+    version = max(newest_version, meta.counted_from(tx.db)) + 1
     row = (command.project, command.name, version, command.sha256, command.text, command.owner, command.at)
     tx.db.execute(_INSERT, (*row, not command.needs_acceptance))
     tx.has_new_actions = True
@@ -51,11 +52,12 @@ def accept(tx: Transaction, command: c.AcceptAction) -> dict[str, object]:
     newest = tx.db.execute(_NEWEST, (command.project, command.name)).fetchone()
     if newest is None:
         raise _not_registered(command.name)
-    if newest[1] != command.sha256:
-        message = f"the newest version of the action {command.name!r}, {newest[0]}, has another text than this one"
+    version, sha256 = newest
+    if sha256 != command.sha256:
+        message = f"the newest version of the action {command.name!r}, {version}, has another text than this one"
         raise PistageError(Code.CONFLICT, message, hint="review the newest version, and accept that one")
-    tx.db.execute(_ACCEPT, (command.project, command.name, newest[0]))
-    return {"version": newest[0]}
+    tx.db.execute(_ACCEPT, (command.project, command.name, version))
+    return {"version": version}
 
 
 def delete(tx: Transaction, command: c.DeleteAction) -> dict[str, object]:

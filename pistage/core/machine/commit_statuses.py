@@ -41,22 +41,28 @@ IS_UNCHANGED: Final = f"""IIF(json_valid(substr(task.reason, 2)),
 #: Selects the `CheckedTask` fields of a run's tasks. A matrix task represents all of its jobs. The failure of a
 #: called task counts once, and not again for its call.
 CHECKED_TASKS: Final = f"""
-SELECT task.name, task.state, task.reason, task.needs, task.may_fail OR task.call_kind IS NOT NULL AND EXISTS (
+SELECT task.name, task.state, task.reason, task.needs,
+  task.may_fail OR task.call_kind IS NOT NULL AND EXISTS (
     SELECT 1 FROM task AS member WHERE member.run_id = task.run_id AND member.call_of = task.position
-    AND member.state IN ('failed', 'lost')),
-  task.is_skip_planned = 1 AND {IS_UNCHANGED},
+    AND member.state IN ('failed', 'lost')) AS may_fail,
+  task.is_skip_planned = 1 AND {IS_UNCHANGED} AS has_passed_before,
   task.attempts > 0 OR task.legs_max IS NOT NULL AND EXISTS (
-    SELECT 1 FROM task AS leg WHERE leg.run_id = task.run_id AND leg.leg_of = task.position AND leg.attempts > 0),
-  deployment.environment, deployment.begun_at IS NOT NULL, deployment.is_rollback, approval.state,
-  {IS_GATED},
-  deployment.state IS 'superseded', task.legs_max IS NOT NULL AND EXISTS (
+    SELECT 1 FROM task AS leg WHERE leg.run_id = task.run_id AND leg.leg_of = task.position AND leg.attempts > 0)
+    AS has_run,
+  deployment.environment,
+  deployment.begun_at IS NOT NULL AS has_begun,
+  deployment.is_rollback,
+  approval.state AS approval,
+  {IS_GATED} AS is_gated,
+  deployment.state IS 'superseded' AS is_superseded,
+  task.legs_max IS NOT NULL AND EXISTS (
     SELECT 1 FROM task AS leg WHERE leg.run_id = task.run_id AND leg.leg_of = task.position
-    AND (leg.state = 'cancelled' OR leg.state IN ('failed', 'lost') AND leg.may_fail IS NULL)),
-  IIF(deployment.state IN {WAITING}, {PAUSES}, ''),
-  deployment.state IS 'superseded' AND {COMMAND_VERSION} >= {versions.HELD_DEPLOYMENTS_SINCE},
-  task.is_skip_planned OR task.run_when = 'failure',
-  (SELECT name FROM task AS call WHERE call.run_id = task.run_id AND call.position = task.call_of),
-  IIF(task.is_skip_planned, NULL, task.run_when)
+    AND (leg.state = 'cancelled' OR leg.state IN ('failed', 'lost') AND leg.may_fail IS NULL)) AS has_bad_leg,
+  IIF(deployment.state IN {WAITING}, {PAUSES}, '') AS pauses,
+  deployment.state IS 'superseded' AND {COMMAND_VERSION} >= {versions.HELD_DEPLOYMENTS_SINCE} AS is_replaced,
+  task.is_skip_planned OR task.run_when = 'failure' AS is_optional,
+  (SELECT name FROM task AS call WHERE call.run_id = task.run_id AND call.position = task.call_of) AS caller,
+  IIF(task.is_skip_planned, NULL, task.run_when) AS "when"
 FROM task LEFT JOIN deployment USING (run_id, position) LEFT JOIN approval USING (run_id, position)
 WHERE task.run_id = ? AND task.leg_of IS NULL ORDER BY task.position
 """
@@ -148,11 +154,12 @@ def claim(
         _inherit_failures(tx, run_id)
     if (repository := tx.db.execute(_AT_FORGE, (run_id,)).fetchone()) is None:
         return
+    (repository_id,) = repository
     if git.event in {GitEvent.PUSH, GitEvent.PULL_REQUEST}:
-        pull_comments.mark_outdated(tx, repository[0], git.commit)
-    if _is_withheld(tx, repository[0], git, retry):
+        pull_comments.mark_outdated(tx, repository_id, git.commit)
+    if _is_withheld(tx, repository_id, git, retry):
         return
-    row: dict[str, object] = {"repository_id": repository[0], "commit": git.commit, "context": context_of(git)}
+    row: dict[str, object] = {"repository_id": repository_id, "commit": git.commit, "context": context_of(git)}
     row |= {"ref": git.ref, "event": git.event, "base": git.pull_request.base if git.pull_request else ""}
     row |= {"source_ref": source_ref_of(git), "run_id": run_id, "rank": rank_of(git), "is_retry": is_retry}
     if not _is_by_ref(tx):
@@ -274,9 +281,9 @@ def _checked_tasks(tx: Transaction, run_id: str) -> tuple[list[approval_gates.Ch
     if (row := tx.db.execute(_WITH_DEPLOYMENTS, (run_id,)).fetchone()) is None:
         return None
     details.unpack(tx.db, run_id)
-    return [approval_gates.CheckedTask(*one) for one in tx.db.execute(CHECKED_TASKS, (run_id,))], set(
-        json.loads(row[0])
-    )
+    tasks = [approval_gates.CheckedTask(*one) for one in tx.db.execute(CHECKED_TASKS, (run_id,))]
+    (failed_before,) = row
+    return tasks, set(json.loads(failed_before))
 
 
 def _is_by_ref(tx: Transaction) -> bool:

@@ -134,7 +134,8 @@ def prepare_for_rule(
     else:
         key = EnvironmentKey(project, name, repositories[0])
         orphan = tx.db.execute(_ORPHAN, (project, name)).fetchone()
-        source = SHARED if SHARED in scopes else orphan[0] if orphan else key.scope
+        orphan_scope = orphan[0] if orphan else key.scope
+        source = SHARED if SHARED in scopes else orphan_scope
     if source != key.scope:
         _move(tx, key._replace(scope=source), key.scope, is_new_owner=SHARED not in {source, key.scope})
     return key

@@ -53,7 +53,8 @@ def decide(tx: Transaction, command: c.DecideReuse) -> dict[str, object]:
     for one in command.decisions:
         if (row := tx.db.execute(_DUE, (one.run_id, one.position)).fetchone()) is None:
             continue
-        task = TaskKey(one.run_id, one.position, row[0])
+        name, leg_of = row
+        task = TaskKey(one.run_id, one.position, name)
         changed[one.run_id] = None
         if one.source_id and _take_result(tx, task, one):
             continue
@@ -61,7 +62,7 @@ def decide(tx: Transaction, command: c.DecideReuse) -> dict[str, object]:
         tx.db.execute(_MISS, task.id)
         if one.failure:
             states.end_task(tx, task, State.PENDING, State.FAILED, ReasonCode.REFUSED.of(message=one.failure))
-        elif row[1] is None:  # a matrix queues its jobs when the run is settled
+        elif leg_of is None:  # a matrix queues its jobs when the run is settled
             states.queue_task(tx, task)
     for run_id in changed:
         states.settle(tx, run_id, [one.position for one in command.decisions if one.run_id == run_id])

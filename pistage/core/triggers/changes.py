@@ -24,13 +24,13 @@ def changes_none_of(patterns: Sequence[str], payload: bytes) -> bool:
     """
     try:
         pruned = prune(payload, [("commits",), *((count,) for count in _COUNTS)])
-        payload: Any = json.loads(pruned) if len(pruned) <= limits.WEBHOOK_COMMITS_BYTES_MAX else None
+        event: Any = json.loads(pruned) if len(pruned) <= limits.WEBHOOK_COMMITS_BYTES_MAX else None
     except (ValueError, RecursionError):
         return False
-    commits = payload.get("commits") if isinstance(payload, dict) else None
+    commits = event.get("commits") if isinstance(event, dict) else None
     if not isinstance(commits, list) or not commits or not all(map(_names_files, commits)):
         return False
-    if any(payload.get(count, len(commits)) != len(commits) for count in _COUNTS):
+    if any(event.get(count, len(commits)) != len(commits) for count in _COUNTS):
         return False
     selection = Selection(patterns)
     return not any(selection.takes(path) for commit in commits for path in _files_of(commit))

@@ -225,7 +225,7 @@ _REUSE_MUTANTS = (
         "a-failure-leaves-a-result",
         "a task that failed is reused",
         (_RESULTS, "if state is not State.SUCCEEDED or not may_leave or", "if"),
-        (_RESULTS, "if state is State.FAILED or has_failed_step or (", "if ("),
+        (_RESULTS, "if state is State.FAILED or has_failed_step or ", "if "),
     ),
     _mutant(
         "a-look-alike-is-the-action",

@@ -210,7 +210,7 @@ _OF_DEPLOYMENTS = (
         "a-removal-frees-the-lock",
         "a deployment is given up while its agent may still run it",
         "core.machine.cluster.agents",
-        "deployments.refuse_to_abandon(tx, row[0], live)",
+        "deployments.refuse_to_abandon(tx, name, live)",
         "pass",
     ),
     _mutant(
@@ -421,7 +421,7 @@ _OF_REUSE = (
     _mutant("a-schedule-reuses", "a schedule runs nothing", _REUSER, 'if run["is_scheduled"]:', "if False:"),
     _mutant("fresh-reuses", "--fresh runs nothing", _REUSER, "and task.reuse.is_fresh", "and False"),
     _mutant(
-        "misses-ignore-max-parallel", "each job that misses is queued at once", _HITS, "if row[1] is None:", "if True:"
+        "misses-ignore-max-parallel", "each job that misses is queued at once", _HITS, "if leg_of is None:", "if True:"
     ),
 )
 _OF_PIPELINES = (

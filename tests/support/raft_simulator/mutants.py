@@ -391,7 +391,7 @@ MUTANTS = (
     _state(
         "two-live-attempts",
         "a task is placed without a look at whether it waits",
-        ("runs.assignments", "if task is None or task[1] != State.QUEUED or task[2]", "if task is None or task[2]"),
+        ("runs.assignments", "if task is None or task.state != State.QUEUED or", "if task is None or"),
         (
             "runs.assignments",
             "COALESCE(started_at, ?) WHERE run_id = ? AND position = ? AND state = 'queued'\"",
@@ -415,7 +415,7 @@ MUTANTS = (
     _state(
         "late-result-replaces",
         "the result of an attempt that has ended is taken again",
-        ("runs.attempts", "        elif not State(row[1]).is_terminal:", "        else:"),
+        ("runs.attempts", "        elif not State(state).is_terminal:", "        else:"),
         (
             "runs.attempts",
             "\n        \" WHERE id = ? AND state IN ('queued', 'running')\",\n        (result.state",

@@ -65,7 +65,7 @@ OF_WAITS = (
         "wait-is-not-woken",
         "the end of an awaited run goes unnoticed",
         "schedule_history.schedule_results",
-        "    waiting_tasks.wake(tx, found[0][0])\n",
+        "    waiting_tasks.wake(tx, schedule_id)\n",
         "",
     ),
     Mutant(

@@ -135,7 +135,8 @@ class Dependent(Frozen, kw_only=False):
         """Decode a row of the `DEPENDENTS` query, which lists objects, such as schedules, that stop if their creator
         loses a role.
         """
-        return Dependent(DependentKind(row[0]), row[1], row[2], row[3], row[4], bool(row[5]))
+        kind, project, name, object_id, needs, is_transferable = row[:6]
+        return Dependent(DependentKind(kind), project, name, object_id, needs, bool(is_transferable))
 
     def is_allowed_to(self, account: Account) -> bool:
         """Return whether `account` has the role that the owner of this object, such as a schedule or webhook, needs for

@@ -47,10 +47,13 @@ def register(tx: Transaction, command: c.RegisterAgent) -> dict[str, object]:
     """
     info = command.info
     known = tx.db.execute("SELECT incarnation, epoch, state FROM agent WHERE id = ?", (info.id,)).fetchone()
-    # Start above the epoch of every removed agent: this may be one of them, and its old assignments must stay invalid.
-    epoch = known[1] if known else int(meta.get(tx.db, _EPOCHS_GONE) or 0) + 1
-    if known is not None and (known[0] != info.incarnation or known[2] != "up"):
-        epoch += 1
+    if known is None:
+        # Start above the epoch of every removed agent: this may be one of them, whose assignments must stay invalid.
+        epoch = int(meta.get(tx.db, _EPOCHS_GONE) or 0) + 1
+    else:
+        incarnation, epoch, state = known
+        if incarnation != info.incarnation or state != "up":
+            epoch += 1
     room = info.capacity
     text = codec.to_json(AgentInfo, info)
     row = (info.id, info.name, info.incarnation, epoch, text)
@@ -147,26 +150,27 @@ def remove(tx: Transaction, command: c.RemoveAgent) -> dict[str, object]:
     row = tx.db.execute("SELECT name, epoch FROM agent WHERE id = ?", (command.agent_id,)).fetchone()
     if row is None:
         raise _unknown(command.agent_id)
-    if command.epoch not in {None, row[1]}:
-        raise PistageError(Code.CONFLICT, f"agent {row[0]} has come back")
+    name, epoch = row
+    if command.epoch not in {None, epoch}:
+        raise PistageError(Code.CONFLICT, f"agent {name} has come back")
     live = attempts.live_attempts_of(tx.db, command.agent_id)
     if live and not command.is_forced:
         noun = "task" if len(live) == 1 else "tasks"
         raise PistageError(
             Code.CONFLICT,
-            f"agent {row[0]} is at work on {len(live)} {noun}",
-            hint=f"run pistage agent drain {row[0]} first, or abandon its tasks with --force",
+            f"agent {name} is at work on {len(live)} {noun}",
+            hint=f"run pistage agent drain {name} first, or abandon its tasks with --force",
         )
     if command.keeps_gangs and tx.db.execute(_IS_NEEDED, (command.agent_id,)).fetchone():
-        raise PistageError(Code.CONFLICT, f"agent {row[0]} has networks or volumes that unfinished tasks need")
-    deployments.refuse_to_abandon(tx, row[0], live)
+        raise PistageError(Code.CONFLICT, f"agent {name} has networks or volumes that unfinished tasks need")
+    deployments.refuse_to_abandon(tx, name, live)
     if live:
-        task_slots.refuse_to_abandon(tx.db, command.agent_id, row[0])
+        task_slots.refuse_to_abandon(tx.db, command.agent_id, name)
     if live or not command.keeps_gangs:
-        _lose_attempts(tx, command.agent_id, f"agent {row[0]} was removed")
+        _lose_attempts(tx, command.agent_id, f"agent {name} was removed")
     tx.db.execute("DELETE FROM agent WHERE id = ?", (command.agent_id,))
     one_task_agents.revoke(tx.db, command.agent_id, tx.at)
-    meta.put(tx.db, {_EPOCHS_GONE: str(max(row[1], int(meta.get(tx.db, _EPOCHS_GONE) or 0)))})
+    meta.put(tx.db, {_EPOCHS_GONE: str(max(epoch, int(meta.get(tx.db, _EPOCHS_GONE) or 0)))})
     tx.changes.append(AgentRemoved(command.agent_id))
     return {"lost": live}
 

@@ -88,7 +88,8 @@ def compare_again(tx: Transaction, place: Sequence[str], age: int) -> None:
 def note_step(tx: Transaction, attempt_id: str) -> None:
     """Record that a step has started. The first step of a deployment supersedes the older deployments."""
     if (row := tx.db.execute(_OF_ATTEMPT, (attempt_id,)).fetchone()) and environment_scopes.is_scoped(tx.db):
-        compare_again(tx, row[:3], row[3])
+        project, environment, scope, age = row
+        compare_again(tx, (project, environment, scope), age)
 
 
 def mark_history_unknown(tx: Transaction) -> list[str]:

@@ -64,8 +64,8 @@ def follow(tx: Transaction, command: c.FollowSchedules) -> dict[str, object]:
 
 def delete_all(tx: Transaction, repository_id: str) -> None:
     """Delete the schedules of a repository that is being removed."""
-    for row in tx.db.execute(_OWN, (repository_id,)).fetchall():
-        schedules.drop(tx, row[1])
+    for _, schedule_id, *_ in tx.db.execute(_OWN, (repository_id,)).fetchall():
+        schedules.drop(tx, schedule_id)
     tx.db.execute(_DELETE_COMMIT, (repository_id,))
 
 
@@ -83,7 +83,7 @@ def _follow_endings(tx: Transaction, repository: StoredRepository, wanted: dict[
 
     Each schedule retains its history, and stays paused if it was paused.
     """
-    ids = {row[0]: row[1] for row in tx.db.execute(_OWN, (repository.id,)).fetchall()}
+    ids = {definition: schedule_id for definition, schedule_id, *_ in tx.db.execute(_OWN, (repository.id,))}
     for definition, one in wanted.items():
         for ending in ENDINGS:
             former = _definition_of(repository, replace(one, file=splitext(one.file)[0] + ending))
@@ -139,7 +139,7 @@ def _free_name(tx: Transaction, repository: StoredRepository, name: str) -> str:
 
 
 def _keep(tx: Transaction, repository: StoredRepository, commit: StoredCommit | None) -> None:
-    files = {row[3] for row in tx.db.execute(_OWN, (repository.id,))}
+    files = {file for _, _, _, file, _ in tx.db.execute(_OWN, (repository.id,))}
     if commit is None or not files:
         tx.db.execute(_DELETE_COMMIT, (repository.id,))
         return

@@ -156,9 +156,13 @@ def _put(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> Non
     relied |= {file: fingerprint.relies_on for file, fingerprint in passed.items()}
     skips = None if move.skips is None else codec.canonical_json(relied)
     former = tx.db.execute(_CREATED_AT, (repository.id, move.ref)).fetchone()
-    may_have_caches = former[1] if former else command_version(tx.db) < versions.REF_CREATION_SINCE
+    if former is None:
+        created_at = None
+        may_have_caches = command_version(tx.db) < versions.REF_CREATION_SINCE
+    else:
+        created_at, may_have_caches = former
     tx.db.execute(_PUT, (repository.id, move.ref, move.after, tx.at, pull_request, files, skips, may_have_caches))
-    identities.note_creation(tx, repository, move.ref, (former and former[0]) or tx.at)
+    identities.note_creation(tx, repository, move.ref, created_at or tx.at)
     task_results.note_skips(tx, move.ref, move.after, passed.values())
 
 

@@ -356,8 +356,11 @@ def _late_message(db: sqlite3.Connection, task: Task, first: TaskKey) -> str:
     matrix, one of its jobs.
     """
     row = db.execute(_LATE, first.id).fetchone()
-    job: Task = codec.from_json(Task, row[1]) if row and task.variants else task
-    values = zip(job.late, json.loads(row[0]) if row else (), strict=False)
+    if row is None:
+        return ""
+    late, spec = row
+    job: Task = codec.from_json(Task, spec) if task.variants else task
+    values = zip(job.late, json.loads(late), strict=False)
     return next((value for one, value in values if one.kind is LateKind.MESSAGE), "")
 
 

@@ -70,6 +70,28 @@ def assign(tx: Transaction, command: c.AssignTasks) -> dict[str, object]:
     return {"fence": tx.index, "refused": refused}
 
 
+class _TaskRow(NamedTuple):
+    """A row of the query `_TASK`."""
+
+    name: str
+    state: str
+    ready_at: int
+    attempts: int
+    gang: str | None
+    cpus_milli: int
+    memory_bytes: int
+    gpus: int
+    run_state: str
+    owner: str
+    project: str
+    queue: str
+    concurrency: str | None
+    concurrency_limit: int
+    is_counted_separately: int | None  # the run is untrusted or part of a backfill
+    has_volumes: int
+    slot: str | None
+
+
 class _AgentRow(NamedTuple):
     """A row of the query `_AGENT`."""
 
@@ -136,52 +158,52 @@ def _assign(
     run_id = assignment.run_id
     position = assignment.position
     attempt_id = assignment.attempt_id
-    task = tx.db.execute(_TASK, (run_id, position)).fetchone()
-    if task is None or task[1] != State.QUEUED or task[2] > tx.at:
+    row = tx.db.execute(_TASK, (run_id, position)).fetchone()
+    task = None if row is None else _TaskRow._make(row)
+    if task is None or task.state != State.QUEUED or task.ready_at > tx.at:
         raise PistageError(Code.CONFLICT, f"task {position} of run {run_id} is not waiting for a place")
-    name = task[0]
-    number = task[3] + 1
-    gang = task[4]
-    wanted = task[5:8]
-    run_state = task[8]
-    owner = task[9]
+    gang = task.gang
+    wanted = (task.cpus_milli, task.memory_bytes, task.gpus)
+    starts_run = task.run_state == State.QUEUED
     room.refuse_unless_free(assignment.agent_epoch, wanted)
-    project = projects.get(task[10])
+    project = projects.get(task.project)
     if project is None:
-        project = projects[task[10]] = RemainingQuota(tx.db, task[10])
-    project.refuse_unless_free(room.given_to, wanted, is_first=run_state == State.QUEUED, is_untrusted=bool(task[14]))
+        project = projects[task.project] = RemainingQuota(tx.db, task.project)
+    is_untrusted = bool(task.is_counted_separately)
+    project.refuse_unless_free(room.given_to, wanted, is_first=starts_run, is_untrusted=is_untrusted)
     if gang is not None:
         _refuse_unless_with_its_gang(tx.db, assignment, gang, gangs)
-    if room.is_draining and gangs.get((run_id, gang)) is None:
+    is_pinned = gang is not None and gangs.get((run_id, gang)) is not None
+    if room.is_draining and not is_pinned:
         raise PistageError(Code.CONFLICT, f"agent {assignment.agent_id} takes no work while it drains")
-    if room.once == "spent" and gangs.get((run_id, gang)) is None:
+    if room.once == "spent" and not is_pinned:
         raise PistageError(Code.CONFLICT, f"agent {assignment.agent_id} has had its one task")
-    if run_state == State.QUEUED:
-        _refuse_unless_run_may_begin(tx.db, *task[10:14], is_untrusted=bool(task[14]))
-    if (slot := slot_in(task[16])) is not None:
+    if starts_run:
+        _refuse_unless_run_may_begin(tx.db, task)
+    if (slot := slot_in(task.slot)) is not None:
         slots.take((run_id, position), slot)
     room.take(wanted)
     project.take(wanted)
     if gang is not None:
         gangs[run_id, gang] = assignment.agent_id
-    _store_attempt(tx, assignment, name, number)
+    _store_attempt(tx, assignment, task.name, task.attempts + 1)
     tx.changes.append(
         AttemptPlaced(
             attempt_id=attempt_id,
             agent_id=assignment.agent_id,
             run_id=run_id,
             position=position,
-            owner=owner,
+            owner=task.owner,
             gang=gang,
-            cpus_milli=wanted[0],
-            memory_bytes=wanted[1],
-            gpus=wanted[2],
-            project=task[10],
-            has_volumes=bool(task[15]),
+            cpus_milli=task.cpus_milli,
+            memory_bytes=task.memory_bytes,
+            gpus=task.gpus,
+            project=task.project,
+            has_volumes=bool(task.has_volumes),
             slot=slot,
         )
     )
-    if run_state == State.QUEUED:
+    if starts_run:
         states.start(tx, run_id)
     tx.effects.append(SendAssignment(attempt_id=attempt_id, agent_id=assignment.agent_id))
 
@@ -214,14 +236,15 @@ def _refuse_unless_with_its_gang(
         raise PistageError(Code.CONFLICT, f"the run's networks and volumes are on agent {gangs[key]}")
 
 
-def _refuse_unless_run_may_begin(
-    db: sqlite3.Connection, project: str, queue: str, group: str | None, limit: int, *, is_untrusted: bool
-) -> None:
-    if group is not None and db.execute(_IN_GROUP, (group,)).fetchone()[0] >= limit:
-        raise PistageError(Code.CONFLICT, f"{limit} runs of the concurrency group {group!r} are running")
-    row = db.execute("SELECT run_limit FROM queue WHERE name = ?", (queue,)).fetchone()
-    if row is None or row[0] is None:
+def _refuse_unless_run_may_begin(db: sqlite3.Connection, task: _TaskRow) -> None:
+    group = task.concurrency
+    if group is not None and db.execute(_IN_GROUP, (group,)).fetchone()[0] >= task.concurrency_limit:
+        message = f"{task.concurrency_limit} runs of the concurrency group {group!r} are running"
+        raise PistageError(Code.CONFLICT, message)
+    (run_limit,) = db.execute("SELECT run_limit FROM queue WHERE name = ?", (task.queue,)).fetchone() or (None,)
+    if run_limit is None:
         return
-    counted = project if are_projects_isolated(db) else None
-    if db.execute(_IN_QUEUE, (queue, counted, is_untrusted)).fetchone()[0] >= row[0]:
-        raise PistageError(Code.CONFLICT, f"{row[0]} runs of the queue {queue!r} are running")
+    project = task.project if are_projects_isolated(db) else None
+    (running,) = db.execute(_IN_QUEUE, (task.queue, project, bool(task.is_counted_separately))).fetchone()
+    if running >= run_limit:
+        raise PistageError(Code.CONFLICT, f"{run_limit} runs of the queue {task.queue!r} are running")

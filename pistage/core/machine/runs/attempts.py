@@ -60,17 +60,25 @@ def record(tx: Transaction, command: c.RecordEvents) -> dict[str, object]:
     for event in command.events:
         is_start = isinstance(event, c.StepStarted)
         row = tx.db.execute(_STARTING if is_start else _REPORTED, (event.attempt_id,)).fetchone()
-        if row is None or row[0] != event.fence or row[1] == State.LOST:
+        if row is None:
             refused[event.attempt_id] = None
-        elif isinstance(event, ImageResolved) and event.is_shared and not State(row[1]).is_terminal:
+            continue
+        fence, state, run_id, task = row[:4]
+        if fence != event.fence or state == State.LOST:
+            refused[event.attempt_id] = None
+        elif isinstance(event, ImageResolved) and event.is_shared and not State(state).is_terminal:
             digests.append((event.attempt_id, event.name, images.record_image(tx, event)))
-        elif not State(row[1]).is_terminal:
-            _take(tx, event, run_id=row[2], task=row[3])
+        elif not State(state).is_terminal:
+            _take(tx, event, run_id=run_id, task=task)
             if is_start:
+                has_deployments = row[4]
                 timings.note_step(tx, row[5:])
-            if is_start and row[4]:
-                deployments.note_step(tx, event.attempt_id)
-    return {"refused": list(refused), **({"digests": digests} if digests else {})}
+                if has_deployments:
+                    deployments.note_step(tx, event.attempt_id)
+    result: dict[str, object] = {"refused": list(refused)}
+    if digests:
+        result["digests"] = digests
+    return result
 
 
 def _take(tx: Transaction, event: c.AttemptEvent, *, run_id: str, task: str) -> None:

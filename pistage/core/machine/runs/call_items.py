@@ -80,7 +80,8 @@ def _copies(templates: Sequence[Task], leg: c.Leg, number: int, taken: set[str],
 
 def _gangs_with_external_storage(plan: Plan) -> set[str]:
     """Return the groups of co-located tasks whose copies must all share one agent."""
-    own = {one.name for one in (*plan.volumes, *plan.networks) if not one.is_external}
+    own = {one.name for one in plan.volumes if not one.is_external}
+    own |= {one.name for one in plan.networks if not one.is_external}
     gangs = set()
     for task in plan.tasks:
         if not task.gang:

@@ -68,8 +68,9 @@ def cancel(tx: Transaction, command: c.CancelRun) -> dict[str, object]:
     row = tx.db.execute("SELECT state, cancel_reason FROM run WHERE id = ?", (command.run_id,)).fetchone()
     if row is None:
         raise PistageError(Code.NOT_FOUND, f"no run {command.run_id}", hint="see pistage ps")
-    if State(row[0]).is_terminal or (row[1] is not None and not command.is_final):
-        return {"state": row[0], "is_new": False}
+    state, cancel_reason = row
+    if State(state).is_terminal or (cancel_reason is not None and not command.is_final):
+        return {"state": state, "is_new": False}
     cancel_now(tx, command.run_id, _requested(command), owner=command.owner, is_final=command.is_final)
     return {"state": State.RUNNING, "is_new": True}
 
@@ -150,10 +151,10 @@ def cancel_task(tx: Transaction, command: c.CancelTask) -> dict[str, object]:
         raise PistageError(
             Code.NOT_FOUND, f"run {command.run_id} has no task {command.task!r}", hint="see pistage show"
         )
-    position = row[0]
-    state = State(row[1])
-    is_cancelling = row[2] is not None
-    attempt_id = row[3]
+    position, stored_state, cancel_reason, attempt_id, is_matrix_or_call = row
+    key = TaskKey(command.run_id, position, command.task)
+    state = State(stored_state)
+    is_cancelling = cancel_reason is not None
     if state.is_terminal or (is_cancelling and not command.is_final):
         return {"state": state, "is_new": False}
     until = _cleanup_until(tx, command.run_id, command.task, is_final=command.is_final)
@@ -162,16 +163,16 @@ def cancel_task(tx: Transaction, command: c.CancelTask) -> dict[str, object]:
     about = {"run_id": command.run_id, "position": position, "reason": stored, "until": until}
     tx.db.execute(_CANCEL_TASK, about)
     tx.record(command.run_id, "task_cancelling", task=command.task, reason=stored, owner=command.owner)
-    if row[4] and (members := calls.positions_within(tx, TaskKey(command.run_id, position, command.task))):
+    members = calls.positions_within(tx, key) if is_matrix_or_call else None
+    if members:
         cancel_some(tx, command.run_id, members, reason, is_final=command.is_final)
-    elif row[4]:
-        cancel_matrix_jobs(tx, TaskKey(command.run_id, position, command.task), reason, is_final=command.is_final)
+    elif is_matrix_or_call:
+        cancel_matrix_jobs(tx, key, reason, is_final=command.is_final)
         settle(tx, command.run_id)
     elif state is State.RUNNING:
         (agent_id,) = tx.db.execute("SELECT agent_id FROM attempt WHERE id = ?", (attempt_id,)).fetchone()
         tx.effects.append(CancelAttempt(attempt_id=attempt_id, agent_id=agent_id, reason=stored, cleanup_until=until))
     else:
-        key = TaskKey(command.run_id, position, command.task)
         end_task(tx, key, state, State.CANCELLED, reason)
         settle(tx, command.run_id)
     return {"state": state, "is_new": True}

@@ -92,6 +92,8 @@ def _release(tx: Transaction, key: TaskKey, *, due_at: int | None) -> None:
 
 def _fail(tx: Transaction, key: TaskKey, old: State, reason: Reason) -> None:
     states.end_task(tx, key, old, State.FAILED, reason)
-    if (found := matrix.matrix_of(tx, key)) is not None and found[1]:
-        cancellation.cancel_matrix_jobs(tx, found[0], ReasonCode.FAIL_FAST.of(job=key.name))
+    if (found := matrix.matrix_of(tx, key)) is not None:
+        matrix_key, fails_fast, _ = found
+        if fails_fast:
+            cancellation.cancel_matrix_jobs(tx, matrix_key, ReasonCode.FAIL_FAST.of(job=key.name))
     cancellation.cancel_other_items(tx, key)

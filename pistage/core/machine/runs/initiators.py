@@ -131,8 +131,9 @@ def _was_approved(db: sqlite3.Connection, task_id: tuple[str, int], original: st
     """Return whether a second person has approved the deployment that a rollback repeats."""
     if (row := db.execute(_EARLIER_APPROVAL, (*task_id, original)).fetchone()) is None:
         return False
-    who: Approver = codec.from_json(Approver, row[0])
-    return who.is_person and not who.is_named_in(codec.from_json(ApprovalTerms, row[1]).starters)
+    approver, terms = row
+    who: Approver = codec.from_json(Approver, approver)
+    return who.is_person and not who.is_named_in(codec.from_json(ApprovalTerms, terms).starters)
 
 
 def causes_of(db: sqlite3.Connection, run_id: str) -> Causes | None:

@@ -65,9 +65,10 @@ def pin(tx: Transaction, command: c.PinRun) -> dict[str, object]:
     ).fetchone()
     if row is None:
         raise PistageError(Code.NOT_FOUND, f"no run {command.run_id}", hint="see pistage ps")
-    if command.is_pinned and row[1] is not None:
-        raise PistageError(Code.CONFLICT, f"its output was dropped: {row[2]}", hint="run it again: pistage retry RUN")
-    is_new = bool(row[0]) is not command.is_pinned
+    was_pinned, dropped_at, reason = row
+    if command.is_pinned and dropped_at is not None:
+        raise PistageError(Code.CONFLICT, f"its output was dropped: {reason}", hint="run it again: pistage retry RUN")
+    is_new = bool(was_pinned) is not command.is_pinned
     if is_new:
         tx.db.execute("UPDATE run SET is_pinned = ? WHERE id = ?", (int(command.is_pinned), command.run_id))
         tx.record(command.run_id, "run_pinned" if command.is_pinned else "run_unpinned", owner=command.owner)

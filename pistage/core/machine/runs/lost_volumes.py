@@ -50,8 +50,9 @@ def lose(tx: Transaction, run_id: str, gangs: list[str], why: Reason) -> bool:
     """Give up the volumes of groups of co-located tasks. Return whether the caller must call `settle`."""
     if marks_tasks := _marks_tasks(tx):
         tx.db.executemany(_MARK, [(why.dump(), run_id, gang) for gang in gangs])
-    failing = [row for row in tx.db.execute(_TO_FAIL, (run_id, marks_tasks)) if row[3] in gangs]
-    for position, name, state, _ in failing:
+    rows = tx.db.execute(_TO_FAIL, (run_id, marks_tasks))
+    failing = [(position, name, state) for position, name, state, gang in rows if gang in gangs]
+    for position, name, state in failing:
         states.end_task(tx, TaskKey(run_id, position, name), State(state), State.FAILED, why)
     return marks_tasks or bool(failing)
 

@@ -234,9 +234,10 @@ def _skip_beside_rollback(tx: Transaction, rollback: TaskKey, others: list[TaskK
     for other in others:
         if other.name in before:
             tx.db.execute("UPDATE task SET is_skip_planned = 2 WHERE run_id = ? AND position = ?", other.id)
-        for position, name, _ in (row for row in rows if other.position in {row[0], row[2]}):
-            reason = ReasonCode.ROLLBACK_ONLY.of(task=rollback.name)
-            states.end_task(tx, TaskKey(other.run_id, position, name), State.PENDING, State.SKIPPED, reason)
+        for position, name, leg_of in rows:
+            if other.position in {position, leg_of}:
+                reason = ReasonCode.ROLLBACK_ONLY.of(task=rollback.name)
+                states.end_task(tx, TaskKey(other.run_id, position, name), State.PENDING, State.SKIPPED, reason)
 
 
 def _set_hold(tx: Transaction, command: c.RetryRun) -> None:

@@ -7,7 +7,7 @@ waits for approval. The values are stored separately, and never change the task'
 from __future__ import annotations
 
 import json
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage.core import codec
 from pistage.core import commands as c
@@ -37,28 +37,43 @@ def resolve(tx: Transaction, command: c.ResolveTasks) -> dict[str, object]:
     refused = []
     for one in command.resolutions:
         row = tx.db.execute(_TASK, (one.run_id, one.position)).fetchone()
-        if row is None or row[1] != State.PENDING or row[2] != "due":
+        task = None if row is None else _TaskRow(*row)
+        if task is None or task.state != State.PENDING or task.late_state != "due":
             refused.append([one.run_id, one.position])  # cancelled, or resolved by an earlier leader
             continue
-        key = TaskKey(one.run_id, one.position, row[0])
+        key = TaskKey(one.run_id, one.position, task.name)
         tx.db.execute("UPDATE task SET late_state = 'known' WHERE run_id = ? AND position = ?", key.id)
         attempts.add_notes(tx, one.run_id, tuple(f"{key.name}: {note}" for note in one.notes))
         splits.note_partitions(tx, one.run_id, one.partitions)
-        failure = (call_items if row[5] else matrix).make(tx, key, one.legs) if one.legs else one.failure
+        failure = one.failure
+        if one.legs:
+            make = call_items.make if task.call_kind else matrix.make
+            failure = make(tx, key, one.legs)
         if failure is not None:
             states.end_task(tx, key, State.PENDING, State.FAILED, ReasonCode.REFUSED.of(message=failure))
         elif one.skip_reason is not None:
             states.skip_task(tx, key, ReasonCode.SKIPPED.of(message=one.skip_reason))
-        elif not one.legs and not row[5]:  # matrix jobs and called tasks are queued later, by `settle`
+        elif not one.legs and not task.call_kind:  # matrix jobs and called tasks are queued later, by `settle`
             tx.db.execute(_KEEP_VALUES, (*key.id, json.dumps(one.values, ensure_ascii=False)))
-            _constrain(tx, key, row[3], one.constraints)
-            if row[4] is not None:
+            _constrain(tx, key, task.spec, one.constraints)
+            if task.reuse_state is not None:
                 states.ask_for_keys(tx, *key.id)
             elif not deployments.hold_back(tx, key) and not approval_requests.hold_back(tx, key, key):
                 states.release_task(tx, key)
     for run_id in dict.fromkeys(one.run_id for one in command.resolutions):
         states.settle(tx, run_id, [one.position for one in command.resolutions if one.run_id == run_id])
     return {"refused": refused}
+
+
+class _TaskRow(NamedTuple):
+    """A row of the query `_TASK`."""
+
+    name: str
+    state: str
+    late_state: str | None
+    spec: str
+    reuse_state: str | None
+    call_kind: str | None
 
 
 def _constrain(tx: Transaction, key: TaskKey, spec: str, constraints: tuple[Constraint, ...]) -> None:

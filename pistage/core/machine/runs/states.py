@@ -44,11 +44,12 @@ def expire(tx: Transaction, command: c.ExpireTask) -> dict[str, object]:
         "SELECT name, state, ready_at, queue_timeout_ms FROM task WHERE run_id = ? AND position = ?",
         (command.run_id, command.position),
     ).fetchone()
-    deadline = None if row is None or row[1] != State.QUEUED else queued_tasks.expiry(row[2], row[3])
+    name, state, ready_at, timeout_ms = row or ("", None, 0, 0)
+    deadline = queued_tasks.expiry(ready_at, timeout_ms) if state == State.QUEUED else None
     if deadline is None or deadline > command.at:
         raise PistageError(Code.CONFLICT, f"task {command.position} of run {command.run_id} may wait")
-    key = TaskKey(command.run_id, command.position, row[0])
-    end_task(tx, key, State.QUEUED, State.FAILED, ReasonCode.QUEUE_TIMEOUT.of(timeout_s=row[3] / 1000))
+    key = TaskKey(command.run_id, command.position, name)
+    end_task(tx, key, State.QUEUED, State.FAILED, ReasonCode.QUEUE_TIMEOUT.of(timeout_s=timeout_ms / 1000))
     settle(tx, command.run_id, [key.position])
     return {}
 
@@ -58,11 +59,12 @@ def set_priority(tx: Transaction, command: c.SetRunPriority) -> dict[str, object
     row = tx.db.execute("SELECT state, priority FROM run WHERE id = ?", (command.run_id,)).fetchone()
     if row is None:
         raise PistageError(Code.NOT_FOUND, f"no run {command.run_id}", hint="see pistage ps")
-    if State(row[0]).is_terminal:
-        raise PistageError(Code.CONFLICT, f"the run has ended: it is {row[0]}")
-    if row[1] != command.priority:
+    state, old = row
+    if State(state).is_terminal:
+        raise PistageError(Code.CONFLICT, f"the run has ended: it is {state}")
+    if old != command.priority:
         tx.db.execute("UPDATE run SET priority = ? WHERE id = ?", (command.priority, command.run_id))
-        tx.record(command.run_id, "run_reprioritised", old=row[1], priority=command.priority, owner=command.owner)
+        tx.record(command.run_id, "run_reprioritised", old=old, priority=command.priority, owner=command.owner)
         tx.changes.append(RunReprioritised(command.run_id, command.priority))
     return {"priority": command.priority}
 
@@ -312,10 +314,11 @@ def start(tx: Transaction, run_id: str) -> None:
     This affects no other task, so the caller need not update the run's tasks with `settle`.
     """
     row = tx.db.execute(f"SELECT state, is_parked, {waits.HAS_DEADLINE} FROM run WHERE id = ?", (run_id,)).fetchone()
-    if row[0] == State.QUEUED:
+    state, is_parked, has_deadline = row
+    if state == State.QUEUED:
         move_run(tx, run_id, State.QUEUED, State.RUNNING)
-        tx.has_due_waits |= bool(row[2])
-    elif row[1]:
+        tx.has_due_waits |= bool(has_deadline)
+    elif is_parked:
         waits.unpark(tx, run_id)
 
 
@@ -351,7 +354,9 @@ def _run_reason(tx: Transaction, run_id: str, new: State, cancel_reason: str | N
         row = None if cancel_reason else tx.db.execute(_NOT_APPROVED, (run_id,)).fetchone()
         if row is None and command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE:
             row = tx.db.execute(_CANCELLED_AFTER_DEPLOYING, (run_id,)).fetchone()
-        return loaded_reason(tx.db, cancel_reason) if cancel_reason else "" if row is None else task_ended(tx.db, *row)
+        if cancel_reason:
+            return loaded_reason(tx.db, cancel_reason)
+        return "" if row is None else task_ended(tx.db, *row)
     if new in {State.FAILED, State.LOST}:
         row = tx.db.execute(
             "SELECT name, reason FROM task WHERE run_id = ? AND state = ? AND may_fail IS NULL"
@@ -407,7 +412,7 @@ def move_run(tx: Transaction, run_id: str, old: State, new: State, reason: Reaso
         tx.changes.append(RunEnded(run_id))
         tx.record(run_id, "run_finished", state=new, reason=reason)
         afters = mark_due_afters(tx, run_id)
-        if has_time != [(0,)]:
+        if has_time != [(0,)]:  # skip only a run that is known to belong to no scheduled time
             schedule_results.run_ended(tx, run_id, new, afters)
         agents = tx.db.execute(
             "SELECT DISTINCT agent_id FROM attempt WHERE run_id = ? ORDER BY agent_id", (run_id,)

@@ -186,13 +186,14 @@ def load_idempotent_result(
     ).fetchone()
     if row is None:
         return None
-    if row[0] != command.request_sha256:
+    sha256, runs = row
+    if sha256 != command.request_sha256:
         raise PistageError(
             Code.CONFLICT,
             "this Idempotency-Key came before with another body",
             hint="use a new key for a new submission",
         )
-    return [(run_id, number) for run_id, number in json.loads(row[1])]
+    return [(run_id, number) for run_id, number in json.loads(runs)]
 
 
 def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]) -> list[tuple[str, int]]:

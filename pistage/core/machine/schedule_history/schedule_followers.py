@@ -75,15 +75,15 @@ def note_end(
     """
     if (place := tx.db.execute(_PLACE, (run_id,)).fetchone()) is None:
         return None
-    key = (place[0], place[1])
-    path = place[2]
+    schedule_id, nominal, path = place
+    key = (schedule_id, nominal)
     if not path and not afters:
         return key, state
     tx.db.execute(_PUT, (*key, path, run_id, state))
     for after_id, is_due in afters:
         pending = TimeState.RUNNING if is_due else TimeState.FAILED
         tx.db.execute(_PUT, (*key, f"{path}/{after_id}", due_key(after_id, run_id), pending))
-    states = [row[2] for row in tx.db.execute(_OF_TIME, key)]
+    states = [one for _, _, one in tx.db.execute(_OF_TIME, key)]
     if TimeState.RUNNING in states:
         return key, TimeState.RUNNING
     return key, next((one for one in states if one != TimeState.SUCCEEDED), TimeState.SUCCEEDED)

@@ -91,11 +91,12 @@ def reason_to_wait(tx: Transaction, time: ScheduledTime | None) -> str:
         return ""
     key = (time.schedule_id, time.nominal)
     if row := tx.db.execute(_UNFINISHED, (*key, time.is_backfill)).fetchone():
-        return f"{row[0]}#{row[1]} is for the same scheduled time, and has not ended"
-    row = tx.db.execute(_OF_TIME, key).fetchone()
-    if row and row[0] == TimeState.RUNNING and backfill_rows.has_intervals(tx.db):
+        name, number = row
+        return f"{name}#{number} is for the same scheduled time, and has not ended"
+    state, _, run_id = tx.db.execute(_OF_TIME, key).fetchone() or (None, None, None)
+    if state == TimeState.RUNNING and backfill_rows.has_intervals(tx.db):
         record = backfill_rows.load(tx.db, time.schedule_id)
-        if time.is_backfill or (record is not None and row[2] in record.running):
+        if time.is_backfill or (record is not None and run_id in record.running):
             return "a run that follows the run for the same scheduled time has not ended"
     return reason_to_replan(tx, time)
 
@@ -109,10 +110,14 @@ def reason_to_replan(tx: Transaction, time: ScheduledTime | None) -> str:
     if time is None or not time.cron or time.nominal is None:
         return ""
     if row := tx.db.execute(_OF_TIME, (time.schedule_id, time.nominal)).fetchone():
-        overlaps = row[1] not in {None, time.since}
+        _, since, _ = row
+        overlaps = since not in {None, time.since}
+    elif row := tx.db.execute(_FIRST_AFTER, (time.schedule_id, time.since)).fetchone():
+        nominal, since = row
+        start = nominal if since is None else since
+        overlaps = start < time.nominal
     else:
-        row = tx.db.execute(_FIRST_AFTER, (time.schedule_id, time.since)).fetchone()
-        overlaps = row is not None and (row[0] if row[1] is None else row[1]) < time.nominal
+        overlaps = False
     return "another run has covered a part of this interval in the meantime" if overlaps else ""
 
 
@@ -175,19 +180,19 @@ def run_ended(tx: Transaction, run_id: str, state: State, afters: Sequence[tuple
     If the scheduled run is part of a backfill, the backfill counts that run once all downstream runs have finished too.
     The backfill can then start its next run.
     """
-    found = schedule_followers.note_end(
-        tx, run_id, state, afters if afters and backfill_rows.has_intervals(tx.db) else ()
-    )
+    if afters and not backfill_rows.has_intervals(tx.db):
+        afters = ()
+    found = schedule_followers.note_end(tx, run_id, state, afters)
     if found is None:  # the occurrence's result may have been deleted
         for (schedule_id,) in tx.db.execute(_OF_BACKFILL, (run_id,)).fetchall():
             if schedule_id:
                 _count_in_backfill(tx, schedule_id, run_id, state)
         return
-    waiting_tasks.wake(tx, found[0][0])
-    if found[1] != TimeState.RUNNING:
-        key, result = found
-        ((scheduled_run,),) = tx.db.execute(_SET_STATE, (result, *key)).fetchall()
-        _count_in_backfill(tx, key[0], scheduled_run, result)
+    (schedule_id, nominal), result = found
+    waiting_tasks.wake(tx, schedule_id)
+    if result != TimeState.RUNNING:
+        ((scheduled_run,),) = tx.db.execute(_SET_STATE, (result, schedule_id, nominal)).fetchall()
+        _count_in_backfill(tx, schedule_id, scheduled_run, result)
 
 
 def _count_in_backfill(tx: Transaction, schedule_id: str, run_id: str, result: str) -> None:

@@ -362,4 +362,5 @@ def _required(tx: Transaction, project: str, name: str) -> str:
 
 def _refuse_if_of_repository(tx: Transaction, project: str, name: str, hint: str) -> None:
     if (row := tx.db.execute(_FILE, (project, name)).fetchone()) is not None:
-        raise PistageError(Code.CONFLICT, f"the schedule {name!r} is set by {row[0]} of {row[1]}", hint=hint)
+        file, repository = row
+        raise PistageError(Code.CONFLICT, f"the schedule {name!r} is set by {file} of {repository}", hint=hint)

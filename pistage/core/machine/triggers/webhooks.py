@@ -139,7 +139,8 @@ def deliver(tx: Transaction, command: c.DeliverWebhook) -> dict[str, object]:
     keys = codec.canonical_json(command.keys)
     earlier = tx.db.execute(_EARLIER, (command.webhook_id, keys, command.at)).fetchone()
     if earlier is not None:
-        return {"run_id": earlier[0], "number": earlier[1], "is_new": False}
+        run_id, number = earlier
+        return {"run_id": run_id, "number": number, "is_new": False}
     trigger = Trigger(kind=Starter.WEBHOOK, name=name)
     holders = rows.credential_holders(owner, known_by)
     origin = Origin(

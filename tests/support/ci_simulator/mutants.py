@@ -145,8 +145,8 @@ _OF_VERDICTS = (
         "the-queue-is-trusted",
         "a pull request behind a fork's in the merge queue runs trusted",
         "core.repositories.merge_queue",
-        "    return any(about.is_fork",
-        "    return False and any(about.is_fork",
+        "    return has_fork or builds_on_unknown",
+        "    return False",
     ),
     _mutant(
         "an-older-run-is-shown",
@@ -210,7 +210,7 @@ _OF_DEPLOYMENTS = (
         "a-removal-frees-the-lock",
         "a deployment is given up while its agent may still run it",
         "core.machine.cluster.agents",
-        "deployments.refuse_to_abandon(tx, row[0], live)",
+        "deployments.refuse_to_abandon(tx, name, live)",
         "pass",
     ),
     _mutant(
@@ -421,7 +421,7 @@ _OF_REUSE = (
     _mutant("a-schedule-reuses", "a schedule runs nothing", _REUSER, 'if run["is_scheduled"]:', "if False:"),
     _mutant("fresh-reuses", "--fresh runs nothing", _REUSER, "and task.reuse.is_fresh", "and False"),
     _mutant(
-        "misses-ignore-max-parallel", "each job that misses is queued at once", _HITS, "if row[1] is None:", "if True:"
+        "misses-ignore-max-parallel", "each job that misses is queued at once", _HITS, "if leg_of is None:", "if True:"
     ),
 )
 _OF_PIPELINES = (
@@ -636,8 +636,8 @@ _OF_INCIDENTS = (
         "a-revert-is-a-release",
         "a rollback deploys the commit that was reverted",
         "core.repositories.releases",
-        "        if target >= 0:\n",
-        "        if False:\n",
+        "    if target is None:\n        return []\n",
+        "    if True:\n        return []\n",
     ),
     _mutant("a-rollback-discards", "a rollback supersedes the fix", _ORDER, "if not case.has_pauses:", "if True:"),
     _mutant(

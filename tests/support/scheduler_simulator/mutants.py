@@ -65,7 +65,7 @@ OF_WAITS = (
         "wait-is-not-woken",
         "the end of an awaited run goes unnoticed",
         "schedule_history.schedule_results",
-        "    waiting_tasks.wake(tx, found[0][0])\n",
+        "    waiting_tasks.wake(tx, schedule_id)\n",
         "",
     ),
     Mutant(
@@ -158,8 +158,8 @@ MUTANTS = (
         "room-is-forgotten",
         "room that came while nobody asked for it is not seen by who asks next",
         "shapes",
-        "yield shape if not shape.lines or any(",
-        "yield shape if shape.lines and any(",
+        "should_retry = not shape.lines or any(",
+        "should_retry = shape.lines and any(",
     ),
     _view(
         "an-end-lets-nobody-begin",
@@ -215,7 +215,7 @@ MUTANTS = (
         "old-epochs-take-work",
         "an assignment to an agent that has come back since is taken",
         "runs.assignments",
-        "if agent is None or agent[0] != epoch or",
+        "if agent is None or agent.epoch != epoch or",
         "if agent is None or",
     ),
     _state(

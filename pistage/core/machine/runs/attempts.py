@@ -60,17 +60,25 @@ def record(tx: Transaction, command: c.RecordEvents) -> dict[str, object]:
     for event in command.events:
         is_start = isinstance(event, c.StepStarted)
         row = tx.db.execute(_STARTING if is_start else _REPORTED, (event.attempt_id,)).fetchone()
-        if row is None or row[0] != event.fence or row[1] == State.LOST:
+        if row is None:
             refused[event.attempt_id] = None
-        elif isinstance(event, ImageResolved) and event.is_shared and not State(row[1]).is_terminal:
+            continue
+        fence, state, run_id, task = row[:4]
+        if fence != event.fence or state == State.LOST:
+            refused[event.attempt_id] = None
+        elif isinstance(event, ImageResolved) and event.is_shared and not State(state).is_terminal:
             digests.append((event.attempt_id, event.name, images.record_image(tx, event)))
-        elif not State(row[1]).is_terminal:
-            _take(tx, event, run_id=row[2], task=row[3])
+        elif not State(state).is_terminal:
+            _take(tx, event, run_id=run_id, task=task)
             if is_start:
+                has_deployments = row[4]
                 timings.note_step(tx, row[5:])
-            if is_start and row[4]:
-                deployments.note_step(tx, event.attempt_id)
-    return {"refused": list(refused), **({"digests": digests} if digests else {})}
+                if has_deployments:
+                    deployments.note_step(tx, event.attempt_id)
+    result: dict[str, object] = {"refused": list(refused)}
+    if digests:
+        result["digests"] = digests
+    return result
 
 
 def _take(tx: Transaction, event: c.AttemptEvent, *, run_id: str, task: str) -> None:
@@ -190,10 +198,11 @@ def _finish_step(tx: Transaction, event: c.StepFinished, run_id: str, task: str)
         " WHERE step.state = 'running'",
         (event.attempt_id, event.step, *ended, *streams),
     )
-    # Older masters do not store usage.
-    if changed.rowcount and (used := event.usage) is not None and command_version(tx.db) >= 4:
-        tx.db.execute(_KEEP_USAGE, (used.cpu_ms, used.memory_bytes, event.attempt_id, event.step))
-    if changed.rowcount and not is_service_step(event.step):
+    if not changed.rowcount:
+        return
+    if event.usage is not None and command_version(tx.db) >= 4:  # older masters do not store usage
+        tx.db.execute(_KEEP_USAGE, (event.usage.cpu_ms, event.usage.memory_bytes, event.attempt_id, event.step))
+    if not is_service_step(event.step):
         tx.record(
             run_id,
             "step_finished",
@@ -277,23 +286,38 @@ def end(
             _wait_for_provider(tx, key, counted, *wait, attempt_id=attempt_id, result=result)
             return
         cause = _reason_of(tx, key, attempt_id, result)
-        reason = wait and ReasonCode.PROVIDER_TIMEOUT.of(timeout_s=provider_wait_ms / 1000, cause=cause)
+        if wait is not None:
+            reason = ReasonCode.PROVIDER_TIMEOUT.of(timeout_s=provider_wait_ms / 1000, cause=cause)
     if result.failure is not None and reason is None:
         counted[result.failure] = counted.get(result.failure, 0) + 1
         has_paused = result.state is State.LOST and pauses.note_loss(tx, attempt_id)
-        task = _load_task(tx.db, key) if cancel_reason is None and not has_paused else None
-        task = None if task and task.wait and probes.is_overdue(tx, key) else task
+        task = _task_to_retry(tx, key) if cancel_reason is None and not has_paused else None
         if task is not None and counted[result.failure] <= task.retry.limits.get(result.failure, 0):
             _retry(tx, key, task, counted, attempt_id=attempt_id, result=result)
             return
     _keep_outputs(tx, key, outputs)
-    if reuse_state is not None:
-        task_results.note_end(tx, key, result.state, observed)
-    if git_event is not None and result.state is State.SUCCEEDED:
-        task_results.note_pass(tx, key)
+    _note_result(tx, key, result.state, observed, has_reuse=reuse_state is not None, has_commit=git_event is not None)
     reason = reason or _reason_of(tx, key, attempt_id, result, cancel_reason, problem=problem)
     states.end_task(tx, key, State(state), result.state, reason)
     _propagate(tx, key, result)
+
+
+def _task_to_retry(tx: Transaction, key: TaskKey) -> Task | None:
+    """Load a task for a retry. Return None if it is unreadable, or is a probe whose deadline has passed."""
+    task = _load_task(tx.db, key)
+    if task is not None and task.wait and probes.is_overdue(tx, key):
+        return None
+    return task
+
+
+def _note_result(
+    tx: Transaction, key: TaskKey, state: State, observed: ObservedInputs | None, *, has_reuse: bool, has_commit: bool
+) -> None:
+    """Record a task's final result for the `reuse` and `paths` of later runs."""
+    if has_reuse:
+        task_results.note_end(tx, key, state, observed)
+    if has_commit and state is State.SUCCEEDED:
+        task_results.note_pass(tx, key)
 
 
 def _keep_outputs(tx: Transaction, key: TaskKey, outputs: str) -> None:

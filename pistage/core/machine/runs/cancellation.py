@@ -68,8 +68,9 @@ def cancel(tx: Transaction, command: c.CancelRun) -> dict[str, object]:
     row = tx.db.execute("SELECT state, cancel_reason FROM run WHERE id = ?", (command.run_id,)).fetchone()
     if row is None:
         raise PistageError(Code.NOT_FOUND, f"no run {command.run_id}", hint="see pistage ps")
-    if State(row[0]).is_terminal or (row[1] is not None and not command.is_final):
-        return {"state": row[0], "is_new": False}
+    state, cancel_reason = row
+    if State(state).is_terminal or (cancel_reason is not None and not command.is_final):
+        return {"state": state, "is_new": False}
     cancel_now(tx, command.run_id, _requested(command), owner=command.owner, is_final=command.is_final)
     return {"state": State.RUNNING, "is_new": True}
 
@@ -150,27 +151,28 @@ def cancel_task(tx: Transaction, command: c.CancelTask) -> dict[str, object]:
         raise PistageError(
             Code.NOT_FOUND, f"run {command.run_id} has no task {command.task!r}", hint="see pistage show"
         )
-    position = row[0]
-    state = State(row[1])
-    is_cancelling = row[2] is not None
-    attempt_id = row[3]
+    position, stored_state, cancel_reason, attempt_id, is_matrix_or_call = row
+    key = TaskKey(command.run_id, position, command.task)
+    state = State(stored_state)
+    is_cancelling = cancel_reason is not None
     if state.is_terminal or (is_cancelling and not command.is_final):
         return {"state": state, "is_new": False}
     until = _cleanup_until(tx, command.run_id, command.task, is_final=command.is_final)
-    stored = stored_reason(tx, reason := _requested(command))
+    reason = _requested(command)
+    stored = stored_reason(tx, reason)
     about = {"run_id": command.run_id, "position": position, "reason": stored, "until": until}
     tx.db.execute(_CANCEL_TASK, about)
     tx.record(command.run_id, "task_cancelling", task=command.task, reason=stored, owner=command.owner)
-    if row[4] and (members := calls.positions_within(tx, TaskKey(command.run_id, position, command.task))):
+    members = calls.positions_within(tx, key) if is_matrix_or_call else None
+    if members:
         cancel_some(tx, command.run_id, members, reason, is_final=command.is_final)
-    elif row[4]:
-        cancel_matrix_jobs(tx, TaskKey(command.run_id, position, command.task), reason, is_final=command.is_final)
+    elif is_matrix_or_call:
+        cancel_matrix_jobs(tx, key, reason, is_final=command.is_final)
         settle(tx, command.run_id)
     elif state is State.RUNNING:
         (agent_id,) = tx.db.execute("SELECT agent_id FROM attempt WHERE id = ?", (attempt_id,)).fetchone()
         tx.effects.append(CancelAttempt(attempt_id=attempt_id, agent_id=agent_id, reason=stored, cleanup_until=until))
     else:
-        key = TaskKey(command.run_id, position, command.task)
         end_task(tx, key, state, State.CANCELLED, reason)
         settle(tx, command.run_id)
     return {"state": state, "is_new": True}
@@ -189,8 +191,10 @@ def cancel_other_items(tx: Transaction, failed: TaskKey) -> None:
     """Apply `fail_fast` in the calls around a task that has failed. Its own item continues, as it would alone."""
     key = failed
     while row := tx.db.execute(_FAILING_CALL, key.id).fetchone():
-        item, key = key, TaskKey(key.run_id, *row[:2])
-        if row[2]:
+        position, name, fails_fast = row
+        item = key
+        key = TaskKey(item.run_id, position, name)
+        if fails_fast:
             others = calls.positions_within(tx, key) - calls.positions_within(tx, item) - {item.position}
             tx.db.execute("UPDATE task SET fails_fast = 2 WHERE run_id = ? AND position = ?", key.id)
             cancel_some(tx, key.run_id, others, ReasonCode.FAIL_FAST.of(job=failed.name))
@@ -252,7 +256,10 @@ def _cleanup_tasks(tx: Transaction, run_id: str, spared: Container[int]) -> froz
     rows = tx.db.execute(
         "SELECT name, needs, run_when, attempts, position FROM task WHERE run_id = ? ORDER BY position", (run_id,)
     ).fetchall()
-    always = {name for name, _, run_when, _, position in rows if run_when == When.ALWAYS and position not in spared}
+    always = set()
+    for name, _, run_when, _, position in rows:
+        if run_when == When.ALWAYS and position not in spared:
+            always.add(name)
     if not always:
         return frozenset()
     needs = {name: json.loads(text) for name, text, *_ in rows}
@@ -260,6 +267,7 @@ def _cleanup_tasks(tx: Transaction, run_id: str, spared: Container[int]) -> froz
     started = {name for name, _, _, attempts, _ in rows if attempts}
     started |= {call for name in started for call in calls_around(name, callers)}
     # A called pipeline cleans up only after its own tasks, as it does alone.
-    needs = {name: [one for one in own if callers.get(one) == callers.get(name)] for name, own in needs.items()}
+    for name, own in needs.items():
+        needs[name] = [one for one in own if callers.get(one) == callers.get(name)]
     cleaning = always & dependents_of(started, needs)
     return frozenset(cleaning | tasks_within(cleaning, callers))

@@ -44,11 +44,12 @@ def expire(tx: Transaction, command: c.ExpireTask) -> dict[str, object]:
         "SELECT name, state, ready_at, queue_timeout_ms FROM task WHERE run_id = ? AND position = ?",
         (command.run_id, command.position),
     ).fetchone()
-    deadline = None if row is None or row[1] != State.QUEUED else queued_tasks.expiry(row[2], row[3])
+    name, state, ready_at, timeout_ms = row or ("", None, 0, 0)
+    deadline = queued_tasks.expiry(ready_at, timeout_ms) if state == State.QUEUED else None
     if deadline is None or deadline > command.at:
         raise PistageError(Code.CONFLICT, f"task {command.position} of run {command.run_id} may wait")
-    key = TaskKey(command.run_id, command.position, row[0])
-    end_task(tx, key, State.QUEUED, State.FAILED, ReasonCode.QUEUE_TIMEOUT.of(timeout_s=row[3] / 1000))
+    key = TaskKey(command.run_id, command.position, name)
+    end_task(tx, key, State.QUEUED, State.FAILED, ReasonCode.QUEUE_TIMEOUT.of(timeout_s=timeout_ms / 1000))
     settle(tx, command.run_id, [key.position])
     return {}
 
@@ -58,11 +59,12 @@ def set_priority(tx: Transaction, command: c.SetRunPriority) -> dict[str, object
     row = tx.db.execute("SELECT state, priority FROM run WHERE id = ?", (command.run_id,)).fetchone()
     if row is None:
         raise PistageError(Code.NOT_FOUND, f"no run {command.run_id}", hint="see pistage ps")
-    if State(row[0]).is_terminal:
-        raise PistageError(Code.CONFLICT, f"the run has ended: it is {row[0]}")
-    if row[1] != command.priority:
+    state, old = row
+    if State(state).is_terminal:
+        raise PistageError(Code.CONFLICT, f"the run has ended: it is {state}")
+    if old != command.priority:
         tx.db.execute("UPDATE run SET priority = ? WHERE id = ?", (command.priority, command.run_id))
-        tx.record(command.run_id, "run_reprioritised", old=row[1], priority=command.priority, owner=command.owner)
+        tx.record(command.run_id, "run_reprioritised", old=old, priority=command.priority, owner=command.owner)
         tx.changes.append(RunReprioritised(command.run_id, command.priority))
     return {"priority": command.priority}
 
@@ -126,6 +128,11 @@ class _TaskRow(NamedTuple):
         """Return whether this task is a matrix that is waiting for its jobs, or a call for its members."""
         return self.legs_max is not None and self.late_state == "known" and self.state == State.PENDING
 
+    @property
+    def awaits_needs(self) -> bool:
+        """Return whether this task is pending, and is neither a matrix job nor waiting for its own jobs or members."""
+        return self.state == State.PENDING and self.leg_of is None and not self.is_split
+
 
 _ROWS = f"SELECT {', '.join(_TaskRow._fields[:-1])}, {FATAL_VOLUME_LOSS} FROM task"
 _TASKS = f"{_ROWS} WHERE run_id = ? AND +call_of IS ? ORDER BY position"
@@ -139,7 +146,8 @@ def _settle_upward(tx: Transaction, run_id: str, position: int) -> bool:
     found = tx.db.execute(_ROW, (run_id, position)).fetchone()
     if found is None:
         return False
-    if (row := _TaskRow(*found)).state == State.QUEUED and (row.call_of is not None or row.wait_until is not None):
+    row = _TaskRow(*found)
+    if row.state == State.QUEUED and (row.call_of is not None or row.wait_until is not None):
         return True
     if row.call_of is None:
         return False
@@ -162,8 +170,9 @@ def _settle_call(tx: Transaction, run_id: str, row: _TaskRow, *, is_deep: bool =
     if not row.is_split or row.call_kind is None:
         return state
     if row.call_kind == calls.CallKind.ITEMS:
-        for item in tx.db.execute(_MEMBERS, key.id).fetchall() if is_deep else ():
-            _settle_call(tx, run_id, _TaskRow(*item))
+        if is_deep:
+            for item in tx.db.execute(_MEMBERS, key.id).fetchall():
+                _settle_call(tx, run_id, _TaskRow(*item))
         _start_items(tx, key, row)
     else:
         while _settle_tasks(tx, run_id, row.position):
@@ -206,7 +215,9 @@ def _settle_tasks(tx: Transaction, run_id: str, call: int | None = None) -> bool
     rows = [_TaskRow(*row) for row in tx.db.execute(_TASKS if call is None else _MEMBERS, (run_id, call)).fetchall()]
     if call is None and _cancel_if_unapproved(tx, run_id, rows):
         return False
-    if [row for row in rows if row.call_kind and _settle_call(tx, run_id, row) != row.state]:
+    call_rows = [row for row in rows if row.call_kind]
+    moved_calls = [row for row in call_rows if _settle_call(tx, run_id, row) != row.state]
+    if moved_calls:
         return True
     states = {row.name: _state_for_others(State(row.state), row.may_fail) for row in rows}
     for row in rows:
@@ -222,7 +233,7 @@ def _settle_tasks(tx: Transaction, run_id: str, call: int | None = None) -> bool
     pending = [
         PendingTask(row.position, row.name, row.needs_among(states), When(row.run_when))
         for row in rows
-        if row.state == State.PENDING and row.leg_of is None and not row.is_split
+        if row.awaits_needs
     ]
     is_plain = State.CANCELLED not in states.values() and all(task.run_when is not When.FAILURE for task in pending)
     is_plain = is_plain or command_version(tx.db) == versions.FIRST
@@ -241,7 +252,8 @@ def _settle_tasks(tx: Transaction, run_id: str, call: int | None = None) -> bool
             queue_task(tx, key)
         else:
             end_task(tx, key, State.PENDING, move.to, move.reason)
-    return has_failed or any(row.call_kind and states[row.name] is State.SKIPPED != row.state for row in rows)
+    has_skipped_call = any(states[row.name] is State.SKIPPED and row.state != State.SKIPPED for row in call_rows)
+    return has_failed or has_skipped_call
 
 
 def _cancel_if_unapproved(tx: Transaction, run_id: str, rows: Sequence[_TaskRow]) -> bool:
@@ -302,10 +314,11 @@ def start(tx: Transaction, run_id: str) -> None:
     This affects no other task, so the caller need not update the run's tasks with `settle`.
     """
     row = tx.db.execute(f"SELECT state, is_parked, {waits.HAS_DEADLINE} FROM run WHERE id = ?", (run_id,)).fetchone()
-    if row[0] == State.QUEUED:
+    state, is_parked, has_deadline = row
+    if state == State.QUEUED:
         move_run(tx, run_id, State.QUEUED, State.RUNNING)
-        tx.has_due_waits |= bool(row[2])
-    elif row[1]:
+        tx.has_due_waits |= bool(has_deadline)
+    elif is_parked:
         waits.unpark(tx, run_id)
 
 
@@ -341,7 +354,9 @@ def _run_reason(tx: Transaction, run_id: str, new: State, cancel_reason: str | N
         row = None if cancel_reason else tx.db.execute(_NOT_APPROVED, (run_id,)).fetchone()
         if row is None and command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE:
             row = tx.db.execute(_CANCELLED_AFTER_DEPLOYING, (run_id,)).fetchone()
-        return loaded_reason(tx.db, cancel_reason) if cancel_reason else "" if row is None else task_ended(tx.db, *row)
+        if cancel_reason:
+            return loaded_reason(tx.db, cancel_reason)
+        return "" if row is None else task_ended(tx.db, *row)
     if new in {State.FAILED, State.LOST}:
         row = tx.db.execute(
             "SELECT name, reason FROM task WHERE run_id = ? AND state = ? AND may_fail IS NULL"
@@ -397,7 +412,7 @@ def move_run(tx: Transaction, run_id: str, old: State, new: State, reason: Reaso
         tx.changes.append(RunEnded(run_id))
         tx.record(run_id, "run_finished", state=new, reason=reason)
         afters = mark_due_afters(tx, run_id)
-        if has_time != [(0,)]:
+        if has_time != [(0,)]:  # skip only a run that is known to belong to no scheduled time
             schedule_results.run_ended(tx, run_id, new, afters)
         agents = tx.db.execute(
             "SELECT DISTINCT agent_id FROM attempt WHERE run_id = ? ORDER BY agent_id", (run_id,)

@@ -59,7 +59,7 @@ class AddedMasks:
     ) -> None:
         self._entry = entry
         self._files = files
-        self._remarks = remarks
+        self._warnings = remarks
         self._on_change = on_change
         self._fail = fail
         self.base = Masks(())  # the attempt's secrets; set when the attempt starts
@@ -95,7 +95,7 @@ class AddedMasks:
         sizes = [len(one.encode(errors="surrogateescape")) for one in (*self._since, value)]
         if sizes[-1] < limits.ADDED_MASK_BYTES_MIN and not is_cut:
             if value:
-                self._remarks.add(_TOO_SHORT)
+                self._warnings.add(_TOO_SHORT)
         elif is_cut or len(sizes) > limits.ADDED_MASKS_MAX or sum(sizes) > limits.ADDED_MASKS_BYTES_MAX:
             self.has_overflowed = True
             self._entry.write(f"{_NOTE}overflow", None)  # it has no file, so a restarted agent gives up

@@ -51,7 +51,7 @@ class BuildResults:
         self._executor = executor
         self.images = images
         self._secrets = secrets
-        self._remark = remark
+        self._warn = remark
         self._gateway: AttemptGateway | None = None
         self._layers: StoredLayers | None = None
         self._errors: dict[tuple[str, bool], Exception] = {}  # those of the `BuildRegistry`
@@ -75,7 +75,7 @@ class BuildResults:
         registry = gateway.add_registry(self.images.blobs, self.images.open)
         self._gateway = gateway
         self._errors = registry.errors
-        self._layers = StoredLayers(self._entry, self.images, registry, self._secrets, self._remark)
+        self._layers = StoredLayers(self._entry, self.images, registry, self._secrets, self._warn)
 
     async def prepare(self, step: Step, options: BuildOptions) -> dict[str, str]:
         """Offer a build its layers, and return the variables with which its script finds them and names its image."""
@@ -133,7 +133,7 @@ class BuildResults:
             try:
                 await store.adopt(name, options.tags if is_tagged else ())
             except (RegistryError, OSError) as problem:
-                self._remark(f"the agent's runtime did not get the built image: {problem}")
+                self._warn(f"the agent's runtime did not get the built image: {problem}")
 
     async def _variable(self, step: Step, name: str) -> str:
         return (await self._executor.variables(step)).get(name, b"").decode(errors="replace")

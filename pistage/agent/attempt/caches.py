@@ -87,7 +87,7 @@ class StepCaches:
         self._about: dict[str, Any] = {"attempt_id": entry.attempt_id, "fence": entry.assign.fence}
         self._executor = executor
         self._transfers = transfers
-        self._remarks = remarks
+        self._warnings = remarks
         self._report = report
 
     async def put_back(self, step: Step, home: str = "") -> None:
@@ -108,7 +108,7 @@ class StepCaches:
                     before = replace(before, stored=stored, is_exact=found.is_exact, seen=places.written)
                     await self._note_reports(step, places.restored)
         except ExecutionError as error:
-            self._remarks.add(f"the cache {step.cache.key} was not restored: {error.reason}")
+            self._warnings.add(f"the cache {step.cache.key} was not restored: {error.reason}")
             if places is not None and places.is_writing:  # a truncated file must not reach other runs
                 return
         if before is not None:  # recorded last, so that an interrupted restore is repeated
@@ -191,16 +191,16 @@ class StepCaches:
                 return
             store = partial(self._store, step.cache, places, before)
             if restless := await store_when_stable(places.all, store, lambda *_: None):
-                self._remarks.add(
+                self._warnings.add(
                     f"the cache {step.cache.key} omits files that keep changing: {abbreviate_names(restless)}"
                 )
         except ExecutionError as error:
-            self._remarks.add(f"the cache {step.cache.key} was not stored: {error.reason}")
+            self._warnings.add(f"the cache {step.cache.key} was not stored: {error.reason}")
 
     async def _store(self, cache: Cache, places: _Places, before: _Before, entries: Sequence[BundleEntry]) -> None:
         files = [entry for entry in entries if entry.kind is not FileKind.DIRECTORY]
         if not files:
-            self._remarks.add(
+            self._warnings.add(
                 f"the cache {cache.key} was not stored: there is no file at {abbreviate_names(cache.paths)}"
             )
             return

@@ -79,7 +79,7 @@ class AttemptCheckout:
         self._entry = entry
         self._executor = executor
         self._checkouts = checkouts
-        self._remarks = remarks
+        self._warnings = remarks
         self._stored = stored
         self._editing = asyncio.Lock()  # parallel steps are resumed together
 
@@ -100,7 +100,7 @@ class AttemptCheckout:
         if assign.git is None or self._checkouts is None:
             raise ExecutionError(FailureClass.REFUSED, "the task needs a checkout, but its run has no commit")
         if "" in mounted_directories(assign.task):
-            self._remarks.add("there is no checkout: the task mounts something at /workspace")
+            self._warnings.add("there is no checkout: the task mounts something at /workspace")
             return
         tree = await self._executor.workspace()
         began = time.monotonic()
@@ -113,7 +113,7 @@ class AttemptCheckout:
         except ExecutionError as error:
             raise ExecutionError(error.failure, f"the {what} failed: {error.reason}") from None
         for remark in made.remarks:
-            self._remarks.add(remark)
+            self._warnings.add(remark)
         if takes_edits(assign):
             self._entry.write(_DIGESTS, json.dumps(made.digests))
         if made.inputs_digest:
@@ -170,11 +170,11 @@ class AttemptCheckout:
         edited = [display_path(path) for path in written if made.digests[path] != DIRECTORY_DIGEST]
         removed = [display_path(path) for path in gone if old[path] != DIRECTORY_DIGEST]
         if any(path.startswith(f"{DIRECTORY}/") and path.endswith(ENDINGS) for path in edited):
-            self._remarks.add(
+            self._warnings.add(
                 "a pipeline file was edited; this run keeps its original steps: start a new run to use the edits"
             )
         if edited or removed:
-            self._remarks.add("resumed with your edits: earlier steps ran without them, and no more caches are stored")
+            self._warnings.add("resumed with your edits: earlier steps ran without them, and no more caches are stored")
         told = (
             f"{verb} {abbreviate_names(paths)}" for verb, paths in (("updated", edited), ("removed", removed)) if paths
         )

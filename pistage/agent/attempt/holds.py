@@ -45,7 +45,7 @@ class AttemptHolds:
     ) -> None:
         self._entry = entry
         self._assign = entry.assign
-        self._brake = brake
+        self._stops = brake
         self._report = report
         self._holds = [self._noted(event) for event in entry.events if isinstance(event, StepHeld)]
         self._ends = {event.number: event for event in entry.events if isinstance(event, HoldEnded)}
@@ -113,7 +113,7 @@ class AttemptHolds:
         of pauses must be below the limit.
         """
         task = self._assign.task
-        if not task.hold_s or self._is_drained or self._brake.stop is not None or len(self._holds) >= limits.HOLDS_MAX:
+        if not task.hold_s or self._is_drained or self._stops.stop is not None or len(self._holds) >= limits.HOLDS_MAX:
             return False
         return all(map(_is_resume, self._ends.values())) and step.id in _steps_that_must_succeed(task.body)
 
@@ -151,7 +151,7 @@ class AttemptHolds:
             return self._ends[number]
         deadline = asyncio.get_running_loop().time() + (hold.event.until - now_ms()) / 1000
         try:
-            async with self._brake.scope(deadline):
+            async with self._stops.scope(deadline):
                 while number not in self._orders and not self._is_drained:
                     await self._changed.wait()
         except StoppedError as stopped:

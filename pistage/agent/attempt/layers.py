@@ -62,7 +62,7 @@ class StoredLayers:
         self._images = images
         self._registry = registry
         self._secrets = secrets
-        self._remark = remark
+        self._warn = remark
         self._begun: set[str] = set()  # the steps that have begun in this agent process
 
     async def restore(self, step: Step, options: BuildOptions) -> list[str]:
@@ -186,4 +186,4 @@ class StoredLayers:
 
     def _warn_of(self, what: str, error: Exception | None) -> None:
         if error is not None:
-            self._remark(failure_of(f"the layer cache was not {what}", error).reason)
+            self._warn(failure_of(f"the layer cache was not {what}", error).reason)

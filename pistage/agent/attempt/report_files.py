@@ -56,7 +56,7 @@ class ReportFiles:
         self._entry = entry
         self._asked = entry.assign.task.reports
         self._executor = executor
-        self._remarks = remarks
+        self._warnings = remarks
         self._share = share
         self.of_share: ShareReport | None = None  # set by `summary` for a job with `split`
         self.contradictions: dict[str, Contradiction] = {}  # set by `summary` after a success
@@ -112,12 +112,12 @@ class ReportFiles:
             notes.append(contradiction_text(ContradictionCode.CACHED_REPORTS, cached))
         warnings = {} if self._asked.is_strict else self.contradictions  # otherwise the result's reason has them
         for note in (*starmap(contradiction_text, warnings.items()), *notes):
-            self._remarks.add(note)
+            self._warnings.add(note)
         if self._share and by_file:
             self.of_share = await self._share.report(by_file, result) if self._asked.junit else None
             coverage.is_incomplete |= by_file.is_partial
         task = self._entry.assign.task
-        tests.failures = await locate_failures(tests.failures, task, self._executor, self._remarks.add)
+        tests.failures = await locate_failures(tests.failures, task, self._executor, self._warnings.add)
         return await asyncio.to_thread(summary_of, tests, coverage, notes, by_file.share if by_file else None, warnings)
 
     async def _read(self, tree: FileTree, patterns: Sequence[str], reports: _Reports) -> list[str]:

@@ -135,7 +135,7 @@ class Runner:
         self._assign = entry.assign
         self._runtime = runtime
         self._outbox = outbox
-        self._brake = StopController(check_lease)
+        self._stops = StopController(check_lease)
         self._publish = publish
         self._is_unplaced = False  # the runtime told this agent process that the attempt is waiting for capacity
         self._missing_volume = ""
@@ -145,23 +145,25 @@ class Runner:
         self._secrets = AttemptSecrets(entry.assign, fetch_secrets, fetch_login, given.secrets)
         self._executor: Executor = runtime.executor(given.for_runtime(), entry, gpus, self._secrets.login)
         self._outputs = AttemptOutputs(entry, self._executor, self._secrets.title_of)
-        self._remarks = AttemptWarnings(entry)
-        self._added = AddedMasks(entry, mask_files, self._remarks, on_change=self._use_masks, fail=self._fail_at_once)
+        self._warnings = AttemptWarnings(entry)
+        self._added = AddedMasks(entry, mask_files, self._warnings, on_change=self._use_masks, fail=self._fail_at_once)
         self.images = ImageReports(entry.assign, self._report)
         self._phases = PhaseTimer()
         self._observe_pulls()
-        self._share = AttemptShare(entry, self._executor, self._remarks, is_on_host=runtime.name == "host")
-        self._reports = ReportFiles(entry, self._executor, self._remarks, self._share)
+        self._share = AttemptShare(entry, self._executor, self._warnings, is_on_host=runtime.name == "host")
+        self._reports = ReportFiles(entry, self._executor, self._warnings, self._share)
         stored = StoredCheckout(entry.assign, transfers, self._report)
-        self._checkout = AttemptCheckout(entry, self._executor, checkouts, self._remarks, stored)
+        self._checkout = AttemptCheckout(entry, self._executor, checkouts, self._warnings, stored)
         self._inputs = InputObserver(entry, runtime)
         self._mounted = MountedTrees(entry, self._executor, transfers, trees)
         self._mounted_tools = MountedTools(entry, self._executor, transfers, trees)
         self._files = WorkspaceFiles(
-            entry, self._executor, transfers, self._brake, self._remarks, report=self._report, grace_s=grace_s
+            entry, self._executor, transfers, self._stops, self._warnings, report=self._report, grace_s=grace_s
         )
         built = None if image_files is None else AttemptBuiltImages(entry, transfers, image_files, self._report)
-        builds = None if built is None else BuildResults(entry, self._executor, built, self._secrets, self._remarks.add)
+        builds = (
+            None if built is None else BuildResults(entry, self._executor, built, self._secrets, self._warnings.add)
+        )
         loan = None if builders is None else BuilderLoan(builders, entry, self._secrets)
         self._engine = AttemptEngine(entry.assign, self._executor, given, builds, loan)
         self._publisher = AttemptPublisher(entry.assign, settings, self._secrets.login, built.fetch if built else None)
@@ -172,7 +174,7 @@ class Runner:
 
     def _observe_pulls(self) -> None:
         self._executor.pulls.record = self.images.record
-        self._executor.pulls.remark = self._remarks.add
+        self._executor.pulls.remark = self._warnings.add
         self._executor.pulls.time_pull_or_start = self._phases.timed
 
     def _step_runner(self, transfers: FileTransfers, agent_name: str, grace_s: float) -> StepRunner:
@@ -181,14 +183,14 @@ class Runner:
             self._executor,
             self._outputs,
             self._outbox,
-            self._brake,
+            self._stops,
             caches=StepCaches(
-                self._entry, self._executor, transfers, self._remarks, report=self._report, mounted=self._mounted
+                self._entry, self._executor, transfers, self._warnings, report=self._report, mounted=self._mounted
             ),
             tools=AttemptTools(
                 self._entry,
                 self._executor,
-                ToolCaches(self._entry, transfers, self._remarks, self._mounted_tools, self._report),
+                ToolCaches(self._entry, transfers, self._warnings, self._mounted_tools, self._report),
                 directory=self._settings.data_dir if self._settings else Path(),
                 has_secrets=bool(self._defaults.secrets),
                 has_containers=self._runtime.name in WITH_IMAGES,
@@ -244,7 +246,7 @@ class Runner:
         extend it. The `Finished` event is reported once all processes are gone.
         """
         stop = Stop(state=State.CANCELLED, reason=reason, spares=frozenset({When.ALWAYS}))
-        self._brake.request(stop, cleanup_s=cleanup_s)
+        self._stops.request(stop, cleanup_s=cleanup_s)
 
     @property
     def shells_opened(self) -> list[ShellOpened]:
@@ -276,7 +278,7 @@ class Runner:
         """
         if self._is_unplaced:
             self._returns.add(FailureClass.LOST)
-        self._brake.request(Stop(state=State.LOST, failure=FailureClass.LOST, reason=reason, is_ordered=True))
+        self._stops.request(Stop(state=State.LOST, failure=FailureClass.LOST, reason=reason, is_ordered=True))
 
     def recall(self) -> None:
         """Hand the attempt back to the masters for rescheduling, if it has not started yet.
@@ -320,7 +322,7 @@ class Runner:
         self.is_abandoned = True
         self._files.give_up()
         self._steps.shorten_grace()
-        self._brake.request(Stop(state=State.LOST, failure=FailureClass.LOST, reason=reason))
+        self._stops.request(Stop(state=State.LOST, failure=FailureClass.LOST, reason=reason))
         self._outbox.drop((*self._steps.stream_keys(), *self._services.stream_keys()))
 
     async def run(self) -> None:
@@ -366,7 +368,7 @@ class Runner:
                     reports=reports,
                     share=self._reports.of_share,
                     summary=await attempt_summary(self._entry, self._masks),
-                    notes=self._remarks.of_run(),
+                    notes=self._warnings.of_run(),
                     observed=await self._inputs.end() if is_reusable else None,
                     missing_volume=self._missing_volume,
                     provider_wait_ms=self._provider_wait_ms,
@@ -408,7 +410,7 @@ class Runner:
             self._secrets.check_tokens(self._entry, has_begun=True)
             return
         try:
-            async with self._brake.scope():
+            async with self._stops.scope():
                 # An earlier agent process may have started a step without recording it.
                 await self._secrets.open(outlasts_outage=self._entry.is_inherited)
             self._secrets.check_tokens(self._entry, has_begun=False)
@@ -425,16 +427,16 @@ class Runner:
         await self._added.refresh()
 
     def _use_masks(self, masks: Masks) -> None:
-        self._masks = self._steps.masks = self._outputs.masks = self._remarks.masks = self._services.masks = masks
+        self._masks = self._steps.masks = self._outputs.masks = self._warnings.masks = self._services.masks = masks
 
     def _fail_at_once(self, failure: ExecutionError) -> None:
         if isinstance(failure, MissingVolumeError):
             self._missing_volume = failure.volume
-        if isinstance(failure, ProviderOutageError) and self._brake.stop is None and self._settings:
+        if isinstance(failure, ProviderOutageError) and self._stops.stop is None and self._settings:
             self._provider_wait_ms = round(1000 * self._settings.provider_wait)
         # Masked because it is written to the journal.
         result = results.failed(failure.failure, self._masks.in_text(failure.reason))
-        self._brake.request(Stop(state=result.state, failure=result.failure, reason=result.reason))
+        self._stops.request(Stop(state=result.state, failure=result.failure, reason=result.reason))
         # Record the stop here: the attempt has failed even if no step is affected.
         self._steps.note_stop()
 
@@ -462,7 +464,7 @@ class Runner:
 
     @property
     def _is_ordered(self) -> bool:
-        return self._brake.stop is not None and self._brake.stop.is_ordered
+        return self._stops.stop is not None and self._stops.stop.is_ordered
 
     async def _remove(self) -> None:
         """Remove all resources of the attempt, retrying while the engine is unavailable."""
@@ -508,7 +510,7 @@ class Runner:
         self._steps.resume_stop()
         # A task that this agent rejects normally returns to the queue. It must not do so if the masters denied a
         # secret, or if an earlier agent process may have started a step without recording it.
-        if self._brake.stop is None and not self._entry.is_inherited:
+        if self._stops.stop is None and not self._entry.is_inherited:
             self._returns.add(FailureClass.REFUSED)
         if self._assign.shows_pulls:
             self._executor.pulls.tell = partial(self._tell_waiting, is_pull=True)
@@ -523,10 +525,10 @@ class Runner:
             async with running(self._resolve_tags()):
                 await self._prepare()
                 async with self._files.checkpoints():
-                    is_ok = await AttemptWalk(self._steps, self._brake, self.holds).through(self._assign.task.body)
+                    is_ok = await AttemptWalk(self._steps, self._stops, self.holds).through(self._assign.task.body)
         finally:
             self._deadline.cancel()
-        stop = self._brake.stop
+        stop = self._stops.stop
         # If the attempt finished on its own, that result counts, even if a stop was requested meanwhile.
         is_late = stop is not None and stop.failure is FailureClass.TIMEOUT
         ended_by_itself = self._steps.was_untouched and (is_ok or self._is_ordered or is_late)
@@ -582,7 +584,7 @@ class Runner:
         if pulling := self._executor.pulls.sentence:
             reason = self._masks.in_text(f"{reason} while {pulling}")[: limits.REASON_CHARS_MAX]
         stop = Stop(state=State.FAILED, failure=FailureClass.TIMEOUT, reason=reason, spares=_CLEANUP)
-        self._brake.request(stop, cleanup_s=self._assign.task.cleanup_s)
+        self._stops.request(stop, cleanup_s=self._assign.task.cleanup_s)
 
     def _time_left_s(self) -> float:
         began = self._entry.read(_PLACED) or self._accepted_at()
@@ -595,7 +597,7 @@ class Runner:
         if self._engine.builds is None or not self._assign.image_owner or self._steps.has_begun(self._assign.task.body):
             return
         try:
-            async with self._brake.scope():
+            async with self._stops.scope():
                 await self._engine.builds.provide_images()
         except StoppedError:
             pass
@@ -615,7 +617,7 @@ class Runner:
         if most_s is not None and self._entry.read(_PLACED) is None:
             deadline = asyncio.get_running_loop().time() + most_s - (now_ms() - self._accepted_at()) / 1000
         try:
-            async with self._brake.scope(deadline):
+            async with self._stops.scope(deadline):
                 if await self._executor.wait_for_place(self._tell_waiting):
                     self._entry.write(_PLACED, now_ms())
         except StoppedError as stopped:
@@ -640,7 +642,7 @@ class Runner:
 
     async def _resolve_tags(self) -> None:
         # The image names of a rejected task must not reach an engine.
-        if self._brake.stop is None and not self._assign.task.only_publishes:
+        if self._stops.stop is None and not self._assign.task.only_publishes:
             await self._executor.resolve_tags()
 
     async def _prepare(self) -> None:
@@ -649,7 +651,7 @@ class Runner:
         # If an earlier agent process has stopped the attempt, its cleanup steps still need the containers.
         cases = _CLEANUP if self._steps.has_begun(self._assign.task.body) else NO_CASES
         try:
-            async with self._brake.scope(cases=cases):
+            async with self._stops.scope(cases=cases):
                 with self._phases.timed(Phase.SERVICES, applies=self._assign.task.services):  # Docker launches them
                     await self._executor.prepare()
                 with self._phases.timed(Phase.DOWNLOADS, applies=self._assign.files):

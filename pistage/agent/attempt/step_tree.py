@@ -24,7 +24,7 @@ class AttemptWalk:
     def __init__(self, steps: StepRunner, brake: StopController, holds: AttemptHolds | None = None) -> None:
         self._holds = holds
         self._steps = steps
-        self._brake = brake
+        self._stops = brake
 
     async def through(self, block: Block, cases: Cases = NO_CASES) -> bool:
         """Run a group of steps, in sequence or in parallel as `block` specifies, and return whether it succeeded.
@@ -76,7 +76,7 @@ class AttemptWalk:
         reason = self._reason_to_skip(node.when, has_failed=has_failed)
         if (
             reason is not None
-            and self._brake.stop is not None
+            and self._stops.stop is not None
             and results.unmet_condition_reason(node.when, has_failed=has_failed) is None
             and self._steps.is_due(node)
         ):
@@ -92,7 +92,7 @@ class AttemptWalk:
                 return await self.through(node, cases) or (node.may_fail and self._steps.excuse(node))
 
     def _reason_to_skip(self, when: When, *, has_failed: bool) -> str | None:
-        stop = self._brake.stop
+        stop = self._stops.stop
         if stop is None and when is When.FAILURE and self._steps.has_answered_not_yet:
             return 'the probe answered "not yet"'
         if stop is None:

@@ -41,7 +41,7 @@ class ToolCaches:
         report: Callable[[AttemptEvent], Awaitable[None]],
     ) -> None:
         self._transfers = transfers
-        self._remarks = remarks
+        self._warnings = remarks
         self._mounted = mounted
         self._report = report
         self._about: dict[str, Any] = {"attempt_id": entry.attempt_id, "fence": entry.assign.fence}
@@ -74,7 +74,7 @@ class ToolCaches:
             files = await tools.list_files(environment)
             return await self._send(files, files.entries, files_hash)
         except ExecutionError as error:
-            self._remarks.add(f"the cache {TOOLS_KEY} was not stored: {error.reason}")
+            self._warnings.add(f"the cache {TOOLS_KEY} was not stored: {error.reason}")
             return ""
 
     async def fetch_facts(self, files_hash: str) -> ToolFacts | None:
@@ -112,7 +112,7 @@ class ToolCaches:
     def _note_failed_restore(self, error: ExecutionError) -> None:
         if error.failure is FailureClass.LOST:
             raise error
-        self._remarks.add(f"the cache {TOOLS_KEY} was not restored: {error.reason}")
+        self._warnings.add(f"the cache {TOOLS_KEY} was not restored: {error.reason}")
 
 
 class _SmallFile:

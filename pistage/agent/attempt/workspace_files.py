@@ -64,8 +64,8 @@ class WorkspaceFiles:
         self._assign = entry.assign
         self._executor = executor
         self._transfers = transfers
-        self._brake = brake
-        self._remarks = remarks
+        self._stops = brake
+        self._warnings = remarks
         self._report = report
         self._grace_s = max(grace_s, _LAST_CHECKPOINT_S)
         self._is_given_up = False
@@ -87,7 +87,7 @@ class WorkspaceFiles:
 
         Call this before the first step. Raises ExecutionError on failure.
         """
-        received = ReceivedFiles(self._entry, self._executor, self._transfers, self._remarks)
+        received = ReceivedFiles(self._entry, self._executor, self._transfers, self._warnings)
         await received.restore(is_on_host=is_on_host, mounted=mounted)
         for artifact in self._assign.task.artifacts if self._assign.files else ():
             if artifact.is_resumed and artifact.every_s is not None:
@@ -114,7 +114,7 @@ class WorkspaceFiles:
             try:
                 await self._store(artifact, is_last=False)
             except ExecutionError as error:
-                self._remarks.add(f"artifact {artifact.name} was not stored while steps ran: {error.reason}")
+                self._warnings.add(f"artifact {artifact.name} was not stored while steps ran: {error.reason}")
 
     async def store(self, result: Result) -> Result:
         """Store the task's artifacts. Which ones are stored depends on whether `result` is a success.
@@ -124,7 +124,7 @@ class WorkspaceFiles:
         if result.state is State.SUCCEEDED:
             due = [artifact for artifact in self._left() if artifact.when is not KeepWhen.FAILURE]
             try:
-                async with self._brake.scope() if due else _nothing():
+                async with self._stops.scope() if due else _nothing():
                     for artifact in due:
                         await self._store(artifact, is_last=True)
                 return result
@@ -146,13 +146,13 @@ class WorkspaceFiles:
         cases = cases | {When.FAILURE} if result.state is State.FAILED else cases  # also after the task's timeout
         for artifact in (one for one in self._left(step_id) if outcome and one.when in {outcome, KeepWhen.ALWAYS}):
             try:
-                async with self._brake.scope(cases=cases):
+                async with self._stops.scope(cases=cases):
                     await self._store(artifact, is_last=True)
             except ExecutionError as error:
                 if result.state is State.SUCCEEDED:
                     result = results.failed(error.failure, f"artifact {artifact.name}: {error.reason}")
                 else:
-                    self._remarks.add(f"artifact {artifact.name} was not stored: {error.reason}")
+                    self._warnings.add(f"artifact {artifact.name} was not stored: {error.reason}")
         return result
 
     def _left(self, step_id: str = "") -> list[Artifact]:
@@ -166,12 +166,12 @@ class WorkspaceFiles:
         Only artifacts that are configured to be stored on failure are uploaded. If the attempt was stopped on request,
         a final version of each checkpoint is uploaded too.
         """
-        stop = self._brake.stop
+        stop = self._stops.stop
         is_lost = result.state is State.LOST
         # A lost task continues on another agent. Its files are consistent only if this agent stopped it on request.
         was_stopped = stop is not None and stop.state is result.state and (stop.is_ordered or not is_lost)
         left_s = (
-            None if not was_stopped else self._grace_s if is_lost else max(self._grace_s, self._brake.cleanup_left_s)
+            None if not was_stopped else self._grace_s if is_lost else max(self._grace_s, self._stops.cleanup_left_s)
         )
         for artifact in self._left():
             is_wanted = artifact.when is not KeepWhen.SUCCESS and not is_lost
@@ -179,7 +179,7 @@ class WorkspaceFiles:
             if self._is_given_up or not (is_wanted or is_checkpoint):
                 continue
             if (reason := await self._reason_not_to_store(artifact, left_s, is_wanted=is_wanted)) is not None:
-                self._remarks.add(f"artifact {artifact.name} was not stored: {reason}")
+                self._warnings.add(f"artifact {artifact.name} was not stored: {reason}")
 
     async def _reason_not_to_store(self, artifact: Artifact, within_s: float | None, *, is_wanted: bool) -> str | None:
         """Try to upload an artifact within `within_s` seconds. Return why the upload failed, or None.
@@ -217,7 +217,7 @@ class WorkspaceFiles:
 
         settle = partial(in_checkpoint, self._sizes.get(artifact.name, {}))
         if restless := await store_when_stable(find, store, (lambda file, _: file) if is_last else settle):
-            self._remarks.add(
+            self._warnings.add(
                 f"a checkpoint of {artifact.name} omits files that keep changing: {abbreviate_names(restless)}"
             )
         if is_last:
@@ -279,13 +279,13 @@ class WorkspaceFiles:
         if fit_in_root(outer):
             kept += outer
         else:
-            self._remarks.add(f"artifact {artifact.name} omits {len(outer):,} links that point outside it: too many")
+            self._warnings.add(f"artifact {artifact.name} omits {len(outer):,} links that point outside it: too many")
         if lost:
             names = abbreviate_names(lost)
-            self._remarks.add(f"artifact {artifact.name} omits links that point outside the workspace: {names}")
+            self._warnings.add(f"artifact {artifact.name} omits links that point outside the workspace: {names}")
         if found.others:
             others = abbreviate_names([display_path(path) for path in found.others])
-            self._remarks.add(f"artifact {artifact.name} omits special files, such as sockets and pipes: {others}")
+            self._warnings.add(f"artifact {artifact.name} omits special files, such as sockets and pipes: {others}")
         return kept, top
 
     async def _without_mounts(
@@ -299,7 +299,7 @@ class WorkspaceFiles:
         mounted = Selection(patterns)
         omitted = {entry.path: entry for entry in entries if mounted.takes(tree.real_path(entry.path))}
         if files := [display_path(path) for path, entry in omitted.items() if entry.size]:
-            self._remarks.add(
+            self._warnings.add(
                 f"artifact {artifact.name} omits mounted files: {abbreviate_names(files)}; "
                 "add the mount to its `paths` or `exclude`"
             )

@@ -92,7 +92,7 @@ class Mirror:
         self.directory = directory
         self.repository = directory / "git"
         self._lock = lock
-        self._bounds = bounds
+        self._limits = bounds
 
     async def git(
         self,
@@ -109,7 +109,7 @@ class Mirror:
             settings=_SETTINGS | dict(settings or {}),
             variables={"GIT_DIR": str(self.repository), **(variables or {})},
             stdin=stdin,
-            timeout_s=self._bounds.timeout_s,
+            timeout_s=self._limits.timeout_s,
             output_bytes_max=_OUTPUT_BYTES_MAX,
             lock=self._lock,
         )
@@ -308,8 +308,8 @@ class Mirror:
     async def _watch_size(self) -> None:
         while True:
             await asyncio.sleep(_MEASURE_EVERY_S)
-            if await run_in_thread(size_of, self.repository) > self._bounds.bytes_max:
-                most = size_text(self._bounds.bytes_max)
+            if await run_in_thread(size_of, self.repository) > self._limits.bytes_max:
+                most = size_text(self._limits.bytes_max)
                 raise PistageError(Code.TOO_LARGE, f"its mirror has more than {most}, which is the agent's mirror_max")
 
     # --- submodules -----------------------------------------------------------------------------------------

@@ -42,7 +42,7 @@ class Mirrors:
 
     def __init__(self, directory: Path, bounds: MirrorLimits) -> None:
         self._directory = directory
-        self._bounds = bounds
+        self._limits = bounds
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._sizes: dict[str, int] = {}  # cached sizes; dropped when a mirror is used
         self._was_used = asyncio.Event()
@@ -84,7 +84,7 @@ class Mirrors:
             try:
                 while not try_lock(opened):  # noqa: ASYNC110 - a killed agent's Git may hold it; must poll
                     await asyncio.sleep(_LOCK_RETRY_S)
-                yield Mirror(directory, opened, self._bounds)
+                yield Mirror(directory, opened, self._limits)
             finally:
                 os.close(opened)
 
@@ -120,7 +120,7 @@ class Mirrors:
         sizes = {name: await self._size_of(name) for name in used_at}
         total = sum(sizes.values())
         for name in sorted(used_at, key=lambda name: (not name.startswith(_UNTRUSTED), used_at[name])):
-            if total > self._bounds.bytes_max or used_at[name] < time.time() - _UNUSED_MAX_S:
+            if total > self._limits.bytes_max or used_at[name] < time.time() - _UNUSED_MAX_S:
                 await self._remove(name)
                 total -= sizes[name]
 

@@ -70,7 +70,7 @@ class FileTransfers:
 
     def __init__(self, requests: FileRequests, kept: LocalBlockCache) -> None:
         self.requests = requests
-        self._kept = kept
+        self._block_cache = kept
         self._upload_memory = TransferWindow(_SENT_BYTES_MAX)
 
     @classmethod
@@ -83,7 +83,7 @@ class FileTransfers:
         return cls(requests, LocalBlockCache(settings.data_dir / "files", bytes_max=settings.cache_max))
 
     def disk_cache(self) -> DiskCache:
-        return self._kept.disk_cache()
+        return self._block_cache.disk_cache()
 
     async def announce(self, upload: UploadRequest) -> None:
         """Ask the masters for permission to upload an artifact or a cache.
@@ -126,7 +126,7 @@ class FileTransfers:
         lengths, packed_entries = await run_in_thread(_cut, entries, named, is_cut_by_path)
         files = [entry for entry in entries if entry.kind is FileKind.FILE]
         links = pack_outer_links(_renamed([entry for entry in entries if entry.is_outer], named))
-        is_spare = is_spare and self._kept.could_spare(sum(lengths))
+        is_spare = is_spare and self._block_cache.could_spare(sum(lengths))
         async with self._uploading(is_kept, is_spare, announcement) as upload:
             contents = await upload.add(partial(tree.read, files), lengths)
             return await _complete(
@@ -169,7 +169,7 @@ class FileTransfers:
     def _uploading(
         self, is_kept: bool, is_spare: bool = False, announcement: UploadRequest | None = None
     ) -> AbstractAsyncContextManager[BlockUpload]:
-        keep = partial(self._kept.keep_all, is_spare=is_spare) if is_kept or is_spare else None
+        keep = partial(self._block_cache.keep_all, is_spare=is_spare) if is_kept or is_spare else None
         announce = None if announcement is None else partial(self.requests.announce, announcement)
         return BlockUpload(self.requests, self._upload_memory, keep).under_way(announce)
 
@@ -192,7 +192,7 @@ class FileTransfers:
 
         try:
             await run_concurrently(*map(add_blocks_of, set(bundles)))
-            if blocks and self._kept.could_spare(sum(block.length for block in blocks)):
+            if blocks and self._block_cache.could_spare(sum(block.length for block in blocks)):
                 await self._has_fetched(blocks)
         except ExecutionError as error:
             if error.failure is FailureClass.LOST:
@@ -278,14 +278,14 @@ class FileTransfers:
             entries = parents + entries
         if root.outer_links or outer_links:
             entries = await run_in_thread(_defer_outer_links, entries, {} if outer_links is None else outer_links)
-        with self._kept.pinned(block.name for block in root.contents):
+        with self._block_cache.pinned(block.name for block in root.contents):
             write = tree.write if only is None else partial(write_only, tree, only)
             await self._write(root, partial(write, entries), is_kept)
         return StoredBundle(name=bundle, files=root.files, size=root.size)
 
     def could_keep(self, root: BundleRoot) -> bool:
         """Return whether a bundle fits into the agent's disk cache. Otherwise it would only evict everything else."""
-        return self._kept.could_hold(root.size)
+        return self._block_cache.could_hold(root.size)
 
     async def _write(
         self, root: BundleRoot, write: Callable[[AsyncIterator[bytes]], Awaitable[None]], is_kept: bool
@@ -333,7 +333,7 @@ class FileTransfers:
         Return whether all the blocks are in the cache afterwards. The result can be False if disk space is low.
         """
         by_name = {block.name: block for block in blocks}
-        here = await run_in_thread(self._kept.find_all, by_name)
+        here = await run_in_thread(self._block_cache.find_all, by_name)
         missing = [name for name in by_name if name not in here]
         window = TransferWindow(_FETCHED_BYTES_MAX)
 
@@ -342,14 +342,14 @@ class FileTransfers:
                 await self._piece(block.name, is_kept=True)
 
         await run_concurrently(*(fetch(by_name[name]) for name in missing))
-        here |= await run_in_thread(self._kept.find_all, missing) if missing else {}
+        here |= await run_in_thread(self._block_cache.find_all, missing) if missing else {}
         return len(here) == len(by_name)
 
     async def _each_kept(self, blocks: Sequence[FileBlock]) -> AsyncIterator[bytes]:
         names = (block.name for block in blocks)
         for span in spans_of(block.length for block in blocks):
             some = [next(names) for _ in span]
-            found: list[bytes | None] = await run_in_thread(list, map(self._kept.read, some))
+            found: list[bytes | None] = await run_in_thread(list, map(self._block_cache.read, some))
             for name, data in zip(some, found, strict=True):
                 yield data or await self._piece(name, is_kept=True)  # another cache may have evicted the block
 
@@ -358,11 +358,11 @@ class FileTransfers:
 
         With `is_kept`, the agent's disk cache is tried first, and a downloaded block is added to it.
         """
-        if is_kept and (found := await run_in_thread(self._kept.read, name)) is not None:
+        if is_kept and (found := await run_in_thread(self._block_cache.read, name)) is not None:
             return found
         data = await self.requests.get(name)
         if is_kept:
-            await run_in_thread(self._kept.keep, FileBlock(bytes.fromhex(name), len(data)), data)
+            await run_in_thread(self._block_cache.keep, FileBlock(bytes.fromhex(name), len(data)), data)
         return data
 
 

@@ -321,7 +321,7 @@ async def test_step_cancelled_while_waiting_for_a_gpu_does_not_start(
     await until(lambda: bool(agent._gpus._waiting))
     runner = agent._runners[second.attempt_id]
     await master.send(Cancel(attempt_id=second.attempt_id, reason="by somebody"))
-    await until(lambda: runner._brake.stop is not None)
+    await until(lambda: runner._stops.stop is not None)
     (tmp_path / "agent" / "workspaces" / first.attempt_id / "c1" / "workspace" / "go").touch()
     assert (await master.finished(first)).result.state is State.SUCCEEDED
     assert (await master.finished(second)).result.state is State.CANCELLED

@@ -27,7 +27,7 @@ class AttemptGpus:
     def __init__(self, pool: GpuPool, attempt_id: str, notebook: AttemptNotes) -> None:
         self._pool = pool
         self._attempt_id = attempt_id
-        self._notebook = notebook
+        self._notes = notebook
         self._turns: dict[str, asyncio.Lock] = {}
 
     async def of(self, context: Context) -> tuple[Gpu, ...]:
@@ -48,7 +48,7 @@ class AttemptGpus:
             taken = await self._pool.take(holder, context.resources.gpus)
         except ValueError as error:
             raise ExecutionError(FailureClass.REFUSED, str(error)) from None
-        self._notebook.write(_NOTE + context.id, [gpu.id for gpu in taken])
+        self._notes.write(_NOTE + context.id, [gpu.id for gpu in taken])
         return taken
 
     def environment(self, taken: tuple[Gpu, ...]) -> Mapping[str, str]:

@@ -97,7 +97,7 @@ class DockerExecutor:
         self._engine = resources.engine
         self.provisions = Provisions()
         self._assign = assign
-        self._notebook = notebook
+        self._notes = notebook
         self._fetch_login = fetch_login
         self._prefix = f"pistage-{assign.attempt_id}"
         self._labels = {
@@ -139,7 +139,7 @@ class DockerExecutor:
     def _engine_container(self, context: Context) -> DockerEngineContainer:
         shared = self._shared[ENGINE] = SharedContainer(
             self._engine,
-            self._notebook,
+            self._notes,
             context_id=ENGINE,
             image=lambda: self._images.ensure(context.image, None),
             create=lambda spec: self._create_step(context, spec),
@@ -150,7 +150,7 @@ class DockerExecutor:
             keys=(ENGINE,),
         )
         return DockerEngineContainer(
-            self._resources, self._assign, self._notebook, self._images, prefix=self._prefix, shared=shared
+            self._resources, self._assign, self._notes, self._images, prefix=self._prefix, shared=shared
         )
 
     def private_engine(self) -> EngineContainer:
@@ -172,7 +172,7 @@ class DockerExecutor:
         return AttemptGateway(
             self._resources.gateway,
             self._assign,
-            self._notebook,
+            self._notes,
             self._fetch_login,
             start,
             remark=self.pulls.remark,
@@ -195,7 +195,7 @@ class DockerExecutor:
             await self._attachments.create()
             if self._private is not None:
                 await self._private.create_volumes(self._attachments.own_labels)
-            if not self._notebook.is_inherited:  # otherwise `start_service` decides which ones to start
+            if not self._notes.is_inherited:  # otherwise `start_service` decides which ones to start
                 await self._services.launch_those_that_need_nothing()
 
     async def start_service(self, index: int, command: StepCommand, follow: FollowService) -> None:
@@ -213,7 +213,7 @@ class DockerExecutor:
                 is_supervised = needs_supervisor(service, image) or self._needs_wrapper(service, command, image)
             if is_supervised:
                 shared = self._shared_of_service(service, command.key)
-                kept = self._services.kept[name] = ExecService(service, name, shared, image, self._notebook)
+                kept = self._services.kept[name] = ExecService(service, name, shared, image, self._notes)
                 await kept.start(command, follow)
             elif command.is_resumed and was_supervised is not None:
                 follow(await self._found(name, command))  # it may have exited since, and must not run again
@@ -227,7 +227,7 @@ class DockerExecutor:
     def _shared_of_service(self, service: Service, key: str) -> SharedContainer:
         return SharedContainer(
             self._engine,
-            self._notebook,
+            self._notes,
             context_id=key,
             image=lambda: self._images.ensure(service.image, service.auth),
             create=lambda spec: self._create_service(key, spec),
@@ -242,12 +242,12 @@ class DockerExecutor:
         if self._private is not None and reaches_engine(self._assign.task, context):
             context = self._private.context  # they share one network namespace
         async with self._ports_locks[context.id]:
-            if not self._has_ports or self._notebook.read(_FORWARDS + context.id):
+            if not self._has_ports or self._notes.read(_FORWARDS + context.id):
                 return
             if words := forward_argv(supervisor.PATH, await self._services.routes()):
                 command = StepCommand(key=f"ports-{context.id}", script=None, entrypoint=words, workdir="/", user="0")
                 await wait_until_forwarding(await self._shared_container(context).start(command))
-            self._notebook.write(_FORWARDS + context.id, True)
+            self._notes.write(_FORWARDS + context.id, True)
 
     @property
     def _has_ports(self) -> bool:
@@ -329,7 +329,7 @@ class DockerExecutor:
 
         Return None if it was not started. Otherwise the earlier decision holds, even if another version made it.
         """
-        known = await self._engine.inspect(name) if self._notebook.is_inherited else None
+        known = await self._engine.inspect(name) if self._notes.is_inherited else None
         return None if known is None or known["State"]["Status"] == "created" else is_supervised_container(known)
 
     def _shared_container(self, context: Context) -> SharedContainer:
@@ -337,7 +337,7 @@ class DockerExecutor:
             steps = self._assign.task.steps_in(context)
             self._shared[context.id] = SharedContainer(
                 self._engine,
-                self._notebook,
+                self._notes,
                 context_id=context.id,
                 image=lambda: self._images.ensure(context.image, context.auth),
                 create=lambda spec: self._create_step(context, spec),
@@ -401,7 +401,7 @@ class DockerExecutor:
     async def _start_workspace_helper(self) -> str:
         """Start a container that mounts the workspace and runs no step, and return its name."""
         name, context = f"{self._prefix}-files", self._assign.task.context_of(self._assign.task.first_step())
-        if self._notebook.is_inherited and self._removals:  # these containers may have leftover processes
+        if self._notes.is_inherited and self._removals:  # these containers may have leftover processes
             await asyncio.wait(self._removals.values())
         mounts, vetted = self._attachments.mounts_of(context)
         spec = policy.ContainerSpec(
@@ -418,7 +418,7 @@ class DockerExecutor:
             # An inherited container may have the supervisor of an older agent, or none yet.
             await self._engine.unpack(name, supervisor.archive(self._engine.architecture))
             await retry_during_shortage(lambda: self._engine.start(name))
-        check_workspace_mount(self._notebook)
+        check_workspace_mount(self._notes)
         return name
 
     async def _start_own(self, context: Context, command: StepCommand) -> RunningCommand:
@@ -474,14 +474,14 @@ class DockerExecutor:
             archives.append(supervisor.archive(self._engine.architecture))
         if archives:  # in one request, because the engine starts a process for each
             await self._engine.unpack(container, without_padding(*archives))
-        log, check = self._log_of(container, command), partial(check_workspace_mount, self._notebook)
+        log, check = self._log_of(container, command), partial(check_workspace_mount, self._notes)
         return await retry_during_shortage(lambda: MainProcess.start(self._engine, log, command.launch, check))
 
     def _log_of(self, container: str, command: StepCommand) -> ContainerLog:
         return ContainerLog(
             self._engine,
             container,
-            self._notebook,
+            self._notes,
             command.key,
             loses_newlines=self._resources.loses_newlines,
             outlives_engine=self._resources.log_driver != "local",
@@ -502,11 +502,11 @@ class DockerExecutor:
         Return None if that container had already been started before the agent restarted.
         """
         mounts, vetted = self._attachments.mounts_of(context)
-        if self._notebook.read(TOOLS_MOUNT + context.id):
+        if self._notes.read(TOOLS_MOUNT + context.id):
             mounts.append(policy.VolumeMount(source=self._attachments.tools_volume(context), target=programs.ROOT))
         mounts += await self._programs.mounts(context, self.provisions.installer_env)
         mounts += [] if self._private is None else self._private.mounts_of(context)
-        mounts += (of_builder := socket_mounts(self._assign, context, self._notebook.read(BUILDER)))
+        mounts += (of_builder := socket_mounts(self._assign, context, self._notes.read(BUILDER)))
         devices = await self._gpus.of(context)
         spec = replace(
             spec,
@@ -625,7 +625,7 @@ class DockerExecutor:
 
     async def _send_creation(self, name: str, body: Mapping[str, Any]) -> str:
         await self._attachments.check_volumes()  # again, because nothing holds them during a pull
-        check_workspace_mount(self._notebook)
+        check_workspace_mount(self._notes)
         if self._private is not None:
             body = self._private.with_rights(name, body)
         return await self._resources.complete_call(self._engine.create(name, body))
@@ -663,10 +663,10 @@ class DockerExecutor:
         name = f"{self._prefix}-{context.id}"
         if self._workspace.take_over():
             self._resources.in_background(self._workspace.kill_leftovers())
-        elif name not in self._made and not self._notebook.is_inherited:
+        elif name not in self._made and not self._notes.is_inherited:
             self._gpus.release(context)
         elif name not in self._removals:
-            self._removals[name] = removal = self._resources.remove_in_background(name, self._notebook)
+            self._removals[name] = removal = self._resources.remove_in_background(name, self._notes)
             removal.add_done_callback(lambda gone: self._retired(context, gone))
 
     def _retired(self, context: Context, gone: asyncio.Task[bool]) -> None:
@@ -682,7 +682,7 @@ class DockerExecutor:
     async def _names(self) -> set[str]:
         """Return the names or ids of all the attempt's containers, including those created before an agent restart."""
         names = set(self._made)
-        if self._notebook.is_inherited:
+        if self._notes.is_inherited:
             found = await self._engine.listed("containers", [f"pistage.attempt={self._assign.attempt_id}"])
             names |= {f"{self._prefix}-{ENGINE}" if is_engine(one) else str(one["Id"]) for one in found}
         return names
@@ -694,7 +694,7 @@ class DockerExecutor:
         resource too.
         """
         self._resources.layers.expect_release(self._assign.attempt_id)
-        await self._notebook.flush()
+        await self._notes.flush()
         with translated_errors():
             removals = dict(self._removals)
             if removals:

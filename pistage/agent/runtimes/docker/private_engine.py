@@ -53,7 +53,7 @@ class DockerEngineContainer:
     ) -> None:
         self._resources = resources
         self._assign = assign
-        self._notebook = notebook
+        self._notes = notebook
         self._images = images
         self._prefix = prefix
         self._shared = shared
@@ -67,7 +67,7 @@ class DockerEngineContainer:
         """Create the engine's volumes. Those that end with the attempt get its `labels`."""
         objects = self._resources.objects
         await objects.make_volume(self.name, "local", labels)
-        if cache := await self._resources.layers.acquire(self._assign, self._notebook):
+        if cache := await self._resources.layers.acquire(self._assign, self._notes):
             self._data, labels = self._resources.layer_volume(cache), {"pistage.layers": self._resources.agent_id}
         await objects.make_volume(self._data, "local", labels)
 
@@ -99,7 +99,7 @@ class DockerEngineContainer:
                     raise
                 self._resources.has_all_capabilities = False
                 await self._resources.engine.remove(self.name)
-            self._service = ExecService(as_service(self.context), self.name, self._shared, image, self._notebook)
+            self._service = ExecService(as_service(self.context), self.name, self._shared, image, self._notes)
             await self._service.start(command, follow)
 
     async def check(self, key: str, words: Sequence[str], said: Sink) -> int:

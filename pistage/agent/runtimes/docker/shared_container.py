@@ -66,7 +66,7 @@ class SharedContainer:
         main_key: str = "",  # the command whose log also gets writes to /proc/1/fd/1 and /proc/1/fd/2
     ) -> None:
         self._engine = engine
-        self._notebook = notebook
+        self._notes = notebook
         self._context_id = context_id
         self._image = image
         self._create = create
@@ -88,7 +88,7 @@ class SharedContainer:
     async def start(self, command: StepCommand) -> RunningCommand:
         """Start a command in the container, or reattach to it if the journal shows that it was already started."""
         note = f"exec:{command.key}"
-        if (nonce := self._notebook.read(note)) is None:
+        if (nonce := self._notes.read(note)) is None:
             await self.opened()
         try:
             return await (self._start_new(command, note) if nonce is None else self._found(command, nonce))
@@ -138,8 +138,8 @@ class SharedContainer:
     async def _start_new(self, command: StepCommand, note: str) -> RunningCommand:
         await self._change_secrets(command, *secret_orders(command))
         nonce = os.urandom(12).hex()
-        self._notebook.write(note, nonce)
-        await self._notebook.flush()  # otherwise a command could start twice in a container that survives a reboot
+        self._notes.write(note, nonce)
+        await self._notes.flush()  # otherwise a command could start twice in a container that survives a reboot
         running = self._command(self.container, command, nonce)
         with contextlib.suppress(ChannelError):  # the spool shows whether the command has arrived
             await self._launch(running, command)
@@ -170,26 +170,26 @@ class SharedContainer:
             image="", entrypoint=(supervisor.PATH, "init"), command=words, user="0", workdir="/"
         )
         container = await self._create(spec)
-        if container is None or self._notebook.is_inherited:
+        if container is None or self._notes.is_inherited:
             container = await self._inherited(container)
         else:
             await self._begin(container)
         self.container = container
 
     def _has_run(self) -> bool:
-        begun = (note.removeprefix("exec:").partition("-")[0] for note, _ in self._notebook.notes("exec:"))
-        has_ports = self._notebook.read(f"exec:ports-{self._context_id}") is not None
+        begun = (note.removeprefix("exec:").partition("-")[0] for note, _ in self._notes.notes("exec:"))
+        has_ports = self._notes.read(f"exec:ports-{self._context_id}") is not None
         return has_ports or any(self._keys is None or key in self._keys for key in begun)
 
     async def _begin(self, container: str) -> None:
         await self._install(container, *self._archives)
         await retry_during_shortage(lambda: self._engine.start(container))
-        check_workspace_mount(self._notebook)
+        check_workspace_mount(self._notes)
 
     async def _install(self, container: str, *others: bytes, is_ready: bool = False) -> None:
         archive = supervisor.archive(self._engine.architecture, is_ready=is_ready)
         await self._engine.unpack(container, without_padding(*others, archive))
-        self._notebook.write(_SUPERVISOR + self._name, supervisor.version())
+        self._notes.write(_SUPERVISOR + self._name, supervisor.version())
 
     async def _inherited(self, fresh: str | None) -> str:
         """Reattach to the container that the attempt used before the agent restarted, and return the id.
@@ -200,7 +200,7 @@ class SharedContainer:
         known = await self._engine.inspect(fresh or self._name)
         status = known["State"]["Status"] if known else "gone"
         if known and status in {"running", "paused"}:
-            if self._notebook.read(_SUPERVISOR + self._name) != supervisor.version():
+            if self._notes.read(_SUPERVISOR + self._name) != supervisor.version():
                 # Another version created the container. The first one ran commands through a shell.
                 await self._install(known["Id"], is_ready=known["Path"] != supervisor.PATH)
             return str(known["Id"])

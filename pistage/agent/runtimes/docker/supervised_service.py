@@ -46,7 +46,7 @@ class ExecService(SupervisedService):
         self._image = read_configuration(json.dumps({"config": image.get("Config")}).encode(), "")
         self._process: RunningCommand | None = None
         self._exit: Exit | None = None
-        self._said = OutputTail()
+        self._tail = OutputTail()
 
     async def image(self) -> ImageConfiguration:
         return self._image
@@ -71,13 +71,13 @@ class ExecService(SupervisedService):
             return error.exit_code  # the check could not start, for example because the service uses all its memory
 
     async def look(self) -> tuple[Exit | None, bytes]:
-        return self._exit, self._said.text
+        return self._exit, self._tail.text
 
     async def ended(self, sink: Sink) -> Exit:
         """Copy the service's output to `sink` until it exits, and return its exit status."""
         assert self._process is not None, "the service must be `found` before it is followed"
-        self._said = _PassingTail(sink)
-        self._exit = await self._process.ended(self._said)
+        self._tail = _PassingTail(sink)
+        self._exit = await self._process.ended(self._tail)
         return self._exit
 
     async def signal(self, name: str) -> None:

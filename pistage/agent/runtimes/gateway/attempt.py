@@ -75,7 +75,7 @@ class AttemptGateway:
         self._assign = assign
         self.start = start
         self._unrunnable = unrunnable
-        self._remark = remark
+        self._warn = remark
         self._insecure = insecure
         self._mirror = RegistryMirror(store, assign, fetch_login, self._is_nested, remark)
         self._pushes = RegistryPushes(store, assign, notebook, self._is_nested)
@@ -206,7 +206,7 @@ class AttemptGateway:
                     if error.is_outage and (options or error.status):
                         return reason
                     if options and (error.status or verb == "pushed"):
-                        self._remark(reason)
+                        self._warn(reason)
         return ""
 
     async def push(self, options: BuildOptions) -> None:
@@ -217,7 +217,7 @@ class AttemptGateway:
             except ExecutionError as failure:
                 if name != options.cache_image:
                     raise
-                self._remark(f"the layer cache was not updated: {failure.reason}")
+                self._warn(f"the layer cache was not updated: {failure.reason}")
 
     async def export(self, name: str) -> bool:
         """Push the built image `name` from the engine to the build registry, and return whether that has worked."""

@@ -71,7 +71,7 @@ class RegistryMirror:
     ) -> None:
         self._store = store
         self._is_nested = is_nested
-        self._remark = remark
+        self._warn = remark
         self._logins = AttemptLogins(assign, fetch_login)
         self._owner = assign.image_owner
         self._own = store.own
@@ -228,7 +228,7 @@ class RegistryMirror:
             index = await self._store.export(name, image_id, blobs)
             await blobs.put(index)
         except _FAILURES as error:
-            self._remark(f"the agent's image {name} could not be copied to the private engine: {error}")
+            self._warn(f"the agent's image {name} could not be copied to the private engine: {error}")
             raise
         await write(index)
 
@@ -246,7 +246,7 @@ class RegistryMirror:
             if is_exportable:  # the runtime may have another route to the registry
                 found = await self._own.tags.resolve(name, self.policy, find_auth, looks_up_missing=False)
             if found.problem:
-                self._remark(f"image {name} may be outdated: the task uses the local copy, because {found.problem}")
+                self._warn(f"image {name} may be outdated: the task uses the local copy, because {found.problem}")
             if is_exportable:
                 return b""
         if self.policy is PullPolicy.NEVER and is_exportable:

@@ -50,7 +50,7 @@ class RegistryPushes:
         self._registries = store.registries
         self.blobs = store.files.scope(f"push {assign.attempt_id}")
         self._is_trusted = assign.is_trusted
-        self._notebook = notebook
+        self._notes = notebook
         self._is_nested = is_nested
         self._expected: dict[ImageReference, ImageRepository | None] = {}  # None if the engine must push it
         self._redirected = ""  # the registry of the last redirect
@@ -85,17 +85,17 @@ class RegistryPushes:
     async def substitute(self, options: BuildOptions, documents: Mapping[str, bytes]) -> bool:
         """Upload another image with the same layers for a build's tags. Return False if the engine has pushed one."""
         keys = [_key_of(parse_reference(tag)) for tag in options.tags]
-        if not all(map(self._notebook.read, keys)):
+        if not all(map(self._notes.read, keys)):
             return False
         digests = [await self.blobs.put(content) for content in documents.values()]
         for key in keys:
-            self._notebook.write(key, digests[0])
+            self._notes.write(key, digests[0])
         return True
 
     async def upload(self, name: str, options: BuildOptions) -> None:
         """Push the image that was received as `name`, if any. Raises ExecutionError on failure."""
         reference = parse_reference(name)
-        if digest := self._notebook.read(_key_of(reference)):
+        if digest := self._notes.read(_key_of(reference)):
             auth = options.logins.get(reference.registry)
             try:
                 await self._registries.destination(reference, auth).push(self.blobs, digest, [reference.tag])
@@ -103,7 +103,7 @@ class RegistryPushes:
                 is_rejected = isinstance(error, RegistryError) and error.status and not error.is_outage
                 reason = f"image {name} could not be pushed: {mask_password(str(error), auth)}"
                 raise ExecutionError(FailureClass.FAILURE if is_rejected else FailureClass.PULL, reason) from None
-            self._notebook.write(_key_of(reference), "")
+            self._notes.write(_key_of(reference), "")
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
         try:
@@ -139,12 +139,12 @@ class RegistryPushes:
             raise RegistryError(f"a `build` step is pushing to {place}: push {tagged} after that step")
         digest = await self.blobs.store(partial(copy_body, request))
         if tagged in self._expected:
-            self._notebook.write(_key_of(tagged), digest)
+            self._notes.write(_key_of(tagged), digest)
         return web.Response(status=201, headers={"Docker-Content-Digest": digest})
 
     def _redirect(self, reference: ImageReference, path: str, query: str) -> web.Response:
-        if self._notebook.read(_key_of(reference)):  # left by a failed build
-            self._notebook.write(_key_of(reference), "")
+        if self._notes.read(_key_of(reference)):  # left by a failed build
+            self._notes.write(_key_of(reference), "")
         if error := self._unreachable.get(reference.registry):
             self.failures[replace(reference, tag="")] = error
         self._redirected, origin = reference.registry, self._registries.destination(reference, None).origin.rstrip("/")

@@ -30,17 +30,17 @@ _VERB_SILENCE_S: Final = 120.0
 _MESSAGE_BYTES: Final = 256 * limits.KIB
 _STDIN: Final = b"\0"
 _STATUS: Final = 3  # the channel that carries the exec's exit status
-_SAID_BYTES: Final = 4_096
+_STDERR_BYTES: Final = 4_096
 
 
 class PodExec:
     """The streams of an exec, which runs a channel or a single `attend`. Implements `ShellPipes`."""
 
     def __init__(self, site: AgentNamespace, socket: aiohttp.ClientWebSocketResponse) -> None:
-        self._site = site
+        self._namespace = site
         self.socket = socket
         self._is_writing = False
-        self._said = ""  # the end of stderr, as a suffix for errors
+        self._stderr = ""  # the end of stderr, as a suffix for errors
 
     async def write_in(self, data: bytes, limit: WaitLimit = nullcontext) -> None:
         self._is_writing = True
@@ -58,12 +58,12 @@ class PodExec:
         while (message := await self.socket.receive()).type is aiohttp.WSMsgType.BINARY:
             if (data := message.data[1:]) and message.data[0] == _STATUS:
                 # The supervisor never exits on its own. Even `Success` proves nothing: a dying node sends it too.
-                raise KubernetesGoneError(f"the exec has ended: {_status_in(data)}{self._said}")
+                raise KubernetesGoneError(f"the exec has ended: {_status_in(data)}{self._stderr}")
             if data and message.data[0] == STDERR:
-                self._said = f"{self._said}: {data.decode(errors='replace').strip()}"[-_SAID_BYTES:]
+                self._stderr = f"{self._stderr}: {data.decode(errors='replace').strip()}"[-_STDERR_BYTES:]
             if data:
                 return SupervisorCommandOutput(message.data[0], data)
-        raise KubernetesGoneError(f"the exec connection broke{self._said}")
+        raise KubernetesGoneError(f"the exec connection broke{self._stderr}")
 
     async def read(self) -> bytes:
         while (output := await self.read_out()).stream != STDOUT:
@@ -71,7 +71,7 @@ class PodExec:
         return output.data
 
     def drop(self) -> None:
-        self._site.begin(self.close())
+        self._namespace.begin(self.close())
 
     async def close(self) -> None:
         """Ask the process to exit, because its node may never notice that the connection has closed."""
@@ -79,7 +79,7 @@ class PodExec:
             async with asyncio.timeout(1.0):
                 if not self._is_writing:  # otherwise the request would become a part of an interrupted one
                     await self.write_in(order(SupervisorOrder.QUIT, ""))  # also ends a channel, as an invalid frame
-        await self._site.api.hang_up(self.socket)
+        await self._namespace.api.hang_up(self.socket)
 
 
 class PodLink(SupervisorLink):
@@ -103,14 +103,14 @@ class PodLink(SupervisorLink):
         self._asked: deque[float] = deque()  # send times of unanswered pings
         self._asked_at = 0.0
         self._is_verb = False
-        self._said = b""  # stderr that has overtaken a response
+        self._stderr = b""  # stderr that has overtaken a response
         self.is_channel_silent = self._has_ended = False
 
     def drop(self) -> None:
         self._on_drop(self)
 
     async def write_in(self, data: bytes) -> None:
-        most_s = _VERB_SILENCE_S if self._is_verb or len(data) > _SAID_BYTES else SILENCE_S
+        most_s = _VERB_SILENCE_S if self._is_verb or len(data) > _STDERR_BYTES else SILENCE_S
         await self.streams.write_in(data, partial(self._within, most_s))
 
     async def receive(self, most_s: float = _VERB_SILENCE_S) -> SupervisorCommandOutput:
@@ -167,7 +167,7 @@ class PodLink(SupervisorLink):
             if stream == STDOUT:
                 self._frames.feed(data)
             else:
-                self._said = (self._said + data)[-_SAID_BYTES:]
+                self._stderr = (self._stderr + data)[-_STDERR_BYTES:]
 
     async def turn_into(self, *words: str, before: bytes = b"") -> None:
         self._is_verb = True
@@ -179,7 +179,7 @@ class PodLink(SupervisorLink):
         """Return the subcommand's next output, which has no frames in a pod."""
         if printed := self._frames.rest():
             return SupervisorCommandOutput(STDOUT, printed)
-        return SupervisorCommandOutput(STDERR, self._said) if self._said else await self.receive()
+        return SupervisorCommandOutput(STDERR, self._stderr) if self._stderr else await self.receive()
 
     async def read(self) -> bytes:
         """Return the next output. An error message on stderr is the last."""

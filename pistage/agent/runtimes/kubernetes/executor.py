@@ -83,11 +83,11 @@ class KubernetesExecutor:
         tags: TagResolver | None = None,
         store: GatewayStore | None = None,
     ) -> None:
-        self._site = site
+        self._namespace = site
         self._store = store
         self._fetch_login = fetch_login
         self._assign = assign
-        self._notebook = notebook
+        self._notes = notebook
         self._name = specs.pod_name(assign)
         self._tags = AttemptTags(
             tags or TagResolver(NodeSource(registries, KnownDigests()), PullPolicy.MISSING),
@@ -117,16 +117,16 @@ class KubernetesExecutor:
             self._hold(used=list(self._containers))
 
     def _hold(self, *, used: Sequence[str] = ()) -> None:
-        uid, lease_s, _ = self._notebook.read(_POD)
+        uid, lease_s, _ = self._notes.read(_POD)
         self._running = RunningPod(
-            self._site,
+            self._namespace,
             self._name,
             uid,
             list(self._containers),
             lease_s=lease_s,
             outlasts_agents_lease=self._assign.task.on_partition is OnPartition.CONTINUE,
             used=used,
-            has_channel=bool(self._notebook.read(_CHANNEL)),
+            has_channel=bool(self._notes.read(_CHANNEL)),
         )
 
     def _pod(self) -> RunningPod:
@@ -141,10 +141,10 @@ class KubernetesExecutor:
         """
         if self._running is not None:
             return False
-        if not self._notebook.is_inherited:
-            self._notebook.write(_CHANNEL, True)
-        specs.refuse_unless_possible(self._assign, self._site.settings)
-        refuse_scratch_names(self._site.settings, self._assign.task)
+        if not self._notes.is_inherited:
+            self._notes.write(_CHANNEL, True)
+        specs.refuse_unless_possible(self._assign, self._namespace.settings)
+        refuse_scratch_names(self._namespace.settings, self._assign.task)
         with self.pulls.time_pull_or_start(Phase.PULL):
             await run_concurrently(*(self._tags.pin(name, auth) for name, auth in self._tags.used_images().items()))
         with self.pulls.time_pull_or_start(Phase.CONTAINER):
@@ -155,9 +155,9 @@ class KubernetesExecutor:
             pulled = as_pulled(one.image, state.containers[one.name].image_id)
             if digest_in(pulled) and not self._tags.pin_of(one.image):
                 await self._tags.note_pulled(one.image, digest_in(pulled))
-        settings = self._site.settings
-        self._notebook.write(_POD, [state.uid, settings.kubernetes_lease, settings.kubernetes_security])
-        await self._notebook.flush()  # otherwise a restarted agent could run the steps again in a new pod
+        settings = self._namespace.settings
+        self._notes.write(_POD, [state.uid, settings.kubernetes_lease, settings.kubernetes_security])
+        await self._notes.flush()  # otherwise a restarted agent could run the steps again in a new pod
         self._hold()
         return True
 
@@ -184,40 +184,38 @@ class KubernetesExecutor:
         await self._services()[index].start(command, follow)
 
     def private_engine(self) -> PodEngine:
-        return PodEngine(
-            self._pod(), self._containers[ENGINE], self._images, self._notebook, provisions=self.provisions
-        )
+        return PodEngine(self._pod(), self._containers[ENGINE], self._images, self._notes, provisions=self.provisions)
 
     def gateway(self) -> AttemptGateway:
         assert self._store is not None, "the runtime provides it"
         return AttemptGateway(
             self._store,
             self._assign,
-            self._notebook,
+            self._notes,
             self._fetch_login,
             lambda words: EngineLink.start(self._pod(), words),
             remark=self.pulls.remark,
-            unrunnable="" if self._site.settings.kubernetes_scratch_registry else NO_SCRATCH_REGISTRY,
+            unrunnable="" if self._namespace.settings.kubernetes_scratch_registry else NO_SCRATCH_REGISTRY,
         )
 
     async def _write_bundle(self, container: str) -> None:
         """Write the agent's CA bundle only once, because a running command may be reading it."""
         async with self._bundle_lock:
-            if self.provisions.ca_bundle and not self._notebook.read(_BUNDLE + container):
+            if self.provisions.ca_bundle and not self._notes.read(_BUNDLE + container):
                 await PodSupervisor(self._pod(), container).carry_out(*bundle_orders(self.provisions))
-                self._notebook.write(_BUNDLE + container, True)
+                self._notes.write(_BUNDLE + container, True)
 
     def _services(self) -> list[PodService]:
         containers = [one for one in self._containers.values() if one.context is None]
         return [
-            PodService(self._pod(), container, service, self._images, self._notebook)
+            PodService(self._pod(), container, service, self._images, self._notes)
             for container, service in zip(containers, self._assign.task.services, strict=True)
         ]
 
     async def start(self, context: Context, command: StepCommand) -> RunningCommand:
         container = self._containers[context.id]
         running = PodSupervisor(self._pod(), container.name).command(command.key)
-        if self._notebook.read(_STARTED + command.key):
+        if self._notes.read(_STARTED + command.key):
             self._furnished.add(container.name)
             return running
         command, before = await self._prepared(container, context, command)
@@ -231,7 +229,7 @@ class KubernetesExecutor:
             before=before,
             launch=command.launch,
         )
-        self._notebook.write(_STARTED + command.key, True)
+        self._notes.write(_STARTED + command.key, True)
         self._furnished.add(container.name)
         return running
 
@@ -252,7 +250,7 @@ class KubernetesExecutor:
         await self._write_bundle(container.name)
         before = await self._directories(container, context)
         if command.program is not None:
-            scripts = PodScripts(self._pod(), context.id, self._site.settings, self.provisions.installer_env)
+            scripts = PodScripts(self._pod(), context.id, self._namespace.settings, self.provisions.installer_env)
             scripts = self._scripts.setdefault(context.id, scripts)
             command, files = await scripts.prepared(command, command.program)
             before += files
@@ -308,7 +306,7 @@ class KubernetesExecutor:
 
     async def known_user(self, step: Step) -> str | None:
         """Return the step's user if it is known without querying a registry, otherwise None."""
-        settings = self._site.settings
+        settings = self._namespace.settings
         container = self._containers[step.context]
         if self._running and not container.switches and (user := self._running.container(container.name).user):
             return str(user)
@@ -340,9 +338,9 @@ class KubernetesExecutor:
         """
         task = self._assign.task
         # With a single container and no artifacts this is unnecessary, because the pod is about to be deleted.
-        is_used = context.id in self._furnished or self._notebook.is_inherited
+        is_used = context.id in self._furnished or self._notes.is_inherited
         if is_used and (len(task.contexts) > 1 or task.artifacts):
-            self._kills.append(self._site.begin(self._kill_leftovers(context.id)))
+            self._kills.append(self._namespace.begin(self._kill_leftovers(context.id)))
 
     async def _kill_leftovers(self, container: str) -> None:
         with suppress(ExecutionError):  # they are killed with the pod at the latest
@@ -353,15 +351,15 @@ class KubernetesExecutor:
             await self._running.kill()
 
     async def close(self) -> None:
-        if self._notebook.read(CREATED) and not self._is_closed:
-            await self._notebook.flush()
+        if self._notes.read(CREATED) and not self._is_closed:
+            await self._notes.flush()
             with translated_errors():
                 await self._remove()
             self._is_closed = True
-        self._site.watch.forget(self._name)
+        self._namespace.watch.forget(self._name)
 
     async def _remove(self) -> None:
-        api = self._site.api
+        api = self._namespace.api
         pod = self._running
         if pod is not None:
             pod.note_deletion()

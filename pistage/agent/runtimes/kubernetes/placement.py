@@ -58,10 +58,10 @@ class PodPlacement:
     def __init__(
         self, site: AgentNamespace, assign: Assign, notebook: AttemptNotes, logins: AttemptLogins, template: Manifest
     ) -> None:
-        self._site = site
+        self._namespace = site
         self._api = site.api
         self._assign = assign
-        self._notebook = notebook
+        self._notes = notebook
         self._logins = logins
         self._template = template
         self._name = specs.pod_name(assign)
@@ -90,17 +90,17 @@ class PodPlacement:
         """
         self._assign = replace(self._assign, task=task or self._assign.task)
         self._tell, self._tell_progress = tell, tell and (tell_progress or tell)
-        specs.refuse_unless_possible(self._assign, self._site.settings)
-        watched = self._site.watch.follow(self._name)
-        if self._site.pending.locked():
-            most = self._site.settings.kubernetes_pending_max
+        specs.refuse_unless_possible(self._assign, self._namespace.settings)
+        watched = self._namespace.watch.follow(self._name)
+        if self._namespace.pending.locked():
+            most = self._namespace.settings.kubernetes_pending_max
             await self._say(f"its agent already has {most} pending pods (kubernetes_pending_max)")
-        async with self._site.pending:
+        async with self._namespace.pending:
             if watched.state is None:
                 await self._create()
             with ExitStack() as pull:
                 state = await self._wait_until_running(pull, timed)
-        self._site.begin(self._forget_logins_if_possible())
+        self._namespace.begin(self._forget_logins_if_possible())
         return state
 
     async def _say(self, reason: str, *, is_stuck: bool = True) -> None:
@@ -119,12 +119,12 @@ class PodPlacement:
             auth = await self._logins.login_for(container.image, container.auth)
             scope = registry_of(container.image)
             if built_digest(container.image):  # the kubelet uses a login only for the images below its path
-                scope = scratch_repository(self._site.settings, container.image)
+                scope = scratch_repository(self._namespace.settings, container.image)
             if auth is not None and (login := (scope, auth)) not in self._auths:
                 self._auths.append(login)
-        self._notebook.write(CREATED, True)
+        self._notes.write(CREATED, True)
         if self._auths:
-            self._notebook.write(_LOGINS, len(self._auths))
+            self._notes.write(_LOGINS, len(self._auths))
         await self._until_taken(self._create_all)
 
     async def _until_taken(self, job: Callable[[], Awaitable[None]]) -> None:
@@ -146,7 +146,7 @@ class PodPlacement:
             await asyncio.sleep(backoff.take())
 
     async def _create_all(self) -> None:
-        site = self._site
+        site = self._namespace
         assign = self._assign
         if (owner := site.anchor.owner) is None:
             raise KubernetesGoneError("the agent has not created its owner Job yet")
@@ -176,7 +176,7 @@ class PodPlacement:
         Existence is checked first, because a full quota rejects a creation before Kubernetes notices the duplicate
         name.
         """
-        known = self._site.claims.setdefault(self._assign.run_id, {})
+        known = self._namespace.claims.setdefault(self._assign.run_id, {})
         was_made = known.setdefault(name, False)
         found = await self._api.listed(specs.CLAIMS, fieldSelector=f"metadata.name={name}")
         if not found or "deletionTimestamp" in found[0]["metadata"]:
@@ -185,7 +185,7 @@ class PodPlacement:
                 raise ExecutionError(FailureClass.FAILURE, reason)
             if found:
                 raise KubernetesError(HTTPStatus.CONFLICT, f"an earlier claim {name} {_LEAVING}")
-            await self._api.create(specs.CLAIMS, specs.claim_of(name, self._assign, owner, self._site.settings))
+            await self._api.create(specs.CLAIMS, specs.claim_of(name, self._assign, owner, self._namespace.settings))
         known[name] = True
 
     def _login_names(self, count: int) -> Sequence[str]:
@@ -193,10 +193,10 @@ class PodPlacement:
 
     async def forget_logins(self) -> None:
         """Delete the image pull Secrets, which are only needed until the images are pulled."""
-        if count := self._notebook.read(_LOGINS):
+        if count := self._notes.read(_LOGINS):
             for name in self._login_names(count):
                 await self._api.delete("secrets", name)
-            self._notebook.write(_LOGINS, 0)
+            self._notes.write(_LOGINS, 0)
 
     async def _forget_logins_if_possible(self) -> None:
         with suppress(
@@ -209,9 +209,9 @@ class PodPlacement:
     async def _wait_until_running(
         self, pull: ExitStack, timed: Callable[[Phase], AbstractContextManager[object]]
     ) -> PodState:
-        watched = self._site.watch.follow(self._name)
+        watched = self._namespace.watch.follow(self._name)
         now = asyncio.get_running_loop().time
-        most_s = self._site.settings.pull_timeout
+        most_s = self._namespace.settings.pull_timeout
         backoff = BackoffDelay(_EVENTS_MIN_S, _EVENTS_MAX_S)
         since = looked_at = now()
         while True:
@@ -224,7 +224,7 @@ class PodPlacement:
                 since = looked_at = now()
                 if state.unscheduled:
                     await self._say(f"no node can take its pod: {state.unscheduled}")
-            elif not state.containers and now() - since > self._site.settings.kubernetes_lease:
+            elif not state.containers and now() - since > self._namespace.settings.kubernetes_lease:
                 raise ExecutionError(FailureClass.LOST, f"the node {state.node} has not started its pod")
             elif now() - since > most_s:
                 reason = f"its pod did not start within the pull_timeout of {most_s:g} s: {self._told[0]}"
@@ -254,7 +254,7 @@ class PodPlacement:
                 failure = ExecutionError(FailureClass.PULL, f"image {container.image} could not be pulled: {said}")
                 raise self._logins.explained(failure)
             if _lacks_user(known):
-                self._site.admission.forget()
+                self._namespace.admission.forget()
                 raise ExecutionError(
                     FailureClass.LOST, f"Kubernetes admission assigned no user id to its pod: {known.message}"
                 )

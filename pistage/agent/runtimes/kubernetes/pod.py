@@ -59,7 +59,7 @@ class RunningPod:
         used: Sequence[str] = (),
         has_channel: bool = False,  # the supervisor of version 0.5 has none
     ) -> None:
-        self._site = site
+        self._namespace = site
         self._loop = asyncio.get_running_loop()
         self._containers = containers
         self._lease = PodLease(
@@ -124,8 +124,10 @@ class RunningPod:
     async def _execute(self, container: str, *words: str) -> PodExec:
         state = self._watched.state
         try:
-            async with self._site.execs_on(state.node if state else ""):
-                return PodExec(self._site, await self._site.api.execute(self.name, container, (PROGRAM, *words)))
+            async with self._namespace.execs_on(state.node if state else ""):
+                return PodExec(
+                    self._namespace, await self._namespace.api.execute(self.name, container, (PROGRAM, *words))
+                )
         except KubernetesError as error:
             raise KubernetesGoneError(error.message) from None
 
@@ -216,7 +218,7 @@ class RunningPod:
         self._expects_reason = expects_reason
         if self._keeper is not None:
             self._keeper.cancel()
-        self._site.begin(self._see_stopped())
+        self._namespace.begin(self._see_stopped())
         self._check_stopped()
 
     async def _see_stopped(self) -> None:
@@ -275,7 +277,7 @@ class RunningPod:
         An evicted pod whose containers all exit with 0 has the phase `Succeeded`, and only an event shows the reason.
         """
         state = self._watched.state
-        api = self._site.api
+        api = self._namespace.api
         if state and state.end and not (state.is_deleted or state.over_disk_limit):
             with suppress(KubernetesError, KubernetesGoneError, TimeoutError):
                 async with asyncio.timeout(_REASON_S):

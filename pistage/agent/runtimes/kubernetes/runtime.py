@@ -65,7 +65,7 @@ class KubernetesRuntime:
         self._gateway = GatewayStore(settings, own, files, RegistryClient(settings.registry_mirrors, files=files))
         self._capacity = capacity_in(settings, ())
         self._background: asyncio.TaskGroup | None = None
-        self._site: AgentNamespace | None = None
+        self._namespace: AgentNamespace | None = None
         self._services: list[asyncio.Task[None]] = []
         self._trouble = ""
         self._is_swept = False
@@ -73,7 +73,7 @@ class KubernetesRuntime:
 
     @property
     def trouble(self) -> str:
-        return self._trouble or (self._site.watch.trouble if self._site else "")
+        return self._trouble or (self._namespace.watch.trouble if self._namespace else "")
 
     @property
     def offer(self) -> RuntimeOffer:
@@ -100,7 +100,7 @@ class KubernetesRuntime:
         log.info("kubernetes=%s namespace=%s", self._api.address, self._api.namespace)
 
     def _serve(self, site: AgentNamespace) -> None:
-        self._site = site
+        self._namespace = site
         self._services += filter(None, (site.begin(site.watch.serve()), site.begin(self._keep_tending(site))))
 
     def _current_site(self) -> AgentNamespace:
@@ -109,12 +109,12 @@ class KubernetesRuntime:
         A new `AgentNamespace` is created if the agent's id has changed. The id changes when two agents run from copies
         of one data directory. Each agent then gets separate pods, and a separate Job that owns those pods.
         """
-        assert self._site is not None and self._background is not None, "it was opened"
-        if self._site.agent_id != self._agent_id():
+        assert self._namespace is not None and self._background is not None, "it was opened"
+        if self._namespace.agent_id != self._agent_id():
             self._serve(
                 AgentNamespace(self._api, self._settings, self._agent_id(), self._background, self._lease_left_s)
             )
-        return self._site
+        return self._namespace
 
     def _note_trouble(self, error: Exception) -> None:
         trouble = f"Kubernetes at {self._api.address} cannot be used: {error}"
@@ -124,7 +124,7 @@ class KubernetesRuntime:
 
     async def _keep_tending(self, site: AgentNamespace) -> None:
         every_s = min(_TEND_EVERY_S, self._settings.kubernetes_abandon_after / 5)
-        while site is self._site:
+        while site is self._namespace:
             await asyncio.sleep(_RETRY_S if self._trouble or site.anchor.owner is None else every_s)
             try:
                 await self._tend(site)
@@ -151,7 +151,7 @@ class KubernetesRuntime:
 
     async def close(self) -> None:
         """Disconnect, leaving pods running. Delete the owner Job if the agent has no pods or volumes left."""
-        site = self._site
+        site = self._namespace
         for service in self._services:
             service.cancel()
         try:
@@ -224,7 +224,7 @@ class KubernetesRuntime:
 
     async def sweep(self, cluster_id: str, attempts: Collection[str], runs: Collection[str]) -> None:
         with translated_errors():
-            if self._site is None:
+            if self._namespace is None:
                 raise KubernetesGoneError(self._trouble)
             site = self._current_site()
             for name, pod in list(site.watch.pods.items()):
@@ -243,8 +243,8 @@ class KubernetesRuntime:
         self._is_swept = True
 
     async def release(self, run_id: str) -> None:
-        if self._site is not None:
+        if self._namespace is not None:
             with translated_errors():
-                for name in sorted(self._site.claims.get(run_id, ())):
+                for name in sorted(self._namespace.claims.get(run_id, ())):
                     await self._api.delete(specs.CLAIMS, name)
-            self._site.claims.pop(run_id, None)
+            self._namespace.claims.pop(run_id, None)

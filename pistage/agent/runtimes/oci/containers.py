@@ -44,7 +44,7 @@ class AttemptContainers:
         assert ids.is_id(attempt_id), "the attempt id must be safe as a directory name"
         self._machine = machine
         self._attempt_id = attempt_id
-        self._notebook = notebook
+        self._notes = notebook
         self._setup = setup
         self._known: dict[str, OciContainer] = {}
         self._turns: dict[str, asyncio.Lock] = {}
@@ -66,8 +66,8 @@ class AttemptContainers:
         """
         container = self.named(name)
         async with self._turns.setdefault(name, asyncio.Lock()):
-            if name not in self._open and not (self._notebook.is_inherited and await container.answers()):
-                if self._notebook.is_inherited and not self._notebook.is_of_this_boot:
+            if name not in self._open and not (self._notes.is_inherited and await container.answers()):
+                if self._notes.is_inherited and not self._notes.is_of_this_boot:
                     raise ExecutionError(FailureClass.LOST, "the machine was restarted, which ended its containers")
                 if self.is_used(name):
                     raise ExecutionError(FailureClass.LOST, "its container was removed by something other than Pistage")
@@ -80,13 +80,13 @@ class AttemptContainers:
 
         This does not start the command.
         """
-        if (salt := self._notebook.read(_SALT)) is None:
-            self._notebook.write(_SALT, salt := os.urandom(12).hex())
+        if (salt := self._notes.read(_SALT)) is None:
+            self._notes.write(_SALT, salt := os.urandom(12).hex())
         return SupervisedCommand(self.named(name), key, nonce_of(salt, key))
 
     def is_used(self, name: str) -> bool:
         """Return whether the journal shows that a command may already have started in the container `name`."""
-        return bool(self._notebook.read(_USED + name))
+        return bool(self._notes.read(_USED + name))
 
     def note_use(self, name: str) -> None:
         """Record in the journal that commands may have run in the named container, so that it is never silently
@@ -95,7 +95,7 @@ class AttemptContainers:
         Call this before starting a command in it.
         """
         if not self.is_used(name):
-            self._notebook.write(_USED + name, True)
+            self._notes.write(_USED + name, True)
 
     def remove_in_background(self, name: str) -> None:
         """Start removing a container that the attempt has finished using."""

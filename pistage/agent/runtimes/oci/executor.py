@@ -86,7 +86,7 @@ class OciExecutor:
         self._machine = machine
         self._packages = packages
         self._assign = assign
-        self._notebook = notebook
+        self._notes = notebook
         self._fetch_login = fetch_login
         tags = AttemptTags(machine.images.tags, assign, notebook, fetch_login)
         self._images = AttemptImages(machine.images.of(assign.attempt_id), assign, fetch_login, tags)
@@ -128,7 +128,7 @@ class OciExecutor:
             self._networks(context),
             self._containers,
             self._images,
-            self._notebook,
+            self._notes,
             machine=self._machine,
             assign=self._assign,
         )
@@ -139,12 +139,12 @@ class OciExecutor:
     def gateway(self) -> AttemptGateway:
         store = self._machine.images.gateway
         start = self._containers.named(ENGINE).pipes_to
-        return AttemptGateway(store, self._assign, self._notebook, self._fetch_login, start, remark=self.pulls.remark)
+        return AttemptGateway(store, self._assign, self._notes, self._fetch_login, start, remark=self.pulls.remark)
 
     async def start(self, context: Context, command: StepCommand) -> RunningCommand:
         running = self._containers.command(context.id, command.key)
-        if self._notebook.is_inherited and (
-            self._notebook.read(_STARTED + command.key) or self._containers.named(context.id).has_spool(command.key)
+        if self._notes.is_inherited and (
+            self._notes.read(_STARTED + command.key) or self._containers.named(context.id).has_spool(command.key)
         ):
             return running
         command, before = await self._prepared(context, command)
@@ -156,7 +156,7 @@ class OciExecutor:
         command.launch.begin()
         env = {**command.env, **script_variables(command)}
         await running.start(words, env, workdir=command.workdir, stdin=command.input, before=before)
-        self._notebook.write(_STARTED + command.key, True)
+        self._notes.write(_STARTED + command.key, True)
         return running
 
     async def _forward_ports(self, context: Context) -> None:
@@ -226,13 +226,13 @@ class OciExecutor:
             for step in self._assign.task.steps_in(context)
             if step.program is not None and step.program.requirements
         ]
-        if tools := self._notebook.read(TOOLS_MOUNT + context.id):
+        if tools := self._notes.read(TOOLS_MOUNT + context.id):
             packages.insert(0, DirectoryMount(source=Path(tools), target=programs.ROOT))
         with self.pulls.time_pull_or_start(Phase.CONTAINER), mounts_of(self._machine, self._assign, context) as mounts:
             resources = possible_resources(context.resources, self._machine)
             wish = OciContainerOptions(mounts=[*mounts, *packages], resources=resources, shm_bytes=context.shm_bytes)
             if reaches_engine(self._assign.task, context) and engine_of(self._assign.task) is None:
-                builder = self._notebook.read(BUILDER) or self._assign.attempt_id  # none after an early cancellation
+                builder = self._notes.read(BUILDER) or self._assign.attempt_id  # none after an early cancellation
                 await container.start(image, with_socket(wish, self._machine, builder), None)
             elif reaches_engine(self._assign.task, context):
                 await self.private_engine().start_client(container, image, wish)

@@ -66,7 +66,7 @@ class OciEngine(OciService):
 
     async def _make(self, container: OciContainer) -> None:
         image = await self._images.ensure(self._context.image, None)
-        cache = await self._machine.layer_caches.acquire(self._assign, self._notebook)
+        cache = await self._machine.layer_caches.acquire(self._assign, self._notes)
         data = self._machine.layers / cache if cache else self._scratch / "data"
         own = [_mount(self._scratch / "shared", SHARED), _mount(data, DATA)]
         resources = possible_resources(self._context.resources, self._machine)

@@ -122,7 +122,7 @@ class ProcessExecutor(ABC):
         self._resources = resources
         self._gpus = AttemptGpus(gpus, assign.attempt_id, notebook)
         self._assign = assign
-        self._notebook = notebook
+        self._notes = notebook
         assert ids.is_id(assign.attempt_id), "the attempt id must be safe as a directory name"
         self._root = resources.root / assign.attempt_id
         resources.executors.add(self)
@@ -230,8 +230,8 @@ class ProcessExecutor(ABC):
 
     async def start(self, context: Context, command: StepCommand) -> RunningCommand:
         note = f"process:{command.key}"
-        is_of_before = self._notebook.is_inherited and not self._notebook.is_of_this_boot
-        if command.is_resumed or is_of_before or self._notebook.read(note):
+        is_of_before = self._notes.is_inherited and not self._notes.is_of_this_boot
+        if command.is_resumed or is_of_before or self._notes.read(note):
             raise ExecutionError(
                 FailureClass.LOST, "the agent was restarted, which ended its processes", is_cut_off=True
             )
@@ -243,7 +243,7 @@ class ProcessExecutor(ABC):
         with _room():
             directory, command = await self._furnished(context, command)
             await self._gpus.of(context)  # may take long, so it precedes recording the start
-            self._notebook.write(note, [0, 0])  # prevents the command from ever starting twice
+            self._notes.write(note, [0, 0])  # prevents the command from ever starting twice
             command.launch.begin()
             child = await self.launch(directory, context, command)
         self._children.append(child)

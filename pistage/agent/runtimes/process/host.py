@@ -92,9 +92,9 @@ class HostExecutor(ProcessExecutor):
 
         Those versions did not stop their children on exit, but recorded each one's pid and start time in the journal.
         """
-        if not self._notebook.is_inherited:
+        if not self._notes.is_inherited:
             return
-        for _, (pid, started) in self._notebook.notes("process:"):
+        for _, (pid, started) in self._notes.notes("process:"):
             if started and started_at(pid) == started:
                 with contextlib.suppress(ProcessLookupError, PermissionError):
                     os.killpg(pid, signal.SIGKILL)

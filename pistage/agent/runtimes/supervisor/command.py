@@ -61,7 +61,7 @@ class SupervisedCommand:
     """A `RunningCommand` with a `key` that is unique in its container. Steps must not know its `nonce`."""
 
     def __init__(self, place: SupervisedContainer, key: str, nonce: str) -> None:
-        self._place = place
+        self._supervised = place
         self.container = place.id
         self.key = key
         self.nonce = nonce
@@ -81,7 +81,7 @@ class SupervisedCommand:
     ) -> None:
         """Execute the requests `before`, and start the command line `words` unless it was already started."""
         about = start_arguments(words, env, key=self.key, nonce=self.nonce, workdir=workdir, stdin=stdin)
-        self._link = await self._place.launch(self.key, about, b"".join(before), launch or LaunchGate())
+        self._link = await self._supervised.launch(self.key, about, b"".join(before), launch or LaunchGate())
 
     def let_go(self) -> None:
         """Close the connection of the start, if the output will not be read at once. The command keeps running."""
@@ -90,13 +90,13 @@ class SupervisedCommand:
             self._link = None
 
     async def ended(self, sink: Sink) -> Exit:
-        return await self._place.finish(self, sink)
+        return await self._supervised.finish(self, sink)
 
     async def read(self, sink: Sink) -> Exit:
         """Copy the rest of the output to `sink` and return the exit status, unless the connection breaks."""
         while True:
             link, self._link, reader = self._link, None, TrailerReader(self.nonce, sink)
-            async with aclosing(self._place.follow(self.key, link, reader)) as frames:
+            async with aclosing(self._supervised.follow(self.key, link, reader)) as frames:
                 while (found := await anext(frames, None)) and found.kind in STREAM_OF:
                     self.relaunch = None
                     await reader.feed(STREAM_OF[found.kind], found.data)
@@ -107,11 +107,11 @@ class SupervisedCommand:
                 self.relaunch = None
             elif found:
                 await reader.flush()
-                return await self._place.diagnose(self, found, sink)
+                return await self._supervised.diagnose(self, found, sink)
 
     async def signal(self, name: str) -> None:
         self.relaunch = None
-        await self._place.signal(self.key, name)
+        await self._supervised.signal(self.key, name)
 
 
 def nonce_of(salt: str, key: str) -> str:

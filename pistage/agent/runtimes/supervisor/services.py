@@ -48,7 +48,7 @@ class SupervisedService(ABC):
     def __init__(self, service: Service, container: str, notebook: AttemptNotes) -> None:
         self._service = service
         self._note = _READY + container
-        self._notebook = notebook
+        self._notes = notebook
         self._of_check = b""  # output of the last health check
         self.command = service_command(service)
 
@@ -79,7 +79,7 @@ class SupervisedService(ABC):
 
     async def start(self, command: StepCommand | None = None, follow: FollowService | None = None) -> None:
         """Start the service and wait until it is ready. See `Executor.start_service`."""
-        self.command, was_ready = command or self.command, self._notebook.read(self._note)
+        self.command, was_ready = command or self.command, self._notes.read(self._note)
         if not was_ready:
             image = await self.image()
             await self.launch(container_argv(self.command, image.entrypoint, image.command))
@@ -87,7 +87,7 @@ class SupervisedService(ABC):
             follow(await self.found())
         if not was_ready:
             await self._wait_until_ready(image)
-            self._notebook.write(self._note, True)
+            self._notes.write(self._note, True)
 
     async def _wait_until_ready(self, image: ImageConfiguration) -> None:
         check = health_check_of(self._service)

@@ -35,7 +35,7 @@ class SupervisedShell:
     """
 
     def __init__(self, place: ShellLauncher) -> None:
-        self._place = place
+        self._launcher = place
         self._buffer = bytearray()
 
     async def start(self, words: Sequence[str], terminal: ShellTerminal | None) -> None:
@@ -43,19 +43,25 @@ class SupervisedShell:
 
         If `words` is empty, a shell is run. Raises PistageError on failure.
         """
-        env = dict(self._place.env) | ({} if terminal is None else {"TERM": terminal.name})
+        env = dict(self._launcher.env) | ({} if terminal is None else {"TERM": terminal.name})
         size = ("", "0", "0") if terminal is None else ("terminal", str(terminal.rows), str(terminal.columns))
-        texts = [self._place.workdir, *size, str(len(env)), *(f"{name}={value}" for name, value in env.items()), *words]
+        texts = [
+            self._launcher.workdir,
+            *size,
+            str(len(env)),
+            *(f"{name}={value}" for name, value in env.items()),
+            *words,
+        ]
         if any("\0" in text for text in texts):
             raise PistageError(Code.INVALID, "no shell could be opened: a variable or an argument has a zero byte")
         data = b"".join(text.encode("utf-8", "surrogateescape") + b"\0" for text in texts)
-        await self._place.pipes.write(_HEAD.pack(_START, len(data)) + data)
+        await self._launcher.pipes.write(_HEAD.pack(_START, len(data)) + data)
         if (first := await self.receive()).kind is not ShellAnswer.BEGUN:
             raise _error_of(first.packed())
 
     async def send(self, order: ShellFrame) -> None:
         """Send one message, such as the user's input, to the helper process that serves the debug shell."""
-        await self._place.pipes.write(_HEAD.pack(order.kind.encode(), len(order.data)) + order.data)
+        await self._launcher.pipes.write(_HEAD.pack(order.kind.encode(), len(order.data)) + order.data)
 
     async def receive(self) -> ShellFrame:
         """Return the next message from the debug shell, such as a chunk of its output.
@@ -75,7 +81,7 @@ class SupervisedShell:
 
     async def _fill(self, count: int) -> None:
         while len(self._buffer) < count:
-            if not (more := await self._place.pipes.read()):
+            if not (more := await self._launcher.pipes.read()):
                 raise ShellGoneError
             self._buffer += more
 

@@ -37,7 +37,7 @@ class AttemptTags:
     def __init__(self, resolver: TagResolver, assign: Assign, notebook: AttemptNotes, fetch_login: FetchLogin) -> None:
         self._resolver = resolver
         self._assign = assign
-        self._notebook = notebook
+        self._notes = notebook
         self._fetch_login = fetch_login
         self.policies = policies_of(assign.task, resolver.default)
         self.pulls = AttemptPulls()
@@ -78,7 +78,7 @@ class AttemptTags:
         self._announce(name, with_digest(name, digest))
 
     def _store(self, name: str, pin: str) -> None:
-        self._notebook.write(PIN + name, pin)
+        self._notes.write(PIN + name, pin)
         self._pins[name] = pin
 
     async def _resolve(self, name: str, auth: RegistryAuth | None) -> str:

@@ -118,7 +118,7 @@ class ImageStore:
         self._pulls: WeakValueDictionary[ImageReference, PullProgress] = WeakValueDictionary()
         self._grants: dict[bytes, None] = {}
         self._has_changed = asyncio.Event()
-        self._latest = KnownDigests()
+        self._known_digests = KnownDigests()
         self.tags = TagResolver(self, settings.pull)
         self.gateway = GatewayStore(settings, ArchivedImages(self._archives, self.tags), self._files, self._registries)
 
@@ -215,7 +215,7 @@ class ImageStore:
         digest = await self._registries.fetch_digest(
             reference := parse_reference(name), auth, digest_in(local), on_answer
         )
-        self._latest.put(str(reference), digest)
+        self._known_digests.put(str(reference), digest)
         return with_digest(name, digest)
 
     async def _find_packed(self, reference: ImageReference) -> tuple[ImageContents, LayerSource] | None:
@@ -242,7 +242,7 @@ class ImageStore:
         the same digest.
         """
         tag = _tag_of(reference)
-        if not reference.digest or self._latest.get(str(tag)) != reference.digest:
+        if not reference.digest or self._known_digests.get(str(tag)) != reference.digest:
             return
         old, new = self._directory.image(tag), self._record_of(reference)
         if new is not None and new != old:

@@ -192,7 +192,7 @@ async def test_container_that_is_removed_during_its_inspection_is_missing(scene:
 
 
 async def test_container_that_is_removed_while_the_agent_reattaches_is_lost(scene: Scene) -> None:
-    notebook: Any = scene.executor._notebook
+    notebook: Any = scene.executor._notes
     notebook.is_inherited = True
     notebook.write("exec:1", "nonce")
     running = 200, {"Id": "c", "Path": supervisor.PATH, "State": {"Status": "running"}}

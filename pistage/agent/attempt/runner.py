@@ -8,41 +8,18 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 
 from pistage.agent.attempt import env_vars, hints, results
-from pistage.agent.attempt.added_masks import AddedMasks
-from pistage.agent.attempt.build_results import BuildResults
 from pistage.agent.attempt.builders import WarmBuilders
-from pistage.agent.attempt.built_images import AttemptBuiltImages
-from pistage.agent.attempt.caches import StepCaches
 from pistage.agent.attempt.cancellation import NO_CASES, Stop, StopController, StoppedError
-from pistage.agent.attempt.checkout import AttemptCheckout
 from pistage.agent.attempt.holds import AttemptHolds
-from pistage.agent.attempt.image_reports import ImageReports
 from pistage.agent.attempt.masked_events import masked
-from pistage.agent.attempt.mounted_tools import MountedTools
-from pistage.agent.attempt.mounted_trees import MountedTrees
-from pistage.agent.attempt.outputs import AttemptOutputs
-from pistage.agent.attempt.phases import PhaseTimer
-from pistage.agent.attempt.private_engine import AttemptEngine, BuilderLoan
-from pistage.agent.attempt.publishing import AttemptPublisher
-from pistage.agent.attempt.report_files import ReportFiles
-from pistage.agent.attempt.reuse_inputs import InputObserver
-from pistage.agent.attempt.secrets import AttemptSecrets, FetchSecrets, no_secrets
-from pistage.agent.attempt.services import AttemptServices
-from pistage.agent.attempt.shares import AttemptShare
+from pistage.agent.attempt.parts import AgentFacilities, AttemptParts
+from pistage.agent.attempt.secrets import FetchSecrets, no_secrets
 from pistage.agent.attempt.shells import AttemptShells
-from pistage.agent.attempt.step import StepRunner
-from pistage.agent.attempt.step_defaults import AttemptDefaults
 from pistage.agent.attempt.step_tree import AttemptWalk
 from pistage.agent.attempt.summaries import attempt_summary
-from pistage.agent.attempt.tool_caches import ToolCaches
-from pistage.agent.attempt.tools import AttemptTools
-from pistage.agent.attempt.warnings import AttemptWarnings
-from pistage.agent.attempt.workspace_files import WorkspaceFiles
 from pistage.agent.checkout.checkouts import Checkouts
-from pistage.agent.checkout.stored_checkout import StoredCheckout
 from pistage.agent.files.transfers import FileTransfers
 from pistage.agent.files.unpacked_trees import UnpackedTrees
 from pistage.agent.gpus import GpuPool
@@ -52,7 +29,6 @@ from pistage.agent.logs.masking import Masks
 from pistage.agent.logs.outbox import Outbox
 from pistage.agent.runtimes.common.contract import (
     ExecutionError,
-    Executor,
     FetchLogin,
     ProviderOutageError,
     Runtime,
@@ -141,73 +117,31 @@ class Runner:
         self._missing_volume = ""
         self._returns: set[FailureClass] = set()  # failures that return the task to the queue if no step has started
         self._masks = Masks(())  # set when the attempt starts
-        self._defaults = given = AttemptDefaults(defaults or AgentDefaults(), entry)
-        self._secrets = AttemptSecrets(entry.assign, fetch_secrets, fetch_login, given.secrets)
-        self._executor: Executor = runtime.executor(given.for_runtime(), entry, gpus, self._secrets.login)
-        self._outputs = AttemptOutputs(entry, self._executor, self._secrets.title_of)
-        self._warnings = AttemptWarnings(entry)
-        self._added = AddedMasks(entry, mask_files, self._warnings, on_change=self._use_masks, fail=self._fail_at_once)
-        self.images = ImageReports(entry.assign, self._report)
-        self._phases = PhaseTimer()
-        self._observe_pulls()
-        self._share = AttemptShare(entry, self._executor, self._warnings, is_on_host=runtime.name == "host")
-        self._reports = ReportFiles(entry, self._executor, self._warnings, self._share)
-        stored = StoredCheckout(entry.assign, transfers, self._report)
-        self._checkout = AttemptCheckout(entry, self._executor, checkouts, self._warnings, stored)
-        self._inputs = InputObserver(entry, runtime)
-        self._mounted = MountedTrees(entry, self._executor, transfers, trees)
-        self._mounted_tools = MountedTools(entry, self._executor, transfers, trees)
-        self._files = WorkspaceFiles(
-            entry, self._executor, transfers, self._stops, self._warnings, report=self._report, grace_s=grace_s
-        )
-        built = None if image_files is None else AttemptBuiltImages(entry, transfers, image_files, self._report)
-        builds = (
-            None if built is None else BuildResults(entry, self._executor, built, self._secrets, self._warnings.add)
-        )
-        loan = None if builders is None else BuilderLoan(builders, entry, self._secrets)
-        self._engine = AttemptEngine(entry.assign, self._executor, given, builds, loan)
-        self._publisher = AttemptPublisher(entry.assign, settings, self._secrets.login, built.fetch if built else None)
-        self._steps = self._step_runner(transfers, agent_name, grace_s)
-        self._services = AttemptServices(
-            entry, self._executor, outbox, self._secrets, self._report, defaults=given, added=self._added
-        )
-
-    def _observe_pulls(self) -> None:
-        self._executor.pulls.record = self.images.record
-        self._executor.pulls.remark = self._warnings.add
-        self._executor.pulls.time_pull_or_start = self._phases.timed
-
-    def _step_runner(self, transfers: FileTransfers, agent_name: str, grace_s: float) -> StepRunner:
-        return StepRunner(
-            self._entry,
-            self._executor,
-            self._outputs,
-            self._outbox,
-            self._stops,
-            caches=StepCaches(
-                self._entry, self._executor, transfers, self._warnings, report=self._report, mounted=self._mounted
-            ),
-            tools=AttemptTools(
-                self._entry,
-                self._executor,
-                ToolCaches(self._entry, transfers, self._warnings, self._mounted_tools, self._report),
-                directory=self._settings.data_dir if self._settings else Path(),
-                has_secrets=bool(self._defaults.secrets),
-                has_containers=self._runtime.name in WITH_IMAGES,
-            ),
-            has_containers=self._runtime.name in WITH_IMAGES,
-            secrets=self._secrets,
-            added=self._added,
-            defaults=self._defaults,
-            files=self._checkout,
-            engine=self._engine,
-            publisher=self._publisher,
-            artifacts=self._files,
-            phases=self._phases,
+        agent = AgentFacilities(
             agent_name=agent_name,
             grace_s=grace_s,
-            report=self._report,
+            settings=settings,
+            defaults=defaults or AgentDefaults(),
+            runtime=runtime,
+            gpus=gpus,
+            outbox=outbox,
+            transfers=transfers,
+            fetch_secrets=fetch_secrets,
+            fetch_login=fetch_login,
+            checkouts=checkouts,
+            mask_files=mask_files,
+            image_files=image_files,
+            builders=builders,
+            trees=trees,
         )
+        self._parts = AttemptParts(
+            entry, agent, self._stops, report=self._report, on_masks_change=self._use_masks, fail=self._fail_at_once
+        )
+        self._executor = self._parts.executor
+        self._secrets = self._parts.secrets
+        self._phases = self._parts.phases
+        self._steps = self._parts.steps
+        self.images = self._parts.images
 
     @property
     def attempt_id(self) -> str:
@@ -296,7 +230,7 @@ class Runner:
         result and the logs are retained until a master is reachable again.
         """
         self.is_fenced = True
-        self._files.give_up()
+        self._parts.files.give_up()
         self._steps.shorten_grace(grace_s)
         self.evict(reason)
         return self._kill_after(grace_s)
@@ -315,23 +249,23 @@ class Runner:
 
     async def _kill(self) -> None:
         await self._executor.kill()
-        await self._engine.kill_builder()
+        await self._parts.engine.kill_builder()
 
     def abandon(self, reason: str) -> None:
         """Stop and remove the attempt without reporting anything, because the masters have discarded it."""
         self.is_abandoned = True
-        self._files.give_up()
+        self._parts.files.give_up()
         self._steps.shorten_grace()
         self._stops.request(Stop(state=State.LOST, failure=FailureClass.LOST, reason=reason))
-        self._outbox.drop((*self._steps.stream_keys(), *self._services.stream_keys()))
+        self._outbox.drop((*self._steps.stream_keys(), *self._parts.services.stream_keys()))
 
     async def run(self) -> None:
         """Run the attempt. On return, its result is in the journal and its resources are removed from this machine."""
-        self._executor.provisions = self._defaults.provisions()
+        self._executor.provisions = self._parts.defaults.provisions()
         if self.finished is None:
             try:
-                self._defaults.check_passwords()
-                self._added.restore()
+                self._parts.defaults.check_passwords()
+                self._parts.added_masks.restore()
                 await self._open_secrets()
             except ExecutionError as failure:
                 await self.give_up(failure.reason)
@@ -340,15 +274,15 @@ class Runner:
             await self._begin_masking()
             if not any(isinstance(event, Accepted) for event in self._entry.events):
                 await self._accept()
-            async with self._services.followed(), self._engine.followed():
+            async with self._parts.services.followed(), self._parts.engine.followed():
                 with self._phases.timed(Phase.SETUP):  # the steps and all other phases take precedence
                     result = await self._execute()
                 has_failed = result.state is State.FAILED
                 result = await self._stop_services(result)
             with self._phases.timed(Phase.UPLOADS):
-                result, outputs = await self._outputs.with_values(await self._share.checked(result))
-                reports = await self._reports.summary(result)
-                result = await self._files.store(self._reports.checked(result))
+                result, outputs = await self._parts.outputs.with_values(await self._parts.share.checked(result))
+                reports = await self._parts.reports.summary(result)
+                result = await self._parts.files.store(self._parts.reports.checked(result))
             # After a success only idle containers are left, so they can be removed after the result is reported. After
             # any other result a retry may start immediately, so this attempt's resources must be removed first. A lost
             # attempt is the exception, since its engine may be unavailable: its resources are removed later. The
@@ -357,7 +291,7 @@ class Runner:
             if result.state is not State.SUCCEEDED and can_be_proven_gone:
                 with self._phases.timed(Phase.CLEANUP):
                     await self._remove()
-            is_reusable = result.state is State.SUCCEEDED and not self._reports.contradictions
+            is_reusable = result.state is State.SUCCEEDED and not self._parts.reports.contradictions
             await self._report(
                 Finished(
                     at=now_ms(),
@@ -366,10 +300,10 @@ class Runner:
                     result=result,
                     outputs=outputs,
                     reports=reports,
-                    share=self._reports.of_share,
+                    share=self._parts.reports.of_share,
                     summary=await attempt_summary(self._entry, self._masks),
-                    notes=self._warnings.of_run(),
-                    observed=await self._inputs.end() if is_reusable else None,
+                    notes=self._parts.warnings.of_run(),
+                    observed=await self._parts.inputs.end() if is_reusable else None,
                     missing_volume=self._missing_volume,
                     provider_wait_ms=self._provider_wait_ms,
                     problem=self._secrets.problem,
@@ -379,12 +313,12 @@ class Runner:
             # Mask the reason here. It may be truncated in the middle of a secret, which the log filter cannot know.
             reason = results.masked(result, self._masks).reason
             log.info("attempt=%s task=%s %s %s", self.attempt_id, self._assign.task.name, result.state, reason)
-        self._added.remove_files()
+        self._parts.added_masks.remove_files()
         await self._remove()
 
     async def _accept(self) -> None:
-        self._defaults.record()
-        notes = (*self._runtime.notes(self._assign), *env_vars.notes_of(self._assign.task), *self._defaults.notes)
+        self._parts.defaults.record()
+        notes = (*self._runtime.notes(self._assign), *env_vars.notes_of(self._assign.task), *self._parts.defaults.notes)
         await self._report(
             Accepted(at=now_ms(), attempt_id=self.attempt_id, fence=self.fence, runtime=self._runtime.name, notes=notes)
         )
@@ -394,8 +328,9 @@ class Runner:
         is_lost = result.state is State.LOST
         with self._phases.timed(Phase.CLEANUP):
             result = await self._lost_if_crowded_out(result)
-            complaints = [*await self._engine.stop(is_lost=is_lost), *await self._services.stop(is_lost=is_lost)]
-        return results.with_complaints(result, complaints)
+            engine_failures = await self._parts.engine.stop(is_lost=is_lost)
+            service_failures = await self._parts.services.stop(is_lost=is_lost)
+        return results.with_complaints(result, [*engine_failures, *service_failures])
 
     async def _open_secrets(self) -> None:
         """Fetch the attempt's secrets from the masters, and fail the attempt if they cannot be fetched.
@@ -422,12 +357,13 @@ class Runner:
     async def _begin_masking(self) -> None:
         if secrets := (*self._assign.masks, *self._secrets.values):
             # Computing the encoded forms of fifty 30-line keys takes seconds, so it runs in a thread.
-            self._added.base = await asyncio.to_thread(Masks, secrets)
-            masked_log.use(self._added.base)
-        await self._added.refresh()
+            self._parts.added_masks.base = await asyncio.to_thread(Masks, secrets)
+            masked_log.use(self._parts.added_masks.base)
+        await self._parts.added_masks.refresh()
 
     def _use_masks(self, masks: Masks) -> None:
-        self._masks = self._steps.masks = self._outputs.masks = self._warnings.masks = self._services.masks = masks
+        self._masks = masks
+        self._parts.use_masks(masks)
 
     def _fail_at_once(self, failure: ExecutionError) -> None:
         if isinstance(failure, MissingVolumeError):
@@ -459,7 +395,7 @@ class Runner:
                 self._entry.add_event(lost)
         if is_unreported:
             self._publish(lost)
-        self._added.remove_files()
+        self._parts.added_masks.remove_files()
         await self._remove()
 
     @property
@@ -470,9 +406,9 @@ class Runner:
         """Remove all resources of the attempt, retrying while the engine is unavailable."""
         await self.shells.end()
         await self._retry(self._executor.close, _REMOVAL_RETRY_S)
-        await self._engine.release(self.finished)
-        await self._mounted_tools.close()
-        await self._mounted.close()
+        await self._parts.engine.release(self.finished)
+        await self._parts.mounted_tools.close()
+        await self._parts.mounted_trees.close()
 
     async def _retry(self, job: Callable[[], Awaitable[None]], wait_s: float) -> None:
         last_reason = ""
@@ -500,7 +436,7 @@ class Runner:
             return
         if isinstance(event, StepStarted | Finished):
             event = replace(event, phases=self._phases.take(self._accepted_at()))
-        if isinstance(event, Finished) and self._added.has_overflowed:  # the steps' text cannot be masked
+        if isinstance(event, Finished) and self._parts.added_masks.has_overflowed:  # the steps' text cannot be masked
             event = replace(event, summary=None, outputs="", reports="", share=None)
         event = masked(event, self._masks)
         self._entry.add_event(event)
@@ -517,26 +453,29 @@ class Runner:
             # Clear the pull status, which an earlier agent process may have left by exiting during a pull.
             if self._steps.has_begun(self._assign.task.body):
                 await self._executor.pulls.tell("")
-        self._check_alphabets()
+        self._check_engine_strings()
         await self._fetch_built_images()
         await self._wait_for_place()
         self._deadline = asyncio.get_running_loop().call_later(self._time_left_s(), self._time_out)
         try:
             async with running(self._resolve_tags()):
                 await self._prepare()
-                async with self._files.checkpoints():
+                async with self._parts.files.checkpoints():
                     is_ok = await AttemptWalk(self._steps, self._stops, self.holds).through(self._assign.task.body)
         finally:
             self._deadline.cancel()
-        stop = self._stops.stop
-        # If the attempt finished on its own, that result counts, even if a stop was requested meanwhile.
-        is_late = stop is not None and stop.failure is FailureClass.TIMEOUT
-        ended_by_itself = self._steps.was_untouched and (is_ok or self._is_ordered or is_late)
-        if stop is not None and not ended_by_itself:
-            return self._steps.after_first_failure(stop.result()) if is_late else stop.result()
+        return self._result_of_steps(is_ok=is_ok)
+
+    def _result_of_steps(self, *, is_ok: bool) -> Result:
+        if (stop := self._stops.stop) is not None:
+            is_timeout = stop.failure is FailureClass.TIMEOUT
+            # If the attempt finished on its own, that result counts, even if a stop was requested meanwhile.
+            ended_by_itself = self._steps.was_untouched and (is_ok or self._is_ordered or is_timeout)
+            if not ended_by_itself:
+                return self._steps.after_first_failure(stop.result()) if is_timeout else stop.result()
         return Result(state=State.SUCCEEDED, exit_code=0) if is_ok else self._steps.first_failure()
 
-    def _check_alphabets(self) -> None:
+    def _check_engine_strings(self) -> None:
         """Fail the attempt, before it creates anything, if a value in the task (such as a volume name) has characters
         that the container engine could misinterpret.
         """
@@ -556,8 +495,8 @@ class Runner:
         is_possible = result.failure in {FailureClass.FAILURE, FailureClass.PULL, FailureClass.LOST}
         if self._free_more is None or not is_possible or not hints.is_disk_full(self._steps.unlabelled(result)):
             return result
-        is_said_by_step = result.failure is FailureClass.FAILURE and bool(result.exit_code)
-        has_evicted = await self._free_more(self._began_ns, is_said_by_step)
+        is_reported_by_step = result.failure is FailureClass.FAILURE and bool(result.exit_code)
+        has_evicted = await self._free_more(self._began_ns, is_reported_by_step)
         if not self._may_run_again():
             return result
         if has_evicted:
@@ -594,11 +533,12 @@ class Runner:
         return next((event.at for event in self._entry.events if isinstance(event, Accepted)), now_ms())
 
     async def _fetch_built_images(self) -> None:
-        if self._engine.builds is None or not self._assign.image_owner or self._steps.has_begun(self._assign.task.body):
+        builds = self._parts.engine.builds
+        if builds is None or not self._assign.image_owner or self._steps.has_begun(self._assign.task.body):
             return
         try:
             async with self._stops.scope():
-                await self._engine.builds.provide_images()
+                await builds.provide_images()
         except StoppedError:
             pass
         except ExecutionError as failure:
@@ -612,19 +552,21 @@ class Runner:
         """
         if self._steps.has_begun(self._assign.task.body) or self._assign.task.only_publishes:
             return
-        most_s = self._assign.task.queue_timeout_s
+        queue_timeout_s = self._assign.task.queue_timeout_s
         deadline = None
-        if most_s is not None and self._entry.read(_PLACED) is None:
-            deadline = asyncio.get_running_loop().time() + most_s - (now_ms() - self._accepted_at()) / 1000
+        if queue_timeout_s is not None and self._entry.read(_PLACED) is None:
+            deadline = asyncio.get_running_loop().time() + queue_timeout_s - (now_ms() - self._accepted_at()) / 1000
         try:
             async with self._stops.scope(deadline):
                 if await self._executor.wait_for_place(self._tell_waiting):
                     self._entry.write(_PLACED, now_ms())
         except StoppedError as stopped:
             if stopped.stop is None:
-                reason = f"it waited for capacity for longer than its queue_timeout of {results.seconds(most_s or 0)}"
-                last = self._waits_for()
-                self._fail_at_once(ExecutionError(FailureClass.TIMEOUT, f"{reason}{last and ': '}{last}"))
+                limit = results.seconds(queue_timeout_s or 0)
+                reason = f"it waited for capacity for longer than its queue_timeout of {limit}"
+                if awaited := self._waits_for():
+                    reason += f": {awaited}"
+                self._fail_at_once(ExecutionError(FailureClass.TIMEOUT, reason))
         except ExecutionError as failure:
             self._fail_at_once(failure)
         await self._tell_waiting("")
@@ -655,12 +597,12 @@ class Runner:
                 with self._phases.timed(Phase.SERVICES, applies=self._assign.task.services):  # Docker launches them
                     await self._executor.prepare()
                 with self._phases.timed(Phase.DOWNLOADS, applies=self._assign.files):
-                    await self._mounted.prepare()
-                await self._mounted_tools.prepare()
+                    await self._parts.mounted_trees.prepare()
+                await self._parts.mounted_tools.prepare()
                 is_new = not self._steps.has_begun(self._assign.task.body)
                 if self._assign.task.needs_engine and not self._steps.has_ended(self._assign.task.body):
                     with self._phases.timed(Phase.ENGINE):
-                        await self._engine.prepare()
+                        await self._parts.engine.prepare()
                     await all_of((self._provide(is_new=is_new), self._start_engine(is_new=is_new)))
                 else:
                     await self._provide(is_new=is_new)
@@ -672,15 +614,17 @@ class Runner:
     async def _provide(self, *, is_new: bool) -> None:
         """Put the task's files into the workspace, and start its services."""
         if is_new:
-            await self._inputs.begin()
+            await self._parts.inputs.begin()
             with self._phases.timed(Phase.CHECKOUT, applies=self._assign.task.checkout):
-                await self._checkout.put()
+                await self._parts.checkout.put()
             with self._phases.timed(Phase.DOWNLOADS, applies=self._assign.files):
-                await self._files.put_at_start(is_on_host=self._runtime.name == "host", mounted=self._mounted)
-            await self._share.put()
+                await self._parts.files.put_at_start(
+                    is_on_host=self._runtime.name == "host", mounted=self._parts.mounted_trees
+                )
+            await self._parts.share.put()
         with self._phases.timed(Phase.SERVICES, applies=self._assign.task.services):
-            await self._services.start(is_new=is_new)
+            await self._parts.services.start(is_new=is_new)
 
     async def _start_engine(self, *, is_new: bool) -> None:
         with self._phases.timed(Phase.ENGINE):
-            await self._engine.start(is_new=is_new)
+            await self._parts.engine.start(is_new=is_new)

@@ -82,7 +82,7 @@ class StepRunner:
         self._assign = entry.assign
         self._artifacts = artifacts
         self._executor = executor
-        self._outputs_left = outputs
+        self._outputs = outputs
         self._outbox = outbox
         self._stops = brake
         self._added = added
@@ -110,13 +110,16 @@ class StepRunner:
             engine=engine,
             publish=partial(self._publish, publisher),
         )
-        self._outputs: dict[str, StepOutput] = {}
+        self._logs: dict[str, StepOutput] = {}
         self._ended: set[str] = set()  # steps whose commands have all exited
         self._has_ended = asyncio.Event()
+        self._steps_left = self._count_steps_left()
+
+    def _count_steps_left(self) -> Counter[str]:
+        """Count, for each container, the steps that have yet to finish or to save their cache."""
         steps = self._assign.task.steps()
-        self._left = Counter(
-            step.context for step in steps if step.id not in progress.finished or self._caches.is_saving(step)
-        )
+        left = (step for step in steps if step.id not in self._progress.finished or self._caches.is_saving(step))
+        return Counter(step.context for step in left)
 
     @property
     def was_untouched(self) -> bool:
@@ -139,7 +142,7 @@ class StepRunner:
         """Return the identifiers of the steps' stdout and stderr logs that the agent is currently sending to the
         master.
         """
-        return (key for output in list(self._outputs.values()) for key in output.keys)
+        return (key for output in list(self._logs.values()) for key in output.keys)
 
     async def wait_idle(self) -> None:
         """Wait until the commands of all started steps have exited.
@@ -213,8 +216,8 @@ class StepRunner:
         if (known := self._progress.finished.get(step.id)) is not None:
             if self._caches.is_saving(step):  # an earlier agent process was interrupted
                 return await self._wrap_up(step, known.result, cases)
-            if step.publish is None and step.context not in self._left:  # it may have leftover processes
-                self._left[step.context] = 0
+            if step.publish is None and step.context not in self._steps_left:  # it may have leftover processes
+                self._steps_left[step.context] = 0
                 self._executor.retire(self._assign.task.context_of(step))
             return self._note(step, known.result)
         reason = skip_reason or step.skip_reason
@@ -228,7 +231,7 @@ class StepRunner:
             await self._caches.restore(step, cases)
         if is_new and step.tools and not self._has_containers:
             note_ignored_tools(self._entry, step)
-        output = self._outputs[step.id] = StepOutput(
+        output = self._logs[step.id] = StepOutput(
             self._outbox, self._assign.attempt_id, step.id, is_new=is_new, masks=self._added.base, added=self._added
         )
         active = ActiveStep(step=step, output=output, annotations=StepAnnotations(self._entry, step))
@@ -242,7 +245,7 @@ class StepRunner:
             result = await self._with_artifacts(step, result, cases)
             return await self._finish(step, result, active, cases)
         finally:
-            del self._outputs[step.id]
+            del self._logs[step.id]
             self._outbox.drop(output.keys)
 
     async def _outcome(self, active: ActiveStep, cases: Cases) -> Result:
@@ -305,7 +308,7 @@ class StepRunner:
         if may_have_summary and not self._added.has_overflowed:
             await collect_summary(self._entry, self._executor, step, self.masks)
         try:
-            await self._outputs_left.collect(step, active.published)
+            await self._outputs.collect(step, active.published)
             await self._variables.collect(step, self._added.base, active.published)
         except ExecutionError as failure:
             if result.state is State.SUCCEEDED:
@@ -343,9 +346,9 @@ class StepRunner:
         """Save the caches that are due after a finished step, and retire its container if no step is left there."""
         if result.state is State.SUCCEEDED:
             await self._caches.save_after_step(step, cases)
-        self._left[step.context] -= 1
+        self._steps_left[step.context] -= 1
         is_ok = self._note(step, result)
-        is_last = not self._left[step.context]
+        is_last = not self._steps_left[step.context]
         if is_last and not self._progress.failures:
             await self._caches.save_after_container(step.context)
         self._caches.end_saving(step)

@@ -1,4 +1,4 @@
-"""Warnings about an attempt ("remarks" in identifiers), for example that a cache could not be stored."""
+"""Warnings about an attempt ("remarks" in released names), for example that a cache could not be stored."""
 
 from __future__ import annotations
 

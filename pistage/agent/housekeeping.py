@@ -1,4 +1,4 @@
-"""Helpers for running cleanup jobs with retries and error logging, so that a failed cleanup never stops the agent."""
+"""Runs cleanup jobs so that a failure never stops the agent: expected errors are retried, and others are logged."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ _RETRY_MAX_S = 5.0
 async def retry_until_done(job: Callable[[], Awaitable[None]], what: str) -> None:
     """Retry `job` with backoff while it raises ExecutionError.
 
-    The engine may be unavailable, or the resource to remove may still be in use.
+    The engine may be unavailable, or the resource to remove may still be in use. Any other error is logged, and ends
+    the retries. `what` names the job in the log.
     """
     backoff = BackoffDelay(_RETRY_MIN_S, _RETRY_MAX_S)
     while True:

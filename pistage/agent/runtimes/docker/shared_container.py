@@ -33,6 +33,7 @@ from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.requests import archive_orders, secret_orders, secret_removals
 from pistage.core.plans.plan import FailureClass
 
+_EXEC = "exec:"  # journal key prefix, plus a command's key, for the nonce with which the command was started
 _SUPERVISOR = "supervisor:"  # journal key prefix, plus the container's name, for the version of its supervisor
 
 
@@ -43,7 +44,9 @@ class _ContainerStoppedError(ExecutionError):
 class SharedContainer:
     """A long-running container that runs several commands of a task.
 
-    The container is created when its first command starts.
+    The container is created when it is first needed: `image` returns the engine's description of its image, and
+    `create` creates it. The supervisor then creates `workdirs`, and makes them and the existing directories `own`
+    writable for the steps' `users`.
     """
 
     def __init__(
@@ -68,30 +71,32 @@ class SharedContainer:
         self._engine = engine
         self._notes = notebook
         self._context_id = context_id
-        self._image = image
+        self._fetch_image = image
         self._create = create
         self._name = name
         self._workdirs = workdirs
-        self._own = own
+        self._owned_directories = own
         self._users = users
-        self._marked = marked
+        self._mark_private = marked
         self._keys = keys  # key prefixes of this container's commands; None matches all
         self._archives = archives
         self._timed = timed
         self._starts_early = starts_early
         self._main_key = main_key
-        self._directories = b""  # the request that creates them, while it is due
+        self._directories_request = b""  # set while a container that started early still lacks its directories
         self._lock = asyncio.Lock()
         self.container = ""  # its id, once it has started
-        self._config: dict[str, Any] = {}
+        self._image_config: dict[str, Any] = {}
 
     async def start(self, command: StepCommand) -> RunningCommand:
         """Start a command in the container, or reattach to it if the journal shows that it was already started."""
-        note = f"exec:{command.key}"
-        if (nonce := self._notes.read(note)) is None:
+        nonce = self._notes.read(_EXEC + command.key)
+        if nonce is None:
             await self.opened()
         try:
-            return await (self._start_new(command, note) if nonce is None else self._found(command, nonce))
+            if nonce is None:
+                return await self._start_new(command)
+            return await self._reattach_command(command, nonce)
         except EngineError as error:
             if await self._engine.status(self.container or self._name) == "running":
                 raise
@@ -101,9 +106,9 @@ class SharedContainer:
         """Return the id of the container once it is ready for commands."""
         await self.started()
         async with self._lock:
-            if self._directories:
-                await DockerContainer(self._engine, self.container).carry_out(self._directories)
-                self._directories = b""
+            if self._directories_request:
+                await DockerContainer(self._engine, self.container).carry_out(self._directories_request)
+                self._directories_request = b""
         return self.container
 
     async def started(self) -> str:
@@ -111,7 +116,7 @@ class SharedContainer:
         async with self._lock:
             if not self.container:
                 with self._timed():
-                    await self._open()
+                    await self._create_and_start()
         return self.container
 
     async def shell(self, command: StepCommand) -> ShellLauncher:
@@ -119,7 +124,7 @@ class SharedContainer:
         user = self._user(command)
         await self._change_secrets(command, *secret_orders(command))
         pipes = await start_subcommand(self._engine, container, "shell", user=user)
-        env = {**image_home(self._config), **command.env, **secret_paths(command)}
+        env = {**image_home(self._image_config), **command.env, **secret_paths(command)}
         return ShellLauncher(pipes=pipes, env=env, workdir=command.workdir)
 
     async def forget_secrets(self, command: StepCommand) -> None:
@@ -135,10 +140,10 @@ class SharedContainer:
                 except ExecutionError as error:
                     raise refused(f"its secrets could not be written as files: {error.reason}") from None
 
-    async def _start_new(self, command: StepCommand, note: str) -> RunningCommand:
+    async def _start_new(self, command: StepCommand) -> RunningCommand:
         await self._change_secrets(command, *secret_orders(command))
         nonce = os.urandom(12).hex()
-        self._notes.write(note, nonce)
+        self._notes.write(_EXEC + command.key, nonce)
         await self._notes.flush()  # otherwise a command could start twice in a container that survives a reboot
         running = self._command(self.container, command, nonce)
         with contextlib.suppress(ChannelError):  # the spool shows whether the command has arrived
@@ -146,7 +151,7 @@ class SharedContainer:
             running.relaunch = None
         return running
 
-    async def _found(self, command: StepCommand, nonce: str) -> RunningCommand:
+    async def _reattach_command(self, command: StepCommand, nonce: str) -> RunningCommand:
         try:
             container = await self.opened()
         except _ContainerStoppedError:
@@ -158,80 +163,106 @@ class SharedContainer:
         running.relaunch = partial(self._launch, running, command)
         return running
 
-    async def _open(self) -> None:
-        image = await self._image()
-        self._config = image.get("Config") or {}
-        workdirs, own = [await self._marked(one) if self._marked else one for one in (self._workdirs, self._own)]
-        words = [owner_of(user or self._config.get("User") for user in self._users), *workdirs, "--", *own]
-        if self._starts_early and not self._has_run():
-            self._directories, words = order(SupervisorOrder.DIRECTORIES, *words), words[:1]
-        words = ["--main", self._main_key, *words] if self._main_key else words
+    async def _create_and_start(self) -> None:
+        image = await self._fetch_image()
+        self._image_config = image.get("Config") or {}
+        workdirs = await self._with_marks(self._workdirs)
+        owned = await self._with_marks(self._owned_directories)
+        owner = owner_of(user or self._image_config.get("User") for user in self._users)
+        arguments = [owner, *workdirs, "--", *owned]
+        if self._starts_early and not self._has_run_commands():  # `opened` creates the directories
+            self._directories_request = order(SupervisorOrder.DIRECTORIES, *arguments)
+            arguments = [owner]
+        if self._main_key:
+            arguments = ["--main", self._main_key, *arguments]
         spec = policy.ContainerSpec(
-            image="", entrypoint=(supervisor.PATH, "init"), command=words, user="0", workdir="/"
+            image="", entrypoint=(supervisor.PATH, "init"), command=arguments, user="0", workdir="/"
         )
         container = await self._create(spec)
         if container is None or self._notes.is_inherited:
-            container = await self._inherited(container)
+            container = await self._reattach_container(container)
         else:
-            await self._begin(container)
+            await self._start_container(container)
         self.container = container
 
-    def _has_run(self) -> bool:
-        begun = (note.removeprefix("exec:").partition("-")[0] for note, _ in self._notes.notes("exec:"))
-        has_ports = self._notes.read(f"exec:ports-{self._context_id}") is not None
-        return has_ports or any(self._keys is None or key in self._keys for key in begun)
+    async def _with_marks(self, directories: Sequence[str]) -> Sequence[str]:
+        return await self._mark_private(directories) if self._mark_private else directories
 
-    async def _begin(self, container: str) -> None:
-        await self._install(container, *self._archives)
+    def _has_run_commands(self) -> bool:
+        """Return whether the journal shows a command of this container, or its port forwarder."""
+        if self._notes.read(f"{_EXEC}ports-{self._context_id}") is not None:
+            return True
+        prefixes = (key.removeprefix(_EXEC).partition("-")[0] for key, _ in self._notes.notes(_EXEC))
+        return any(self._keys is None or prefix in self._keys for prefix in prefixes)
+
+    async def _start_container(self, container: str) -> None:
+        await self._install_supervisor(container, *self._archives)
         await retry_during_shortage(lambda: self._engine.start(container))
         check_workspace_mount(self._notes)
 
-    async def _install(self, container: str, *others: bytes, is_ready: bool = False) -> None:
+    async def _install_supervisor(self, container: str, *others: bytes, is_ready: bool = False) -> None:
         archive = supervisor.archive(self._engine.architecture, is_ready=is_ready)
         await self._engine.unpack(container, without_padding(*others, archive))
         self._notes.write(_SUPERVISOR + self._name, supervisor.version())
 
-    async def _inherited(self, fresh: str | None) -> str:
+    async def _reattach_container(self, fresh: str | None) -> str:
         """Reattach to the container that the attempt used before the agent restarted, and return the id.
 
         If the original container was gone, `fresh` is the id of a replacement that has just been created. The
         replacement is used only if no command had run in the original. Otherwise `ExecutionError` (`lost`) is raised.
         """
         known = await self._engine.inspect(fresh or self._name)
-        status = known["State"]["Status"] if known else "gone"
-        if known and status in {"running", "paused"}:
+        if known is None:
+            raise _removed_error()
+        status = known["State"]["Status"]
+        if status in {"running", "paused"}:
             if self._notes.read(_SUPERVISOR + self._name) != supervisor.version():
                 # Another version created the container. The first one ran commands through a shell.
-                await self._install(known["Id"], is_ready=known["Path"] != supervisor.PATH)
+                await self._install_supervisor(known["Id"], is_ready=known["Path"] != supervisor.PATH)
             return str(known["Id"])
-        if known and (self._directories or (status == "created" and not (self._has_run() and fresh))):
-            await self._begin(known["Id"])
+        if self._may_start(status, is_replacement=bool(fresh)):
+            await self._start_container(known["Id"])
             return str(known["Id"])
-        if known is None or fresh:
-            reason = "its container was removed by something other than Pistage"
-            raise ExecutionError(FailureClass.LOST, reason)
+        if fresh:
+            raise _removed_error()
         raise _ContainerStoppedError(FailureClass.LOST, f"the container of context {self._context_id} is {status}")
 
+    def _may_start(self, status: str, *, is_replacement: bool) -> bool:
+        """Return whether a restarted agent may start a container that is not running."""
+        if self._directories_request:  # it started early, and has run no command
+            return True
+        if status != "created":
+            return False
+        return not (is_replacement and self._has_run_commands())
+
     async def _launch(self, running: SupervisedCommand, command: StepCommand) -> None:
-        env = {**image_home(self._config), **command.env, **secret_paths(command), **script_variables(command)}
-        words = container_argv(command, self._config.get("Entrypoint") or (), self._config.get("Cmd") or ())
+        config = self._image_config
+        env = {**image_home(config), **command.env, **secret_paths(command), **script_variables(command)}
+        argv = container_argv(command, config.get("Entrypoint") or (), config.get("Cmd") or ())
         files = list(archive_orders(command.archive)) if command.archive else []
         await running.start(
-            words, env, workdir=command.workdir, stdin=command.input, before=files, launch=command.launch
+            argv, env, workdir=command.workdir, stdin=command.input, before=files, launch=command.launch
         )
 
     def _user(self, command: StepCommand) -> str:
-        return command.user or self._config.get("User") or ""
+        return command.user or self._image_config.get("User") or ""
 
 
 def image_home(config: Mapping[str, Any]) -> dict[str, str]:
     """Return the variable HOME if an image's configuration sets it. It then applies to every user."""
-    home = dict(one.partition("=")[::2] for one in config.get("Env") or ()).get("HOME")
+    variables = (variable.partition("=") for variable in config.get("Env") or ())
+    home = {name: value for name, _, value in variables}.get("HOME")
     return {"HOME": home} if home else {}
 
 
 def is_supervised_container(known: Mapping[str, Any]) -> bool:
     """Return whether a container's main process only keeps it alive for execs, given its inspect data."""
-    words = [known["Path"], *known["Args"]]
-    # Older versions used a shell as the main process.
-    return words[:2] == [supervisor.PATH, "init"] or (words[0] == "/bin/sh" and words[3:4] == ["pistage"])
+    argv = [known["Path"], *known["Args"]]
+    if argv[:2] == [supervisor.PATH, "init"]:
+        return True
+    # Older versions used a shell as the main process: /bin/sh -c SCRIPT pistage.
+    return argv[0] == "/bin/sh" and argv[3:4] == ["pistage"]
+
+
+def _removed_error() -> ExecutionError:
+    return ExecutionError(FailureClass.LOST, "its container was removed by something other than Pistage")

@@ -22,10 +22,13 @@ from pistage.agent.runtimes.docker.shared_container import SharedContainer
 from pistage.agent.runtimes.docker.subcommands import run_subcommand
 from pistage.core import limits
 from pistage.core.paths.selection import Selection
-from pistage.core.plans.plan import Task
+from pistage.core.plans.plan import Context, Resources, Step, Task
 from pistage.wire.bundles import FileKind
 
-_CLEAR_S: Final = 10.0
+_KILL_LEFTOVERS_S: Final = 10.0
+#: The lowest limits with which a container serves the workspace, since they also apply to the transfer of files.
+_MEMORY_BYTES_MIN: Final = 32 * limits.MIB
+_CPUS_MILLI_MIN: Final = 250
 
 
 def can_serve_workspace(task: Task) -> bool:
@@ -33,71 +36,96 @@ def can_serve_workspace(task: Task) -> bool:
     if not task.shares_workspace or len(task.contexts) != 1:
         return False
     context = task.contexts[0]
-    steps = list(task.steps())
-    return (
-        not context.resources.gpus
-        and not 0 < (context.resources.memory_bytes or 0) < 32 * limits.MIB
-        and (context.resources.cpus_milli or 1000) >= 250
-        and all(f"{mount.target}/".startswith(f"{WORKSPACE}/") for mount in context.mounts)
-        and not any(step.program and step.program.requirements for step in steps)
-        # Any other single step stays the main process: it has no files, or may be an init.
-        and (
-            task.is_shared(context)
-            or is_lone_script(task)
-            or any(one.cache or one.tools or one.secrets or (one.build and one.build.may_push) for one in steps)
-        )
-    )
+    if context.resources.gpus or _has_low_limits(context.resources):
+        return False
+    if _has_mount_outside_workspace(context):
+        return False
+    if any(step.program and step.program.requirements for step in task.steps()):
+        return False
+    if task.is_shared(context) or is_lone_script(task):
+        return True
+    # The task has one step. It stays the main process unless it needs the supervisor: it has no files, or may be an
+    # init.
+    return any(needs_supervisor(step) for step in task.steps())
 
 
 def is_lone_script(task: Task) -> bool:
     """Return whether the task's only step is a script, and needs a checkout, artifacts or reports."""
-    is_script = [step.script is not None or step.program is not None for step in task.steps()]
-    return is_script == [True] and (task.has_files or bool(task.reports))
+    steps = list(task.steps())
+    if len(steps) != 1:
+        return False
+    is_script = steps[0].script is not None or steps[0].program is not None
+    return is_script and (task.has_files or bool(task.reports))
+
+
+def needs_supervisor(step: Step) -> bool:
+    """Return whether a step has a cache, tools or secrets, or may push an image."""
+    may_push = step.build and step.build.may_push
+    return bool(step.cache or step.tools or step.secrets or may_push)
 
 
 class WorkspaceAccess:
-    """Provides a running container with the workspace: `own`, the task's only one, or that of `start_helper`."""
+    """Provides a running container with the workspace: `own`, the task's only one, or that of `start_helper`.
+
+    Once the helper has started, it serves every later access.
+    """
 
     def __init__(self, engine: Engine, own: SharedContainer | None, start_helper: Callable[[], Awaitable[str]]) -> None:
         self.engine = engine
         self.own = own
         self._start_helper = start_helper
-        self._helper = ""
+        self._helper = ""  # its id, once it has started
         self._lock = asyncio.Lock()
-        self._has_processes = self._has_steps = False
+        self._is_running_steps = False
+        self._may_have_leftovers = False  # processes that steps have started in `own`
 
     def note_step(self) -> None:
-        self._has_processes = self._has_steps = True
+        """Record that a step starts."""
+        self._is_running_steps = True
+        self._may_have_leftovers = True
 
     def take_over(self) -> bool:
         """Record that all steps have finished, and return whether their container is still needed."""
-        self._has_steps = False
+        self._is_running_steps = False
         return self.own is not None and not self._helper
 
     async def kill_leftovers(self) -> None:
+        """Kill the processes that steps have left in the task's own container."""
         async with self._lock:
             with suppress(ExecutionError), translated_errors():  # `opened` tries again
                 if self.own is not None and self.own.container:
                     await self._clear(self.own.container)
 
     async def opened(self, *, needs_helper: bool = False) -> str:
+        """Return the id of a running container that has the workspace and no process of a step."""
         async with self._lock:
-            if self.own is not None and not (self._helper or self._has_steps):
-                container = self.own.container if self._has_processes else await self.own.started()
-                if container and await self._clear(container) and not needs_helper:
-                    return container
-            self._helper = self._helper or await self._start_helper()
+            if self._helper:
+                return self._helper
+            own = await self._cleared_own_container()
+            if own and not needs_helper:
+                return own
+            self._helper = await self._start_helper()
             return self._helper
 
+    async def _cleared_own_container(self) -> str:
+        """Return the id of the task's own container once it has no process of a step, or "" if it cannot be used."""
+        if self.own is None or self._is_running_steps:
+            return ""
+        container = self.own.container if self._may_have_leftovers else await self.own.started()
+        if container and await self._clear(container):
+            return container
+        return ""
+
     async def _clear(self, container: str) -> bool:
-        """Kill the processes that steps have left, and return whether the container is still usable."""
-        if self._has_processes:
+        """Kill the processes that steps have left, or else the whole container. Return whether it is still usable."""
+        if self._may_have_leftovers:
             with suppress(ExecutionError, TimeoutError), translated_errors():
-                async with asyncio.timeout(_CLEAR_S):
-                    self._has_processes = await run_subcommand(self.engine, container, "clear") != 0
-        if self._has_processes:
+                async with asyncio.timeout(_KILL_LEFTOVERS_S):
+                    exit_code = await run_subcommand(self.engine, container, "clear")
+                    self._may_have_leftovers = exit_code != 0
+        if self._may_have_leftovers:
             await self.engine.kill(container, "SIGKILL")
-        return not self._has_processes
+        return not self._may_have_leftovers
 
 
 class WorkspaceTree(ContainerTree):
@@ -108,8 +136,23 @@ class WorkspaceTree(ContainerTree):
         self._access = access
 
     async def find(self, selection: Selection) -> FoundFiles:
-        parents = {part for root in selection.roots for part in way_to(root) if part != root}
-        if self._access.own is not None and any(one.kind is FileKind.LINK for one in await self.look_at([*parents])):
+        if self._access.own is not None and await self._is_below_link(selection):
             with translated_errors():
                 await self._access.opened(needs_helper=True)
         return await super().find(selection)
+
+    async def _is_below_link(self, selection: Selection) -> bool:
+        parents = set[str]()
+        for root in selection.roots:
+            parents.update(path for path in way_to(root) if path != root)
+        return any(entry.kind is FileKind.LINK for entry in await self.look_at(list(parents)))
+
+
+def _has_low_limits(resources: Resources) -> bool:
+    if resources.memory_bytes and resources.memory_bytes < _MEMORY_BYTES_MIN:
+        return True
+    return bool(resources.cpus_milli and resources.cpus_milli < _CPUS_MILLI_MIN)
+
+
+def _has_mount_outside_workspace(context: Context) -> bool:
+    return any(not f"{mount.target}/".startswith(f"{WORKSPACE}/") for mount in context.mounts)

@@ -10,7 +10,7 @@ import base64
 import json
 import math
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from fractions import Fraction
 from typing import Final
 
@@ -175,11 +175,16 @@ def refuse_unless_possible(assign: Assign, settings: AgentConfig) -> None:
     agent.
     """
     task = assign.task
-    if trait := next((one for one in traits_of(task) if one in unsupported_traits(settings)), None):
-        raise refused(f"an agent on Kubernetes {REFUSALS[trait]}")
+    unsupported = unsupported_traits(settings)
+    for trait in traits_of(task):
+        if trait in unsupported:
+            raise refused(f"an agent on Kubernetes {REFUSALS[trait]}")
     joined = {one.network for context in task.contexts for one in context.networks}
-    if external := next((one.name for one in assign.networks if one.is_external and one.name in joined), None):
-        raise refused(f"an agent on Kubernetes has no network {external}: a task's containers use the pod network")
+    for network in assign.networks:
+        if network.is_external and network.name in joined:
+            raise refused(
+                f"an agent on Kubernetes has no network {network.name}: a task's containers use the pod network"
+            )
     if not all(one.image for one in containers_of(task, settings)):
         raise refused("this agent runs steps in containers, and the step names no image")
 
@@ -189,11 +194,14 @@ def containers_of(task: Task, settings: AgentConfig) -> list[PodContainer]:
 
     A container whose steps are all skipped is omitted, so that its image is not pulled.
     """
-    steps = [step for step in task.steps() if step.skip_reason is None] or list(task.steps())[:1]
+    steps = [step for step in task.steps() if step.skip_reason is None]
+    if not steps:
+        steps = list(task.steps())[:1]
     is_restricted = settings.kubernetes_security == "restricted"
     found = []
     for context in {step.context: task.context_of(step) for step in steps}.values():
-        user = next((step.user for step in steps if step.context == context.id and step.user), None)
+        users = [step.user for step in steps if step.context == context.id]
+        user = next((one for one in users if one), None)
         switches = user is not None and not is_restricted
         found.append(
             PodContainer(
@@ -223,7 +231,8 @@ def claims_of(assign: Assign, agent_id: str) -> dict[str, str]:
     Raise `ExecutionError` (`refused`) for a volume that tasks may not use.
     """
     own = f"{_OURS}{assign.run_id}-{agent_id[-8:]}".lower()
-    mounted = {one.source for container in assign.task.containers for one in container.mounts if one.kind == "volume"}
+    mounts = (mount for container in assign.task.containers for mount in container.mounts)
+    mounted = {mount.source for mount in mounts if mount.kind == "volume"}
     claims = {}
     for at, volume in assign.numbered_volumes:
         if volume.name not in mounted:
@@ -296,13 +305,9 @@ def pod_of(
     containers = containers_of(task, settings)
     mounts = {one.name: list(_mounts(one, task, list(claims))) for one in containers}
     volumes = _volumes({one["name"] for some in mounts.values() for one in some}, sources, containers)
-    volumes += [
-        {"name": f"claim-{at}", "persistentVolumeClaim": {"claimName": one}} for at, one in enumerate(claims.values())
-    ]
+    volumes += _claim_volumes(claims.values())
     volumes.append(_program(owner.program, architecture))
     resources = _resources(containers, task.resources, model.get("resources") or {}, settings)
-    hosts = [one.name for one in task.services] + ([ENGINE_HOST] if task.has_docker else [])
-    hosts += [alias for context in task.contexts for one in context.networks for alias in one.aliases]
     ours: Manifest = {
         # If the kernel kills a whole container, it must restart so that the agent can read its commands' output files.
         # The policy `Never` would prevent that.
@@ -310,25 +315,59 @@ def pod_of(
         "automountServiceAccountToken": False,
         "terminationGracePeriodSeconds": math.ceil(settings.stop_grace),
         "imagePullSecrets": [{"name": name} for name in logins],
-        "hostAliases": [{"ip": "127.0.0.1", "hostnames": sorted({one.lower() for one in hosts})}] if hosts else [],
+        "hostAliases": _host_aliases(task),
         "volumes": volumes,
         "containers": [
-            merged(_model(one, settings, model), _container(one, settings, ids) | {"volumeMounts": mounts[one.name]})
-            | {"resources": resources[one.name]}
-            | (_ENGINE if one.name == ENGINE else {})
+            _container_manifest(one, settings, model, ids, mounts=mounts[one.name], resources=resources[one.name])
             for one in containers
         ],
     }
     ours |= _seeders(task, ours["containers"], list(claims.values()), assigned or {})
+    return {"metadata": merged(base["metadata"], _pod_metadata(assign, owner)), "spec": merged(spec, ours)}
+
+
+def _pod_metadata(assign: Assign, owner: ObjectOwner) -> Manifest:
     labels = {"cluster": assign.cluster_id, "run": assign.run_id, "attempt": assign.attempt_id}
-    about = {f"{LABEL}run": f"{assign.run_name}#{assign.run_number}", f"{LABEL}task": task.name}
-    metadata: Manifest = owner.metadata(pod_name(assign), **labels) | {"annotations": about}
+    annotations = {f"{LABEL}run": f"{assign.run_name}#{assign.run_number}", f"{LABEL}task": assign.task.name}
+    metadata: Manifest = owner.metadata(pod_name(assign), **labels) | {"annotations": annotations}
     if owner.program_uid:
         # `kubectl drain` requires each pod to have a controller, so name the ConfigMap as one. The owner Job cannot
         # have that role, because it would release or delete the pod.
         controller = {"apiVersion": "v1", "kind": "ConfigMap", "name": owner.program, "uid": owner.program_uid}
         metadata["ownerReferences"].append(controller | {"controller": True})
-    return {"metadata": merged(base["metadata"], metadata), "spec": merged(spec, ours)}
+    return metadata
+
+
+def _host_aliases(task: Task) -> list[Manifest]:
+    """Point the host names of the task's containers at loopback, because they share the pod's network."""
+    hosts = [service.name for service in task.services]
+    if task.has_docker:
+        hosts.append(ENGINE_HOST)
+    for context in task.contexts:
+        for network in context.networks:
+            hosts += network.aliases
+    if not hosts:
+        return []
+    return [{"ip": "127.0.0.1", "hostnames": sorted({host.lower() for host in hosts})}]
+
+
+def _claim_volumes(claims: Iterable[str]) -> list[Manifest]:
+    return [{"name": f"claim-{at}", "persistentVolumeClaim": {"claimName": claim}} for at, claim in enumerate(claims)]
+
+
+def _container_manifest(
+    container: PodContainer,
+    settings: AgentConfig,
+    model: Manifest,
+    ids: Mapping[str, int],
+    *,
+    mounts: list[Manifest],
+    resources: Manifest,
+) -> Manifest:
+    base = _model(container, settings, model)
+    ours = _container(container, settings, ids) | {"volumeMounts": mounts}
+    manifest: Manifest = merged(base, ours) | {"resources": resources}
+    return manifest | _ENGINE if container.name == ENGINE else manifest
 
 
 def _seeders(
@@ -336,8 +375,10 @@ def _seeders(
 ) -> Manifest:
     own = {f"claim-{at}" for at, claim in enumerate(claims) if claim.startswith(_OURS)}
     # The first image fills a volume, and on the other runtimes services start before steps.
-    in_order = sorted(containers, key=lambda one: any(context.id == one["name"] for context in task.contexts))
-    found = [seeder for one in in_order if (seeder := _seeder(one, own))]
+    of_steps = {context.id for context in task.contexts}
+    in_order = sorted(containers, key=lambda one: one["name"] in of_steps)
+    seeders = (_seeder(one, own) for one in in_order)
+    found = [seeder for seeder in seeders if seeder]
     if user := assigned.get("runAsUser"):  # an admission policy may overlook init containers
         found = [merged({"securityContext": {"runAsUser": user}}, one) for one in found]
     return {"initContainers": found} if found else {}
@@ -354,15 +395,19 @@ def _seeder(container: Manifest, claims: set[str]) -> Manifest | None:
         return None
     mounts = [one for one in container["volumeMounts"] if one["name"] == "pistage-program"]
     shared = ("image", "imagePullPolicy", "resources", "securityContext", "terminationMessagePolicy")
+    command = [PROGRAM, "seed"]
+    for name, path in targets:
+        command += [path, f"{SEEDED}/{name}"]
     return {key: container[key] for key in shared} | {
         "name": SEEDER + container["name"],
-        "command": [PROGRAM, "seed", *(word for name, path in targets for word in (path, f"{SEEDED}/{name}"))],
+        "command": command,
         "volumeMounts": mounts + [{"name": name, "mountPath": f"{SEEDED}/{name}"} for name in dict(targets)],
     }
 
 
 def _default_ids(settings: AgentConfig, assigned: Mapping[str, int]) -> dict[str, int]:
-    ids = {"fsGroup": user} if (user := assigned.get("runAsUser")) else dict.fromkeys(IDS, settings.kubernetes_user)
+    user = assigned.get("runAsUser")
+    ids = {"fsGroup": user} if user else dict.fromkeys(IDS, settings.kubernetes_user)
     return {name: one for name, one in ids.items() if name not in assigned}
 
 
@@ -484,13 +529,14 @@ def _resources(
         "memory": Fraction(reserved.memory_bytes or _MEMORY_BYTES_LEAST),
     }
     found = {}
-    sizes = [(one, one.asked.resources) for one in containers]
     # Assign requests to the containers that have limits first. A LimitRange gives the others a small default limit, and
     # would reject a request above it.
-    for container, own in sorted(sizes, key=lambda size: (not size[1].memory_bytes, not size[1].cpus_milli)):
-        asked = {"cpu": own.cpus_milli and f"{own.cpus_milli}m", "memory": own.memory_bytes}
+    for container in sorted(containers, key=_limited_first):
+        own = container.asked.resources
+        asked = {"cpu": f"{own.cpus_milli}m" if own.cpus_milli else None, "memory": own.memory_bytes}
         asked[settings.kubernetes_gpu_resource] = own.gpus
-        bounds = dict(model.get("limits") or {}) | {name: str(amount) for name, amount in asked.items() if amount}
+        bounds = dict(model.get("limits") or {})
+        bounds |= {name: str(amount) for name, amount in asked.items() if amount}
         requests = dict(model.get("requests") or {})
         for name, rest in left.items():
             share = max(rest, parse_quantity(requests.get(name)) or Fraction(0))
@@ -499,3 +545,8 @@ def _resources(
             requests[name] = f"{math.floor(share * 1000)}m" if name == "cpu" else str(math.floor(share))
         found[container.name] = model | {"requests": requests, "limits": bounds}
     return found
+
+
+def _limited_first(container: PodContainer) -> tuple[bool, bool]:
+    resources = container.asked.resources
+    return not resources.memory_bytes, not resources.cpus_milli

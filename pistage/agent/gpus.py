@@ -58,9 +58,12 @@ def _of_amd(root: Path) -> tuple[Gpu, ...]:
     if not (root / KFD[1:]).exists():
         return ()  # without it the card can display, but not compute
     texts = [_text(node) for node in (root / "sys/class/kfd/kfd/topology/nodes").glob("*/properties")]
-    minors = sorted(int(match[1]) for text in texts if (match := _RENDER_NODE.search(text)))  # a CPU has minor 0
-    if not texts:
-        minors = sorted(int(node.name[7:]) for node in (root / "dev/dri").glob("renderD*") if node.name[7:].isdigit())
+    if texts:
+        matches = map(_RENDER_NODE.search, texts)
+        minors = sorted(int(match[1]) for match in matches if match)  # a CPU has minor 0
+    else:
+        suffixes = (node.name.removeprefix("renderD") for node in (root / "dev/dri").glob("renderD*"))
+        minors = sorted(int(suffix) for suffix in suffixes if suffix.isdigit())
     return tuple(Gpu(vendor="amd", id=f"/dev/dri/renderD{minor}", index=i) for i, minor in enumerate(minors))
 
 
@@ -169,7 +172,9 @@ class GpuPool:
         Devices that disappeared are omitted.
         """
         ids = self._holders.get(holder)
-        return None if ids is None else tuple(self._gpus[gpu_id] for gpu_id in ids if gpu_id in self._gpus)
+        if ids is None:
+            return None
+        return tuple(self._gpus[gpu_id] for gpu_id in ids if gpu_id in self._gpus)
 
     async def take(self, holder: str, count: int) -> tuple[Gpu, ...]:
         """Wait until `count` GPUs are free and allocate them to `holder`. The caller must set a timeout.

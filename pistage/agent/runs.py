@@ -80,7 +80,8 @@ class LocalRuns:
 
         This protects those attempts, which registering with the new cluster would discard.
         """
-        if other := next((one.cluster_id for one in self._held() if one.cluster_id != cluster_id), None):
+        other = next((one.cluster_id for one in self._held() if one.cluster_id != cluster_id), None)
+        if other:
             raise PistageError(
                 Code.CONFLICT,
                 f"the master belongs to the cluster {cluster_id}, but this agent has tasks of the cluster {other}",

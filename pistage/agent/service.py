@@ -238,7 +238,7 @@ class AgentService:
         return self._runtime.is_lasting and not self._settings.ephemeral
 
     def _has_work_to_wait_for(self) -> bool:
-        left = [runner for runner in self._runners.values() if self._leaves_holds and runner.is_held]
+        left = [runner for runner in self._runners.values() if runner.is_held] if self._leaves_holds else []
         awaits_answer = self._reports.has_any and not self._session.retirement
         return len(self._entries) > len(left) or bool(self._pending) or awaits_answer
 
@@ -260,9 +260,10 @@ class AgentService:
         """
         with suppress(TimeoutError):
             async with asyncio.timeout(_LAST_TIDY_S if self._session.retirement else _TIDY_S):
-                await self._runs.until_released(
-                    lambda: not self._pending and all(entry.is_over for entry in self._entries.values())
-                )
+                await self._runs.until_released(self._are_attempts_over)
+
+    def _are_attempts_over(self) -> bool:
+        return not self._pending and all(entry.is_over for entry in self._entries.values())
 
     async def _work(self) -> None:
         try:

@@ -87,7 +87,10 @@ class AgentDefaults(Frozen):
 
     def without_logins(self) -> AgentDefaults:
         """Remove the logins from URLs, and drop other variables that repeat a password, such as Java's options."""
-        passwords = {form for _, password in self._logins() for form in (password, unquote(password)) if form}
+        passwords = set[str]()
+        for _, password in self._logins():
+            if password:
+                passwords |= {password, unquote(password)}
         env = {}
         for name, value in self.env.items():
             public = value
@@ -112,15 +115,21 @@ def load_system_bundle() -> bytes:
 
 def _logins_in(name: str, value: str) -> list[str]:
     is_proxy = name.lower().endswith("_proxy")
-    patterns: tuple[re.Pattern[str], ...] = (_PROXY_LOGIN,) if is_proxy else (_URL_LOGIN, _URL_TOKEN, _JAVA_PASSWORD)
-    patterns += (_CONDA_TOKEN,) * (name == "CONDA_CHANNELS")
-    return [login for pattern in patterns for login in pattern.findall(value) if login != ":"]  # ":" selects Kerberos
+    patterns = [_PROXY_LOGIN] if is_proxy else [_URL_LOGIN, _URL_TOKEN, _JAVA_PASSWORD]
+    if name == "CONDA_CHANNELS":
+        patterns.append(_CONDA_TOKEN)
+    logins = (login for pattern in patterns for login in pattern.findall(value))
+    return [login for login in logins if login != ":"]  # ":" selects Kerberos
 
 
 def _proxy_variables(env: Mapping[str, str]) -> dict[str, str]:
     """Return the proxy variables of `env` in both spellings. Lowercase takes precedence, as for the agent itself."""
-    values = {name: env.get(name, env.get(name.upper())) for name in (*PROXIES, NO_PROXY)}
-    return {one: value for name, value in values.items() if value is not None for one in (name, name.upper())}
+    variables = {}
+    for name in (*PROXIES, NO_PROXY):
+        value = env.get(name, env.get(name.upper()))
+        if value is not None:
+            variables[name] = variables[name.upper()] = value
+    return variables
 
 
 def _is_local(proxy: str) -> bool:

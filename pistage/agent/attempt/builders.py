@@ -72,7 +72,8 @@ class WarmBuilders:
     def without_engine(self, assign: Assign) -> Assign:
         """Remove the engine's container from a task that uses a builder instead."""
         task = assign.task
-        if not (self._idle_s and assign.layer_cache and assign.is_trusted) or task.has_docker or task.services:
+        may_borrow = self._idle_s and assign.layer_cache and assign.is_trusted
+        if not may_borrow or task.has_docker or task.services:
             return assign
         return replace(assign, task=replace(task, contexts=tuple(one for one in task.contexts if one.id != ENGINE)))
 
@@ -88,8 +89,7 @@ class WarmBuilders:
         owner = entry.assign.layer_cache
         task = entry.assign.task.name
         await self._settle(owner)
-        while matching := [one for one in reversed(self._idle) if (one.owner, one.key) == (owner, key)]:
-            builder = min(matching, key=lambda one: one.task != task)
+        while (builder := self._best_idle(owner, key, task)) is not None:
             is_usable = False
             self._idle.pop(builder).cancel()
             try:
@@ -162,6 +162,11 @@ class WarmBuilders:
         self._idle_s = 0
         self._retire(*self._idle)
         await self._settle()
+
+    def _best_idle(self, owner: str, key: str, task: str) -> WarmBuilder | None:
+        """Return the matching builder that became idle last, preferring one that has built for `task`."""
+        matching = [one for one in reversed(self._idle) if (one.owner, one.key) == (owner, key)]
+        return min(matching, key=lambda one: one.task != task, default=None)
 
     async def _settle(self, owner: str | None = None) -> None:
         """Wait for the builders that are about to become idle or to be removed."""

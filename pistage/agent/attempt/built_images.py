@@ -95,11 +95,15 @@ class AttemptBuiltImages:
         """Store an image that the engine has pushed. With `is_tagged`, the agent's runtime gets it in any case."""
         self._opened.add(name)
         with explained("the built image could not be stored"):
-            parts = await self.blobs.parts_of(digest := built_digest(name))
+            digest = built_digest(name)
+            parts = await self.blobs.parts_of(digest)
             if not self._assign.stores_images:
                 kept = self._files.built_by(self.owner)
-                is_kept = is_tagged or self.stays_on_agent
-                for part in (one for one in parts if is_kept and kept.size_of(one) is None):
+                if not (is_tagged or self.stays_on_agent):
+                    return
+                for part in parts:
+                    if kept.size_of(part) is not None:
+                        continue
                     await self.blobs.download(part)
                     await kept.store(partial(self.blobs.local.copy, part), part)
                 return

@@ -60,7 +60,10 @@ class _Before(Frozen, kw_only=False):
 def cache_variables(entry: JournalEntry, step: Step) -> dict[str, str]:
     """Return $PISTAGE_CACHE_HIT for a step with a cache."""
     before = _before_in(entry, step)
-    return {} if step.cache is None else {"PISTAGE_CACHE_HIT": "true" if before and before.is_exact else "false"}
+    if step.cache is None:
+        return {}
+    is_hit = before and before.is_exact
+    return {"PISTAGE_CACHE_HIT": "true" if is_hit else "false"}
 
 
 def restored_among(entry: JournalEntry, reports: Sequence[BundleEntry]) -> set[str]:
@@ -231,7 +234,8 @@ class StepCaches:
     async def _note_reports(self, step: Step, restored: Sequence[BundleEntry]) -> None:
         if (wanted := self._report_paths()) is None:
             return
-        if stamps := await run_in_thread(lambda: [_stamp_of(one) for one in restored if wanted.takes(one.path)]):
+        stamps = await run_in_thread(lambda: [_stamp_of(one) for one in restored if wanted.takes(one.path)])
+        if stamps:
             self._entry.write(_REPORTS + step.id, stamps)
 
     def _report_paths(self) -> Selection | None:

@@ -153,7 +153,7 @@ class AttemptCheckout:
         async def make_room(new: Mapping[str, str]) -> set[str]:
             nonlocal script
             written.extend(path for path in new if new[path] != old.get(path))
-            gone.extend(path for path in old if path not in new or DIRECTORY_DIGEST in {old[path]} ^ {new[path]})
+            gone.extend(path for path in old if path not in new or _has_changed_kind(old[path], new[path]))
             unsure = {path: "" for path in (*written, *gone) if DIRECTORY_DIGEST not in {old.get(path), new.get(path)}}
             self._entry.write(_DIGESTS, json.dumps(old | unsure))  # if this fails halfway, the next resume repairs it
             kinds = {path: old[path] == DIRECTORY_DIGEST for path in gone}
@@ -190,3 +190,8 @@ def _removal(is_directory: Mapping[str, bool]) -> str:
             lines.append("command -p " + command.format(" ".join(words[max(0, end - _REMOVED_AT_ONCE) : end][::-1])))
     # The script must be valid UTF-8, so printf generates the invalid bytes in file names.
     return _NO_UTF8.sub(lambda found: f"'\"$(printf '\\{ord(found[0]) & 0xFF:o}')\"'", "\n".join(lines))
+
+
+def _has_changed_kind(old_digest: str, new_digest: str) -> bool:
+    """Return whether a directory has replaced a file, or a file a directory."""
+    return (old_digest == DIRECTORY_DIGEST) != (new_digest == DIRECTORY_DIGEST)

@@ -55,7 +55,8 @@ class ContainerTools:
         await all_of((self._write_ca_bundle(sets), *map(self._look_up, every)))  # the container may have to start
         outcomes: dict[ToolSet, ProvidedTools | ExecutionError] = {}
         await self._learn_facts(every)
-        failed = {one: error for one in sets if (error := self._error_among(map(ToolEnvironment.of, one)))}
+        errors = {one: self._error_among(map(ToolEnvironment.of, one)) for one in sets}
+        failed = {one: error for one, error in errors.items() if error}
         layout = lay_out([one for one in sets if one not in failed], self._facts)
         links = links_of(layout, self._facts)
         environments = list(dict.fromkeys(one for places in layout.values() for one in places.values()))

@@ -46,12 +46,13 @@ class ExportedVariables:
         left out, so that the `env` value wins. The exception is a variable with the same `env` value in both the
         exporting step and `step`. This lets a step override a variable that all steps inherit from the task.
         """
-        return {
-            name: value
-            for key, variables in self._entry.notes(_NOTE)
-            for name, value in self._added.revealed(variables).items()
-            if step.env.get(name) in (None, self._steps[key.removeprefix(_NOTE)].env.get(name))
-        }
+        received = {}
+        for key, variables in self._entry.notes(_NOTE):
+            for name, value in self._added.revealed(variables).items():
+                exporter = self._steps[key.removeprefix(_NOTE)]
+                if step.env.get(name) in (None, exporter.env.get(name)):
+                    received[name] = value
+        return received
 
     @property
     def has_secrets(self) -> bool:
@@ -63,10 +64,14 @@ class ExportedVariables:
 
         Raises ExecutionError if any variable is rejected, for example because it contains a secret in `masks`.
         """
-        own = {f"PUBLISH_{name.upper()}": value for name, value in (published or {}).items()}
-        if not self._task.hands_on_variables or not (
-            files := own if step.publish else await self._executor.variables(step)
-        ):
+        if not self._task.hands_on_variables:
+            return
+        files: Mapping[str, bytes]
+        if step.publish:
+            files = {f"PUBLISH_{name.upper()}": value for name, value in (published or {}).items()}
+        else:
+            files = await self._executor.variables(step)
+        if not files:
             return
         try:
             variables = variables_in(files)

@@ -50,20 +50,26 @@ def step_environment(
     """
     own = {name: value for name, value in step.env.items() if not name.startswith(_RESERVED)}
     facts = _of_plugin(assign, step, now_ms, has_failed=has_failed) if step.is_plugin else {}
-    own |= {name: value for name, value in (handed or {}).items() if name not in facts}
+    if handed:
+        own |= {name: value for name, value in handed.items() if name not in facts}
     is_reusable = assign.task.reuse is not None  # such a task gets only variables that its reuse key covers
-    fixed = OF_COMMITS if step.is_plugin and assign.git is not None and not is_reusable else frozenset()
-    own = facts | {name: value for name, value in own.items() if name not in fixed}
+    if step.is_plugin and assign.git is not None and not is_reusable:
+        own = {name: value for name, value in own.items() if name not in OF_COMMITS}
+    own = facts | own
     if assign.is_traced and not is_reusable:
         own.setdefault("TRACEPARENT", traceparent_of(assign.run_id, assign.attempt_id, step.id))
     known = {"PISTAGE_TASK": assign.task.name, "PISTAGE_STEP": step.name}
     known |= {matrix_variable_of(name): value for name, value in assign.matrix.items()}
-    known |= {} if assign.git is None else {"CI": "true"}
-    known |= {} if is_reusable else _of_run(assign, agent, own, has_several_users=has_several_users)
+    if assign.git is not None:
+        known["CI"] = "true"
+    if not is_reusable:
+        known |= _of_run(assign, agent, own, has_several_users=has_several_users)
     known |= _of_date(assign)
     if step.compat is not None:
-        theirs = compat_variables(step.compat, assign.git and assign.git.as_seen, known).items()
-        own = {name: text for name, text in theirs if not (is_reusable and is_fact_of_run(step.compat, name))} | own
+        theirs = compat_variables(step.compat, assign.git and assign.git.as_seen, known)
+        if is_reusable:
+            theirs = {name: text for name, text in theirs.items() if not is_fact_of_run(step.compat, name)}
+        own = theirs | own
         known.pop("CI", None)  # GitHub Actions and GitLab CI let a pipeline override CI
     return environment_of(replace(step, env=own)) | known
 
@@ -123,4 +129,6 @@ def _of_plugin(assign: Assign, step: Step, now_ms: int, *, has_failed: bool) -> 
         git=assign.git and assign.git.as_seen,
     )
     variables = plugin_variables(facts, {parameter.name: parameter.value for parameter in step.parameters})
-    return {name: text for name, text in variables.items() if assign.task.reuse is None or name in OF_STEPS}
+    if assign.task.reuse is None:
+        return variables
+    return {name: text for name, text in variables.items() if name in OF_STEPS}

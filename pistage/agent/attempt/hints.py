@@ -140,8 +140,10 @@ def _missing_file(step: Step, last_words: str) -> PurePosixPath | None:
     found = list(_MISSING.finditer(last_words))
     if not found:
         return None
-    name = found[-1][found[-1].lastgroup or 0]
-    is_program = found[-1]["started"] or (name,) == (step.entrypoint or step.command or ())[:1]
+    last = found[-1]
+    name = last[last.lastgroup or 0]
+    argv = step.entrypoint or step.command
+    is_program = last["started"] or (argv and argv[0] == name)
     return None if is_program and "/" not in name else PurePosixPath(step.workdir, name)
 
 
@@ -161,8 +163,9 @@ def _of_file_of_machine(task: Task, step: Step, path: PurePosixPath) -> str:
         return ""
     if any(path.is_relative_to(place) for place in _PLACES_OF_PEOPLE):
         return f"if {path.parent} is a directory of your machine, mount it with 'volumes' or --mount"
-    is_empty = next(task.steps()).id == step.id and not task.files and task.checkout is None and step.cache is None
-    if is_empty and path.is_relative_to(_WORKSPACE):
+    is_first = next(task.steps()).id == step.id
+    gets_files = task.files or task.checkout is not None or step.cache is not None
+    if is_first and not gets_files and path.is_relative_to(_WORKSPACE):
         mount = "mount them (pistage run --mount .:/src) and write workdir: /src"
         return f"{_WORKSPACE} starts empty: clone your files into it, or {mount}"
     return ""

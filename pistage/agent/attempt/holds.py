@@ -113,7 +113,9 @@ class AttemptHolds:
         of pauses must be below the limit.
         """
         task = self._assign.task
-        if not task.hold_s or self._is_drained or self._stops.stop is not None or len(self._holds) >= limits.HOLDS_MAX:
+        if not task.hold_s or len(self._holds) >= limits.HOLDS_MAX:
+            return False
+        if self._is_drained or self._stops.stop is not None:
             return False
         return all(map(_is_resume, self._ends.values())) and step.id in _steps_that_must_succeed(task.body)
 

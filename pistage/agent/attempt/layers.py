@@ -91,9 +91,12 @@ class StoredLayers:
     def has_failed(self, step: Step, key: str) -> bool:
         """Return whether the failed command `key` could not read stored layers. The build then goes without them."""
         restart = None if step.id in self._begun else RegistryError("the agent restarted during the build")
-        if (cache := self._cache_of(step)).bundle and (error := self._registry.errors.pop(_READS, restart)):
+        cache = self._cache_of(step)
+        error = self._registry.errors.pop(_READS, restart) if cache.bundle else None
+        if error:
             self._warn_of("restored", error)
-            self._entry.write(_NOTE + step.id, astuple(cache := replace(cache, bundle="", image="", failed_try=key)))
+            cache = replace(cache, bundle="", image="", failed_try=key)
+            self._entry.write(_NOTE + step.id, astuple(cache))
         return cache.failed_try == key
 
     async def settle_digest(self, step: Step, digest: str, read: FetchBlob) -> dict[str, bytes]:

@@ -46,7 +46,9 @@ class MountedTools:
         task = self._entry.assign.task
         executor = self._executor
         trees = self._trees
-        if trees is None or self._entry.is_inherited or not task.has_tools or not isinstance(executor, ToolsHost):
+        if self._entry.is_inherited or not task.has_tools:
+            return
+        if trees is None or not isinstance(executor, ToolsHost):
             return
         with or_copied(self._entry.attempt_id):
             if not may_mount():
@@ -92,4 +94,5 @@ class MountedTools:
     def _wants_overlay(self, context: Context) -> bool:
         steps = self._entry.assign.task.steps_in(context)
         has_own_mount = any(f"{mount.target}/".startswith(f"{ROOT}/") for mount in context.mounts)
-        return any(step.tools and step.skip_reason is None for step in steps) and not has_own_mount
+        uses_tools = any(step.tools and step.skip_reason is None for step in steps)
+        return uses_tools and not has_own_mount

@@ -64,10 +64,14 @@ class MountedTrees:
         check_workspace_mount(self._entry)
         task = self._entry.assign.task
         trees = self._trees
-        if trees is None or not trees.is_enabled or self._entry.is_inherited or not task.shares_workspace:
+        if trees is None or not trees.is_enabled:
+            return
+        if self._entry.is_inherited or not task.shares_workspace:
             return
         has_cache = any(step.cache and trees.was_used(step.cache.key) for step in task.steps())
-        if not (has_cache or self._entry.assign.files) or task.needs_engine or mounted_directories(task):
+        if not (has_cache or self._entry.assign.files):
+            return
+        if task.needs_engine or mounted_directories(task):
             return
         if isinstance(self._executor, WorkspaceHost):
             with or_copied(self._entry.attempt_id):
@@ -83,7 +87,7 @@ class MountedTrees:
 
     async def _choose_artifacts(self, trees: UnpackedTrees) -> None:
         await self._transfers.prefetch(artifact_bundles(self._entry.assign.files))
-        for bundle in {one.bundle for one in self._entry.assign.files if one.directory or one.source}:
+        for bundle in {one.bundle for one in self._entry.assign.files if _is_artifact(one)}:
             root = await self._transfers.read_root(bundle, is_kept=True)
             if _is_large(root) and (root.keeps_times or root.size >= root.files * _TOUCHED_BYTES_MIN):
                 if root.keeps_times or trees.was_used(bundle):
@@ -186,7 +190,12 @@ async def _plan(overlay: WorkspaceOverlay, tree: UnpackedTree, files: FileTree) 
 
 def artifact_bundles(received: Iterable[StoredFiles]) -> set[str]:
     """Return the bundles of the artifacts that a task gets whole. Its own checkpoints are not among them."""
-    return {one.bundle for one in received if (one.directory or one.source) and not one.is_foreign}
+    return {one.bundle for one in received if _is_artifact(one) and not one.is_foreign}
+
+
+def _is_artifact(files: StoredFiles) -> bool:
+    """Return whether received files are an artifact, as opposed to the task's own checkpoint."""
+    return bool(files.directory or files.source)
 
 
 def _is_large(bundle: BundleRoot | StoredBundle) -> bool:

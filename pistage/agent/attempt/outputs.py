@@ -74,10 +74,7 @@ class AttemptOutputs:
         """
         values = json.loads(_values(self._task, files)[0])
         for name, data in files.items():
-            value = values.get(name, "")
-            items = value if isinstance(value, list) else [value]
-            parts = (part for one in items for part in ((*one, *one.values()) if isinstance(one, dict) else [one]))
-            for text in (data.decode(errors="replace"), *map(str, parts)):
+            for text in (data.decode(errors="replace"), *_texts_in(values.get(name, ""))):
                 if (secret := self.masks.secret_in(text)) is not None:
                     has = f"the output '{name}' contains a secret ({self._title_of(secret)}, or a part of it)"
                     raise ExecutionError(FailureClass.FAILURE, f"{has}, and outputs are not confidential")
@@ -88,3 +85,14 @@ def _values(task: Task, files: Mapping[str, bytes]) -> tuple[str, tuple[str, ...
 
     made = values_in(task.outputs, files)
     return made.text, made.problems
+
+
+def _texts_in(value: object) -> list[str]:
+    """Return the texts in an output's parsed value: itself or its items, and for a mapping the keys and values."""
+    parts: list[object] = []
+    for item in value if isinstance(value, list) else [value]:
+        if isinstance(item, dict):
+            parts += [*item.keys(), *item.values()]
+        else:
+            parts.append(item)
+    return [str(part) for part in parts]

@@ -129,11 +129,14 @@ class AttemptEngine:
 
         A deployment's script is not repeated, because it may have had effects.
         """
-        if self._gateway and result.failure is FailureClass.FAILURE and (outage := self._gateway.explain(options)):
-            may_repeat = options is not None or self._assign.task.deploys is None
-            failure = FailureClass.PULL if may_repeat else result.failure
-            return results.failed(failure, f"{result.reason}; {outage}", result.exit_code)
-        return result
+        if not self._gateway or result.failure is not FailureClass.FAILURE:
+            return result
+        outage = self._gateway.explain(options)
+        if not outage:
+            return result
+        may_repeat = options is not None or self._assign.task.deploys is None
+        failure = FailureClass.PULL if may_repeat else result.failure
+        return results.failed(failure, f"{result.reason}; {outage}", result.exit_code)
 
     async def stop(self, *, is_lost: bool) -> Sequence[str]:
         """Remove the steps' containers and volumes from the layer cache. Return a message if the engine has failed."""

@@ -88,17 +88,19 @@ class StepAnnotations:
 async def with_annotations(report: str, entry: JournalEntry, executor: Executor) -> str:
     """Add the annotations of all steps to the attempt's `report`, which is a JSON object or ""."""
     notes = [note for _, note in entry.notes(_NOTE)]
-    if not (count := sum(sum(note["counts"].values()) for note in notes)):
+    count = sum(sum(note["counts"].values()) for note in notes)
+    if not count:
         return report
     items = _fitted(item for note in notes for item in note["items"])
     workdirs = {step.id: step.workdir for step in entry.assign.task.steps()}
     # A relative path may start at the step's working directory or, as on GitHub, at the root of the repository.
     sources = SourcePaths([WORKSPACE])
-    if entry.assign.task.shares_workspace and (named := [one for one in items if one["file"]]):
-        near = {
-            sources.relative(workdirs[one["step"]], one["file"]) for one in named if workdirs[one["step"]] != WORKSPACE
-        }
-        sources = await search_sources(executor, [glob.escape(path) for path in near if not leaves(path)]) or sources
+    named = [one for one in items if one["file"]]
+    if entry.assign.task.shares_workspace and named:
+        elsewhere = (one for one in named if workdirs[one["step"]] != WORKSPACE)
+        near = {sources.relative(workdirs[one["step"]], one["file"]) for one in elsewhere}
+        patterns = [glob.escape(path) for path in near if not leaves(path)]
+        sources = await search_sources(executor, patterns) or sources
     items = [one | {"file": one["file"] and sources.in_directory(workdirs[one["step"]], one["file"])} for one in items]
     annotations = {"annotations": {"items": items, "count": count}}
     return json.dumps(json.loads(report or "{}") | annotations, ensure_ascii=False)
@@ -114,11 +116,12 @@ async def locate_failures(
     sources = await search_sources(executor, patterns_for(filter(None, paths)), [one.workdir for one in task.steps()])
     if sources is None:
         warn(f"failed tests may lack their file: searching the workspace failed or took over {SEARCH_S:g} s")
-    files = (sources.resolve(path) if sources and path else None for path in paths)
-    return [
-        replace(one, place=replace(one.place, file=file) if one.place and file else None)
-        for one, file in zip(failures, files, strict=True)
-    ]
+    located = []
+    for failure, path in zip(failures, paths, strict=True):
+        file = sources.resolve(path) if sources and path else None
+        place = replace(failure.place, file=file) if failure.place and file else None
+        located.append(replace(failure, place=place))
+    return located
 
 
 def _fitted(items: Iterable[_Annotation]) -> list[_Annotation]:

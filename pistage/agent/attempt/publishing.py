@@ -107,7 +107,8 @@ def _check_names(image: str, options: BuildOptions) -> None:
     """Reject a lone digest or tag, which would be taken for an official image of Docker Hub."""
     if re.fullmatch(DIGEST, image):
         raise ExecutionError(FailureClass.FAILURE, "cannot publish a digest: use the build's output 'image'")
-    if tag := next((one for one in options.tags if "/" not in one), ""):
+    tag = next((one for one in options.tags if "/" not in one), "")
+    if tag:
         raise ExecutionError(FailureClass.FAILURE, f"cannot publish as {tag!r}: write each tag as HOST/NAME:TAG")
 
 

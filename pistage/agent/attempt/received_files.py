@@ -130,7 +130,8 @@ class ReceivedFiles:
         listings = [(await self._transfers.read_placed(bundle, is_kept=True))[1] for bundle in bundles]
         if paths := common_paths(listings):
             await self._copy(tree, first, arrival, links, only=paths)
-        if any(entry.path not in paths and entry.kind is not FileKind.DIRECTORY for one in listings for entry in one):
+        entries = (entry for listing in listings for entry in listing)
+        if any(entry.path not in paths and entry.kind is not FileKind.DIRECTORY for entry in entries):
             self._warnings.add(
                 f"files are missing: no job of {first.source} has this job's matrix values, "
                 "so it gets only the files that all of them have stored"

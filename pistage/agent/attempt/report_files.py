@@ -66,7 +66,8 @@ class ReportFiles:
     def checked(self, result: Result) -> Result:
         """Return `result`, or a failure if `strict` reports do not support its success. Call this after `summary`."""
         objections = [*starmap(contradiction_text, self.contradictions.items()), *self._unread]
-        if objections and result.state is State.SUCCEEDED and self._asked and self._asked.is_strict:
+        is_strict = self._asked and self._asked.is_strict
+        if is_strict and objections and result.state is State.SUCCEEDED:
             return results.failed(FailureClass.FAILURE, f"reports.strict: {'; '.join(objections)}")
         return result
 
@@ -89,7 +90,8 @@ class ReportFiles:
         tests = by_file.tests if by_file else JUnitResults()
         coverage = CoverageReport()
         notes = list[str]()
-        tests.is_incomplete, coverage.is_incomplete = bool(self._asked.junit), bool(self._asked.coverage)
+        tests.is_incomplete = bool(self._asked.junit)
+        coverage.is_incomplete = bool(self._asked.coverage)
         try:
             async with asyncio.timeout(_WITHIN_S):
                 tree = LinkedTree(await self._executor.workspace())
@@ -132,10 +134,13 @@ class ReportFiles:
         paths = [file.path for file in files]
         missing = [display_path(one) for one in patterns if not any(map(Selection([one]).takes, paths))]
         notes = [f"there is no report at {abbreviate_names(missing)}"] if missing else []
-        if files and (links := [display_path(entry.path) for entry in found.entries if entry.kind is FileKind.LINK]):
+        links = [display_path(entry.path) for entry in found.entries if entry.kind is FileKind.LINK]
+        if files and links:
             notes.append(f"links to reports are not followed: {abbreviate_names(links)}")
-        self._cached |= (cached := restored_among(self._entry, files))
-        if written := [file for file in files if file.path not in cached]:
+        cached = restored_among(self._entry, files)
+        self._cached |= cached
+        written = [file for file in files if file.path not in cached]
+        if written:
             notes += await _parse(tree, written, reports)
         reports.is_incomplete = bool(notes or cached)
         return notes

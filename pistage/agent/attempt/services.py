@@ -170,10 +170,10 @@ class AttemptServices:
             return list(complaints)
         # Omit the first failure, which is already in the attempt's reason, and services that never started.
         first = min((index for index, one in self._failures.items() if one.failure), default=None)
-        mute = tuple(
-            f"service {one.name} " for at, one in enumerate(self._task.services) if at == first or at not in self._logs
-        )
-        complaints = [self.masks.in_text(one) for one in await self._executor.complaints() if not one.startswith(mute)]
+        omitted = (one for at, one in enumerate(self._task.services) if at == first or at not in self._logs)
+        prefixes = tuple(f"service {one.name} " for one in omitted)
+        messages = await self._executor.complaints()
+        complaints = [self.masks.in_text(one) for one in messages if not one.startswith(prefixes)]
         if self._logs and not is_lost:
             self._entry.write(_STOPPED, complaints)
             await all_of(self._stop(index, log) for index, log in self._logs.items())
@@ -181,7 +181,8 @@ class AttemptServices:
 
     async def _stop(self, index: int, log: _ServiceLog) -> None:
         result = Result(state=State.SUCCEEDED)
-        if log.reading.done() and (ended := log.reading.result()) is not None and ended.code:
+        ended = log.reading.result() if log.reading.done() else None
+        if ended is not None and ended.code:
             result = results.result_of(ended, self._task.services[index])
         with suppress(TimeoutError):
             async with asyncio.timeout(_DRAIN_S):

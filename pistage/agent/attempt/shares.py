@@ -92,7 +92,8 @@ class AttemptShare:
         except ExecutionError as error:
             return results.failed(error.failure, f"the files of split.files could not be listed: {error.reason}")
         known = set(prepared.files.encode("latin-1").decode(errors="surrogateescape").split("\0"))
-        if not (new := [display_path(one) for one in files if one not in known]):
+        new = [display_path(one) for one in files if one not in known]
+        if not new:
             return result
         reason = f"the steps created files that match split.files, and no job runs them: {abbreviate_names(new)}"
         return results.failed(FailureClass.FAILURE, f"{reason}; commit them, or exclude them with '!'")
@@ -108,7 +109,8 @@ class AttemptShare:
         return found.conclude(has_passed=result.state is State.SUCCEEDED)
 
     async def _matching(self, split: Split, omitted: Sequence[str]) -> list[str]:
-        wanted = ["**"] if split.patterns[0].startswith(NOT) else [one for one in split.patterns if one[0] != NOT]
+        starts_with_exclusion = split.patterns[0].startswith(NOT)
+        wanted = ["**"] if starts_with_exclusion else [one for one in split.patterns if one[0] != NOT]
         found = await (await self._executor.workspace()).find(Selection(wanted, omitted))
         paths = (one.path for one in found.entries if one.kind is not FileKind.DIRECTORY)
         return await asyncio.to_thread(matching_files, split, (one for one in paths if not one.startswith(_NAME)))

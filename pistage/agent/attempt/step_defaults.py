@@ -79,7 +79,9 @@ class AttemptDefaults:
         With `is_public`, the defaults contain no passwords.
         """
         taken = {*own, *files}
-        env = {name: CA_BUNDLE for name, weaker in _CA_VARIABLES.items() if self._bundle and weaker not in taken}
+        env = {}
+        if self._bundle:
+            env = {name: CA_BUNDLE for name, weaker in _CA_VARIABLES.items() if weaker not in taken}
         env |= self._public_env if is_public else self._env
         for name in (*PROXIES, NO_PROXY):
             if name in env and (value := own.get(name, own.get(name.upper()))) is not None:
@@ -112,6 +114,11 @@ def _no_proxy(listed: str, assign: Assign) -> str:
     hosts = listed.replace(",", " ").split()
     if "*" in hosts:  # most tools understand only a lone asterisk
         return "*"
-    aliases = (alias for context in assign.task.contexts for one in context.networks for alias in one.aliases)
-    names = [*(one.name for one in assign.task.services), *([ENGINE_HOST] if assign.task.has_docker else [])]
-    return ",".join(dict.fromkeys([*hosts, *_LOOPBACK, *names, *aliases]))
+    hosts += _LOOPBACK
+    hosts += [service.name for service in assign.task.services]
+    if assign.task.has_docker:
+        hosts.append(ENGINE_HOST)
+    for context in assign.task.contexts:
+        for network in context.networks:
+            hosts += network.aliases
+    return ",".join(dict.fromkeys(hosts))

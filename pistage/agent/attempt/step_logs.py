@@ -187,7 +187,8 @@ class StepOutput:
         """Add a marker to the end of the step's log to show that further output may be missing."""
         await self.kept()  # only the master knows the streams' full length
         ends = {key: self._outbox.kept_of(key)[0] for key in self.keys}
-        for key in [key for key, end in ends.items() if end] or list(ends)[:1]:
+        with_output = [key for key, end in ends.items() if end]
+        for key in with_output or list(ends)[:1]:
             self._outbox.note_gap(key, ends[key], GapReason.ENGINE)
 
     @property

@@ -42,10 +42,11 @@ class AttemptWalk:
         background: list[asyncio.Task[bool]] = []
         async with asyncio.TaskGroup() as group:
             for place, child in enumerate(children):
-                if background and not has_failed and all(later.when is When.FAILURE for later in children[place:]):
+                if background and not has_failed and _only_handle_failure(children[place:]):
                     await asyncio.wait(background)
                 has_failed |= await self._wait_for_holds(children, place)
-                has_failed = has_failed or any(task.done() and not task.result() for task in background)
+                if not has_failed:
+                    has_failed = any(task.done() and not task.result() for task in background)
                 # Only steps that follow other work count as cleanup: a first step with `when: always` is stopped like
                 # any other.
                 node = self._node(child, cases | {child.when} if has_begun else cases, has_failed=has_failed)
@@ -74,13 +75,10 @@ class AttemptWalk:
 
     async def _node(self, node: Node, cases: Cases, *, has_failed: bool) -> bool:
         reason = self._reason_to_skip(node.when, has_failed=has_failed)
-        if (
-            reason is not None
-            and self._stops.stop is not None
-            and results.unmet_condition_reason(node.when, has_failed=has_failed) is None
-            and self._steps.is_due(node)
-        ):
-            self._steps.note_stop()  # otherwise a timeout between two commands would count as success
+        if reason is not None and self._stops.stop is not None:
+            is_condition_met = results.unmet_condition_reason(node.when, has_failed=has_failed) is None
+            if is_condition_met and self._steps.is_due(node):
+                self._steps.note_stop()  # otherwise a timeout between two commands would count as success
         match node:
             case Step():
                 return await self._steps.run(node, skip_reason=reason, cases=cases)
@@ -101,3 +99,7 @@ class AttemptWalk:
         has_failed = has_failed or stop.state is State.FAILED
         reason = results.unmet_condition_reason(when, has_failed=has_failed)
         return stop.reason if reason is not None and has_failed else reason
+
+
+def _only_handle_failure(nodes: Sequence[Node]) -> bool:
+    return all(node.when is When.FAILURE for node in nodes)

@@ -136,7 +136,9 @@ class StepTries:
         """
         step = active.step
         output = active.output
-        if result.state is not State.FAILED or output.is_cut_off or step.as_build or not self._holds.may_hold(step):
+        if result.state is not State.FAILED or output.is_cut_off:
+            return None
+        if step.as_build or not self._holds.may_hold(step):
             return None
         try:
             async with self._stops.scope():

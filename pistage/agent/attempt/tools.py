@@ -147,4 +147,7 @@ def _owner_among(steps: list[Step]) -> Step:
     """
     if not is_root(steps[0].user):
         return steps[0]
-    return next((one for one in steps if not is_root(one.user) and numbers_of(one.user or "")), steps[0])
+    for step in steps:
+        if not is_root(step.user) and numbers_of(step.user or ""):
+            return step
+    return steps[0]

@@ -143,8 +143,13 @@ class WorkspaceFiles:
         A failed upload fails a successful step. Raises StoppedError if the attempt is stopped meanwhile.
         """
         outcome = {State.SUCCEEDED: KeepWhen.SUCCESS, State.FAILED: KeepWhen.FAILURE}.get(result.state)
-        cases = cases | {When.FAILURE} if result.state is State.FAILED else cases  # also after the task's timeout
-        for artifact in (one for one in self._left(step_id) if outcome and one.when in {outcome, KeepWhen.ALWAYS}):
+        if outcome is None:
+            return result
+        if result.state is State.FAILED:
+            cases = cases | {When.FAILURE}  # also after the task's timeout
+        for artifact in self._left(step_id):
+            if artifact.when not in {outcome, KeepWhen.ALWAYS}:
+                continue
             try:
                 async with self._stops.scope(cases=cases):
                     await self._store(artifact, is_last=True)
@@ -170,9 +175,12 @@ class WorkspaceFiles:
         is_lost = result.state is State.LOST
         # A lost task continues on another agent. Its files are consistent only if this agent stopped it on request.
         was_stopped = stop is not None and stop.state is result.state and (stop.is_ordered or not is_lost)
-        left_s = (
-            None if not was_stopped else self._grace_s if is_lost else max(self._grace_s, self._stops.cleanup_left_s)
-        )
+        if not was_stopped:
+            left_s = None
+        elif is_lost:
+            left_s = self._grace_s
+        else:
+            left_s = max(self._grace_s, self._stops.cleanup_left_s)
         for artifact in self._left():
             is_wanted = artifact.when is not KeepWhen.SUCCESS and not is_lost
             is_checkpoint = artifact.every_s is not None and was_stopped
@@ -216,9 +224,10 @@ class WorkspaceFiles:
                 raise ExecutionError(FailureClass.FAILURE, f"no file was found at {patterns} in the workspace")
 
         settle = partial(in_checkpoint, self._sizes.get(artifact.name, {}))
-        if restless := await store_when_stable(find, store, (lambda file, _: file) if is_last else settle):
+        changing = await store_when_stable(find, store, (lambda file, _: file) if is_last else settle)
+        if changing:
             self._warnings.add(
-                f"a checkpoint of {artifact.name} omits files that keep changing: {abbreviate_names(restless)}"
+                f"a checkpoint of {artifact.name} omits files that keep changing: {abbreviate_names(changing)}"
             )
         if is_last:
             self._entry.write(_STORED + artifact.name, True)
@@ -294,11 +303,14 @@ class WorkspaceFiles:
         """Remove the entries in mounts that the artifact's paths do not name, with a warning."""
         mounts = StepMounts(self._assign, self._assign.task.first_step(), WORKSPACE)
         await mounts.resolve(tree)
-        if not (patterns := mounts.left_out([tree.real_path(start) for start in Selection(artifact.paths).starts])):
+        starts = [tree.real_path(start) for start in Selection(artifact.paths).starts]
+        patterns = mounts.left_out(starts)
+        if not patterns:
             return entries
         mounted = Selection(patterns)
         omitted = {entry.path: entry for entry in entries if mounted.takes(tree.real_path(entry.path))}
-        if files := [display_path(path) for path, entry in omitted.items() if entry.size]:
+        files = [display_path(path) for path, entry in omitted.items() if entry.size]
+        if files:
             self._warnings.add(
                 f"artifact {artifact.name} omits mounted files: {abbreviate_names(files)}; "
                 "add the mount to its `paths` or `exclude`"

@@ -174,7 +174,8 @@ class CheckoutFiles:
 
     def _add(self, entry: BundleEntry) -> None:
         parent = entry.path.rpartition("/")[0]
-        if entry.path in self._entries or (parent and not self.has_directory(parent)) or not is_clean(entry.path):
+        lacks_parent = parent and not self.has_directory(parent)
+        if entry.path in self._entries or lacks_parent or not is_clean(entry.path):
             raise refusal(f"the path {display_path(entry.path)} is a duplicate or is invalid")
         self.refuse_unless_room(1, entry.size)
         self._entries[entry.path] = entry
@@ -201,7 +202,8 @@ class CheckoutFiles:
             target = posixpath.normpath(posixpath.join(posixpath.dirname(link), self._entries[link].target))
             # Reject a link to an unselected path even if the target does not exist. The reuse key does not cover
             # whether it exists, so the outcome must not depend on that.
-            if target != "." and not leaves(target) and target not in kept and not passes(target):
+            is_inside = target != "." and not leaves(target)
+            if is_inside and target not in kept and not passes(target):
                 raise refusal(
                     f"the link {display_path(link)} points to {display_path(target)}: "
                     "add that to reuse.paths, or exclude the link"
@@ -217,12 +219,12 @@ class CheckoutFiles:
         `mounted` lists the task's mount points in the workspace. Entries under a mount point are omitted. A file is
         also omitted if its path is needed as a parent directory of a mount point.
         """
-        mode = 0o022 if is_open else 0
-        return [
-            replace(entry, mode=entry.mode | mode, mtime_ns=at_s * SECOND_NS)
-            for entry in sorted(self._entries.values(), key=lambda entry: path_sort_key(entry.path))
-            if not any(_is_hidden(entry, directory) for directory in mounted)
-        ]
+        added_mode = 0o022 if is_open else 0
+        entries = []
+        for entry in sorted(self._entries.values(), key=lambda entry: path_sort_key(entry.path)):
+            if not any(_is_hidden(entry, directory) for directory in mounted):
+                entries.append(replace(entry, mode=entry.mode | added_mode, mtime_ns=at_s * SECOND_NS))
+        return entries
 
     def touched(self, entries: Sequence[BundleEntry], mtime_ns: int) -> list[BundleEntry]:
         """Give `entries` the time `mtime_ns`, but keep apart files that differ only in content. This call blocks."""

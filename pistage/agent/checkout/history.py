@@ -62,7 +62,8 @@ def add_history(
     for name in _DIRECTORIES:
         files.add_directory(top + name)
     branch = place.branch if _is_plain(place.branch) else ""
-    head = f"ref: {BRANCHES}{branch or 'main'}" if branch or not history.commit else history.commit
+    is_detached = history.commit and not branch
+    head = history.commit if is_detached else f"ref: {BRANCHES}{branch or 'main'}"
     files.add_text(f"{top}/HEAD", f"{head}\n")
     tip = history.commit or history.staged
     tracking = place.default_branch if place.prefix else branch  # a submodule's HEAD is detached after cloning

@@ -51,14 +51,18 @@ async def refresh_indexes(
         index = await run_in_thread(files.read, path)
         files.overwrite(path, await run_in_thread(_with_stat_data, index, algorithm, prefix, by_path))
         paths |= {path, f"{prefix}.git"}  # including the directory saves the runtime a lookup
-    if entries := [one for one in written if one.path in paths]:
+    entries = [one for one in written if one.path in paths]
+    if entries:
         async with aclosing(files.contents(entries)) as contents:
             await tree.write(entries, contents)
     # Wait for the next second if a file was just written with an mtime in an earlier second. Git compares timestamps in
     # whole seconds. If a step wrote the index and then replaced that file with `cp -p`, all within the current second,
     # Git would not notice the change.
-    late = (one.inode.ctime_s for one in found if one.size and one.inode and one.inode.ctime_s > one.mtime_ns // 10**9)
-    await asyncio.sleep(min(1, max(late, default=0) + 1 - time.time()) + _TICK_S)
+    last_change_s = 0
+    for entry in found:
+        if entry.size and entry.inode and entry.inode.ctime_s > entry.mtime_ns // 10**9:
+            last_change_s = max(last_change_s, entry.inode.ctime_s)
+    await asyncio.sleep(min(1, last_change_s + 1 - time.time()) + _TICK_S)
 
 
 def _with_stat_data(index: bytes, algorithm: str, prefix: str, found: Mapping[str, BundleEntry]) -> bytes:
@@ -72,7 +76,8 @@ def _with_stat_data(index: bytes, algorithm: str, prefix: str, found: Mapping[st
         name_at = at + _STAT.size + hash_bytes + _FLAGS_BYTES
         end = index.index(0, name_at)
         file = found.get(prefix + os.fsdecode(index[name_at:end]))
-        if file is not None and (inode := file.inode) is not None and file.kind is not FileKind.DIRECTORY:
+        if file is not None and file.inode is not None and file.kind is not FileKind.DIRECTORY:
+            inode = file.inode
             times = (inode.ctime_s, inode.ctime_fraction_ns, *divmod(file.mtime_ns, 10**9))
             mode = _STAT.unpack_from(index, at)[6]
             size = file.size or len(os.fsencode(file.target))

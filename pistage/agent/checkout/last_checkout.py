@@ -87,7 +87,8 @@ class LastCheckout:
         for path in paths:
             file = self._files / path
             is_small = file.is_file() and file.stat().st_size <= _POINTER_BYTES_MAX
-            if is_small and (found := _POINTER.fullmatch(file.read_bytes())) and int(found[2]):
+            found = _POINTER.fullmatch(file.read_bytes()) if is_small else None
+            if found and int(found[2]):
                 pointers[path] = self._mirror.lfs_object(found[1].decode()), int(found[2])
         return pointers
 

@@ -264,9 +264,11 @@ class Mirror:
         Any annotated tag objects that this cached repository lacks are fetched from `remote`.
         """
         reached = refs.within(history.commits)
-        if annotated := "".join(f"{one}\n" for name, one in reached.items() if name in refs.peeled):
-            told = (await self.git("cat-file", "--batch-check", stdin=annotated.encode())).splitlines()
-            if missing := b"".join(line.split()[0] + b"\n" for line in told if line.endswith(b" missing")):
+        annotated = "".join(f"{one}\n" for name, one in reached.items() if name in refs.peeled)
+        if annotated:
+            lines = (await self.git("cat-file", "--batch-check", stdin=annotated.encode())).splitlines()
+            missing = b"".join(line.split()[0] + b"\n" for line in lines if line.endswith(b" missing"))
+            if missing:
                 await self._download("fetch", *_PLAIN, "--stdin", "--", remote.url, remote=remote, stdin=missing)
         return replace(history, refs={**history.refs, **reached})
 

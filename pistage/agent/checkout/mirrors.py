@@ -63,7 +63,8 @@ class Mirrors:
         async with self._locked(name) as mirror:
             try:
                 is_new = not mirror.repository.exists()
-                if is_new and name != trusted and not is_submodule and (self._directory / trusted).exists():
+                may_copy_trusted = name != trusted and not is_submodule
+                if is_new and may_copy_trusted and (self._directory / trusted).exists():
                     async with self._locked(trusted) as other:
                         await mirror.begin_as(other)
                 yield mirror

@@ -320,10 +320,12 @@ async def _is_outage(error: ExecutionError | PistageError, remote: GitRemote, co
 
 
 def _failure_of(error: ExecutionError | PistageError, part: _Part, access: CheckoutAccess) -> ExecutionError:
-    failure, reason = (
-        (error.failure, error.reason) if isinstance(error, ExecutionError) else (FailureClass.PULL, error.message)
-    )
-    if part.url and not access.remote.password and isinstance(error, UnreachableError) and error.needs_login:
+    if isinstance(error, ExecutionError):
+        failure, reason = error.failure, error.reason
+    else:
+        failure, reason = FailureClass.PULL, error.message
+    needs_login = isinstance(error, UnreachableError) and error.needs_login
+    if needs_login and part.url and not access.remote.password:
         remedy = "untrusted runs get none for submodules" if access.stranger else "add it with `pistage repo add`"
         reason = f"the server requires credentials for {access.remote.url}: {remedy}"
     where = f"submodule {display_path(part.prefix.rstrip('/'))}: " if part.url else ""

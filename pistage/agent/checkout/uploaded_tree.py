@@ -69,7 +69,8 @@ class UploadedTreeSource:
         paths = [one.path for one in chosen if one.kind is FileKind.FILE]
         if checkout.has_lfs:
             paths += [path for path in map(_lfs_content_of, paths) if path in bundle.entries]
-        paths += [path for builder in builders for path in builder.paths if path in bundle.entries]
+        for builder in builders:
+            paths += [path for path in builder.paths if path in bundle.entries]
         parts = await _download(bundle, paths, files, "uploaded")
         await run_in_thread(_add_files, files, chosen, parts)
         for builder in builders:

@@ -145,9 +145,11 @@ class LocalBlockCache:
         return DiskCache(directory=self._directory, list_unused=partial(run_in_thread, self._unused))
 
     def _unused(self) -> list[CachedItem]:
+        if not self._directory.exists():
+            return []
         return [
             CachedItem(name=f"block={path.name}", used_ns=int(used_s * 1e9), evict=partial(self._evict, path.name))
-            for used_s, _, path in (self._known() if self._directory.exists() else ())
+            for used_s, _, path in self._known()
             if path.suffix != _DRAFT
         ]
 

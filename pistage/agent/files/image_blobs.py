@@ -82,7 +82,9 @@ class ImageBlobs:
         while manifests:
             manifest = read_document(ImageManifest, "its manifest", await self.read(manifests.pop()))
             manifests += {one.digest for one in manifest.manifests or ()} - parts
-            parts.update(manifests, (one.digest for one in (manifest.config, *(manifest.layers or ())) if one))
+            parts.update(manifests)
+            blobs = (manifest.config, *(manifest.layers or ()))
+            parts.update(blob.digest for blob in blobs if blob)
             if missing := parts - self.sizes.keys():
                 raise RegistryError(f"its part {min(missing)} is missing")
         return {one: self.sizes[one] for one in sorted(parts)}

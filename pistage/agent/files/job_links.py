@@ -12,7 +12,8 @@ from pistage.wire.bundles import BundleEntry, FileKind
 
 async def add_job_links(links: dict[str, BundleEntry], received: Iterable[StoredFiles], tree: FileTree) -> None:
     """Add a link for each alias to the `links` to create, unless its path is taken there or in the workspace `tree`."""
-    wanted = {link.path: link for files in received if files.alias for link in _links_to(files)}
+    aliased = (files for files in received if files.alias)
+    wanted = {link.path: link for files in aliased for link in _links_to(files)}
     if not wanted:
         return
     taken = {entry.path for entry in await tree.look_at(sorted(filter(str.isprintable, wanted)))}

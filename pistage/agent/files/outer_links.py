@@ -48,7 +48,8 @@ def outer_target(link: BundleEntry, names: Sequence[str]) -> str | None:
 async def restore_links(tree: FileTree, links: Collection[BundleEntry], *, is_on_host: bool) -> dict[str, list[str]]:
     """Create links in the workspace `tree`. Return the paths of the omitted ones, by a clause that gives the reason."""
     paths = {link.path for link in links if link.path.isprintable()}  # Docker's API cannot query non-UTF-8 paths
-    found = {one.path: one for one in await tree.look_at(sorted({part for path in paths for part in way_to(path)}))}
+    with_parents = {part for path in paths for part in way_to(path)}
+    found = {one.path: one for one in await tree.look_at(sorted(with_parents))}
     directories = {path: one.mode for path, one in found.items() if one.kind is FileKind.DIRECTORY}
     files = (paths | found.keys()) - directories.keys()
     kept = []

@@ -274,7 +274,8 @@ class FileTransfers:
         if opens_parents:
             wanted = entries if only is None else [entry for entry in entries if entry.path in only]
             parents = await open_parents(tree, wanted)
-            only = only and {*only, *(entry.path for entry in parents)}
+            if only:
+                only = {*only, *(entry.path for entry in parents)}
             entries = parents + entries
         if root.outer_links or outer_links:
             entries = await run_in_thread(_defer_outer_links, entries, {} if outer_links is None else outer_links)
@@ -400,7 +401,11 @@ def _damaged() -> ExecutionError:
 def _renamed(entries: Sequence[BundleEntry], name: PathMapper | None) -> list[BundleEntry]:
     if name is None:
         return list(entries)
-    return [entry if (path := name(entry.path)) == entry.path else replace(entry, path=path) for entry in entries]
+    renamed = []
+    for entry in entries:
+        path = name(entry.path)
+        renamed.append(entry if path == entry.path else replace(entry, path=path))
+    return renamed
 
 
 def _defer_outer_links(entries: Sequence[BundleEntry], links: dict[str, BundleEntry]) -> list[BundleEntry]:

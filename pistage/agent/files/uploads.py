@@ -136,7 +136,8 @@ class BlockUpload:
         for span in spans:
             await span.is_hashed.wait()
             blocks += span.blocks
-        if unasked := [block for block in blocks if block.digest not in self._asked]:
+        unasked = [block for block in blocks if block.digest not in self._asked]
+        if unasked:
             self._asked.update(block.digest for block in unasked)
             self._missing.update(await self._requests.missing(unasked))
         await self._is_allowed.wait()

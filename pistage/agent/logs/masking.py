@@ -147,7 +147,10 @@ class Masks:
         spans: list[_Span] = []
         at = 0
         end = len(text) if is_last else self._unfinished(text, 0)
-        while (found := self._sought.search(text, at)) is not None and (start := found.start()) < end:
+        while (found := self._sought.search(text, at)) is not None:
+            start = found.start()
+            if start >= end:
+                break
             known = self._by_key[text[start : start + self._key_bytes]]
             encoding = next((one for one in known if text.startswith(one, start)), None)
             if encoding is None:

@@ -146,15 +146,17 @@ def _of_line(line: str, depth: int) -> set[str]:
 
     Return an empty set for a harmless line, such as `kind: Config`.
     """
-    if _FORM.fullmatch(line) or (
-        (title := _SECTION.fullmatch(line) or _COMMENT.fullmatch(line)) and _is_name(title[1])
-    ):
+    if _FORM.fullmatch(line):
+        return set()
+    title = _SECTION.fullmatch(line) or _COMMENT.fullmatch(line)
+    if title and _is_name(title[1]):
         return set()
     if _PADDED.fullmatch(line):
         return {line}
     parts = _inside(line, depth)
-    if field := next(filter(None, (form.fullmatch(line) for form in _FIELDS)), None):
-        key, value = _key_of(field["key"]), _unquoted(field["value"])
+    if field := _field_in(line):
+        key = _key_of(field["key"])
+        value = _unquoted(field["value"])
         parts |= _of_field(_Key.SETTING, field["key"], 0) | _of_field(key, value, depth)
         if "\\" in value:  # dotenv and TOML use JSON's escapes
             with suppress(ValueError):  # also raised for a lone surrogate
@@ -162,10 +164,18 @@ def _of_line(line: str, depth: int) -> set[str]:
         # A password such as `ada=swordfish` cannot be distinguished from a setting such as `tier=frontend`. The whole
         # line is therefore masked. Its value is not masked on its own, because the word may occur in unrelated output.
         is_ordinary = key is not _Key.NOTHING or len(value) < limits.MASK_CHARS_MIN or not _WORDS.fullmatch(value)
+    elif item := _ITEM.fullmatch(line):
+        is_ordinary = _WORDS.fullmatch(_unquoted(item[1] or item[2] or "")) is not None
     else:
-        item = _ITEM.fullmatch(line)
-        is_ordinary = item is not None and _WORDS.fullmatch(_unquoted(item[1] or item[2] or "")) is not None
+        is_ordinary = False
     return set() if is_ordinary and not parts else {line, *parts}
+
+
+def _field_in(line: str) -> re.Match[str] | None:
+    for form in _FIELDS:
+        if field := form.fullmatch(line):
+            return field
+    return None
 
 
 def _of_field(key: _Key, value: str, depth: int) -> set[str]:
@@ -177,8 +187,10 @@ def _of_field(key: _Key, value: str, depth: int) -> set[str]:
     """
     if _NO_VALUE.fullmatch(value):
         return set()
-    if depth and value.startswith(("[", "{")) and (parts := _of_document(value, key, depth - 1)) is not None:
-        return {value, *parts} if parts or key is _Key.SECRET else parts
+    if depth and value.startswith(("[", "{")):
+        parts = _of_document(value, key, depth - 1)
+        if parts is not None:
+            return {value, *parts} if parts or key is _Key.SECRET else parts
     if key is _Key.SECRET:
         is_ordinary = False
     elif url := _URL.fullmatch(value):
@@ -195,8 +207,11 @@ def _inside(line: str, depth: int) -> set[str]:
     parts = {part for url in _URL.finditer(line) for part in _of_url(url)}
     for name, word, value in _INLINE.findall(line) if depth else ():
         parts |= _of_field(_Key.SECRET if word else _key_of(name), _unquoted(value), depth - 1)
-    if (login := _LOGIN.fullmatch(line)) and not (login[1].startswith(("/", "~/")) and _is_name(login[1])):
-        parts |= {login[1], login[1].rpartition("@")[0]} - {""}  # MySQL's `user:password@tcp(host)/shop`
+    if login := _LOGIN.fullmatch(line):
+        password = login[1]
+        is_path = password.startswith(("/", "~/")) and _is_name(password)
+        if not is_path:
+            parts |= {password, password.rpartition("@")[0]} - {""}  # MySQL's `user:password@tcp(host)/shop`
     return parts
 
 
@@ -204,7 +219,8 @@ def _of_url(url: re.Match[str]) -> set[str]:
     """Return a URL's password and any tokens in its user, path or query, both as written and percent-decoded."""
     pieces = (url["user"] or "", *url["path"].split("/"), *re.split("[?&#=]", url["query"]))
     parts = {piece for piece in pieces if not _is_name(unquote(piece)) or _UUID.fullmatch(piece)}
-    parts |= {url["password"]} if url["password"] else set()
+    if url["password"]:
+        parts.add(url["password"])
     return parts | set(map(unquote, parts))
 
 

@@ -68,8 +68,10 @@ class Reports:
         Events that were already sent stay in the queue until they are acknowledged, because an acknowledgement removes
         a fixed number of events from the front of the queue.
         """
-        kept = [e for i, e in enumerate(self._events) if i < self._under_way or e.attempt_id != attempt_id]
-        self._events = deque(kept)
+        events = list(self._events)
+        sent = events[: self._under_way]
+        unsent = [event for event in events[self._under_way :] if event.attempt_id != attempt_id]
+        self._events = deque(sent + unsent)
 
     async def pump(self, send: Callable[[EventReport], Awaitable[None]]) -> None:
         """Keep sending queued attempt events to the master in batches through `send`, until cancelled."""

@@ -132,7 +132,8 @@ class ToolInstallation:
     async def trust_in_java(self, environments: Iterable[ToolEnvironment], ca_bundle: bytes) -> None:
         """Replace the trust store of each JDK. Call this after caching the environments, because the CA may change."""
         paths = [f"{one.prefix[1:]}/{store}" for one in environments for store in TRUST_STORES]
-        if stores := [one.path for one in await self.tree.look_at(paths) if one.kind is not FileKind.DIRECTORY]:
+        stores = [one.path for one in await self.tree.look_at(paths) if one.kind is not FileKind.DIRECTORY]
+        if stores:
             await self.write(dict.fromkeys((f"/{one}" for one in stores), java_trust_store(ca_bundle)))
 
     async def link_libraries(self, libraries: Collection[tuple[str, str, str]]) -> None:
@@ -168,7 +169,8 @@ class ToolInstallation:
             except msgspec.DecodeError as error:
                 raise ExecutionError(FailureClass.FAILURE, f"the record of a package is invalid: {error}") from None
         packages = InstalledPackages(records)
-        if missing := [name for name, _ in environment.tools if name not in packages]:
+        missing = [name for name, _ in environment.tools if name not in packages]
+        if missing:
             raise ExecutionError(FailureClass.FAILURE, f"micromamba installed no package {missing[0]}; check the name")
         return packages
 

@@ -75,7 +75,9 @@ def links_of(layout: Mapping[ToolSet, ToolPlaces], facts: Mapping[Tool, ToolFact
     for tools, places in layout.items():
         for tool, environment in places.items():
             links.setdefault(programs_link(tool), f"{environment.directory_of(tool)}/bin")
-        pythons = [one for one in places if one[0] == PYTHON] or [one for one in places if PYTHON in facts[one].extends]
+        pythons = [tool for tool in places if tool[0] == PYTHON]
+        if not pythons:
+            pythons = [tool for tool in places if PYTHON in facts[tool].extends]
         if pythons and tools_directory(tools) not in roots:
             links[f"{tools_directory(tools)}/env"] = places[pythons[0]].prefix
     return links
@@ -91,12 +93,13 @@ def libraries_to_link(places: ToolPlaces, facts: Mapping[Tool, ToolFacts]) -> li
     Each item has the prefix of Python, that of a tool, and the names of that tool's libraries.
     """
     pythons = [environment for tool, environment in places.items() if tool[0] == PYTHON]
-    return [
-        (python.prefix, environment.prefix, " ".join(facts[tool].shared_libraries))
-        for python in pythons
-        for tool, environment in places.items()
-        if facts[tool].shared_libraries and tool not in python.tools
-    ]
+    missing = []
+    for python in pythons:
+        for tool, environment in places.items():
+            libraries = facts[tool].shared_libraries
+            if libraries and tool not in python.tools:
+                missing.append((python.prefix, environment.prefix, " ".join(libraries)))
+    return missing
 
 
 def _groups_of(tools: ToolSet, facts: Mapping[Tool, ToolFacts]) -> list[ToolSet]:
@@ -115,7 +118,8 @@ def _groups_of(tools: ToolSet, facts: Mapping[Tool, ToolFacts]) -> list[ToolSet]
 def _home_of(tool: Tool, tools: ToolSet, facts: Mapping[Tool, ToolFacts]) -> str:
     """Return the package whose environment a tool joins, which may be its own, or "" for that of the C compilers."""
     own = facts[tool]
-    if any(facts[one].reads_headers for one in tools) and (own.reads_headers or own.has_headers):
+    has_compiler = any(facts[one].reads_headers for one in tools)
+    if has_compiler and (own.reads_headers or own.has_headers):
         return ""
     for host in tools:
         if host[0] in own.extends and not facts[host].is_library:

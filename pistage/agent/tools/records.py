@@ -156,7 +156,13 @@ class InstalledPackages:
 def oldest_version(ranges: str) -> tuple[int, int]:
     """Return the lowest major and minor version that a range of conda or npm accepts, such as `^20.19 || >=22`."""
     bounds = (_LOWER_BOUND.search(one) for one in re.split(r"\|+", ranges))
-    return min((int(found[1]), int(found[2] or 0)) if found else (0, 0) for found in bounds)
+    return min(_version_of(bound) for bound in bounds)
+
+
+def _version_of(bound: re.Match[str] | None) -> tuple[int, int]:
+    if bound is None:
+        return 0, 0
+    return int(bound[1]), int(bound[2] or 0)
 
 
 def _language_of(record: PackageRecord, engine: str) -> str:

@@ -23,7 +23,7 @@ def allowed_bind(source: str, roots: Iterable[str]) -> tuple[str, str]:
     Return that directory and the normalized path. Raises ExecutionError `refused` if the mount is not allowed.
     """
     path = posixpath.normpath(source)
-    root = next((root for root in roots if path == root or path.startswith(root.rstrip("/") + "/")), None)
+    root = next((root for root in roots if _is_within(path, root)), None)
     if posixpath.basename(path) in _SOCKETS:
         raise refused(f"{source} gives access to the whole machine, so steps cannot mount it: {_WITHOUT_ENGINE}")
     if not path.startswith("/") or root is None:
@@ -88,3 +88,7 @@ def _open_beneath(root: str, below: str, source: str) -> int:
     except OSError as error:
         raise refused(f"{source} cannot be mounted: {error.strerror}") from None
     return descriptor
+
+
+def _is_within(path: str, root: str) -> bool:
+    return path == root or path.startswith(root.rstrip("/") + "/")

@@ -114,7 +114,8 @@ def workspace_target(task: Task, container: Context | Service) -> str:
     """Return the path at which a container mounts the task's shared workspace, or "" if it does not."""
     if isinstance(container, Service):
         return SERVICE_WORKSPACE if task.shares_workspace and container.links else ""
-    return WORKSPACE if task.shares_workspace and all(one.target != WORKSPACE for one in container.mounts) else ""
+    has_own_mount = any(mount.target == WORKSPACE for mount in container.mounts)
+    return WORKSPACE if task.shares_workspace and not has_own_mount else ""
 
 
 def links_of(service: Service) -> dict[str, str]:

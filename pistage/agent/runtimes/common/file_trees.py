@@ -79,16 +79,17 @@ def fingerprint_of(entries: Iterable[BundleEntry]) -> str:
 
     A listed file also has its change time, which reveals an edit that keeps the size and the modification time.
     """
-    return fingerprint_of_lines(
-        [
-            f"{one.path}\0\0{one.target}"
-            if one.kind is FileKind.LINK
-            else "%s\0%03x %x %x %x" % (one.path, one.mode, one.size, *divmod(one.mtime_ns, 1_000_000_000))  # noqa: UP031 - faster
-            + (f" {one.inode.ctime_s:x},{one.inode.ctime_fraction_ns:x}" if one.inode else "")
-            for one in entries
-            if one.kind is not FileKind.DIRECTORY
-        ]
-    )
+    lines = []
+    for entry in entries:
+        if entry.kind is FileKind.LINK:
+            lines.append(f"{entry.path}\0\0{entry.target}")
+        elif entry.kind is not FileKind.DIRECTORY:
+            seconds, nanoseconds = divmod(entry.mtime_ns, 1_000_000_000)
+            line = "%s\0%03x %x %x %x" % (entry.path, entry.mode, entry.size, seconds, nanoseconds)  # noqa: UP031 - faster
+            if entry.inode:
+                line += f" {entry.inode.ctime_s:x},{entry.inode.ctime_fraction_ns:x}"
+            lines.append(line)
+    return fingerprint_of_lines(lines)
 
 
 def fingerprint_of_lines(lines: Iterable[str]) -> str:

@@ -85,7 +85,10 @@ class LinkedTree:
             inner = [posixpath.relpath(link.target, name) for name in self.names]
         else:
             inner = [posixpath.normpath(posixpath.join(posixpath.dirname(link.path), link.target))]
-        return next(("" if path == "." else path for path in inner if not leaves(path)), None)
+        for path in inner:
+            if not leaves(path):
+                return "" if path == "." else path
+        return None
 
     async def find(self, selection: Selection) -> FoundFiles:
         found = await self._tree.find(selection)
@@ -123,16 +126,20 @@ def named_by(selection: Selection) -> set[str]:
     For each pattern in `selection`, the result has the part before the first wildcard, such as `a/b` for `a/b/*.txt`. A
     parent directory, such as `a`, is included too if the patterns select that directory.
     """
-    return {part for start in selection.starts for part in way_to(start) if part == start or selection.takes(part)}
+    named = set[str]()
+    for start in selection.starts:
+        named.update(part for part in way_to(start) if part == start or selection.takes(part))
+    return named
 
 
 def _possible_links(selection: Selection, found: Sequence[BundleEntry]) -> list[str]:
     """Return the paths that `selection` names, except those that `found` shows to be no links."""
-    return [
-        root
-        for root in named_by(selection)
-        if not any(one.kind is not FileKind.LINK and f"{one.path}/".startswith(f"{root}/") for one in found)
-    ]
+    return [root for root in named_by(selection) if not _is_no_link(root, found)]
+
+
+def _is_no_link(root: str, found: Sequence[BundleEntry]) -> bool:
+    """Return whether `found` has something other than a link at or below `root`."""
+    return any(one.kind is not FileKind.LINK and f"{one.path}/".startswith(f"{root}/") for one in found)
 
 
 def way_to(path: str) -> Iterator[str]:

@@ -128,7 +128,9 @@ def files_of_tar(archive: bytes, variable: str = VARIABLE) -> Mapping[str, bytes
         with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
             for member in tar:
                 _, _, name = member.name.strip("/").partition("/")
-                if member.isreg() and name and "/" not in name and (file := tar.extractfile(member)) is not None:
+                is_at_top = name and "/" not in name
+                file = tar.extractfile(member) if member.isreg() and is_at_top else None
+                if file is not None:
                     found[name] = file.read(FILE_BYTES_MAX)
                     refuse_if_too_many(len(found), variable)
     except tarfile.TarError as error:

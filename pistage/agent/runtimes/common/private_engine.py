@@ -121,12 +121,16 @@ def with_engine(assign: Assign, image: str) -> Assign:
 
 def engine_of(task: Task) -> Context | None:
     """Return the engine's container, if `with_engine` has added one."""
-    return next((one for one in task.contexts if one.id == ENGINE), None) if task.needs_engine else None
+    if not task.needs_engine:
+        return None
+    return next((one for one in task.contexts if one.id == ENGINE), None)
 
 
 def reaches_engine(task: Task, context: Context) -> bool:
     """Return whether the steps in the container `context` may use the engine."""
-    return context.id != ENGINE and (task.has_docker or (task.has_build and _builds_in(task, context)))
+    if context.id == ENGINE:
+        return False
+    return task.has_docker or (task.has_build and _builds_in(task, context))
 
 
 def as_service(engine: Context) -> Service:

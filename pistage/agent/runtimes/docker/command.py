@@ -143,7 +143,9 @@ class DockerContainer(SupervisedContainer):
             return False
         wrappers = [f"{supervisor.PATH} {verb} {key} " for verb in ("obey", "run")]
         lines = await self._engine.processes(self.id)
-        return lines is not None and not any(one in f"{line} " for one in wrappers for line in lines)
+        if lines is None:
+            return False
+        return not any(wrapper in f"{line} " for wrapper in wrappers for line in lines)
 
     async def _read_starved(self, command: SupervisedCommand, sink: Sink) -> Exit:
         """Download the saved output of a command whose container is too full for an exec, and return the exit status.

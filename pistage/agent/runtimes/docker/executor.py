@@ -61,7 +61,13 @@ from pistage.agent.runtimes.docker.shell_exec import ShellExec
 from pistage.agent.runtimes.docker.step_files import StepFiles
 from pistage.agent.runtimes.docker.subcommands import start_subcommand
 from pistage.agent.runtimes.docker.supervised_service import ExecService, needs_supervisor
-from pistage.agent.runtimes.docker.workspace import WorkspaceAccess, WorkspaceTree, can_serve_workspace, is_lone_script
+from pistage.agent.runtimes.docker.workspace import (
+    WorkspaceAccess,
+    WorkspaceTree,
+    can_serve_workspace,
+    is_lone_script,
+    step_needs_supervisor,
+)
 from pistage.agent.runtimes.gateway.attempt import AttemptGateway
 from pistage.agent.runtimes.supervisor.ports import forward_argv, wait_until_forwarding
 from pistage.background import all_of
@@ -288,10 +294,7 @@ class DockerExecutor:
         That is always necessary if the container runs several commands or uses service ports, caches, tools or secrets.
         """
         steps = self._assign.task.steps_in(context)
-        has_files = any(
-            step.cache or step.tools or step.secrets or (step.build and step.build.may_push) for step in steps
-        )
-        return self._assign.task.is_shared(context) or self._has_ports or has_files
+        return self._assign.task.is_shared(context) or self._has_ports or any(map(step_needs_supervisor, steps))
 
     async def forget_secrets(self, context: Context, command: StepCommand) -> None:
         with translated_errors():
@@ -437,7 +440,8 @@ class DockerExecutor:
         entrypoint = main.entrypoint
         words = main.command
         # Podman's init exits with 1 if it cannot run the command. The supervisor exits with 127 or 126 instead.
-        if not is_shell or command.input or (has_init and self._resources.is_podman):
+        has_podman_init = has_init and self._resources.is_podman
+        if not is_shell or command.input or has_podman_init:
             argv = container_argv(main, config.get("Entrypoint") or (), config.get("Cmd") or ())
             entrypoint = (supervisor.PATH,)
             words = feed_words(argv, command.input or "")

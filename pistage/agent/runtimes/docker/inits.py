@@ -29,10 +29,10 @@ def brings_init(command: StepCommand, image: dict[str, Any], *, among: frozenset
     if command.script is not None:
         return False
     config = image.get("Config") or {}
-    words: Sequence[str] = (
-        command.entrypoint or config.get("Entrypoint") or command.command or config.get("Cmd") or [""]
-    )
-    return words[0].rpartition("/")[2] in among
+    entrypoint = command.entrypoint or config.get("Entrypoint")
+    arguments = command.command or config.get("Cmd")
+    argv: Sequence[str] = entrypoint or arguments or [""]
+    return argv[0].rpartition("/")[2] in among
 
 
 def is_missing(error: EngineError) -> bool:

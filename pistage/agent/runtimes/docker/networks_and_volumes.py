@@ -45,10 +45,18 @@ class NetworksAndVolumes:
                 return
             body = {"Name": name, "Driver": driver, "CheckDuplicate": True, "Labels": dict(labels)}
             # A new bridge does not inherit the engine's `mtu`, and would lose large packets on a smaller link.
-            for known in await self._engine.listed("networks", ()) if driver == "bridge" else ():
-                if known["Name"] == "bridge" and (mtu := (known.get("Options") or {}).get(_MTU, "1500")) != "1500":
-                    body["Options"] = {_MTU: mtu}
+            if driver == "bridge" and (mtu := await self._fetch_custom_mtu()) is not None:
+                body["Options"] = {_MTU: mtu}
             await self._create("networks", body, self._engine.create_network)
+
+    async def _fetch_custom_mtu(self) -> str | None:
+        """Return the MTU of the engine's default bridge, or None if it is the usual 1500."""
+        for known in await self._engine.listed("networks", ()):
+            if known["Name"] == "bridge":
+                mtu: str = (known.get("Options") or {}).get(_MTU, "1500")
+                if mtu != "1500":
+                    return mtu
+        return None
 
     async def network_names(self) -> set[str]:
         """Return the names of all networks in the engine."""
@@ -99,13 +107,15 @@ class NetworksAndVolumes:
         """Return which agents, runs and attempts own the cluster's containers, networks and volumes, according to their
         labels.
         """
-        return {
-            owner
-            for kind in ("containers", "networks", "volumes")
-            for known in await self._engine.listed(kind, [f"pistage.cluster={cluster_id}"])
-            if ids.is_id((owner := _owner_in(known["Labels"])).agent_id) and ids.is_id(owner.run_id)
-            if kind != "containers" or _has_our_name(known)
-        }
+        owners = set()
+        for kind in ("containers", "networks", "volumes"):
+            for known in await self._engine.listed(kind, [f"pistage.cluster={cluster_id}"]):
+                owner = _owner_in(known["Labels"])
+                if not (ids.is_id(owner.agent_id) and ids.is_id(owner.run_id)):
+                    continue
+                if kind != "containers" or _has_our_name(known):
+                    owners.add(owner)
+        return owners
 
     async def remove_owned(self, owner: WorkOwner) -> None:
         """Remove the containers, networks and volumes whose labels match `owner` exactly."""

@@ -130,7 +130,9 @@ class ContainerSpec(Frozen):
             "HostConfig": self._host_config(),
         }
         optional = {"Entrypoint": self.entrypoint, "Cmd": self.command, "WorkingDir": self.workdir, "User": self.user}
-        body |= {key: list(value) if isinstance(value, tuple) else value for key, value in optional.items() if value}
+        for key, value in optional.items():
+            if value:
+                body[key] = list(value) if isinstance(value, tuple) else value
         if self.networks:
             name, aliases = self.networks[0]
             body["NetworkingConfig"] = {"EndpointsConfig": {name: {"Aliases": list(aliases)}}}
@@ -167,9 +169,11 @@ class ContainerSpec(Frozen):
             config["Tmpfs"] = {SECRETS: f"{_SHM_OPTIONS}{self.shm_bytes or 64 * limits.MIB}"}
         elif self.shm_bytes:
             config["ShmSize"] = self.shm_bytes
-        if cards := [gpu for gpu in self.gpus if gpu.vendor == "nvidia"]:
+        cards = [gpu for gpu in self.gpus if gpu.vendor == "nvidia"]
+        if cards:
             config["DeviceRequests"] = [device_request(cards)]
-        if nodes := [gpu.id for gpu in self.gpus if gpu.vendor == "amd"]:
+        nodes = [gpu.id for gpu in self.gpus if gpu.vendor == "amd"]
+        if nodes:
             config["Devices"] = [
                 {"PathOnHost": path, "PathInContainer": path, "CgroupPermissions": "rw"} for path in (KFD, *nodes)
             ]
@@ -191,12 +195,15 @@ def refuse_unless_allowed(body: Mapping[str, Any], *, vetted_binds: Sequence[str
     Raise `ExecutionError` (`refused`) if it contains anything else.
     """
     host = body.get("HostConfig", {})
-    stray = [key for key in body if key not in _TOP_LEVEL] + [key for key in host if key not in _HOST_CONFIG]
-    stray += ["Volumes"] * (body.get("Volumes", _SUPERVISOR_VOLUME) != _SUPERVISOR_VOLUME)
+    stray = [key for key in body if key not in _TOP_LEVEL]
+    stray += [key for key in host if key not in _HOST_CONFIG]
+    if body.get("Volumes", _SUPERVISOR_VOLUME) != _SUPERVISOR_VOLUME:
+        stray.append("Volumes")
     if stray:
         raise refused(f"a container may not be given {', '.join(sorted(stray))}")
     names = list(body.get("NetworkingConfig", {}).get("EndpointsConfig", {}))
-    names += [host["NetworkMode"]] if names or host.get("NetworkMode", _NO_NETWORK) != _NO_NETWORK else []
+    if names or host.get("NetworkMode", _NO_NETWORK) != _NO_NETWORK:
+        names.append(host["NetworkMode"])
     for name in names:
         _check_network_name(name)
     for mount in host.get("Mounts", ()):

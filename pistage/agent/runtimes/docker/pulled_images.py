@@ -79,7 +79,10 @@ class OwnImages:
     async def _fetch_used_ids(self, needed: NeededImages) -> set[str]:
         containers = await self._engine.listed("containers", ())
         holders = (*containers, *await self._engine.listed("volumes", [IMAGES_LABEL]))
-        names = {name for one in holders for name in (one.get("Labels") or {}).get(IMAGES_LABEL, "").split()}
+        names = set[str]()
+        for holder in holders:
+            labels = holder.get("Labels") or {}
+            names.update(labels.get(IMAGES_LABEL, "").split())
         used = {str(one.get("ImageID")) for one in containers}
         for name in names.union(needed()):
             with suppress(EngineError):  # not a valid image name

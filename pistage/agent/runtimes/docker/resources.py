@@ -174,9 +174,12 @@ class EngineImages:
         async with self._locks.setdefault(name, asyncio.Lock()):
             at, image = self._known.get(name, (0.0, {}))
             if not image or time.monotonic() - at > _KNOWN_FOR_S:
-                image = await self._engine.image(name) or await self._pull(
-                    name, auth if find_login is None else auth or await find_login()
-                )
+                if present := await self._engine.image(name):
+                    image = present
+                else:
+                    if not auth and find_login is not None:
+                        auth = await find_login()
+                    image = await self._pull(name, auth)
                 self._known[name] = (time.monotonic(), image)
             if self._own is not None:
                 self._own.note_use(str(image.get("Id")))

@@ -229,9 +229,11 @@ def missing_engine(address: str, error: Exception) -> str:
 def _registry_flags(info: Mapping[str, Any]) -> tuple[str, ...]:
     """Return the `dockerd` flags for the mirrors and insecure registries in an engine's `/info`."""
     config = info.get("RegistryConfig") or {}
-    names = [name for name, one in (config.get("IndexConfigs") or {}).items() if one.get("Secure") is False]
-    insecure = (f"--insecure-registry={one}" for one in (*names, *(config.get("InsecureRegistryCIDRs") or ())))
-    return (*insecure, *(f"--registry-mirror={one}" for one in config.get("Mirrors") or ()))
+    indexes = config.get("IndexConfigs") or {}
+    insecure = [name for name, index in indexes.items() if index.get("Secure") is False]
+    insecure += config.get("InsecureRegistryCIDRs") or ()
+    mirrors = config.get("Mirrors") or ()
+    return (*(f"--insecure-registry={one}" for one in insecure), *(f"--registry-mirror={one}" for one in mirrors))
 
 
 def _hub_mirror(info: Mapping[str, Any]) -> dict[str, str]:

@@ -109,7 +109,10 @@ class DockerPrograms:
         """
         steps = self._assign.task.steps_in(context)
         found = {}
-        for program in [step.program for step in steps if step.program is not None and step.program.requirements]:
+        for step in steps:
+            program = step.program
+            if program is None or not program.requirements:
+                continue
             key = await self._key(context, program)
             if key not in found:
                 await self._ensure(context, program, key, env)

@@ -73,8 +73,8 @@ class Services:
 
     async def launch_those_that_need_nothing(self) -> None:
         """Start the services that need no supervisor or files, so that they can become ready during the checkout."""
-        services = [(name, one) for name, one in self._services.items() if not one.memory_bytes]
-        await all_of(self.launch(name) for name, one in services if not (one.secrets or one.mounts or one.links))
+        names = [name for name, service in self._services.items() if _needs_nothing(service)]
+        await all_of(self.launch(name) for name in names)
 
     async def complaints(self) -> Sequence[str]:
         """Return a message for each service that has failed since it became ready."""
@@ -207,8 +207,9 @@ class Services:
 
 def refuse_links_over_volumes(service: Service, image: Mapping[str, Any]) -> None:
     """Raise `ExecutionError` if a service's symlink would replace an image `VOLUME`, which the engine always mounts."""
+    volumes = (image.get("Config") or {}).get("Volumes") or ()
     for link in service.links:
-        if any(f"{one}/".startswith(f"{link.target}/") for one in (image.get("Config") or {}).get("Volumes") or ()):
+        if any(f"{volume}/".startswith(f"{link.target}/") for volume in volumes):
             reason = f"its image has a VOLUME in {link.target}; mount ./{link.source}, or each of its files, below that"
             raise ExecutionError(FailureClass.FAILURE, reason)
 
@@ -239,3 +240,7 @@ def _check_of(image: Mapping[str, Any]) -> HealthCheck | None:
     if (check.get("Test") or ["NONE"])[0] == "NONE":
         return None
     return own_check((check.get("Interval") or 0) / 1e9, check.get("Retries") or 0)
+
+
+def _needs_nothing(service: Service) -> bool:
+    return not (service.memory_bytes or service.secrets or service.mounts or service.links)

@@ -46,7 +46,7 @@ def can_serve_workspace(task: Task) -> bool:
         return True
     # The task has one step. It stays the main process unless it needs the supervisor: it has no files, or may be an
     # init.
-    return any(needs_supervisor(step) for step in task.steps())
+    return any(step_needs_supervisor(step) for step in task.steps())
 
 
 def is_lone_script(task: Task) -> bool:
@@ -58,7 +58,7 @@ def is_lone_script(task: Task) -> bool:
     return is_script and (task.has_files or bool(task.reports))
 
 
-def needs_supervisor(step: Step) -> bool:
+def step_needs_supervisor(step: Step) -> bool:
     """Return whether a step has a cache, tools or secrets, or may push an image."""
     may_push = step.build and step.build.may_push
     return bool(step.cache or step.tools or step.secrets or may_push)

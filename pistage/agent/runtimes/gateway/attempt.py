@@ -22,7 +22,7 @@ from pistage.agent.runtimes.gateway.store import GatewayStore
 from pistage.agent.runtimes.gateway.tunnel import PortTunnel, ServeConnection
 from pistage.background import all_of, running
 from pistage.core.plans.build_options import BuildOptions
-from pistage.core.plans.plan import FailureClass
+from pistage.core.plans.plan import FailureClass, RegistryAuth
 from pistage.core.runtimes import PullPolicy
 from pistage.wire import Assign
 
@@ -132,7 +132,8 @@ class AttemptGateway:
             is_served = response.status != (307 if is_push else 404)
             return response
         finally:
-            self.has_lent_login |= not is_served and any(one and one.logins for one in self._steps.values())
+            if not is_served and any(build and build.logins for build in self._steps.values()):
+                self.has_lent_login = True
 
     async def connect(self) -> None:
         """Make the engine use the gateway, and wait until that works. Raises ExecutionError on failure."""
@@ -168,10 +169,8 @@ class AttemptGateway:
 
         The pull policy is that of the latest running build, or else the agent's.
         """
-        if options and not options.pushes and self._unrunnable and self._assign.needs_runnable_image:
-            *_, last = (one.id for one in self._assign.task.steps() if one.build and one.skip_reason is None)
-            if step_id == last:  # it sets the task's outputs
-                raise refused(f"a later task runs the image of this build, but {self._unrunnable}")
+        if options and not options.pushes:
+            self._refuse_unrunnable_image(step_id)
         if not self._steps:
             self._mirror.failures = {}
             self._pushes.failures = {}
@@ -190,8 +189,19 @@ class AttemptGateway:
             self._pushes.forget(options)
             self._share_logins()
 
+    def _refuse_unrunnable_image(self, step_id: str) -> None:
+        if not (self._unrunnable and self._assign.needs_runnable_image):
+            return
+        *_, last_build = (one for one in self._assign.task.steps() if one.build and one.skip_reason is None)
+        if step_id == last_build.id:  # it sets the task's outputs
+            raise refused(f"a later task runs the image of this build, but {self._unrunnable}")
+
     def _share_logins(self) -> None:
-        self._mirror.use_logins(dict(login for one in self._steps.values() if one for login in one.logins.items()))
+        logins: dict[str, RegistryAuth] = {}
+        for build in self._steps.values():
+            if build:
+                logins.update(build.logins)
+        self._mirror.use_logins(logins)
 
     def explain(self, options: BuildOptions | None) -> str:
         """Return the registry outage during a step that has just failed, or "". Other refusals become warnings.

@@ -97,8 +97,10 @@ class RegistryMirror:
 
         An engine that requests a digest after it was denied a tag has resolved that tag elsewhere.
         """
-        tags, digests = ({_repository_of(one) for one in self.failures if bool(one.tag) is it} for it in (True, False))
-        return {one: error for one, error in self.failures.items() if _repository_of(one) not in tags & digests}
+        by_tag = {_repository_of(one) for one in self.failures if one.tag}
+        by_digest = {_repository_of(one) for one in self.failures if not one.tag}
+        reached = by_tag & by_digest
+        return {one: error for one, error in self.failures.items() if _repository_of(one) not in reached}
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
         route = _ROUTE.fullmatch(request.path)
@@ -203,7 +205,8 @@ class RegistryMirror:
             raise RegistryError("the name refers to a registry of the attempt")
         if built_owner(name) not in {None, self._owner}:
             raise RegistryError("it was built for another owner")
-        if (digest := reference.digest or built_digest(name)) and local.size_of(digest) is not None:
+        digest = reference.digest or built_digest(name)
+        if digest and local.size_of(digest) is not None:
             content = await local.read(digest)
         elif reference.digest:
             content = await self._fetch_manifest(reference, reference.digest)

@@ -66,9 +66,10 @@ class RegistryPushes:
     async def expect(self, options: BuildOptions, direct: Container[str] = ()) -> None:
         """Receive the images of a build, except those for `direct` registries. Raises ExecutionError on failure."""
         for reference in map(parse_reference, options.pushed_names):
-            if await self._is_nested(registry := reference.registry) or (
-                registry in direct and not loopback_port(registry)
-            ):
+            registry = reference.registry
+            if await self._is_nested(registry):
+                continue
+            if registry in direct and not loopback_port(registry):
                 continue
             if self._is_trusted:  # other runs stay within the network rules of their containers
                 repository = self._registries.destination(reference, options.logins.get(registry))

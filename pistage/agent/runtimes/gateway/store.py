@@ -74,9 +74,12 @@ class GatewayStore:
         """
         key = f"{blobs.origin} {image_id}"
         async with self.lock_of(key):
-            if not (digest := self.digests.get(key)) or (image := await blobs.find_image(digest)) is None:
+            digest = self.digests.get(key)
+            image = await blobs.find_image(digest) if digest else None
+            if not digest or image is None:
                 async with self.own.export(name, image_id) as (image, archive):
-                    self.digests.put(key, digest := await _convert(image, archive, blobs))
+                    digest = await _convert(image, archive, blobs)
+                    self.digests.put(key, digest)
         platform = asdict(read_document(ImagePlatform, "its configuration", await blobs.read(image.id)))
         entry = {**_descriptor(MANIFEST_TYPE, digest, blobs), "platform": {k: v for k, v in platform.items() if v}}
         return _document(INDEX_TYPE, manifests=[entry])

@@ -60,9 +60,12 @@ class PortTunnel:
                 self._links[number] = _Link()
                 group.create_task(self._relay(number, self._servers[value]))
             elif kind == _DATA and value <= _CHUNK_BYTES_MAX:
-                (link or _Link()).chunks.put_nowait(await self._read(value))
+                data = await self._read(value)
+                if link is not None:
+                    link.chunks.put_nowait(data)
             elif kind == _ACK:
-                (link or _Link()).acknowledged.set()
+                if link is not None:
+                    link.acknowledged.set()
             elif kind == _LISTEN and value in self._listening and not self._listening[value].done():
                 self._listening[value].set_result(bool(number))
             else:

@@ -152,8 +152,11 @@ class PodAdmission:
             if error.is_passing:
                 raise
             return replace(rules, refusal=error.message)
-        sent, got = (security_of(one, pod["spec"]["containers"][0]["name"]) for one in (pod, admitted))
-        return replace(rules, assigned={name: got[name] for name in specs.IDS if name in got and name not in sent})
+        first_container = pod["spec"]["containers"][0]["name"]
+        sent = security_of(pod, first_container)
+        got = security_of(admitted, first_container)
+        added = got.keys() - sent.keys()
+        return replace(rules, assigned={name: got[name] for name in specs.IDS if name in added})
 
     def _pod(self, assign: Assign, template: Manifest, owner: specs.ObjectOwner, rules: _NamespaceRules) -> Manifest:
         pod = specs.pod_of(assign, self._settings, template, owner, assigned=rules.assigned)

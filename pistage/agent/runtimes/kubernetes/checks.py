@@ -129,15 +129,17 @@ async def _admission(name: str, dry_run: Awaitable[Manifest | None]) -> ClusterF
         return ClusterFinding("admission", f"{name} is refused: {error.message}", hint)
     spec = admitted.get("spec", {})
     text = f"{name} is admitted"
-    if shared := next((key for key in ("shareProcessNamespace", "hostPID") if spec.get(key)), None):
+    shared = [key for key in ("shareProcessNamespace", "hostPID") if spec.get(key)]
+    if shared:
         return ClusterFinding(
             "admission",
-            f"{text} with {shared}",
+            f"{text} with {shared[0]}",
             "steps cannot run with that setting: exempt Pistage's pods from the webhook that adds it",
         )
     if user := security_of(admitted, "c1").get("runAsUser"):
         text += f", as user {user}"
     containers = (*spec.get("initContainers", ()), *spec.get("containers", ()))
-    if others := [one["name"] for one in containers if specs.PROGRAM not in one.get("command", ())]:
+    others = [one["name"] for one in containers if specs.PROGRAM not in one.get("command", ())]
+    if others:
         text += f", with other containers: {', '.join(others)}"
     return ClusterFinding("admission", text)

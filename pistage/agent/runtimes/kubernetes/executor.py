@@ -300,7 +300,8 @@ class KubernetesExecutor:
 
         The files are accessed through the first step's container, which lives as long as the pod.
         """
-        if kills := [one for one in self._kills if one]:
+        kills = [one for one in self._kills if one]
+        if kills:
             await asyncio.wait(kills)
         return await self._tree(self._assign.task.first_step(), WORKSPACE)
 
@@ -308,11 +309,14 @@ class KubernetesExecutor:
         """Return the step's user if it is known without querying a registry, otherwise None."""
         settings = self._namespace.settings
         container = self._containers[step.context]
-        if self._running and not container.switches and (user := self._running.container(container.name).user):
-            return str(user)
+        if self._running and not container.switches:
+            user = self._running.container(container.name).user
+            if user:
+                return str(user)
         if settings.kubernetes_security != "restricted":
             return step.user or None
-        return str((numbers_of(container.user or "") or (settings.kubernetes_user,))[0])
+        numbers = numbers_of(container.user or "")
+        return str(numbers[0] if numbers else settings.kubernetes_user)
 
     async def files_of(self, step: Step) -> FileTree:
         return await self._tree(step, "/")
@@ -328,7 +332,8 @@ class KubernetesExecutor:
         """Return messages that describe failed services."""
         with suppress(ExecutionError, TimeoutError):
             async with asyncio.timeout(_COMPLAINTS_S):
-                return [said for one in self._services() if (said := await one.complaint()) is not None]
+                messages = [await service.complaint() for service in self._services()]
+                return [message for message in messages if message is not None]
         return ()
 
     def retire(self, context: Context) -> None:

@@ -66,10 +66,13 @@ class ResourceRange(Frozen):
 
 def range_in(ranges: Sequence[Manifest], name: str) -> ResourceRange:
     """Return the tightest bounds that the LimitRange objects in `ranges` set for `cpu` or `memory`."""
-    items = [item for one in ranges for item in (one.get("spec") or {}).get("limits") or ()]
+    items: list[Manifest] = []
+    for limit_range in ranges:
+        items += (limit_range.get("spec") or {}).get("limits") or ()
 
     def exact(key: str, *kinds: str) -> list[Fraction]:
-        found = (parse_quantity((item.get(key) or {}).get(name)) for item in items if item["type"] in kinds)
+        bounds = (item.get(key) or {} for item in items if item["type"] in kinds)
+        found = (parse_quantity(bound.get(name)) for bound in bounds)
         return [one for one in found if one]
 
     def whole(key: str, kind: str = "Container") -> list[int]:

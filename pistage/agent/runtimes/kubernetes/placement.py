@@ -107,7 +107,8 @@ class PodPlacement:
         last, count, at = self._told
         now = asyncio.get_running_loop().time()
         is_due = count < _REASONS_OFTEN or now - at > _EVENTS_MAX_S or is_stuck != self._is_stuck
-        if (tell := self._tell if is_stuck else self._tell_progress) is not None and reason != last and is_due:
+        tell = self._tell if is_stuck else self._tell_progress
+        if tell is not None and reason != last and is_due:
             self._told = (reason, count + 1, now)
             self._is_stuck = is_stuck
             await tell(reason)
@@ -316,11 +317,7 @@ class PodPlacement:
             events = await self._api.listed("events", fieldSelector=f"involvedObject.uid={state.uid}")
         except (KubernetesError, KubernetesGoneError):
             return starting, Phase.CONTAINER
-        telling = [one for one in events if one.get("type") == "Warning" or one.get("reason") in _PROGRESS]
-        telling = [one for one in telling if one.get("reason") not in {"FailedScheduling", "MissingClusterDNS"}]
-        last = max(
-            reversed(telling), key=lambda one: one.get("lastTimestamp") or one.get("eventTime") or "", default={}
-        )
+        last = max(reversed([one for one in events if _explains_delay(one)]), key=_time_of, default={})
         if last.get("reason", "Pulled") == "Pulled":
             return starting, Phase.CONTAINER
         name = last["involvedObject"].get("fieldPath", "").partition("{")[2].removesuffix("}")
@@ -341,3 +338,13 @@ def _lacks_user(container: ContainerState) -> bool:
 def _is_put_off(container: ContainerState) -> bool:
     is_slow = container.waits == "CreateContainerError" and any(part in container.message for part in _NODE_IS_SLOW)
     return is_slow or container.waits == _NOT_CONFIGURED
+
+
+def _explains_delay(event: Manifest) -> bool:
+    if event.get("reason") in {"FailedScheduling", "MissingClusterDNS"}:
+        return False
+    return event.get("type") == "Warning" or event.get("reason") in _PROGRESS
+
+
+def _time_of(event: Manifest) -> str:
+    return event.get("lastTimestamp") or event.get("eventTime") or ""

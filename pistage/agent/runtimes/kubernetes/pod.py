@@ -295,8 +295,10 @@ class RunningPod:
         the kubelet never restarts the containers of a terminating pod.
         """
         state = self._watched.state
+        if state is None or state.end:
+            return True
         own = map(self.container, self._containers)
-        return state is None or bool(state.end) or any(one.restarts and not one.is_oom for one in own)
+        return any(one.restarts and not one.is_oom for one in own)
 
     async def was_oom(self, container: str) -> bool:
         """Return whether a container that has restarted was killed for running out of memory.

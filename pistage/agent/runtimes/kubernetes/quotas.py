@@ -38,7 +38,8 @@ def capacity_in(settings: AgentConfig, quotas: Sequence[Manifest]) -> Capacity:
     because they may apply only to other pods.
     """
     specs = [quota.get("spec") or {} for quota in quotas]
-    bounds = [spec.get("hard") or {} for spec in specs if not (spec.get("scopes") or spec.get("scopeSelector"))]
+    unscoped = [spec for spec in specs if not (spec.get("scopes") or spec.get("scopeSelector"))]
+    bounds = [spec.get("hard") or {} for spec in unscoped]
 
     def least(*names: str, times: int = 1, otherwise: int, most: int) -> int:
         amounts = [parse_quantity(hard.get(name)) for hard in bounds for name in names]

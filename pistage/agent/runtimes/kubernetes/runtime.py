@@ -143,7 +143,9 @@ class KubernetesRuntime:
         A pod is deleted only if two consecutive calls find that pod unused. Orphans arise when a pod's node is gone, or
         when a request to create a pod succeeds despite being cancelled.
         """
-        strays = {name for name in site.watch.pods if not site.watch.is_followed(name)} if self._is_swept else set()
+        strays = set[str]()
+        if self._is_swept:
+            strays = {name for name in site.watch.pods if not site.watch.is_followed(name)}
         for name in strays & self._strays:
             if not site.watch.is_followed(name):
                 await self._api.delete("pods", name, grace_s=0)

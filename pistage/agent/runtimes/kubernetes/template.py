@@ -58,9 +58,7 @@ class PodTemplate(Frozen):
         """
         found = self.pod
         for (key, value), part in self.parts.items():
-            asked = (one for one in task.constraints if one.key == key)
-            is_asked = any(one.operator == "present" or (one.operator == "in" and value in one.values) for one in asked)
-            if is_asked or (key == "gpu" and task.resources.gpus):
+            if _requires_label(task, key, value):
                 found = merged(found, part)
         return found
 
@@ -120,7 +118,9 @@ def _identity(item: Any) -> Any:
     The key is normally the item's name. A volume mount is identified by its path instead, since one volume may be
     mounted several times.
     """
-    return item.get("mountPath") or item.get("name") or item if isinstance(item, dict) else item
+    if not isinstance(item, dict):
+        return item
+    return item.get("mountPath") or item.get("name") or item
 
 
 def _checked(part: Any, where: str) -> Manifest:
@@ -150,5 +150,17 @@ def _checked(part: Any, where: str) -> Manifest:
 
 
 def _refuse_others(mapping: Mapping[str, Any], where: str, known: set[str]) -> None:
-    if others := [key for key in mapping if key not in known]:
-        raise ValueError(f"unknown key {where}{others[0]}")
+    for key in mapping:
+        if key not in known:
+            raise ValueError(f"unknown key {where}{key}")
+
+
+def _requires_label(task: Task, key: str, value: str) -> bool:
+    if key == "gpu" and task.resources.gpus:
+        return True
+    for constraint in task.constraints:
+        if constraint.key != key:
+            continue
+        if constraint.operator == "present" or (constraint.operator == "in" and value in constraint.values):
+            return True
+    return False

@@ -95,7 +95,11 @@ class OciSupervisor(SupervisedContainer):
                 await asyncio.sleep(_AGAIN_S)  # the container is at its process limit
         with link or nullcontext(), ExitStack() as stack:
             spools = [stack.enter_context(closing(_Spool(self.home / key, *one))) for one in reader.offsets.items()]
-            while (frames := [found for one in spools if (found := one.next(reader))]) or link:
+            while True:
+                next_frames = (spool.next(reader) for spool in spools)
+                frames = [frame for frame in next_frames if frame]
+                if not frames and not link:
+                    break
                 for found in frames:
                     yield found
                     await asyncio.sleep(0)  # the sink may never block

@@ -165,7 +165,8 @@ class OciExecutor:
         Repeated calls are safe, because the forwarding process is started only once. Containers that share the network
         of a private engine share a forwarding process, which runs in the engine's container.
         """
-        if words := forward_argv(supervisor.PATH, (route for one in self._services for route in one.routes())):
+        routes = (route for service in self._services for route in service.routes())
+        if words := forward_argv(supervisor.PATH, routes):
             name = ENGINE if reaches_engine(self._assign.task, context) else context.id
             forwarder = self._containers.command(name, "ports")
             await forwarder.start(words, {}, workdir="/", before=())
@@ -326,7 +327,8 @@ class OciExecutor:
 
     async def complaints(self) -> Sequence[str]:
         """Return messages that describe failed services."""
-        return [said for service in self._services if (said := await service.complaint()) is not None]
+        messages = [await service.complaint() for service in self._services]
+        return [message for message in messages if message is not None]
 
     def retire(self, context: Context) -> None:
         self._containers.remove_in_background(context.id)

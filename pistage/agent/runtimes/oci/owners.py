@@ -53,7 +53,9 @@ async def end_containers(owner: WorkOwner) -> None:
     This sends SIGTERM to each container's runc process, which forwards it and then removes the container's cgroups.
     """
     for _ in range(_SIGNALS_MAX):
-        if not (pids := [pid for pid, one in (await run_in_thread(find_owners)).items() if one == owner]):
+        owners = await run_in_thread(find_owners)
+        pids = [pid for pid, one in owners.items() if one == owner]
+        if not pids:
             return
         for pid in pids:
             with suppress(OSError):

@@ -124,11 +124,14 @@ def failed_start(bundle: Path) -> ExecutionError:
         output = (bundle / _ERRORS).read_bytes()
     except OSError:
         output = b""
-    said = output_summary(_MESSAGE.sub(rb"\1", output).replace(b'\\"', b'"'))
-    failure = FailureClass.LOST if not said or any(one in said.lower() for one in _SHORTAGES) else FailureClass.FAILURE
-    if "OOM-killed" in said:
+    summary = output_summary(_MESSAGE.sub(rb"\1", output).replace(b'\\"', b'"'))
+    if "OOM-killed" in summary:
         failure = FailureClass.OOM
-    return ExecutionError(failure, f"its container could not be started: {said or 'it was killed'}")
+    elif not summary or any(one in summary.lower() for one in _SHORTAGES):
+        failure = FailureClass.LOST
+    else:
+        failure = FailureClass.FAILURE
+    return ExecutionError(failure, f"its container could not be started: {summary or 'it was killed'}")
 
 
 def _foreground_pids(state: Path, name: str) -> list[int]:

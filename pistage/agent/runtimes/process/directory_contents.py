@@ -94,7 +94,8 @@ class ContentReader(_OpenFile):
     def _check(self, file: BundleEntry) -> None:
         known = os.fstat(self._opened)
         is_same = (known.st_size, known.st_mtime_ns) == (file.size, file.mtime_ns)
-        if not (is_same or (file.is_growing and known.st_size >= file.size)) or not stat.S_ISREG(known.st_mode):
+        has_grown = file.is_growing and known.st_size >= file.size
+        if not (is_same or has_grown) or not stat.S_ISREG(known.st_mode):
             raise FileChangedError(file.path)
 
 

@@ -58,7 +58,8 @@ class DirectoryTree:
 
     def _look_at(self, paths: Sequence[str]) -> list[BundleEntry]:
         with OpenDirectories(self._places) as directories:
-            return [found for path in paths if isinstance(found := _entry_at(directories, path), BundleEntry)]
+            found = [_entry_at(directories, path) for path in paths]
+        return [entry for entry in found if isinstance(entry, BundleEntry)]
 
     async def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Contents:
         reader = ContentReader(self._places, files)

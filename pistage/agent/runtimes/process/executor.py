@@ -207,7 +207,8 @@ class ProcessExecutor(ABC):
         return False
 
     async def prepare(self) -> None:
-        reason = next((reason for is_asked, reason in self.refusals() if is_asked), None) or self._image_refusal()
+        refusals = (reason for is_asked, reason in self.refusals() if is_asked)
+        reason = next(refusals, None) or self._image_refusal()
         if reason is not None:
             raise ExecutionError(FailureClass.REFUSED, reason)
 
@@ -230,13 +231,12 @@ class ProcessExecutor(ABC):
 
     async def start(self, context: Context, command: StepCommand) -> RunningCommand:
         note = f"process:{command.key}"
-        is_of_before = self._notes.is_inherited and not self._notes.is_of_this_boot
-        if command.is_resumed or is_of_before or self._notes.read(note):
+        is_from_earlier_boot = self._notes.is_inherited and not self._notes.is_of_this_boot
+        if command.is_resumed or is_from_earlier_boot or self._notes.read(note):
             raise ExecutionError(
                 FailureClass.LOST, "the agent was restarted, which ended its processes", is_cut_off=True
             )
-        has_words = bool(command.script is not None or command.program or command.entrypoint or command.command)
-        if not has_words:
+        if command.script is None and not (command.program or command.entrypoint or command.command):
             raise ExecutionError(
                 FailureClass.REFUSED, "the step has no command, and this agent runs no image that could provide one"
             )

@@ -52,7 +52,10 @@ class OpenChannels:
 
     def find(self, container: str) -> SupervisorChannel | None:
         """Return a channel with a free slot to the container with this id."""
-        return next((one for to, one in self._running.values() if to == container and one.has_free_slot), None)
+        for its_container, channel in self._running.values():
+            if its_container == container and channel.has_free_slot:
+                return channel
+        return None
 
     async def ensure(
         self,
@@ -77,7 +80,8 @@ class OpenChannels:
                 task.get_loop().call_soon(task.cancel)  # only a task that has started closes its connection
 
     async def close(self) -> None:
-        if cancelled := [task for task in self._running if task.cancel()]:
+        cancelled = [task for task in self._running if task.cancel()]
+        if cancelled:
             await asyncio.wait(cancelled)
 
 

@@ -198,14 +198,18 @@ class ListedTree(ABC):
         top = len(self._top)
         rows = [(row[6][top:].strip("/"), row) for row in found]
         if selection is not None:
-            rows = [row for row in rows if row[0] and selection.takes(row[0])]
+            rows = [(path, fields) for path, fields in rows if path and selection.takes(path)]
         return rows, bytearray(rest, "utf-8", "surrogateescape")
 
 
 def _entries_in(rows: Iterable[_Row]) -> list[BundleEntry]:
     """Convert rows to entries, omitting special files."""
-    return [
-        BundleEntry(
+    entries = []
+    for path, (mode, _, size, seconds, nanoseconds, inode, _, target, _) in rows:
+        kind = _KINDS.get(mode[:-3])
+        if kind is None:
+            continue
+        entry = BundleEntry(
             path=path,
             kind=kind,
             mode=int(mode[-3:], 16),
@@ -215,20 +219,20 @@ def _entries_in(rows: Iterable[_Row]) -> list[BundleEntry]:
             # A container may have the supervisor of an older agent, which lists no inode.
             inode=Inode(*[int(number, 16) for number in inode.split(",")]) if inode else None,
         )
-        for path, (mode, _, size, seconds, nanoseconds, inode, _, target, _) in rows
-        if (kind := _KINDS.get(mode[:-3])) is not None
-    ]
+        entries.append(entry)
+    return entries
 
 
 def _fingerprint_lines(rows: Iterable[_Row]) -> list[str]:
     """Return the lines that `fingerprint_of` hashes for these files, without converting their numbers."""
-    return [
-        f"{path}\0\0{target}"
-        if is_link
-        else f"{path}\0{mode[1:]} {size} {seconds} {nanoseconds}{inode and ' '}{inode.split(',', 3)[-1]}"
-        for path, (mode, is_link, size, seconds, nanoseconds, inode, _, target, _) in rows
-        if is_link or mode[0] == "8"
-    ]
+    lines = []
+    for path, (mode, is_link, size, seconds, nanoseconds, inode, _, target, _) in rows:
+        if is_link:
+            lines.append(f"{path}\0\0{target}")
+        elif mode[0] == "8":  # S_IFREG in hexadecimal: a regular file
+            change_time = f" {inode.split(',', 3)[-1]}" if inode else ""
+            lines.append(f"{path}\0{mode[1:]} {size} {seconds} {nanoseconds}{change_time}")
+    return lines
 
 
 class _Contents:

@@ -16,7 +16,10 @@ def forward_argv(program: str, routes: Iterable[tuple[ServicePort, str]]) -> tup
     `program` is the path of the step supervisor. `routes` pairs each port with the service's IP address. A service that
     has exited has no address, and is skipped. Return () if there is nothing to forward.
     """
-    numbers = [one for port, at in routes if at for one in (port.local, int(IPv4Address(at)), port.target)]
+    numbers = []
+    for port, address in routes:
+        if address:
+            numbers += [port.local, int(IPv4Address(address)), port.target]
     return (program, "forward", *map(str, numbers)) if numbers else ()
 
 

@@ -105,7 +105,9 @@ class AttemptImages(Generic[Image_co]):
         Call `ensure` first, so that the attempt's version of the image has been chosen.
         """
         pin = "" if self._tags is None else self._tags.pin_of(name)
-        return pin if digest_in(pin) or (pin and self._takes_ids) else name
+        if not pin:
+            return name
+        return pin if digest_in(pin) or self._takes_ids else name
 
     async def _ensure(self, name: str, reference: str, auth: RegistryAuth | None) -> Image_co:
         logins = AttemptLogins(self._assign, self._fetch_login)

@@ -41,9 +41,10 @@ class AttemptTags:
         self._fetch_login = fetch_login
         self.policies = policies_of(assign.task, resolver.default)
         self.pulls = AttemptPulls()
-        self._pins: dict[str, str] = {
-            name: pin for name in self.policies if (pin := notebook.read(PIN + name)) is not None
-        }
+        self._pins: dict[str, str] = {}
+        for name in self.policies:
+            if (pin := self._notes.read(PIN + name)) is not None:
+                self._pins[name] = pin
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     def pin_of(self, name: str) -> str:

@@ -116,7 +116,8 @@ class RegistryClient:
 
         async def fetch(repository: ImageRepository) -> tuple[ImageContents, ImageRepository]:
             digest, manifest, configuration = await _fetch_documents(repository, reference, platform)
-            blobs = [(one.digest, one.size or await repository.fetch_size(one.digest)) for one in manifest.layers or ()]
+            layers = manifest.layers or ()
+            blobs = [(one.digest, one.size or await repository.fetch_size(one.digest)) for one in layers]
             return read_contents(configuration, digest, blobs), repository
 
         return await self._with_retries(reference, auth, fetch)

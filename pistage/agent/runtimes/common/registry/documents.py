@@ -143,7 +143,10 @@ class ImageManifest(Model):
 
     def candidates_for(self, wanted: ImagePlatform) -> list[BlobDescriptor]:
         """Return the index entries that the platform can run, best first. Entries without a platform come last."""
-        ranked = [(rank, one) for one in self.manifests or () if (rank := _rank_of(one.platform, wanted)) is not None]
+        ranked = []
+        for entry in self.manifests or ():
+            if (rank := _rank_of(entry.platform, wanted)) is not None:
+                ranked.append((rank, entry))
         return [one for _, one in sorted(ranked, key=lambda pair: pair[0])]
 
     def configuration(self) -> BlobDescriptor:

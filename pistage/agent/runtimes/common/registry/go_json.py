@@ -44,14 +44,20 @@ def _shaped(hint: Any, values: Sequence[object]) -> object:
     origin = get_origin(hint)
     parts = get_args(hint)
     if origin is Annotated:
-        values = [0 if MAY_BE_UNKNOWN in parts and one == -1 else one for one in values]
-        return _shaped(parts[0], [[one] if OR_ONE in parts and isinstance(one, str) else one for one in values])
+        if MAY_BE_UNKNOWN in parts:
+            values = [0 if one == -1 else one for one in values]
+        if OR_ONE in parts:
+            values = [[one] if isinstance(one, str) else one for one in values]
+        return _shaped(parts[0], values)
     if NoneType in parts:
-        emptied = max((at for at, one in enumerate(values) if one is None and parts[0] is not str), default=-1)
-        return _shaped(parts[0], values[emptied + 1 :]) if values[emptied + 1 :] else None
+        if parts[0] is not str:  # a null discards the earlier values, except those of a string
+            last_null = max((at for at, one in enumerate(values) if one is None), default=-1)
+            values = values[last_null + 1 :]
+        return _shaped(parts[0], values) if values else None
     given = [one for one in values if one is not None]
-    pairs = [pair for one in given if isinstance(one, tuple) for pair in one]
-    if all(isinstance(one, tuple) for one in given):
+    objects = [one for one in given if isinstance(one, tuple)]
+    if len(objects) == len(given):
+        pairs = [pair for one in objects for pair in one]
         if isinstance(hint, type) and issubclass(hint, Frozen):
             return _struct(hint, pairs)
         if origin is dict:
@@ -59,7 +65,13 @@ def _shaped(hint: Any, values: Sequence[object]) -> object:
     last = given[-1] if given else _ZERO.get(hint)
     if origin in (list, tuple) and isinstance(last, list):
         return [_shaped(parts[0], [one]) for one in last]
-    return _text(last) if isinstance(last, str) else {} if isinstance(last, tuple) else last
+    return _scalar(last)
+
+
+def _scalar(value: object) -> object:
+    if isinstance(value, str):
+        return _text(value)
+    return {} if isinstance(value, tuple) else value
 
 
 def _struct(kind: Any, pairs: Sequence[tuple[str, object]]) -> dict[str, object]:

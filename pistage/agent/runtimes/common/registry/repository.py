@@ -424,10 +424,12 @@ class ImageRepository:
         with suppress(ValueError):
             # Object stores sign the URL's exact encoding.
             url = source.join(URL(quote(text, punctuation), encoded=True))
-            host, own = url.host or "", self._base.host or ""
+            host = url.host or ""
+            own = self._base.host or ""
             is_here = host == own or (is_loopback(host) and is_loopback(own))
             is_protected = url.scheme == "https" or (url.scheme == self._base.scheme and is_here)
-            if host and url.port and is_protected and url.user is None and url.password is None:
+            has_login = url.user is not None or url.password is not None
+            if host and url.port and is_protected and not has_login:
                 return url
         shown = truncate_end(text.partition("?")[0], 200)
         raise RegistryError(f"{source.host} refers to {shown!r}, which is not an https:// URL")

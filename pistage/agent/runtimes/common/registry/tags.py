@@ -98,8 +98,10 @@ class TagResolver:
             return ResolvedTag(pin="" if self.source.is_remote else await self.source.find_local(name))
         local = await self.source.find_local(name)
         is_untraced = name in self.source.untraced
-        cannot_move = digest_in(name) or (local and not digest_in(local) and not is_untraced)
-        if (cannot_move and policy is None) or not (local or looks_up_missing):
+        is_local_only = local and not digest_in(local) and not is_untraced
+        cannot_move = digest_in(name) or is_local_only
+        stays_missing = not local and not looks_up_missing
+        if (cannot_move and policy is None) or stays_missing:
             return ResolvedTag(pin=local)
         if policy is None:
             return await self._look_up(name, find_auth, local, fallback=local)

@@ -44,7 +44,8 @@ def find_engine(given: str = "") -> EngineEndpoint:
         return _of_context(str(context))
     found = _usual_sockets()
     if len(found) > 1:  # an engine that has stopped may have left its socket behind
-        found = [path for path in found if _is_listening(path)] or found
+        listening = [path for path in found if _is_listening(path)]
+        found = listening or found
     return EngineEndpoint(address=f"unix://{found[0]}" if found else DEFAULT)
 
 

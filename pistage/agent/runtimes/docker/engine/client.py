@@ -605,7 +605,8 @@ class Engine:
 def _progress_in(line: bytes) -> Any:
     """Parse a line of a progress stream. Raise `EngineError` if it reports an error."""
     progress = json.loads(line) if line.strip() else {}
-    if (detail := progress.get("errorDetail") or {}) or progress.get("error"):
+    detail = progress.get("errorDetail") or {}
+    if detail or progress.get("error"):
         raise EngineError(500, str(detail.get("message") or progress.get("error") or detail))
     return progress
 

@@ -39,8 +39,9 @@ class EngineFacts(Frozen):
         if is_rootless and not (self.has_cgroup_v2 and self.info.get("CgroupDriver") == "systemd"):
             return tuple(_FIELDS)  # its containers get no cgroup, whatever the kernel supports
         if self.is_podman and self.has_cgroup_v2:  # Podman fills the fields from the mounts of cgroup v1
-            known = self.controllers
-            return () if known is None else tuple(name for name in ("cpu", "memory", "pids") if name not in known)
+            if self.controllers is None:
+                return ()
+            return tuple(name for name in ("cpu", "memory", "pids") if name not in self.controllers)
         return tuple(name for name, key in _FIELDS.items() if self.info.get(key) is False)
 
     @property

@@ -119,7 +119,10 @@ class KubernetesApi:
 
     async def listed(self, kind: str, **query: str) -> list[Manifest]:
         """Return all objects of a kind that match the query."""
-        return [item async for page in self.pages(kind, query) for item in page["items"] or ()]
+        items: list[Manifest] = []
+        async for page in self.pages(kind, query):
+            items += page["items"] or ()
+        return items
 
     async def call(
         self, method: str, path: str, body: Manifest | None = None, query: Mapping[str, str] | None = None

@@ -85,18 +85,25 @@ def find_access(
     The sources are, in order: the `kubeconfig` setting, `KUBECONFIG`, the service account of the agent's pod, and
     ~/.kube/config.
     """
-    files = [settings.kubeconfig] if settings.kubeconfig else []
-    files = files or [Path(name) for name in environ.get("KUBECONFIG", "").split(":") if name and Path(name).exists()]
-    if not files and environ.get("KUBECONFIG"):
-        raise _wrong(f"KUBECONFIG names no file that exists: {environ['KUBECONFIG']}")
-    if not files and (host := environ.get("KUBERNETES_SERVICE_HOST")) and (account / "token").exists():
-        address = f"https://{f'[{host}]' if ':' in host else host}:{environ.get('KUBERNETES_SERVICE_PORT', '443')}"
+    if settings.kubeconfig:
+        return _of_files([settings.kubeconfig], settings)
+    if listed := environ.get("KUBECONFIG"):
+        named = [Path(name) for name in listed.split(":") if name]
+        files = [file for file in named if file.exists()]
+        if not files:
+            raise _wrong(f"KUBECONFIG names no file that exists: {listed}")
+        return _of_files(files, settings)
+    host = environ.get("KUBERNETES_SERVICE_HOST")
+    if host and (account / "token").exists():
+        if ":" in host:  # IPv6
+            host = f"[{host}]"
+        address = f"https://{host}:{environ.get('KUBERNETES_SERVICE_PORT', '443')}"
         return ApiAccess(
             server=ServerEntry(server=address, certificate_authority=account / "ca.crt"),
             user=UserEntry(token_file=account / "token"),
             namespace=settings.kubernetes_namespace or (account / "namespace").read_text(encoding="ascii").strip(),
         )
-    return _of_files(files or [(home or Path.home()) / ".kube/config"], settings)
+    return _of_files([(home or Path.home()) / ".kube/config"], settings)
 
 
 def read_yaml(file: Path, what: str, *, only_first: bool = False) -> dict[str, Any]:
@@ -141,11 +148,13 @@ def _of_files(files: Sequence[Path], settings: AgentConfig) -> ApiAccess:
     """Merge kubeconfig files as kubectl does: the first file that defines a name wins."""
     documents = [(file, read_yaml(file, "the kubeconfig", only_first=True)) for file in files]
     current = next((one["current-context"] for _, one in documents if one.get("current-context")), "")
-    if not (name := settings.kubernetes_context or current):
+    name = settings.kubernetes_context or current
+    if not name:
         raise _wrong(f"the kubeconfig {files[0]} has no current-context")
     context = _named(documents, "context", name)
     user = _named(documents, "user", context["user"]) if context.get("user") else {}
-    if way := next((key for key in _UNKNOWN_WAYS if user.get(key)), None):
+    way = next((key for key in _UNKNOWN_WAYS if user.get(key)), None)
+    if way:
         hint = "use a certificate, a token or a credential plugin (exec)"
         raise PistageError(
             Code.USAGE, f"the user {context['user']} of the kubeconfig has `{way}`, which is not supported", hint=hint
@@ -161,15 +170,24 @@ def _named(documents: Sequence[tuple[Path, dict[str, Any]]], kind: str, name: ob
     """Return the named kubeconfig entry, with its relative paths resolved against its file's directory."""
     for file, document in documents:
         listed = document.get(f"{kind}s")
-        for one in listed if isinstance(listed, list) else ():
-            if isinstance(one, dict) and one.get("name") == name and isinstance(entry := one.get(kind) or {}, dict):
-                beside = file.absolute().parent
-                entry = {key: value for key, value in entry.items() if value not in ("", None)}
-                entry |= {key: beside / str(entry[key]) for key in _PATHS if key in entry}
-                if isinstance(plugin := entry.get("exec"), dict) and "/" in str(plugin.get("command")):
-                    entry["exec"] = plugin | {"command": str(beside / str(plugin["command"]))}
-                return entry
+        if not isinstance(listed, list):
+            continue
+        for one in listed:
+            if isinstance(one, dict) and one.get("name") == name:
+                entry = one.get(kind) or {}
+                if isinstance(entry, dict):
+                    return _resolved(entry, file.absolute().parent)
     raise _wrong(f"the kubeconfig {documents[0][0]} has no {kind} {name!r}")
+
+
+def _resolved(entry: dict[str, Any], directory: Path) -> dict[str, Any]:
+    """Return a kubeconfig entry without its empty values, and with its paths resolved against `directory`."""
+    entry = {key: value for key, value in entry.items() if value not in ("", None)}
+    entry |= {key: directory / str(entry[key]) for key in _PATHS if key in entry}
+    plugin = entry.get("exec")
+    if isinstance(plugin, dict) and "/" in str(plugin.get("command")):
+        entry["exec"] = plugin | {"command": str(directory / str(plugin["command"]))}
+    return entry
 
 
 def _checked(kind: type[Entry], entry: Mapping[str, Any]) -> Entry:

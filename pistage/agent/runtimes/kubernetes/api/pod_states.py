@@ -138,14 +138,17 @@ def _end_of(status: Manifest, disruption: Manifest, *, is_deleted: bool) -> str:
 
 
 def _said(part: Manifest, *, with_reason: bool = True) -> str:
-    reason = part.get("reason", "")
-    message = part.get("message", "").strip()
-    return f"{reason}: {message}" if reason and message and with_reason else message or reason
+    reason: str = part.get("reason", "")
+    message: str = part.get("message", "").strip()
+    if with_reason and reason and message:
+        return f"{reason}: {message}"
+    return message or reason
 
 
 def _container(status: Manifest, pod: Manifest) -> ContainerState:
     state = status.get("state") or {}
-    ended = (status.get("lastState") or {}).get("terminated") or state.get("terminated") or {}
+    last_state = status.get("lastState") or {}
+    ended = last_state.get("terminated") or state.get("terminated") or {}
     waiting = state.get("waiting") or {}
     has_ended = bool(ended or status.get("restartCount"))
     return ContainerState(

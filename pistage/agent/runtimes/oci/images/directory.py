@@ -242,9 +242,11 @@ class ImageDirectory:
         Such layers would be invalid after a reboot.
         """
         records = {file.stem: self._record(file.stem) for file in self.layers.glob("*.json")}
-        return {
-            key: one.made_at for key, one in records.items() if one and one.unsynced_boot and one.made_at < made_before
-        }
+        made_at = {}
+        for key, record in records.items():
+            if record and record.unsynced_boot and record.made_at < made_before:
+                made_at[key] = record.made_at
+        return made_at
 
     def mark_synced(self, layers: dict[str, float]) -> None:
         """Record that `layers` have been flushed to disk, so that they remain valid after a reboot.

@@ -377,8 +377,10 @@ class ImageStore:
     async def _pulled(self, holder: str, reference: ImageReference, auth: RegistryAuth | None) -> StoredImage:
         record = self._record_of(reference)
         is_allowed = record and (record.is_public or _grant_of(reference, record.contents, auth) in self._grants)
-        if record and is_allowed and (image := await self._give(holder, reference, record.contents)) is not None:
-            return image
+        if record and is_allowed:
+            image = await self._give(holder, reference, record.contents)
+            if image is not None:
+                return image
         log.info("image=%s pull", reference)
         self.progress_of(reference).begin()
         contents, repository = await self._registries.contents(reference, self._platform, auth)
@@ -406,9 +408,8 @@ class ImageStore:
         records = {layer: self._directory.layer(layer) for layer in contents.layers}
         if not 0 < len(contents.layers) <= LAYERS_MAX or None in records.values():
             return None
-        layers = overlay_layer_keys(
-            contents.layers, [key_of(layer) for layer, one in records.items() if one and one.hides_all]
-        )
+        opaque = [key_of(layer) for layer, record in records.items() if record and record.hides_all]
+        layers = overlay_layer_keys(contents.layers, opaque)
         directory = self._directory.layers
         return StoredImage(id=contents.id, configuration=contents.configuration, directory=directory, layers=layers)
 
@@ -461,9 +462,11 @@ class ImageStore:
         """
         known = self._directory.layer(layer)
         sender = f"{source.origin} {layer.digest}"
-        if known is not None and (not source.origin or sender in known.sources) and await source.offers(layer):
-            progress.sizes.pop(layer.diff_id, None)
-            return known.disk_bytes
+        if known is not None:
+            is_from_source = not source.origin or sender in known.sources
+            if is_from_source and await source.offers(layer):
+                progress.sizes.pop(layer.diff_id, None)
+                return known.disk_bytes
         async with self._directory.workplace() as files:
             order = UnpackOrder(
                 directory=os.fspath(files),

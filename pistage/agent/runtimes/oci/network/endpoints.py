@@ -41,8 +41,11 @@ class NetworkMember(Frozen):
 
         It includes this container's aliases only for the networks that both have joined.
         """
-        aliases = [alias for network, own in self.aliases.items() if network in reader.tables for alias in own]
-        return name_resolution.host_line(self.address, [self.hostname, *aliases])
+        names = [self.hostname]
+        for network, aliases in self.aliases.items():
+            if network in reader.tables:
+                names += aliases
+        return name_resolution.host_line(self.address, names)
 
 
 class NetworkMembers:

@@ -45,15 +45,18 @@ def resolver_settings(of_machine: str, forwarder: str) -> str:
     on loopback and may change. Each other server is retained if a container can reach that server. If `forwarder` is
     "", the first server is treated like the others.
     """
-    lines = [line.split() for line in of_machine.splitlines()]
     servers = []
-    for words in lines:
-        with contextlib.suppress(ValueError):
-            if len(words) > 1 and words[0] == "nameserver":
+    kept = []
+    for words in map(str.split, of_machine.splitlines()):
+        if len(words) < 2:
+            continue
+        if words[0] == "nameserver":
+            with contextlib.suppress(ValueError):
                 servers.append(IPv4Address(words[1]))
+        elif words[0] in ("search", "domain", "options"):
+            kept.append(" ".join(words))
     servers = servers[1:] if forwarder else servers
-    others = [str(one) for one in servers if not (one.is_loopback or one.is_unspecified or one.is_link_local)]
-    kept = [" ".join(words) for words in lines if len(words) > 1 and words[0] in ("search", "domain", "options")]
+    others = [str(server) for server in servers if _is_reachable_from_container(server)]
     asked = [forwarder, *others] if forwarder else others
     return "\n".join([*(f"nameserver {server}" for server in asked[:_SERVERS_MAX]), *kept, ""])
 
@@ -70,3 +73,7 @@ def container_resolver_settings(forwarder: str, root: Path = Path("/")) -> str:
         return resolver_settings(file.read_text(encoding="utf-8", errors="replace"), forwarder if is_seen else "")
     except (OSError, RuntimeError):  # before Python 3.13, a symlink loop raises RuntimeError
         return resolver_settings("", forwarder)
+
+
+def _is_reachable_from_container(server: IPv4Address) -> bool:
+    return not (server.is_loopback or server.is_unspecified or server.is_link_local)

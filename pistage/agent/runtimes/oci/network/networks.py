@@ -154,8 +154,10 @@ class Networks:
             self._tending.cancel()
             await asyncio.wait([self._tending])
         self._wake()
-        if self._is_adopted and not self._members and (router := Router.find(self._directory, self._privileges)):
-            await router.stop()
+        if self._is_adopted and not self._members:
+            router = Router.find(self._directory, self._privileges)
+            if router:
+                await router.stop()
 
     async def _adopt(self) -> None:
         router = Router.find(self._directory, self._privileges)
@@ -247,7 +249,9 @@ class Networks:
         return min(_SPARES, self._attached_count + 1)
 
     def _is_whole(self, router: Router) -> bool:
-        return router.is_alive and (router.has_way_out or bool(self.lacks) or not self._settings.oci_outbound)
+        if not router.is_alive:
+            return False
+        return router.has_way_out or bool(self.lacks) or not self._settings.oci_outbound
 
     async def _mended(self) -> Router:
         """Restart any stopped part of container networking, and return the working `Router`.

@@ -29,7 +29,7 @@ class Admission:
     def __init__(self) -> None:
         self.leaving = asyncio.Event()
         self._refusals: dict[str, str] = {}  # reason for each blocker: leaving, journal, runtime or disk
-        self._told = ""  # the reason last reported in the current session
+        self._reported_reason = ""  # the reason last reported in the current session
         self._changed = asyncio.Event()
 
     @property
@@ -94,8 +94,8 @@ class Admission:
         The result goes into the first message of a new connection to a master. This call marks the reason as reported,
         so that the reason is not sent a second time.
         """
-        self._told = self.refusal
-        return self._told
+        self._reported_reason = self.refusal
+        return self._reported_reason
 
     async def announce(self, send: Send) -> None:
         """Notify the master whenever the agent starts rejecting new tasks, or the reason for that changes.
@@ -105,10 +105,10 @@ class Admission:
         Return once the agent accepts tasks again. Returning closes the connection to the master, so the agent
         reconnects and registers as available.
         """
-        while self.is_closed or not self._told:
-            if self.refusal != self._told:
-                self._told = self.refusal
-                await send(Leaving(reason=self._told))
+        while self.is_closed or not self._reported_reason:
+            if self.refusal != self._reported_reason:
+                self._reported_reason = self.refusal
+                await send(Leaving(reason=self._reported_reason))
             else:
                 self._changed.clear()
                 await self._changed.wait()

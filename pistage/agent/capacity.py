@@ -120,7 +120,8 @@ def _memory_limits(settings: AgentConfig, root: Path) -> Iterator[int]:
     has_own_groups = settings.runtime == "docker" or (settings.runtime == "oci" and os.geteuid() == 0)
     for controller, file in (("", "memory.max"), ("memory", "memory.limit_in_bytes")):
         top, *own = _groups(root, controller)
-        for group in [top] if has_own_groups else [top, *own]:
+        groups = [top] if has_own_groups else [top, *own]
+        for group in groups:
             match _words_in(group / file):
                 case [limit] if limit.isdigit():
                     yield int(limit)

@@ -126,7 +126,8 @@ class AgentService:
         self._runners: dict[str, Runner] = {}
         self._entries: dict[str, JournalEntry] = {}
         self._pending = PendingAssignments()
-        self._admission, self._images = Admission(), ImageQueryResponder(self._runtime)
+        self._admission = Admission()
+        self._images = ImageQueryResponder(self._runtime)
         self._runs = LocalRuns(self._runtime, self._held, self._run_in_background, self._session.calls)
         self._housekeeper = Housekeeper(
             settings.data_dir, settings.disk_free_min, self._admission, lambda: self.attempt_count > 0
@@ -207,7 +208,7 @@ class AgentService:
         and the runtime cannot run them without the agent.
         """
         async with asyncio.TaskGroup() as group:
-            waits = [group.create_task(wish.wait()) for wish in (self._admission.leaving, self._stopping)]
+            waits = [group.create_task(event.wait()) for event in (self._admission.leaving, self._stopping)]
             await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
             for wait in waits:
                 wait.cancel()

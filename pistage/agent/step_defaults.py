@@ -63,10 +63,11 @@ class AgentDefaults(Frozen):
         configured = {**given.env, **_proxy_variables(given.env)}
         is_behind_proxy = any(inherited.get(name) for name in PROXIES)
         notes = []
-        for name in PROXIES if settings.runtime in WITH_IMAGES else ():
-            if name not in configured and _is_local(inherited.get(name, "")):
-                del inherited[name], inherited[name.upper()]
-                notes.append(_UNREACHABLE.format(name.upper()))
+        if settings.runtime in WITH_IMAGES:
+            for name in PROXIES:
+                if name not in configured and _is_local(inherited.get(name, "")):
+                    del inherited[name], inherited[name.upper()]
+                    notes.append(_UNREACHABLE.format(name.upper()))
         env = inherited | configured
         if not any(env.get(name) for name in PROXIES):
             env = configured
@@ -146,7 +147,8 @@ def _bundle(file: Path | None, trusted: list[str], *, is_behind_proxy: bool) -> 
     roots alone are worth passing on, because they may include the proxy's CA.
     """
     if file is not None:
-        tls_trusting(configured := read_certificates(file, what="step_defaults.ca"), what=f"step_defaults.ca {file}")
+        configured = read_certificates(file, what="step_defaults.ca")
+        tls_trusting(configured, what=f"step_defaults.ca {file}")
         trusted = [*trusted, *_CERTIFICATE.findall(configured)]
     if not trusted and not is_behind_proxy:
         return b""

@@ -104,7 +104,8 @@ class BuildResults:
         if self._gateway is None or self._layers is None:
             return ""
         if not options.pushes:
-            if built_owner(name := await self._variable(step, "BUILD_IMAGE")) != self.images.owner:
+            name = await self._variable(step, "BUILD_IMAGE")
+            if built_owner(name) != self.images.owner:
                 raise ExecutionError(FailureClass.FAILURE, f"{name[:100]!r} is not the name of a built image")
             if not await self._gateway.export(name):
                 error = self._errors.get(("image", True)) or RegistryError("the private engine did not send it")
@@ -127,7 +128,8 @@ class BuildResults:
             return
         store = self._gateway.store
         is_tagged = store.settings.keep_build_tags and self._assign.is_trusted
-        await self.images.store(name := await self._variable(step, "BUILD_IMAGE"), is_tagged=is_tagged)
+        name = await self._variable(step, "BUILD_IMAGE")
+        await self.images.store(name, is_tagged=is_tagged)
         if (is_tagged or self.images.stays_on_agent) and not store.own.tags.source.is_remote:
             await self.images.fetch(name)
             try:

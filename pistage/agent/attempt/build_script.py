@@ -77,12 +77,13 @@ def build_script(
     words += (shlex.quote(f"--secret=id={name},src=") + f'"$SECRET_{at}"' for at, name in enumerate(options.secrets))
     pushed = repository and shlex.quote(f"{repository}@") + "$digest"
     name_image = f"image={pushed}" if options.pushes else _TAG
+    print_note = shlex.join(["echo", note]) if note else ""
     return (
         f"context={shlex.quote(options.context)} dockerfile={shlex.quote(options.dockerfile)}\n{_CHECKS}"
         'if [ -z "${KEPT_DIGEST:-}" ]; then\n'
         f"{_COPY_CONTEXT if is_open else ''}"
         f'docker buildx build {" ".join(words)} --metadata-file="$DOCKER_CONFIG/result" --file="$dockerfile" "$context"'
-        f"\nfi{_READ_DIGEST}{name_image}{_OUTPUTS}{note and shlex.join(['echo', note])}"
+        f"\nfi{_READ_DIGEST}{name_image}{_OUTPUTS}{print_note}"
     )
 
 

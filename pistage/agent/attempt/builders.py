@@ -123,7 +123,8 @@ class WarmBuilders:
         if may_stay and await builder.succeeds(f"{builder.gateway.reset_script} && {_RESET}") and self._idle_s:
             with suppress(JournalError):
                 entry.write(BUILDER, "")
-                builder.notes.entry, builder.used_ns = None, time.time_ns()
+                builder.notes.entry = None
+                builder.used_ns = time.time_ns()
                 self._idle[builder] = asyncio.get_running_loop().call_later(self._idle_s, self._retire, builder)
                 builder.is_released.set()
                 self._retire(*list(self._idle)[: -limits.IDLE_BUILDERS_MAX])

@@ -161,7 +161,8 @@ class StepCaches:
         )
         if provided is None:
             return None
-        (tree, moves), root = provided, await self._transfers.read_root(bundle, is_kept=True)
+        tree, moves = provided
+        root = await self._transfers.read_root(bundle, is_kept=True)
         places.written = tree.cache_fingerprint
         renamed = await files.look_at([tree.prefix + path for path in moves.renamed])
         # A file that was renamed by itself has a new change time.
@@ -181,7 +182,8 @@ class StepCaches:
             return f"cache {step.cache.key}: miss"
         files = before.stored.files
         how = "hit" if before.is_exact else "partial hit: its `files` differ"
-        return f"cache {step.cache.key}: {how}, {files:,} file{'s' * (files != 1)}, {size_text(before.stored.size)}"
+        noun = "file" if files == 1 else "files"
+        return f"cache {step.cache.key}: {how}, {files:,} {noun}, {size_text(before.stored.size)}"
 
     async def store(self, step: Step, home: str = "") -> None:
         """Store the step's cache if the step changed it. Call this after the step has succeeded."""
@@ -193,9 +195,9 @@ class StepCaches:
             if before.is_exact and await places.fingerprint(places.selection) == before.seen:
                 return
             store = partial(self._store, step.cache, places, before)
-            if restless := await store_when_stable(places.all, store, lambda *_: None):
+            if changing := await store_when_stable(places.all, store, lambda *_: None):
                 self._warnings.add(
-                    f"the cache {step.cache.key} omits files that keep changing: {abbreviate_names(restless)}"
+                    f"the cache {step.cache.key} omits files that keep changing: {abbreviate_names(changing)}"
                 )
         except ExecutionError as error:
             self._warnings.add(f"the cache {step.cache.key} was not stored: {error.reason}")
@@ -290,7 +292,8 @@ class _Places(LinkedTree):
             {posixpath.normpath(path if path.startswith(f"{_HOME}/") else self._absolute(path)) for path in paths}
         )
         meant += [f"!{pattern}" for pattern in left_out]
-        meant += ["\0exact"] * step.cache.is_exact_only  # any other cache may have grown from a partial hit
+        if step.cache.is_exact_only:  # any other cache may have grown from a partial hit
+            meant.append("\0exact")
         #: Distinguishes caches that have the same key but different paths.
         self.digest = hashlib.sha256(pack_value([_bytes(path) for path in meant])).hexdigest()[:_PATHS_DIGEST_CHARS]
 
@@ -302,7 +305,8 @@ class _Places(LinkedTree):
         default home directory of `tree` is used.
         """
         assert step.cache is not None, "the step must have a cache"
-        await (mounts := StepMounts(assign, step)).resolve(tree)
+        mounts = StepMounts(assign, step)
+        await mounts.resolve(tree)
         if home:
             return cls(step, tree, posixpath.normpath(posixpath.join(step.workdir, home)), mounts)
         is_needed = any(path.startswith(f"{_HOME}/") for path in (*step.cache.paths, *step.cache.files))
@@ -372,7 +376,8 @@ class _Places(LinkedTree):
 
     def checked_location(self, path: str) -> str:
         """Return `located`, or raise _OtherPathsError if the step does not cache that path."""
-        if not self.selection.takes(located := self.located(path)):
+        located = self.located(path)
+        if not self.selection.takes(located):
             raise _OtherPathsError
         return located
 

@@ -119,7 +119,8 @@ class AttemptCheckout:
         if made.inputs_digest:
             self._entry.write(_INPUTS, made.inputs_digest)
         self._entry.write(_USERS, users.value)
-        amount = f"{made.files:,} file{'s' * (made.files != 1)}, {size_text(made.size)}"
+        noun = "file" if made.files == 1 else "files"
+        amount = f"{made.files:,} {noun}, {size_text(made.size)}"
         self._entry.write(_DONE, "; ".join([f"{what}: {amount}, {time.monotonic() - began:.1f} s", *made.remarks]))
         await self._entry.flush()
 
@@ -138,13 +139,16 @@ class AttemptCheckout:
             if (known := self._entry.read(f"{_EDITS}{hold}")) is None:
                 # A checkout has the time at the start of its second, and edits must be newer than build results.
                 await asyncio.sleep(1 - time.time() % 1)
-                self._entry.write(f"{_EDITS}{hold}", known := await self._bring_edits(run))
+                known = await self._bring_edits(run)
+                self._entry.write(f"{_EDITS}{hold}", known)
             elif known[0]:
                 await run(known[0])
             return str(known[1] or "no file of the working tree has changed")
 
     async def _bring_edits(self, run: Callable[[str], Awaitable[None]]) -> tuple[str, str]:
-        assign, tree, old = self._entry.assign, await self._executor.workspace(), json.loads(self._entry.read(_DIGESTS))
+        assign = self._entry.assign
+        tree = await self._executor.workspace()
+        old = json.loads(self._entry.read(_DIGESTS))
         assert self._checkouts and assign.git and assign.task.checkout, "the initial checkout has been created"
         script = ""
         written = list[str]()
@@ -175,10 +179,10 @@ class AttemptCheckout:
             )
         if edited or removed:
             self._warnings.add("resumed with your edits: earlier steps ran without them, and no more caches are stored")
-        told = (
+        changes = (
             f"{verb} {abbreviate_names(paths)}" for verb, paths in (("updated", edited), ("removed", removed)) if paths
         )
-        return script, "; ".join(told)
+        return script, "; ".join(changes)
 
 
 def _removal(is_directory: Mapping[str, bool]) -> str:

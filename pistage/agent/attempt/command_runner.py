@@ -95,10 +95,12 @@ class CommandRunner:
                     outcome = await asyncio.shield(ended)
             except StoppedError as stopped:
                 await self._terminate(running, ended)
-                output.is_cut_off |= isinstance(failure := ended.result(), ExecutionError) and failure.is_cut_off
+                failure = ended.result()
+                output.is_cut_off |= isinstance(failure, ExecutionError) and failure.is_cut_off
                 outcome = stopped
         active.annotations.save()
-        if isinstance(last := ended.result(), Exit) and last.usage is not None:
+        last = ended.result()
+        if isinstance(last, Exit) and last.usage is not None:
             active.usage = last.usage.together_with(active.usage)
         if isinstance(last, Exit) and not last.may_have_summary:
             active.may_have_summary = False
@@ -133,7 +135,8 @@ class CommandRunner:
                     stopped = error
         if stopped is not None:
             raise stopped  # raised outside the task group to avoid an ExceptionGroup
-        if isinstance(started := starting.result(), Exception):
+        started = starting.result()
+        if isinstance(started, Exception):
             raise started
         return started
 

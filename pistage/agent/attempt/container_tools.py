@@ -84,7 +84,8 @@ class ContainerTools:
         for number, tool in enumerate(unknown, 1):
             alone = ToolEnvironment.of(tool)
             with self._noting_error(alone):
-                packages = await self._install(alone, f" ({number} of {len(unknown)})" * (len(unknown) > 1))
+                progress = f" ({number} of {len(unknown)})" if len(unknown) > 1 else ""
+                packages = await self._install(alone, progress)
                 self._facts[tool] = packages.facts_of(tool[0])
 
     async def _look_up(self, tool: Tool) -> None:

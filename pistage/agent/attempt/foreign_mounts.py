@@ -25,7 +25,8 @@ class StepMounts:
     async def resolve(self, tree: FileTree) -> None:
         """Add the real paths of the mounts, because an engine follows symbolic links in a mount's target."""
         if self._foreign:
-            await (linked := LinkedTree(tree)).follow(self.targets)
+            linked = LinkedTree(tree)
+            await linked.follow(self.targets)
             self.targets |= set(map(linked.real_path, self.targets))
             self._foreign |= set(map(linked.real_path, self._foreign))
 

@@ -94,7 +94,8 @@ def of_missing_command(step: Step, last_words: str) -> str:
     """Return the `tools` line that may provide a command that was not found, or ""."""
     if (found := _MISSING_COMMAND.search(last_words)) is None:
         return ""
-    name = _TOOL_OF.get(program := found["shell"] or found["other"], program)
+    program = found["shell"] or found["other"]
+    name = _TOOL_OF.get(program, program)
     if program == "docker":
         return "for a Docker client and engine, write `docker: true`"
     if program in _NO_TOOLS or any(package_of(one) == package_of(name) for one, _ in step.tools):

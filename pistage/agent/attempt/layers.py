@@ -32,7 +32,9 @@ if TYPE_CHECKING:
 
 _NOTE: Final = "layers:"  # journal key prefix: the `_Cache` of a step
 _REPOSITORY: Final = "layers"
-_READS, _WRITES = (_REPOSITORY, False), (_REPOSITORY, True)  # keys of `BuildRegistry.errors`
+# Keys of `BuildRegistry.errors`.
+_READS = (_REPOSITORY, False)
+_WRITES = (_REPOSITORY, True)
 
 
 class _Cache(Frozen, kw_only=False):
@@ -168,12 +170,14 @@ class StoredLayers:
 
     async def _send(self, cache: _Cache, manifest: str) -> None:
         parts = await self._images.blobs.parts_of(manifest) if manifest else {}
-        for digest in await read_documents(self._images.blobs.read, cache.image) if cache.image else ():
-            parts[digest] = self._images.blobs.sizes[digest]
+        if cache.image:
+            for digest in await read_documents(self._images.blobs.read, cache.image):
+                parts[digest] = self._images.blobs.sizes[digest]
         about: dict[str, Any] = {**self._images.about, "size": sum(parts.values()), "files": len(parts)}
         await self._images.transfers.announce(UploadRequest(**about))
         labels = {"generation": cache.generation, "manifest": manifest, "image": cache.image}
-        if (bundle := (await self._images.blobs.store(parts, labels)).name) != cache.bundle:
+        bundle = (await self._images.blobs.store(parts, labels)).name
+        if bundle != cache.bundle:
             event = CacheStored(**about, at=now_ms(), key=LAYERS_KEY, files_hash=cache.files_hash, bundle=bundle)
             await self._images.report(event)
 

@@ -27,7 +27,9 @@ class SentStream:
     def skip_to(self, kept: tuple[int, int], tail: bytes) -> None:
         """Continue after the output of an earlier agent process. `kept` has its length and its missing bytes."""
         self._outbox.open(self.key, is_new=False, kept=kept)
-        self.length, self.tail, self._is_hashed = kept[0], tail, not kept[0]
+        self.length = kept[0]
+        self.tail = tail
+        self._is_hashed = not self.length
 
     async def send(self, data: bytes, arrived_at: int | None = None) -> None:
         """Append masked output. `arrived_at` is the time at which delayed output was read, in Unix milliseconds."""

@@ -89,8 +89,9 @@ def _values(task: Task, files: Mapping[str, bytes]) -> tuple[str, tuple[str, ...
 
 def _texts_in(value: object) -> list[str]:
     """Return the texts in an output's parsed value: itself or its items, and for a mapping the keys and values."""
+    items = value if isinstance(value, list) else [value]
     parts: list[object] = []
-    for item in value if isinstance(value, list) else [value]:
+    for item in items:
         if isinstance(item, dict):
             parts += [*item.keys(), *item.values()]
         else:

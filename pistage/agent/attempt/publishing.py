@@ -72,10 +72,12 @@ class AttemptPublisher(Frozen, kw_only=False):
             return client.destination(tag, options.logins.get(tag.registry))
 
         try:
-            for place in places if digest else ():  # a rollback must work even if the original has expired
-                if await _has_image(copy := destination(place), digest):
-                    source = copy
-                    break
+            if digest:  # a rollback must work even if the original has expired
+                for place in places:
+                    copy = destination(place)
+                    if await _has_image(copy, digest):
+                        source = copy
+                        break
             doing = f"read {image}"
             if source is None and built_digest(image):
                 assert self.fetch_built is not None, "an agent always has image files"
@@ -92,7 +94,9 @@ class AttemptPublisher(Frozen, kw_only=False):
             is_lost = error.failure is FailureClass.LOST
             raise ExecutionError(FailureClass.PULL if is_lost else error.failure, error.reason) from None
         except (RegistryError, OSError) as error:
-            reason = f"cannot {doing}: {error}{logins.refusal and '; the stored login was not used: '}{logins.refusal}"
+            reason = f"cannot {doing}: {error}"
+            if logins.refusal:
+                reason += f"; the stored login was not used: {logins.refusal}"
             for one in (auth, *options.logins.values()):
                 reason = mask_password(reason, one)
             is_final = isinstance(error, RegistryError) and not error.is_outage

@@ -181,7 +181,9 @@ async def _parse(tree: FileTree, files: Sequence[BundleEntry], reports: _Reports
     contents = tree.read(kept, [length for file in kept for length in _lengths(file.size)])
     try:
         for file in kept:
-            reader, cleaner, problem = reports.reader(file.path, file.mtime_ns), ReportCleaner(), ""
+            reader = reports.reader(file.path, file.mtime_ns)
+            cleaner = ReportCleaner()
+            problem = ""
             for _ in _lengths(file.size):
                 data = bytes(await anext(contents))
                 problem = problem or await asyncio.to_thread(_fed, reader, cleaner, data)

@@ -53,8 +53,8 @@ def with_complaints(result: Result, complaints: Iterable[str]) -> Result:
 
     Duplicates are skipped.
     """
-    said = [result.reason, *(complaint for complaint in complaints if complaint not in result.reason)]
-    return replace(result, reason="; ".join(filter(None, said))[: limits.REASON_CHARS_MAX])
+    reasons = [result.reason, *(complaint for complaint in complaints if complaint not in result.reason)]
+    return replace(result, reason="; ".join(filter(None, reasons))[: limits.REASON_CHARS_MAX])
 
 
 def skipped(reason: str) -> Result:

@@ -110,7 +110,8 @@ class AttemptServices:
         try:
             if is_new and service.links:
                 await self._refuse_dangling_links(service)
-            env, files = {**command.env, **self._secrets.variables(service)}, self._secrets.files(service)
+            env = {**command.env, **self._secrets.variables(service)}
+            files = self._secrets.files(service)
             has_secrets = bool(service.secrets or self._defaults.secrets)
             env = self._defaults.under(env, files)
             command = replace(command, env=env, secret_files=files, has_secrets=has_secrets, is_resumed=not is_new)

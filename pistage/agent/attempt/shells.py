@@ -77,7 +77,8 @@ class AttemptShells:
         self, asked: OpenShell, line: ShellConnection, context: Context, command: StepCommand
     ) -> ShellFrame:
         words = (*command.wrapper, *(asked.command or _ANY_SHELL)) if command.wrapper else asked.command
-        self._open.add(one := _Open(context.id))
+        one = _Open(context.id)
+        self._open.add(one)
         async with AsyncExitStack() as stack:
             stack.callback(one.is_gone.set_result, None)
             stack.callback(self._open.remove, one)
@@ -87,7 +88,8 @@ class AttemptShells:
                     async with asyncio.timeout(_START_S):
                         place = await self._executor.shell(context, command)
                         stack.push_async_callback(place.pipes.close)
-                        await (shell := SupervisedShell(place)).start(words, asked.terminal)
+                        shell = SupervisedShell(place)
+                        await shell.start(words, asked.terminal)
                     return await _carried(shell, line)
                 except TimeoutError:
                     raise PistageError(Code.TIMEOUT, f"no shell could be opened within {_START_S:g} s") from None

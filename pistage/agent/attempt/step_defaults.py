@@ -44,7 +44,8 @@ class AttemptDefaults:
         assign = entry.assign
         self.secrets = agent.secrets if assign.is_trusted else frozenset()
         self.notes = (*agent.notes, *([_WITHHELD] if agent.secrets and not assign.is_trusted else []))
-        self._has_bundle, self._has_secrets = bool(agent.ca_bundle), bool(self.secrets)
+        self._has_bundle = bool(agent.ca_bundle)
+        self._has_secrets = bool(self.secrets)
         if any(isinstance(event, Accepted) for event in entry.events):
             # An earlier agent process, with another version or other settings, may have created the containers.
             had_bundle, self._has_secrets = entry.read(_LAYOUT) or (False, False)

@@ -57,7 +57,8 @@ async def attempt_summary(entry: JournalEntry, masks: Masks) -> WrittenSummary |
 
     They are checked again, because `masks` may have values that were added after a summary was collected.
     """
-    if not (summary := _so_far(entry)).markdown.strip():
+    summary = _so_far(entry)
+    if not summary.markdown.strip():
         return None
     masked = await asyncio.to_thread(masked_markdown, summary, masks)
     if await asyncio.to_thread(_shows_secret, masked.markdown, masks):

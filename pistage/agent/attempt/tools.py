@@ -40,12 +40,15 @@ class _ReadyTools(NamedTuple):
 
 def tools_note(entry: JournalEntry, step: Step) -> str:
     """Describe how the tools were provided, if `step` is the first in its container to run with them."""
-    return _ReadyTools.of(entry.read(_READY + first)).note if (first := entry.read(_LOGS + step.id)) else ""
+    first = entry.read(_LOGS + step.id)
+    return _ReadyTools.of(entry.read(_READY + first)).note if first else ""
 
 
 def tools_paths(entry: JournalEntry, step: Step) -> list[str]:
     """Return where the step's tools are, for `with_tools`."""
-    for other in entry.assign.task.steps() if step.tools else ():
+    if not step.tools:
+        return []
+    for other in entry.assign.task.steps():
         ready = entry.read(_READY + other.id) if other.context == step.context else None
         if ready and packages_in(other.tools) == packages_in(step.tools):
             return _ReadyTools.of(ready).paths

@@ -89,7 +89,9 @@ class WorkspaceFiles:
         """
         received = ReceivedFiles(self._entry, self._executor, self._transfers, self._warnings)
         await received.restore(is_on_host=is_on_host, mounted=mounted)
-        for artifact in self._assign.task.artifacts if self._assign.files else ():
+        if not self._assign.files:
+            return
+        for artifact in self._assign.task.artifacts:
             if artifact.is_resumed and artifact.every_s is not None:
                 tree = await self._executor.workspace()
                 found = await tree.find(Selection(artifact.paths, artifact.exclude))
@@ -275,7 +277,8 @@ class WorkspaceFiles:
         # really happened depends on which images the agent had.
         may_be_open = self._assign.task.checkout is not None and len(kinds_of_steps(self._assign.task)) > 1
         may_be_open = may_be_open or has_opened_artifacts(self._entry)
-        for entry in map(closed, found.entries) if may_be_open else found.entries:
+        entries = map(closed, found.entries) if may_be_open else found.entries
+        for entry in entries:
             if entry.path == top:
                 continue
             target = inner_target(entry, top, tree.names) if entry.kind is FileKind.LINK else ""

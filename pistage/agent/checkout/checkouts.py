@@ -119,7 +119,8 @@ class Checkouts:
                 files.share_repositories()
             may_have_changed = reuse is not None and _is_on_this_machine(git)
             inputs_digest = await run_in_thread(_digest_of, files) if may_have_changed else ""
-            is_open, mounted = users is StepUsers.OTHERS, mounted_directories(assign.task)
+            is_open = users is StepUsers.OTHERS
+            mounted = mounted_directories(assign.task)
             entries = await run_in_thread(partial(files.entries, at_s=0, is_open=is_open, mounted=mounted))
             # Files get the current time, as after a clone, because build tools compare it with the times of cached
             # files.

@@ -256,9 +256,12 @@ class CheckoutFiles:
         parts: list[bytes] = []
         size = 0
         for entry in entries:
-            for part in parts_of(self._contents[entry.path]) if entry.size else ():
+            if not entry.size:
+                continue
+            for part in parts_of(self._contents[entry.path]):
                 parts.append(part)
-                if (size := size + len(part)) >= _PIECE_BYTES:
+                size += len(part)
+                if size >= _PIECE_BYTES:
                     yield b"".join(parts)
                     parts = []
                     size = 0

@@ -249,7 +249,8 @@ class Mirror:
 
     async def keep_refs(self, listed: bytes) -> NamedRefs:
         """Save a list in the format of `git ls-remote` for `last_refs`, and return its refs."""
-        (draft := self.repository / "listed.lock").write_bytes(listed)
+        draft = self.repository / "listed.lock"
+        draft.write_bytes(listed)
         draft.replace(self.repository / "listed")  # other mirrors may share the old file through hard links
         return await run_in_thread(NamedRefs.of, listed)
 

@@ -67,7 +67,8 @@ class StoredCheckout(Frozen, kw_only=False):
         """Add the stored checkout to the empty `files`. Return False if they must be fetched with Git instead."""
         if not self.assign.stored_checkout:
             return False
-        (directory := files.scratch / "stored").mkdir()
+        directory = files.scratch / "stored"
+        directory.mkdir()
         tree = DirectoryTree([MappedDirectory(directory=directory)], names=(), home="/")
         try:
             await self.transfers.put(self.assign.stored_checkout, tree)

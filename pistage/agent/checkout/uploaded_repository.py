@@ -100,7 +100,8 @@ class RepositoryBuilder:
     def _listing(self, parts: Mapping[str, FilePart]) -> Listing:
         """Return the staged files, with the real commit of each submodule that has changes."""
         listing = parse_listing(self._read(parts, LISTING))
-        for other in self._manifest.repositories[1:] if not self._number else ():
+        submodules = self._manifest.repositories[1:] if self._number == 0 else ()
+        for other in submodules:
             path = other.prefix.removesuffix(b"/")
             if other.commit and path in listing:
                 listing[path] = row_of(SUBMODULE.encode(), other.commit.encode())

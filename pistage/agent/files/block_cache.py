@@ -110,8 +110,8 @@ class LocalBlockCache:
         draft = self._directory / f"{next(self._numbers)}{_DRAFT}"
         try:
             self._directory.mkdir(mode=0o700, exist_ok=True)
-            room = os.statvfs(self._directory)
-            if room.f_bavail * room.f_frsize < _FREE_BYTES_MIN:
+            filesystem = os.statvfs(self._directory)
+            if filesystem.f_bavail * filesystem.f_frsize < _FREE_BYTES_MIN:
                 return
             draft.write_bytes(data)
             if is_spare:
@@ -135,7 +135,8 @@ class LocalBlockCache:
 
         Call this only from the event loop's thread.
         """
-        self._pins += (pins := Counter(names))
+        pins = Counter(names)
+        self._pins += pins
         try:
             yield
         finally:

@@ -179,7 +179,8 @@ class UnpackedTrees:
 
     def find_leftovers(self) -> None:
         """Record the trees of earlier agent processes, and the attempts that use them."""
-        self._leftovers, self._inherited = list(self.lower.glob("*")), {one.name for one in self.attempts.glob("*")}
+        self._leftovers = list(self.lower.glob("*"))
+        self._inherited = {one.name for one in self.attempts.glob("*")}
         overlays = [(one, self.attempts / one) for one in self._inherited]
         overlays += [(one.parent.name, one) for one in self.attempts.glob(f"*/{TOOLS_SCRATCH}*")]
         for _, scratch in overlays:  # the agent may have been killed while it mounted

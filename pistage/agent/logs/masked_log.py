@@ -25,5 +25,6 @@ def use(masks: Masks) -> None:
 
 def masked(text: str) -> str:
     """Return a log message with the secrets of the current asyncio task masked."""
-    masks = reference() if (reference := _MASKS.get()) else None
+    reference = _MASKS.get()
+    masks = reference() if reference else None
     return masks.in_text(text) if masks else text

@@ -89,7 +89,8 @@ class Masks:
         """Mask the secrets in `text` that are interrupted by line breaks or backslashes."""
         if not self:
             return text
-        pieces = _WRAPPING.split(data := text.encode(errors="replace"))
+        data = text.encode(errors="replace")
+        pieces = _WRAPPING.split(data)
         spans, _ = self._find_across(pieces, is_last=True)
         return _replaced(data, spans).decode(errors="replace")
 
@@ -98,7 +99,9 @@ class Masks:
 
         The string is checked both with and without its control sequences.
         """
-        for shown in (text, to_plain_text(text)) if self else ():
+        if not self:
+            return None
+        for shown in (text, to_plain_text(text)):
             data = shown.encode(errors="replace")
             for start, stop in self._find(data, is_last=True)[0]:
                 return self._secrets[data[start:stop]]
@@ -129,7 +132,8 @@ class Masks:
 
     def _find_across(self, pieces: list[bytes], *, is_last: bool) -> tuple[list[_Span], int]:
         """Like `_find` for the joined `pieces`, but ignore every second piece when matching."""
-        plain_ends, ignored_bytes = list(accumulate(map(len, pieces[::2]))), [0, *accumulate(map(len, pieces[1::2]))]
+        plain_ends = list(accumulate(map(len, pieces[::2])))
+        ignored_bytes = [0, *accumulate(map(len, pieces[1::2]))]
 
         def place(plain_at: int) -> int:
             return plain_at + ignored_bytes[min(bisect_right(plain_ends, plain_at), len(ignored_bytes) - 1)]
@@ -176,9 +180,13 @@ class Masks:
         borders = [0, *(border for cut in _CUT.finditer(text) for border in cut.span()), len(text)]
         for start, stop in zip(borders[::2], borders[1::2], strict=True):
             piece = text[start:stop]
-            if stop < len(text) and len(piece) - (at := self._unfinished(piece, 0)) >= _PIECE_BYTES_MIN:
-                yield start + at, stop
-            for length in range(min(len(piece), self._longest), _PIECE_BYTES_MIN - 1, -1) if start else ():
+            if stop < len(text):
+                at = self._unfinished(piece, 0)
+                if len(piece) - at >= _PIECE_BYTES_MIN:
+                    yield start + at, stop
+            if not start:
+                continue
+            for length in range(min(len(piece), self._longest), _PIECE_BYTES_MIN - 1, -1):
                 known = self._by_end.get(piece[length - _PIECE_BYTES_MIN : length], ())
                 if any(one.endswith(piece[:length]) for one in known):
                     yield start, start + length

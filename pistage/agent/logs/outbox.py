@@ -244,7 +244,8 @@ class Outbox:
         is_new = stream.key not in self._full
         self._full[stream.key] = stream
         bytes_max = min(limits.LOG_TAIL_BYTES_MAX, self._tails_bytes_max // len(self._full))
-        for one in list(self._full.values()) if is_new else [stream]:
+        to_trim = list(self._full.values()) if is_new else [stream]
+        for one in to_trim:
             one.trim_tail(bytes_max)
         if stream.is_ended:
             stream.end_tail(now_ms())

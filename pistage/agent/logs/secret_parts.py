@@ -132,12 +132,14 @@ def _fields_of(node: object, key: _Key, seen: set[tuple[int, _Key]]) -> Iterator
         yield key, node.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
     elif (id(node), key) not in seen:  # YAML aliases can repeat a node endlessly
         seen.add((id(node), key))
-        for item in node if isinstance(node, list) else ():
-            yield from _fields_of(item, key, seen)
-        for name, item in node.items() if isinstance(node, dict) else ():
-            own = _key_of(name)
-            yield from _fields_of(name, _Key.SETTING, seen)
-            yield from _fields_of(item, key if own is _Key.NOTHING and key is _Key.SECRET else own, seen)
+        if isinstance(node, list):
+            for item in node:
+                yield from _fields_of(item, key, seen)
+        elif isinstance(node, dict):
+            for name, item in node.items():
+                own = _key_of(name)
+                yield from _fields_of(name, _Key.SETTING, seen)
+                yield from _fields_of(item, key if own is _Key.NOTHING and key is _Key.SECRET else own, seen)
 
 
 def _of_line(line: str, depth: int) -> set[str]:
@@ -205,8 +207,9 @@ def _of_field(key: _Key, value: str, depth: int) -> set[str]:
 def _inside(line: str, depth: int) -> set[str]:
     """Return the secrets embedded in a line: in URLs, `name=value` pairs and `user:password` logins."""
     parts = {part for url in _URL.finditer(line) for part in _of_url(url)}
-    for name, word, value in _INLINE.findall(line) if depth else ():
-        parts |= _of_field(_Key.SECRET if word else _key_of(name), _unquoted(value), depth - 1)
+    if depth:
+        for name, word, value in _INLINE.findall(line):
+            parts |= _of_field(_Key.SECRET if word else _key_of(name), _unquoted(value), depth - 1)
     if login := _LOGIN.fullmatch(line):
         password = login[1]
         is_path = password.startswith(("/", "~/")) and _is_name(password)
@@ -228,7 +231,9 @@ def _key_of(name: str) -> _Key:
     words = " ".join(_KEY_WORD.findall(name)).lower()
     if _ABOUT.search(words):
         return _Key.SETTING
-    return _Key.SECRET if _SECRET_KEY.search(words) else _Key.SETTING if _SETTING.search(words) else _Key.NOTHING
+    if _SECRET_KEY.search(words):
+        return _Key.SECRET
+    return _Key.SETTING if _SETTING.search(words) else _Key.NOTHING
 
 
 def _is_name(text: str) -> bool:
@@ -238,4 +243,6 @@ def _is_name(text: str) -> bool:
 
 def _unquoted(value: str) -> str:
     """Strip the quotes or the trailing comment from a value in a secret that is a configuration file."""
-    return quoted[2] if (quoted := _QUOTED.fullmatch(value)) else re.split(r"\s[#;]", value, maxsplit=1)[0].rstrip()
+    if quoted := _QUOTED.fullmatch(value):
+        return quoted[2]
+    return re.split(r"\s[#;]", value, maxsplit=1)[0].rstrip()  # without a trailing comment

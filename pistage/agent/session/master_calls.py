@@ -102,7 +102,9 @@ class MasterCalls:
             except PistageError as refusal:
                 if refusal.code not in TRANSIENT_CODES:
                     raise
-                reason, outage = refusal.message, refusal if refusal.details.get(PROVIDER_OUTAGE) else outage
+                reason = refusal.message
+                if refusal.details.get(PROVIDER_OUTAGE):
+                    outage = refusal
             log.info("master=%s request failed: %s", master, reason)
             failed.add(master)
             if failed.issuperset(self._masters()):

@@ -24,7 +24,8 @@ def with_tools(step: Step, command: StepCommand, *, logs_versions: bool, paths: 
     """
     if not step.tools:
         return command
-    words = (tools_directory(step.tools), "y" * logs_versions, " ".join(own_variables(step.env)), " ".join(paths))
+    versions_flag = "y" if logs_versions else ""
+    words = (tools_directory(step.tools), versions_flag, " ".join(own_variables(step.env)), " ".join(paths))
     return replace(command, wrapper=("/bin/sh", "-c", _BEST_SHELL, _ACTIVATE, *words))
 
 

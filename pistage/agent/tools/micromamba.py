@@ -85,7 +85,8 @@ async def fetch_micromamba(build: MicromambaBuild, directory: Path, channel: str
 def _load(build: MicromambaBuild, file: Path) -> bytes:
     for path in (file, Path(shutil.which("micromamba") or file)):
         with suppress(OSError):
-            if hashlib.sha256(program := path.read_bytes()).hexdigest() == build.program_sha256:
+            program = path.read_bytes()
+            if hashlib.sha256(program).hexdigest() == build.program_sha256:
                 return program
     return b""
 

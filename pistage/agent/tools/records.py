@@ -112,8 +112,9 @@ class InstalledPackages:
             yield from ("language", _language_of(record, engines.get(package, "")))
             for found in self._files_of(package, _ACTIVATION):
                 yield from ("activation", found[1])
-            for program in () if package in _WITH_INSTALLERS else self.programs_of(package):
-                yield from ("program", program)
+            if package not in _WITH_INSTALLERS:
+                for program in self.programs_of(package):
+                    yield from ("program", program)
         if not _WITH_INSTALLERS.isdisjoint(named):
             yield from ("installers", "")
             own = {program for package in named for program in self.programs_of(package)}

@@ -75,7 +75,8 @@ def _open_beneath(root: str, below: str, source: str) -> int:
     flags = platforms.O_REFERENCE | os.O_CLOEXEC
     try:
         descriptor = os.open(root, flags)  # `--mount` may name a single file
-        for part in [] if below == "." else below.split("/"):
+        parts = [] if below == "." else below.split("/")
+        for part in parts:
             parent = descriptor
             try:
                 descriptor = os.open(part, flags | os.O_NOFOLLOW, dir_fd=parent)

@@ -132,5 +132,8 @@ def service_failure(service: Service, what: str, printed: bytes, of_check: bytes
         return f"service {service.name} {what}; see its log"
     own, check = (one.decode(errors="replace").strip() for one in (printed, of_check))
     quotes = [end_of(own, LOG_EXCERPT_CHARS)] if own else []
-    quotes += [f"{own and 'its health check printed: '}{truncate_end(check, _CHECK_WORDS_CHARS)}"] if check else []
-    return f"service {service.name} {what}{': ' * bool(quotes)}{'; '.join(quotes)}"
+    if check:
+        label = "its health check printed: " if own else ""
+        quotes.append(label + truncate_end(check, _CHECK_WORDS_CHARS))
+    failure = f"service {service.name} {what}"
+    return f"{failure}: {'; '.join(quotes)}" if quotes else failure

@@ -238,10 +238,10 @@ async def install(
     The callback `run` runs the package manager and returns the exit status. Raises ExecutionError if the installation
     fails or times out. After a timeout, the optional callback `stop` is called before the error is raised.
     """
-    said = OutputTail()
+    output = OutputTail()
     try:
         async with asyncio.timeout(limits.PACKAGES_TIMEOUT_S):
-            ended = await run(said)
+            ended = await run(output)
     except TimeoutError:
         if stop is not None:
             await stop()
@@ -251,12 +251,14 @@ async def install(
         reason = f"its requirements could not be installed: {program.installer} used more memory than the step's limit"
         raise ExecutionError(FailureClass.OOM, reason)
     if ended.code != 0:
-        raise failed_install(program, ended.code, said.text)
+        raise failed_install(program, ended.code, output.text)
 
 
 def failed_install(program: Program, exit_code: int, output: bytes) -> ExecutionError:
     """Build the error for a failed installation, quoting the end of the installer's output."""
     lines = [line.rstrip() for line in output.decode("utf-8", "replace").splitlines() if line.strip()]
-    said = end_of("\n".join(lines[-_TAIL_LINES:]), _TAIL_CHARS)
-    reason = f"its requirements could not be installed ({program.installer} ended with exit code {exit_code}): {said}"
+    excerpt = end_of("\n".join(lines[-_TAIL_LINES:]), _TAIL_CHARS)
+    reason = (
+        f"its requirements could not be installed ({program.installer} ended with exit code {exit_code}): {excerpt}"
+    )
     return ExecutionError(FailureClass.FAILURE, reason)

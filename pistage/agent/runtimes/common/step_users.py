@@ -39,13 +39,16 @@ async def users_of(task: Task, known_user: KnownUser) -> StepUsers:
     The owner is the user of the first step. The result is one of: no other user, only root, or other non-root users. An
     unknown user counts as another user, and so does the same user name in a different image.
     """
-    if len(kinds := kinds_of_steps(task)) <= 1:
+    kinds = kinds_of_steps(task)
+    if len(kinds) <= 1:
         return StepUsers.NOBODY
     first, *later = [
         "0" if step.build else _identity(await known_user(step), image) for (_, image), step in kinds.items()
     ]
     others = set(later) - {first}
-    return StepUsers.OTHERS if others - {"0"} else StepUsers.ROOT if others else StepUsers.NOBODY
+    if others - {"0"}:
+        return StepUsers.OTHERS
+    return StepUsers.ROOT if others else StepUsers.NOBODY
 
 
 async def marked_if_private(

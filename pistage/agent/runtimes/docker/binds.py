@@ -72,10 +72,10 @@ class BindPolicy:
         root, path = allowed_bind(source, [*self._allowed, *self._opened()])
         if self._engine_socket is None:
             raise refused("the engine is on another machine, whose directories this agent cannot check")
-        wish = _BindRequest(attempt_id=attempt_id, source=source, root=root, path=path, is_read_only=is_read_only)
+        request = _BindRequest(attempt_id=attempt_id, source=source, root=root, path=path, is_read_only=is_read_only)
         home = self._home()
         try:
-            return mounts.call_in_engine_namespace(self._engine_socket, lambda: self._pinned(wish, home))
+            return mounts.call_in_engine_namespace(self._engine_socket, lambda: self._pinned(request, home))
         except OSError as error:
             if path == root and mounts.is_mounted_at_host_path(Path(path)):
                 return path
@@ -94,31 +94,35 @@ class BindPolicy:
             return None
         return known.st_dev, known.st_ino
 
-    def _pinned(self, wish: _BindRequest, home: tuple[int, int] | None) -> str:
+    def _pinned(self, request: _BindRequest, home: tuple[int, int] | None) -> str:
         """Check a requested bind mount, and return a source path that no task can replace with a symlink.
 
         If necessary, the requested path is mounted again under a staging directory that the agent owns. Call this
         method in the container engine's mount namespace. `home` is the staging directory's device and inode in the
         agent's own namespace, which are used to verify that the engine sees the same directory.
         """
-        descriptor = open_bind(wish.root, wish.path, wish.source)
+        descriptor = open_bind(request.root, request.path, request.source)
         try:
-            refuse_engine_socket(descriptor, wish.source, self._engine_socket or "")
+            refuse_engine_socket(descriptor, request.source, self._engine_socket or "")
             if not platforms.IS_LINUX:
-                return _for_virtual_machine(wish)
-            is_open_below = wish.is_read_only and not self.engine_closes_below and any(mounts.below(Path(wish.path)))
-            if wish.path == wish.root and not is_open_below:
+                return _for_virtual_machine(request)
+            is_open_below = (
+                request.is_read_only and not self.engine_closes_below and any(mounts.below(Path(request.path)))
+            )
+            if request.path == request.root and not is_open_below:
                 return mounts.path_of(descriptor)
             if self._home() != home:
                 where = self._pins.parent
-                raise refused(f"{wish.source} cannot be mounted safely: the engine cannot see {where}; check data_dir")
-            return self._mount(descriptor, wish)
+                raise refused(
+                    f"{request.source} cannot be mounted safely: the engine cannot see {where}; check data_dir"
+                )
+            return self._mount(descriptor, request)
         finally:
             os.close(descriptor)
 
-    def _mount(self, descriptor: int, wish: _BindRequest) -> str:
-        assert ids.is_id(wish.attempt_id), "the attempt id must be safe as a directory name"
-        directory = self._pins / wish.attempt_id
+    def _mount(self, descriptor: int, request: _BindRequest) -> str:
+        assert ids.is_id(request.attempt_id), "the attempt id must be safe as a directory name"
+        directory = self._pins / request.attempt_id
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         target = directory / str(len(list(directory.iterdir())))
         if stat.S_ISDIR(os.fstat(descriptor).st_mode):
@@ -127,10 +131,10 @@ class BindPolicy:
             target.touch()
         try:
             mounts.bind(descriptor, target)
-            if wish.is_read_only:
+            if request.is_read_only:
                 mounts.make_read_only(target)
         except OSError as error:
-            raise refused(f"{wish.source} cannot be mounted safely ({error.strerror}): {_BIND_THE_ROOT}") from None
+            raise refused(f"{request.source} cannot be mounted safely ({error.strerror}): {_BIND_THE_ROOT}") from None
         return str(target)
 
     def unpin(self, attempt_id: str) -> None:
@@ -163,10 +167,10 @@ class BindPolicy:
                     self.unpin(directory.name)
 
 
-def _for_virtual_machine(wish: _BindRequest) -> str:
-    if wish.path != wish.root:
-        raise refused(f"{wish.source} cannot be mounted safely on macOS: {_BIND_THE_ROOT}")
-    return os.path.realpath(wish.path)  # /tmp and /var are links on macOS, but directories in the virtual machine
+def _for_virtual_machine(request: _BindRequest) -> str:
+    if request.path != request.root:
+        raise refused(f"{request.source} cannot be mounted safely on macOS: {_BIND_THE_ROOT}")
+    return os.path.realpath(request.path)  # /tmp and /var are links on macOS, but directories in the virtual machine
 
 
 def _remove_empty(file: Path) -> None:

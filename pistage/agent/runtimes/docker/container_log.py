@@ -85,7 +85,7 @@ class ContainerLog(Mutable, kw_only=False):
     outlives_engine: bool
     tears_lines: bool = False
     _absences: list[_Absence] = field(default_factory=list)
-    _told: int = 0  # number of outages reported to the sink
+    _outages_reported: int = 0  # number of outages reported to the sink
     # For each stream, the offset up to which the sink's output came from the log.
     _brought: dict[int, int] = field(default_factory=dict)
     _walks: dict[int, _Walk] = field(default_factory=dict)
@@ -130,10 +130,10 @@ class ContainerLog(Mutable, kw_only=False):
         if self.tears_lines:
             await self._poll(sink)
             return
-        if self._told < len(self._absences):
+        if self._outages_reported < len(self._absences):
             # Report gaps before following the log, because a stream has a gap even if no more output arrives.
             await self._read(sink, is_following=False)
-            self._told = len(self._absences)
+            self._outages_reported = len(self._absences)
         await self._read(sink, is_following=True)
 
     async def complete(self, sink: Sink) -> None:
@@ -221,7 +221,8 @@ class ContainerLog(Mutable, kw_only=False):
             while walk.crossed < len(bounds) and time_of(message) > bounds[walk.crossed]:
                 await self._cross(walk, sink)
             if text := walk.mender.feed(message):
-                offset, walk.offset = walk.offset, walk.offset + len(text)
+                offset = walk.offset
+                walk.offset += len(text)
                 if walk.offset > sink.length_of(stream):
                     self._brought[stream] = walk.offset
                 await sink.write(stream, offset, text)
@@ -239,7 +240,8 @@ class ContainerLog(Mutable, kw_only=False):
         if (lacking := heard.length - walk.offset) > 0:
             # Write the bytes that the agent received but the engine's log lost. A restarted agent gets them from the
             # journal. If more bytes are missing than were recorded, the sink detects that.
-            if lacking <= len(tail := heard.tail):
+            tail = heard.tail
+            if lacking <= len(tail):
                 await sink.write(walk.stream, walk.offset, tail[-lacking:])
             walk.offset += lacking
         await sink.note_gap(walk.stream, walk.offset)

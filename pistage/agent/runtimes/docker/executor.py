@@ -137,7 +137,8 @@ class DockerExecutor:
             network=self._prefix,
             is_podman=resources.is_podman,
         )
-        self._private = self._engine_container(context) if (context := engine_of(assign.task)) else None
+        engine_context = engine_of(assign.task)
+        self._private = self._engine_container(engine_context) if engine_context else None
         is_own = can_serve_workspace(assign.task) and not notebook.is_inherited
         own = self._shared_container(assign.task.contexts[0]) if is_own else None
         self._workspace = WorkspaceAccess(self._engine, own, self._start_workspace_helper)
@@ -403,7 +404,8 @@ class DockerExecutor:
 
     async def _start_workspace_helper(self) -> str:
         """Start a container that mounts the workspace and runs no step, and return its name."""
-        name, context = f"{self._prefix}-files", self._assign.task.context_of(self._assign.task.first_step())
+        name = f"{self._prefix}-files"
+        context = self._assign.task.context_of(self._assign.task.first_step())
         if self._notes.is_inherited and self._removals:  # these containers may have leftover processes
             await asyncio.wait(self._removals.values())
         mounts, vetted = self._attachments.mounts_of(context)
@@ -478,7 +480,8 @@ class DockerExecutor:
             archives.append(supervisor.archive(self._engine.architecture))
         if archives:  # in one request, because the engine starts a process for each
             await self._engine.unpack(container, without_padding(*archives))
-        log, check = self._log_of(container, command), partial(check_workspace_mount, self._notes)
+        log = self._log_of(container, command)
+        check = partial(check_workspace_mount, self._notes)
         return await retry_during_shortage(lambda: MainProcess.start(self._engine, log, command.launch, check))
 
     def _log_of(self, container: str, command: StepCommand) -> ContainerLog:
@@ -510,7 +513,8 @@ class DockerExecutor:
             mounts.append(policy.VolumeMount(source=self._attachments.tools_volume(context), target=programs.ROOT))
         mounts += await self._programs.mounts(context, self.provisions.installer_env)
         mounts += [] if self._private is None else self._private.mounts_of(context)
-        mounts += (of_builder := socket_mounts(self._assign, context, self._notes.read(BUILDER)))
+        of_builder = socket_mounts(self._assign, context, self._notes.read(BUILDER))
+        mounts += of_builder
         devices = await self._gpus.of(context)
         spec = replace(
             spec,
@@ -566,9 +570,10 @@ class DockerExecutor:
     async def _create(
         self, name: str, spec: policy.ContainerSpec, auth: RegistryAuth | None, vetted: Sequence[str]
     ) -> str | None:
-        for source in () if platforms.IS_LINUX else vetted:
-            create = partial(self._create_as, auth=auth, vetted=(source,))
-            await self._resources.shared_paths.require(source, spec.image, create)
+        if not platforms.IS_LINUX:
+            for source in vetted:
+                create = partial(self._create_as, auth=auth, vetted=(source,))
+                await self._resources.shared_paths.require(source, spec.image, create)
         self._made.add(name)
         return await self._create_as(name, spec, auth, vetted)
 

@@ -62,7 +62,8 @@ class GatewayImages:
         manifest = json.dumps([{"Config": members[image.id], "RepoTags": [name], "Layers": layers}]).encode()
         yield _header("manifest.json", len(manifest)) + manifest + _padding(len(manifest))
         for digest, member in members.items():
-            yield _header(member, size := blobs.size_of(digest) or 0)
+            size = blobs.size_of(digest) or 0
+            yield _header(member, size)
             async for chunk in blobs.chunks(digest):
                 yield chunk
             yield _padding(size)

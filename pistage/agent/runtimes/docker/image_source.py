@@ -251,7 +251,8 @@ def _is_alias_of_built(image: Mapping[str, Any], name: str) -> bool:
 def _digests_of(image: Mapping[str, Any], name: str) -> list[str]:
     """Return the digests by which the engine has pulled or pushed the image in the repository of `name`."""
     with suppress(ExecutionError):  # the name has a format that only the engine can parse
-        asked, known = parse_reference(name), map(parse_reference, image.get("RepoDigests") or ())
+        asked = parse_reference(name)
+        known = map(parse_reference, image.get("RepoDigests") or ())
         return sorted(
             one.digest for one in known if (one.registry, one.repository) == (asked.registry, asked.repository)
         )
@@ -269,6 +270,7 @@ def note_pull_line(progress: PullProgress, line: Mapping[str, Any]) -> None:
         case "Pulling fs layer":
             progress.sizes[layer] = 0
         case "Downloading":
-            progress.sizes[layer], progress.received[layer] = max(0, detail.get("total", 0)), detail.get("current", 0)
+            progress.sizes[layer] = max(0, detail.get("total", 0))
+            progress.received[layer] = detail.get("current", 0)
         case "Download complete" | "Extracting" if layer in progress.sizes:
             progress.sizes[layer] = progress.received[layer] = progress.sizes[layer] or detail.get("total", 0)

@@ -73,7 +73,8 @@ class MainProcess:
         self._has_process_ended = False  # whether the process had exited when the stream ended
         self._is_oom = False  # whether the kernel reported an OOM kill
         self._is_inherited = stream is None  # an earlier agent process was attached, at the latest until now
-        self._safe_ns, self._was_behind = time.time_ns(), False  # see `AttachedOutput`
+        self._safe_ns = time.time_ns()  # see `AttachedOutput`
+        self._was_behind = False
         self._before = self._seen = absences
 
     @classmethod
@@ -323,9 +324,9 @@ class ContainerUsage:
 
     async def _fetch(self) -> StepUsage:
         query = {"stream": "false", "one-shot": "true"}
-        told = await self._engine.json("GET", f"containers/{self._container}/stats", query=query)
-        cpu_ns = int(told["cpu_stats"]["cpu_usage"]["total_usage"])
-        memory = told["memory_stats"]
+        stats = await self._engine.json("GET", f"containers/{self._container}/stats", query=query)
+        cpu_ns = int(stats["cpu_stats"]["cpu_usage"]["total_usage"])
+        memory = stats["memory_stats"]
         # Podman gives no counters, only a total that includes the file cache in active use.
         memory_bytes = resident_bytes(memory["stats"]) if "stats" in memory else int(memory["usage"])
         return StepUsage(cpu_ms=cpu_ns // 1_000_000, memory_bytes=memory_bytes)

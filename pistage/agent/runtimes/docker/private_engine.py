@@ -68,7 +68,8 @@ class DockerEngineContainer:
         objects = self._resources.objects
         await objects.make_volume(self.name, "local", labels)
         if cache := await self._resources.layers.acquire(self._assign, self._notes):
-            self._data, labels = self._resources.layer_volume(cache), {"pistage.layers": self._resources.agent_id}
+            self._data = self._resources.layer_volume(cache)
+            labels = {"pistage.layers": self._resources.agent_id}
         await objects.make_volume(self._data, "local", labels)
 
     def mounts_of(self, context: Context) -> list[VolumeMount]:

@@ -100,7 +100,8 @@ class OwnImages:
         with translated_errors():
             if image_id in await self._fetch_used_ids(needed) or image_id not in self._pulled:
                 return False
-            for name in (names := self._pulled[image_id][0]):
+            names = self._pulled[image_id][0]
+            for name in names:
                 if await self._fetch_id(name) == image_id and not await self._engine.remove_image(name):
                     return False
                 on_removed()
@@ -116,7 +117,8 @@ class OwnImages:
 
     def _save(self) -> None:
         try:
-            (draft := self._file.with_suffix(".new")).write_bytes(msgspec.json.encode(self._pulled))
+            draft = self._file.with_suffix(".new")
+            draft.write_bytes(msgspec.json.encode(self._pulled))
             draft.replace(self._file)
             self._saved_ns = time.time_ns()
         except OSError as error:

@@ -197,7 +197,8 @@ class EngineImages:
         if _IMAGE_ID.fullmatch(name):
             raise ExecutionError(FailureClass.PULL, f"the local image {name} is not in the engine: build or load it")
         log.info("image=%s pull", name)
-        (progress := self.progress_of(name)).begin()
+        progress = self.progress_of(name)
+        progress.begin()
         try:
             foreign = () if self._own is None else await self._own.fetch_foreign_ids()
             await self._engine.pull(name, auth, timeout_s=self._timeout_s, on_line=partial(note_pull_line, progress))

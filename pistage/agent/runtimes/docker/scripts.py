@@ -174,9 +174,9 @@ class DockerPrograms:
         finally:
             await self._engine.remove(name)
 
-    async def _run(self, container: str, command: StepCommand, words: Sequence[str], said: Sink) -> Exit:
+    async def _run(self, container: str, command: StepCommand, words: Sequence[str], sink: Sink) -> Exit:
         await self._engine.unpack(container, supervisor.archive(self._engine.architecture))
         await retry_during_shortage(lambda: self._engine.start(container))
         running = SupervisedCommand(DockerContainer(self._engine, container), command.key, os.urandom(12).hex())
         running.relaunch = partial(running.start, words, command.env, workdir=command.workdir)
-        return await running.ended(said)
+        return await running.ended(sink)

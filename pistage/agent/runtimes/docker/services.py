@@ -138,7 +138,8 @@ class Services:
             async with asyncio.timeout(limits.SERVICE_READY_TIMEOUT_S), running(self._trigger_checks(name)):
                 await self._ready(name, service)
         except TimeoutError:
-            what, check = f"was not ready within {limits.SERVICE_READY_TIMEOUT_S} s", _said(await self._state(name))
+            what = f"was not ready within {limits.SERVICE_READY_TIMEOUT_S} s"
+            check = _health_check_output(await self._state(name))
             reason = service_failure(service, what, await self._last_lines(name), check)
             raise ExecutionError(FailureClass.FAILURE, reason) from None
 
@@ -191,7 +192,7 @@ class Services:
             return service_failure(service, f"ended with exit code {code}{memory}", await self._last_lines(name))
         if health.get("Status") == "unhealthy" and (not is_starting or self._is_overdue(name, service)):
             printed = await self._last_lines(name) if is_starting else b""
-            return service_failure(service, "is not healthy", printed, _said(state))
+            return service_failure(service, "is not healthy", printed, _health_check_output(state))
         return None
 
     async def _state(self, name: str) -> Mapping[str, Any]:
@@ -199,10 +200,10 @@ class Services:
         return known.get("State") or {}
 
     async def _last_lines(self, name: str) -> bytes:
-        said = [
+        output = [
             strip_timestamp(text) async for _, text in self._engine.logs(name, is_following=False, tail=_LAST_LINES)
         ]
-        return b"".join(said)
+        return b"".join(output)
 
 
 def refuse_links_over_volumes(service: Service, image: Mapping[str, Any]) -> None:
@@ -226,7 +227,7 @@ def archive_of_links(service: Service) -> bytes:
     return packed.getvalue()
 
 
-def _said(state: Mapping[str, Any]) -> bytes:
+def _health_check_output(state: Mapping[str, Any]) -> bytes:
     """Return the output of the last health check."""
     return str(((state.get("Health") or {}).get("Log") or [{}])[-1].get("Output", "")).encode(errors="replace")
 

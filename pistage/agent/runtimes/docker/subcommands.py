@@ -32,7 +32,8 @@ async def start_subcommand(engine: Engine, container: str, *words: str, user: st
         with suppress(ChannelError):  # the channel may have ended unnoticed
             return await _start(channel, words, user)
     try:
-        connect, is_paused = partial(_connect, engine, container), partial(_is_paused, engine, container)
+        connect = partial(_connect, engine, container)
+        is_paused = partial(_is_paused, engine, container)
         return await _start(await engine.channels.ensure(container, connect, is_paused), words, user)
     except ChannelError:  # an engine reports a failed exec only as text in the exec's output
         if await _lacks_supervisor(engine, container):

@@ -81,7 +81,8 @@ class AttemptGateway:
         self._pushes = RegistryPushes(store, assign, notebook, self._is_nested)
         self._servers = {MIRROR_PORT: _server(self._handle)}
         self._steps: dict[str, BuildOptions | None] = {}  # the running steps, by id
-        self._hosts, self._configured = {"_default"}, ""  # the directories with a hosts.toml, and the script last run
+        self._hosts = {"_default"}  # the directories with a hosts.toml
+        self._configured = ""  # the script last run
         self._configuring = asyncio.Lock()
         self._is_connected = asyncio.Event()
 

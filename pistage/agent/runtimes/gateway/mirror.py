@@ -114,7 +114,8 @@ class RegistryMirror:
             if kind == "referrers":  # Docker 29 looks for signatures; after a 404, it would ask the registry itself
                 index = {"schemaVersion": 2, "mediaType": INDEX_TYPE, "manifests": []}
                 return web.json_response(index, content_type=INDEX_TYPE, headers={"Connection": "close"})
-            with self._observed(reference := parse_reference(name)):
+            reference = parse_reference(name)
+            with self._observed(reference):
                 async with asyncio.timeout(self._store.settings.pull_timeout):
                     if kind == "manifests":
                         send = await self._answer_manifest(reference, response)
@@ -147,7 +148,8 @@ class RegistryMirror:
     async def _answer_blob(
         self, reference: ImageReference, request: web.BaseRequest, response: web.StreamResponse
     ) -> SendBlob:
-        if (size := (local := self._local_blobs(reference)).size_of(reference.digest)) is not None:
+        local = self._local_blobs(reference)
+        if (size := local.size_of(reference.digest)) is not None:
             response.content_length = size
             return partial(local.copy, reference.digest)
         # An engine that has a manifest from an earlier attempt asks only for its layers.
@@ -295,7 +297,8 @@ class RegistryMirror:
                 try:
                     return await with_retries(partial(fetch, repository, wanted))
                 except RegistryError as error:
-                    own = registries.repository(reference, auth := self._build_logins.get(reference.registry))
+                    auth = self._build_logins.get(reference.registry)
+                    own = registries.repository(reference, auth)
                     is_mirror = own.origin != registries.destination(reference, auth).origin  # the login may push
                     if error.status not in _REFUSALS or auth is None or is_mirror:
                         raise
@@ -311,7 +314,8 @@ class RegistryMirror:
         if (name := _repository_of(reference)) == BUILT_REPOSITORY:
             raise RegistryError("built images are in no registry")
         if (repository := self._repositories.get(name)) is None:
-            self._auths.add(auth := await self._logins.login_for(name, None))
+            auth = await self._logins.login_for(name, None)
+            self._auths.add(auth)
             repository = self._repositories[name] = self._store.registries.repository(reference, auth)
             if len(self._repositories) > _REPOSITORIES_MAX:
                 del self._repositories[next(iter(self._repositories))]

@@ -148,9 +148,10 @@ class RegistryPushes:
             self._notes.write(_key_of(reference), "")
         if error := self._unreachable.get(reference.registry):
             self.failures[replace(reference, tag="")] = error
-        self._redirected, origin = reference.registry, self._registries.destination(reference, None).origin.rstrip("/")
+        origin = self._registries.destination(reference, None).origin.rstrip("/")
+        self._redirected = reference.registry
         query = "&".join(one for one in query.split("&") if not one.startswith("ns="))
-        location = f"{origin}{path}{query and '?'}{query}"
+        location = f"{origin}{path}?{query}" if query else f"{origin}{path}"
         return web.Response(status=307, headers={"Location": location})
 
     async def _is_reachable(self, registry: str, repository: ImageRepository) -> bool:

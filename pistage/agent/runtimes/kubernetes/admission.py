@@ -170,16 +170,16 @@ class PodAdmission:
 
 
 def _explained(error: KubernetesError, rules: _NamespaceRules, *, has_engine: bool) -> KubernetesError:
-    said = error.message
+    message = error.message
     # The agent fell back to `kubernetes_user` after an earlier rejection, which may be the real cause.
-    if rules.refusal not in said:
-        said += f"; and without a user id: {rules.refusal}"
-    if " per Container " in said or " per Pod " in said:
-        said += (
+    if rules.refusal not in message:
+        message += f"; and without a user id: {rules.refusal}"
+    if " per Container " in message or " per Pod " in message:
+        message += (
             "; let the agent's Role list limitranges, so that it can adjust pods to them"
             if rules.ranges is None
             else "; set `resources` in the task or in kubernetes_template within the namespace's LimitRange"
         )
-    if has_engine and "privileged" in said.lower():
-        said += f"; {specs.ALLOW_ENGINES}"
-    return KubernetesError(error.status, said, error.reason)
+    if has_engine and "privileged" in message.lower():
+        message += f"; {specs.ALLOW_ENGINES}"
+    return KubernetesError(error.status, message, error.reason)

@@ -50,7 +50,8 @@ class ClusterFinding(NamedTuple):
 async def examine_cluster(settings: AgentConfig) -> AsyncIterator[ClusterFinding]:
     """Check whether an agent with these settings could use the cluster, and yield the results. Nothing is created."""
     try:
-        template, api = load_template(settings.kubernetes_template), KubernetesApi(find_access(settings, os.environ))
+        template = load_template(settings.kubernetes_template)
+        api = KubernetesApi(find_access(settings, os.environ))
     except PistageError as error:
         yield ClusterFinding("kubernetes", error.message, error.hint or "correct the agent's configuration")
         return
@@ -106,7 +107,8 @@ async def _admissions(
     job = owner_job.job_of(f"pistage-{agent_id.lower()}", agent_id, settings.kubernetes_abandon_after)
     yield await _admission("the agent's Job", api.create("jobs", job, is_dry=True))
     create = partial(PodAdmission(api, settings).create, owner=owner, is_dry=True)
-    yield (plain := await _admission("a pod", create(assign, template.pod)))
+    plain = await _admission("a pod", create(assign, template.pod))
+    yield plain
     if not plain.hint:
         served = replace(task, services=(Service(name="db", image="alpine:3"),))
         yield await _admission("a pod with a service", create(replace(assign, task=served), template.pod))

@@ -110,7 +110,7 @@ class KubernetesExecutor:
         self._images = PodImages(registries, logins, specs.architecture_of(site.settings, template), self._tags.pin_of)
         self._scripts: dict[str, PodScripts] = {}
         self._kills: list[asyncio.Task[None] | None] = []  # of leftover processes
-        self._furnished: set[str] = set()  # containers whose directories have been created
+        self._with_directories: set[str] = set()  # containers whose directories have been created
         self._is_closed = False
         self._running: RunningPod | None = None
         if noted is not None:
@@ -216,7 +216,7 @@ class KubernetesExecutor:
         container = self._containers[context.id]
         running = PodSupervisor(self._pod(), container.name).command(command.key)
         if self._notes.read(_STARTED + command.key):
-            self._furnished.add(container.name)
+            self._with_directories.add(container.name)
             return running
         command, before = await self._prepared(container, context, command)
         is_complete = command.script is not None or command.entrypoint is not None
@@ -230,7 +230,7 @@ class KubernetesExecutor:
             launch=command.launch,
         )
         self._notes.write(_STARTED + command.key, True)
-        self._furnished.add(container.name)
+        self._with_directories.add(container.name)
         return running
 
     async def shell(self, context: Context, command: StepCommand) -> ShellLauncher:
@@ -265,7 +265,7 @@ class KubernetesExecutor:
         Return an empty list if the directories have already been created. The requests are deferred until the
         container's first command, because an earlier step in another container may need an empty workspace.
         """
-        if container.name in self._furnished:
+        if container.name in self._with_directories:
             return []
         steps = self._assign.task.steps_in(context)
         owner = owner_of([await self._user(container, step.user) for step in steps]) if container.switches else ""
@@ -343,7 +343,7 @@ class KubernetesExecutor:
         """
         task = self._assign.task
         # With a single container and no artifacts this is unnecessary, because the pod is about to be deleted.
-        is_used = context.id in self._furnished or self._notes.is_inherited
+        is_used = context.id in self._with_directories or self._notes.is_inherited
         if is_used and (len(task.contexts) > 1 or task.artifacts):
             self._kills.append(self._namespace.begin(self._kill_leftovers(context.id)))
 

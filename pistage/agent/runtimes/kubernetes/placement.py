@@ -72,7 +72,7 @@ class PodPlacement:
         self._tell: ReportWaiting | None = None
         self._tell_progress: ReportWaiting | None = None
         self._is_stuck = False  # whether the last reported reason was a fault
-        self._told = ("", 0, 0.0)  # last reported reason, number of reports, time of the last report
+        self._last_report = ("", 0, 0.0)  # last reported reason, number of reports, time of the last report
 
     async def place(
         self,
@@ -89,12 +89,13 @@ class PodPlacement:
         `timed` measures the kubelet's image pulls.
         """
         self._assign = replace(self._assign, task=task or self._assign.task)
-        self._tell, self._tell_progress = tell, tell and (tell_progress or tell)
+        self._tell = tell
+        self._tell_progress = (tell_progress or tell) if tell else None
         specs.refuse_unless_possible(self._assign, self._namespace.settings)
         watched = self._namespace.watch.follow(self._name)
         if self._namespace.pending.locked():
             most = self._namespace.settings.kubernetes_pending_max
-            await self._say(f"its agent already has {most} pending pods (kubernetes_pending_max)")
+            await self._report_waiting(f"its agent already has {most} pending pods (kubernetes_pending_max)")
         async with self._namespace.pending:
             if watched.state is None:
                 await self._create()
@@ -103,13 +104,13 @@ class PodPlacement:
         self._namespace.begin(self._forget_logins_if_possible())
         return state
 
-    async def _say(self, reason: str, *, is_stuck: bool = True) -> None:
-        last, count, at = self._told
+    async def _report_waiting(self, reason: str, *, is_stuck: bool = True) -> None:
+        last, count, at = self._last_report
         now = asyncio.get_running_loop().time()
         is_due = count < _REASONS_OFTEN or now - at > _EVENTS_MAX_S or is_stuck != self._is_stuck
         tell = self._tell if is_stuck else self._tell_progress
         if tell is not None and reason != last and is_due:
-            self._told = (reason, count + 1, now)
+            self._last_report = (reason, count + 1, now)
             self._is_stuck = is_stuck
             await tell(reason)
 
@@ -135,21 +136,21 @@ class PodPlacement:
                 await job()
                 return
             except KubernetesGoneError as gone:
-                await self._say(f"Kubernetes does not answer: {gone}")
+                await self._report_waiting(f"Kubernetes does not answer: {gone}")
             except KubernetesError as error:
                 if not error.is_passing and _LEAVING not in error.message:
                     reason = f"Kubernetes rejected its pod: {error.message}"
                     if " per PersistentVolumeClaim " in reason:
                         reason += "; set kubernetes_volume_size within the namespace's LimitRange"
                     raise ExecutionError(FailureClass.REFUSED, reason) from None
-                said = error.message.partition(" is forbidden: ")[2] or error.message
-                await self._say(f"Kubernetes has not accepted its pod yet: {said}")
+                message = error.message.partition(" is forbidden: ")[2] or error.message
+                await self._report_waiting(f"Kubernetes has not accepted its pod yet: {message}")
             await asyncio.sleep(backoff.take())
 
     async def _create_all(self) -> None:
-        site = self._namespace
+        namespace = self._namespace
         assign = self._assign
-        if (owner := site.anchor.owner) is None:
+        if (owner := namespace.anchor.owner) is None:
             raise KubernetesGoneError("the agent has not created its owner Job yet")
         logins = self._login_names(len(self._auths))
         for volume in assign.used_volumes or ():
@@ -163,13 +164,13 @@ class PodPlacement:
             if name not in self._made_logins:
                 await self._api.create("secrets", specs.pull_secret_of(name, registry, auth, owner))
                 self._made_logins.add(name)
-        if site.watch.follow(self._name).state is not None:
+        if namespace.watch.follow(self._name).state is not None:
             return  # an earlier try created the pod, and a quota would count it twice
-        made = await site.admission.create(assign, self._template, owner, logins=logins)
+        made = await namespace.admission.create(assign, self._template, owner, logins=logins)
         made = made or await self._api.fetch("pods", self._name)
         if made is None:
             raise KubernetesGoneError("its pod has disappeared")
-        site.watch.note_created(made)
+        namespace.watch.note_created(made)
 
     async def _ensure_claim(self, name: str, owner: specs.ObjectOwner) -> None:
         """Create a PersistentVolumeClaim unless it exists.
@@ -224,18 +225,18 @@ class PodPlacement:
             if not state.node:
                 since = looked_at = now()
                 if state.unscheduled:
-                    await self._say(f"no node can take its pod: {state.unscheduled}")
+                    await self._report_waiting(f"no node can take its pod: {state.unscheduled}")
             elif not state.containers and now() - since > self._namespace.settings.kubernetes_lease:
                 raise ExecutionError(FailureClass.LOST, f"the node {state.node} has not started its pod")
             elif now() - since > most_s:
-                reason = f"its pod did not start within the pull_timeout of {most_s:g} s: {self._told[0]}"
+                reason = f"its pod did not start within the pull_timeout of {most_s:g} s: {self._last_report[0]}"
                 raise ExecutionError(FailureClass.PULL, reason)
             elif now() - looked_at >= backoff.delay_s:
                 reason, phase = await self._reason_in_events(state)
                 pull.close()
                 if phase is Phase.PULL:
                     pull.enter_context(timed(phase))
-                await self._say(reason, is_stuck=phase is Phase.CAPACITY)
+                await self._report_waiting(reason, is_stuck=phase is Phase.CAPACITY)
                 looked_at = now()
                 backoff.increase()
             if state is watched.state:
@@ -251,8 +252,8 @@ class PodPlacement:
             self._raise_if_blocked(*state.blocker)
         for container in self._containers:
             known = states.get(container.name, ContainerState())
-            if said := self._pull_error(container.name, known):
-                failure = ExecutionError(FailureClass.PULL, f"image {container.image} could not be pulled: {said}")
+            if message := self._pull_error(container.name, known):
+                failure = ExecutionError(FailureClass.PULL, f"image {container.image} could not be pulled: {message}")
                 raise self._logins.explained(failure)
             if _lacks_user(known):
                 self._namespace.admission.forget()
@@ -260,8 +261,8 @@ class PodPlacement:
                     FailureClass.LOST, f"Kubernetes admission assigned no user id to its pod: {known.message}"
                 )
             if known.ended or _cannot_start(known):
-                said = known.ending if known.ended else known.message
-                reason = f"the container of image {container.image} could not be started: {said}"
+                message = known.ending if known.ended else known.message
+                reason = f"the container of image {container.image} could not be started: {message}"
                 if known.exit_code == _NOT_PROCESS_1 and not known.message:
                     reason += "; the pod must not have shareProcessNamespace or hostPID"
                 raise ExecutionError(FailureClass.OOM if known.is_oom else FailureClass.FAILURE, reason)
@@ -273,8 +274,8 @@ class PodPlacement:
         therefore has the class `pull` or `lost`, and is not an ordinary task failure.
         """
         blocked = f"its pod is blocked by the init container {name} (from kubernetes_template or a webhook)"
-        if said := self._pull_error(name, known):
-            raise ExecutionError(FailureClass.PULL, f"{blocked}: image {known.image} could not be pulled: {said}")
+        if message := self._pull_error(name, known):
+            raise ExecutionError(FailureClass.PULL, f"{blocked}: image {known.image} could not be pulled: {message}")
         if _cannot_start(known) or _lacks_user(known):
             raise ExecutionError(FailureClass.LOST, f"{blocked}, which could not be started: {known.message}")
         # A sidecar that its startup probe keeps killing may appear as running in every status update.
@@ -284,10 +285,10 @@ class PodPlacement:
     def _pull_error(self, name: str, known: ContainerState) -> str:
         if known.waits not in _NOT_PULLED or self._is_throttled(name, known):
             return ""
-        said = known.message or known.waits
+        message = known.message or known.waits
         for _, auth in self._auths:
-            said = mask_password(said, auth)
-        return said
+            message = mask_password(message, auth)
+        return message
 
     def _is_throttled(self, name: str, container: ContainerState) -> bool:
         """Return whether the kubelet only delayed a pull because of its rate limit (5 per second).

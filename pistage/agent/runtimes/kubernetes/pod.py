@@ -173,12 +173,13 @@ class RunningPod:
                 async with asyncio.timeout_at(lease.over_at):
                     await self.try_once(self._containers[tries % len(self._containers)])
             except (KubernetesGoneError, ExecutionError, TimeoutError) as error:
-                self._last_error, tries = str(error) or self._last_error, tries + 1
+                self._last_error = str(error) or self._last_error
+                tries += 1
                 await asyncio.sleep(min(_RETRY_MAX_S, lease.interval_s))
         state = self._watched.state
-        said = self._last_error
+        detail = f" ({self._last_error})" if self._last_error else ""
         where = f" on the node {state.node}" if state else ""
-        self._end(f"its pod{where} did not answer for {now - lease.heard_at:.0f} s{said and f' ({said})'}")
+        self._end(f"its pod{where} did not answer for {now - lease.heard_at:.0f} s{detail}")
 
     # --- shutdown -------------------------------------------------------------------------------------------
 
@@ -205,9 +206,11 @@ class RunningPod:
         self._check_stopped()
 
     def _check_stopped(self) -> None:
-        for container in set(self._containers) - set(self._links.values()) if self._trouble else ():
+        if not self._trouble:
+            return
+        for container in set(self._containers) - set(self._links.values()):
             self._channels.end(container)  # a container does not exit while an exec runs in it
-        if self._trouble and not self._busy:
+        if not self._busy:
             self._stopped.set()
 
     def _end(self, reason: str, *, expects_reason: bool = False) -> None:

@@ -65,7 +65,8 @@ class EngineLink:
     @classmethod
     async def start(cls, pod: RunningPod, words: Sequence[str]) -> EngineLink:
         """Start the tunnel, or a subcommand that prints text. Raises ExecutionError if the pod has stopped."""
-        script = _TUNNEL if (is_tunnel := words[0] == "tunnel") else _COMMAND
+        is_tunnel = words[0] == "tunnel"
+        script = _TUNNEL if is_tunnel else _COMMAND
         script = f"exec 3>&2 2>/dev/null; {script}"  # containerd closes the input once the error stream is closed
 
         async def connect() -> EngineLink:
@@ -87,7 +88,8 @@ class EngineLink:
                 if stream != STDOUT:
                     break
                 if not self._is_tunnel:
-                    self._has_ended, data = b"\2" in data, data.translate(None, b"\1\2")
+                    self._has_ended = b"\2" in data
+                    data = data.translate(None, b"\1\2")
                 if data:
                     return data
         if self._is_tunnel or self._has_ended:

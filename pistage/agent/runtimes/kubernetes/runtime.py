@@ -87,23 +87,25 @@ class KubernetesRuntime:
     async def open(self, background: asyncio.TaskGroup) -> None:
         """Wait until the API server is reachable and the agent has its permissions. Log the first problem once."""
         self._background = self._tags.background = background
-        site = AgentNamespace(self._api, self._settings, self._agent_id(), background, self._lease_left_s)
+        namespace = AgentNamespace(self._api, self._settings, self._agent_id(), background, self._lease_left_s)
         while True:
             try:
-                await site.watch.relist()
-                await self._tend(site)
+                await namespace.watch.relist()
+                await self._tend(namespace)
                 break
             except (KubernetesError, KubernetesGoneError) as error:
                 self._note_trouble(error)
                 await asyncio.sleep(_RETRY_S)
-        self._serve(site)
+        self._serve(namespace)
         log.info("kubernetes=%s namespace=%s", self._api.address, self._api.namespace)
 
-    def _serve(self, site: AgentNamespace) -> None:
-        self._namespace = site
-        self._services += filter(None, (site.begin(site.watch.serve()), site.begin(self._keep_tending(site))))
+    def _serve(self, namespace: AgentNamespace) -> None:
+        self._namespace = namespace
+        self._services += filter(
+            None, (namespace.begin(namespace.watch.serve()), namespace.begin(self._keep_tending(namespace)))
+        )
 
-    def _current_site(self) -> AgentNamespace:
+    def _current_namespace(self) -> AgentNamespace:
         """Return the `AgentNamespace`, which manages this agent's Kubernetes resources.
 
         A new `AgentNamespace` is created if the agent's id has changed. The id changes when two agents run from copies
@@ -122,22 +124,22 @@ class KubernetesRuntime:
             log.warning("%s; will retry. Run `pistage doctor --kubernetes` for details.", trouble)
         self._trouble = trouble
 
-    async def _keep_tending(self, site: AgentNamespace) -> None:
+    async def _keep_tending(self, namespace: AgentNamespace) -> None:
         every_s = min(_TEND_EVERY_S, self._settings.kubernetes_abandon_after / 5)
-        while site is self._namespace:
-            await asyncio.sleep(_RETRY_S if self._trouble or site.anchor.owner is None else every_s)
+        while namespace is self._namespace:
+            await asyncio.sleep(_RETRY_S if self._trouble or namespace.anchor.owner is None else every_s)
             try:
-                await self._tend(site)
-                await self._remove_strays(site)
+                await self._tend(namespace)
+                await self._remove_strays(namespace)
             except (KubernetesError, KubernetesGoneError) as error:
                 self._note_trouble(error)
 
-    async def _tend(self, site: AgentNamespace) -> None:
-        await site.anchor.renew()
+    async def _tend(self, namespace: AgentNamespace) -> None:
+        await namespace.anchor.renew()
         self._capacity = capacity_in(self._settings, await self._api.listed("resourcequotas"))
         self._trouble = ""
 
-    async def _remove_strays(self, site: AgentNamespace) -> None:
+    async def _remove_strays(self, namespace: AgentNamespace) -> None:
         """Delete the agent's orphaned pods, which no attempt uses.
 
         A pod is deleted only if two consecutive calls find that pod unused. Orphans arise when a pod's node is gone, or
@@ -145,25 +147,25 @@ class KubernetesRuntime:
         """
         strays = set[str]()
         if self._is_swept:
-            strays = {name for name in site.watch.pods if not site.watch.is_followed(name)}
+            strays = {name for name in namespace.watch.pods if not namespace.watch.is_followed(name)}
         for name in strays & self._strays:
-            if not site.watch.is_followed(name):
+            if not namespace.watch.is_followed(name):
                 await self._api.delete("pods", name, grace_s=0)
         self._strays = strays
 
     async def close(self) -> None:
         """Disconnect, leaving pods running. Delete the owner Job if the agent has no pods or volumes left."""
-        site = self._namespace
+        namespace = self._namespace
         for service in self._services:
             service.cancel()
         try:
-            if site is not None and all(pod.is_deleted for pod in site.watch.pods.values()):
+            if namespace is not None and all(pod.is_deleted for pod in namespace.watch.pods.values()):
                 with suppress(KubernetesError, KubernetesGoneError, TimeoutError):
                     async with asyncio.timeout(_CLOSING_S):
-                        kept = await self._api.listed(specs.CLAIMS, labelSelector=site.selector)
-                        kept += await self._api.listed("pods", labelSelector=site.selector)
+                        kept = await self._api.listed(specs.CLAIMS, labelSelector=namespace.selector)
+                        kept += await self._api.listed("pods", labelSelector=namespace.selector)
                         if all("deletionTimestamp" in one["metadata"] for one in kept):
-                            await site.anchor.remove()
+                            await namespace.anchor.remove()
         finally:
             await self._registries.close()
             await self._gateway.registries.close()
@@ -212,9 +214,9 @@ class KubernetesRuntime:
         self, assign: Assign, notebook: AttemptNotes, gpus: GpuPool, fetch_login: FetchLogin = no_login
     ) -> Executor:
         template = self._template.of(assign.task)
-        site = self._current_site()
+        namespace = self._current_namespace()
         return KubernetesExecutor(
-            site,
+            namespace,
             assign,
             notebook,
             template=template,
@@ -228,19 +230,21 @@ class KubernetesRuntime:
         with translated_errors():
             if self._namespace is None:
                 raise KubernetesGoneError(self._trouble)
-            site = self._current_site()
-            for name, pod in list(site.watch.pods.items()):
+            namespace = self._current_namespace()
+            for name, pod in list(namespace.watch.pods.items()):
                 if pod.cluster_id == cluster_id and pod.attempt_id not in attempts:
                     await self._api.delete("pods", name, grace_s=1)
             for claim in await self._api.listed(
-                specs.CLAIMS, labelSelector=f"{site.selector},{LABEL}cluster={cluster_id}"
+                specs.CLAIMS, labelSelector=f"{namespace.selector},{LABEL}cluster={cluster_id}"
             ):
                 name = claim["metadata"]["name"]
                 run_id = claim["metadata"]["labels"].get(f"{LABEL}run", "")
                 if run_id in runs:
-                    site.claims.setdefault(run_id, {}).setdefault(name, "deletionTimestamp" not in claim["metadata"])
+                    namespace.claims.setdefault(run_id, {}).setdefault(
+                        name, "deletionTimestamp" not in claim["metadata"]
+                    )
                 else:
-                    site.claims.pop(run_id, None)
+                    namespace.claims.pop(run_id, None)
                     await self._api.delete(specs.CLAIMS, name)
         self._is_swept = True
 

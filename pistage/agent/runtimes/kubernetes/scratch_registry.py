@@ -93,7 +93,9 @@ def refuse_scratch_names(settings: AgentConfig, task: Task) -> None:
     """Raise ExecutionError if a task could get another owner's image from a node, which checks no login for it."""
     # A pod whose steps are all skipped still has a container.
     names = (one.image for one in containers_of(task, settings) if one.image)
-    for name in names if settings.kubernetes_scratch_registry else ():
+    if not settings.kubernetes_scratch_registry:
+        return
+    for name in names:
         is_id = re.fullmatch(r"sha256:[0-9a-f]+|[0-9a-f]{64}", name)
         if is_id or str(parse_reference(name)).startswith(f"{settings.kubernetes_scratch_registry}/"):
             raise refused(f"{name} is an image ID or in the scratch registry: use the output `image` of a build")

@@ -65,11 +65,11 @@ class PodScripts:
         words = programs.install_argv(program, program.command, source, packages=packages, index=index)
         command = self._supervisor.command(f"install-{key}")
 
-        async def run(said: Sink) -> Exit:
+        async def run(sink: Sink) -> Exit:
             if source.packages is not None:
                 await self._copy(source.packages, index)
             await command.start(words, self._installer_env, workdir="/")
-            return await command.ended(said)
+            return await command.ended(sink)
 
         await programs.install(program, run, stop=lambda: command.signal("KILL"))
 

@@ -109,8 +109,9 @@ class PodService(SupervisedService):
     async def _answer_of(self, *words: str) -> str | None:
         """Run a command in the service's container and return its output, or None if it fails."""
         with suppress(ExecutionError):
-            if await self.check(f"check-{os.urandom(6).hex()}", words, said := OutputTail()) == 0:
-                return said.text.decode(errors="replace").strip()
+            output = OutputTail()
+            if await self.check(f"check-{os.urandom(6).hex()}", words, output) == 0:
+                return output.text.decode(errors="replace").strip()
         return None
 
     async def _adapt_postgres(self) -> None:
@@ -175,16 +176,17 @@ class PodService(SupervisedService):
         spools = EndpointTree(self._supervisor, top=f"{SPOOLS}/{KEY}")
         found = {entry.path: entry.size for entry in await spools.look_at(["out", "err"])}
         sizes = {STDOUT: found.get("out", 0), STDERR: found.get("err", 0)}
-        reader, said = await self._supervisor.persist(lambda: self._read_ends(sizes))
+        reader, output = await self._supervisor.persist(lambda: self._read_ends(sizes))
         ended = reader.scanners[STDOUT].exit
         if self._pod.container(self._container.name).is_oom:
             await reader.flush()
             ended = Exit(code=137 if ended is None else ended.code, is_oom=True)
-        return ended, said.text
+        return ended, output.text
 
     async def _read_ends(self, sizes: dict[int, int]) -> tuple[TrailerReader, OutputTail]:
         offsets = {number: max(0, size - LOG_EXCERPT_CHARS) for number, size in sizes.items()}
-        reader = TrailerReader(self._command.nonce, said := OutputTail())
+        output = OutputTail()
+        reader = TrailerReader(self._command.nonce, output)
         reader.offsets = dict(offsets)
         async with aclosing(self._supervisor.follow(KEY, None, reader)) as frames:
             while any(offsets[number] < size for number, size in sizes.items()):
@@ -193,4 +195,4 @@ class PodService(SupervisedService):
                     break
                 offsets[STREAM_OF[kind]] += len(data)
                 await reader.feed(STREAM_OF[kind], data)
-        return reader, said
+        return reader, output

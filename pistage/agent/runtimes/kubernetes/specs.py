@@ -421,10 +421,10 @@ def _for_own_claims(assign: Assign, settings: AgentConfig, ids: Mapping[str, int
     spec: Manifest = {"securityContext": {**group, "fsGroupChangePolicy": "OnRootMismatch"}}
     if settings.kubernetes_volume_access != "ReadWriteOnce":
         return {"spec": spec}
-    gang = {f"{LABEL}volumes-of": assign.run_id}
-    term = {"labelSelector": {"matchLabels": gang}, "topologyKey": "kubernetes.io/hostname"}
+    labels = {f"{LABEL}volumes-of": assign.run_id}
+    term = {"labelSelector": {"matchLabels": labels}, "topologyKey": "kubernetes.io/hostname"}
     spec["affinity"] = {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}
-    return {"metadata": {"labels": gang}, "spec": spec}
+    return {"metadata": {"labels": labels}, "spec": spec}
 
 
 def _model(container: PodContainer, settings: AgentConfig, model: Manifest) -> Manifest:

@@ -80,7 +80,8 @@ def load_template(file: Path | None) -> PodTemplate:
 def parse_pod_template(document: Mapping[str, Any]) -> PodTemplate:
     """Build a `PodTemplate` from parsed YAML. Raise `ValueError` if it is invalid."""
     _refuse_others(document, "", {"pod", "labels"})
-    if not isinstance(labelled := document.get("labels") or {}, dict):
+    labelled = document.get("labels") or {}
+    if not isinstance(labelled, dict):
         raise ValueError("labels is not a mapping")
     parts: dict[tuple[str, str], Manifest] = {}
     for label, part in labelled.items():

@@ -51,7 +51,9 @@ class ContainerCgroups(Frozen):
         is_unified = (top / "cgroup.controllers").exists()
         if is_unified:
             _vacate(top)
-        above = PurePosixPath("/") if not is_rootless else _delegated(root) if is_unified else None
+        above: PurePosixPath | None = PurePosixPath("/")
+        if is_rootless:
+            above = _delegated(root) if is_unified else None
         if above is None:
             return None
         limits_swap = is_unified or (top / "memory/memory.memsw.limit_in_bytes").exists()
@@ -91,7 +93,9 @@ def _delegated(root: Path) -> PurePosixPath | None:
     """
     lines = _text_in(root / "proc/self/cgroup").splitlines()
     own = next((PurePosixPath(line[3:]) for line in lines if line.startswith("0::/")), PurePosixPath("/"))
-    for group in reversed(own.parents) if ".." not in own.parts else ():
+    if ".." in own.parts:
+        return None
+    for group in reversed(own.parents):
         directory = root / _TOP / group.relative_to("/")
         is_ours = all(os.access(directory / name, os.W_OK) for name in (".", "cgroup.procs", "cgroup.subtree_control"))
         if is_ours and _can_divide(directory):

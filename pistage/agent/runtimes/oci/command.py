@@ -134,12 +134,12 @@ class OciSupervisor(SupervisedContainer):
         The output is about the last `count` bytes of stdout and of stderr. Use this method for a command whose output
         is not being streamed.
         """
-        said = b""
+        output = b""
         scanners = {stream: TrailerScanner(command.nonce) for stream in _FILES}
         for stream, scanner in scanners.items():
             with closing(_Spool(self.home / command.key, stream, 0)) as spool:
-                said += scanner.feed(spool.end(count))
-        return scanners[STDOUT].exit, said
+                output += scanner.feed(spool.end(count))
+        return scanners[STDOUT].exit, output
 
     async def signal(self, key: str, name: str) -> None:
         """Send a signal to the command. If a kill fails, as with a fork bomb, stop the whole container."""
@@ -193,8 +193,10 @@ class _Spool:
         if self._file is None:
             with suppress(OSError), ExitStack() as stack:
                 flags = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
-                stack.callback(os.close, directory := os.open(self._directory, flags | os.O_DIRECTORY))
-                stack.callback(os.close, found := os.open(_FILES[self._stream], flags, dir_fd=directory))
+                directory = os.open(self._directory, flags | os.O_DIRECTORY)
+                stack.callback(os.close, directory)
+                found = os.open(_FILES[self._stream], flags, dir_fd=directory)
+                stack.callback(os.close, found)
                 if stat.S_ISREG(os.fstat(found).st_mode):
                     self._file = os.open(f"/proc/self/fd/{found}", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         return self._file

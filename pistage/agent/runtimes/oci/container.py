@@ -111,20 +111,20 @@ class OciContainer(OciSupervisor):
         await helper.start(image, OciContainerOptions(mounts=aside), None)
         async with helper.linked() as link:
             await link.turn_into("seed", *(one.target for pair in zip(volumes, aside, strict=True) for one in pair))
-            said = b""
+            message = b""
             while more := await link.read():
-                said += more
+                message += more
         await helper.remove()
-        if said != b"done":
-            raise ExecutionError(FailureClass.LOST, said.decode(errors="replace") or "a volume could not be filled")
+        if message != b"done":
+            raise ExecutionError(FailureClass.LOST, message.decode(errors="replace") or "a volume could not be filled")
 
-    def _write_bundle(self, wish: OciContainerOptions, specification: str) -> None:
+    def _write_bundle(self, options: OciContainerOptions, specification: str) -> None:
         for name in ("root", "upper", "work"):
             make_directory(self.bundle / name)
         program = make_directory(self.home, 0o1777) / os.path.basename(supervisor.PATH)  # noqa: PTH119 - a plain string
         program.write_bytes(supervisor.of_this_machine().read_bytes())
         program.chmod(0o755)
-        for number, descriptor in enumerate(one.descriptor for one in wish.mounts if one.descriptor is not None):
+        for number, descriptor in enumerate(one.descriptor for one in options.mounts if one.descriptor is not None):
             target = make_directory(self.bundle / "binds") / str(number)
             target.mkdir() if stat.S_ISDIR(os.fstat(descriptor).st_mode) else target.touch()
         (self.bundle / "config.json").write_text(specification, encoding="ascii")
@@ -148,7 +148,7 @@ class OciContainer(OciSupervisor):
 
         Raise `ExecutionError` if they cannot be killed.
         """
-        said = "it did not exit in time"
+        message = "it did not exit in time"
         try:
             async with asyncio.timeout(_GONE_S), self._turn:
                 if self.name == ENGINE and self._machine.host.groups is not None:
@@ -160,10 +160,10 @@ class OciContainer(OciSupervisor):
                     try:
                         await self._machine.runc.delete(self.id, is_running=self.is_there)
                     except ToolError as error:  # the container's own runc may be deleting it concurrently
-                        said = str(error)
+                        message = str(error)
                     await asyncio.sleep(_AGAIN_S)
         except OSError as error:
-            reason = f"container {self.id} could not be stopped: {error.strerror or said}"
+            reason = f"container {self.id} could not be stopped: {error.strerror or message}"
             raise ExecutionError(FailureClass.LOST, reason) from None
         self._machine.networks.detach(self.id)
 

@@ -81,7 +81,8 @@ class AttemptContainers:
         This does not start the command.
         """
         if (salt := self._notes.read(_SALT)) is None:
-            self._notes.write(_SALT, salt := os.urandom(12).hex())
+            salt = os.urandom(12).hex()
+            self._notes.write(_SALT, salt)
         return SupervisedCommand(self.named(name), key, nonce_of(salt, key))
 
     def is_used(self, name: str) -> bool:

@@ -231,14 +231,14 @@ class OciExecutor:
             packages.insert(0, DirectoryMount(source=Path(tools), target=programs.ROOT))
         with self.pulls.time_pull_or_start(Phase.CONTAINER), mounts_of(self._machine, self._assign, context) as mounts:
             resources = possible_resources(context.resources, self._machine)
-            wish = OciContainerOptions(mounts=[*mounts, *packages], resources=resources, shm_bytes=context.shm_bytes)
+            options = OciContainerOptions(mounts=[*mounts, *packages], resources=resources, shm_bytes=context.shm_bytes)
             if reaches_engine(self._assign.task, context) and engine_of(self._assign.task) is None:
                 builder = self._notes.read(BUILDER) or self._assign.attempt_id  # none after an early cancellation
-                await container.start(image, with_socket(wish, self._machine, builder), None)
+                await container.start(image, with_socket(options, self._machine, builder), None)
             elif reaches_engine(self._assign.task, context):
-                await self.private_engine().start_client(container, image, wish)
+                await self.private_engine().start_client(container, image, options)
             else:
-                await container.start(image, wish, self._networks(context))
+                await container.start(image, options, self._networks(context))
 
     def _networks(self, context: Context) -> JoinedNetworks:
         plans = {network.name: network for network in self._assign.networks}

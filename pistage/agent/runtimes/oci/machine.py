@@ -88,8 +88,8 @@ def make_directory(path: Path, mode: int = 0o755) -> Path:
 
 def is_full(directory: Path) -> bool:
     """Return whether the directory's disk has so little free space that this could explain a failure."""
-    room = os.statvfs(directory)
-    return room.f_bavail * room.f_frsize < _FULL_BYTES
+    filesystem = os.statvfs(directory)
+    return filesystem.f_bavail * filesystem.f_frsize < _FULL_BYTES
 
 
 def container_creation_error(error: OSError) -> ExecutionError:

@@ -71,8 +71,8 @@ class OciEngine(OciService):
         own = [_mount(self._scratch / "shared", SHARED), _mount(data, DATA)]
         resources = possible_resources(self._context.resources, self._machine)
         with mounts_of(self._machine, self._assign, self._context) as mounts:
-            wish = OciContainerOptions(mounts=[*mounts, *own], resources=resources)
-            await container.start(image, wish, self._networks, is_privileged=True)
+            options = OciContainerOptions(mounts=[*mounts, *own], resources=resources)
+            await container.start(image, options, self._networks, is_privileged=True)
 
 
 def with_socket(wish: OciContainerOptions, machine: OciMachine, attempt_id: str) -> OciContainerOptions:

@@ -161,8 +161,9 @@ class OciRuntime:
         machine = await _with_working_program(machine, programs)
         self._opened = machine, OciPackages(machine)
         log.info("program=%s", self.program)
-        for lack in self.lacks if self._logs_lacks else ():
-            log.warning("%s", lack)
+        if self._logs_lacks:
+            for lack in self.lacks:
+                log.warning("%s", lack)
 
     async def _remove_layers(self, name: str) -> bool:
         """Remove a layer cache, unless the engine of an attempt from before the agent's restart mounts it."""
@@ -273,7 +274,8 @@ async def _with_working_program(machine: OciMachine, programs: Sequence[str]) ->
     reasons = []
     for path in programs:
         tried = replace(machine, runc=replace(machine.runc, path=path))
-        container = OciContainer(tried, attempt_id := new_id(), "trial")
+        attempt_id = new_id()
+        container = OciContainer(tried, attempt_id, "trial")
         layer = make_directory(machine.root / "empty")
         image = StoredImage(id="", configuration=ImageConfiguration(digest=""), directory=layer, layers=(".",))
         try:

@@ -94,9 +94,9 @@ class OciPackages:
         await installer.start(image, OciContainerOptions(mounts=mounts), ())
         command = SupervisedCommand(installer, "install", os.urandom(12).hex())
 
-        async def run(said: Sink) -> Exit:
+        async def run(sink: Sink) -> Exit:
             await command.start(words, {"HOME": "/tmp", **provisions.installer_env}, workdir="/", before=())
-            return await command.ended(said)
+            return await command.ended(sink)
 
         await programs.install(program, run)
 

@@ -75,8 +75,8 @@ class OciService(SupervisedService):
         image = await self._images.ensure(self._service.image, self._service.auth)
         with mounts_of(self._machine, self._assign, self._service) as mounts:
             resources = possible_resources(self._service.resources, self._machine)
-            wish = OciContainerOptions(mounts=mounts, resources=resources, shm_bytes=self._service.shm_bytes)
-            await container.start(image, wish, [(self._containers.network, (self._service.name,))])
+            options = OciContainerOptions(mounts=mounts, resources=resources, shm_bytes=self._service.shm_bytes)
+            await container.start(image, options, [(self._containers.network, (self._service.name,))])
 
     async def check(self, key: str, words: Sequence[str], said: Sink) -> int:
         return (await (await self._started(key, words)).ended(said)).code
@@ -92,7 +92,7 @@ class OciService(SupervisedService):
 
     async def look(self) -> tuple[Exit | None, bytes]:
         container = self._containers.named(self._name)
-        ended, said = container.last_words(self._containers.command(self._name, KEY), LOG_EXCERPT_CHARS)
+        ended, output = container.last_words(self._containers.command(self._name, KEY), LOG_EXCERPT_CHARS)
         if ended is None and self._containers.is_used(self._name) and not container.is_there:
             ended = Exit(code=_KILLED)
-        return ended, said
+        return ended, output

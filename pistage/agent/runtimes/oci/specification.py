@@ -111,7 +111,7 @@ def specification_of(wish: OciContainerOptions, host: ContainerHost, *, name: st
         "hostname": hostname,
         "process": _process({"PATH": _PATH, "HOSTNAME": hostname, **wish.env}, host),
         # The supervisor's directory comes last, so that no mount covers it.
-        "mounts": [*_own_mounts(wish, host), *_wished_mounts(wish), _bind("home", HOME)],
+        "mounts": [*_own_mounts(wish, host), *_requested_mounts(wish), _bind("home", HOME)],
         "linux": {
             "namespaces": [*({"type": kind} for kind in kinds), network],
             "sysctl": dict(wish.endpoint.sysctls) if wish.endpoint else {},
@@ -186,30 +186,34 @@ def _limits(wanted: Resources, host: ContainerHost, name: str) -> dict[str, Any]
     return {"cgroupsPath": groups.path_of(name), "resources": held}
 
 
-def _own_mounts(wish: OciContainerOptions, host: ContainerHost) -> list[dict[str, Any]]:
+def _own_mounts(options: OciContainerOptions, host: ContainerHost) -> list[dict[str, Any]]:
     terminals = ["newinstance", "ptmxmode=0666", "mode=0620"]
     terminals += [f"gid={_TERMINALS_GROUP}"] if host.gids > _TERMINALS_GROUP else []
     return [
         _mount("proc", "/proc", *_INERT),
         _mount("tmpfs", "/dev", "nosuid", "strictatime", "mode=755", "size=64m"),
         _mount("devpts", "/dev/pts", "nosuid", "noexec", *terminals),
-        _mount("tmpfs", "/dev/shm", *_INERT, "mode=1777", f"size={wish.shm_bytes or '64m'}"),
+        _mount("tmpfs", "/dev/shm", *_INERT, "mode=1777", f"size={options.shm_bytes or '64m'}"),
         _mount("mqueue", "/dev/mqueue", *_INERT),
         _mount("sysfs", "/sys", "ro", *_INERT),
         *([_mount("cgroup", "/sys/fs/cgroup", "ro", *_INERT)] if host.groups else []),
     ]
 
 
-def _wished_mounts(wish: OciContainerOptions) -> list[dict[str, Any]]:
+def _requested_mounts(options: OciContainerOptions) -> list[dict[str, Any]]:
     binds = {}
     pinned = 0
-    for target, file in wish.endpoint.files.items() if wish.endpoint else ():
-        binds[target] = _bind(str(file), target)
-    for mount in wish.mounts:
+    if options.endpoint:
+        for target, file in options.endpoint.files.items():
+            binds[target] = _bind(str(file), target)
+    for mount in options.mounts:
         target = _checked_target(mount.target)
-        source = str(mount.source) if mount.descriptor is None else f"binds/{pinned}"
-        pinned += mount.descriptor is not None
-        binds[target] = _bind(source, target, *(_read_only(mount) if mount.is_read_only else ()))
+        source = str(mount.source)
+        if mount.descriptor is not None:
+            source = f"binds/{pinned}"
+            pinned += 1
+        flags = _read_only(mount) if mount.is_read_only else ()
+        binds[target] = _bind(source, target, *flags)
     return [binds[target] for target in sorted(binds)]  # sorting mounts parents before their children
 
 

@@ -128,14 +128,14 @@ class ChildProcess:
         leftover process. A write to the sink is never interrupted.
         """
         at_exit = dict(self._offsets)
-        calm_s = 0.0
+        caught_up_s = 0.0
         while pending := [pump for pump in pumps if not pump.done()]:
             before = self._bytes_read()
             await asyncio.wait(pending, timeout=_DRAIN_S)
             is_silent = self._bytes_read() == before and not self._is_writing
-            calm_s = 0.0 if self._is_writing else calm_s + _DRAIN_S
+            caught_up_s = 0.0 if self._is_writing else caught_up_s + _DRAIN_S
             self._flooded = {number for number, at in at_exit.items() if self._offsets[number] - at > _LEFT_IN_PIPE_MAX}
-            if is_silent or calm_s >= _CAUGHT_UP_S:
+            if is_silent or caught_up_s >= _CAUGHT_UP_S:
                 for pump in pending:
                     pump.cancel()
                 return

@@ -76,10 +76,10 @@ class ContentReader(_OpenFile):
             raise failure_of(file.path, "read", error) from None
         self._check(file)
 
-    def _take(self, room: memoryview) -> int:
+    def _take(self, buffer: memoryview) -> int:
         assert self._file is not None
         try:
-            count = os.readv(self._opened, [room])
+            count = os.readv(self._opened, [buffer])
         except OSError as error:
             raise failure_of(self._file.path, "read", error) from None
         if not count:

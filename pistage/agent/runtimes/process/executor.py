@@ -240,8 +240,8 @@ class ProcessExecutor(ABC):
             raise ExecutionError(
                 FailureClass.REFUSED, "the step has no command, and this agent runs no image that could provide one"
             )
-        with _room():
-            directory, command = await self._furnished(context, command)
+        with _workspace_errors():
+            directory, command = await self._prepare_command(context, command)
             await self._gpus.of(context)  # may take long, so it precedes recording the start
             self._notes.write(note, [0, 0])  # prevents the command from ever starting twice
             command.launch.begin()
@@ -250,11 +250,11 @@ class ProcessExecutor(ABC):
         return child
 
     async def shell(self, context: Context, command: StepCommand) -> ShellLauncher:
-        with _room():
-            directory, command = await self._furnished(context, command)
+        with _workspace_errors():
+            directory, command = await self._prepare_command(context, command)
             return await self.launch_shell(directory, context, command)
 
-    async def _furnished(self, context: Context, command: StepCommand) -> tuple[Path, StepCommand]:
+    async def _prepare_command(self, context: Context, command: StepCommand) -> tuple[Path, StepCommand]:
         """Create the directories and files that a command needs, such as its workspace, script and secret files.
 
         Return the directory that contains the workspace, and the command updated with the new paths.
@@ -269,7 +269,8 @@ class ProcessExecutor(ABC):
             (self._root / "outputs").mkdir(exist_ok=True)
             command = self.with_outputs(command, self._root / "outputs")
         if command.variables_of:
-            (variables := self._variables_directory(command.variables_of)).mkdir(exist_ok=True)
+            variables = self._variables_directory(command.variables_of)
+            variables.mkdir(exist_ok=True)
             command = self.with_variables(command, variables)
         if command.program is not None:
             command = await self._resources.programs.prepared(
@@ -295,7 +296,7 @@ class ProcessExecutor(ABC):
 
     async def workspace(self) -> FileTree:
         shared = self._root / "workspace"
-        with _room():
+        with _workspace_errors():
             for path in (self._root, shared):
                 path.mkdir(exist_ok=True)
         return DirectoryTree([MappedDirectory(directory=shared)], names=(WORKSPACE, str(shared)), home=WORKSPACE)
@@ -306,7 +307,7 @@ class ProcessExecutor(ABC):
 
     async def files_of(self, step: Step) -> FileTree:
         directory = self._root / step.context
-        with _room():
+        with _workspace_errors():
             self._make_room(directory)
         shared = self._root if self._assign.task.shares_workspace else directory
         workspace = MappedDirectory(path=WORKSPACE.strip("/"), directory=shared / "workspace")
@@ -384,14 +385,14 @@ class ProcessExecutor(ABC):
 
 
 @contextmanager
-def _room() -> Iterator[None]:
+def _workspace_errors() -> Iterator[None]:
     """Re-raise an OSError as an ExecutionError, around code that creates the task's workspace."""
     try:
         yield
     except OSError as error:
-        raise _no_room(error) from None
+        raise _workspace_error(error) from None
 
 
-def _no_room(error: OSError) -> ExecutionError:
+def _workspace_error(error: OSError) -> ExecutionError:
     failure = FailureClass.LOST if error.errno in SHORTAGE_ERRNOS else FailureClass.FAILURE
     return ExecutionError(failure, f"the workspace could not be created: {error}")

@@ -53,7 +53,7 @@ class GuardedProcess:
             theirs.close()
         self._socket.setblocking(False)
         self._loop = asyncio.get_running_loop()
-        self._heard = b""
+        self._received = b""
         self.usage: StepUsage | None = None  # the command's resource usage, set when it exits
         self._started: asyncio.Future[int] = self._loop.create_future()
         self._ended: asyncio.Future[int] = self._loop.create_future()
@@ -94,16 +94,16 @@ class GuardedProcess:
     def _hear(self) -> None:
         with contextlib.suppress(BlockingIOError, InterruptedError):
             try:
-                heard = self._socket.recv(64)
+                received = self._socket.recv(64)
             except ConnectionError:
-                heard = b""
-            self._heard += heard
-            for future, value in zip((self._started, self._ended), self._heard.split(b"\n")[:-1], strict=False):
+                received = b""
+            self._received += received
+            for future, value in zip((self._started, self._ended), self._received.split(b"\n")[:-1], strict=False):
                 if not future.done():
-                    told = exit_in(value)
-                    self.usage = told.usage
-                    future.set_result(told.code)
-            if not heard:
+                    ended = exit_in(value)
+                    self.usage = ended.usage
+                    future.set_result(ended.code)
+            if not received:
                 self._let_go()
 
     def _let_go(self) -> None:

@@ -78,7 +78,9 @@ class SandboxRuntime(ProcessRuntime):
     async def sweep(self, cluster_id: str, attempts: Collection[str], runs: Collection[str]) -> None:
         await super().sweep(cluster_id, attempts, runs)
         volumes = self._root / _VOLUMES
-        for directory in list(volumes.iterdir()) if volumes.is_dir() else []:
+        if not volumes.is_dir():
+            return
+        for directory in list(volumes.iterdir()):
             if directory.name not in runs:
                 await asyncio.to_thread(remove_tree, directory)
 
@@ -124,7 +126,7 @@ class SandboxExecutor(ProcessExecutor):
         words = [supervisor.PATH, "rename", str(len(variables)), *variables, *argv_of(command)]
         words = [*FILTER_WAIT_ARGV, *_in_directory(command.workdir, words)]
         spec = ProcessSpec(
-            argv=self._wrapper(self._room(directory, context, command), words),
+            argv=self._wrapper(self._mounts_of(directory, context, command), words),
             env=env | FILTER_WAIT_VARIABLES,
             directory=directory,
             depth=_DEPTH,
@@ -136,12 +138,12 @@ class SandboxExecutor(ProcessExecutor):
         """Start the helper process that serves a debug shell, in a new sandbox that has the same files as the step's
         sandbox.
         """
-        room = replace(self._room(directory, context, command), has_terminals=True)
-        argv = self._wrapper(room, _in_directory(command.workdir, [supervisor.PATH, "shell"]))
+        mounts = replace(self._mounts_of(directory, context, command), has_terminals=True)
+        argv = self._wrapper(mounts, _in_directory(command.workdir, [supervisor.PATH, "shell"]))
         pipes = ShellChild(ProcessSpec(argv=argv, env={"PATH": PATH}, directory=directory))
         return ShellLauncher(pipes=pipes, env=_variables_of(command), workdir=".")
 
-    def _room(self, directory: Path, context: Context, command: StepCommand) -> SandboxMounts:
+    def _mounts_of(self, directory: Path, context: Context, command: StepCommand) -> SandboxMounts:
         binds = [(source, target, True) for source, target in command.binds]
         binds.append((supervisor.of_this_machine(), supervisor.PATH, True))
         if command.summary_of:

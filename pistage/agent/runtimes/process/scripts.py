@@ -116,28 +116,28 @@ class ProcessPrograms:
             if not source.packages.is_dir():
                 raise programs.unreadable(source.packages, NotADirectoryError(20, "it is not a directory"))
             volumes.append((source.packages.absolute(), programs.INDEX, True))
-        room = self._room(files)
+        scratch = self._make_scratch(files)
         try:
-            installer = await start(argv, room, volumes)
+            installer = await start(argv, scratch, volumes)
             try:
                 await programs.install(program, installer.ended)
             finally:  # also on cancellation
                 with contextlib.suppress(OSError):
                     await installer.kill()
         finally:
-            await asyncio.to_thread(remove_tree, room)
+            await asyncio.to_thread(remove_tree, scratch)
 
-    def _room(self, files: Path) -> Path:
+    def _make_scratch(self, files: Path) -> Path:
         """Create the directories for installing a script's packages, and return the temporary one.
 
         `files` is the directory that receives the packages. The result is a new scratch directory for the package
         manager.
         """
         files.mkdir(mode=0o700, parents=True)
-        room = Path(tempfile.mkdtemp(dir=self._root, prefix="installing-"))
+        scratch = Path(tempfile.mkdtemp(dir=self._root, prefix="installing-"))
         for name in ("workspace", "tmp"):
-            (room / name).mkdir()
-        return room
+            (scratch / name).mkdir()
+        return scratch
 
     async def _removed(self, key: str) -> bool:
         files = self._root / key

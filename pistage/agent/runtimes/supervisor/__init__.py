@@ -74,7 +74,8 @@ def version() -> str:
 
 
 def _found(architecture: str) -> Path:
-    if not (file := _HERE / architecture).is_file():
+    file = _HERE / architecture
+    if not file.is_file():
         raise ExecutionError(
             FailureClass.REFUSED, f"Pistage has no step supervisor for the architecture {architecture}"
         )

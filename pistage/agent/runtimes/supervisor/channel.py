@@ -29,7 +29,12 @@ _CREDIT: Final = b"A"  # the peer may send this many more bytes
 _EXIT: Final = b"X"  # the exit code, after all output
 _CLOSE: Final = b"C"  # closes the program's streams; the response frees the slot
 _PING: Final = b"P"
-_SLOTS_MAX, _INPUT_WINDOW, _CHUNK_BYTES_MAX, _FRAME_COST, UNKNOWN_USER = 64, 2**21, 65_536, 128, 4096  # channel.c
+# As in channel.c.
+_SLOTS_MAX = 64
+_INPUT_WINDOW = 2**21
+_CHUNK_BYTES_MAX = 65_536
+_FRAME_COST = 128
+UNKNOWN_USER = 4096
 _OUTPUT_WINDOW: Final = 512 * limits.KIB
 _CLOSED: Final = "the channel to its container was closed"
 _PING_S: Final = 15.0
@@ -180,7 +185,8 @@ class ChannelProcess:
         self._number = number
         self._frames: list[bytes | memoryview] = []
         self._output: deque[SupervisorCommandOutput] = deque()  # the supervisor waits while it fills the window
-        self._credit, self._owed = 0, _OUTPUT_WINDOW  # credit for output: granted, and still to be granted
+        self._credit = 0  # credit for output that has been granted
+        self._owed = _OUTPUT_WINDOW  # credit that is still to be granted
         self._queued = self._sent = 0  # bytes of input that the supervisor has not confirmed
         self._start_error: int | None = None
         self._writing = asyncio.Lock()
@@ -210,7 +216,8 @@ class ChannelProcess:
         async with self._writing:
             for at in range(0, len(data), size):
                 await self._until(lambda: self._queued + self._sent + size <= _INPUT_WINDOW, limit)
-                self._send(_INPUT, chunk := memoryview(data)[at : at + size])
+                chunk = memoryview(data)[at : at + size]
+                self._send(_INPUT, chunk)
                 self._queued += len(chunk)
             await self._until(lambda: not self._queued + self._sent, limit)
 

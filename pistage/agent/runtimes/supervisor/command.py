@@ -95,7 +95,8 @@ class SupervisedCommand:
     async def read(self, sink: Sink) -> Exit:
         """Copy the rest of the output to `sink` and return the exit status, unless the connection breaks."""
         while True:
-            link, self._link, reader = self._link, None, TrailerReader(self.nonce, sink)
+            reader = TrailerReader(self.nonce, sink)
+            link, self._link = self._link, None
             async with aclosing(self._supervised.follow(self.key, link, reader)) as frames:
                 while (found := await anext(frames, None)) and found.kind in STREAM_OF:
                     self.relaunch = None

@@ -110,7 +110,8 @@ class _Encoder:
                             assert self._chunks, "a file has no contents"
                         chunk = self._chunks.popleft()
                         at = 0
-                    size = len(piece := chunk[at : at + left])
+                    piece = chunk[at : at + left]
+                    size = len(piece)
                     parts += (_HEAD(_APPEND, size), piece)
                     at += size
                     left -= size

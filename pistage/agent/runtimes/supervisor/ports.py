@@ -29,6 +29,7 @@ async def wait_until_forwarding(command: RunningCommand) -> None:
     `command` is the started command that sets up the forwarding. Raises ExecutionError if it cannot listen on the
     ports.
     """
-    if (await command.ended(said := OutputTail())).code != 0:
-        text = said.text.decode(errors="replace").strip()
+    output = OutputTail()
+    if (await command.ended(output)).code != 0:
+        text = output.text.decode(errors="replace").strip()
         raise ExecutionError(FailureClass.FAILURE, f"the 'ports' of services cannot be forwarded to localhost: {text}")

@@ -79,7 +79,8 @@ class SupervisedService(ABC):
 
     async def start(self, command: StepCommand | None = None, follow: FollowService | None = None) -> None:
         """Start the service and wait until it is ready. See `Executor.start_service`."""
-        self.command, was_ready = command or self.command, self._notes.read(self._note)
+        self.command = command or self.command
+        was_ready = self._notes.read(self._note)
         if not was_ready:
             image = await self.image()
             await self.launch(container_argv(self.command, image.entrypoint, image.command))
@@ -117,8 +118,9 @@ class SupervisedService(ABC):
         codes: asyncio.Queue[int] = asyncio.Queue(1)  # results are consumed one at a time
 
         async def ask() -> None:
-            code = await self.check(f"check-{os.urandom(6).hex()}", words, said := OutputTail())
-            self._of_check = said.text
+            output = OutputTail()
+            code = await self.check(f"check-{os.urandom(6).hex()}", words, output)
+            self._of_check = output.text
             await codes.put(code)
 
         failures = 0
@@ -147,8 +149,8 @@ class SupervisedService(ABC):
 
         Returns None if the service is running, or exited successfully after it became ready.
         """
-        ended, said = await self.look()
+        ended, output = await self.look()
         if ended is None or (ended.code == 0 and not is_starting):
             return None
         memory = ", killed for using too much memory" if ended.is_oom else ""
-        return service_failure(self._service, f"ended with exit code {ended.code}{memory}", said)
+        return service_failure(self._service, f"ended with exit code {ended.code}{memory}", output)

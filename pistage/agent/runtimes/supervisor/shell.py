@@ -56,7 +56,8 @@ class SupervisedShell:
             raise PistageError(Code.INVALID, "no shell could be opened: a variable or an argument has a zero byte")
         data = b"".join(text.encode("utf-8", "surrogateescape") + b"\0" for text in texts)
         await self._launcher.pipes.write(_HEAD.pack(_START, len(data)) + data)
-        if (first := await self.receive()).kind is not ShellAnswer.BEGUN:
+        first = await self.receive()
+        if first.kind is not ShellAnswer.BEGUN:
             raise _error_of(first.packed())
 
     async def send(self, order: ShellFrame) -> None:
@@ -72,7 +73,8 @@ class SupervisedShell:
         letter, length = _HEAD.unpack_from(self._buffer)
         if length > DATA_BYTES_MAX:  # not a frame: for example, an error message from the engine
             raise _error_of(bytes(self._buffer))
-        await self._fill(end := _HEAD.size + length)
+        end = _HEAD.size + length
+        await self._fill(end)
         answer = unpack_shell_frame(letter + self._buffer[_HEAD.size : end], ShellAnswer)
         del self._buffer[:end]
         if answer.kind is ShellAnswer.ERROR:
@@ -86,6 +88,6 @@ class SupervisedShell:
             self._buffer += more
 
 
-def _error_of(said: bytes) -> PistageError:
-    text = " ".join("".join(one if one.isprintable() else " " for one in said.decode(errors="replace")).split())
+def _error_of(message: bytes) -> PistageError:
+    text = " ".join("".join(one if one.isprintable() else " " for one in message.decode(errors="replace")).split())
     return PistageError(Code.CONFLICT, f"no shell could be opened: {text[:_SAID_CHARS]}")

@@ -172,8 +172,8 @@ def read_document(kind: type[Document], what: str, content: bytes) -> Document:
 
 def read_configuration(content: bytes, digest: str) -> ImageConfiguration:
     """Parse the configuration blob of the image with this `digest`."""
-    said = read_document(_Configuration, "its configuration", content).config or _Execution()
-    check = said.Healthcheck
+    config = read_document(_Configuration, "its configuration", content).config or _Execution()
+    check = config.Healthcheck
     health = None
     if check is not None and check.Test and check.Test[0] != "NONE":
         health = ImageHealthCheck(
@@ -183,17 +183,17 @@ def read_configuration(content: bytes, digest: str) -> ImageConfiguration:
             start_period_s=check.StartPeriod / 1e9,
             retries=check.Retries,
         )
-    variables = (variable.partition("=") for variable in said.Env or ())
+    variables = (variable.partition("=") for variable in config.Env or ())
     return ImageConfiguration(
         digest=digest,
-        entrypoint=said.Entrypoint or (),
-        command=said.Cmd or (),
+        entrypoint=config.Entrypoint or (),
+        command=config.Cmd or (),
         env={name: value for name, equals, value in variables if name and equals},
-        user=_user_of(said.User or ""),
-        workdir=said.WorkingDir or "",
+        user=_user_of(config.User or ""),
+        workdir=config.WorkingDir or "",
         health=health,
-        stop_signal=said.StopSignal or "",
-        volumes=tuple(said.Volumes or ()),
+        stop_signal=config.StopSignal or "",
+        volumes=tuple(config.Volumes or ()),
     )
 
 
@@ -295,8 +295,9 @@ def _processor_of(platform: ImagePlatform) -> str:
     """Return the platform's canonical `ARCHITECTURE/VARIANT` string."""
     name = platform.architecture.lower()
     name, _, implied = _ALIASES.get(name, name).partition("/")
-    number = (implied or platform.variant.lower() or _PLAIN_VARIANTS.get(name, "")).removeprefix("v").removesuffix(".0")
-    return f"{name}/{number and 'v'}{number}"
+    variant = implied or platform.variant.lower() or _PLAIN_VARIANTS.get(name, "")
+    number = variant.removeprefix("v").removesuffix(".0")
+    return f"{name}/v{number}" if number else f"{name}/"
 
 
 def _not_built(wanted: ImagePlatform, others: Sequence[ImagePlatform]) -> RegistryError:

@@ -136,7 +136,8 @@ class ScopedBlobs:
     def size_of(self, digest: str) -> int | None:
         """Return the size of a blob and mark it as used, or return None if it is missing."""
         with suppress(FileNotFoundError):
-            os.utime(path := self._path_of(digest), ns=(time.time_ns(),) * 2)
+            path = self._path_of(digest)
+            os.utime(path, ns=(time.time_ns(),) * 2)
             algorithm, _, expected = digest.partition(":")
             if (size := path.stat().st_size) or hashlib.new(algorithm).hexdigest() == expected:
                 return size

@@ -39,7 +39,8 @@ class KnownDigests:
         self._digests = dict([*self._digests.items(), (name, digest)][-_NAMES_MAX:])
         if self._file is not None:
             try:
-                (draft := self._file.with_suffix(".new")).write_bytes(msgspec.json.encode(self._digests))
+                draft = self._file.with_suffix(".new")
+                draft.write_bytes(msgspec.json.encode(self._digests))
                 draft.replace(self._file)
             except OSError as error:
                 log.warning("cannot write %s: %s", self._file, error.strerror)

@@ -26,7 +26,9 @@ class ImageReference(Frozen):
     digest: str = ""
 
     def __str__(self) -> str:
-        return f"{self.registry}/{self.repository}{self.tag and ':'}{self.tag}{self.digest and '@'}{self.digest}"
+        tag = f":{self.tag}" if self.tag else ""
+        digest = f"@{self.digest}" if self.digest else ""
+        return f"{self.registry}/{self.repository}{tag}{digest}"
 
 
 def parse_reference(name: str) -> ImageReference:

@@ -453,7 +453,8 @@ class ImageRepository:
                 if request.skips_body and response.status in request.successes:
                     return _Answer(url, response.status, response.headers, {}, b"")
                 # Object stores send a file as it was uploaded, regardless of Accept-Encoding.
-                is_packed, gzip = response.headers.get("Content-Encoding") == "gzip", zlib.decompressobj(wbits=31)
+                is_packed = response.headers.get("Content-Encoding") == "gzip"
+                gzip = zlib.decompressobj(wbits=31)
                 async for piece in response.content.iter_any():
                     body += gzip.decompress(piece, _ANSWER_BYTES_MAX + 1) if is_packed else piece
                     if len(body) + len(gzip.unused_data) > _ANSWER_BYTES_MAX:

@@ -140,7 +140,8 @@ class Engine:
         """Select the newest tested API version that the engine supports, or else the engine's oldest."""
         version = await self._fetch("version", versioned=False)
         try:
-            oldest, newest = _numbers(version.get("MinAPIVersion") or "0.0"), _numbers(version["ApiVersion"])
+            oldest = _numbers(version.get("MinAPIVersion") or "0.0")
+            newest = _numbers(version["ApiVersion"])
         except (KeyError, ValueError):
             raise EngineGoneError("it reports no valid API version") from None
         self.api_version = major, minor = min(newest, max(oldest, _API_VERSION_MAX))
@@ -210,10 +211,10 @@ class Engine:
         info = await self.info()
         between_ns = (before_ns + time.time_ns()) // 2
         try:
-            told = datetime.fromisoformat(str(info["SystemTime"]))
+            engine_time = datetime.fromisoformat(str(info["SystemTime"]))
         except (KeyError, ValueError):
             return 0
-        return int(told.timestamp() * 1_000_000) * 1_000 - between_ns
+        return int(engine_time.timestamp() * 1_000_000) * 1_000 - between_ns
 
     # --- calls ----------------------------------------------------------------------------------------------
 

@@ -83,7 +83,8 @@ class KubernetesApi:
 
     def path_of(self, kind: str, name: str = "") -> str:
         """Return the URL path of a resource collection such as `pods`, or of the named object in it."""
-        return f"/{_GROUPS.get(kind, 'api/v1')}/namespaces/{self.namespace}/{kind}{name and '/'}{name}"
+        collection = f"/{_GROUPS.get(kind, 'api/v1')}/namespaces/{self.namespace}/{kind}"
+        return f"{collection}/{name}" if name else collection
 
     async def fetch(self, kind: str, name: str) -> Manifest | None:
         """Return an object, or None if it does not exist."""
@@ -137,7 +138,8 @@ class KubernetesApi:
                 try:
                     return await self._call_once(method, path, body, query)
                 except _RetryError as retry:
-                    failure, wait_s = retry.failure, max(wait_s, retry.after_s)
+                    failure = retry.failure
+                    wait_s = max(wait_s, retry.after_s)
                 except KubernetesGoneError as gone:
                     failure = gone
                 if number + 1 < _TRIES:
@@ -218,7 +220,8 @@ class KubernetesApi:
         return connection
 
     def _new_socket(self, address: aiohttp.AddrInfoType) -> socket.socket:
-        self._sockets.add(made := socket.socket(*address[:3]))
+        made = socket.socket(*address[:3])
+        self._sockets.add(made)
         return made
 
     def _http(self) -> aiohttp.ClientSession:
@@ -248,11 +251,11 @@ class KubernetesApi:
         status = response.status
         if status < HTTPStatus.MULTIPLE_CHOICES:
             return
-        said = await response.read()
+        answer = await response.read()
         try:
-            refusal = _refusal(status, _manifest_in(said))
+            refusal = _refusal(status, _manifest_in(answer))
         except KubernetesGoneError:
-            refusal = _refusal(status, {"message": said[:_SAID_CHARS].decode(errors="replace").strip()})
+            refusal = _refusal(status, {"message": answer[:_SAID_CHARS].decode(errors="replace").strip()})
         if status == HTTPStatus.UNAUTHORIZED:
             self._credentials.note_refused(presented)
             raise _RetryError(refusal, 0.0)
@@ -293,9 +296,9 @@ def _manifest_in(text: bytes) -> Manifest:
     raise KubernetesGoneError("the response is not a Kubernetes object")
 
 
-def _refusal(status: int, said: Manifest) -> KubernetesError:
-    message = str(said.get("message") or f"HTTP {status}")[:_SAID_CHARS]
-    return KubernetesError(status, message, str(said.get("reason", "")))
+def _refusal(status: int, answer: Manifest) -> KubernetesError:
+    message = str(answer.get("message") or f"HTTP {status}")[:_SAID_CHARS]
+    return KubernetesError(status, message, str(answer.get("reason", "")))
 
 
 def _retry_after_s(headers: Mapping[str, str]) -> float:

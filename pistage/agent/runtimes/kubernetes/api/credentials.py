@@ -102,12 +102,12 @@ async def _ask(plugin: CredentialPlugin, server: ServerEntry, authority: bytes) 
     """Run a credential plugin, and return the `status` of its ExecCredential. Raise `ValueError` on failure."""
     cluster = {"server": server.server, "certificate-authority-data": base64.b64encode(authority).decode()}
     spec = {"interactive": False} | ({"cluster": cluster} if plugin.provides_cluster else {})
-    told = json.dumps({"apiVersion": plugin.api_version, "kind": "ExecCredential", "spec": spec})
+    exec_info = json.dumps({"apiVersion": plugin.api_version, "kind": "ExecCredential", "spec": spec})
     own = {one.get("name", ""): one.get("value", "") for one in plugin.env or ()}
     process = await asyncio.create_subprocess_exec(
         plugin.command,
         *plugin.args or (),
-        env={**os.environ, **own, "KUBERNETES_EXEC_INFO": told},
+        env={**os.environ, **own, "KUBERNETES_EXEC_INFO": exec_info},
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
@@ -121,8 +121,8 @@ async def _ask(plugin: CredentialPlugin, server: ServerEntry, authority: bytes) 
         with suppress(ProcessLookupError):
             process.kill()
     if process.returncode:
-        said = end_of(err.decode(errors="replace").strip(), _SAID_CHARS)
-        raise ValueError(f"{plugin.command} ended with exit code {process.returncode}: {said}")
+        excerpt = end_of(err.decode(errors="replace").strip(), _SAID_CHARS)
+        raise ValueError(f"{plugin.command} ended with exit code {process.returncode}: {excerpt}")
     with suppress(ValueError):
         match json.loads(out):
             case {"status": {"token": str()} | {"clientCertificateData": str()} as status}:

@@ -153,11 +153,13 @@ def _of_files(files: Sequence[Path], settings: AgentConfig) -> ApiAccess:
         raise _wrong(f"the kubeconfig {files[0]} has no current-context")
     context = _named(documents, "context", name)
     user = _named(documents, "user", context["user"]) if context.get("user") else {}
-    way = next((key for key in _UNKNOWN_WAYS if user.get(key)), None)
-    if way:
+    method = next((key for key in _UNKNOWN_WAYS if user.get(key)), None)
+    if method:
         hint = "use a certificate, a token or a credential plugin (exec)"
         raise PistageError(
-            Code.USAGE, f"the user {context['user']} of the kubeconfig has `{way}`, which is not supported", hint=hint
+            Code.USAGE,
+            f"the user {context['user']} of the kubeconfig has `{method}`, which is not supported",
+            hint=hint,
         )
     return ApiAccess(
         server=_checked(ServerEntry, _named(documents, "cluster", context.get("cluster"))),

@@ -44,7 +44,8 @@ class ContainerState(Frozen):
     def ending(self) -> str:
         """Return a human-readable description of the container's termination."""
         code = "" if self.exit_code is None else f", exit code {self.exit_code}"
-        return f"{self.ended}{code}{self.message and ': '}{self.message.strip()}"
+        message = f": {self.message.strip()}" if self.message else ""
+        return f"{self.ended}{code}{message}"
 
     @property
     def is_oom(self) -> bool:
@@ -83,7 +84,7 @@ def state_of(pod: Manifest, *, is_gone: bool = False) -> PodState:
         cluster_id=labels.get(f"{LABEL}cluster", ""),
         attempt_id=labels.get(f"{LABEL}attempt", ""),
         node=(pod.get("spec") or {}).get("nodeName", ""),
-        unscheduled=_said(scheduled, with_reason=False) if scheduled.get("status") == "False" else "",
+        unscheduled=_message_of(scheduled, with_reason=False) if scheduled.get("status") == "False" else "",
         end=_end_of(status, conditions.get("DisruptionTarget", {}), is_deleted=is_deleted) if is_over else "",
         is_deleted=is_deleted,
         containers={one["name"]: _container(one, pod) for one in status.get("containerStatuses") or ()},
@@ -107,10 +108,10 @@ def _blocker(pod: Manifest, status: Manifest) -> tuple[str, ContainerState] | No
     """
     statuses = {one["name"]: one for one in status.get("initContainerStatuses") or ()}
     for spec in reversed((pod.get("spec") or {}).get("initContainers") or ()):
-        said = statuses.get(spec["name"])
-        if said is not None and (state := _container(said, pod)).waits != _NOT_REACHED:
-            has_succeeded = ((said.get("state") or {}).get("terminated") or {}).get("exitCode") == 0
-            is_done = said.get("started") if spec.get("restartPolicy") == "Always" else has_succeeded
+        reported = statuses.get(spec["name"])
+        if reported is not None and (state := _container(reported, pod)).waits != _NOT_REACHED:
+            has_succeeded = ((reported.get("state") or {}).get("terminated") or {}).get("exitCode") == 0
+            is_done = reported.get("started") if spec.get("restartPolicy") == "Always" else has_succeeded
             return None if is_done else (spec["name"], state)
     return None
 
@@ -131,13 +132,13 @@ def _over_disk_limit(pod: Manifest, status: Manifest) -> tuple[str, ...]:
 
 
 def _end_of(status: Manifest, disruption: Manifest, *, is_deleted: bool) -> str:
-    said = _said(status) or (_said(disruption) if disruption.get("status") == "True" else "")
-    if said:
-        return f"Kubernetes has ended its pod ({said})"
+    reported = _message_of(status) or (_message_of(disruption) if disruption.get("status") == "True" else "")
+    if reported:
+        return f"Kubernetes has ended its pod ({reported})"
     return "its pod was deleted, and not by Pistage" if is_deleted else "its pod has ended"
 
 
-def _said(part: Manifest, *, with_reason: bool = True) -> str:
+def _message_of(part: Manifest, *, with_reason: bool = True) -> str:
     reason: str = part.get("reason", "")
     message: str = part.get("message", "").strip()
     if with_reason and reason and message:

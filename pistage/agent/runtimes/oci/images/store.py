@@ -199,7 +199,8 @@ class ImageStore:
         Images in archives count as local. Access to private images is checked later, by `ensure`.
         """
         try:
-            if (archived := await self._find_packed(reference := parse_reference(name))) is not None:
+            reference = parse_reference(name)
+            if (archived := await self._find_packed(reference)) is not None:
                 return name if reference.digest else archived[0].id
             record = self._record_of(reference)
             if record is None or self._assembled(record.contents) is None:
@@ -212,9 +213,8 @@ class ImageStore:
         """Resolve a tag in its registry and return a pinned reference. An image in an archive takes precedence."""
         if local and await self._find_packed(parse_reference(name)) is not None:
             return local
-        digest = await self._registries.fetch_digest(
-            reference := parse_reference(name), auth, digest_in(local), on_answer
-        )
+        reference = parse_reference(name)
+        digest = await self._registries.fetch_digest(reference, auth, digest_in(local), on_answer)
         self._known_digests.put(str(reference), digest)
         return with_digest(name, digest)
 
@@ -244,7 +244,8 @@ class ImageStore:
         tag = _tag_of(reference)
         if not reference.digest or self._known_digests.get(str(tag)) != reference.digest:
             return
-        old, new = self._directory.image(tag), self._record_of(reference)
+        old = self._directory.image(tag)
+        new = self._record_of(reference)
         if new is not None and new != old:
             async with self._directory.locked():
                 if old is not None:  # keep the old image under its digest, since running attempts may have pinned it
@@ -276,7 +277,8 @@ class ImageStore:
 
         This only checks: it does not unpack the image or protect it from eviction.
         """
-        record = self._directory.image(reference := parse_reference(name))
+        reference = parse_reference(name)
+        record = self._directory.image(reference)
         is_stored = record is not None and record.is_public and self._assembled(record.contents) is not None
         return await self._find_packed(reference) is not None or is_stored
 
@@ -289,11 +291,14 @@ class ImageStore:
 
     async def _contents_of(self, name: str) -> ImageContents | None:
         try:
-            archived = await self._find_packed(reference := parse_reference(name))
+            reference = parse_reference(name)
+            archived = await self._find_packed(reference)
             record = self._directory.image(reference)
         except (RegistryError, OSError) as error:
             raise failed_pull(name, str(error), None) from None
-        return archived[0] if archived is not None else None if record is None else record.contents
+        if archived is not None:
+            return archived[0]
+        return None if record is None else record.contents
 
     async def ask_registry(self, name: str) -> None:
         """Raise `RegistryError` unless the registry offers the image anonymously. No layer is downloaded."""
@@ -305,7 +310,8 @@ class ImageStore:
         Layers that have long been unused, and leftovers from a crash, are removed too. The remaining layers are flushed
         to disk. Failures are logged, not raised.
         """
-        directory, now = self._directory, now or time.time()
+        directory = self._directory
+        now = now or time.time()
         bytes_max = self._settings.images_max if bytes_max is None else bytes_max
 
         def survey() -> tuple[list[Path], dict[str, float]]:
@@ -425,7 +431,8 @@ class ImageStore:
         if not 0 < len(contents.layers) <= LAYERS_MAX:
             raise RegistryError(f"it has {len(contents.layers)} layers; an image may have 1 to {LAYERS_MAX}")
         layers = sorted({layer.diff_id: layer for layer in contents.layers}.values(), key=lambda layer: -layer.size)
-        left_bytes, turn = self._settings.images_max, asyncio.Semaphore(_LAYERS_AT_ONCE)
+        left_bytes = self._settings.images_max
+        turn = asyncio.Semaphore(_LAYERS_AT_ONCE)
         too_large = RegistryError("it is larger than the agent's images_max")
         if sum(layer.size for layer in layers) > left_bytes:
             raise too_large

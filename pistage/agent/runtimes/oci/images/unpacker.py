@@ -417,10 +417,11 @@ class _Tree:
         else:
             raise _refused(member, "which is not a file, directory or link")
         try:
-            for piece in content if member.isreg() else ():
-                written = 0
-                while written < len(piece):
-                    written += os.write(fd, piece[written:])
+            if member.isreg():
+                for piece in content:
+                    written = 0
+                    while written < len(piece):
+                        written += os.write(fd, piece[written:])
             _describe(fd, member)
             os.utime(fd, (member.mtime, member.mtime))
         finally:

@@ -75,8 +75,8 @@ async def unpack_layer(
         with suppress(ConnectionError):  # asyncio would log a broken pipe error that is never retrieved
             await process.stdin.wait_closed()
     if process.returncode != 0:
-        said = end_of(complaint.decode(errors="replace").strip(), 300)
-        raise ChildProcessError(0, f"the process that unpacks it ended with code {process.returncode}: {said}")
+        excerpt = end_of(complaint.decode(errors="replace").strip(), 300)
+        raise ChildProcessError(0, f"the process that unpacks it ended with code {process.returncode}: {excerpt}")
     outcome = UnpackOutcome(*json.loads(printed))
     if outcome.refusal:
         reason = f"its layer {(layer.digest or layer.diff_id)[:19]} {outcome.refusal}"

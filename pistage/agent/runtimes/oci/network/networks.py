@@ -169,7 +169,8 @@ class Networks:
             await router.stop()  # start a new router, because the settings may have changed
             return
         kept = {member.number for member in self._members}
-        self._router, self._ended = router, {number: count for number, count in found.items() if number not in kept}
+        self._router = router
+        self._ended = {number: count for number, count in found.items() if number not in kept}
         await self._set_way_out(router)
 
     async def _ready(self) -> Router:

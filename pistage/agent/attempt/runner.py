@@ -79,6 +79,8 @@ class Runner:
     is_done = False  # `run` has returned and all resources are removed
     is_acknowledged = False  # the masters have committed the result
     _deadline: asyncio.TimerHandle | None = None
+    _is_unplaced = False  # the runtime told this agent process that the attempt is waiting for capacity
+    _missing_volume = ""  # set if a missing volume has failed the attempt
     _provider_wait_ms = 0  # set if a temporary error of the Git provider has failed the attempt
 
     def __init__(
@@ -113,8 +115,6 @@ class Runner:
         self._outbox = outbox
         self._stops = StopController(check_lease)
         self._publish = publish
-        self._is_unplaced = False  # the runtime told this agent process that the attempt is waiting for capacity
-        self._missing_volume = ""
         self._returns: set[FailureClass] = set()  # failures that return the task to the queue if no step has started
         self._masks = Masks(())  # set when the attempt starts
         agent = AgentFacilities(

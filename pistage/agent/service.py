@@ -126,7 +126,8 @@ class AgentService:
         self._runners: dict[str, Runner] = {}
         self._entries: dict[str, JournalEntry] = {}
         self._pending = PendingAssignments()
-        self._admission, self._images = Admission(), ImageQueryResponder(self._runtime)
+        self._admission = Admission()
+        self._images = ImageQueryResponder(self._runtime)
         self._runs = LocalRuns(self._runtime, self._held, self._run_in_background, self._session.calls)
         self._housekeeper = Housekeeper(
             settings.data_dir, settings.disk_free_min, self._admission, lambda: self.attempt_count > 0
@@ -207,7 +208,7 @@ class AgentService:
         and the runtime cannot run them without the agent.
         """
         async with asyncio.TaskGroup() as group:
-            waits = [group.create_task(wish.wait()) for wish in (self._admission.leaving, self._stopping)]
+            waits = [group.create_task(event.wait()) for event in (self._admission.leaving, self._stopping)]
             await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
             for wait in waits:
                 wait.cancel()
@@ -238,7 +239,7 @@ class AgentService:
         return self._runtime.is_lasting and not self._settings.ephemeral
 
     def _has_work_to_wait_for(self) -> bool:
-        left = [runner for runner in self._runners.values() if self._leaves_holds and runner.is_held]
+        left = [runner for runner in self._runners.values() if runner.is_held] if self._leaves_holds else []
         awaits_answer = self._reports.has_any and not self._session.retirement
         return len(self._entries) > len(left) or bool(self._pending) or awaits_answer
 
@@ -260,9 +261,10 @@ class AgentService:
         """
         with suppress(TimeoutError):
             async with asyncio.timeout(_LAST_TIDY_S if self._session.retirement else _TIDY_S):
-                await self._runs.until_released(
-                    lambda: not self._pending and all(entry.is_over for entry in self._entries.values())
-                )
+                await self._runs.until_released(self._are_attempts_over)
+
+    def _are_attempts_over(self) -> bool:
+        return not self._pending and all(entry.is_over for entry in self._entries.values())
 
     async def _work(self) -> None:
         try:

@@ -51,7 +51,7 @@ class BuildResults:
         self._executor = executor
         self.images = images
         self._secrets = secrets
-        self._remark = remark
+        self._warn = remark
         self._gateway: AttemptGateway | None = None
         self._layers: StoredLayers | None = None
         self._errors: dict[tuple[str, bool], Exception] = {}  # those of the `BuildRegistry`
@@ -75,7 +75,7 @@ class BuildResults:
         registry = gateway.add_registry(self.images.blobs, self.images.open)
         self._gateway = gateway
         self._errors = registry.errors
-        self._layers = StoredLayers(self._entry, self.images, registry, self._secrets, self._remark)
+        self._layers = StoredLayers(self._entry, self.images, registry, self._secrets, self._warn)
 
     async def prepare(self, step: Step, options: BuildOptions) -> dict[str, str]:
         """Offer a build its layers, and return the variables with which its script finds them and names its image."""
@@ -104,7 +104,8 @@ class BuildResults:
         if self._gateway is None or self._layers is None:
             return ""
         if not options.pushes:
-            if built_owner(name := await self._variable(step, "BUILD_IMAGE")) != self.images.owner:
+            name = await self._variable(step, "BUILD_IMAGE")
+            if built_owner(name) != self.images.owner:
                 raise ExecutionError(FailureClass.FAILURE, f"{name[:100]!r} is not the name of a built image")
             if not await self._gateway.export(name):
                 error = self._errors.get(("image", True)) or RegistryError("the private engine did not send it")
@@ -127,13 +128,14 @@ class BuildResults:
             return
         store = self._gateway.store
         is_tagged = store.settings.keep_build_tags and self._assign.is_trusted
-        await self.images.store(name := await self._variable(step, "BUILD_IMAGE"), is_tagged=is_tagged)
+        name = await self._variable(step, "BUILD_IMAGE")
+        await self.images.store(name, is_tagged=is_tagged)
         if (is_tagged or self.images.stays_on_agent) and not store.own.tags.source.is_remote:
             await self.images.fetch(name)
             try:
                 await store.adopt(name, options.tags if is_tagged else ())
             except (RegistryError, OSError) as problem:
-                self._remark(f"the agent's runtime did not get the built image: {problem}")
+                self._warn(f"the agent's runtime did not get the built image: {problem}")
 
     async def _variable(self, step: Step, name: str) -> str:
         return (await self._executor.variables(step)).get(name, b"").decode(errors="replace")

@@ -60,7 +60,10 @@ class _Before(Frozen, kw_only=False):
 def cache_variables(entry: JournalEntry, step: Step) -> dict[str, str]:
     """Return $PISTAGE_CACHE_HIT for a step with a cache."""
     before = _before_in(entry, step)
-    return {} if step.cache is None else {"PISTAGE_CACHE_HIT": "true" if before and before.is_exact else "false"}
+    if step.cache is None:
+        return {}
+    is_hit = before and before.is_exact
+    return {"PISTAGE_CACHE_HIT": "true" if is_hit else "false"}
 
 
 def restored_among(entry: JournalEntry, reports: Sequence[BundleEntry]) -> set[str]:
@@ -87,7 +90,7 @@ class StepCaches:
         self._about: dict[str, Any] = {"attempt_id": entry.attempt_id, "fence": entry.assign.fence}
         self._executor = executor
         self._transfers = transfers
-        self._remarks = remarks
+        self._warnings = remarks
         self._report = report
 
     async def put_back(self, step: Step, home: str = "") -> None:
@@ -108,7 +111,7 @@ class StepCaches:
                     before = replace(before, stored=stored, is_exact=found.is_exact, seen=places.written)
                     await self._note_reports(step, places.restored)
         except ExecutionError as error:
-            self._remarks.add(f"the cache {step.cache.key} was not restored: {error.reason}")
+            self._warnings.add(f"the cache {step.cache.key} was not restored: {error.reason}")
             if places is not None and places.is_writing:  # a truncated file must not reach other runs
                 return
         if before is not None:  # recorded last, so that an interrupted restore is repeated
@@ -158,7 +161,8 @@ class StepCaches:
         )
         if provided is None:
             return None
-        (tree, moves), root = provided, await self._transfers.read_root(bundle, is_kept=True)
+        tree, moves = provided
+        root = await self._transfers.read_root(bundle, is_kept=True)
         places.written = tree.cache_fingerprint
         renamed = await files.look_at([tree.prefix + path for path in moves.renamed])
         # A file that was renamed by itself has a new change time.
@@ -178,7 +182,8 @@ class StepCaches:
             return f"cache {step.cache.key}: miss"
         files = before.stored.files
         how = "hit" if before.is_exact else "partial hit: its `files` differ"
-        return f"cache {step.cache.key}: {how}, {files:,} file{'s' * (files != 1)}, {size_text(before.stored.size)}"
+        noun = "file" if files == 1 else "files"
+        return f"cache {step.cache.key}: {how}, {files:,} {noun}, {size_text(before.stored.size)}"
 
     async def store(self, step: Step, home: str = "") -> None:
         """Store the step's cache if the step changed it. Call this after the step has succeeded."""
@@ -190,17 +195,17 @@ class StepCaches:
             if before.is_exact and await places.fingerprint(places.selection) == before.seen:
                 return
             store = partial(self._store, step.cache, places, before)
-            if restless := await store_when_stable(places.all, store, lambda *_: None):
-                self._remarks.add(
-                    f"the cache {step.cache.key} omits files that keep changing: {abbreviate_names(restless)}"
+            if changing := await store_when_stable(places.all, store, lambda *_: None):
+                self._warnings.add(
+                    f"the cache {step.cache.key} omits files that keep changing: {abbreviate_names(changing)}"
                 )
         except ExecutionError as error:
-            self._remarks.add(f"the cache {step.cache.key} was not stored: {error.reason}")
+            self._warnings.add(f"the cache {step.cache.key} was not stored: {error.reason}")
 
     async def _store(self, cache: Cache, places: _Places, before: _Before, entries: Sequence[BundleEntry]) -> None:
         files = [entry for entry in entries if entry.kind is not FileKind.DIRECTORY]
         if not files:
-            self._remarks.add(
+            self._warnings.add(
                 f"the cache {cache.key} was not stored: there is no file at {abbreviate_names(cache.paths)}"
             )
             return
@@ -231,7 +236,8 @@ class StepCaches:
     async def _note_reports(self, step: Step, restored: Sequence[BundleEntry]) -> None:
         if (wanted := self._report_paths()) is None:
             return
-        if stamps := await run_in_thread(lambda: [_stamp_of(one) for one in restored if wanted.takes(one.path)]):
+        stamps = await run_in_thread(lambda: [_stamp_of(one) for one in restored if wanted.takes(one.path)])
+        if stamps:
             self._entry.write(_REPORTS + step.id, stamps)
 
     def _report_paths(self) -> Selection | None:
@@ -286,7 +292,8 @@ class _Places(LinkedTree):
             {posixpath.normpath(path if path.startswith(f"{_HOME}/") else self._absolute(path)) for path in paths}
         )
         meant += [f"!{pattern}" for pattern in left_out]
-        meant += ["\0exact"] * step.cache.is_exact_only  # any other cache may have grown from a partial hit
+        if step.cache.is_exact_only:  # any other cache may have grown from a partial hit
+            meant.append("\0exact")
         #: Distinguishes caches that have the same key but different paths.
         self.digest = hashlib.sha256(pack_value([_bytes(path) for path in meant])).hexdigest()[:_PATHS_DIGEST_CHARS]
 
@@ -298,7 +305,8 @@ class _Places(LinkedTree):
         default home directory of `tree` is used.
         """
         assert step.cache is not None, "the step must have a cache"
-        await (mounts := StepMounts(assign, step)).resolve(tree)
+        mounts = StepMounts(assign, step)
+        await mounts.resolve(tree)
         if home:
             return cls(step, tree, posixpath.normpath(posixpath.join(step.workdir, home)), mounts)
         is_needed = any(path.startswith(f"{_HOME}/") for path in (*step.cache.paths, *step.cache.files))
@@ -368,7 +376,8 @@ class _Places(LinkedTree):
 
     def checked_location(self, path: str) -> str:
         """Return `located`, or raise _OtherPathsError if the step does not cache that path."""
-        if not self.selection.takes(located := self.located(path)):
+        located = self.located(path)
+        if not self.selection.takes(located):
             raise _OtherPathsError
         return located
 

@@ -79,7 +79,7 @@ class AttemptCheckout:
         self._entry = entry
         self._executor = executor
         self._checkouts = checkouts
-        self._remarks = remarks
+        self._warnings = remarks
         self._stored = stored
         self._editing = asyncio.Lock()  # parallel steps are resumed together
 
@@ -100,7 +100,7 @@ class AttemptCheckout:
         if assign.git is None or self._checkouts is None:
             raise ExecutionError(FailureClass.REFUSED, "the task needs a checkout, but its run has no commit")
         if "" in mounted_directories(assign.task):
-            self._remarks.add("there is no checkout: the task mounts something at /workspace")
+            self._warnings.add("there is no checkout: the task mounts something at /workspace")
             return
         tree = await self._executor.workspace()
         began = time.monotonic()
@@ -113,13 +113,14 @@ class AttemptCheckout:
         except ExecutionError as error:
             raise ExecutionError(error.failure, f"the {what} failed: {error.reason}") from None
         for remark in made.remarks:
-            self._remarks.add(remark)
+            self._warnings.add(remark)
         if takes_edits(assign):
             self._entry.write(_DIGESTS, json.dumps(made.digests))
         if made.inputs_digest:
             self._entry.write(_INPUTS, made.inputs_digest)
         self._entry.write(_USERS, users.value)
-        amount = f"{made.files:,} file{'s' * (made.files != 1)}, {size_text(made.size)}"
+        noun = "file" if made.files == 1 else "files"
+        amount = f"{made.files:,} {noun}, {size_text(made.size)}"
         self._entry.write(_DONE, "; ".join([f"{what}: {amount}, {time.monotonic() - began:.1f} s", *made.remarks]))
         await self._entry.flush()
 
@@ -138,13 +139,16 @@ class AttemptCheckout:
             if (known := self._entry.read(f"{_EDITS}{hold}")) is None:
                 # A checkout has the time at the start of its second, and edits must be newer than build results.
                 await asyncio.sleep(1 - time.time() % 1)
-                self._entry.write(f"{_EDITS}{hold}", known := await self._bring_edits(run))
+                known = await self._bring_edits(run)
+                self._entry.write(f"{_EDITS}{hold}", known)
             elif known[0]:
                 await run(known[0])
             return str(known[1] or "no file of the working tree has changed")
 
     async def _bring_edits(self, run: Callable[[str], Awaitable[None]]) -> tuple[str, str]:
-        assign, tree, old = self._entry.assign, await self._executor.workspace(), json.loads(self._entry.read(_DIGESTS))
+        assign = self._entry.assign
+        tree = await self._executor.workspace()
+        old = json.loads(self._entry.read(_DIGESTS))
         assert self._checkouts and assign.git and assign.task.checkout, "the initial checkout has been created"
         script = ""
         written = list[str]()
@@ -153,7 +157,7 @@ class AttemptCheckout:
         async def make_room(new: Mapping[str, str]) -> set[str]:
             nonlocal script
             written.extend(path for path in new if new[path] != old.get(path))
-            gone.extend(path for path in old if path not in new or DIRECTORY_DIGEST in {old[path]} ^ {new[path]})
+            gone.extend(path for path in old if path not in new or _has_changed_kind(old[path], new[path]))
             unsure = {path: "" for path in (*written, *gone) if DIRECTORY_DIGEST not in {old.get(path), new.get(path)}}
             self._entry.write(_DIGESTS, json.dumps(old | unsure))  # if this fails halfway, the next resume repairs it
             kinds = {path: old[path] == DIRECTORY_DIGEST for path in gone}
@@ -170,15 +174,15 @@ class AttemptCheckout:
         edited = [display_path(path) for path in written if made.digests[path] != DIRECTORY_DIGEST]
         removed = [display_path(path) for path in gone if old[path] != DIRECTORY_DIGEST]
         if any(path.startswith(f"{DIRECTORY}/") and path.endswith(ENDINGS) for path in edited):
-            self._remarks.add(
+            self._warnings.add(
                 "a pipeline file was edited; this run keeps its original steps: start a new run to use the edits"
             )
         if edited or removed:
-            self._remarks.add("resumed with your edits: earlier steps ran without them, and no more caches are stored")
-        told = (
+            self._warnings.add("resumed with your edits: earlier steps ran without them, and no more caches are stored")
+        changes = (
             f"{verb} {abbreviate_names(paths)}" for verb, paths in (("updated", edited), ("removed", removed)) if paths
         )
-        return script, "; ".join(told)
+        return script, "; ".join(changes)
 
 
 def _removal(is_directory: Mapping[str, bool]) -> str:
@@ -190,3 +194,8 @@ def _removal(is_directory: Mapping[str, bool]) -> str:
             lines.append("command -p " + command.format(" ".join(words[max(0, end - _REMOVED_AT_ONCE) : end][::-1])))
     # The script must be valid UTF-8, so printf generates the invalid bytes in file names.
     return _NO_UTF8.sub(lambda found: f"'\"$(printf '\\{ord(found[0]) & 0xFF:o}')\"'", "\n".join(lines))
+
+
+def _has_changed_kind(old_digest: str, new_digest: str) -> bool:
+    """Return whether a directory has replaced a file, or a file a directory."""
+    return (old_digest == DIRECTORY_DIGEST) != (new_digest == DIRECTORY_DIGEST)

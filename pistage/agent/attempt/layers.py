@@ -32,7 +32,9 @@ if TYPE_CHECKING:
 
 _NOTE: Final = "layers:"  # journal key prefix: the `_Cache` of a step
 _REPOSITORY: Final = "layers"
-_READS, _WRITES = (_REPOSITORY, False), (_REPOSITORY, True)  # keys of `BuildRegistry.errors`
+# Keys of `BuildRegistry.errors`.
+_READS = (_REPOSITORY, False)
+_WRITES = (_REPOSITORY, True)
 
 
 class _Cache(Frozen, kw_only=False):
@@ -62,7 +64,7 @@ class StoredLayers:
         self._images = images
         self._registry = registry
         self._secrets = secrets
-        self._remark = remark
+        self._warn = remark
         self._begun: set[str] = set()  # the steps that have begun in this agent process
 
     async def restore(self, step: Step, options: BuildOptions) -> list[str]:
@@ -91,9 +93,12 @@ class StoredLayers:
     def has_failed(self, step: Step, key: str) -> bool:
         """Return whether the failed command `key` could not read stored layers. The build then goes without them."""
         restart = None if step.id in self._begun else RegistryError("the agent restarted during the build")
-        if (cache := self._cache_of(step)).bundle and (error := self._registry.errors.pop(_READS, restart)):
+        cache = self._cache_of(step)
+        error = self._registry.errors.pop(_READS, restart) if cache.bundle else None
+        if error:
             self._warn_of("restored", error)
-            self._entry.write(_NOTE + step.id, astuple(cache := replace(cache, bundle="", image="", failed_try=key)))
+            cache = replace(cache, bundle="", image="", failed_try=key)
+            self._entry.write(_NOTE + step.id, astuple(cache))
         return cache.failed_try == key
 
     async def settle_digest(self, step: Step, digest: str, read: FetchBlob) -> dict[str, bytes]:
@@ -165,12 +170,14 @@ class StoredLayers:
 
     async def _send(self, cache: _Cache, manifest: str) -> None:
         parts = await self._images.blobs.parts_of(manifest) if manifest else {}
-        for digest in await read_documents(self._images.blobs.read, cache.image) if cache.image else ():
-            parts[digest] = self._images.blobs.sizes[digest]
+        if cache.image:
+            for digest in await read_documents(self._images.blobs.read, cache.image):
+                parts[digest] = self._images.blobs.sizes[digest]
         about: dict[str, Any] = {**self._images.about, "size": sum(parts.values()), "files": len(parts)}
         await self._images.transfers.announce(UploadRequest(**about))
         labels = {"generation": cache.generation, "manifest": manifest, "image": cache.image}
-        if (bundle := (await self._images.blobs.store(parts, labels)).name) != cache.bundle:
+        bundle = (await self._images.blobs.store(parts, labels)).name
+        if bundle != cache.bundle:
             event = CacheStored(**about, at=now_ms(), key=LAYERS_KEY, files_hash=cache.files_hash, bundle=bundle)
             await self._images.report(event)
 
@@ -186,4 +193,4 @@ class StoredLayers:
 
     def _warn_of(self, what: str, error: Exception | None) -> None:
         if error is not None:
-            self._remark(failure_of(f"the layer cache was not {what}", error).reason)
+            self._warn(failure_of(f"the layer cache was not {what}", error).reason)

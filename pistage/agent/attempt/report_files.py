@@ -56,7 +56,7 @@ class ReportFiles:
         self._entry = entry
         self._asked = entry.assign.task.reports
         self._executor = executor
-        self._remarks = remarks
+        self._warnings = remarks
         self._share = share
         self.of_share: ShareReport | None = None  # set by `summary` for a job with `split`
         self.contradictions: dict[str, Contradiction] = {}  # set by `summary` after a success
@@ -66,7 +66,8 @@ class ReportFiles:
     def checked(self, result: Result) -> Result:
         """Return `result`, or a failure if `strict` reports do not support its success. Call this after `summary`."""
         objections = [*starmap(contradiction_text, self.contradictions.items()), *self._unread]
-        if objections and result.state is State.SUCCEEDED and self._asked and self._asked.is_strict:
+        is_strict = self._asked and self._asked.is_strict
+        if is_strict and objections and result.state is State.SUCCEEDED:
             return results.failed(FailureClass.FAILURE, f"reports.strict: {'; '.join(objections)}")
         return result
 
@@ -89,7 +90,8 @@ class ReportFiles:
         tests = by_file.tests if by_file else JUnitResults()
         coverage = CoverageReport()
         notes = list[str]()
-        tests.is_incomplete, coverage.is_incomplete = bool(self._asked.junit), bool(self._asked.coverage)
+        tests.is_incomplete = bool(self._asked.junit)
+        coverage.is_incomplete = bool(self._asked.coverage)
         try:
             async with asyncio.timeout(_WITHIN_S):
                 tree = LinkedTree(await self._executor.workspace())
@@ -112,12 +114,12 @@ class ReportFiles:
             notes.append(contradiction_text(ContradictionCode.CACHED_REPORTS, cached))
         warnings = {} if self._asked.is_strict else self.contradictions  # otherwise the result's reason has them
         for note in (*starmap(contradiction_text, warnings.items()), *notes):
-            self._remarks.add(note)
+            self._warnings.add(note)
         if self._share and by_file:
             self.of_share = await self._share.report(by_file, result) if self._asked.junit else None
             coverage.is_incomplete |= by_file.is_partial
         task = self._entry.assign.task
-        tests.failures = await locate_failures(tests.failures, task, self._executor, self._remarks.add)
+        tests.failures = await locate_failures(tests.failures, task, self._executor, self._warnings.add)
         return await asyncio.to_thread(summary_of, tests, coverage, notes, by_file.share if by_file else None, warnings)
 
     async def _read(self, tree: FileTree, patterns: Sequence[str], reports: _Reports) -> list[str]:
@@ -132,10 +134,13 @@ class ReportFiles:
         paths = [file.path for file in files]
         missing = [display_path(one) for one in patterns if not any(map(Selection([one]).takes, paths))]
         notes = [f"there is no report at {abbreviate_names(missing)}"] if missing else []
-        if files and (links := [display_path(entry.path) for entry in found.entries if entry.kind is FileKind.LINK]):
+        links = [display_path(entry.path) for entry in found.entries if entry.kind is FileKind.LINK]
+        if files and links:
             notes.append(f"links to reports are not followed: {abbreviate_names(links)}")
-        self._cached |= (cached := restored_among(self._entry, files))
-        if written := [file for file in files if file.path not in cached]:
+        cached = restored_among(self._entry, files)
+        self._cached |= cached
+        written = [file for file in files if file.path not in cached]
+        if written:
             notes += await _parse(tree, written, reports)
         reports.is_incomplete = bool(notes or cached)
         return notes
@@ -176,7 +181,9 @@ async def _parse(tree: FileTree, files: Sequence[BundleEntry], reports: _Reports
     contents = tree.read(kept, [length for file in kept for length in _lengths(file.size)])
     try:
         for file in kept:
-            reader, cleaner, problem = reports.reader(file.path, file.mtime_ns), ReportCleaner(), ""
+            reader = reports.reader(file.path, file.mtime_ns)
+            cleaner = ReportCleaner()
+            problem = ""
             for _ in _lengths(file.size):
                 data = bytes(await anext(contents))
                 problem = problem or await asyncio.to_thread(_fed, reader, cleaner, data)

@@ -92,7 +92,7 @@ class Mirror:
         self.directory = directory
         self.repository = directory / "git"
         self._lock = lock
-        self._bounds = bounds
+        self._limits = bounds
 
     async def git(
         self,
@@ -109,7 +109,7 @@ class Mirror:
             settings=_SETTINGS | dict(settings or {}),
             variables={"GIT_DIR": str(self.repository), **(variables or {})},
             stdin=stdin,
-            timeout_s=self._bounds.timeout_s,
+            timeout_s=self._limits.timeout_s,
             output_bytes_max=_OUTPUT_BYTES_MAX,
             lock=self._lock,
         )
@@ -249,7 +249,8 @@ class Mirror:
 
     async def keep_refs(self, listed: bytes) -> NamedRefs:
         """Save a list in the format of `git ls-remote` for `last_refs`, and return its refs."""
-        (draft := self.repository / "listed.lock").write_bytes(listed)
+        draft = self.repository / "listed.lock"
+        draft.write_bytes(listed)
         draft.replace(self.repository / "listed")  # other mirrors may share the old file through hard links
         return await run_in_thread(NamedRefs.of, listed)
 
@@ -264,9 +265,11 @@ class Mirror:
         Any annotated tag objects that this cached repository lacks are fetched from `remote`.
         """
         reached = refs.within(history.commits)
-        if annotated := "".join(f"{one}\n" for name, one in reached.items() if name in refs.peeled):
-            told = (await self.git("cat-file", "--batch-check", stdin=annotated.encode())).splitlines()
-            if missing := b"".join(line.split()[0] + b"\n" for line in told if line.endswith(b" missing")):
+        annotated = "".join(f"{one}\n" for name, one in reached.items() if name in refs.peeled)
+        if annotated:
+            lines = (await self.git("cat-file", "--batch-check", stdin=annotated.encode())).splitlines()
+            missing = b"".join(line.split()[0] + b"\n" for line in lines if line.endswith(b" missing"))
+            if missing:
                 await self._download("fetch", *_PLAIN, "--stdin", "--", remote.url, remote=remote, stdin=missing)
         return replace(history, refs={**history.refs, **reached})
 
@@ -308,8 +311,8 @@ class Mirror:
     async def _watch_size(self) -> None:
         while True:
             await asyncio.sleep(_MEASURE_EVERY_S)
-            if await run_in_thread(size_of, self.repository) > self._bounds.bytes_max:
-                most = size_text(self._bounds.bytes_max)
+            if await run_in_thread(size_of, self.repository) > self._limits.bytes_max:
+                most = size_text(self._limits.bytes_max)
                 raise PistageError(Code.TOO_LARGE, f"its mirror has more than {most}, which is the agent's mirror_max")
 
     # --- submodules -----------------------------------------------------------------------------------------

@@ -110,8 +110,8 @@ class LocalBlockCache:
         draft = self._directory / f"{next(self._numbers)}{_DRAFT}"
         try:
             self._directory.mkdir(mode=0o700, exist_ok=True)
-            room = os.statvfs(self._directory)
-            if room.f_bavail * room.f_frsize < _FREE_BYTES_MIN:
+            filesystem = os.statvfs(self._directory)
+            if filesystem.f_bavail * filesystem.f_frsize < _FREE_BYTES_MIN:
                 return
             draft.write_bytes(data)
             if is_spare:
@@ -135,7 +135,8 @@ class LocalBlockCache:
 
         Call this only from the event loop's thread.
         """
-        self._pins += (pins := Counter(names))
+        pins = Counter(names)
+        self._pins += pins
         try:
             yield
         finally:
@@ -145,9 +146,11 @@ class LocalBlockCache:
         return DiskCache(directory=self._directory, list_unused=partial(run_in_thread, self._unused))
 
     def _unused(self) -> list[CachedItem]:
+        if not self._directory.exists():
+            return []
         return [
             CachedItem(name=f"block={path.name}", used_ns=int(used_s * 1e9), evict=partial(self._evict, path.name))
-            for used_s, _, path in (self._known() if self._directory.exists() else ())
+            for used_s, _, path in self._known()
             if path.suffix != _DRAFT
         ]
 

@@ -122,7 +122,8 @@ class Outbox:
         if not stream.takes_all and (self._waiting_puts or not self._has_room(len(data))):
             reserved = await self._enter(stream, len(data))
         held = stream.held + reserved
-        if stream.add(offset, data, at=at or now_ms(), now=time.monotonic()) or stream.is_full or reserved:
+        is_changed = stream.add(offset, data, at=at or now_ms(), now=time.monotonic())
+        if is_changed or stream.is_full or reserved:
             self._changed(stream, held)
         else:  # the common case: data is added to a frame that is not due yet
             self._held += stream.held - held
@@ -243,7 +244,8 @@ class Outbox:
         is_new = stream.key not in self._full
         self._full[stream.key] = stream
         bytes_max = min(limits.LOG_TAIL_BYTES_MAX, self._tails_bytes_max // len(self._full))
-        for one in list(self._full.values()) if is_new else [stream]:
+        to_trim = list(self._full.values()) if is_new else [stream]
+        for one in to_trim:
             one.trim_tail(bytes_max)
         if stream.is_ended:
             stream.end_tail(now_ms())

@@ -112,8 +112,9 @@ class InstalledPackages:
             yield from ("language", _language_of(record, engines.get(package, "")))
             for found in self._files_of(package, _ACTIVATION):
                 yield from ("activation", found[1])
-            for program in () if package in _WITH_INSTALLERS else self.programs_of(package):
-                yield from ("program", program)
+            if package not in _WITH_INSTALLERS:
+                for program in self.programs_of(package):
+                    yield from ("program", program)
         if not _WITH_INSTALLERS.isdisjoint(named):
             yield from ("installers", "")
             own = {program for package in named for program in self.programs_of(package)}
@@ -156,7 +157,13 @@ class InstalledPackages:
 def oldest_version(ranges: str) -> tuple[int, int]:
     """Return the lowest major and minor version that a range of conda or npm accepts, such as `^20.19 || >=22`."""
     bounds = (_LOWER_BOUND.search(one) for one in re.split(r"\|+", ranges))
-    return min((int(found[1]), int(found[2] or 0)) if found else (0, 0) for found in bounds)
+    return min(_version_of(bound) for bound in bounds)
+
+
+def _version_of(bound: re.Match[str] | None) -> tuple[int, int]:
+    if bound is None:
+        return 0, 0
+    return int(bound[1]), int(bound[2] or 0)
 
 
 def _language_of(record: PackageRecord, engine: str) -> str:

@@ -23,7 +23,7 @@ def allowed_bind(source: str, roots: Iterable[str]) -> tuple[str, str]:
     Return that directory and the normalized path. Raises ExecutionError `refused` if the mount is not allowed.
     """
     path = posixpath.normpath(source)
-    root = next((root for root in roots if path == root or path.startswith(root.rstrip("/") + "/")), None)
+    root = next((root for root in roots if _is_within(path, root)), None)
     if posixpath.basename(path) in _SOCKETS:
         raise refused(f"{source} gives access to the whole machine, so steps cannot mount it: {_WITHOUT_ENGINE}")
     if not path.startswith("/") or root is None:
@@ -75,7 +75,8 @@ def _open_beneath(root: str, below: str, source: str) -> int:
     flags = platforms.O_REFERENCE | os.O_CLOEXEC
     try:
         descriptor = os.open(root, flags)  # `--mount` may name a single file
-        for part in [] if below == "." else below.split("/"):
+        parts = [] if below == "." else below.split("/")
+        for part in parts:
             parent = descriptor
             try:
                 descriptor = os.open(part, flags | os.O_NOFOLLOW, dir_fd=parent)
@@ -88,3 +89,7 @@ def _open_beneath(root: str, below: str, source: str) -> int:
     except OSError as error:
         raise refused(f"{source} cannot be mounted: {error.strerror}") from None
     return descriptor
+
+
+def _is_within(path: str, root: str) -> bool:
+    return path == root or path.startswith(root.rstrip("/") + "/")

@@ -174,9 +174,12 @@ class EngineImages:
         async with self._locks.setdefault(name, asyncio.Lock()):
             at, image = self._known.get(name, (0.0, {}))
             if not image or time.monotonic() - at > _KNOWN_FOR_S:
-                image = await self._engine.image(name) or await self._pull(
-                    name, auth if find_login is None else auth or await find_login()
-                )
+                if present := await self._engine.image(name):
+                    image = present
+                else:
+                    if not auth and find_login is not None:
+                        auth = await find_login()
+                    image = await self._pull(name, auth)
                 self._known[name] = (time.monotonic(), image)
             if self._own is not None:
                 self._own.note_use(str(image.get("Id")))
@@ -194,7 +197,8 @@ class EngineImages:
         if _IMAGE_ID.fullmatch(name):
             raise ExecutionError(FailureClass.PULL, f"the local image {name} is not in the engine: build or load it")
         log.info("image=%s pull", name)
-        (progress := self.progress_of(name)).begin()
+        progress = self.progress_of(name)
+        progress.begin()
         try:
             foreign = () if self._own is None else await self._own.fetch_foreign_ids()
             await self._engine.pull(name, auth, timeout_s=self._timeout_s, on_line=partial(note_pull_line, progress))

@@ -109,7 +109,10 @@ class DockerPrograms:
         """
         steps = self._assign.task.steps_in(context)
         found = {}
-        for program in [step.program for step in steps if step.program is not None and step.program.requirements]:
+        for step in steps:
+            program = step.program
+            if program is None or not program.requirements:
+                continue
             key = await self._key(context, program)
             if key not in found:
                 await self._ensure(context, program, key, env)
@@ -171,9 +174,9 @@ class DockerPrograms:
         finally:
             await self._engine.remove(name)
 
-    async def _run(self, container: str, command: StepCommand, words: Sequence[str], said: Sink) -> Exit:
+    async def _run(self, container: str, command: StepCommand, words: Sequence[str], sink: Sink) -> Exit:
         await self._engine.unpack(container, supervisor.archive(self._engine.architecture))
         await retry_during_shortage(lambda: self._engine.start(container))
         running = SupervisedCommand(DockerContainer(self._engine, container), command.key, os.urandom(12).hex())
         running.relaunch = partial(running.start, words, command.env, workdir=command.workdir)
-        return await running.ended(said)
+        return await running.ended(sink)

@@ -73,8 +73,8 @@ class Services:
 
     async def launch_those_that_need_nothing(self) -> None:
         """Start the services that need no supervisor or files, so that they can become ready during the checkout."""
-        services = [(name, one) for name, one in self._services.items() if not one.memory_bytes]
-        await all_of(self.launch(name) for name, one in services if not (one.secrets or one.mounts or one.links))
+        names = [name for name, service in self._services.items() if _needs_nothing(service)]
+        await all_of(self.launch(name) for name in names)
 
     async def complaints(self) -> Sequence[str]:
         """Return a message for each service that has failed since it became ready."""
@@ -138,7 +138,8 @@ class Services:
             async with asyncio.timeout(limits.SERVICE_READY_TIMEOUT_S), running(self._trigger_checks(name)):
                 await self._ready(name, service)
         except TimeoutError:
-            what, check = f"was not ready within {limits.SERVICE_READY_TIMEOUT_S} s", _said(await self._state(name))
+            what = f"was not ready within {limits.SERVICE_READY_TIMEOUT_S} s"
+            check = _health_check_output(await self._state(name))
             reason = service_failure(service, what, await self._last_lines(name), check)
             raise ExecutionError(FailureClass.FAILURE, reason) from None
 
@@ -191,7 +192,7 @@ class Services:
             return service_failure(service, f"ended with exit code {code}{memory}", await self._last_lines(name))
         if health.get("Status") == "unhealthy" and (not is_starting or self._is_overdue(name, service)):
             printed = await self._last_lines(name) if is_starting else b""
-            return service_failure(service, "is not healthy", printed, _said(state))
+            return service_failure(service, "is not healthy", printed, _health_check_output(state))
         return None
 
     async def _state(self, name: str) -> Mapping[str, Any]:
@@ -199,16 +200,17 @@ class Services:
         return known.get("State") or {}
 
     async def _last_lines(self, name: str) -> bytes:
-        said = [
+        output = [
             strip_timestamp(text) async for _, text in self._engine.logs(name, is_following=False, tail=_LAST_LINES)
         ]
-        return b"".join(said)
+        return b"".join(output)
 
 
 def refuse_links_over_volumes(service: Service, image: Mapping[str, Any]) -> None:
     """Raise `ExecutionError` if a service's symlink would replace an image `VOLUME`, which the engine always mounts."""
+    volumes = (image.get("Config") or {}).get("Volumes") or ()
     for link in service.links:
-        if any(f"{one}/".startswith(f"{link.target}/") for one in (image.get("Config") or {}).get("Volumes") or ()):
+        if any(f"{volume}/".startswith(f"{link.target}/") for volume in volumes):
             reason = f"its image has a VOLUME in {link.target}; mount ./{link.source}, or each of its files, below that"
             raise ExecutionError(FailureClass.FAILURE, reason)
 
@@ -225,7 +227,7 @@ def archive_of_links(service: Service) -> bytes:
     return packed.getvalue()
 
 
-def _said(state: Mapping[str, Any]) -> bytes:
+def _health_check_output(state: Mapping[str, Any]) -> bytes:
     """Return the output of the last health check."""
     return str(((state.get("Health") or {}).get("Log") or [{}])[-1].get("Output", "")).encode(errors="replace")
 
@@ -239,3 +241,7 @@ def _check_of(image: Mapping[str, Any]) -> HealthCheck | None:
     if (check.get("Test") or ["NONE"])[0] == "NONE":
         return None
     return own_check((check.get("Interval") or 0) / 1e9, check.get("Retries") or 0)
+
+
+def _needs_nothing(service: Service) -> bool:
+    return not (service.memory_bytes or service.secrets or service.mounts or service.links)

@@ -71,7 +71,7 @@ class RegistryMirror:
     ) -> None:
         self._store = store
         self._is_nested = is_nested
-        self._remark = remark
+        self._warn = remark
         self._logins = AttemptLogins(assign, fetch_login)
         self._owner = assign.image_owner
         self._own = store.own
@@ -97,8 +97,10 @@ class RegistryMirror:
 
         An engine that requests a digest after it was denied a tag has resolved that tag elsewhere.
         """
-        tags, digests = ({_repository_of(one) for one in self.failures if bool(one.tag) is it} for it in (True, False))
-        return {one: error for one, error in self.failures.items() if _repository_of(one) not in tags & digests}
+        by_tag = {_repository_of(one) for one in self.failures if one.tag}
+        by_digest = {_repository_of(one) for one in self.failures if not one.tag}
+        reached = by_tag & by_digest
+        return {one: error for one, error in self.failures.items() if _repository_of(one) not in reached}
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
         route = _ROUTE.fullmatch(request.path)
@@ -112,7 +114,8 @@ class RegistryMirror:
             if kind == "referrers":  # Docker 29 looks for signatures; after a 404, it would ask the registry itself
                 index = {"schemaVersion": 2, "mediaType": INDEX_TYPE, "manifests": []}
                 return web.json_response(index, content_type=INDEX_TYPE, headers={"Connection": "close"})
-            with self._observed(reference := parse_reference(name)):
+            reference = parse_reference(name)
+            with self._observed(reference):
                 async with asyncio.timeout(self._store.settings.pull_timeout):
                     if kind == "manifests":
                         send = await self._answer_manifest(reference, response)
@@ -145,7 +148,8 @@ class RegistryMirror:
     async def _answer_blob(
         self, reference: ImageReference, request: web.BaseRequest, response: web.StreamResponse
     ) -> SendBlob:
-        if (size := (local := self._local_blobs(reference)).size_of(reference.digest)) is not None:
+        local = self._local_blobs(reference)
+        if (size := local.size_of(reference.digest)) is not None:
             response.content_length = size
             return partial(local.copy, reference.digest)
         # An engine that has a manifest from an earlier attempt asks only for its layers.
@@ -203,7 +207,8 @@ class RegistryMirror:
             raise RegistryError("the name refers to a registry of the attempt")
         if built_owner(name) not in {None, self._owner}:
             raise RegistryError("it was built for another owner")
-        if (digest := reference.digest or built_digest(name)) and local.size_of(digest) is not None:
+        digest = reference.digest or built_digest(name)
+        if digest and local.size_of(digest) is not None:
             content = await local.read(digest)
         elif reference.digest:
             content = await self._fetch_manifest(reference, reference.digest)
@@ -228,7 +233,7 @@ class RegistryMirror:
             index = await self._store.export(name, image_id, blobs)
             await blobs.put(index)
         except _FAILURES as error:
-            self._remark(f"the agent's image {name} could not be copied to the private engine: {error}")
+            self._warn(f"the agent's image {name} could not be copied to the private engine: {error}")
             raise
         await write(index)
 
@@ -246,7 +251,7 @@ class RegistryMirror:
             if is_exportable:  # the runtime may have another route to the registry
                 found = await self._own.tags.resolve(name, self.policy, find_auth, looks_up_missing=False)
             if found.problem:
-                self._remark(f"image {name} may be outdated: the task uses the local copy, because {found.problem}")
+                self._warn(f"image {name} may be outdated: the task uses the local copy, because {found.problem}")
             if is_exportable:
                 return b""
         if self.policy is PullPolicy.NEVER and is_exportable:
@@ -292,7 +297,8 @@ class RegistryMirror:
                 try:
                     return await with_retries(partial(fetch, repository, wanted))
                 except RegistryError as error:
-                    own = registries.repository(reference, auth := self._build_logins.get(reference.registry))
+                    auth = self._build_logins.get(reference.registry)
+                    own = registries.repository(reference, auth)
                     is_mirror = own.origin != registries.destination(reference, auth).origin  # the login may push
                     if error.status not in _REFUSALS or auth is None or is_mirror:
                         raise
@@ -308,7 +314,8 @@ class RegistryMirror:
         if (name := _repository_of(reference)) == BUILT_REPOSITORY:
             raise RegistryError("built images are in no registry")
         if (repository := self._repositories.get(name)) is None:
-            self._auths.add(auth := await self._logins.login_for(name, None))
+            auth = await self._logins.login_for(name, None)
+            self._auths.add(auth)
             repository = self._repositories[name] = self._store.registries.repository(reference, auth)
             if len(self._repositories) > _REPOSITORIES_MAX:
                 del self._repositories[next(iter(self._repositories))]

@@ -50,7 +50,7 @@ class RegistryPushes:
         self._registries = store.registries
         self.blobs = store.files.scope(f"push {assign.attempt_id}")
         self._is_trusted = assign.is_trusted
-        self._notebook = notebook
+        self._notes = notebook
         self._is_nested = is_nested
         self._expected: dict[ImageReference, ImageRepository | None] = {}  # None if the engine must push it
         self._redirected = ""  # the registry of the last redirect
@@ -66,9 +66,10 @@ class RegistryPushes:
     async def expect(self, options: BuildOptions, direct: Container[str] = ()) -> None:
         """Receive the images of a build, except those for `direct` registries. Raises ExecutionError on failure."""
         for reference in map(parse_reference, options.pushed_names):
-            if await self._is_nested(registry := reference.registry) or (
-                registry in direct and not loopback_port(registry)
-            ):
+            registry = reference.registry
+            if await self._is_nested(registry):
+                continue
+            if registry in direct and not loopback_port(registry):
                 continue
             if self._is_trusted:  # other runs stay within the network rules of their containers
                 repository = self._registries.destination(reference, options.logins.get(registry))
@@ -85,17 +86,17 @@ class RegistryPushes:
     async def substitute(self, options: BuildOptions, documents: Mapping[str, bytes]) -> bool:
         """Upload another image with the same layers for a build's tags. Return False if the engine has pushed one."""
         keys = [_key_of(parse_reference(tag)) for tag in options.tags]
-        if not all(map(self._notebook.read, keys)):
+        if not all(map(self._notes.read, keys)):
             return False
         digests = [await self.blobs.put(content) for content in documents.values()]
         for key in keys:
-            self._notebook.write(key, digests[0])
+            self._notes.write(key, digests[0])
         return True
 
     async def upload(self, name: str, options: BuildOptions) -> None:
         """Push the image that was received as `name`, if any. Raises ExecutionError on failure."""
         reference = parse_reference(name)
-        if digest := self._notebook.read(_key_of(reference)):
+        if digest := self._notes.read(_key_of(reference)):
             auth = options.logins.get(reference.registry)
             try:
                 await self._registries.destination(reference, auth).push(self.blobs, digest, [reference.tag])
@@ -103,7 +104,7 @@ class RegistryPushes:
                 is_rejected = isinstance(error, RegistryError) and error.status and not error.is_outage
                 reason = f"image {name} could not be pushed: {mask_password(str(error), auth)}"
                 raise ExecutionError(FailureClass.FAILURE if is_rejected else FailureClass.PULL, reason) from None
-            self._notebook.write(_key_of(reference), "")
+            self._notes.write(_key_of(reference), "")
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
         try:
@@ -139,17 +140,18 @@ class RegistryPushes:
             raise RegistryError(f"a `build` step is pushing to {place}: push {tagged} after that step")
         digest = await self.blobs.store(partial(copy_body, request))
         if tagged in self._expected:
-            self._notebook.write(_key_of(tagged), digest)
+            self._notes.write(_key_of(tagged), digest)
         return web.Response(status=201, headers={"Docker-Content-Digest": digest})
 
     def _redirect(self, reference: ImageReference, path: str, query: str) -> web.Response:
-        if self._notebook.read(_key_of(reference)):  # left by a failed build
-            self._notebook.write(_key_of(reference), "")
+        if self._notes.read(_key_of(reference)):  # left by a failed build
+            self._notes.write(_key_of(reference), "")
         if error := self._unreachable.get(reference.registry):
             self.failures[replace(reference, tag="")] = error
-        self._redirected, origin = reference.registry, self._registries.destination(reference, None).origin.rstrip("/")
+        origin = self._registries.destination(reference, None).origin.rstrip("/")
+        self._redirected = reference.registry
         query = "&".join(one for one in query.split("&") if not one.startswith("ns="))
-        location = f"{origin}{path}{query and '?'}{query}"
+        location = f"{origin}{path}?{query}" if query else f"{origin}{path}"
         return web.Response(status=307, headers={"Location": location})
 
     async def _is_reachable(self, registry: str, repository: ImageRepository) -> bool:

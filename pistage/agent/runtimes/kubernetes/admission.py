@@ -152,8 +152,11 @@ class PodAdmission:
             if error.is_passing:
                 raise
             return replace(rules, refusal=error.message)
-        sent, got = (security_of(one, pod["spec"]["containers"][0]["name"]) for one in (pod, admitted))
-        return replace(rules, assigned={name: got[name] for name in specs.IDS if name in got and name not in sent})
+        first_container = pod["spec"]["containers"][0]["name"]
+        sent = security_of(pod, first_container)
+        got = security_of(admitted, first_container)
+        added = got.keys() - sent.keys()
+        return replace(rules, assigned={name: got[name] for name in specs.IDS if name in added})
 
     def _pod(self, assign: Assign, template: Manifest, owner: specs.ObjectOwner, rules: _NamespaceRules) -> Manifest:
         pod = specs.pod_of(assign, self._settings, template, owner, assigned=rules.assigned)
@@ -167,16 +170,16 @@ class PodAdmission:
 
 
 def _explained(error: KubernetesError, rules: _NamespaceRules, *, has_engine: bool) -> KubernetesError:
-    said = error.message
+    message = error.message
     # The agent fell back to `kubernetes_user` after an earlier rejection, which may be the real cause.
-    if rules.refusal not in said:
-        said += f"; and without a user id: {rules.refusal}"
-    if " per Container " in said or " per Pod " in said:
-        said += (
+    if rules.refusal not in message:
+        message += f"; and without a user id: {rules.refusal}"
+    if " per Container " in message or " per Pod " in message:
+        message += (
             "; let the agent's Role list limitranges, so that it can adjust pods to them"
             if rules.ranges is None
             else "; set `resources` in the task or in kubernetes_template within the namespace's LimitRange"
         )
-    if has_engine and "privileged" in said.lower():
-        said += f"; {specs.ALLOW_ENGINES}"
-    return KubernetesError(error.status, said, error.reason)
+    if has_engine and "privileged" in message.lower():
+        message += f"; {specs.ALLOW_ENGINES}"
+    return KubernetesError(error.status, message, error.reason)

@@ -50,7 +50,8 @@ class ClusterFinding(NamedTuple):
 async def examine_cluster(settings: AgentConfig) -> AsyncIterator[ClusterFinding]:
     """Check whether an agent with these settings could use the cluster, and yield the results. Nothing is created."""
     try:
-        template, api = load_template(settings.kubernetes_template), KubernetesApi(find_access(settings, os.environ))
+        template = load_template(settings.kubernetes_template)
+        api = KubernetesApi(find_access(settings, os.environ))
     except PistageError as error:
         yield ClusterFinding("kubernetes", error.message, error.hint or "correct the agent's configuration")
         return
@@ -106,7 +107,8 @@ async def _admissions(
     job = owner_job.job_of(f"pistage-{agent_id.lower()}", agent_id, settings.kubernetes_abandon_after)
     yield await _admission("the agent's Job", api.create("jobs", job, is_dry=True))
     create = partial(PodAdmission(api, settings).create, owner=owner, is_dry=True)
-    yield (plain := await _admission("a pod", create(assign, template.pod)))
+    plain = await _admission("a pod", create(assign, template.pod))
+    yield plain
     if not plain.hint:
         served = replace(task, services=(Service(name="db", image="alpine:3"),))
         yield await _admission("a pod with a service", create(replace(assign, task=served), template.pod))
@@ -129,15 +131,17 @@ async def _admission(name: str, dry_run: Awaitable[Manifest | None]) -> ClusterF
         return ClusterFinding("admission", f"{name} is refused: {error.message}", hint)
     spec = admitted.get("spec", {})
     text = f"{name} is admitted"
-    if shared := next((key for key in ("shareProcessNamespace", "hostPID") if spec.get(key)), None):
+    shared = [key for key in ("shareProcessNamespace", "hostPID") if spec.get(key)]
+    if shared:
         return ClusterFinding(
             "admission",
-            f"{text} with {shared}",
+            f"{text} with {shared[0]}",
             "steps cannot run with that setting: exempt Pistage's pods from the webhook that adds it",
         )
     if user := security_of(admitted, "c1").get("runAsUser"):
         text += f", as user {user}"
     containers = (*spec.get("initContainers", ()), *spec.get("containers", ()))
-    if others := [one["name"] for one in containers if specs.PROGRAM not in one.get("command", ())]:
+    others = [one["name"] for one in containers if specs.PROGRAM not in one.get("command", ())]
+    if others:
         text += f", with other containers: {', '.join(others)}"
     return ClusterFinding("admission", text)

@@ -59,7 +59,7 @@ class RunningPod:
         used: Sequence[str] = (),
         has_channel: bool = False,  # the supervisor of version 0.5 has none
     ) -> None:
-        self._site = site
+        self._namespace = site
         self._loop = asyncio.get_running_loop()
         self._containers = containers
         self._lease = PodLease(
@@ -124,8 +124,10 @@ class RunningPod:
     async def _execute(self, container: str, *words: str) -> PodExec:
         state = self._watched.state
         try:
-            async with self._site.execs_on(state.node if state else ""):
-                return PodExec(self._site, await self._site.api.execute(self.name, container, (PROGRAM, *words)))
+            async with self._namespace.execs_on(state.node if state else ""):
+                return PodExec(
+                    self._namespace, await self._namespace.api.execute(self.name, container, (PROGRAM, *words))
+                )
         except KubernetesError as error:
             raise KubernetesGoneError(error.message) from None
 
@@ -171,12 +173,13 @@ class RunningPod:
                 async with asyncio.timeout_at(lease.over_at):
                     await self.try_once(self._containers[tries % len(self._containers)])
             except (KubernetesGoneError, ExecutionError, TimeoutError) as error:
-                self._last_error, tries = str(error) or self._last_error, tries + 1
+                self._last_error = str(error) or self._last_error
+                tries += 1
                 await asyncio.sleep(min(_RETRY_MAX_S, lease.interval_s))
         state = self._watched.state
-        said = self._last_error
+        detail = f" ({self._last_error})" if self._last_error else ""
         where = f" on the node {state.node}" if state else ""
-        self._end(f"its pod{where} did not answer for {now - lease.heard_at:.0f} s{said and f' ({said})'}")
+        self._end(f"its pod{where} did not answer for {now - lease.heard_at:.0f} s{detail}")
 
     # --- shutdown -------------------------------------------------------------------------------------------
 
@@ -203,9 +206,11 @@ class RunningPod:
         self._check_stopped()
 
     def _check_stopped(self) -> None:
-        for container in set(self._containers) - set(self._links.values()) if self._trouble else ():
+        if not self._trouble:
+            return
+        for container in set(self._containers) - set(self._links.values()):
             self._channels.end(container)  # a container does not exit while an exec runs in it
-        if self._trouble and not self._busy:
+        if not self._busy:
             self._stopped.set()
 
     def _end(self, reason: str, *, expects_reason: bool = False) -> None:
@@ -216,7 +221,7 @@ class RunningPod:
         self._expects_reason = expects_reason
         if self._keeper is not None:
             self._keeper.cancel()
-        self._site.begin(self._see_stopped())
+        self._namespace.begin(self._see_stopped())
         self._check_stopped()
 
     async def _see_stopped(self) -> None:
@@ -275,7 +280,7 @@ class RunningPod:
         An evicted pod whose containers all exit with 0 has the phase `Succeeded`, and only an event shows the reason.
         """
         state = self._watched.state
-        api = self._site.api
+        api = self._namespace.api
         if state and state.end and not (state.is_deleted or state.over_disk_limit):
             with suppress(KubernetesError, KubernetesGoneError, TimeoutError):
                 async with asyncio.timeout(_REASON_S):
@@ -293,8 +298,10 @@ class RunningPod:
         the kubelet never restarts the containers of a terminating pod.
         """
         state = self._watched.state
+        if state is None or state.end:
+            return True
         own = map(self.container, self._containers)
-        return state is None or bool(state.end) or any(one.restarts and not one.is_oom for one in own)
+        return any(one.restarts and not one.is_oom for one in own)
 
     async def was_oom(self, container: str) -> bool:
         """Return whether a container that has restarted was killed for running out of memory.

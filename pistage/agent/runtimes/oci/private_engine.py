@@ -66,13 +66,13 @@ class OciEngine(OciService):
 
     async def _make(self, container: OciContainer) -> None:
         image = await self._images.ensure(self._context.image, None)
-        cache = await self._machine.layer_caches.acquire(self._assign, self._notebook)
+        cache = await self._machine.layer_caches.acquire(self._assign, self._notes)
         data = self._machine.layers / cache if cache else self._scratch / "data"
         own = [_mount(self._scratch / "shared", SHARED), _mount(data, DATA)]
         resources = possible_resources(self._context.resources, self._machine)
         with mounts_of(self._machine, self._assign, self._context) as mounts:
-            wish = OciContainerOptions(mounts=[*mounts, *own], resources=resources)
-            await container.start(image, wish, self._networks, is_privileged=True)
+            options = OciContainerOptions(mounts=[*mounts, *own], resources=resources)
+            await container.start(image, options, self._networks, is_privileged=True)
 
 
 def with_socket(wish: OciContainerOptions, machine: OciMachine, attempt_id: str) -> OciContainerOptions:

@@ -122,7 +122,7 @@ class ProcessExecutor(ABC):
         self._resources = resources
         self._gpus = AttemptGpus(gpus, assign.attempt_id, notebook)
         self._assign = assign
-        self._notebook = notebook
+        self._notes = notebook
         assert ids.is_id(assign.attempt_id), "the attempt id must be safe as a directory name"
         self._root = resources.root / assign.attempt_id
         resources.executors.add(self)
@@ -207,7 +207,8 @@ class ProcessExecutor(ABC):
         return False
 
     async def prepare(self) -> None:
-        reason = next((reason for is_asked, reason in self.refusals() if is_asked), None) or self._image_refusal()
+        refusals = (reason for is_asked, reason in self.refusals() if is_asked)
+        reason = next(refusals, None) or self._image_refusal()
         if reason is not None:
             raise ExecutionError(FailureClass.REFUSED, reason)
 
@@ -230,31 +231,30 @@ class ProcessExecutor(ABC):
 
     async def start(self, context: Context, command: StepCommand) -> RunningCommand:
         note = f"process:{command.key}"
-        is_of_before = self._notebook.is_inherited and not self._notebook.is_of_this_boot
-        if command.is_resumed or is_of_before or self._notebook.read(note):
+        is_from_earlier_boot = self._notes.is_inherited and not self._notes.is_of_this_boot
+        if command.is_resumed or is_from_earlier_boot or self._notes.read(note):
             raise ExecutionError(
                 FailureClass.LOST, "the agent was restarted, which ended its processes", is_cut_off=True
             )
-        has_words = bool(command.script is not None or command.program or command.entrypoint or command.command)
-        if not has_words:
+        if command.script is None and not (command.program or command.entrypoint or command.command):
             raise ExecutionError(
                 FailureClass.REFUSED, "the step has no command, and this agent runs no image that could provide one"
             )
-        with _room():
-            directory, command = await self._furnished(context, command)
+        with _workspace_errors():
+            directory, command = await self._prepare_command(context, command)
             await self._gpus.of(context)  # may take long, so it precedes recording the start
-            self._notebook.write(note, [0, 0])  # prevents the command from ever starting twice
+            self._notes.write(note, [0, 0])  # prevents the command from ever starting twice
             command.launch.begin()
             child = await self.launch(directory, context, command)
         self._children.append(child)
         return child
 
     async def shell(self, context: Context, command: StepCommand) -> ShellLauncher:
-        with _room():
-            directory, command = await self._furnished(context, command)
+        with _workspace_errors():
+            directory, command = await self._prepare_command(context, command)
             return await self.launch_shell(directory, context, command)
 
-    async def _furnished(self, context: Context, command: StepCommand) -> tuple[Path, StepCommand]:
+    async def _prepare_command(self, context: Context, command: StepCommand) -> tuple[Path, StepCommand]:
         """Create the directories and files that a command needs, such as its workspace, script and secret files.
 
         Return the directory that contains the workspace, and the command updated with the new paths.
@@ -269,7 +269,8 @@ class ProcessExecutor(ABC):
             (self._root / "outputs").mkdir(exist_ok=True)
             command = self.with_outputs(command, self._root / "outputs")
         if command.variables_of:
-            (variables := self._variables_directory(command.variables_of)).mkdir(exist_ok=True)
+            variables = self._variables_directory(command.variables_of)
+            variables.mkdir(exist_ok=True)
             command = self.with_variables(command, variables)
         if command.program is not None:
             command = await self._resources.programs.prepared(
@@ -295,7 +296,7 @@ class ProcessExecutor(ABC):
 
     async def workspace(self) -> FileTree:
         shared = self._root / "workspace"
-        with _room():
+        with _workspace_errors():
             for path in (self._root, shared):
                 path.mkdir(exist_ok=True)
         return DirectoryTree([MappedDirectory(directory=shared)], names=(WORKSPACE, str(shared)), home=WORKSPACE)
@@ -306,7 +307,7 @@ class ProcessExecutor(ABC):
 
     async def files_of(self, step: Step) -> FileTree:
         directory = self._root / step.context
-        with _room():
+        with _workspace_errors():
             self._make_room(directory)
         shared = self._root if self._assign.task.shares_workspace else directory
         workspace = MappedDirectory(path=WORKSPACE.strip("/"), directory=shared / "workspace")
@@ -384,14 +385,14 @@ class ProcessExecutor(ABC):
 
 
 @contextmanager
-def _room() -> Iterator[None]:
+def _workspace_errors() -> Iterator[None]:
     """Re-raise an OSError as an ExecutionError, around code that creates the task's workspace."""
     try:
         yield
     except OSError as error:
-        raise _no_room(error) from None
+        raise _workspace_error(error) from None
 
 
-def _no_room(error: OSError) -> ExecutionError:
+def _workspace_error(error: OSError) -> ExecutionError:
     failure = FailureClass.LOST if error.errno in SHORTAGE_ERRNOS else FailureClass.FAILURE
     return ExecutionError(failure, f"the workspace could not be created: {error}")

@@ -16,7 +16,10 @@ def forward_argv(program: str, routes: Iterable[tuple[ServicePort, str]]) -> tup
     `program` is the path of the step supervisor. `routes` pairs each port with the service's IP address. A service that
     has exited has no address, and is skipped. Return () if there is nothing to forward.
     """
-    numbers = [one for port, at in routes if at for one in (port.local, int(IPv4Address(at)), port.target)]
+    numbers = []
+    for port, address in routes:
+        if address:
+            numbers += [port.local, int(IPv4Address(address)), port.target]
     return (program, "forward", *map(str, numbers)) if numbers else ()
 
 
@@ -26,6 +29,7 @@ async def wait_until_forwarding(command: RunningCommand) -> None:
     `command` is the started command that sets up the forwarding. Raises ExecutionError if it cannot listen on the
     ports.
     """
-    if (await command.ended(said := OutputTail())).code != 0:
-        text = said.text.decode(errors="replace").strip()
+    output = OutputTail()
+    if (await command.ended(output)).code != 0:
+        text = output.text.decode(errors="replace").strip()
         raise ExecutionError(FailureClass.FAILURE, f"the 'ports' of services cannot be forwarded to localhost: {text}")

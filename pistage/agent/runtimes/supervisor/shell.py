@@ -35,7 +35,7 @@ class SupervisedShell:
     """
 
     def __init__(self, place: ShellLauncher) -> None:
-        self._place = place
+        self._launcher = place
         self._buffer = bytearray()
 
     async def start(self, words: Sequence[str], terminal: ShellTerminal | None) -> None:
@@ -43,19 +43,26 @@ class SupervisedShell:
 
         If `words` is empty, a shell is run. Raises PistageError on failure.
         """
-        env = dict(self._place.env) | ({} if terminal is None else {"TERM": terminal.name})
+        env = dict(self._launcher.env) | ({} if terminal is None else {"TERM": terminal.name})
         size = ("", "0", "0") if terminal is None else ("terminal", str(terminal.rows), str(terminal.columns))
-        texts = [self._place.workdir, *size, str(len(env)), *(f"{name}={value}" for name, value in env.items()), *words]
+        texts = [
+            self._launcher.workdir,
+            *size,
+            str(len(env)),
+            *(f"{name}={value}" for name, value in env.items()),
+            *words,
+        ]
         if any("\0" in text for text in texts):
             raise PistageError(Code.INVALID, "no shell could be opened: a variable or an argument has a zero byte")
         data = b"".join(text.encode("utf-8", "surrogateescape") + b"\0" for text in texts)
-        await self._place.pipes.write(_HEAD.pack(_START, len(data)) + data)
-        if (first := await self.receive()).kind is not ShellAnswer.BEGUN:
+        await self._launcher.pipes.write(_HEAD.pack(_START, len(data)) + data)
+        first = await self.receive()
+        if first.kind is not ShellAnswer.BEGUN:
             raise _error_of(first.packed())
 
     async def send(self, order: ShellFrame) -> None:
         """Send one message, such as the user's input, to the helper process that serves the debug shell."""
-        await self._place.pipes.write(_HEAD.pack(order.kind.encode(), len(order.data)) + order.data)
+        await self._launcher.pipes.write(_HEAD.pack(order.kind.encode(), len(order.data)) + order.data)
 
     async def receive(self) -> ShellFrame:
         """Return the next message from the debug shell, such as a chunk of its output.
@@ -66,7 +73,8 @@ class SupervisedShell:
         letter, length = _HEAD.unpack_from(self._buffer)
         if length > DATA_BYTES_MAX:  # not a frame: for example, an error message from the engine
             raise _error_of(bytes(self._buffer))
-        await self._fill(end := _HEAD.size + length)
+        end = _HEAD.size + length
+        await self._fill(end)
         answer = unpack_shell_frame(letter + self._buffer[_HEAD.size : end], ShellAnswer)
         del self._buffer[:end]
         if answer.kind is ShellAnswer.ERROR:
@@ -75,11 +83,11 @@ class SupervisedShell:
 
     async def _fill(self, count: int) -> None:
         while len(self._buffer) < count:
-            if not (more := await self._place.pipes.read()):
+            if not (more := await self._launcher.pipes.read()):
                 raise ShellGoneError
             self._buffer += more
 
 
-def _error_of(said: bytes) -> PistageError:
-    text = " ".join("".join(one if one.isprintable() else " " for one in said.decode(errors="replace")).split())
+def _error_of(message: bytes) -> PistageError:
+    text = " ".join("".join(one if one.isprintable() else " " for one in message.decode(errors="replace")).split())
     return PistageError(Code.CONFLICT, f"no shell could be opened: {text[:_SAID_CHARS]}")

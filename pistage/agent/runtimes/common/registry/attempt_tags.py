@@ -37,13 +37,14 @@ class AttemptTags:
     def __init__(self, resolver: TagResolver, assign: Assign, notebook: AttemptNotes, fetch_login: FetchLogin) -> None:
         self._resolver = resolver
         self._assign = assign
-        self._notebook = notebook
+        self._notes = notebook
         self._fetch_login = fetch_login
         self.policies = policies_of(assign.task, resolver.default)
         self.pulls = AttemptPulls()
-        self._pins: dict[str, str] = {
-            name: pin for name in self.policies if (pin := notebook.read(PIN + name)) is not None
-        }
+        self._pins: dict[str, str] = {}
+        for name in self.policies:
+            if (pin := self._notes.read(PIN + name)) is not None:
+                self._pins[name] = pin
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     def pin_of(self, name: str) -> str:
@@ -78,7 +79,7 @@ class AttemptTags:
         self._announce(name, with_digest(name, digest))
 
     def _store(self, name: str, pin: str) -> None:
-        self._notebook.write(PIN + name, pin)
+        self._notes.write(PIN + name, pin)
         self._pins[name] = pin
 
     async def _resolve(self, name: str, auth: RegistryAuth | None) -> str:

@@ -424,10 +424,12 @@ class ImageRepository:
         with suppress(ValueError):
             # Object stores sign the URL's exact encoding.
             url = source.join(URL(quote(text, punctuation), encoded=True))
-            host, own = url.host or "", self._base.host or ""
+            host = url.host or ""
+            own = self._base.host or ""
             is_here = host == own or (is_loopback(host) and is_loopback(own))
             is_protected = url.scheme == "https" or (url.scheme == self._base.scheme and is_here)
-            if host and url.port and is_protected and url.user is None and url.password is None:
+            has_login = url.user is not None or url.password is not None
+            if host and url.port and is_protected and not has_login:
                 return url
         shown = truncate_end(text.partition("?")[0], 200)
         raise RegistryError(f"{source.host} refers to {shown!r}, which is not an https:// URL")
@@ -451,7 +453,8 @@ class ImageRepository:
                 if request.skips_body and response.status in request.successes:
                     return _Answer(url, response.status, response.headers, {}, b"")
                 # Object stores send a file as it was uploaded, regardless of Accept-Encoding.
-                is_packed, gzip = response.headers.get("Content-Encoding") == "gzip", zlib.decompressobj(wbits=31)
+                is_packed = response.headers.get("Content-Encoding") == "gzip"
+                gzip = zlib.decompressobj(wbits=31)
                 async for piece in response.content.iter_any():
                     body += gzip.decompress(piece, _ANSWER_BYTES_MAX + 1) if is_packed else piece
                     if len(body) + len(gzip.unused_data) > _ANSWER_BYTES_MAX:

@@ -140,7 +140,8 @@ class Engine:
         """Select the newest tested API version that the engine supports, or else the engine's oldest."""
         version = await self._fetch("version", versioned=False)
         try:
-            oldest, newest = _numbers(version.get("MinAPIVersion") or "0.0"), _numbers(version["ApiVersion"])
+            oldest = _numbers(version.get("MinAPIVersion") or "0.0")
+            newest = _numbers(version["ApiVersion"])
         except (KeyError, ValueError):
             raise EngineGoneError("it reports no valid API version") from None
         self.api_version = major, minor = min(newest, max(oldest, _API_VERSION_MAX))
@@ -210,10 +211,10 @@ class Engine:
         info = await self.info()
         between_ns = (before_ns + time.time_ns()) // 2
         try:
-            told = datetime.fromisoformat(str(info["SystemTime"]))
+            engine_time = datetime.fromisoformat(str(info["SystemTime"]))
         except (KeyError, ValueError):
             return 0
-        return int(told.timestamp() * 1_000_000) * 1_000 - between_ns
+        return int(engine_time.timestamp() * 1_000_000) * 1_000 - between_ns
 
     # --- calls ----------------------------------------------------------------------------------------------
 
@@ -605,7 +606,8 @@ class Engine:
 def _progress_in(line: bytes) -> Any:
     """Parse a line of a progress stream. Raise `EngineError` if it reports an error."""
     progress = json.loads(line) if line.strip() else {}
-    if (detail := progress.get("errorDetail") or {}) or progress.get("error"):
+    detail = progress.get("errorDetail") or {}
+    if detail or progress.get("error"):
         raise EngineError(500, str(detail.get("message") or progress.get("error") or detail))
     return progress
 

@@ -154,6 +154,21 @@ class _AccessParts(TypedDict):
     audit: AuditRecorder
 
 
+class _OutputParts(TypedDict):
+    output_store: OutputStore
+    sealer: LogCompactor
+    replication: OutputReplication
+
+
+class _UpkeepParts(TypedDict):
+    failure_detector: FailureDetector
+    retention: OutputRetention
+    cleanup: Cleanup
+    resolver: RuntimeExpressionResolver
+    waits: WaitTimer
+    approval_timeouts: ApprovalTimeouts
+
+
 class _TriggerParts(TypedDict):
     cron_trigger: CronTrigger
     backfill_trigger: BackfillTrigger
@@ -438,10 +453,9 @@ class Master:
     def _context(self, stack: AsyncExitStack, replica: Replica, peers: Peers) -> ApiContext:
         settings = self._settings
         logs = MasterPath.OUTPUT.within(self._settings.data_dir)
-        stack.callback((output_store := OutputStore(logs, _output_limits(settings))).close)
-        transport = HttpReplicationTransport(peers, replica.identity.group_id)
-        sealer = _sealer(stack, replica, output_store, logs, OutputRepair(replica, transport, logs))
-        replication = _replication(settings, replica, output_store, transport)
+        output = self._output_parts(stack, replica, peers, logs)
+        output_store = output["output_store"]
+        replication = output["replication"]
         outbound_http = OutboundHttp.of_master(settings)
         stack.push_async_callback(outbound_http.close)
         clock = MasterClock(replica, lambda: peers.clocks, MasterPath.CLOCK.within(settings.data_dir))
@@ -456,7 +470,8 @@ class Master:
         secrets = self._secret_store(replica, peers)
         credentials = Credentials(replica, secrets)
         given_values = SecretInputStore(replica, secrets)
-        directory = (access := self._access_parts(replica, peers, clock))["directory"]
+        access = self._access_parts(replica, peers, clock)
+        directory = access["directory"]
         planner = _planner(settings, replica, given_values, directory, is_personal=self._takes_working_trees)
         readers = ReaderResources(logs, directory.is_lone)
         excerpt = partial(load_excerpt, OutputContext(replica, output_store, replication), readers.files)
@@ -472,12 +487,7 @@ class Master:
             sessions=sessions,
             shell_relay=ShellRelay(replica, sessions, directory.is_lone),
             dispatcher=dispatcher,
-            failure_detector=_failure_detector(settings, replica, sessions),
-            retention=OutputRetention(replica, clock.earliest_ms),
-            cleanup=Cleanup(replica, sessions, clock.earliest_ms, lost_agents_kept_s=settings.lost_agents_kept),
-            resolver=RuntimeExpressionResolver(replica),
-            waits=WaitTimer(replica, clock.now_ms),
-            approval_timeouts=ApprovalTimeouts(replica, clock.earliest_ms),
+            **self._upkeep_parts(replica, sessions, clock),
             **self._trigger_parts(stack, replica, planner, secrets, directory, excerpt=excerpt),
             **access,
             secrets=secrets,
@@ -489,14 +499,35 @@ class Master:
             outbound_http=outbound_http,
             notifier=self._notifier(replica, outbound_http, credentials, directory),
             output_remover=OutputRemover(replica, output_store, replication),
-            sealer=sealer,
             archiver=_archiver(settings, replica, output_store, replication),
-            output_store=output_store,
-            replication=replication,
+            **output,
             readers=readers,
             files=files,
             planner=planner,
             **self._observer_parts(replica, clock, directory),
+        )
+
+    def _output_parts(self, stack: AsyncExitStack, replica: Replica, peers: Peers, logs: Path) -> _OutputParts:
+        """Create the components that store, compact and replicate the output of steps."""
+        store = OutputStore(logs, _output_limits(self._settings))
+        stack.callback(store.close)
+        transport = HttpReplicationTransport(peers, replica.identity.group_id)
+        return _OutputParts(
+            output_store=store,
+            sealer=_sealer(stack, replica, store, logs, OutputRepair(replica, transport, logs)),
+            replication=_replication(self._settings, replica, store, transport),
+        )
+
+    def _upkeep_parts(self, replica: Replica, sessions: Sessions, clock: MasterClock) -> _UpkeepParts:
+        """Create the leader's services that advance runs and remove old state without a request."""
+        settings = self._settings
+        return _UpkeepParts(
+            failure_detector=_failure_detector(settings, replica, sessions),
+            retention=OutputRetention(replica, clock.earliest_ms),
+            cleanup=Cleanup(replica, sessions, clock.earliest_ms, lost_agents_kept_s=settings.lost_agents_kept),
+            resolver=RuntimeExpressionResolver(replica),
+            waits=WaitTimer(replica, clock.now_ms),
+            approval_timeouts=ApprovalTimeouts(replica, clock.earliest_ms),
         )
 
     def _observer_parts(self, replica: Replica, clock: MasterClock, directory: Directory) -> dict[str, Any]:
@@ -623,7 +654,8 @@ def _with_provider(stack: AsyncExitStack, context: ApiContext, provider: Identit
     if provider is not None:
         stack.push_async_callback(provider.close)
     elif context.has_token and (public_url := context.settings.public_url):
-        stack.push_async_callback((stored := StoredSso(context.replica, context.remotes, public_url)).close)
+        stored = StoredSso(context.replica, context.remotes, public_url)
+        stack.push_async_callback(stored.close)
         return replace(context, stored_sso=stored)
     return replace(context, identity_provider=provider)
 

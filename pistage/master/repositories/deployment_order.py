@@ -1,9 +1,22 @@
-"""Decides whether a deployment to an environment is allowed, is superseded, or must be confirmed first."""
+"""Decides whether a deployment to an environment is allowed, is superseded, or must be confirmed first.
+
+`verdict_of` applies the rules of docs/reference/environments.md in this order:
+
+1. A deployment is refused if its run is untrusted, its repository was removed, or the environment is for other refs.
+2. A retirement and a deployment supersede each other by the order of their runs.
+3. A newer deployment by the same task supersedes it.
+4. A runner must confirm it if it is older than another task's deployment, or drops commits of the default branch.
+5. An admin must confirm it if its commit cannot be compared, or may be older than the environment's history.
+
+A deployment waits while the Git history that these rules need cannot be read. Its *rivals* are the deployments that
+have begun in the environment and that it is compared with, latest start first.
+"""
 
 from __future__ import annotations
 
 import shlex
 from collections.abc import Sequence
+from enum import Enum, auto
 from typing import Final, Protocol
 
 from pistage.core import limits
@@ -22,6 +35,7 @@ from pistage.value import replace
 _UNTRUSTED: Final = "an untrusted run never deploys; deploy from a branch of the repository, or skip this with `when`"
 _REMOVED: Final = "the repository of this run was removed; add it again, and push"
 _UNKNOWN: Final = "Its commit may precede a deployment that was lost in a restore, or that is too old for the history."
+_ROLLBACK_HINT: Final = "; use pistage environment rollback to go back"
 _LISTED_MAX: Final = 5
 
 
@@ -47,54 +61,66 @@ class Ancestry(Protocol):
         """
 
 
+class _CommitOrder(Enum):
+    """How a waiting deployment compares with a rival."""
+
+    DESCENDS_FROM_RIVAL = auto()
+    RIVAL_IS_NEWER = auto()
+    NO_CONFLICT = auto()
+
+
 async def verdict_of(case: DeploymentCase, ancestry: Ancestry | None) -> DeploymentVerdict:
-    """Decide whether a task may deploy to its environment now, or is rejected, is superseded by another deployment, or
-    has to wait.
+    """Decide whether a task may deploy to its environment now, or is refused, is superseded, or has to wait.
 
     `ancestry` is used to compare commits in the Git history. It is None for a run without a repository.
     """
     verdict = DeploymentVerdict(run_id=case.run_id, position=case.position, fence=case.fence)
-    if case.is_untrusted or (case.repository_id is not None and ancestry is None):
-        return replace(verdict, refusal=_UNTRUSTED if case.is_untrusted else _REMOVED)
+    if case.is_untrusted:
+        return replace(verdict, refusal=_UNTRUSTED)
+    if case.repository_id is not None and ancestry is None:
+        return replace(verdict, refusal=_REMOVED)
     try:
-        is_protected = bool(case.rule.repositories) or await _is_of_default_branch(case, ancestry)
-        if refusal := _refusal_of(case, is_protected=is_protected):
-            return replace(verdict, refusal=f"{refusal.message}; {refusal.hint}", refusal_problem=problem_text(refusal))
-        why = _superseded_in_preview(case)
-        if why or case.own.is_retirement:  # a retirement is never protected, so previews can follow it
-            return replace(verdict, superseded=why)
-        case = replace(case, begun=since_retirement(case.begun))
-        is_above_others = is_protected and not case.rule.repositories
-        rivals = [one for one in await _as_named_now(case, ancestry) if one.is_protected or not is_above_others]
-        if (found := await _superseded_by(case, rivals, ancestry, verdict)).superseded:
-            return found
-        doubt = found.doubt
-        question = found.question
-        if not doubt and ancestry is not None:
-            question = f"{question} {await _dropped_text(case, rivals, ancestry)}".strip()
-        if not doubt and ancestry is not None and await _may_precede_unknown(case, rivals, ancestry):
-            doubt = _UNKNOWN
+        return await _verdict_of_trusted_run(case, ancestry, verdict)
     except PistageError as problem:
         text = f"waits until the history of its repository can be read, to compare commits: {problem}"
         return replace(verdict, problem=text[: limits.REASON_CHARS_MAX])
+
+
+async def _verdict_of_trusted_run(
+    case: DeploymentCase, ancestry: Ancestry | None, verdict: DeploymentVerdict
+) -> DeploymentVerdict:
+    """Fill in the empty `verdict`. Raises PistageError if the Git history cannot be read."""
+    has_rule = bool(case.rule.repositories)
+    is_protected = has_rule or await _is_of_default_branch(case, ancestry)
+    if not _may_deploy(case, is_protected=is_protected):
+        refusal = _refusal_of(case)
+        return replace(verdict, refusal=f"{refusal.message}; {refusal.hint}", refusal_problem=problem_text(refusal))
+
+    if superseded := _superseded_in_preview(case):
+        return replace(verdict, superseded=superseded)
+    if case.own.is_retirement:
+        return verdict  # a retirement is never protected, so previews can follow it
+
+    case = replace(case, begun=since_retirement(case.begun))
+    rivals = await _with_current_names(case, ancestry)
+    if is_protected and not has_rule:  # other refs never supersede the default branch
+        rivals = [rival for rival in rivals if rival.is_protected]
+    verdict = await _compare_with_rivals(case, rivals, ancestry, verdict)
+    if verdict.superseded:
+        return verdict
+
+    doubt = verdict.doubt
+    question = verdict.question
+    if not doubt and ancestry is not None:
+        dropped = await _dropped_commits_text(case, rivals, ancestry)
+        question = f"{question} {dropped}".strip()
+        if await _may_precede_unknown(case, rivals, ancestry):
+            doubt = _UNKNOWN
     return replace(verdict, is_protected=is_protected, doubt=doubt, question=question)
 
 
-def _superseded_in_preview(case: DeploymentCase) -> str:
-    """Explain why a retirement is obsolete, or why it makes a deployment obsolete. Return "" if neither applies.
-
-    A retirement deploys no commit, so only the order in which the runs were created counts.
-    """
-    if case.used_by:
-        return f"{case.environment!r} is not retired, because {case.used_by} uses it"
-    for rival in case.begun:
-        if rival.age > case.own.age and (rival.is_retirement or case.own.is_retirement):
-            what = "its retirement in " if rival.is_retirement else ""
-            return f"superseded in {case.environment!r} by {what}{rival.title}, which was started later"
-    return ""
-
-
 async def _is_of_default_branch(case: DeploymentCase, ancestry: Ancestry | None) -> bool:
+    """Return whether a deployment is of the default branch, or of a tag of one of its commits."""
     if ancestry is None or case.own.is_rollback:
         return case.own.is_protected  # a rollback inherits `is_protected` from the deployment that it repeats
     if case.ref.startswith(TAGS) and case.default_head is not None:
@@ -102,38 +128,44 @@ async def _is_of_default_branch(case: DeploymentCase, ancestry: Ancestry | None)
     return case.ref == BRANCHES + case.default_branch
 
 
-def _refusal_of(case: DeploymentCase, *, is_protected: bool) -> PistageError | None:
+def _may_deploy(case: DeploymentCase, *, is_protected: bool) -> bool:
     if case.rule.repositories:
-        is_allowed = case.rule.allows(case.repository_id, case.ref)
-        allowed = case.rule.text
-    else:
-        is_allowed = case.home is None or (is_protected and case.home == case.own.repository)
-        allowed = f"the default branch of {case.home} and its tags"
-    if is_allowed:
-        return None
-    own = f"{ref_text(case.ref)} of {case.own.repository}" if case.repository_id else "a run without a repository"
+        return case.rule.allows(case.repository_id, case.ref)
+    if case.home is None:  # any trusted run may deploy where no default branch ever has
+        return True
+    return is_protected and case.home == case.own.repository
+
+
+def _refusal_of(case: DeploymentCase) -> PistageError:
+    """Explain why a run may not deploy to its environment, and what an admin can do about it."""
+    source = f"{ref_text(case.ref)} of {case.own.repository}" if case.repository_id else "a run without a repository"
     if case.rule.names_another(case.own.repository, case.repository_id):
         why = "whose rule names an earlier repository of that name, which was removed"
         hint = f"if it is the same one, ask an admin to save the rule again with {_set_command(case, [])}"
         code = RemedyCode.RENEW_ENVIRONMENT_RULE
     else:
+        allowed = case.rule.text if case.rule.repositories else f"the default branch of {case.home} and its tags"
         why = f"which is for {allowed}"
         hint = f"deploy from there, or ask an admin {_rule_change(case)}"
         code = RemedyCode.CHANGE_ENVIRONMENT_RULE
     remedy = code.of(environment=case.environment, repository=case.scope or case.own.repository or "")
-    message = f"{own} may not deploy to {case.environment!r}, {why}"
+    message = f"{source} may not deploy to {case.environment!r}, {why}"
     return PistageError(Code.FORBIDDEN, message, hint=hint, remedy=remedy)
 
 
 def _rule_change(case: DeploymentCase) -> str:
     """Say what an admin can do so that a refused run may deploy."""
-    users = case.rule.repositories or (case.home or "",)
-    if case.scope == SHARED and case.repository_id and len(users) == 1 and case.own.repository not in users:
-        command = _set_command(case, ["--no-shared", *([] if case.rule.repositories else ["--repo", users[0]])])
-        return f"to give each repository its own with {command}"
-    if case.repository_id and case.scope not in {SHARED, case.own.repository} and not case.rule.repositories:
-        command = _set_command(case, ["--repo", case.own.repository or "", "--branch", case.default_branch])
-        return f"to hand it over with {command}"
+    repository = case.own.repository
+    has_rule = bool(case.rule.repositories)
+    owners = case.rule.repositories or (case.home or "",)
+    has_one_other_owner = len(owners) == 1 and repository not in owners
+    if case.repository_id and case.scope == SHARED and has_one_other_owner:
+        options = ["--no-shared"] if has_rule else ["--no-shared", "--repo", owners[0]]
+        return f"to give each repository its own with {_set_command(case, options)}"
+    is_of_other_repository = case.scope not in {SHARED, repository}
+    if case.repository_id and is_of_other_repository and not has_rule:
+        options = ["--repo", repository or "", "--branch", case.default_branch]
+        return f"to hand it over with {_set_command(case, options)}"
     return f"to allow it with {_allowing_command(case)}"
 
 
@@ -157,88 +189,70 @@ def _allowing_command(case: DeploymentCase) -> str:
 
 
 def _set_command(case: DeploymentCase, more: Sequence[str]) -> str:
+    """Return the `pistage environment set` command that repeats the current rule, with `more` arguments."""
     rule = case.rule
-    given = {"--repo": rule.repositories, "--branch": rule.branches, "--tag": rule.tags}
-    given["--approved-by"] = rule.approved_by
-    options = shlex.join([*(word for flag, names in given.items() for one in names for word in (flag, one)), *more])
-    return f"`pistage environment set {shlex.quote(case.environment)} {options}`"
+    values_by_option = {
+        "--repo": rule.repositories,
+        "--branch": rule.branches,
+        "--tag": rule.tags,
+        "--approved-by": rule.approved_by,
+    }
+    arguments = []
+    for option, values in values_by_option.items():
+        for value in values:
+            arguments += [option, value]
+    return f"`pistage environment set {shlex.quote(case.environment)} {shlex.join([*arguments, *more])}`"
 
 
-async def _dropped_text(case: DeploymentCase, rivals: Sequence[OrderedDeployment], ancestry: Ancestry) -> str:
-    """List the deployed commits that a deployment would drop although the default branch has them, or return "".
+def _superseded_in_preview(case: DeploymentCase) -> str:
+    """Explain why a retirement is obsolete, or why it makes a deployment obsolete. Return "" if neither applies.
 
-    The repository's latest deployment is checked, and the task's own, which may be of another part.
+    A retirement deploys no commit, so only the order in which the runs were created counts.
     """
-    own = case.own
-    head = case.default_head
-    if own.is_rollback or head is None or own.commit == head or case.environment.startswith(PREVIEWS):
-        return ""
-    earlier = [one for one in rivals if one.repository == own.repository]
-    latest = [*earlier[:1], *[one for one in earlier if one.has_task_of(own)][:1]]
-    for deployed, title in {one.commit: one.title for one in latest if one.commit != own.commit}.items():
-        try:
-            commits = await ancestry.dropped_commits(deployed, own.commit, head, _LISTED_MAX + 1)
-        except PistageError as problem:
-            if problem.code is not Code.NOT_FOUND:
-                raise
-            return f"It cannot be compared with the deployment of {title}: {problem.message}."
-        if commits:
-            listed = "; ".join(f"{one[:7]} {shortened(subject, 60)}" for one, _, subject in commits[:_LISTED_MAX])
-            more = "; and more" if len(commits) > _LISTED_MAX else ""
-            return f"It drops commits of {case.default_branch} that {title} has deployed: {listed}{more}."
+    if case.used_by:
+        return f"{case.environment!r} is not retired, because {case.used_by} uses it"
+    for rival in case.begun:
+        if _was_created_later(rival, case) and (rival.is_retirement or case.own.is_retirement):
+            what = "its retirement in " if rival.is_retirement else ""
+            return f"superseded in {case.environment!r} by {what}{rival.title}, which was started later"
     return ""
 
 
-async def _as_named_now(case: DeploymentCase, ancestry: Ancestry | None) -> list[OrderedDeployment]:
+def _was_created_later(rival: OrderedDeployment, case: DeploymentCase) -> bool:
+    """Return whether the run of `rival` is newer than the waiting one. A retry counts as its original run."""
+    return rival.age > case.own.age
+
+
+async def _with_current_names(case: DeploymentCase, ancestry: Ancestry | None) -> list[OrderedDeployment]:
     """Return an environment's started deployments, adjusted for renames of this run's repository.
 
     Deployments that were recorded under a former repository name get the current name, so that their commits can be
     compared with this run's commit. A name counts as a former name if the last commit deployed under that name is in
     the history of the repository's default branch.
     """
-    own = case.own.repository
-    same = set()
-    if ancestry is not None and case.default_head is not None and not case.own.is_rollback:
-        newest = {one.repository: one.commit for one in reversed(case.begun) if one.commit and one.repository != own}
-        same = {name for name, commit in newest.items() if await ancestry.is_ancestor(commit, case.default_head)}
-    return [replace(one, repository=own) if one.repository in same else one for one in case.begun]
+    if ancestry is None or case.default_head is None or case.own.is_rollback:
+        return list(case.begun)
+    current_name = case.own.repository
+    last_commits = {}
+    for one in reversed(case.begun):
+        if one.commit and one.repository != current_name:
+            last_commits[one.repository] = one.commit
+    former_names = {
+        name for name, commit in last_commits.items() if await ancestry.is_ancestor(commit, case.default_head)
+    }
+    return [replace(one, repository=current_name) if one.repository in former_names else one for one in case.begun]
 
 
-async def _may_precede_unknown(case: DeploymentCase, rivals: Sequence[OrderedDeployment], ancestry: Ancestry) -> bool:
-    """Return whether deploying a commit could undo a newer deployment whose record has been deleted.
-
-    The environment's deployment records go back only to the time `case.known_since`. The commit is safe to deploy if it
-    was committed after that time. The commit is also safe if one of its ancestors was deployed after that time, because
-    the ancestor has passed this same check.
-    """
-    own = case.own
-    known = [one for one in rivals if one.begun_at >= case.known_since]
-    follows_rollback = any(one.is_rollback and one.age <= own.age for one in (own, *known))
-    if not (case.known_since and case.begun) or follows_rollback:
-        return False
-    try:
-        if await ancestry.committed_at(own.commit) > case.known_since:
-            return False
-        for one in known:
-            if one.repository == own.repository and await ancestry.is_ancestor(one.commit, own.commit):
-                return False
-    except PistageError as problem:
-        if problem.code is not Code.NOT_FOUND:
-            raise
-    return True
-
-
-async def _superseded_by(
+async def _compare_with_rivals(
     case: DeploymentCase, rivals: Sequence[OrderedDeployment], ancestry: Ancestry | None, verdict: DeploymentVerdict
 ) -> DeploymentVerdict:
-    """Check whether a newer deployment to the same environment makes a deployment obsolete.
+    """Look for a newer deployment among the `rivals`, and return `verdict` with what was found.
 
-    Returns `verdict` with what was found. `superseded` names a newer
-    deployment by the same task. Otherwise `doubt` names a deployment whose commit cannot be compared, and `question` a
-    newer deployment by another task, which may have deployed another part.
+    `superseded` names a newer deployment by the same task. Otherwise `doubt` names a deployment whose commit cannot be
+    compared, and `question` a newer deployment by another task, which may have deployed another part.
 
-    `rivals` are the environment's other deployments, latest start first. "Newer" is not transitive, so all of them are
-    checked, back to the task's last rollback before this run. A later rollback supersedes only what it has replaced.
+    "Newer" is not transitive, so all rivals are checked, back to the task's last rollback before this run. A later
+    rollback supersedes only what it has replaced.
     """
     own = case.own
     doubt = ""
@@ -248,89 +262,184 @@ async def _superseded_by(
     is_ahead = False
     for at, rival in enumerate(rivals):
         is_same_task = rival.has_task_of(own)
-        is_later = rival.age > own.age
-        why = ""
-        is_later_rollback = rival.is_rollback and is_later
-        if is_by_time := _is_overruled(case, rival, rivals[at + 1 :]):
-            why = f"{rival.title}, {'a rollback that was' if rival.is_rollback else 'which was'} started later"
-        elif is_later_rollback:
+        is_later = _was_created_later(rival, case)
+        is_overruled = _is_overruled(case, rival, before=rivals[at + 1 :])
+        may_be_newer = is_later or rival.is_rollback or not is_ahead
+        newer = ""  # describes the rival, if it takes precedence
+        if is_overruled:
+            newer = f"{rival.title}, {'a rollback that was' if rival.is_rollback else 'which was'} started later"
+        elif rival.is_rollback and is_later:
             is_ahead = False  # the deployments before a rollback may be newer than those after it
-        elif not own.is_rollback and (is_later or rival.is_rollback or not is_ahead):
+        elif may_be_newer and not own.is_rollback:  # a rollback's commit is meant to be older
             try:
                 order = await _order_of(case, rival, ancestry, is_ahead=is_ahead)
             except PistageError as problem:
-                if problem.code is not Code.NOT_FOUND:
-                    raise
-                order = 0
-                doubt = doubt or f"It cannot be compared with the deployment of {rival.title}: {problem.message}."
-            is_ahead = is_ahead or (order > 0 and is_same_task)
-            why = f"{rival.title}, which is newer" if order < 0 else ""
-        if why and is_same_task:
-            hint = _return_hint(case, rival, rivals) if is_by_time else "; use pistage environment rollback to go back"
-            return replace(
-                verdict, superseded=f"superseded in {case.environment!r} by {why}{hint}", superseded_by=rival.run_id
-            )
-        if why and not question:
+                _raise_if_temporary(problem)
+                doubt = doubt or _not_comparable_text(rival.title, problem)
+            else:
+                if order is _CommitOrder.RIVAL_IS_NEWER:
+                    newer = f"{rival.title}, which is newer"
+                elif order is _CommitOrder.DESCENDS_FROM_RIVAL and is_same_task:
+                    is_ahead = True
+
+        if newer and is_same_task:
+            hint = _redeploy_hint(case, rival, rivals) if is_overruled else _ROLLBACK_HINT
+            superseded = f"superseded in {case.environment!r} by {newer}{hint}"
+            return replace(verdict, superseded=superseded, superseded_by=rival.run_id)
+        if newer and not question:
             question = (
-                f"Another task, {rival.task!r}, has deployed there in {why}. Approve if this deploys another part."
+                f"Another task, {rival.task!r}, has deployed there in {newer}. Approve if this deploys another part."
             )
-        if rival.is_rollback and is_same_task and not (own.is_rollback or is_later_rollback):
+        is_earlier_rollback = rival.is_rollback and not is_later
+        if is_earlier_rollback and is_same_task and not own.is_rollback:
             break
     return replace(verdict, doubt=doubt, question=question)
 
 
-def _return_hint(case: DeploymentCase, rival: OrderedDeployment, rivals: Sequence[OrderedDeployment]) -> str:
-    """Say how to deploy a run again that had succeeded before the rollback `rival` replaced it, or return ""."""
-    own = case.own
-    success = next((one for one in rivals if one.age == own.age and one.has_succeeded), None)
-    if success is None or own.is_rollback or not rival.is_rollback:
-        return ""
-    repository = ["--repo", own.repository] if own.repository else []
-    command = shlex.join(["pistage", "environment", "rollback", case.environment, *repository, "--to", success.run_id])
-    return f"; to deploy it again, use `{command}`"
-
-
-def _is_overruled(case: DeploymentCase, rival: OrderedDeployment, before: Sequence[OrderedDeployment]) -> bool:
+def _is_overruled(case: DeploymentCase, rival: OrderedDeployment, *, before: Sequence[OrderedDeployment]) -> bool:
     """Return whether `rival` is a person's later decision against a deployment, whatever the order of their commits.
 
-    `before` lists the deployments that began before `rival`. A rollback yields to later runs, and to what a person has
-    let through its pause. It overrules the earlier runs that repeat a deployment or a commit from before it, or
-    the release that it has replaced.
+    `before` lists the deployments that began before `rival`.
     """
     own = case.own
-    is_later = rival.age > case.own.age
+    is_later = _was_created_later(rival, case)
     if not case.has_pauses:  # nothing else would hold an earlier run back
         return is_later and (own.is_rollback or rival.is_rollback)
     if own.is_rollback:
-        return is_later or (not rival.is_rollback and rival.begun_at > case.asked_at)
-    if not (is_later and rival.is_rollback):
+        was_let_through_pause = not rival.is_rollback and rival.begun_at > case.asked_at
+        return is_later or was_let_through_pause
+    return is_later and rival.is_rollback and _would_undo_rollback(own, rival, before)
+
+
+def _would_undo_rollback(
+    own: OrderedDeployment, rollback: OrderedDeployment, before: Sequence[OrderedDeployment]
+) -> bool:
+    """Return whether `own` repeats a deployment or a commit from `before` a rollback, or the release it replaced."""
+    is_retry_of_earlier = any(one.age == own.age for one in before)
+    if is_retry_of_earlier:
+        return True
+    if not rollback.has_task_of(own):
         return False
-    has_begun = any(one.age == own.age for one in before)
-    commits = {one.commit for one in (rival, *before) if one.commit and one.has_task_of(own)}
-    replaced = next((one.contents for one in before if one.has_task_of(own)), "")
-    is_replaced_release = own.contents == replaced and replaced not in {"", rival.contents}
-    return has_begun or (rival.has_task_of(own) and (own.commit in commits or is_replaced_release))
+    of_same_task = [one for one in before if one.has_task_of(own)]
+    deployed_commits = {one.commit for one in (rollback, *of_same_task) if one.commit}
+    if own.commit in deployed_commits:
+        return True
+    replaced_release = of_same_task[0].contents if of_same_task else ""
+    return own.contents == replaced_release and replaced_release not in {"", rollback.contents}
 
 
 async def _order_of(
     case: DeploymentCase, rival: OrderedDeployment, ancestry: Ancestry | None, *, is_ahead: bool
-) -> int:
-    """Return 1 if a deployment's commit descends from that of `rival`, -1 if `rival` is newer, and otherwise 0."""
+) -> _CommitOrder:
+    """Order a deployment and `rival` by their commits, or else by their runs.
+
+    `is_ahead` means that the deployment's commit is already known not to be an ancestor of the rival's.
+    """
     own = case.own
-    is_same_commit = own.repository == rival.repository and own.commit == rival.commit
+    is_same_repository = own.repository == rival.repository
+    is_same_commit = is_same_repository and own.commit == rival.commit
     if is_same_commit and own.commit and not rival.has_task_of(own):
-        return 0  # two parts of one commit
-    is_preview = case.environment.startswith(PREVIEWS) and (own.repository, own.ref) == (rival.repository, rival.ref)
-    if is_preview and not is_same_commit and case.head in {own.commit, rival.commit}:
-        return 0 if own.commit == case.head else -1  # a preview follows its ref, also after a force push
-    git = ancestry if own.repository == rival.repository and not is_same_commit else None
+        return _CommitOrder.NO_CONFLICT  # two parts of one commit
+
+    # A preview follows the latest commit of its ref, also after a force push.
+    is_same_ref = is_same_repository and own.ref == rival.ref
+    is_preview_of_ref = case.environment.startswith(PREVIEWS) and is_same_ref
+    if is_preview_of_ref and not is_same_commit and case.head in {own.commit, rival.commit}:
+        return _CommitOrder.NO_CONFLICT if own.commit == case.head else _CommitOrder.RIVAL_IS_NEWER
+
+    git = ancestry if is_same_repository and not is_same_commit else None
     if git is not None and await git.is_ancestor(rival.commit, own.commit):
-        return 1
-    if rival.age > own.age:
-        return -1
-    # A person may return an environment from another branch to the head of the default branch.
-    is_return = case.is_by_person and own.commit == case.default_head and own.ref != rival.ref
-    is_return = is_return and own.ref == BRANCHES + case.default_branch
-    return (
-        -1 if git is not None and not (is_ahead or is_return) and await git.is_ancestor(own.commit, rival.commit) else 0
-    )
+        return _CommitOrder.DESCENDS_FROM_RIVAL
+    if _was_created_later(rival, case):
+        return _CommitOrder.RIVAL_IS_NEWER
+    if git is None or is_ahead or _returns_to_default_branch(case, rival):
+        return _CommitOrder.NO_CONFLICT
+    is_ancestor_of_rival = await git.is_ancestor(own.commit, rival.commit)
+    return _CommitOrder.RIVAL_IS_NEWER if is_ancestor_of_rival else _CommitOrder.NO_CONFLICT
+
+
+def _returns_to_default_branch(case: DeploymentCase, rival: OrderedDeployment) -> bool:
+    """Return whether a person has started the head of the default branch to replace another ref."""
+    own = case.own
+    is_default_head = own.ref == BRANCHES + case.default_branch and own.commit == case.default_head
+    return case.is_by_person and is_default_head and own.ref != rival.ref
+
+
+def _redeploy_hint(case: DeploymentCase, rival: OrderedDeployment, rivals: Sequence[OrderedDeployment]) -> str:
+    """Say how to deploy a run again that had succeeded before the rollback `rival` replaced it, or return ""."""
+    own = case.own
+    if own.is_rollback or not rival.is_rollback:
+        return ""
+    successes = [one for one in rivals if one.age == own.age and one.has_succeeded]
+    if not successes:
+        return ""
+    repository = ["--repo", own.repository] if own.repository else []
+    command = ["pistage", "environment", "rollback", case.environment, *repository, "--to", successes[0].run_id]
+    return f"; to deploy it again, use `{shlex.join(command)}`"
+
+
+async def _dropped_commits_text(case: DeploymentCase, rivals: Sequence[OrderedDeployment], ancestry: Ancestry) -> str:
+    """List the deployed commits that a deployment would drop although the default branch has them, or return ""."""
+    own = case.own
+    head = case.default_head
+    if own.is_rollback or case.environment.startswith(PREVIEWS):
+        return ""
+    if head is None or own.commit == head:
+        return ""
+    for deployed, title in _replaced_commits(own, rivals).items():
+        try:
+            commits = await ancestry.dropped_commits(deployed, own.commit, head, _LISTED_MAX + 1)
+        except PistageError as problem:
+            _raise_if_temporary(problem)
+            return _not_comparable_text(title, problem)
+        if commits:
+            listed = "; ".join(f"{one[:7]} {shortened(subject, 60)}" for one, _, subject in commits[:_LISTED_MAX])
+            more = "; and more" if len(commits) > _LISTED_MAX else ""
+            return f"It drops commits of {case.default_branch} that {title} has deployed: {listed}{more}."
+    return ""
+
+
+def _replaced_commits(own: OrderedDeployment, rivals: Sequence[OrderedDeployment]) -> dict[str, str]:
+    """Map the commits that `own` would replace to the titles of the runs that deployed them.
+
+    These are the commits of the repository's latest deployment and of the task's latest, which may be of another part.
+    """
+    of_repository = [one for one in rivals if one.repository == own.repository]
+    of_task = [one for one in of_repository if one.has_task_of(own)]
+    latest = of_repository[:1] + of_task[:1]
+    return {one.commit: one.title for one in latest if one.commit != own.commit}
+
+
+async def _may_precede_unknown(case: DeploymentCase, rivals: Sequence[OrderedDeployment], ancestry: Ancestry) -> bool:
+    """Return whether deploying a commit could undo a newer deployment whose record has been deleted.
+
+    The environment's deployment records go back only to the time `case.known_since`. The commit is safe to deploy if it
+    was committed after that time. The commit is also safe if one of its ancestors was deployed after that time, because
+    the ancestor has passed this same check. A rollback since that time ends the doubt for itself and for later runs.
+    """
+    if not case.known_since or not case.begun:
+        return False
+    own = case.own
+    known = [one for one in rivals if one.begun_at >= case.known_since]
+    follows_rollback = any(one.is_rollback and not _was_created_later(one, case) for one in known)
+    if own.is_rollback or follows_rollback:
+        return False
+    try:
+        if await ancestry.committed_at(own.commit) > case.known_since:
+            return False
+        for one in known:
+            if one.repository == own.repository and await ancestry.is_ancestor(one.commit, own.commit):
+                return False
+    except PistageError as problem:
+        _raise_if_temporary(problem)
+    return True
+
+
+def _raise_if_temporary(problem: PistageError) -> None:
+    """Re-raise an error of `Ancestry`, so that the deployment waits, unless a commit is gone for good."""
+    if problem.code is not Code.NOT_FOUND:
+        raise problem
+
+
+def _not_comparable_text(title: str, problem: PistageError) -> str:
+    return f"It cannot be compared with the deployment of {title}: {problem.message}."

@@ -5,13 +5,13 @@
 3. Otherwise its environments do.
 4. Any other request means the only value, and is refused if there are several.
 
-No change may give a task two values. See docs/reference/secrets.md.
+No change may give a task two values. See "Values of repositories" and "Values of environments" in
+docs/reference/secrets.md. Each value is identified by its storage key: `NAME`, `NAME#1`, `NAME#2` and so on.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import count
 from sqlite3 import Row
 
 from pistage.core.definition.document.findings import Finding
@@ -36,26 +36,40 @@ class SecretValues(Frozen, kw_only=False):
 
     def new_key(self) -> str:
         """Return the storage key for another value."""
-        keys = (f"{self.name}#{number}" if number else self.name for number in count())
-        return next(key for key in keys if key not in self.rules)
+        key = self.name
+        number = 0
+        while key in self.rules:
+            number += 1
+            key = f"{self.name}#{number}"
+        return key
 
     def of_repositories(self, names: Sequence[str]) -> list[str]:
         """Return the keys of the values of the repositories `names`, or of removed ones with these names."""
-        return [key for key, rule in self.rules.items() if not rule.environments and {*names} & {*rule.repositories}]
+        keys = []
+        for key, rule in self.rules.items():
+            if not rule.environments and _have_any_in_common(names, rule.repositories):
+                keys.append(key)
+        return keys
 
     def key_for_repositories(self, names: Sequence[str], *, has_value: bool) -> str:
-        """Return the key that a request for the repositories `names` changes, if the values `are_per_repository`."""
+        """Return the key that a request for the repositories `names` changes, if the values `are_per_repository`.
+
+        A request without a value changes the restrictions of their value. One with a value adds it if they have none.
+        Otherwise it rotates their value, and must name all the repositories that share it.
+        """
         own = self.of_repositories(names)
-        if has_value and not own:
+        if not has_value:
+            return self.only(own, "repository")
+        if not own:
             return self.new_key()
         key = self.only(own, "repository")
-        if has_value:
-            self.refuse_if_shared(key, names)
+        self.refuse_if_shared(key, names)
         return key
 
     def refuse_if_shared(self, key: str, repositories: Sequence[str]) -> None:
         """Raise PistageError `conflict` if a request for `repositories` would take the value `key` from another one."""
-        if others := [name for name in self.rules[key].repositories if name not in repositories]:
+        others = [name for name in self.rules[key].repositories if name not in repositories]
+        if others:
             message = f"this value of the secret {self.name!r} also belongs to {_joined(others)}, which would lose it"
             hint = "first narrow it to those that keep it: pistage secret set NAME --repo REPOSITORY, without a value"
             raise PistageError(Code.CONFLICT, message, hint=hint)
@@ -63,42 +77,66 @@ class SecretValues(Frozen, kw_only=False):
     def of_environments(self, names: Sequence[str], repositories: Sequence[str], known: Sequence[Row]) -> list[str]:
         """Return the keys of the values of the environments `names`, or else of removed ones with these names.
 
-        `repositories` select among the `known` rows of `secret_queries.environments`.
+        `known` has the existing environments with these names, from `secret_queries.environments`. Several repositories
+        can each have an environment of one name, so `repositories`, if there are any, select among them.
         """
-        wanted = {row["identity"] for row in known if not repositories or row["scope"] in {SHARED, *repositories}}
-        if current := [key for key, rule in self.rules.items() if wanted.intersection(rule.environment_ids)]:
-            return current
-        existing = {row["identity"] for row in known}
-        removed = []
+        selected = known
+        if repositories:
+            selected = [row for row in known if row["scope"] in {SHARED, *repositories}]
+        selected_ids = {row["identity"] for row in selected}
+        keys = [key for key, rule in self.rules.items() if selected_ids.intersection(rule.environment_ids)]
+        return keys or self._of_removed_environments(names, repositories, known)
+
+    def _of_removed_environments(
+        self, names: Sequence[str], repositories: Sequence[str], known: Sequence[Row]
+    ) -> list[str]:
+        existing_ids = {row["identity"] for row in known}
+        is_only_value = len(self.rules) == 1
+        keys = []
         for key, rule in self.rules.items():
-            was_removed = {*names} & {*rule.environments} and existing.isdisjoint(rule.environment_ids)
-            is_of_others = rule.repositories and not {*repositories} <= {*rule.repositories}
-            if was_removed and (len(self.rules) == 1 or not is_of_others):
-                removed.append(key)
-        return removed
+            is_named = _have_any_in_common(names, rule.environments)
+            was_removed = existing_ids.isdisjoint(rule.environment_ids)
+            covers_repositories = not rule.repositories or set(repositories).issubset(rule.repositories)
+            is_selected = is_only_value or covers_repositories
+            if is_named and was_removed and is_selected:
+                keys.append(key)
+        return keys
 
     def key_to_set(self, own: Sequence[str], *, may_add: bool) -> str:
         """Return the key that a request for some environments changes, given the keys of their `own` values.
 
-        A value without environments is narrowed to them, so that no broader copy remains.
+        If they have no value, they get a new one, or else the secret's only value moves to them. A value without
+        environments always moves, so that no broader copy remains.
         """
         if own:
             return self.only(own)
         if may_add and all(rule.environments for rule in self.rules.values()):
             return self.new_key()
-        return self.only(list(self.rules) if len(self.rules) == 1 else [])
+        if len(self.rules) != 1:
+            raise self._not_found("environment")
+        return self.only(list(self.rules))
 
     def only(self, keys: Sequence[str], owner: str = "environment") -> str:
         """Return the one key in `keys`. Raises PistageError `not_found` for none, and `conflict` for several."""
         if not keys:
-            message = f"no secret {self.name[:100]!r}{f' for that {owner}' if self.rules else ''}"
-            raise PistageError(Code.NOT_FOUND, message, hint="give a value to create it, or see pistage secret ls")
+            raise self._not_found(owner)
         if len(keys) > 1:
-            owners = ", ".join(_owners(self.rules[key]) for key in keys)
-            hint = "select one with --environment, and add --repo if several repositories have that environment"
-            hint = "select one with --repo" if self.are_per_repository else hint
-            raise PistageError(Code.CONFLICT, f"the secret {self.name!r} has several values: for {owners}", hint=hint)
+            raise self._ambiguous(keys)
         return keys[0]
+
+    def _not_found(self, owner: str) -> PistageError:
+        message = f"no secret {self.name[:100]!r}"
+        if self.rules:
+            message += f" for that {owner}"
+        return PistageError(Code.NOT_FOUND, message, hint="give a value to create it, or see pistage secret ls")
+
+    def _ambiguous(self, keys: Sequence[str]) -> PistageError:
+        owners = ", ".join(_owners(self.rules[key]) for key in keys)
+        if self.are_per_repository:
+            hint = "select one with --repo"
+        else:
+            hint = "select one with --environment, and add --repo if several repositories have that environment"
+        return PistageError(Code.CONFLICT, f"the secret {self.name!r} has several values: for {owners}", hint=hint)
 
     def refuse_overlap(self, key: str, new: SecretRule) -> None:
         """Raise PistageError `conflict` if the rule `new` for the value `key` would give a task two values."""
@@ -107,12 +145,12 @@ class SecretValues(Frozen, kw_only=False):
                 raise self._overlap(new, other)
 
     def _overlap(self, new: SecretRule, other: SecretRule) -> PistageError:
-        kind = "environment" if other.environments else "repository"
         message = f"the secret {self.name!r} already has a value for {_owners(other)}, which was not changed"
         if not other.needs_repository:
             message = f"the secret {self.name!r} already exists, and was not changed"
             hint = "choose another name; for a second value, an admin must first bind the existing one to a repository"
         elif not new.needs_repository:
+            kind = "environment" if other.environments else "repository"
             remedy = RemedyCode.SEPARATE_SECRET.of(secret=self.name, kind=kind)
             return PistageError(Code.CONFLICT, message, remedy=remedy)
         elif bool(new.environments) != bool(other.environments):
@@ -124,16 +162,27 @@ class SecretValues(Frozen, kw_only=False):
     def warnings_of_move(self, key: str, environments: Sequence[str]) -> Iterator[Finding]:
         """Warn if the value `key` moves to other `environments`, which an empty input causes by accident."""
         old = self.rules[key].environments if key in self.rules else ()
-        if old and environments and {*old}.isdisjoint(environments):
+        if _is_move(old, environments):
             message = f"no value was given, so the value of {_joined(old)} has moved to {_joined(environments)}"
             yield _moved(message, "if each should have its own, move it back and repeat this with a value")
 
     def warnings_of_repositories(self, key: str, repositories: Sequence[str]) -> Iterator[Finding]:
         """Warn if the value `key` leaves all its repositories for others, when a second value may have been meant."""
         old = self.rules[key].repositories if key in self.rules else ()
-        if old and repositories and {*old}.isdisjoint(repositories):
+        if _is_move(old, repositories):
             message = f"the secret has moved from {_joined(old)} to {_joined(repositories)}"
             yield _moved(message, "if each should have its own value, add the missing one with --new")
+
+
+def _is_move(old_owners: Sequence[str], new_owners: Sequence[str]) -> bool:
+    """Return whether a value leaves all its owners for others."""
+    if not old_owners or not new_owners:
+        return False
+    return not _have_any_in_common(old_owners, new_owners)
+
+
+def _have_any_in_common(names: Sequence[str], others: Sequence[str]) -> bool:
+    return not set(names).isdisjoint(others)
 
 
 def _moved(message: str, hint: str) -> Finding:

@@ -58,42 +58,15 @@ def require_token(
 
     If `token` is None, no credential is required, and browsers must use a loopback address or a host name in `names`.
     """
-    expected, masters, declared = _digest(token), _digest(credential_of(token)), permissions or {}
-
-    async def credential_in(request: web.Request, needed: Permission) -> Credential:
-        scheme, _, shown = request.headers.get("Authorization", "").partition(" ")
-        shown = shown.strip()
-        has_users = gate is not None and needed not in INTERNAL
-        is_bearer = scheme.lower() == "bearer"
-        is_of_user = has_users and is_bearer and shown.startswith(TOKEN_PREFIX)
-        if expected is None or masters is None:
-            csrf.reject_unknown_host(request, names)
-            csrf.reject_cross_origin(request)
-            return Credential(CredentialKind.USER_TOKEN, shown) if is_of_user else Credential(CredentialKind.NOT_NEEDED)
-        secret = "" if logins is None else _secret_in(request, logins.cookie, needed)
-        if logins is not None and secret and (login := await logins.find(secret)):
-            csrf.reject_cross_origin(request, is_by_cookie=True)
-            request[csrf.LOGIN] = login
-            return Credential(CredentialKind.COOKIE, secret)
-        digest = (_digest(shown) if is_bearer else None) or b""
-        if hmac.compare_digest(digest, expected) | hmac.compare_digest(digest, masters):
-            if (needed is Permission.PEER) is not hmac.compare_digest(digest, masters):
-                hint = "only masters use /raft/; give agents and commands the token, and URLs without a path"
-                raise PistageError(Code.FORBIDDEN, "this credential is not valid for this route", hint=hint)
-            return Credential(CredentialKind.CLUSTER_TOKEN)
-        if is_of_user:
-            return Credential(CredentialKind.USER_TOKEN, shown)
-        if has_users and needed is Permission.VISITOR and not shown:
-            return Credential(CredentialKind.NOTHING)
-        request[AGENT] = await _agent_of(request, shown, needed, agents, logins)
-        return Credential(CredentialKind.NOTHING)
+    reader = _CredentialReader(token, logins, names, agents, has_gate=gate is not None)
+    declared = permissions or {}
 
     @web.middleware
     async def middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
         needed = permission_for(request, declared)
         if needed in OPEN:
             return await handler(request)
-        credential = await credential_in(request, needed)
+        credential = await reader.credential_in(request, needed)
         if gate is not None and needed not in INTERNAL:
             return await gate.admit(request, credential, needed, handler)
         if logins is not None and credential.kind is CredentialKind.COOKIE and csrf.is_stream(request):
@@ -115,7 +88,8 @@ def require_cluster_key(
     The usual credential of masters is not enough, because clients and agents can derive that credential from the
     cluster token. Only masters have the cluster key.
     """
-    known, declared = {_digest(proof) for proof in key_proofs}, permissions or {}
+    known = {_digest(proof) for proof in key_proofs}
+    declared = permissions or {}
 
     @web.middleware
     async def middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -129,6 +103,68 @@ def require_cluster_key(
         return await handler(request)
 
     return middleware
+
+
+class _CredentialReader:
+    """Identifies the credential of a request. `require_token` describes the parameters."""
+
+    def __init__(
+        self,
+        token: str | None,
+        logins: csrf.LoginRegister | None,
+        names: Collection[str],
+        agents: AgentRegister | None,
+        *,
+        has_gate: bool,
+    ) -> None:
+        self._token_digest = _digest(token)
+        self._masters_digest = _digest(credential_of(token))
+        self._logins = logins
+        self._names = names
+        self._agents = agents
+        self._has_gate = has_gate
+
+    async def credential_in(self, request: web.Request, needed: Permission) -> Credential:
+        """Return the request's credential, or raise PistageError. A user's API token is left to the gate to verify."""
+        scheme, _, shown = request.headers.get("Authorization", "").partition(" ")
+        shown = shown.strip()
+        accepts_users = self._has_gate and needed not in INTERNAL
+        is_bearer = scheme.lower() == "bearer"
+        is_of_user = accepts_users and is_bearer and shown.startswith(TOKEN_PREFIX)
+        if self._token_digest is None or self._masters_digest is None:
+            csrf.reject_unknown_host(request, self._names)
+            csrf.reject_cross_origin(request)
+            return Credential(CredentialKind.USER_TOKEN, shown) if is_of_user else Credential(CredentialKind.NOT_NEEDED)
+        cookie = await self._session_cookie_in(request, needed)
+        if cookie is not None:
+            return cookie
+        digest = _digest(shown) if is_bearer else None
+        is_cluster_token = hmac.compare_digest(digest or b"", self._token_digest)
+        is_of_master = hmac.compare_digest(digest or b"", self._masters_digest)
+        if is_cluster_token or is_of_master:
+            is_route_of_masters = needed is Permission.PEER
+            if is_of_master != is_route_of_masters:
+                hint = "only masters use /raft/; give agents and commands the token, and URLs without a path"
+                raise PistageError(Code.FORBIDDEN, "this credential is not valid for this route", hint=hint)
+            return Credential(CredentialKind.CLUSTER_TOKEN)
+        if is_of_user:
+            return Credential(CredentialKind.USER_TOKEN, shown)
+        if accepts_users and needed is Permission.VISITOR and not shown:
+            return Credential(CredentialKind.NOTHING)
+        request[AGENT] = await _agent_of(request, shown, needed, self._agents, self._logins)
+        return Credential(CredentialKind.NOTHING)
+
+    async def _session_cookie_in(self, request: web.Request, needed: Permission) -> Credential | None:
+        """Return the credential of a valid session cookie, and store its login in the request."""
+        if self._logins is None:
+            return None
+        secret = _secret_in(request, self._logins.cookie, needed)
+        login = await self._logins.find(secret) if secret else None
+        if not login:
+            return None
+        csrf.reject_cross_origin(request, is_by_cookie=True)
+        request[csrf.LOGIN] = login
+        return Credential(CredentialKind.COOKIE, secret)
 
 
 async def _agent_of(

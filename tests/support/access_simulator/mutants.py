@@ -14,6 +14,7 @@ _INPUTS = "master.reuse.inputs"
 _MERGES = "master.reuse.merges"
 _RESULTS = "core.machine.task_results"
 _SECRETS = "master.secrets.attempt_secrets"
+_CLAIMS = "master.secrets.id_token_claims"
 _OF_ENVIRONMENT = "master.secrets.environment_grants"
 _REQUESTS = "core.machine.runs.approval_requests"
 _ORDER = "master.repositories.deployment_order"
@@ -99,12 +100,12 @@ MUTANTS = (
     _mutant(
         "a-stranger-deploys",
         "a fork, or a commit that never was the head, deploys",
-        (_ORDER, "if case.is_untrusted or (", "if ("),
+        (_ORDER, "if case.is_untrusted:", "if False:"),
     ),
     _mutant(
         "any-branch-deploys",
         "without a rule, a branch or a submitted file deploys where main has",
-        (_ORDER, "is_allowed = case.home is None or", "is_allowed = True or"),
+        (_ORDER, "if case.home is None:", "if True:"),
     ),
     _mutant(
         "an-approval-outlasts-the-rule",
@@ -119,7 +120,7 @@ MUTANTS = (
     _mutant(
         "a-branch-supersedes-main",
         "a branch that comes first to an environment keeps main out",
-        (_ORDER, "if one.is_protected or not is_above_others]", "]"),
+        (_ORDER, "if is_protected and not has_rule:", "if False:"),
     ),
     _mutant(
         "no-action-is-accepted",
@@ -283,7 +284,7 @@ _ENVIRONMENT_MUTANTS = (
     _mutant(
         "an-identity-follows-a-branch-name",
         "whoever pushes a new main gets identity tokens with its subject",
-        (_SECRETS, "else await branch_suffix(snapshot, row)", 'else ""'),
+        (_CLAIMS, "else await branch_suffix(snapshot, row)", 'else ""'),
     ),
     _mutant(
         "silence-confirms-a-move",
@@ -317,7 +318,7 @@ _ENVIRONMENT_MUTANTS = (
     _mutant(
         "a-deployment-has-the-subject-of-a-test",
         "an approved deployment has the same token subject as any task of its branch",
-        (_SECRETS, "if target.rule.owns_subject else", "if False else"),
+        (_CLAIMS, "if target.rule.owns_subject:", "if False:"),
     ),
     _mutant(
         "a-secret-follows-an-environment-name",
@@ -479,7 +480,7 @@ _REMOTE_MUTANTS = (
         "a working tree logs in to a cloud",
         (_REMOTE_PLANS, "return Withheld(task=task.name, need=WithheldNeed.ID_TOKEN)", "return None"),
         (
-            _SECRETS,
+            _CLAIMS,
             'if row["is_untrusted"]:\n        reason = "runs that are',
             'if False:\n        reason = "runs that are',
         ),
@@ -489,7 +490,7 @@ _REMOTE_MUTANTS = (
         "a working tree runs a task that deploys",
         (_REMOTE_PLANS, "if task.deploys is not None:", "if False:"),
         ("core.machine.deployments.creation", "if plan.remote is not None:", "if False:"),
-        (_ORDER, "if case.is_untrusted or (", "if ("),
+        (_ORDER, "if case.is_untrusted:", "if False:"),
     ),
     _mutant(
         "a-remote-build-has-trusted-layers",

@@ -160,7 +160,13 @@ _OF_DEPLOYMENTS = (
     _mutant("a-loss-is-an-end", "a deployment follows a lost one", f"{_ROWS}.conditions", "lost_run != ''", "0"),
     _mutant("no-lock", "deployments run side by side", _LOCKS, "last.state == DeploymentState.RUNNING:", "False:"),
     _mutant("time-alone-orders", "a newer run deploys an ancestor", _ORDER, "git = ancestry if", "git = None if"),
-    _mutant("ancestry-alone-orders", "a commit replaces its amendment", _ORDER, "if rival.age > own.age:", "if False:"),
+    _mutant(
+        "ancestry-alone-orders",
+        "a commit replaces its amendment",
+        _ORDER,
+        "if _was_created_later(rival, case):",
+        "if False:",
+    ),
     _mutant(
         "only-the-last-counts",
         "an ancestor follows a force push",

@@ -2,6 +2,14 @@
 
 In a run of a repository, the actor is a login at the Git provider. Pistage user names are another namespace, so a user
 without a known login gets a suffix that no login can have. A retry keeps the actor, as a re-run does on GitHub.
+
+A user's login at a provider is the first of these that exists:
+
+1. The login that the provider last reported in a push by one of the user's account ids (`_REPORTED_LOGINS`).
+2. The login in the latest link that someone else made for the user (`_LINKED_LOGINS`).
+3. The name of a local user, unless a linked account contradicts it (`_IS_NAME_A_LOGIN`).
+
+See "The actor" in docs/guides/manual-runs.md.
 """
 
 from __future__ import annotations
@@ -13,52 +21,69 @@ from pistage.core.machine.access.linked_accounts import provider_of
 from pistage.master.state.database import Snapshot
 
 _NO_LOGIN: Final = "[pistage]"
+# The id of one repository, and the URL of its Git provider.
 _FORGE: Final = """
 SELECT repository.id, json_extract(forge.spec, '$.url') AS url FROM repository
 JOIN forge ON forge.project = repository.project AND forge.name = repository.forge
 WHERE repository.project = ? AND repository.name = ?
 """
+# The URL of each Git provider of a project, with JSON lists of the ids and of the names of its repositories.
 _FORGES: Final = """
 SELECT json_extract(forge.spec, '$.url'), json_group_array(repository.id), json_group_array(repository.name)
 FROM repository JOIN forge ON forge.project = repository.project AND forge.name = repository.forge
 WHERE repository.project = ? GROUP BY 1
 """
-# The provider's latest report about a linked id comes first, because logins can change. Logins from single sign-on do
-# not count, because they include claims that users can edit, such as a nickname. Neither do those of links
-# that users made themselves.
-_LOGIN: Final = """
-WITH link AS (
-  SELECT account_id, login, is_self, at FROM linked_account WHERE user = ?1 AND provider = ?2
-), sso AS (
-  SELECT substr(subject, instr(subject, ' ') + 1) AS account_id FROM user
-  WHERE name = ?1 AND rtrim(lower(substr(subject, 1, instr(subject, ' ') - 1)), '/') = ?2
-)
-SELECT login FROM (
-  SELECT json_extract(account, '$.login') AS login, 1 AS is_reported, at FROM push
-  WHERE repository_id IN (SELECT value FROM json_each(?3)) AND json_valid(account)
-  AND json_extract(account, '$.id') IN (
-    SELECT account_id FROM link WHERE account_id != '' UNION SELECT account_id FROM sso)
-  UNION ALL SELECT login, 0, at FROM link WHERE NOT is_self AND account_id NOT IN (SELECT account_id FROM sso)
-) WHERE login != '' ORDER BY is_reported DESC, at DESC, login LIMIT 1
+
+# In the queries for a login, ?1 is the user's name, ?2 the provider, and ?3 a JSON list of repository ids.
+_IS_PUSH_WITH_ACCOUNT: Final = "repository_id IN (SELECT value FROM json_each(?3)) AND json_valid(account)"
+_LINKS: Final = "SELECT account_id, login, is_self, at FROM linked_account WHERE user = ?1 AND provider = ?2"
+# The user's account id, if the provider is also their single sign-on issuer. A `subject` is "ISSUER ACCOUNT_ID".
+_SSO_ACCOUNT: Final = """
+SELECT substr(subject, instr(subject, ' ') + 1) AS account_id FROM user
+WHERE name = ?1 AND rtrim(lower(substr(subject, 1, instr(subject, ' ') - 1)), '/') = ?2
 """
-# Only a cluster administrator chooses the name of a local user. The link of any user can contradict it.
-_IS_NAMESAKE: Final = """
-SELECT 1 FROM user WHERE name = ?1 AND kind = 'local' AND NOT EXISTS (
-  SELECT 1 FROM linked_account WHERE provider = ?2 AND NOT (user = ?1 AND is_self)
-  AND (user = ?1 OR login = ?1 OR account_id != '' AND account_id IN (
-    SELECT json_extract(account, '$.id') FROM push
-    WHERE repository_id IN (SELECT value FROM json_each(?3)) AND json_valid(account)
-    AND lower(json_extract(account, '$.login')) = ?1)))
+# These come first, because a login can change after it was linked.
+_REPORTED_LOGINS: Final = f"""
+SELECT json_extract(account, '$.login') AS login, 1 AS is_reported, at FROM push
+WHERE {_IS_PUSH_WITH_ACCOUNT} AND json_extract(account, '$.id') IN (
+  SELECT account_id FROM link WHERE account_id != '' UNION SELECT account_id FROM sso)
 """
-_ACTOR: Final = """
+# The logins in links that users made themselves do not count. Neither do those from single sign-on, because they
+# include claims that users can edit, such as a nickname.
+_LINKED_LOGINS: Final = """
+SELECT login, 0 AS is_reported, at FROM link WHERE NOT is_self AND account_id NOT IN (SELECT account_id FROM sso)
+"""
+_LOGIN: Final = f"""
+WITH link AS ({_LINKS}), sso AS ({_SSO_ACCOUNT})
+SELECT login FROM ({_REPORTED_LOGINS} UNION ALL {_LINKED_LOGINS})
+WHERE login != '' ORDER BY is_reported DESC, at DESC, login LIMIT 1
+"""
+# The ids of the accounts that have pushed with the user's name as their login.
+_IDS_PUSHING_AS_NAME: Final = f"""
+SELECT json_extract(account, '$.id') FROM push
+WHERE {_IS_PUSH_WITH_ACCOUNT} AND lower(json_extract(account, '$.login')) = ?1
+"""
+# A link contradicts the name if it gives this user an account, or gives any user the account with that name, by login
+# or by id. Links that this user made themselves are ignored.
+_CONTRADICTING_LINKS: Final = f"""
+SELECT 1 FROM linked_account WHERE provider = ?2 AND NOT (user = ?1 AND is_self)
+AND (user = ?1 OR login = ?1 OR (account_id != '' AND account_id IN ({_IDS_PUSHING_AS_NAME})))
+"""
+# The name of a local user can count as a login, because only a cluster administrator chooses it.
+_IS_NAME_A_LOGIN: Final = f"""
+SELECT 1 FROM user WHERE name = ?1 AND kind = 'local' AND NOT EXISTS ({_CONTRADICTING_LINKS})
+"""
+
+# The login in a run's Git context, and the user who started a run through the API. Each is NULL if there is none.
+_SENDER: Final = "NULLIF(IIF(json_valid(plan), json_extract(plan, '$.git.sender'), ''), '')"
+_API_USER: Final = "IIF(json_extract(started_by, '$.kind') = 'api', owner, NULL)"
+# `chain` is a run and all the runs that it retries. MAX picks a value that is not NULL from among them.
+_ACTOR: Final = f"""
 WITH RECURSIVE chain (id, retry_of) AS (
   SELECT id, retry_of FROM run WHERE id = ?
   UNION SELECT run.id, run.retry_of FROM run JOIN chain ON run.id = chain.retry_of
 )
-SELECT COALESCE(
-  MAX(NULLIF(IIF(json_valid(plan), json_extract(plan, '$.git.sender'), ''), '')),
-  MAX(IIF(json_extract(started_by, '$.kind') = 'api', owner, NULL)), '')
-FROM chain JOIN run ON run.id = chain.id
+SELECT COALESCE(MAX({_SENDER}), MAX({_API_USER}), '') FROM chain JOIN run ON run.id = chain.id
 """
 
 
@@ -71,7 +96,8 @@ async def login_of(snapshot: Snapshot, project: str, repository: str, user: str)
     if not repository:
         return user
     repository_id, url = await snapshot.row(_FORGE, (project, repository)) or ("", "")
-    return await _login_at(snapshot, user, url, json.dumps([repository_id])) or user + _NO_LOGIN
+    login = await _login_at(snapshot, user, url, json.dumps([repository_id]))
+    return login or user + _NO_LOGIN
 
 
 async def logins_of(snapshot: Snapshot, project: str, user: str) -> dict[str, str]:
@@ -90,7 +116,8 @@ async def actor_of(snapshot: Snapshot, run_id: str) -> str:
 
 async def _login_at(snapshot: Snapshot, user: str, url: str, repository_ids: str) -> str | None:
     """Return a user's login at the provider `url`, using the pushes to a JSON list of its repositories."""
-    asked = (user, provider_of(url), repository_ids)
-    if login := url and await snapshot.value(_LOGIN, asked):
+    parameters = (user, provider_of(url), repository_ids)
+    login = await snapshot.value(_LOGIN, parameters) if url else None
+    if login:
         return str(login)
-    return user if await snapshot.value(_IS_NAMESAKE, asked) else None
+    return user if await snapshot.value(_IS_NAME_A_LOGIN, parameters) else None

@@ -104,12 +104,13 @@ def _of_agents(rows: Sequence[Row], rules: Mapping[str, SecretRule]) -> Iterator
         if "host" in agent.runtimes and Feature.SHELLS in agent.features and Feature.HOST_SHELLS not in agent.features:
             effect = "shells are refused until the agent has `allow_host_shells: true`"
             yield OpenDefault(kind="agent", name=name, risk="editors can open a shell on its machine", effect=effect)
-        matched = [
-            secret
-            for secret, rule in rules.items()
-            if rule.agents and all(is_met(one, agent.labels) for one in rule.agents)
-        ]
+        matched = [secret for secret, rule in rules.items() if _is_for_labels(rule, agent.labels)]
         if matched and not is_invited:
             risk = f"its self-assigned labels give it access to the secrets {', '.join(matched)}"
             effect = "secrets for its labels are refused until it joins with `pistage agent token --label …`"
             yield OpenDefault(kind="agent", name=name, risk=risk, effect=effect)
+
+
+def _is_for_labels(rule: SecretRule, labels: Mapping[str, str]) -> bool:
+    """Return whether a secret is restricted to certain agents, and an agent with these labels is one of them."""
+    return bool(rule.agents) and all(is_met(constraint, labels) for constraint in rule.agents)

@@ -172,9 +172,10 @@ class AgentFileAccess:
     async def _is_storing(self, agent: InvitedAgent) -> bool:
         for attempt in await self._running(agent):
             task = await self._task_of(attempt["id"])
-            if task and (
-                task.artifacts or task.has_build or _cache_keys(task) or await self._checkout_of(attempt, task)
-            ):
+            if not task:
+                continue
+            stores_files = task.artifacts or task.has_build or _cache_keys(task)
+            if stores_files or await self._checkout_of(attempt, task):
                 return True
         return False
 
@@ -194,7 +195,8 @@ class AgentFileAccess:
         sent = await self._receipts.issued(agent.credential, digests)
         for attempt in await self._running(agent):  # a build stores the layers that it was given without a transfer
             given = {digest for digest in digests if digest not in sent and self._is_readable(attempt["id"], digest)}
-            if given and (task := await self._task_of(attempt["id"])) is not None and task.has_build:
+            task = await self._task_of(attempt["id"]) if given else None
+            if task is not None and task.has_build:
                 for digest in given:
                     await self.note_sent(agent, digest)
                 sent |= given
@@ -212,7 +214,8 @@ class AgentFileAccess:
 
         Raises PistageError `unavailable` if ownership cannot be checked at the moment.
         """
-        return tuple([one for event in events if (one := await self._checked(agent, event)) is not None])
+        checked = [await self._checked(agent, event) for event in events]
+        return tuple(event for event in checked if event is not None)
 
     async def _checked(self, agent: InvitedAgent, event: AttemptEvent) -> AttemptEvent | None:
         if not isinstance(event, ArtifactStored | CacheStored):
@@ -291,8 +294,15 @@ class AgentFileAccess:
 
 
 def _cache_keys(task: Task | None) -> set[str]:
-    steps = [] if task is None else list(task.steps())
-    return {step.cache.key for step in steps if step.cache} | {TOOLS_KEY for step in steps if step.tools}
+    if task is None:
+        return set()
+    keys = set()
+    for step in task.steps():
+        if step.cache:
+            keys.add(step.cache.key)
+        if step.tools:
+            keys.add(TOOLS_KEY)
+    return keys
 
 
 async def _caches_of(snapshot: Snapshot, attempt: Row, task: Task) -> list[str]:

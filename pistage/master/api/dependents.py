@@ -48,13 +48,15 @@ async def _find(
         rows = await action_queries.mentions(snapshot, project, action, max(words, key=len, default=""))
 
     def found() -> list[Dependent]:
-        is_user = cache(depends)
-        dependents = (
-            row for row in rows if (action and row["action"] == action) or (row["source"] and is_user(row["source"]))
-        )
-        return [
-            {"kind": row["kind"], "name": row["name"]} for row, _ in zip(dependents, range(_SHOWN_MAX), strict=False)
-        ]
+        source_depends = cache(depends)
+        dependents: list[Dependent] = []
+        for row in rows:
+            names_action = action and row["action"] == action
+            if names_action or (row["source"] and source_depends(row["source"])):
+                dependents.append({"kind": row["kind"], "name": row["name"]})
+                if len(dependents) == _SHOWN_MAX:
+                    break
+        return dependents
 
     return await asyncio.to_thread(found)
 

@@ -51,7 +51,10 @@ def refuse_in_body(body: bytes, keys: Collection[str], hint: str) -> None:
     """
     with suppress(UnreadableError):
         sent = loads(body)
-        if isinstance(sent, dict) and (found := [key for key in keys if sent.get(key)]):
+        if not isinstance(sent, dict):
+            return
+        found = [key for key in keys if sent.get(key)]
+        if found:
             raise PistageError(Code.INVALID, f"{found[0]}: there is no such key; nothing was changed", hint=hint)
 
 
@@ -61,7 +64,8 @@ def _hint_for(name: str, value: str, route: Route) -> str:
     if name in known:
         return ""
     spelt = re.sub(r"[-_]", "", name).lower()
-    if (near := closest_match(name, known)) and (len(near) > _SHORT_CHARS or spelt == near):
+    near = closest_match(name, known)
+    if near and (len(near) > _SHORT_CHARS or spelt == near):
         return f"did you mean ?{near}=?"
     if spelt in _DRY_RUNS and value.lower() not in _DENIALS:
         return "omit it to make the change; POST /api/v1/plan shows what a pipeline would run"

@@ -6,7 +6,8 @@ These are not errors, because the missing resource may be created before it is n
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 from pistage.api_types.common import Finding as FindingAnswer
 from pistage.core import codec
@@ -27,6 +28,16 @@ from pistage.master.secrets.repository_grants import repositories_text
 from pistage.master.state.queries import action_queries, approval_queries, notice_queries, secret_queries
 
 
+class _SecretUse(NamedTuple):
+    """What decides whether a task gets a secret. Tasks that agree in all of this share one warning."""
+
+    name: str
+    shared: str  # see `StepSecret.shared`
+    has_approval: bool
+    deploys: str | None
+    repository: str | None
+
+
 async def without_missing_secrets(replica: Replica, planned: PlanningResult, project: str) -> PlanningResult:
     """Return a plan in which steps with unavailable secrets are skipped, with a warning about the skips.
 
@@ -43,54 +54,28 @@ async def missing_secrets(replica: Replica, plans: Iterable[Plan], project: str)
     """Warn about secrets that the steps in `plans` would not receive if they started now, for example because a secret
     does not exist or needs an approval.
     """
-    asking = {
-        (use.name, use.shared, task.approval is not None, task.deploys, plan.git.repository if plan.git else None): (
-            plan.name,
-            task.name,
-        )
-        for plan in plans
-        for task in plan.tasks
-        if task.skip_reason is None
-        for job in task.variants or [task]
-        for use in job.secret_uses()
-        if ":" not in use.name
-    }
-    if not asking:
+    uses = _secret_uses_in(plans)
+    if not uses:
         return []
+    places = {(use.deploys, use.repository) for use in uses}
     async with replica.reader.single() as snapshot:
-        rules_in = {one: await secret_queries.rules(snapshot, project, *one) for one in {key[-2:] for key in asking}}
+        rules_in = {place: await secret_queries.rules(snapshot, project, *place) for place in places}
         guarded = await approval_queries.guarded_environments(snapshot, project)
     warnings = {}
-    for (name, shared, has_approval, deploys, repository), (pipeline, task) in asking.items():
-        if name not in (rules := rules_in[deploys, repository]):
-            message = f"there is no secret {name!r}, so the task {task!r} will fail"
-            warnings[name] = ("no-secret", message, f"set it before the task starts: pistage secret set {name}")
-        elif not repository and (rule := codec.from_json(SecretRule, rules[name])).repositories:
-            message = f"{repositories_text(name, rule)}, so the task {task!r} will fail"
-            warnings[name] = ("no-secret", message, "push the commit; submitted runs never get this secret")
-        elif (rule := codec.from_json(SecretRule, rules[name])).environments and not (
-            repository and deploys in rule.environments
-        ):
-            message = f"{environments_text(name, rule)} from a repository, so the task {task!r} will fail"
-            hint = f"write `deploys: {rule.environments[0]}` in it, and push the commit"
-            warnings[name] = ("no-secret", message, hint)
-        elif not (has_approval or deploys in guarded) and (by := rule.approved_by):
-            message = (
-                f"{describe_secret_requirement(name, by)}, but the task {task!r} requests no approval, so it will fail"
-            )
-            warnings[name] = ("no-approval", message, ASK_FOR_APPROVAL)
-        elif shared and (actions := codec.from_json(SecretRule, rules[name]).actions) and pipeline not in actions:
-            message = f"the task {task!r} will not get the secret {name!r}, which is bound to an action: {shared}"
-            warnings[name] = ("not-isolated", message, hint_for_code(shared) or ISOLATE)
-    return [
-        finding_view(Finding(severity="warning", code=code, path="secrets", message=message, hint=hint))
-        for code, message, hint in warnings.values()
-    ]
+    for use, (pipeline, task) in uses.items():
+        warning = _warning_about(use, pipeline, task, rules_in[use.deploys, use.repository], guarded)
+        if warning is not None:
+            warnings[use.name] = warning
+    return [finding_view(warning) for warning in warnings.values()]
 
 
 async def missing_approvers(replica: Replica, plans: Iterable[Plan], project: str) -> list[FindingAnswer]:
     """Warn about the entries of `approve.by` in `plans` that match no user who can approve."""
-    named = [one for plan in plans for task in plan.tasks if task.approval for one in task.approval.by]
+    named: list[str] = []
+    for plan in plans:
+        for task in plan.tasks:
+            if task.approval:
+                named += task.approval.by
     return await missing_among(replica, named, project)
 
 
@@ -141,3 +126,51 @@ def _no_pipeline(name: str, known: Collection[str], path: str) -> Finding:
         hint=f"did you mean {near!r}?" if near else "`pistage ps` lists names",
         path=path,
     )
+
+
+def _secret_uses_in(plans: Iterable[Plan]) -> dict[_SecretUse, tuple[str, str]]:
+    """Map each use of a secret to the names of the last pipeline and task that have it."""
+    uses = {}
+    for plan in plans:
+        repository = plan.git.repository if plan.git else None
+        for task in plan.tasks:
+            if task.skip_reason is not None:
+                continue
+            for job in task.variants or [task]:
+                for use in job.secret_uses():
+                    if ":" not in use.name:  # such a name is not of a secret that users set
+                        key = _SecretUse(use.name, use.shared, task.approval is not None, task.deploys, repository)
+                        uses[key] = (plan.name, task.name)
+    return uses
+
+
+def _warning_about(
+    use: _SecretUse, pipeline: str, task: str, rules: Mapping[str, str], guarded: Collection[str]
+) -> Finding | None:
+    """Explain why a task would not get a secret, or return None. `guarded` names the environments with approvers."""
+    name = use.name
+    if name not in rules:
+        message = f"there is no secret {name!r}, so the task {task!r} will fail"
+        return _secret_warning("no-secret", message, f"set it before the task starts: pistage secret set {name}")
+    rule: SecretRule = codec.from_json(SecretRule, rules[name])
+    if rule.repositories and not use.repository:
+        message = f"{repositories_text(name, rule)}, so the task {task!r} will fail"
+        return _secret_warning("no-secret", message, "push the commit; submitted runs never get this secret")
+    deploys_there = use.repository and use.deploys in rule.environments
+    if rule.environments and not deploys_there:
+        message = f"{environments_text(name, rule)} from a repository, so the task {task!r} will fail"
+        hint = f"write `deploys: {rule.environments[0]}` in it, and push the commit"
+        return _secret_warning("no-secret", message, hint)
+    asks_for_approval = use.has_approval or use.deploys in guarded
+    if rule.approved_by and not asks_for_approval:
+        requirement = describe_secret_requirement(name, rule.approved_by)
+        message = f"{requirement}, but the task {task!r} requests no approval, so it will fail"
+        return _secret_warning("no-approval", message, ASK_FOR_APPROVAL)
+    if use.shared and rule.actions and pipeline not in rule.actions:
+        message = f"the task {task!r} will not get the secret {name!r}, which is bound to an action: {use.shared}"
+        return _secret_warning("not-isolated", message, hint_for_code(use.shared) or ISOLATE)
+    return None
+
+
+def _secret_warning(code: str, message: str, hint: str) -> Finding:
+    return Finding(severity="warning", code=code, path="secrets", message=message, hint=hint)

@@ -94,11 +94,12 @@ class RejectionCounter:
         If `is_last` is set, as on shutdown, all counted rejections are included regardless of the wait.
         """
         self._forget(now_ms)
-        return [
-            replace(tally.entry, count=tally.count, first_at=tally.first_ms)
-            for tally in self._tallies.values()
-            if tally.count and (is_last or abs(now_ms - tally.written_ms) >= tally.pause_ms)
-        ]
+        entries = []
+        for tally in self._tallies.values():
+            has_waited = abs(now_ms - tally.written_ms) >= tally.pause_ms
+            if tally.count and (is_last or has_waited):
+                entries.append(replace(tally.entry, count=tally.count, first_at=tally.first_ms))
+        return entries
 
     def written(self, entries: Sequence[AuditEntry], now_ms: int) -> None:
         """Note that counts of rejected requests are now in the audit log, so they are not reported twice.

@@ -115,7 +115,9 @@ class RestoredContents:
     # --- output -------------------------------------------------------------------------------------------------
 
     def _bring_output(self, db: sqlite3.Connection, journal: RestoreJournal, progress: ProgressCallback) -> None:
-        if self._backup and (dropped := sorted(path.stem for path in self._backup.glob(f"logs/*{copies.DROPPED}"))):
+        markers = self._backup.glob(f"logs/*{copies.DROPPED}") if self._backup else ()
+        dropped = sorted(path.stem for path in markers)
+        if dropped:
             restores.record_lost_logs(db, dropped)
         total = backup_queries.count_runs_with_output(db)
         seen = 0
@@ -160,7 +162,8 @@ class RestoredContents:
         flaw = copies.verify_logs(target, run)
         fresh = target.with_suffix(".mending")
         shutil.rmtree(fresh, ignore_errors=True)
-        if (flaw or not run.is_over or not target.exists()) and self._copy_saved_logs(run.id, member, fresh):
+        may_be_incomplete = flaw or not run.is_over or not target.exists()
+        if may_be_incomplete and self._copy_saved_logs(run.id, member, fresh):
             if _is_better(fresh, target, run, has_flaw=bool(flaw)):
                 _put_in_place(fresh, target)
                 flaw = copies.verify_logs(target, run)
@@ -169,9 +172,12 @@ class RestoredContents:
             packs.mark_suspect(self._backup, member)
         place = ""
         try:
-            if flaw and run.is_over and (found := archived or self._place_in_archive(run.id)):
-                self._bring_archived(run, *found, target=target)
-                flaw, place = copies.verify_logs(target, run), "" if archived else found[1]
+            if flaw and run.is_over:
+                found = archived or self._place_in_archive(run.id)
+                if found:
+                    self._bring_archived(run, *found, target=target)
+                    flaw = copies.verify_logs(target, run)
+                    place = "" if archived else found[1]
             if any(target.glob("*.stub")):
                 self._refuse_if_silent()
                 copies.verify_archived_logs(target, reads_all=self._reads_all)
@@ -317,7 +323,8 @@ def _is_better(saved: Path, here: Path, run: RunWithOutput, *, has_flaw: bool) -
     if not here.exists():
         return True
     is_longer = run_index.extent(saved / "index")[0] > run_index.extent(here / "index")[0]
-    return (has_flaw or (is_longer and not run.is_over)) and not copies.verify_logs(saved, run)
+    is_wanted = has_flaw or (is_longer and not run.is_over)
+    return is_wanted and not copies.verify_logs(saved, run)
 
 
 def _put_in_place(fresh: Path, target: Path) -> None:

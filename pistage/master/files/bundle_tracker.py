@@ -134,7 +134,8 @@ class BundleTracker:
             stored = await file_queries.stored_bundles(snapshot, names)
         if self.index.has_archive:
             since_ms = self._replica.now_ms() - ARCHIVE_WORK_KEPT_S * 1000
-            new = [name for name, at in stored.items() if (at or 0) > since_ms and DIGEST.fullmatch(name)]
+            recent = [name for name, at in stored.items() if (at or 0) > since_ms]
+            new = [name for name in recent if DIGEST.fullmatch(name)]
             queued = dict.fromkeys(map(bytes.fromhex, new), time.time())
             await self._blocks.run(self.index.enqueue, BlockQueue.ARCHIVE, queued)
         incomplete: list[str] = []
@@ -215,7 +216,8 @@ class BundleTracker:
     async def _tell_of(self, checked: Sequence[str], errors: Mapping[str, PistageError]) -> None:
         """Log every artifact that has been lost since it was last checked."""
         lost = [bundle for bundle, error in errors.items() if error.code not in TRANSIENT_CODES]
-        if later := [error for error in errors.values() if error.code in TRANSIENT_CODES]:
+        later = [error for error in errors.values() if error.code in TRANSIENT_CODES]
+        if later:
             log.warning("could not fetch the missing blocks of %d artifacts; will retry: %s", len(later), later[0])
         named: list[str] = []
         for bundle in lost:

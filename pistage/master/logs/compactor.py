@@ -258,7 +258,8 @@ class LogCompactor:
         found: dict[str, list[str]] = {}
         for run_id in run_ids:
             with contextlib.suppress(FileNotFoundError), os.scandir(self._directory / run_id) as entries:
-                if names := [entry.name for entry in entries if ids.is_id(entry.name) and entry.is_dir()]:
+                names = [entry.name for entry in entries if ids.is_id(entry.name) and entry.is_dir()]
+                if names:
                     found[run_id] = names
         return found
 

@@ -49,9 +49,15 @@ def differing_runs(ours: Sequence[Extent], theirs: Sequence[Extent], page_runs: 
     differing run, newest first, to its record count on the other master. The second is the run id before which the next
     page starts, or "" if this was the last page.
     """
-    pages = [{extent.run_id: extent.rank for extent in extents} for extents in (ours, theirs)]
+    our_ranks = {extent.run_id: extent.rank for extent in ours}
+    their_ranks = {extent.run_id: extent.rank for extent in theirs}
     # A full page gives no information about runs older than its last entry.
-    bound = max((min(page) for page in pages if len(page) == page_runs), default="")
-    known = sorted(pages[0].keys() | pages[1].keys(), reverse=True)
-    found = [run_id for run_id in known if run_id >= bound and len({page.get(run_id, (0, 0)) for page in pages}) > 1]
-    return {run_id: pages[1].get(run_id, (0, 0))[1] for run_id in found}, bound
+    full_pages = [page for page in (our_ranks, their_ranks) if len(page) == page_runs]
+    bound = max((min(page) for page in full_pages), default="")
+    differing = {}
+    for run_id in sorted(our_ranks.keys() | their_ranks.keys(), reverse=True):
+        their_rank = their_ranks.get(run_id, (0, 0))
+        if run_id >= bound and their_rank != our_ranks.get(run_id, (0, 0)):
+            _, their_count = their_rank
+            differing[run_id] = their_count
+    return differing, bound

@@ -366,11 +366,11 @@ class OutputWriter:
 
     def _make_durable(self, runs: Iterable[OpenRun]) -> None:
         written = [run for run in runs if run.unwritten]
-        paths = {
-            stream_path(run.directory, key)
-            for run in written
-            for key in {record.key for record in run.unwritten if record.kept}
-        }
+        paths = set()
+        for run in written:
+            keys = {record.key for record in run.unwritten if record.kept}
+            for key in keys:
+                paths.add(stream_path(run.directory, key))
         # Skip files that are not open: they were synced when they were closed, or their attempt has only a stub.
         self._sync([self._files[path] for path in paths if path in self._files])
         for run in written:

@@ -155,7 +155,8 @@ async def load_backfill(replica: Replica, record: Backfill, schedule: Schedule) 
     if len(periods) > limits.BACKFILL_TIMES_MAX:
         message = f"a backfill covers at most {limits.BACKFILL_TIMES_MAX} times, and {periods[-1].day} is beyond that"
         raise PistageError(Code.INVALID, message, hint="choose a shorter range")
-    if record.only and (unknown := [one.day for one in periods if one.state is TimeState.UNKNOWN]):
+    unknown = [one.day for one in periods if one.state is TimeState.UNKNOWN]
+    if record.only and unknown:
         message = f"the results of times up to {unknown[-1]} are no longer known"
         raise PistageError(Code.CONFLICT, message, hint="start after that day, or omit --only to run all times")
     chosen = [one for one in periods if record.chooses(one.state, one.nominal)]

@@ -51,8 +51,10 @@ async def with_retirements(
     """Retire the `previews` that a pull request has deployed for another base, unless a run of `moves` handles them."""
     known = [*(one.pull_request for one in reader.were_open), *(move.pull_request for move in moves)]
     bases = {about.ref: about.base for about in known if about}
-    tasks = (task for move in moves for run in move.runs for task in run.plan.tasks if task.skip_reason is None)
-    handled = {task.deploys for task in tasks}
+    handled = set()
+    for move in moves:
+        for run_of_move in move.runs:
+            handled |= {task.deploys for task in run_of_move.plan.tasks if task.skip_reason is None}
     by_ref = {move.ref: move for move in moves}
     for name, about in previews.items():
         is_left = about.ref in by_ref and name not in handled and about.base != bases.get(about.ref)
@@ -80,8 +82,10 @@ async def retirement_of(
 
 async def _closing_files(reader: CommitReader) -> tuple[Commit | None, list[str]]:
     commit = await replace(reader, is_rereading=True).read_default_branch()
+    if commit is None:
+        return None, []
     event = GitEvent.PULL_REQUEST_CLOSED.encode()
-    return commit, [] if commit is None else [file for file in commit.pipelines if event in commit.files[file]]
+    return commit, [file for file in commit.pipelines if event in commit.files[file]]
 
 
 async def _as_closing(reader: CommitReader, commit: Commit, about: PullRequest) -> Commit:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from pistage.core import limits
@@ -43,7 +43,8 @@ class CommitReader(Frozen):
 
         The new commit must be in the mirror.
         """
-        if self.at_forge is None or not (move.ref.startswith(BRANCHES) and move.before and move.after):
+        is_branch_update = move.ref.startswith(BRANCHES) and move.before and move.after
+        if self.at_forge is None or not is_branch_update:
             return move
         try:
             found = await self.mirror.log(move.before, move.after, limits.PUSH_COMMITS_MAX + 1)
@@ -97,14 +98,8 @@ class CommitReader(Frozen):
             if not queued.is_fork and await self._has_marked_code(event, queued):
                 push = replace(push, is_marked_untrusted=True)
             facts[:1] = [push, replace(push, event=GitEvent.PULL_REQUEST, branch="", queue_branch=push.branch)]
-        bases = {about.base for git in facts if self.finds_base_commits and (about := git.pull_request)}
-        found = {base: await self._merge_base(event.commit, BRANCHES + base) for base in bases}
-        facts = [
-            replace(git, pull_request=replace(about, base_commit=found[about.base]))
-            if (about := git.pull_request) and found
-            else git
-            for git in facts
-        ]
+        if self.finds_base_commits:
+            facts = await self._with_base_commits(facts, event.commit)
         return [Commit(git=replace(git, message=text.message, author=text.author), files=files) for git in facts]
 
     async def read_default_branch(self) -> Commit | None:
@@ -165,4 +160,17 @@ class CommitReader(Frozen):
         return self.distrust.covers(queued) or merge_queue.has_code_of_fork(added, self.seen, pulls)
 
     def _pull_requests(self) -> dict[int, PullRequest]:
-        return {one.number: one for head in (*self.were_open, *self.seen.values()) if (one := head.pull_request)}
+        heads = (*self.were_open, *self.seen.values())
+        return {head.pull_request.number: head.pull_request for head in heads if head.pull_request}
+
+    async def _with_base_commits(self, facts: Sequence[GitFacts], commit: str) -> list[GitFacts]:
+        """Add the merge base of `commit` to the pull request of each Git context that has one."""
+        bases = {git.pull_request.base for git in facts if git.pull_request}
+        base_commits = {base: await self._merge_base(commit, BRANCHES + base) for base in bases}
+        completed = []
+        for git in facts:
+            if about := git.pull_request:
+                completed.append(replace(git, pull_request=replace(about, base_commit=base_commits[about.base])))
+            else:
+                completed.append(git)
+        return completed

@@ -76,9 +76,13 @@ class Deployer:
         repositories = {one.repository_id: one.stored for one in cases if one.stored is not None}
         ancestries = {key: self._ancestry_of(one) for key, one in repositories.items()}
         verdicts = [await self._safe_verdict_of(one, ancestries.get(one.repository_id)) for one in cases]
-        news = tuple(new for new, case in zip(verdicts, cases, strict=True) if not new.problem or not case.has_problem)
+        news = []
+        for verdict, case in zip(verdicts, cases, strict=True):
+            is_still_postponed = verdict.problem and case.has_problem
+            if not is_still_postponed:
+                news.append(verdict)
         if news:
-            await self._replica.propose(DecideDeployments(verdicts=news))
+            await self._replica.propose(DecideDeployments(verdicts=tuple(news)))
         return bool(news), any(one.problem for one in verdicts)
 
     async def _safe_verdict_of(self, case: DeploymentCase, ancestry: Ancestry | None) -> DeploymentVerdict:
@@ -110,7 +114,8 @@ class Deployer:
         if self._replica.command_version < versions.ENVIRONMENT_RULES_SINCE:  # older masters only ask an admin
             return replace(verdict, doubt=verdict.doubt or verdict.question, question="")
         verdict = await self._with_release(verdict, case)
-        if verdict.contents and any(one.is_rollback and one.age > case.own.age for one in case.begun):
+        has_later_rollback = any(one.is_rollback and one.age > case.own.age for one in case.begun)
+        if verdict.contents and has_later_rollback:
             # That rollback may have replaced the release, which was unknown until now.
             identified = replace(case, own=replace(case.own, contents=verdict.contents))
             return replace(await self._verdict_of(identified, ancestry), contents=verdict.contents)
@@ -137,5 +142,7 @@ class Deployer:
 
 def _rollback_before(case: DeploymentCase) -> str:
     """Return the title of a rollback that would pause a deployment if all masters supported that, or ""."""
+    if case.own.is_rollback or case.is_by_person:
+        return ""
     last = next((one for one in case.begun if one.has_task_of(case.own)), None)
-    return last.title if last and last.is_rollback and not (case.own.is_rollback or case.is_by_person) else ""
+    return last.title if last and last.is_rollback else ""

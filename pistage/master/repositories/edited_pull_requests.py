@@ -58,10 +58,13 @@ class EditPlanner(Frozen, kw_only=False):
             if push := await self._outdated_push(replace(commit, git=git), move.edited_from, open_refs):
                 async with self.replica.reader.snapshot() as snapshot:
                     last = await repository_queries.last_run(snapshot, self.repository, git)
-                if file in runs or not (move.edited_from and last and last.is_refused):
+                is_already_refused = move.edited_from and last and last.is_refused
+                if file in runs or not is_already_refused:
                     plan = replace(push.plan, git=await self._with_former_trust(git))
                     runs[file] = replace(push, plan=plan.refused(_OUTDATED))
-        skips = move.skips and tuple(one for one in move.skips if one.file not in runs)
+        skips = move.skips
+        if skips:
+            skips = tuple(one for one in skips if one.file not in runs)
         return replace(move, runs=tuple(runs.values()), skips=skips)
 
     async def _outdated_push(
@@ -75,29 +78,35 @@ class EditPlanner(Frozen, kw_only=False):
             last = await repository_queries.last_run(snapshot, self.repository, push)
             own_last = await repository_queries.last_run(snapshot, self.repository, own.git)
         seen = former if last is None else last.pull_request  # a check stays green if its run is deleted
-        if is_push_first := last is not None and seen is None:
+        is_push_first = last is not None and seen is None
+        if is_push_first:
             # Opening a pull request fails nothing, but a new title can, and that failure stays.
             has_failed = own_last is not None and own_last.is_refused
             if not has_failed and (former is None or former.title == about.title):
                 return None
             seen = None if has_failed else former
-        elif seen is None or seen.title == about.title or (seen.ref != about.ref and seen.ref in open_refs):
+        elif seen is None or not _is_outdated(seen, about, open_refs):
             return None
         if push.branch == push.default_branch:
             return None
         push = replace(push, sender=last.sender) if last else push
         seen = seen and replace(seen, base_commit=about.base_commit)
         current = seen.with_edits_of(about) if seen else about
-        if not (new := await self._plan(replace(own, git=replace(push, pull_request=current)))):
+        new = await self._plan(replace(own, git=replace(push, pull_request=current)))
+        if not new:
             return None
         done: list[Task] = []
-        for view in (seen, None) if is_push_first and seen else (seen,):
+        earlier_views = (seen, None) if is_push_first and seen else (seen,)
+        for view in earlier_views:
             old = await self._plan(replace(own, git=replace(push, pull_request=view)), new.plan.scheduled)
-            done += old.plan.tasks if old else ()
+            if old:
+                done += old.plan.tasks
         run = await self._plan(own, new.plan.scheduled)
         altered = replace(new.plan, tasks=tuple(one for one in new.plan.tasks if one not in done))
-        is_newly_refused = new.plan.refusal and not (last and last.is_refused) and not (run and run.plan.refusal)
-        return new if is_newly_refused or altered.selected_steps - (run.plan.selected_steps if run else set()) else None
+        was_refused = last and last.is_refused
+        is_own_run_refused = run and run.plan.refusal
+        is_newly_refused = new.plan.refusal and not was_refused and not is_own_run_refused
+        return new if is_newly_refused or _has_other_steps(altered, run) else None
 
     async def _plan(self, commit: Commit, scheduled: ScheduledTime | None = None) -> FileRun | None:
         run = await plan_file(self.planner, await self.finder.with_changes(commit), self.repository.project, scheduled)
@@ -105,9 +114,13 @@ class EditPlanner(Frozen, kw_only=False):
 
     async def _with_former_trust(self, git: GitFacts) -> GitFacts:
         """Mark a run as untrusted if the commit has run untrusted, because the rules may have been relaxed since."""
+        refs = () if git.is_of_fork else {git.ref, self.event.git_ref}
         async with self.replica.reader.snapshot() as snapshot:
-            for ref in () if git.is_of_fork else {git.ref, self.event.git_ref}:
-                if (await repository_queries.past_of_commit(snapshot, self.repository.id, ref, git.commit))[1]:
+            for ref in refs:
+                _, was_untrusted = await repository_queries.past_of_commit(
+                    snapshot, self.repository.id, ref, git.commit
+                )
+                if was_untrusted:
                     return replace(git, is_marked_untrusted=True)
         return git
 
@@ -126,8 +139,10 @@ class EditPlanner(Frozen, kw_only=False):
         if not (is_newly_refused or await self._is_altered(run.plan, commit, former)):
             return None
         outcome, _ = await self.skipper.apply(run, commit, [])
+        if isinstance(outcome, FileRun):
+            return outcome
         # Only a run can replace the result of an earlier one, even if `paths` would skip the whole file.
-        return outcome if isinstance(outcome, FileRun) else None if last is None else run
+        return None if last is None else run
 
     async def _is_altered(self, plan: Plan, commit: Commit, former: PullRequest) -> bool:
         assert commit.git.pull_request is not None, "the event is of a pull request"
@@ -139,3 +154,15 @@ class EditPlanner(Frozen, kw_only=False):
 def _work_of(plan: Plan) -> Plan:
     """Return a plan without what only describes its run."""
     return replace(plan, git=None, caption=None, warnings=(), parameters={})
+
+
+def _is_outdated(seen: PullRequest, current: PullRequest, open_refs: Container[str]) -> bool:
+    """Return whether a push has `seen` another title, unless that is of another pull request that is still open."""
+    is_of_other_open = seen.ref != current.ref and seen.ref in open_refs
+    return seen.title != current.title and not is_of_other_open
+
+
+def _has_other_steps(plan: Plan, run: FileRun | None) -> bool:
+    """Return whether `plan` selects a step that `run` does not."""
+    covered = run.plan.selected_steps if run else frozenset()
+    return not plan.selected_steps.issubset(covered)

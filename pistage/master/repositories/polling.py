@@ -251,20 +251,19 @@ class RepositoryPoller:
                 for ref, head in moved.items()
             ]
             self.is_behind = await suspension_queries.last_unconfirmed_at(snapshot, repository.id) > 0
-        if is_confirmed and (None in next_pushers or self.is_behind or not repository.has_heads):
+        may_lack_pushes = None in next_pushers or self.is_behind or not repository.has_heads
+        moved_branches = {ref for ref in moved if ref in known and ref.startswith(BRANCHES)}
+        if is_confirmed and may_lack_pushes:
             authors = [replace(one, after=moved[one.ref].commit) for one in sight.authors if one.ref in moved]
             await self._witness.hear(repository.id, sight.at_forge, beside=authors)
-            merged = [head.commit for ref, head in moved.items() if ref in known and ref.startswith(BRANCHES)]
+            merged = [head.commit for ref, head in moved.items() if ref in moved_branches]
             await self._witness.hear_merges(repository.id, sight.at_forge, merged)
-        await self._witness.note_moves(
-            repository.id,
-            [
-                RefSpan(ref=ref, before=known[ref], after=head.commit)
-                for (ref, head), pusher in zip(moved.items(), next_pushers, strict=True)
-                if pusher is None and ref in known and ref.startswith(BRANCHES)
-            ],
-            reader.default_branch,
-        )
+        unexplained = [
+            RefSpan(ref=ref, before=known[ref], after=head.commit)
+            for (ref, head), pusher in zip(moved.items(), next_pushers, strict=True)
+            if pusher is None and ref in moved_branches
+        ]
+        await self._witness.note_moves(repository.id, unexplained, reader.default_branch)
         async with self._parts.replica.reader.snapshot() as snapshot:
             senders = {
                 ref: await repository_queries.pusher_of(snapshot, repository.id, ref, head.commit)
@@ -272,7 +271,8 @@ class RepositoryPoller:
             }
             were_open = () if is_confirmed else await repository_queries.pull_requests(snapshot, repository.id)
         is_edited = self._knows_edits and any(edits_between(were_open, reader.seen))  # perhaps by a new owner
-        is_delivered = not is_edited and all(senders[ref] or senders.get(head.git_ref) for ref, head in moved.items())
+        knows_senders = all(senders[ref] or senders.get(head.git_ref) for ref, head in moved.items())
+        is_delivered = knows_senders and not is_edited
         if not (is_confirmed or is_delivered) and repository.forge_id:
             await self._witness.doubt(repository)
         return replace(reader, sender="", senders=senders)
@@ -382,10 +382,11 @@ class RepositoryPoller:
             }
         commits.pop(BRANCHES + reader.default_branch, None)  # it is always trusted
         until_s = time.monotonic() + limits.PUSHER_WAIT_MS / 1000
+        waits_for_pushers = reader.distrust.authors and not repository.is_restored
         self._awaited = {
             (ref, commit): self._awaited.get((ref, commit), until_s)
             for ref, commit in commits.items()
-            if pushers[ref] is None and reader.distrust.authors and not repository.is_restored
+            if waits_for_pushers and pushers[ref] is None
         }
         return replace(reader, senders={**reader.senders, **pushers})
 
@@ -494,7 +495,9 @@ class RepositoryPoller:
         move = replace(move, reason="it was closed")
         version = self._parts.replica.command_version
         about = next((one.pull_request for one in reader.were_open if one.git_ref == move.ref), None)
-        if about is None or reader.at_forge is None or (about.is_fork and repository.settings.forks is ForkRule.IGNORE):
+        if about is None or reader.at_forge is None:
+            return [move]
+        if about.is_fork and repository.settings.forks is ForkRule.IGNORE:
             return [move]
         try:
             move = await with_closing_runs(
@@ -535,8 +538,13 @@ class RepositoryPoller:
 
 
 def _pushes_in(events: Sequence[RepositoryEvent]) -> FoundPushes:
-    moves = (move for event in events for move in event.moves if not move.ref.startswith(PULL_REQUESTS))
-    return frozenset((move.ref, move.after) for move in moves if move.after not in {"", move.before})
+    pushes = set()
+    for event in events:
+        for move in event.moves:
+            has_new_commit = move.after not in {"", move.before}
+            if has_new_commit and not move.ref.startswith(PULL_REQUESTS):
+                pushes.add((move.ref, move.after))
+    return frozenset(pushes)
 
 
 class _Sight(Frozen, kw_only=False):

@@ -64,8 +64,12 @@ class _Due(Frozen, kw_only=False):
         The pipeline's own status comes before the statuses of its deployments. Otherwise, a successful deployment alone
         could turn the commit green.
         """
-        told = [set() if one.problem else set(one.posted.split("\n")) for one in self.parts]
-        return [one for one in (self.status, *self.deployments) if any(self._line_of(one) not in its for its in told)]
+        posted_by_part = [set() if part.problem else set(part.posted.split("\n")) for part in self.parts]
+        untold = []
+        for status in (self.status, *self.deployments):
+            if any(self._line_of(status) not in posted for posted in posted_by_part):
+                untold.append(status)
+        return untold
 
     def _line_of(self, one: CommitStatus) -> str:
         return f"{one.state} {one.description}{'' if one is self.status else f' {one.context}'}"
@@ -131,7 +135,8 @@ class StatusPoster:
         probes = probes or RetryProbes()
         for key in probes.begin_round(batches):
             together = batches[key]
-            has_failed = all(part.problem for one in together if not one.is_posted for part in one.parts)
+            unposted = [one for one in together if not one.is_posted]
+            has_failed = all(part.problem for one in unposted for part in one.parts)
             if has_failed and not (is_retry and probes.admits(key)):  # only record the ends of the posted ones
                 await self._post_together(repository, [one for one in together if one.is_posted])
                 continue
@@ -167,11 +172,11 @@ class StatusPoster:
                 url=self._url_of(repository.project, run_id),
                 ref=ref or next(one.ref for one in parts if one.run_id == run_id),
             )
-            untold = [one for one in parts if not one.is_final or (one.problem and one.is_at_head)]
+            untold = [one for one in parts if _needs_posting(one)]
             batches[f"{commit} {ref}"].append(
                 _Due(status, untold, self._deployments(repository, status, parts, has_pipelines=has_pipelines))
             )
-        return {key: due for key, due in batches.items() if any(not part.is_final for one in due for part in one.parts)}
+        return {key: batch for key, batch in batches.items() if _has_open_part(batch)}
 
     def _deployments(
         self, repository: StoredRepository, check: CommitStatus, parts: list[OpenStatus], *, has_pipelines: bool
@@ -255,7 +260,8 @@ class StatusPoster:
         opening = [one for one in due.untold if one is not due.status and one.state in _UNDER_WAY]
         for part in (one for one in due.parts if not one.is_final):
             known = {deployment_context(due.status.context, name) for name in _OPEN_DEPLOYMENT.findall(part.posted)}
-            if lines := "".join(f"\n{one.state} ? {one.context}" for one in opening if one.context not in known):
+            lines = "".join(f"\n{one.state} ? {one.context}" for one in opening if one.context not in known)
+            if lines:
                 intent = RecordStatus(run_id=part.run_id, posted=part.posted + lines, problem=part.problem)
                 await self._replica.propose(intent)
 
@@ -300,3 +306,12 @@ def _must_announce_last(due: list[_Due]) -> bool:
     if len(due) < 2 or due[0].status.state is not StatusState.SUCCESS:
         return False
     return not any(one.posted.startswith(_UNDER_WAY) for one in due[-1].parts)
+
+
+def _needs_posting(status: OpenStatus) -> bool:
+    """Return whether a status is not final yet, or could not be posted and is still of its ref's latest commit."""
+    return not status.is_final or bool(status.problem and status.is_at_head)
+
+
+def _has_open_part(batch: list[_Due]) -> bool:
+    return any(not part.is_final for due in batch for part in due.parts)

@@ -61,13 +61,7 @@ class ImageCheck:
         old = json.loads(source["images"])
         self.notes = ()
         policies = {name: policy for name, policy in policies_of(task).items() if policy is not None}
-        tags = {
-            name: pin
-            for name, pin in old.items()
-            if digest_in(pin)
-            and not (digest_in(name) or built_digest(name))
-            and policies.get(name) in {None, PullPolicy.ALWAYS}
-        }
+        tags = {name: pin for name, pin in old.items() if _must_resolve_tag(name, pin, policies.get(name))}
         if tags and (change := await self._change_of_tags(run, task, source, tags, policies)):
             return change
         others = tuple(name for name in task.images if name not in tags and not built_digest(name))
@@ -114,7 +108,8 @@ class ImageCheck:
             return unknown
         if agent.id == source["agent_id"] and answer.runtime != source["runtime"]:
             return f"the runtime has changed from {source['runtime']} to {answer.runtime}"
-        if changed := [name for name, pin in tags.items() if answer.ids.get(name, pin) != pin]:
+        changed = [name for name, pin in tags.items() if answer.ids.get(name, pin) != pin]
+        if changed:
             return f"the image {changed[0]} has changed"
         self.notes = tuple(
             f"{task.name}: image {name} may be outdated: its local copy was checked, because {why}"[:_NOTE_CHARS_MAX]
@@ -150,3 +145,11 @@ class ImageCheck:
                 async with asyncio.timeout(_ANSWER_S):
                     self._answers[key] = await self._sessions.ask(agent_id, asked)
         return self._answers[key]
+
+
+def _must_resolve_tag(name: str, pin: str, policy: PullPolicy | None) -> bool:
+    """Return whether the image `name` is a tag that may have moved in its registry since it resolved to `pin`."""
+    if not digest_in(pin):
+        return False
+    is_immutable = digest_in(name) or built_digest(name)
+    return not is_immutable and policy in {None, PullPolicy.ALWAYS}

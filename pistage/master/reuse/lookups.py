@@ -40,16 +40,16 @@ class TagLookups:
         """Return the agents that can resolve image tags, and that the task's project and label constraints allow."""
         async with self._replica.reader.single() as snapshot:
             agents = await placement_queries.agents_of_project(snapshot, run["project"])
-        return [
-            agent.info
-            for agent in agents
-            if Feature.TAGS in agent.info.features
-            and not WITH_IMAGES.isdisjoint(agent.info.runtimes)
-            and not (
-                agent.is_draining or agent.once == "spent" or (run["is_untrusted"] and agent.info.refuses_untrusted)
-            )
-            and all(is_met(constraint, agent.info.labels) for constraint in task.constraints)
-        ]
+        suitable = []
+        for agent in agents:
+            resolves_tags = Feature.TAGS in agent.info.features and not WITH_IMAGES.isdisjoint(agent.info.runtimes)
+            takes_work = not agent.is_draining and agent.once != "spent"
+            refuses_run = run["is_untrusted"] and agent.info.refuses_untrusted
+            if not resolves_tags or not takes_work or refuses_run:
+                continue
+            if all(is_met(constraint, agent.info.labels) for constraint in task.constraints):
+                suitable.append(agent.info)
+        return suitable
 
     async def hand_out(self, run: Row, task: Task, names: Iterable[str], agent: AgentInfo) -> dict[str, RegistryLogin]:
         """Return the registry credentials that an agent needs to resolve the tags of the images `names`, by image name.

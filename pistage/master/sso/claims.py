@@ -45,13 +45,17 @@ def user_in(
     address = email if "true" in verdicts and "false" not in verdicts else ""
     is_doubted = not address and ("false" in verdicts or settings.name_claim == _EMAIL)
     texts = (name, address, *(_text(claims, claim) for claim in _LOGIN_CLAIMS))
-    logins = tuple(dict.fromkeys(one for one in texts if one and not (is_doubted and one.lower() == email.lower())))
+    candidates = [one for one in texts if one]
+    if is_doubted:
+        candidates = [one for one in candidates if one.lower() != email.lower()]
+    logins = tuple(dict.fromkeys(candidates))
     if name:
         why_no_name = "" if name in logins else f"the provider has not verified the address {name[:70]!r}"
     else:
         why_no_name = failure or f"the provider sends no claim {settings.name_claim!r} (sso.name_claim)"
     sent = claims.get(settings.groups_claim)
-    groups = tuple(one for one in (sent if isinstance(sent, list) else [sent]) if isinstance(one, str))
+    listed = sent if isinstance(sent, list) else [sent]
+    groups = tuple(one for one in listed if isinstance(one, str))
     return ProviderUser(
         subject=token["sub"],
         name="" if why_no_name else name,

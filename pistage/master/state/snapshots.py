@@ -183,8 +183,14 @@ class Snapshots:
         finally:
             await run_in_thread(shutil.rmtree, self._directory, True)
 
+    def _first_unused(self) -> _Copy | None:
+        for copy in self._copies:
+            if copy.has_ended.is_set() and copy.is_abandoned:
+                return copy
+        return None
+
     async def _delete_unused(self) -> None:
-        while copy := next((one for one in self._copies if one.has_ended.is_set() and one.is_abandoned), None):
+        while copy := self._first_unused():
             self._copies.remove(copy)
             if copy.manifest is not None:
                 await run_in_thread(self.path_of(copy.manifest.index).unlink, True)
@@ -201,7 +207,8 @@ class Snapshots:
             if not copy.has_ended.is_set() or (copy.manifest is not None and copy.manifest.index >= index):
                 break
         else:
-            self._copies.append(copy := _Copy(source=state_path))
+            copy = _Copy(source=state_path)
+            self._copies.append(copy)
         copy.users.add(user)
         copy.used_s = time.monotonic()
         return copy

@@ -74,7 +74,8 @@ class _Upstream(NamedTuple):
 async def _schedules_of(snapshot: Snapshot, run: Row, name: str, *, is_sibling: bool) -> list[tuple[Row, str]]:
     rows = await wait_queries.schedules_of(snapshot, run["project"], name)
     if run["repository"]:
-        own = await wait_queries.schedules_of(snapshot, run["project"], full_name := f"{run['repository']}/{name}")
+        full_name = f"{run['repository']}/{name}"
+        own = await wait_queries.schedules_of(snapshot, run["project"], full_name)
         if rows is not None and (own or is_sibling):
             problem = f"both the project and this repository schedule a pipeline {name!r}"
             raise PistageError(Code.INVALID, f"{problem}; write {full_name!r}, or rename one of them")
@@ -82,12 +83,16 @@ async def _schedules_of(snapshot: Snapshot, run: Row, name: str, *, is_sibling: 
     if rows is None:
         hint = "see `pistage schedule ls`, or start after this task with --from"
         raise PistageError(Code.INVALID, f"it waits for {name!r}, which no schedule of this project starts; {hint}")
-    return [one for one in rows if one[0]["is_enabled"]] or rows
+    enabled = [(schedule, path) for schedule, path in rows if schedule["is_enabled"]]
+    return enabled or rows
 
 
 async def _needed(snapshot: Snapshot, upstreams: list[_Upstream]) -> list[AwaitedTime]:
     """Return a pipeline's occurrences in the awaited interval, in order. If it has none, return the latest before."""
-    if found := [one for upstream in upstreams for one in await _occurrences(snapshot, upstream)]:
+    found: list[AwaitedTime] = []
+    for upstream in upstreams:
+        found += await _occurrences(snapshot, upstream)
+    if found:
         return sorted(found)
     for upstream in upstreams:
         if last := upstream.recurrence.last_time(0, upstream.until):
@@ -99,7 +104,8 @@ async def _occurrences(snapshot: Snapshot, upstream: _Upstream) -> list[AwaitedT
     first, last = upstream.recurrence.date_of(upstream.after + 1), upstream.recurrence.date_of(upstream.until)
     timeline = await schedule_queries.load_dates(snapshot, upstream.id, upstream.schedule, first, last)
     bounds = {} if upstream.is_by_date else {"after": upstream.after, "until": upstream.until}
-    if not (periods := list(islice(timeline.periods(first, last, **bounds), limits.AWAITED_RUNS_MAX + 1))):
+    periods = list(islice(timeline.periods(first, last, **bounds), limits.AWAITED_RUNS_MAX + 1))
+    if not periods:
         return []
     if len(periods) > limits.AWAITED_RUNS_MAX:
         message = f"it would wait for more than {limits.AWAITED_RUNS_MAX} runs of one schedule; run it more often"
@@ -108,16 +114,22 @@ async def _occurrences(snapshot: Snapshot, upstream: _Upstream) -> list[AwaitedT
         snapshot, upstream.id, upstream.path, periods[0].nominal, periods[-1].nominal
     )
     backfill = await schedule_queries.backfill_of(snapshot, upstream.id)
-    return [
-        AwaitedTime(
-            one.nominal,
-            str(one.day) if upstream.is_by_date else days.local_time(one.nominal, upstream.schedule.timezone),
-            upstream.id,
-            upstream.path,
-            *results.get(one.nominal, (TimeState.MISSING, "")),
-            is_running=one.state is TimeState.RUNNING,
-            is_ahead_of_backfill=backfill is not None and backfill.will_run(one.state, one.nominal),
-            is_backfill_stopped=backfill is not None and backfill.state is BackfillState.STOPPED,
+    is_backfill_stopped = backfill is not None and backfill.state is BackfillState.STOPPED
+    times = []
+    for one in periods:
+        label = str(one.day) if upstream.is_by_date else days.local_time(one.nominal, upstream.schedule.timezone)
+        state, run_id = results.get(one.nominal, (TimeState.MISSING, ""))
+        times.append(
+            AwaitedTime(
+                one.nominal,
+                label,
+                upstream.id,
+                upstream.path,
+                state,
+                run_id,
+                is_running=one.state is TimeState.RUNNING,
+                is_ahead_of_backfill=backfill is not None and backfill.will_run(one.state, one.nominal),
+                is_backfill_stopped=is_backfill_stopped,
+            )
         )
-        for one in periods
-    ]
+    return times

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import secrets
+from collections.abc import Mapping
 from sqlite3 import Row
 from typing import Any, Final
 
@@ -90,7 +91,8 @@ class JoinTokenHandlers(Mutable, kw_only=False):
         )
         made = (await self.replica.propose(command)).value
         members = self.replica.membership.members
-        masters = tuple(url for member in members if (url := self.masters.url_of(member)))
+        urls = [self.masters.url_of(member) for member in members]
+        masters = tuple(url for url in urls if url)
         invitation = Invitation(masters=masters, authority=self.authority, secret=secret)
         ends_at = rfc3339(int(str(made["ends_at"])))
         short_id = command.digest[:ID_CHARS]
@@ -125,9 +127,7 @@ class JoinTokenHandlers(Mutable, kw_only=False):
             for digest, agent_id, name in await invitation_queries.joined_agents(snapshot):
                 item = items.setdefault(digest, {"id": digest[:ID_CHARS], "is_open": False, "joined": []})
                 item["joined"].append({"id": agent_id, "name": name})
-            shown = [
-                item for item in items.values() if item["is_open"] or (item["joined"] and http.is_set(request, "all"))
-            ]
+            shown = [item for item in items.values() if _is_listed(item, shows_all=http.is_set(request, "all"))]
             return await page(snapshot, shown)
 
     @Route(
@@ -232,3 +232,8 @@ async def _admitted_agent(snapshot: Snapshot, reference: str) -> tuple[str, str]
         if not await invitation_queries.has_credential(snapshot, reference):
             raise
         return reference, reference
+
+
+def _is_listed(item: Mapping[str, Any], *, shows_all: bool) -> bool:
+    """Return whether a join token is listed. A closed one is listed only on request, and if an agent has used it."""
+    return bool(item["is_open"] or (shows_all and item["joined"]))

@@ -224,6 +224,10 @@ def _place_in(request: web.Request) -> tuple[int, int]:
     block).
     """
     numbers = request.query.get("cursor", "0.0").split(".")
-    if len(numbers) != 2 or not all(one.isascii() and one.isdigit() and len(one) < 10 for one in numbers):
+    if len(numbers) != 2 or not all(map(_is_short_number, numbers)):
         raise PistageError(Code.USAGE, "cursor: expected the `next` of a page")
     return int(numbers[0]), int(numbers[1])
+
+
+def _is_short_number(text: str) -> bool:
+    return text.isascii() and text.isdigit() and len(text) < 10

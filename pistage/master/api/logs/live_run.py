@@ -88,21 +88,21 @@ class LiveRunStatus(Frozen):
             return ()
         async with self.context.replica.reader.snapshot() as snapshot:
             rows = await log_queries.ended_steps(snapshot, run_id)
-        ends = [
-            (
-                FrameRecord(row["attempt_id"], row["id"], stream, 0, row[2 * stream], row["finished_at"]),
-                row[2 * stream + 1],
-            )
-            for row in rows
-            for stream in (1, 2)
-            if row[2 * stream] and selection.includes(source, (row["attempt_id"], row["id"], stream))
-        ]
+        ends = []
+        for row in rows:
+            for stream in (1, 2):  # stdout and stderr; `ended_steps` describes their columns
+                size = row[2 * stream]
+                missing = row[2 * stream + 1]
+                if size and selection.includes(source, (row["attempt_id"], row["id"], stream)):
+                    end = FrameRecord(row["attempt_id"], row["id"], stream, 0, size, row["finished_at"])
+                    ends.append((end, missing))
         if not ends:
             return ()
         there = (await self.layout(selection)).sizes[source]
         found = []
         for end, missing in ends:
-            if (count := end.offset - missing - there[end.key]) > 0:
+            count = end.offset - missing - there[end.key]
+            if count > 0:
                 offset = end.offset - count
                 record = FrameRecord(*end.key, count, offset, end.at, place=there[end.key], kind=RecordKind.GAP_LOST)
                 found.append((record, gaps.lost(count)))

@@ -65,9 +65,9 @@ class LogRequestOptions(Frozen):
         if self.pattern is not None:
             return True
         is_by_line = self.by is OutputUnit.LINE
-        return (self.form is LogResponseFormat.JSON and is_by_line) or (
-            self.form is LogResponseFormat.TEXT and (is_by_line or self.has_times)
-        )
+        if self.form is LogResponseFormat.TEXT:
+            return is_by_line or self.has_times
+        return self.form is LogResponseFormat.JSON and is_by_line
 
     @property
     def counts_lines(self) -> bool:
@@ -177,11 +177,12 @@ def _event_options(request: web.Request, options: LogRequestOptions) -> LogReque
 
 
 def _refuse_contradictions(options: LogRequestOptions) -> LogRequestOptions:
-    if options.has_hits and (
-        options.form is not LogResponseFormat.JSON or options.pattern is None or options.is_by_time
-    ):
+    is_search_in_order = options.pattern is not None and not options.is_by_time
+    allows_hits = is_search_in_order and options.form is LogResponseFormat.JSON
+    allows_before = is_search_in_order and not options.has_hits
+    if options.has_hits and not allows_hits:
         raise PistageError(Code.USAGE, "hits: needs grep=, a JSON Lines response, and no order=time")
-    if options.before is not None and (options.pattern is None or options.is_by_time or options.has_hits):
+    if options.before is not None and not allows_before:
         raise PistageError(Code.USAGE, "before: needs grep=, and neither hits= nor order=time")
     if options.is_by_time and options.is_followed:
         raise PistageError(Code.USAGE, "order=time cannot be combined with follow")

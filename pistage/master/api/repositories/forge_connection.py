@@ -283,7 +283,8 @@ def _forge_in(sent: ForgeBody) -> tuple[Forge, ForgeCredentials]:
     if is_app and kind is not ForgeKind.GITHUB:
         raise PistageError(Code.INVALID, "only GitHub has Apps", hint="give a token")
     if sent.username or sent.password:
-        if kind is not ForgeKind.GITEA or not (sent.username and sent.password) or sent.token or sent.clone_token:
+        is_gitea_login = kind is ForgeKind.GITEA and sent.username and sent.password
+        if not is_gitea_login or sent.token or sent.clone_token:
             raise PistageError(Code.INVALID, "expected either tokens, or on Gitea a user name and a password")
     elif is_app == bool(sent.token) or bool(sent.app_id) != bool(sent.app_key):
         raise PistageError(Code.INVALID, "expected either a token, or the id and the key of a GitHub App")

@@ -226,9 +226,12 @@ def _chosen(attempt: Row, rows: Sequence[Row], wanted: str | None) -> Step:
         raise PistageError(Code.CONFLICT, message, hint="try again when a step has started")
     if wanted is None:
         held = {row["id"] for row in rows if row["is_held"]}
-        found = [step for step in steps if step.id in held] or steps
+        paused = [step for step in steps if step.id in held]
+        found = paused or steps
     else:
-        found = [step for step in steps if step.id == wanted] or [step for step in steps if step.name == wanted]
+        with_id = [step for step in steps if step.id == wanted]
+        with_name = [step for step in steps if step.name == wanted]
+        found = with_id or with_name
     if len(found) == 1:
         return found[0]
     listed = ", ".join(f"{step.id} ({printable(step.name)})" for step in (found or steps)[:_NAMED_MAX])

@@ -114,24 +114,24 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
         async with self.replica.reader.snapshot() as snapshot:
             rows = [row for row in await notice_queries.receivers(snapshot, project) if row["name"] == name]
         old: Receiver | None = codec.from_json_or_none(Receiver, rows[0]["spec"]) if rows else None
-        got_json = old and not old.body and old.format == "json" and redacted_url(old.url) == redacted_url(url)
+        uses_json = old and not old.body and old.format == "json"
+        got_json = old and uses_json and redacted_url(old.url) == redacted_url(url)
         return format_at(url, is_new=not got_json)
 
     def _refuse_invalid(self, receiver: Receiver) -> None:
         url = problem_of_url(receiver.url)
         address = self.outbound_http.problem_of(receiver.url) if url is None else None
         body = problem_of_body(receiver.body) if receiver.body else None
-        names = [problem for one in receiver.pipelines or () if (problem := problem_of_name(one)) is not None]
+        name_problems = [problem_of_name(name) for name in receiver.pipelines or ()]
+        has_format_and_body = receiver.body and receiver.format != "json"
         problems = {
             "url: it": url,
             "url:": address,
             "body: it": body,
-            "format:": "cannot be combined with a body template"
-            if receiver.body and receiver.format != "json"
-            else None,
+            "format:": "cannot be combined with a body template" if has_format_and_body else None,
             "headers:": problem_of_headers(receiver.headers),
             "secret:": problem_of_secret(receiver.secret),
-            "pipelines: a name": names[0] if names else None,
+            "pipelines: a name": next((problem for problem in name_problems if problem is not None), None),
         }
         found = [f"{where} {problem}" for where, problem in problems.items() if problem is not None]
         if found:

@@ -103,7 +103,8 @@ class _Baseline(Frozen):
                 is_complete = is_conclusive(same, run.succeeded)
                 break
         failing = {failure["name"] for one in same.values() for failure in one["failures"]}
-        flaky = flaky_runs(self.runs, [row for row in self.reports if row["task"] == task or row["task"] in same])
+        compared_tasks = {task, *same}
+        flaky = flaky_runs(self.runs, [row for row in self.reports if row["task"] in compared_tasks])
         titles = {run["id"]: f"{self.pipeline}#{run['number']}" for run in self.runs}
         for test in (failure["name"] for failure in summary["failures"]):
             if test in flaky:
@@ -167,14 +168,23 @@ def _deploys(plan: Plan, name: str) -> bool:
 
 def _commands(plan: Plan, only: str, head: Row) -> list[str]:
     """Return the shell commands that run the task `only` in a clone of the run's repository."""
-    if (git := plan.git) is None or not git.file or any(pin.commit for pin in plan.pins):
+    git = plan.git
+    if git is None or not git.file:
+        return []
+    if any(pin.commit for pin in plan.pins):
         return []
     words = ["pistage", "run", f"{git.directory}/{git.file}" if git.directory else git.file, "--like", head["id"]]
-    words += ["--project", head["project"]] if head["project"] != DEFAULT_PROJECT else []
-    words += ["--server=", "--only", only] if git.directory else ["--only", only]
+    if head["project"] != DEFAULT_PROJECT:
+        words += ["--project", head["project"]]
+    if git.directory:
+        words.append("--server=")
+    words += ["--only", only]
     for name, value in supplied_parameters(plan_for_display(plan).tasks).items():
-        words += ["--with", f"{name}={value}"] if isinstance(value, str) else []
-    command = shlex.join([*words, "--untrusted"] if head["is_untrusted"] else words)
+        if isinstance(value, str):
+            words += ["--with", f"{name}={value}"]
+    if head["is_untrusted"]:
+        words.append("--untrusted")
+    command = shlex.join(words)
     if len(command) > _COMMAND_CHARS_MAX or not command.isprintable():  # a terminal would show another command
         return []
     checkout = [f"git fetch origin {git.commit}", f"git switch --detach {git.commit}"]

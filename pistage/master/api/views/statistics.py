@@ -103,30 +103,33 @@ def task_trends(tasks: Sequence[Row], phases: Sequence[tuple[str, Sequence[Phase
     by_name: dict[str, list[Row]] = defaultdict(list)
     for task in tasks:
         by_name[task["name"]].append(task)
-    timings = {name: [_timing(row) for row in rows if row["reuse_state"] != "hit"] for name, rows in by_name.items()}
+    timings = {}
+    for name, rows in by_name.items():
+        timings[name] = [_timing(row) for row in rows if row["reuse_state"] != "hit"]
 
     def usual_s(name: str) -> float:
         """Return a task's typical duration in seconds.
 
         If the task never ran because it always reused an earlier result, return the median time saved by reuse.
         """
-        return (
-            statistics.typical_duration_s(timings[name])
-            or statistics.median_s([row["saved_ms"] or 0 for row in by_name[name]])
-            or 0
-        )
+        if typical_s := statistics.typical_duration_s(timings[name]):
+            return typical_s
+        saved_ms = [row["saved_ms"] or 0 for row in by_name[name]]
+        return statistics.median_s(saved_ms) or 0
 
     slowest = sorted(by_name, key=usual_s, reverse=True)
-    shown: list[TaskTrend] = [
-        {
-            "name": name,
-            **_figures(timings[name]),
-            "runs": [_task_in_run(row) for row in by_name[name]],
-            "phases_s": _mean_phases_s([parts for task, parts in phases if task == name]),
-            "reuse": _reuse_counts(by_name[name]),
-        }
-        for name in slowest[:_TASKS_SHOWN]
-    ]
+    shown: list[TaskTrend] = []
+    for name in slowest[:_TASKS_SHOWN]:
+        own_phases = [parts for task_name, parts in phases if task_name == name]
+        shown.append(
+            {
+                "name": name,
+                **_figures(timings[name]),
+                "runs": [_task_in_run(row) for row in by_name[name]],
+                "phases_s": _mean_phases_s(own_phases),
+                "reuse": _reuse_counts(by_name[name]),
+            }
+        )
     return {"tasks": shown, "more_tasks": len(slowest) - len(shown), "reuse": _reuse_counts(tasks)}
 
 
@@ -142,17 +145,21 @@ def slowest_steps(tasks: Sequence[Row], steps: Sequence[Row]) -> list[SlowStep]:
         task = task_of[step["attempt_id"]]
         if (name := names[task["spec"]].get(step["id"])) is not None:
             by_name[task["name"], *name].append(step)
-    found: list[SlowStep] = [
-        {
-            "task": task,
-            "name": name,
-            "usual_s": usual_s,
-            "cpu_s": statistics.median_s([row["cpu_ms"] for row in rows if row["cpu_ms"] is not None]),
-            "memory_bytes": max((row["memory_bytes"] for row in rows if row["cpu_ms"] is not None), default=None),
-        }
-        for (task, name, _), rows in by_name.items()
-        if (usual_s := statistics.typical_duration_s([_timing(row) for row in rows])) is not None
-    ]
+    found: list[SlowStep] = []
+    for (task_name, step_name, _), rows in by_name.items():
+        usual_s = statistics.typical_duration_s([_timing(row) for row in rows])
+        if usual_s is None:
+            continue
+        measured = [row for row in rows if row["cpu_ms"] is not None]
+        found.append(
+            {
+                "task": task_name,
+                "name": step_name,
+                "usual_s": usual_s,
+                "cpu_s": statistics.median_s([row["cpu_ms"] for row in measured]),
+                "memory_bytes": max((row["memory_bytes"] for row in measured), default=None),
+            }
+        )
     return sorted(found, key=lambda step: -step["usual_s"])[:_STEPS_SHOWN]
 
 

@@ -93,9 +93,9 @@ class StreamSelection:
             return False  # this attempt belongs to an earlier run, and its result was not reused
         query = self.query
         origin = self.origin(attempt_id)
-        return (
-            origin.is_of(query.task)
-            and (query.step == step or (query.step is None and not is_service_step(step)))
-            and (query.attempt is None or query.attempt in {attempt_id, str(origin.number)})
-            and (query.stream is None or query.stream == stream)
-        )
+        if not origin.is_of(query.task):
+            return False
+        is_of_step = not is_service_step(step) if query.step is None else query.step == step
+        is_of_attempt = query.attempt is None or query.attempt in {attempt_id, str(origin.number)}
+        is_of_stream = query.stream is None or query.stream == stream
+        return is_of_step and is_of_attempt and is_of_stream

@@ -176,7 +176,8 @@ class ForgeHttp:
             count += len(page.items)
             if count > most:
                 raise PistageError(Code.TOO_LARGE, f"{self._origin} lists more than {most} at {_named(path)}")
-            has_next = bool(page.items) and (page.has_next or len(page.items) >= per_page or count < page.total)
+            may_have_more = page.has_next or len(page.items) >= per_page or count < page.total
+            has_next = bool(page.items) and may_have_more
         # Reread the earlier pages. If an item was removed from one in the meantime, an item from the next page moved up
         # and was missed.
         for number, items in enumerate(pages[:-1], 1):
@@ -207,10 +208,15 @@ class ForgeHttp:
     async def _ask(
         self, method: str, path: str, token: str, body: object, *, etag: str = "", pauses: bool = True
     ) -> _Answer:
-        headers = self._headers | ({"Authorization": f"Bearer {token}"} if token else {})
-        headers |= {"If-None-Match": etag} if etag else {}
+        headers = dict(self._headers)
+        if token:
+            headers["Authorization"] = f"Bearer {token}"
+        if etag:
+            headers["If-None-Match"] = etag
         answer = await self._exchange(method, path, headers, body)
-        if (old := _REPOSITORY.match(path)) and (new := await self._find_moved(old, answer, headers)):
+        old = _REPOSITORY.match(path)
+        new = await self._find_moved(old, answer, headers) if old else None
+        if old and new:
             Requester.current().is_redirected = True
             answer = await self._exchange(method, new + path[old.end() :], headers, body)
         is_refused = answer.status >= 300 and not (etag and answer.status == 304)
@@ -260,12 +266,16 @@ class ForgeHttp:
         except ValueError:
             return None
         new = _REPOSITORY.match(target.raw_path.removeprefix(base.raw_path.rstrip("/")))
+        if not is_here or not new:
+            return None
         # GitHub also redirects from a renamed branch, whose successor must not answer for it.
-        return new[0] if is_here and new and unquote(new.string[new.end() :]) == unquote(below) else None
+        return new[0] if unquote(new.string[new.end() :]) == unquote(below) else None
 
     def _note_limit(self, answer: _Answer, pause_s: float) -> None:
-        limit, remaining = (_limit_in(answer.headers, name) for name in ("Limit", "Remaining"))
-        if limit and remaining is not None and (reset_in_s := _reset_in(answer.headers)) is not None:
+        limit = _limit_in(answer.headers, "Limit")
+        remaining = _limit_in(answer.headers, "Remaining")
+        reset_in_s = _reset_in(answer.headers) if limit and remaining is not None else None
+        if limit and remaining is not None and reset_in_s is not None:
             self.queue.note_limit(limit, remaining, min(max(reset_in_s, 1.0), _PAUSE_MAX_S))
         if pause_s:
             self.queue.pause(Requester.current().priority, pause_s)
@@ -358,8 +368,10 @@ def _pause_after(answer: _Answer, said: str) -> float:
     is_refused = answer.status in {403, 429}
     pause_s = _number_in(headers, "Retry-After") if is_refused else None
     if pause_s is None and _limit_in(headers, "Remaining") == 0:
-        pause_s = _PAUSE_S if (reset_in_s := _reset_in(headers)) is None else reset_in_s
-    if pause_s is None and (answer.status == 429 or (is_refused and "rate limit" in said.lower())):
+        reset_in_s = _reset_in(headers)
+        pause_s = _PAUSE_S if reset_in_s is None else reset_in_s
+    is_rate_limited = answer.status == 429 or (is_refused and "rate limit" in said.lower())
+    if pause_s is None and is_rate_limited:
         pause_s = _PAUSE_S
     return 0.0 if pause_s is None else min(max(pause_s, 1.0), _PAUSE_MAX_S)
 
@@ -383,5 +395,8 @@ def _seconds_of(date: tuple[Any, ...] | None) -> float:
 
 
 def _number_in(headers: Mapping[str, str], *names: str) -> float | None:
-    texts = (headers.get(name, "").strip() for name in names)
-    return next((float(text) for text in texts if text.isascii() and text.isdigit() and len(text) < 16), None)
+    for name in names:
+        text = headers.get(name, "").strip()
+        if text.isascii() and text.isdigit() and len(text) < 16:
+            return float(text)
+    return None

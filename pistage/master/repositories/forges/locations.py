@@ -59,4 +59,8 @@ async def fetch_wrapped_locations(http: ForgeHttp, path: str, token: str) -> lis
 
 def _active(listed: Iterable[LocatedRepository]) -> list[ForgeLocation]:
     """Omit mirrors too, because whoever can push to the original would run code in the project."""
-    return [one.location for one in listed if not (one.archived or one.mirror or one.location.is_marked_for_deletion)]
+    active = []
+    for one in listed:
+        if not (one.archived or one.mirror or one.location.is_marked_for_deletion):
+            active.append(one.location)
+    return active

@@ -52,12 +52,13 @@ def run_with_output(db: sqlite3.Connection, run_id: str) -> RunWithOutput | None
     if not attempts:
         return None
     name, project, finished_at = db.execute(_RUN, (run_id,)).fetchone()
-    streams = {
-        (step["attempt_id"], step["id"], number): (size, step[f"{stream}_sha256"])
-        for step in steps
-        for number, stream in enumerate(("stdout", "stderr"), 1)
-        if step[f"{stream}_bytes"] and (size := step[f"{stream}_bytes"] - (step[f"{stream}_missing"] or 0))
-    }
+    streams = {}
+    for step in steps:
+        for number, stream in enumerate(("stdout", "stderr"), 1):
+            written = step[f"{stream}_bytes"]
+            missing = step[f"{stream}_missing"] or 0
+            if written and written != missing:
+                streams[step["attempt_id"], step["id"], number] = (written - missing, step[f"{stream}_sha256"])
     is_over = finished_at is not None
     return RunWithOutput(id=run_id, title=name + project, is_over=is_over, streams=streams, finished_at=finished_at)
 
@@ -68,7 +69,11 @@ def artifacts(db: sqlite3.Connection, bundles: Collection[str] | None = None) ->
     If `bundles` is given, return only the artifacts with these digests.
     """
     found = []
-    rows = (row for row in db.execute(_ARTIFACTS) if bundles is None or row[3] in bundles)
+    rows = (
+        (run_id, position, name, bundle)
+        for run_id, position, name, bundle in db.execute(_ARTIFACTS)
+        if bundles is None or bundle in bundles
+    )
     for run_id, of_run in groupby(rows, itemgetter(0)):
         run, project, _ = db.execute(_RUN, (run_id,)).fetchone()
         tasks = {task["position"]: task["name"] for task in details.load_rows(db, run_id, "task")[0]}

@@ -29,7 +29,9 @@ async def merged_files(
     """
     own = await matrix_values_of(snapshot, run_id, task) if any(one.jobs for one in sources) else {}
     identifying = await _identifying_variables(snapshot, run_id, sources, own)
-    related = [one for one in sources if not _differs(one.values, own, identifying)] if identifying else sources
+    related = sources
+    if identifying:
+        related = [one for one in sources if not _differs(one.values, own, identifying)]
     if related:
         return _with_counterparts_last(related, artifact, own, is_of_several=len(sources) > 1)
     stored = [one for one in _nearest(sources, own, identifying) if one.bundle]
@@ -47,8 +49,13 @@ async def _identifying_variables(
     if not own:
         return set()
     values = [one.values for one in sources]
-    names = {name for name in own if name != SPLIT_NUMBER and any(name in one for one in values)}
-    constant = {name for name in names if len({one.get(name) for one in values}) == 1}
+    names = set()
+    constant = set()  # the variables that have the same value in all producers
+    for name in own:
+        if name != SPLIT_NUMBER and any(name in one for one in values):
+            names.add(name)
+            if len({one.get(name) for one in values}) == 1:
+                constant.add(name)
     if not any(values[0][name] != own[name] for name in constant):
         return names - constant
     return (names - constant) | (constant & await _computed_variables(snapshot, run_id, sources[0]))
@@ -69,7 +76,9 @@ async def _computed_variables(snapshot: Snapshot, run_id: str, source: ArtifactS
 def _nearest(sources: Sequence[ArtifactSource], own: Mapping[str, str], names: set[str]) -> Sequence[ArtifactSource]:
     """Keep the jobs that agree with `own` in each variable in which some job does, such as those of the same system."""
     for name in sorted(names):
-        sources = [one for one in sources if not _differs(one.values, own, {name})] or sources
+        agreeing = [one for one in sources if not _differs(one.values, own, {name})]
+        if agreeing:
+            sources = agreeing
     return sources
 
 
@@ -88,9 +97,12 @@ def _with_counterparts_last(
     found = []
     for source in sources:
         values = source.values if own and is_of_several else {}
-        is_equal = {values[name] == own[name] for name in values.keys() & own.keys()} == {True}
+        shared = values.keys() & own.keys()
+        is_equal = bool(shared) and all(values[name] == own[name] for name in shared)
         job = source.task if is_of_several else ""
         found.append(StoredFiles(directory="", bundle=source.bundle, source=artifact, job=job, is_counterpart=is_equal))
-    if {one.bundle for one in found if one.is_counterpart} == {""}:
+    counterparts = [one for one in found if one.is_counterpart]
+    if counterparts and not any(one.bundle for one in counterparts):
         return []
-    return sorted((one for one in found if one.bundle), key=lambda one: one.is_counterpart)
+    others = [one for one in found if not one.is_counterpart]
+    return [one for one in (*others, *counterparts) if one.bundle]

@@ -50,14 +50,14 @@ async def fits_other_agent(snapshot: Snapshot, attempt_id: str) -> bool:
     task = waiting_task(tuple(row))
     demand = replace(demands.from_json(task.demand), is_untrusted=task.is_untrusted)
     is_shared = await snapshot.value("SELECT uses_shared_agents FROM project WHERE name = ?", (task.project,)) != 0
-    others = (agent_in(tuple(one)) for one in await snapshot.rows(_OTHERS, (attempt_id,)))
-    return any(
-        agent.info.id not in task.refused_by
-        and agent.once != "spent"
-        and takes_tasks_of(agent.projects, task.project, uses_shared_agents=is_shared)
-        and not any(demands.mismatches(demand, agent.info))
-        for agent in others
-    )
+    for other in await snapshot.rows(_OTHERS, (attempt_id,)):
+        agent = agent_in(tuple(other))
+        if agent.info.id in task.refused_by or agent.once == "spent":
+            continue
+        serves_project = takes_tasks_of(agent.projects, task.project, uses_shared_agents=is_shared)
+        if serves_project and not any(demands.mismatches(demand, agent.info)):
+            return True
+    return False
 
 
 async def agents_of_project(snapshot: Snapshot, project: str) -> list[AgentChanged]:

@@ -83,11 +83,13 @@ async def exceeding(
         _HISTORY_TOTALS if is_history else _LOG_TOTALS
     ):
         policy = settings.of((project, name))
-        if (limits := policy.history if is_history else policy) is not None and (
-            (limits.age_ms is not None and oldest + limits.age_ms <= now)
-            or (limits.runs_max is not None and runs > limits.runs_max)
-            or (limits.bytes_max is not None and output_bytes > limits.bytes_max and runs > 1)
-        ):
+        limits = policy.history if is_history else policy
+        if limits is None:
+            continue
+        is_too_old = limits.age_ms is not None and oldest + limits.age_ms <= now
+        has_too_many = limits.runs_max is not None and runs > limits.runs_max
+        is_too_large = limits.bytes_max is not None and output_bytes > limits.bytes_max and runs > 1
+        if is_too_old or has_too_many or is_too_large:
             found.append(((project, name), bool(is_untrusted)))
     return found
 

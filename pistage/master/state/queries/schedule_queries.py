@@ -197,11 +197,15 @@ async def backfill_progress(snapshot: Snapshot, schedule_id: str) -> Backfill | 
 
 async def due_backfills(snapshot: Snapshot) -> list[DueBackfill]:
     """Return the backfills for which the leader should start another run."""
-    return [
-        DueBackfill(record, project, name, fence, schedule)
-        for spec, owner, project, name, fence, said in await snapshot.rows(_DUE_BACKFILLS)
-        if (record := backfill_in(spec, owner)) and (schedule := codec.from_json_or_none(Schedule, said))
-    ]
+    due = []
+    for spec, owner, project, name, fence, schedule_json in await snapshot.rows(_DUE_BACKFILLS):
+        record = backfill_in(spec, owner)
+        if not record:
+            continue
+        schedule = codec.from_json_or_none(Schedule, schedule_json)
+        if schedule:
+            due.append(DueBackfill(record, project, name, fence, schedule))
+    return due
 
 
 async def load_timeline(
@@ -226,7 +230,8 @@ async def load_timeline(
 
 def _timeline_in(rows: Sequence[Row], schedule: Schedule) -> Timeline:
     stored: list[Period] = []
-    for row in sorted((row for row in rows if row["nominal"] is not None), key=lambda row: row["nominal"]):
+    with_time = [row for row in rows if row["nominal"] is not None]
+    for row in sorted(with_time, key=lambda row: row["nominal"]):
         stored.append(_period_in(row, schedule, stored))
     retimed_at, forgotten_until = rows[0][:2] if rows else (0, 0)
     return Timeline(schedule, stored, retimed_at=retimed_at, forgotten_until=forgotten_until)

@@ -136,11 +136,16 @@ async def run_details(
     """Load what a run reported, with its coverage compared to a passing run of `merge_base` on the branch `base`."""
     coverage = await _coverage(snapshot, run.id)
     place = (repository.project, merge_base, BRANCHES + base, run.file, repository.id)
-    for row in await snapshot.rows(_OF_BASE, place) if coverage and merge_base else ():
-        if await head_queries.state_of_check(snapshot, row) is State.SUCCEEDED:
-            for task, known in (await _coverage(snapshot, row["id"])).items():
-                if (own := coverage.get(task)) and own.base is None and not (own.is_partial or known.is_partial):
-                    coverage[task] = replace(own, base=known.percent)
+    base_runs = await snapshot.rows(_OF_BASE, place) if coverage and merge_base else []
+    for row in base_runs:
+        if await head_queries.state_of_check(snapshot, row) is not State.SUCCEEDED:
+            continue
+        for task, known in (await _coverage(snapshot, row["id"])).items():
+            own = coverage.get(task)
+            if not own or own.base is not None:
+                continue
+            if not own.is_partial and not known.is_partial:
+                coverage[task] = replace(own, base=known.percent)
     reuse = await reuse_queries.of_run(snapshot, run.id)
     return RunDetails(
         problems=await run_problems(snapshot, run.id),
@@ -168,7 +173,8 @@ async def _commented(
     # Any reader can open a pull request from an existing branch. That must not publish what its deployments report.
     is_of_branch = not about.is_fork and ref == BRANCHES + about.branch
     is_topic = is_of_branch and about.branch != repository.default_branch and not row["is_deploying"]
-    is_own = not is_untrusted and row["git_commit"] == commit and (ref == about.ref or is_topic)
+    is_of_pull_request = row["git_commit"] == commit and (ref == about.ref or is_topic)
+    is_own = is_of_pull_request and not is_untrusted
     is_own = is_own and not row["has_private_files"]  # its readers may have no access to the called repository
     return CommentedRun(
         id=run.id,
@@ -188,11 +194,12 @@ async def _commented(
 async def _coverage(snapshot: Snapshot, run_id: str) -> dict[str, TaskCoverage]:
     """Return the coverage in each task's last report. A job of a split task covers only its share of the tests."""
     latest = {report["task"]: report["summary"] for report in await artifact_queries.test_reports(snapshot, run_id)}
-    return {
-        task: TaskCoverage(task=task, percent=found["percent"], is_partial="is_incomplete" in found or "split" in one)
-        for task, one in latest.items()
-        if (found := one.get("coverage"))
-    }
+    coverage = {}
+    for task, summary in latest.items():
+        if found := summary.get("coverage"):
+            is_partial = "is_incomplete" in found or "split" in summary
+            coverage[task] = TaskCoverage(task=task, percent=found["percent"], is_partial=is_partial)
+    return coverage
 
 
 def _coarse(state: State) -> State:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from operator import attrgetter
 from sqlite3 import Row
 from typing import Final
 
@@ -126,26 +127,26 @@ async def runs_of_head(snapshot: Snapshot, repository: Row, head: Row) -> list[H
     commit = head["commit_id"]
     repository_id = repository["id"]
     own = await snapshot.rows(_OF_COMMIT, (project, commit, repository_id, ref, branch, about and about.base))
-    relied = await snapshot.rows(_WITH_IDS, (json.dumps([*json.loads(head["skips"] or "{}").values()]),))
+    relied_ids = list(json.loads(head["skips"] or "{}").values())
+    relied = await snapshot.rows(_WITH_IDS, (json.dumps(relied_ids),))
     older: dict[str, Row] = {}
     for one in {ref, branch}:
         rows = await snapshot.rows(_OF_REF, (project, repository["name"], one, repository_id))
-        older |= {row["git_file"]: row for row in rows if row["id"] > older.get(row["git_file"], {"id": ""})["id"]}
+        older |= {row["git_file"]: row for row in rows if _is_newer(row, older.get(row["git_file"]))}
     unpassed = {row["context"] for row in await snapshot.rows(_REMOVED, (repository_id, commit, ref, branch))}
     found = []
     for row in (*own, *relied):
         state = await state_of_check(snapshot, row)
         found.append(_run_of(row, state, is_current=state != State.SUCCEEDED or _context_of(row) not in unpassed))
-    pushed = {run.file: run.id for run in sorted(found, key=lambda run: run.id) if not run.is_scheduled}
-    found = [
-        run
-        for run in found
-        if not run.is_scheduled or run.file not in pushed or _has_failed_since(run, pushed[run.file])
-    ]
+    found = _without_redundant_schedules(found)
     for file in older.keys() - {run.file for run in found}:
         found.append(_run_of(older[file], await state_of_check(snapshot, older[file]), is_current=False))
-    files = {run.file for run in found if run.file} if head["files"] is None else json.loads(head["files"])
-    shown = (run for run in found if run.file in files and not (about and run.is_scheduled))
+    files = {run.file for run in found if run.file}
+    if head["files"] is not None:  # the commit's pipeline files are known
+        files = set(json.loads(head["files"]))
+    shown = [run for run in found if run.file in files]
+    if about:
+        shown = [run for run in shown if not run.is_scheduled]
     return sorted(shown, key=lambda run: (run.file, run.id))
 
 
@@ -202,3 +203,19 @@ async def unposted_statuses(snapshot: Snapshot, repository_id: str, count: int) 
 async def deliveries(snapshot: Snapshot, repository_id: str, before: int, count: int) -> list[Row]:
     """Return the newest entries of a repository's event history with a number below `before`."""
     return await snapshot.rows(_DELIVERIES, (repository_id, before, count))
+
+
+def _is_newer(run: Row, other: Row | None) -> bool:
+    return other is None or bool(run["id"] > other["id"])
+
+
+def _without_redundant_schedules(runs: list[HeadRun]) -> list[HeadRun]:
+    """Drop the scheduled runs of each file that also has a run from a push, except for later failures."""
+    pushed = sorted((run for run in runs if not run.is_scheduled), key=attrgetter("id"))
+    last_pushed = {run.file: run.id for run in pushed}
+    kept = []
+    for run in runs:
+        is_beside_push = run.is_scheduled and run.file in last_pushed
+        if not is_beside_push or _has_failed_since(run, last_pushed[run.file]):
+            kept.append(run)
+    return kept

@@ -108,9 +108,10 @@ class Directory:
         self._is_replaced.set()
 
     def _take(self, outcome: Outcome) -> None:
-        self._has_default_run = self._has_default_run or any(
-            isinstance(one, TaskQueued) and one.task.project == DEFAULT_PROJECT for one in outcome.changes
-        )
+        if not self._has_default_run:
+            self._has_default_run = any(
+                isinstance(one, TaskQueued) and one.task.project == DEFAULT_PROJECT for one in outcome.changes
+            )
         if self._held is None:
             self._advance(outcome.index, outcome.access)
         else:

@@ -51,7 +51,9 @@ class Grant(Frozen):
         if self.account.is_operator and self.project is None and self.role is None:
             return "operator"
         held = _highest_role(self.account, self.project)
-        return self.role if held and self.role and held.includes(self.role) else held
+        if held and self.role and held.includes(self.role):
+            return self.role
+        return held
 
 
 def grant_for(
@@ -122,7 +124,9 @@ def refuse_foreign_service(accounts: Mapping[str, Account], name: str, project: 
     """
     account = accounts.get(name)
     own = accounts.get(caller.name)
-    if account is None or own is None or account.kind is not UserKind.SERVICE or project in account.roles:
+    if account is None or own is None:
+        return
+    if account.kind is not UserKind.SERVICE or project in account.roles:
         return
     if any(own.role_in(other) is not Role.ADMIN for other in account.roles):
         hint = (
@@ -180,7 +184,9 @@ def _is_administered(account: Account, project: str | None, caller: Caller) -> b
     Such a caller may create API tokens for the account.
     """
     is_service = account.kind is UserKind.SERVICE and not account.is_operator
-    return is_service and project is not None and project in account.roles and caller.role_in(project) is Role.ADMIN
+    if not is_service or project is None:
+        return False
+    return project in account.roles and caller.role_in(project) is Role.ADMIN
 
 
 def _highest_role(account: Account, project: str | None) -> Role | None:

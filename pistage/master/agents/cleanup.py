@@ -95,7 +95,8 @@ class Cleanup:
                 rows = await invitation_queries.credentials_to_refresh(snapshot, now, seen_before=now - _SEEN_EVERY_MS)
             if not rows:
                 return
-            known, gone = (tuple(row["digest"] for row in rows if row["is_known"] == which) for which in (1, 0))
+            known = tuple(row["digest"] for row in rows if row["is_known"] == 1)
+            gone = tuple(row["digest"] for row in rows if row["is_known"] == 0)
             await self._replica.propose(RefreshCredentials(known=known, gone=gone))
             if gone:
                 log.info("deleted the credentials of %d removed agents", len(gone))

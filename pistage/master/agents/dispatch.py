@@ -144,7 +144,8 @@ class Dispatcher:
             if view.wants_history:
                 await self._load_history(view)
             wake_in_s = self._decide(view, group)
-            is_idle = wake_in_s > 0 and view.next_at is None and not any(band.lines for band in view.bands.values())
+            has_no_deadline = wake_in_s > 0 and view.next_at is None
+            is_idle = has_no_deadline and not any(band.lines for band in view.bands.values())
             await wait_at_most(self._wake_up, None if is_idle else min(wake_in_s, _CHECK_EVERY_S))
 
     def _on_applied(self, outcome: Outcome) -> None:

@@ -166,9 +166,9 @@ class SessionTraffic:
     def _has_more_to_say(self) -> bool:
         session = self._session
         version = self._replica.command_version
-        return (session.is_understated and version > versions.FIRST) or (
-            session.is_early and version >= versions.OFFERS_SINCE
-        )
+        if session.is_understated and version > versions.FIRST:
+            return True
+        return session.is_early and version >= versions.OFFERS_SINCE
 
     async def _write(self) -> None:
         """Send the messages. While an assignment is checked, only answers overtake it, so that the lease is renewed."""
@@ -178,7 +178,9 @@ class SessionTraffic:
             if self._session.file_check and isinstance(message, wire.Assign) and not _has_files(message):
                 self._session.without_files.add(message.attempt_id)
             has_jobs = isinstance(message, wire.Assign) and any(one.job for one in message.files)
-            if (has_jobs and self._session.file_check) or (self._unsent and not is_answer):
+            needs_check = has_jobs and self._session.file_check
+            must_keep_order = self._unsent and not is_answer
+            if needs_check or must_keep_order:
                 self._unsent += 1
                 await self._deferred.put(message)
             else:

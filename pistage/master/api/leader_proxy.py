@@ -123,7 +123,8 @@ async def leader_url(context: Masters) -> str | None:
         async with asyncio.timeout(_LEADER_WAIT_S):
             while not replica.is_leading:
                 leader = replica.leader
-                if leader is not None and leader != replica.node_id and (url := context.peers.url_of(leader)):
+                url = None if leader is None or leader == replica.node_id else context.peers.url_of(leader)
+                if url:
                     return url
                 if replica.is_disk_full and replica.is_alone:
                     raise disk_full()

@@ -151,7 +151,11 @@ def declared_routes() -> list[declaration.Route]:
 
     The handlers in these declarations are unbound methods.
     """
-    return [route for classes in ROUTE_CLASSES.values() for one in classes for route in routes_in(one)]
+    routes: list[declaration.Route] = []
+    for classes in ROUTE_CLASSES.values():
+        for one in classes:
+            routes += routes_in(one)
+    return routes
 
 
 def routes_of(context: ApiContext) -> list[declaration.Route]:

@@ -37,7 +37,8 @@ def _decoded(name: str, value: str | int | bool | None) -> Any:
         with suppress(ValueError, RecursionError):
             decoded = json.loads(value)
             is_list = isinstance(decoded, list) and all(isinstance(one, str | dict) for one in decoded)
-            return decoded if is_list or decoded is None or isinstance(decoded, dict) else value
+            if is_list or decoded is None or isinstance(decoded, dict):
+                return decoded
     return value
 
 

@@ -159,7 +159,8 @@ class AuditRecorder:
         could. Returns False if every entry had been written before; the caller should then only count the rejection.
         Raises the same errors as `write`.
         """
-        new = {key: one for one in secrets if not self._refused.get(key := (one.details["attempt"], one.target))}
+        by_key = {(one.details["attempt"], one.target): one for one in secrets}
+        new = {key: one for key, one in by_key.items() if not self._refused.get(key)}
         is_written = False
         try:
             self._mark_refused(new, is_written=True)

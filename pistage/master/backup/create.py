@@ -226,14 +226,19 @@ class _Backup(Mutable, kw_only=False):
         member = find_member(self.packs.catalog.db, bundle)
         try:
             root = None if member is None else read_block(self.taken.path, member)
-            root = root or plain_block(name := bytes.fromhex(bundle), await self._fetch_block(name) or b"")
+            if not root:
+                root_digest = bytes.fromhex(bundle)
+                root = plain_block(root_digest, await self._fetch_block(root_digest) or b"")
             digests = [] if root is None else copies.blocks_of(root)
         except ValueError:
             root = None
         if root is None:
             return "no master has its index"
         self.packs.catalog.attach(bundle, bundle)
-        lost = sum([not await self._save_block(bundle, digest) for digest in digests])
+        lost = 0
+        for digest in digests:
+            if not await self._save_block(bundle, digest):
+                lost += 1
         return f"no master has {lost} of its {len(digests)} blocks" if lost else ""
 
     async def _save_block(self, bundle: str, digest: bytes) -> bool:

@@ -339,11 +339,11 @@ class Members:
         members = self._replica.membership.members
         place = reference.rstrip("/")
         urls = {node_id: self._url_of(node_id) or node_id for node_id in members}
-        found = [
-            node_id
-            for node_id, url in urls.items()
-            if node_id.startswith(reference.lower()) or place in {url, url.split("://")[-1]}
-        ]
+        found = []
+        for node_id, url in urls.items():
+            address = url.split("://")[-1]
+            if node_id.startswith(reference.lower()) or place in {url, address}:
+                found.append(node_id)
         if reference in found:
             return reference
         if not reference or not found:

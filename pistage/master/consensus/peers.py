@@ -222,8 +222,9 @@ class Peers:
         none, as when the master has only restarted or moved.
         """
         known = self.hellos.get(theirs.node_id)
-        is_other = known is not None and known.incarnation != theirs.incarnation
-        return known.url if known is not None and is_other and await has_duplicate(self.http, theirs, known.url) else ""
+        if known is None or known.incarnation == theirs.incarnation:
+            return ""
+        return known.url if await has_duplicate(self.http, theirs, known.url) else ""
 
     async def close_incoming(self) -> None:
         """Close the incoming links, which would otherwise delay the HTTP server's shutdown."""

@@ -175,9 +175,12 @@ class StateUpkeep:
                     await self._next.discard()
             self._needs_upkeep.clear()
             result = await self._applier.vacuum()
-            if result is VacuumResult.NEEDS_REBUILD and not has_download and (state := await self._rebuild()):
-                return state
-            if result is VacuumResult.DONE and not (kept.receivers or has_download or self.fetch_progress):
+            if result is VacuumResult.NEEDS_REBUILD and not has_download:
+                state = await self._rebuild()
+                if state:
+                    return state
+            is_transferring = kept.receivers or has_download or self.fetch_progress
+            if result is VacuumResult.DONE and not is_transferring:
                 await self._needs_upkeep.wait()
 
     async def _rebuild(self) -> StateDatabase | None:

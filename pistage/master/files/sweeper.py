@@ -269,7 +269,10 @@ class BlockSweeper:
         node_id = self._replica.node_id
         members = self._replica.membership.members
         unreferenced = self._index.unreferenced(digests)
-        others = {one for one in digests if node_id in members and not belongs_to(node_id, one, members)} - unreferenced
+        if node_id in members:
+            others = {one for one in digests if not belongs_to(node_id, one, members)} - unreferenced
+        else:
+            others = set()
         return unreferenced, sorted(others - self._index.roots(others))
 
 

@@ -158,7 +158,8 @@ class Logins:
         used = list(self._used)[: limits.LOGIN_USES_AT_ONCE]
         if self._replica.is_leading:
             known_tokens = self._directory.tokens if self._directory else {}
-            if tokens := tuple(digest for digest in used if digest in known_tokens):
+            tokens = tuple(digest for digest in used if digest in known_tokens)
+            if tokens:
                 await self._replica.propose(RefreshTokens(used=tokens))
             logins = tuple(digest for digest in used if digest not in known_tokens)
             if logins or await self._has_ended():

@@ -158,7 +158,8 @@ class ReplicationLeader:
         """Stop sending the logs of these runs to other masters, because the logs were deleted."""
         for run_id in run_ids:
             self._feed_policy.forget(run_id)
-            if (run := self._runs.get(run_id)) and run.is_idle and run_id not in self._to_survey:
+            run = self._runs.get(run_id)
+            if run and run.is_idle and run_id not in self._to_survey:
                 del self._runs[run_id]
 
     def close(self) -> None:

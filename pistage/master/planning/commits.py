@@ -99,12 +99,10 @@ async def follow_default_branch(
         for file in commit.pipelines:
             if file in had or await asyncio.to_thread(has_schedule, commit.files[file]):
                 found[file] = await _checked(planner, replace(commit, git=replace(git, file=file)), repository.project)
-        command = replace(
-            command,
-            commit=StoredCommit.of(replace(commit, git=git)),
-            schedules=tuple(one for file, said in found.items() for one in _schedules_in(repository.name, file, said)),
-            broken=tuple(file for file, said in found.items() if said is None or not said.is_ok),
-        )
+        schedules = [one for file, lint in found.items() for one in _schedules_in(repository.name, file, lint)]
+        broken = [file for file, lint in found.items() if lint is None or not lint.is_ok]
+        stored_commit = StoredCommit.of(replace(commit, git=git))
+        command = replace(command, commit=stored_commit, schedules=tuple(schedules), broken=tuple(broken))
     if had or command.schedules:
         await replica.propose(command)
 

@@ -71,7 +71,11 @@ async def with_actor(replica: Replica, submission: Submission, project: str, use
 
 def pipeline_names(commit: Commit) -> dict[str, str]:
     """Return the name of each pipeline in a commit, without the repository prefix, by file path."""
-    return {file: name_and_notify(commit.files[file])[0] or name_by_file(file) or file for file in commit.pipelines}
+    names = {}
+    for file in commit.pipelines:
+        written_name, _ = name_and_notify(commit.files[file])
+        names[file] = written_name or name_by_file(file) or file
+    return names
 
 
 def _file_named(commit: Commit, pipeline: str) -> str:
@@ -79,7 +83,8 @@ def _file_named(commit: Commit, pipeline: str) -> str:
         return pipeline
     names = pipeline_names(commit)
     found = [file for file, name in names.items() if name == pipeline]
-    found = found or [file for file in names if name_by_file(file) == pipeline]
+    if not found:
+        found = [file for file in names if name_by_file(file) == pipeline]
     if len(found) > 1:
         hint = f"name its file instead: {' or '.join(found)}"
         raise PistageError(Code.CONFLICT, f"{len(found)} pipelines are called {pipeline!r}", hint=hint)

@@ -155,7 +155,9 @@ class Submission(Frozen, kw_only=False):
 
         Such a file can use only predefined actions and actions that are registered for untrusted runs.
         """
-        return (self.is_untrusted and self.action is None) or (self.commit is not None and self.commit.git.is_untrusted)
+        if self.is_untrusted and self.action is None:
+            return True
+        return self.commit is not None and self.commit.git.is_untrusted
 
     @property
     def size(self) -> int:
@@ -413,7 +415,8 @@ class Planner:
         plan = with_fresh_results(plan) if submission.is_fresh else plan
         if submission.is_fresh and submission.scheduled is None and self._stores_layers():  # not `schedule run`
             plan = with_fresh_layers(plan)
-        if submission.mounts and (own := actions(plan.name)) is not None and own.text == text:
+        own = actions(plan.name) if submission.mounts else None
+        if own is not None and own.text == text:
             plan = without_caches(plan)  # mounted files must not end up in the caches of the registered action
         # Drop notification events that older masters do not support. Otherwise, the trigger that stored this submission
         # would be blocked until the upgrade finishes.
@@ -447,7 +450,8 @@ class Planner:
         planned, text = await self.plan(submission, project)
         await self._keep(planned.secrets, project, owner)
         is_backfill = submission.scheduled is not None and submission.scheduled.is_backfill
-        if planned.paths and self._check_paths is not None and not (is_backfill or submission.is_remote):
+        ignores_paths = is_backfill or submission.is_remote
+        if planned.paths and self._check_paths is not None and not ignores_paths:
             planned = replace(planned, plan=await self._check_paths(project, planned.plan, planned.paths))
         return self.with_warnings(planned), text
 
@@ -502,7 +506,8 @@ class Planner:
         def work(actions: Actions) -> Batch:
             text = _text_of(Submission(batch.text, batch.action), actions)
             if is_of_runner:
-                given, start_nodes = [run.parameters for run in batch.runs], [run.start_node for run in batch.runs]
+                given = [run.parameters for run in batch.runs]
+                start_nodes = [run.start_node for run in batch.runs]
                 text = _text_for_runner(batch.action, actions, given, start_nodes)
             plan = partial(
                 build_plan,
@@ -731,9 +736,14 @@ def finding_view(finding: Finding) -> FindingAnswer:
 
 def _key_of_version_6(plan: Plan) -> str:
     """Return a key of the plan that masters before command version 6 cannot follow, or ""."""
-    if any(task.refusal for task in plan.tasks) or any(one.has_changed for one in plan.fingerprints):
+    has_refusal = any(task.refusal for task in plan.tasks)
+    if has_refusal or any(one.has_changed for one in plan.fingerprints):
         return "changed"
     if any(task.is_retirement for task in plan.tasks):
         return "retires"
-    secrets = (use for task in plan.tasks for step in task.steps() for use in step.secrets)
-    return "provider_token" if any(use.name.startswith(PROVIDER_TOKEN) for use in secrets) else ""
+    for task in plan.tasks:
+        for step in task.steps():
+            for use in step.secrets:
+                if use.name.startswith(PROVIDER_TOKEN):
+                    return "provider_token"
+    return ""

@@ -164,7 +164,8 @@ def groups_read(spec: str) -> list[str]:
     """Return the names of the dependencies whose outputs a stored task reads."""
     try:
         task: Task = codec.from_json(Task, spec)
-        return sorted({path[1] for one in task.late for path in paths_read_by(one.text) if path[0] == NEEDS})
+        paths = [path for expression in task.late for path in paths_read_by(expression.text)]
+        return sorted({path[1] for path in paths if path[0] == NEEDS})
     except (PistageError, TemplateError):
         return []  # evaluating the task reports the error
 

@@ -32,7 +32,9 @@ def with_warnings(planned: PlanningResult) -> PlanningResult:
 def errors_in(refusal: PistageError) -> list[Finding]:
     """Return the errors of the pipeline file that the planner refused, or none if it had another reason."""
     found = refusal.details.get("findings")
-    return [Finding(**one) for one in found if one["severity"] == "error"] if isinstance(found, list) else []
+    if not isinstance(found, list):
+        return []
+    return [Finding(**one) for one in found if one["severity"] == "error"]
 
 
 def stored_errors(errors: Sequence[Finding]) -> tuple[PlanWarning, ...]:

@@ -50,12 +50,17 @@ async def fetch_branch_protection(
     async with replica.reader.snapshot() as snapshot:
         known = await repository_queries.commits_of_heads(snapshot, repository.id)
         stored = await suspension_queries.protection(snapshot, repository.id)
-        bound = await _bound_branches(snapshot, repository, seen := known if seen is None else seen)
-    there = {ref.removeprefix(BRANCHES): known.get(ref) != seen[ref] for ref in seen if ref.startswith(BRANCHES)}
-    moved = {branch for branch, has_moved in there.items() if has_moved and repository.has_heads}
+        if seen is None:
+            seen = known
+        bound = await _bound_branches(snapshot, repository, seen)
+    existing = {ref.removeprefix(BRANCHES) for ref in seen if ref.startswith(BRANCHES)}
+    moved = set()
+    if repository.has_heads:
+        moved = {branch for branch in existing if known.get(BRANCHES + branch) != seen[BRANCHES + branch]}
+    not_protected = {branch for branch in stored if not stored[branch]}
     is_down = is_awaited = False
     changes = {}
-    for branch in sorted({*moved, *bound, *(one for one in stored if not stored[one])} & there.keys()):
+    for branch in sorted({*moved, *bound, *not_protected} & existing):
         before = stored.get(branch, False)
         answer = None
         try:

@@ -81,7 +81,9 @@ class CallResolver:
             is_stopped = caller is not None and await _has_stopped_for(snapshot, caller, name)
         is_private = called is None or not await self._is_public(lister, called)
         is_exposed = project.is_public or self._submission.is_untrusted or self._submission.has_text_of_stranger
-        if is_private and (is_exposed or (caller is not None and await self._is_public(lister, caller, in_doubt=True))):
+        if is_private and not is_exposed and caller is not None:
+            is_exposed = await self._is_public(lister, caller, in_doubt=True)
+        if is_private and is_exposed:
             return _NOT_PUBLIC
         if called is None:
             return "the project has no such repository; connect it to a server with pistage repo add"
@@ -126,9 +128,10 @@ class CallResolver:
         names = [ref] if ref.startswith("refs/") else [BRANCHES + ref, TAGS + ref]
         if is_commit_id(ref):
             names = [*(name for name, tip in listed.commits.items() if tip == ref), BRANCHES + listed.default_branch]
-        if not (names := [name for name in names if name in listed.commits]):
+        names = [name for name in names if name in listed.commits]
+        if not names:
             raise PistageError(Code.INVALID, "it has no such branch or tag, and a commit ID needs all 40 digits")
-        if names[1:] and not is_commit_id(ref):
+        if len(names) > 1 and not is_commit_id(ref):
             raise PistageError(Code.INVALID, f"a branch and a tag have this name; write {' or '.join(names)}")
         for name in names:
             async with self._parts.replica.reader.snapshot() as snapshot:

@@ -82,9 +82,8 @@ def _with_outcomes(move: HeadMove, outcomes: Sequence[FileRun | FileSkip]) -> He
     """
     runs = tuple(one for one in outcomes if isinstance(one, FileRun))
     running = {run.plan.git.file for run in runs if run.plan.git is not None}
-    return replace(
-        move, runs=runs, skips=tuple(one for one in outcomes if isinstance(one, FileSkip) and one.file not in running)
-    )
+    skips = tuple(one for one in outcomes if isinstance(one, FileSkip) and one.file not in running)
+    return replace(move, runs=runs, skips=skips)
 
 
 async def _plan(
@@ -135,9 +134,17 @@ def for_version_4(moves: Sequence[HeadMove]) -> list[HeadMove]:
 
     That version allows only one run per commit status, so only the first run of each pipeline file is retained.
     """
-    first = {run.plan.git and run.plan.git.file: run.run_id for move in reversed(moves) for run in move.runs}
+    first = {}
+    for move in reversed(moves):  # an earlier update overwrites a later one
+        for run in move.runs:
+            file = run.plan.git.file if run.plan.git else None
+            first[file] = run.run_id
     kept = set(first.values())
-    return [replace(move, runs=tuple(run for run in move.runs if run.run_id in kept), skips=None) for move in moves]
+    downgraded = []
+    for move in moves:
+        runs = tuple(run for run in move.runs if run.run_id in kept)
+        downgraded.append(replace(move, runs=runs, skips=None))
+    return downgraded
 
 
 def with_failed_runs(moves: Sequence[HeadMove], refusal: str) -> list[HeadMove]:

@@ -44,7 +44,8 @@ async def read_manual_commit(
     if found.git.is_of_fork:
         message = f"{ref_text(ref)[:200]} is in the merge queue, and contains code from a fork"
         raise PistageError(Code.FORBIDDEN, message, hint="start the run after the merge")
-    is_marked = found.git.is_marked_untrusted or was_untrusted or not (was_head or wanted == head.commit)
+    never_was_head = not (was_head or wanted == head.commit)
+    is_marked = found.git.is_marked_untrusted or was_untrusted or never_was_head
     git = replace(found.git, event=GitEvent.MANUAL, pull_request=None, is_marked_untrusted=is_marked)
     return replace(found, git=git)
 

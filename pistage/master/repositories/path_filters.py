@@ -68,7 +68,8 @@ class PathFilter:
         run = replace(run, plan=checked)
         if WHOLE_FILE in failures or not self._may_skip:
             return run, ""
-        results = {task: last for task, last in results.items() if not failures or task not in {*failures, WHOLE_FILE}}
+        if failures:
+            results = {task: last for task, last in results.items() if task not in {*failures, WHOLE_FILE}}
         since = {
             other: replace(commit, changed=await self._changed_between(other, commit.git.commit))
             for other in commits_to_compare(run.plan, results)

@@ -135,7 +135,8 @@ class PushTracker:
         and `completes_run` have no effect; see `hear_merges`.
         """
         told = [*beside, *await _answer_of(at_forge.fetch_pushes(pages))]
-        if new := tuple(one for one in dict.fromkeys(told) if one not in self._noted):
+        new = tuple(one for one in dict.fromkeys(told) if one not in self._noted)
+        if new:
             await self._replica.propose(NotePushes(repository_id=repository_id, pushes=new))
         self._noted = frozenset(told)
 
@@ -143,7 +144,9 @@ class PushTracker:
         """Ask the Git provider for each commit's pull request, and record who opened and who merged it."""
         for start in range(0, len(commits), _COMMITS_AT_ONCE):
             asked = (_answer_of(at_forge.fetch_merges_of(one)) for one in commits[start : start + _COMMITS_AT_ONCE])
-            if told := tuple(push for answer in await asyncio.gather(*asked) for push in answer):
+            answers = await asyncio.gather(*asked)
+            told = tuple(push for answer in answers for push in answer)
+            if told:
                 await self._replica.propose(NotePushes(repository_id=repository_id, pushes=told))
 
     async def note_moves(self, repository_id: str, moves: Sequence[RefSpan], default_branch: str) -> None:

@@ -55,10 +55,12 @@ class StalePatterns:
             try:
                 was_empty = await asyncio.to_thread((await self._files_at(last)).empty_patterns, patterns)
             except PistageError as problem:
-                if failure := failure_for(key, task, [one for one in suspects if one in last.patterns], last):
+                matched_before = [one for one in suspects if one in last.patterns]
+                if failure := failure_for(key, task, matched_before, last):
                     return f"{failure}; the commits could not be compared: {_explained(key, problem)}"
             else:
-                if failure := failure_for(key, task, [one for one in suspects if one not in was_empty], last):
+                matched_before = [one for one in suspects if one not in was_empty]
+                if failure := failure_for(key, task, matched_before, last):
                     return failure
         return ""
 
@@ -134,9 +136,12 @@ def passes_to_compare(passes: Sequence[LastPass], task: str, empty: Sequence[str
     is used. A record in which the pattern matched files is preferred, because the latest record may come from an
     unrelated task that ran after the files were moved.
     """
-    candidates = [one for one in passes if one.task == task][:1] or passes
+    if not passes:
+        return {}
+    own = [one for one in passes if one.task == task]
+    candidates = own[:1] or passes
     found: dict[LastPass, list[str]] = {}
-    for pattern in empty if candidates else ():
+    for pattern in empty:
         last = next((one for one in candidates if pattern in one.patterns), candidates[0])
         found.setdefault(last, []).append(pattern)
     return found

@@ -173,7 +173,8 @@ class Watcher:
         for forge in (one for one in outcome.subjects if one.kind == "forge"):
             for watch in self._watches.values():
                 watch.note_forge(forge.project, forge.name)
-        if changed := {(one.project, one.name) for one in outcome.subjects if one.kind == "repository"}:
+        changed = {(one.project, one.name) for one in outcome.subjects if one.kind == "repository"}
+        if changed:
             self._changed |= changed
             self._is_settled.clear()
             self._has_changed.set()

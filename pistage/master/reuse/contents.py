@@ -193,9 +193,12 @@ def _among(paths: Sequence[str], patterns: Patterns) -> list[str]:
     passes = expression_of_list(patterns).fullmatch
     submodules = reached_submodules(patterns, [path[:-1] for path in paths if path.endswith("/")])
     files = (path for path in paths if not path.endswith("/"))
-    named = [*(path for path in files if passes(path) or shapes_checkout(patterns, path)), *submodules]
+    named = [path for path in files if passes(path) or shapes_checkout(patterns, path)]
+    named += submodules
+    if named:
+        return named
     # .gitmodules is part of the digest even if no submodule changed.
-    return named or [path for path in paths if path == ".gitmodules"]
+    return [path for path in paths if path == ".gitmodules"]
 
 
 def _digests_of(top: str, prefix: str, files: Sequence[tree.WorkingFile], patterns: Patterns) -> Mapping[str, str]:

@@ -111,7 +111,8 @@ class KeyMaker:
         # `--fresh` skips this check, because a working tree may have switched to a branch that never had the files.
         empty = () if task.reuse.is_fresh else files.empty
         for last, suspects in passes_to_compare(self._run.last_passes, pass_name, empty).items():
-            if failure := failure_for(key, pass_name, [one for one in suspects if one in last.patterns], last):
+            matched_before = [one for one in suspects if one in last.patterns]
+            if failure := failure_for(key, pass_name, matched_before, last):
                 return files.selecting, f"{failure}; --fresh accepts the working tree as it is"
         return files.selecting, ""
 
@@ -156,7 +157,8 @@ class KeyMaker:
         return dates if nominal is None else dates | {"PISTAGE_SCHEDULED_AT": str(nominal)}
 
     async def _files_of(self, task: Task) -> _Files:
-        if task.checkout is None or task.reuse is None or (git := self._run.git) is None:
+        git = self._run.git
+        if task.checkout is None or task.reuse is None or git is None:
             return _Files()
         patterns = task.reuse.paths
         is_of_tree = _is_of_local_tree(git)
@@ -226,7 +228,8 @@ async def _secret_versions(snapshot: Snapshot, run: Row, position: int, task: Ta
         raise PistageError(Code.FORBIDDEN, "an untrusted run does not get the registry login for its image")
     if names:
         await refuse_unless_for_task(snapshot, run["id"], position, rules)
-    if external := sorted(name for name in names if rules[name].source):
+    external = sorted(name for name in names if rules[name].source)
+    if external:
         raise PistageError(Code.CONFLICT, f"the secret {external[0]!r} is set with --from, so its version is unknown")
     # Secret inputs need no version, because their names are derived from their values.
     return {name: known[name][0] for name in names if not name.startswith(SECRET_GIVEN)}

@@ -63,9 +63,11 @@ async def _digest_of(replica: Replica, digests: ContentDigests, case: Deployment
     has_outputs = _receives_outputs(codec.from_json(Task, rows[0]["spec"]))
     has_checkout = jobs[0].checkout is not None
     has_volumes = any(one.mounts for one in jobs[0].containers)
-    has_inputs = any(received) or has_outputs or (has_checkout and case.stored is not None)
+    has_stored_checkout = has_checkout and case.stored is not None
+    has_inputs = any(received) or has_outputs or has_stored_checkout
     needs_commit = not has_inputs or has_volumes or any(any(absent_variables(step)) for step in jobs[0].steps())
-    if case.stored is None and (needs_commit or (has_checkout and commit)):
+    needs_repository = needs_commit or (has_checkout and commit)
+    if needs_repository and case.stored is None:
         return None
     inputs = [
         TaskInputs(

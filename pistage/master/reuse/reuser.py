@@ -85,7 +85,9 @@ class ReuseDecider:
         return [run_id for run_id, is_held in runs.items() if not is_held]
 
     def _is_new(self, outcome: Outcome) -> bool:
-        return outcome.has_due_tasks or (self._has_held and any(isinstance(one, RunEnded) for one in outcome.changes))
+        if outcome.has_due_tasks:
+            return True
+        return self._has_held and any(isinstance(one, RunEnded) for one in outcome.changes)
 
     async def _decide(self, run_id: str) -> bool:
         async with self._slots.hold(run_id):

@@ -66,10 +66,14 @@ def bound_to(rule: SecretRule, names: Sequence[str], known: Sequence[Row]) -> Se
     identities = []
     for name in names:
         rows = {row["scope"]: row for row in known if row["name"] == name}
-        scopes = [scope for scope in rows if not rule.repositories or scope in {SHARED, *rule.repositories}]
+        scopes = list(rows)
+        if rule.repositories:
+            scopes = [scope for scope in scopes if scope in {SHARED, *rule.repositories}]
         if not scopes:
             owners = " or ".join(rule.repositories)
-            message = f"there is no environment {name!r}{owners and f' of {owners}'}"
+            message = f"there is no environment {name!r}"
+            if owners:
+                message += f" of {owners}"
             remedy = _how_to_set_rule(name, next(iter(rule.repositories), None), is_new=True)
             raise PistageError(Code.INVALID, message, remedy=remedy)
         if len(scopes) > 1 and not rule.repositories:

@@ -37,8 +37,10 @@ async def refuse_unless_guarded(snapshot: Snapshot, attempt: Row, use: StepSecre
                 raise await _refusal(snapshot, attempt["project"], f"the secret {use.name!r}", file, pin)
         return
     askers = await actions_requesting(snapshot, attempt, use) if rule.actions else {}
-    name = use.action if use.action in rule.actions and askers.get(use.action) else ""
-    name = name or next((one for one in rule.actions if askers.get(one)), "")
+    current = [one for one in rule.actions if askers.get(one)]
+    name = use.action if use.action in current else ""  # the step's own action is preferred
+    if not name and current:
+        name = current[0]
     is_isolated = not rule.needs_repository and name == use.action
     if action := await _unaccepted(snapshot, attempt, name, is_isolated=is_isolated):
         raise await _refusal(snapshot, attempt["project"], f"the bound secret {use.name!r}", *action)

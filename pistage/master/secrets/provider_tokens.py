@@ -47,7 +47,8 @@ async def _refuse_unless_of_ref(snapshot: Snapshot, run: Row, settings: Reposito
     tags = [*settings.token_tags]
     what = "write"
     repository = await repository_queries.with_id(snapshot, run["repository_id"])
-    if repository is not None and moves_refs and not (branches or tags):
+    names_refs = branches or tags
+    if repository is not None and moves_refs and not names_refs:
         branches = await repository_queries.bound_refs(snapshot, repository, "branches")
         tags = await repository_queries.bound_refs(snapshot, repository, "tags")
         branches = sorted({*branches, repository.default_branch} - {""}) if branches or tags else []

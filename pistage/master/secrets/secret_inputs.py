@@ -62,7 +62,8 @@ class SecretInputStore:
             return
         async with self._replica.reader.single() as snapshot:
             fresh = await secret_queries.set_after(snapshot, project, values, wire.now_ms() - _KEPT_MS // 2)
-        if new := {name: value for name, value in values.items() if name not in fresh}:
+        new = {name: value for name, value in values.items() if name not in fresh}
+        if new:
             await self._store.keep_given(project, new, owner)
 
     async def take_passwords(self, text: str, project: str, owner: str) -> str:

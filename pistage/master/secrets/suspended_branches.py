@@ -54,9 +54,8 @@ async def branch_suffix(snapshot: Snapshot, run: Row) -> str:
 def _is_awaited(run: Row, suspension: Row) -> bool:
     """Return whether tasks still wait for the Git provider to explain a move, or to confirm a protection."""
     is_early = run["standing"] == RepositoryStanding.UNCONFIRMED or wire.now_ms() < suspension["at"] + MOVE_WAIT_MS
-    return bool(
-        suspension["is_move"] and suspension["renewed_at"] is None and (is_early or suspension["lacks_protection"])
-    )
+    is_open_move = suspension["is_move"] and suspension["renewed_at"] is None
+    return bool(is_open_move and (is_early or suspension["lacks_protection"]))
 
 
 def _refusal(run: Row, suspension: Row, what: str, command: str = "", secret: str = "") -> PistageError:

@@ -229,6 +229,10 @@ def _refusal(status: int, body: Mapping[str, Any], place: str) -> PistageError:
 def _reason_in(body: Mapping[str, Any]) -> str:
     """Join a response's errors into one line, without the heading and bullets that Vault adds to a list of them."""
     errors = body.get("errors")
-    lines = [line.strip() for error in errors for line in str(error).splitlines()] if isinstance(errors, list) else []
+    if not isinstance(errors, list):
+        return ""
+    lines = [line.strip() for error in errors for line in str(error).splitlines()]
     bullets = [line.removeprefix("* ") for line in lines if line.startswith("* ")]
-    return "; ".join(bullets or [line for line in lines if line])
+    if bullets:
+        return "; ".join(bullets)
+    return "; ".join(line for line in lines if line)

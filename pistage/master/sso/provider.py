@@ -151,7 +151,8 @@ class IdentityProvider:
         }
         # Discovery lists all methods that the provider supports, but a client is registered for only one (section 9).
         listed = metadata.token_endpoint_auth_methods_supported or ()
-        *first, last = [one for one in self._methods if one in listed] or self._methods
+        supported = [one for one in self._methods if one in listed]
+        *first, last = supported or self._methods
         for method in first:
             try:
                 return await self._redeem_by(method, metadata.token_endpoint, form)
@@ -315,7 +316,9 @@ def _is_protected(endpoint: str, issuer: str) -> bool:
         host = url.host or ""
     except ValueError:
         return False
-    return bool(host) and (url.scheme == "https" or (url.scheme == URL(issuer).scheme and is_loopback(host)))
+    if not host:
+        return False
+    return url.scheme == "https" or (url.scheme == URL(issuer).scheme and is_loopback(host))
 
 
 def _error_in(body: bytes) -> dict[str, Any]:

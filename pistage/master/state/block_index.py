@@ -156,7 +156,11 @@ class BlockIndex:
         """Return the bundles with a block that the archive's listing lacks."""
         sql = "SELECT 1 FROM listed WHERE digest = ?"
         with self._transaction() as db:
-            return [name for name in names if not all(db.execute(sql, (b,)).fetchone() for b in _blocks_of(db, name))]
+            unlisted = []
+            for name in names:
+                if not all(db.execute(sql, (digest,)).fetchone() for digest in _blocks_of(db, name)):
+                    unlisted.append(name)
+            return unlisted
 
     @contextmanager
     def _transaction(self) -> Iterator[sqlite3.Connection]:

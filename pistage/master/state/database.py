@@ -376,7 +376,8 @@ def _digest(before: bytes, entry: raft.Entry, outcome: Outcome, *, has_message: 
     value = {
         key: one if has_message or key not in _WORDED_RESULTS else _shape(one) for key, one in outcome.value.items()
     }
-    result = [value, outcome.error and [outcome.error.code, outcome.error.message * has_message]]
+    error = outcome.error
+    result = [value, error and [error.code, error.message if has_message else ""]]
     head = b"%d.%d." % (entry.index, entry.term)
     encoded = _DIGESTED.encode(result).encode()
     return blake2b(b"".join((before, head, entry.payload, encoded)), digest_size=16).digest()

@@ -86,7 +86,8 @@ def find_entries(data_dir: Path, on_repair: OnRepair) -> list[Path]:
     The repairs are the commands `cluster join`, `restore` and `recover`. `on_repair` selects the handling, such as
     moving aside or deleting.
     """
-    return sorted({path for entry in MasterPath if entry.on_repair is on_repair for path in entry.find(data_dir)})
+    entries = [entry for entry in MasterPath if entry.on_repair is on_repair]
+    return sorted({path for entry in entries for path in entry.find(data_dir)})
 
 
 def find_undeclared(data_dir: Path) -> list[Path]:

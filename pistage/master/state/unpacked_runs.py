@@ -50,8 +50,12 @@ class UnpackedRuns:
     def missing(self, sql: str, run_ids: Iterable[str]) -> dict[str, list[str]]:
         """Return, for each run, the tables that a query reads and that lack the run's rows."""
         tables = {match[2] for match in _TABLE.finditer(sql)}
-        lacking = {one: [table for table in tables if (one, table) not in self._filled] for one in run_ids}
-        return {run_id: tables for run_id, tables in lacking.items() if tables}
+        missing = {}
+        for run_id in run_ids:
+            lacking = [table for table in tables if (run_id, table) not in self._filled]
+            if lacking:
+                missing[run_id] = lacking
+        return missing
 
     def fill(self, db: sqlite3.Connection, missing: dict[str, list[str]]) -> None:
         """Insert the rows that `missing` returned. This blocks for a few milliseconds per run."""

@@ -38,7 +38,8 @@ def expiring_authority(pem: str, now: int) -> DatedCertificate | None:
     by_subject = {one.subject: one for one in sorted(_read(pem), key=_end_of)}
     newest = sorted(by_subject.values(), key=_end_of)
     valid = [one for one in newest if one.lifetime.ends_at > now]
-    return next((one for one in valid or newest[-1:] if one.lifetime.needs_warning(now)), None)
+    counted = valid or newest[-1:]
+    return next((one for one in counted if one.lifetime.needs_warning(now)), None)
 
 
 def _read(pem: str | bytes) -> list[DatedCertificate]:

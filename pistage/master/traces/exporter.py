@@ -74,7 +74,8 @@ class TraceExporter:
                 while True:
                     async with self._replica.reader.single() as snapshot:
                         events = await trace_queries.events_after(snapshot, self._cursor, _EVENTS_AT_ONCE)
-                    if ends := [event for event in events if event["is_end"]]:
+                    ends = [event for event in events if event["is_end"]]
+                    if ends:
                         await self._export(session, ends)
                     self._cursor = events[-1]["id"] if events else self._cursor
                     if ends or not is_recorded:

@@ -176,9 +176,11 @@ def _task_names(tasks: Sequence[Row], source: str) -> Iterator[str]:
     names: dict[int | None, tuple[str, str]] = {None: ("", "")}  # in the run, and exported
     counts = Counter[int | None]()
     for task in tasks:
-        counts[parent := task["parent"]] += 1
+        parent = task["parent"]
+        counts[parent] += 1
         prefix, name = names[parent]
-        is_literal = parent is None or all(text in source for text in texts_of(loads(task["matrix"] or "{}")).values())
+        values = {} if parent is None else texts_of(loads(task["matrix"] or "{}"))
+        is_literal = all(text in source for text in values.values())
         name += task["name"].removeprefix(prefix) if is_literal else f":#{counts[parent]}"
         names[task["position"]] = task["name"], name
         yield name

@@ -46,7 +46,8 @@ class Backlog:
         assert stored is not None, "there is a group"
         async with self._replica.reader.single() as snapshot:
             waiting, is_catching_up = await schedule_queries.queue_of(snapshot, stored)
-        if plan.concurrency is None and overlap is Overlap.SKIP and (is_late or is_catching_up):
+        would_skip = plan.concurrency is None and overlap is Overlap.SKIP
+        if would_skip and (is_late or is_catching_up):
             group = own_group(about.name, Overlap.QUEUE)
             plan = replace(plan, concurrency=group)
         if group.overflow is Overflow.QUEUE:

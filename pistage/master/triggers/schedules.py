@@ -101,7 +101,9 @@ class _Batch(Mutable, kw_only=False):
         `made` is the plan of that run, if there is one.
         """
         size, tasks = (0, 0) if made is None else (made.size, len(made.plan.plan.tasks))
-        return not self.fires or (
+        if not self.fires:
+            return True
+        return (
             len(self.fires) < limits.FIRES_AT_ONCE
             and self.size + size <= _COMMAND_BYTES_MAX
             and self.tasks + tasks <= _COMMAND_TASKS_MAX

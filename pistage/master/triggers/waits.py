@@ -111,8 +111,10 @@ async def _find_runs(check: _Check, run: Row, wait: Wait) -> AwaitedRuns:
             reruns.append((name, schedule["name"]))
     if not missing:
         return AwaitedRuns(values=await _values_of(check, pipelines))
-    watched = [one for pipeline in pipelines.values() for one in pipeline.schedules or [""]]
-    return AwaitedRuns(missing=tuple(missing), schedules=tuple(watched) if all(watched) else (), reruns=tuple(reruns))
+    watched: tuple[str, ...] = ()
+    if all(pipeline.schedules for pipeline in pipelines.values()):
+        watched = tuple(schedule_id for pipeline in pipelines.values() for schedule_id in pipeline.schedules)
+    return AwaitedRuns(missing=tuple(missing), schedules=watched, reruns=tuple(reruns))
 
 
 def _refuse_own_time(name: str, times: list[AwaitedTime], own: Row | None) -> None:

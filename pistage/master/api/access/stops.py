@@ -85,7 +85,8 @@ class StopHandlers(ClientHandlers, kw_only=False):
         others = set(self.replica.membership.members) - {self.replica.node_id}
         urls = filter(None, map(self.masters.url_of, others))
         pages = await asyncio.gather(*(fetch_from_master(self.masters, request, url) for url in urls))
-        items = [item for one in pages if isinstance(one, dict) for item in one.get("items", ())]
+        answers = [one for one in pages if isinstance(one, dict)]
+        items = [item for answer in answers for item in answer.get("items", ())]
         return [item for item in items if item["kind"] in OF_ONE_MASTER]
 
     async def _take_webhook(self, project: str, name: str, owner: str, known_by: tuple[str, ...]) -> str:

@@ -199,6 +199,9 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
     async def _refuse_unless_member(self, user: str, project: str | None) -> None:
         await self.directory.until_current()
         account = self.directory.accounts.get(user)
-        if project is not None and not (project in self.directory.projects and account and account.role_in(project)):
+        if project is None:
+            return
+        is_member = project in self.directory.projects and account and account.role_in(project)
+        if not is_member:
             hint = "leave out --project, or ask an admin of the project for a role"
             raise PistageError(Code.NOT_FOUND, f"{user} has no project {project[:50]!r}", hint=hint)

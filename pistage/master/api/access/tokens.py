@@ -63,7 +63,8 @@ class TokenHandlers(ClientHandlers, kw_only=False):
             rows = await account_queries.tokens(snapshot, caller, user, (after_user, after_id), limit + 1)
             items = [_shown(row) for row in rows]
             is_accepted = self.callers.has_token and not self.gate.is_cluster_token_revoked
-            if is_accepted and caller.is_operator and user is None and not request.query.get("cursor"):
+            is_first_page_of_all = user is None and not request.query.get("cursor")
+            if is_accepted and caller.is_operator and is_first_page_of_all:
                 items.insert(0, _CLUSTER_TOKEN)
             cursor = f"{items[limit - 1]['user'] or ''}/{items[limit - 1]['id']}" if len(items) > limit else None
             return await page(snapshot, items[:limit], cursor)

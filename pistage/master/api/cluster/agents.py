@@ -125,7 +125,9 @@ class AgentHandlers(Mutable, kw_only=False):
         is_restored = await unconfirmed_restore(self.replica.reader) is not None
         async with self.replica.reader.snapshot() as snapshot:
             cluster_id = await cluster_queries.cluster_id(snapshot)
-            ours = () if is_restored else (one for one in asked if one.cluster_id == cluster_id)
+            ours = []
+            if not is_restored:
+                ours = [one for one in asked if one.cluster_id == cluster_id]
             found = [one for one in ours if await attempt_queries.is_orphaned(snapshot, one)]
         return web.Response(body=pack_fields(WorkOwners(owners=tuple(found))))
 

@@ -69,7 +69,8 @@ def waiting_work(found: Iterable[Shortage]) -> list[WaitingWork]:
 
 
 def _labels_of(request: web.Request) -> dict[str, str]:
-    labels = labels_in(one for text in request.query.getall("labels") for one in text.split(",") if one.strip())
+    pairs = ",".join(request.query.getall("labels")).split(",")
+    labels = labels_in(pair for pair in pairs if pair.strip())
     if not all(is_label(key) and is_label_value(value) for key, value in labels.items()):
         raise PistageError(Code.USAGE, "?labels= must be the labels of an agent", hint="write ?labels=os=linux,zone=a")
     return labels

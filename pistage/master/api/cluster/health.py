@@ -116,12 +116,11 @@ class HealthHandlers(Mutable, kw_only=False):
             shortages = await self.dispatcher.load_shortages() or ()
             values |= demand_values(shortages) | self._fleet.wait_values(shortages)
         if self.outgoing is not None:
+            failures = await self.outgoing.load_failures()
+            # The worker with the most failures comes last, and so crowds out no other.
+            workers = sorted(failures, key=lambda worker: len(failures[worker]))
             values["pistage_outgoing_failing"] = [
-                ((worker, one["project"], one["name"]), 1)
-                for worker, failing in sorted(
-                    (await self.outgoing.load_failures()).items(), key=lambda item: len(item[1])
-                )
-                for one in failing  # the worker with the most failures comes last, and so crowds out no other
+                ((worker, one["project"], one["name"]), 1) for worker in workers for one in failures[worker]
             ]
         if self.remotes is not None and self.replica.is_leading:
             values |= await ForgeMonitor(self.replica, self.remotes).load_samples()

@@ -144,12 +144,14 @@ class LiveRunStatus(Frozen):
             title = (await run_queries.run_titles(snapshot, [run_id]))(run_id)
         at, reason = found
         missing = gaps.dropped(title, str(rfc3339(at)), reason)
-        return [
-            (FrameRecord(row["attempt_id"], "", 0, 0, 0, at), missing)
-            for row in rows
-            if row["attempt_id"]
-            and selection.query.task in {None, row["name"], row["leg_of"], *calls_around(row["name"], callers)}
-        ]
+        found_gaps = []
+        for row in rows:
+            if not row["attempt_id"]:
+                continue
+            names = {row["name"], row["leg_of"], *calls_around(row["name"], callers)}
+            if selection.query.task is None or selection.query.task in names:
+                found_gaps.append((FrameRecord(row["attempt_id"], "", 0, 0, 0, at), missing))
+        return found_gaps
 
     def is_read(self, selection: StreamSelection, source: int) -> bool:
         """Return whether a log response should include the logs of the run `selection.sources[source]`.

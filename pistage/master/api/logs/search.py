@@ -257,6 +257,8 @@ class _Search:
 def _cursor_in(request: web.Request) -> _Cursor:
     text = request.query.get("cursor", "")
     match = _CURSOR.fullmatch(text)
-    if text and match is None:
+    if match is not None:
+        return _Cursor(match[1], int(match[2] or 0), int(match[3] or 0))
+    if text:
         raise PistageError(Code.USAGE, f"cursor: expected the `next` of a page, got {text[:50]!r}")
-    return _Cursor(match[1], int(match[2] or 0), int(match[3] or 0)) if match is not None else _Cursor("")
+    return _Cursor("")

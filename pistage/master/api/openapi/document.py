@@ -23,7 +23,8 @@ def openapi(routes: Sequence[Route]) -> dict[str, Any]:
     for route in routes:
         paths.setdefault(route.template, {})[route.method.lower()] = _operation(route, components)
     for path, item in paths.items():
-        if query := _query([route for route in routes if route.template == path]):
+        query = _query([route for route in routes if route.template == path])
+        if query:
             item["parameters"] = query
     token = {"type": "http", "scheme": "bearer", "description": "An API token or the cluster token."}
     session = {"type": "apiKey", "in": "cookie", "name": COOKIE, "description": "The browser session cookie."}

@@ -107,7 +107,8 @@ class _Maker:
 def _with_limits(schema: Schema, notes: list[Meta]) -> Schema:
     for meta in notes:
         counted = _COUNTED.get(schema.get("type", ""))
-        said = {keyword: getattr(meta, name) for name, keyword in _KEYWORDS.items()}
-        said |= {f"min{counted}": meta.min_length, f"max{counted}": meta.max_length, "pattern": meta.pattern}
-        schema = dict(meta.extra_json_schema or schema) | {key: one for key, one in said.items() if one is not None}
+        keywords = {keyword: getattr(meta, name) for name, keyword in _KEYWORDS.items()}
+        keywords |= {f"min{counted}": meta.min_length, f"max{counted}": meta.max_length, "pattern": meta.pattern}
+        schema = dict(meta.extra_json_schema or schema)
+        schema |= {keyword: limit for keyword, limit in keywords.items() if limit is not None}
     return schema

@@ -94,14 +94,10 @@ async def _permitted(snapshot: Snapshot, attempt: Row, own: StoredRepository, ur
     repositories are allowed only for trusted runs.
     """
     others = [] if attempt["is_untrusted"] else await checkout_queries.of_project(snapshot, own.project)
-    same = (
-        one
-        for one in (own, *others)
-        if is_same_repository(one.settings.url, url, ignores_case=bool(one.settings.forge))
-    )
-    renamed = (
-        one
-        for one in (own, *others)
-        if any(is_same_repository(former, url, ignores_case=True) for former in one.settings.former_urls)
-    )
-    return next(same, None) or next(renamed, None)
+    for one in (own, *others):
+        if is_same_repository(one.settings.url, url, ignores_case=bool(one.settings.forge)):
+            return one
+    for one in (own, *others):
+        if any(is_same_repository(former, url, ignores_case=True) for former in one.settings.former_urls):
+            return one
+    return None

@@ -213,12 +213,14 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         repository = _repository_in(request)
         sent = bodies.parse(await http.read_body(request), ResumeEnvironmentBody, expected='{"only": run}, or nothing')
         async with self.replica.reader.snapshot() as snapshot:
-            if run_id := await run_queries.resolve_run(snapshot, sent.only, project) if sent.only else "":
+            run_id = await run_queries.resolve_run(snapshot, sent.only, project) if sent.only else ""
+            if run_id:
                 repository, pauses = await environment_queries.held_deployment(snapshot, name, run_id)
             else:
                 row = await environment_queries.named(snapshot, project, name, repository)
                 pauses = list(environment_queries.pauses_of(row))
-        wanted = [kind for kind in pauses if kind in (sent.kinds or pauses)]
+        asked = sent.kinds or pauses
+        wanted = [kind for kind in pauses if kind in asked]
         if wanted:
             kinds = await self._permitted(request, wanted, needs_all=bool(run_id or sent.kinds))
             await self.replica.propose(
@@ -351,8 +353,9 @@ def _commit_views(commits: Sequence[tuple[str, str, str]]) -> list[DeployedCommi
 
 
 def _rule_of(sent: EnvironmentBody) -> EnvironmentRule:
-    if (sent.branches or sent.tags or sent.approved_by) and not sent.repositories:
-        what = "branches and tags" if sent.branches or sent.tags else "approvers"
+    has_refs = sent.branches or sent.tags
+    if (has_refs or sent.approved_by) and not sent.repositories:
+        what = "branches and tags" if has_refs else "approvers"
         raise PistageError(Code.INVALID, f"{what} require a repository", hint="name one with --repo")
     for pattern in (*sent.branches, *sent.tags):
         if not is_ref_pattern(pattern):

@@ -195,9 +195,9 @@ async def why_not_followed(snapshot: Snapshot, followed: FollowedPattern) -> str
 
 async def _listed(snapshot: Snapshot, row: Row, *, public_url: str) -> ListedForge:
     forge: Forge = codec.from_json(Forge, row["spec"])
-    paused = [reason for one in forge.followed if (reason := await why_not_followed(snapshot, one))]
+    reasons = [await why_not_followed(snapshot, one) for one in forge.followed]
     problems = forge_problems(row["name"], forge, public_url, wire.now_ms())
-    problems += [SetupProblem(kind="pattern", message=reason) for reason in paused]
+    problems += [SetupProblem(kind="pattern", message=reason) for reason in reasons if reason]
     return {
         "name": row["name"],
         "kind": forge.kind,

@@ -62,7 +62,9 @@ class PatternHandlers(ClientHandlers, kw_only=False):
         name = request.match_info["name"]
         if pattern := request.query.get("pattern"):
             check_pattern(pattern)
-        found = [one for one in await self._fetch(project, name) if not pattern or matches_pattern(one.path, pattern)]
+        found = await self._fetch(project, name)
+        if pattern:
+            found = [one for one in found if matches_pattern(one.path, pattern)]
         items = await _compare(self.replica, project, name, found)
         return http.answer(AvailableRepositories(items=sorted(items.values(), key=lambda one: one["path"].lower())))
 
@@ -102,7 +104,8 @@ class PatternHandlers(ClientHandlers, kw_only=False):
         name = request.match_info["name"]
         async with self.forge_store.locks.forges:
             forge = (await self.remotes.load_forge(project, name)).settings
-            if new and is_create_only(request) and any(one.pattern == pattern for one in forge.followed):
+            is_followed = any(one.pattern == pattern for one in forge.followed)
+            if new and is_create_only(request) and is_followed:
                 raise already_exists("pattern", pattern)
             followed = (*new, *(one for one in forge.followed if one.pattern != pattern))  # the latest decides
             if not new and followed == forge.followed:
@@ -150,9 +153,10 @@ class PatternFollower(Frozen, kw_only=False):
                 log.warning("project=%s provider=%s %s adds nothing: %s", project, name, followed.pattern, reason)
         found = [one for one in listed if _pattern_of(forge.settings, one)]
         for location, item in (await _compare(self.setup.replica, project, name, found)).items():
-            if not item["name"] and (
-                problem := item["problem"] or await problem_of(self._add(project, name, location))
-            ):
+            if item["name"]:  # the project already has it
+                continue
+            problem = item["problem"] or await problem_of(self._add(project, name, location))
+            if problem:
                 log.warning("project=%s provider=%s cannot add %r: %s", project, name, location.path, problem)
 
     async def _add(self, project: str, name: str, location: ForgeLocation) -> None:
@@ -161,7 +165,10 @@ class PatternFollower(Frozen, kw_only=False):
         async with self.setup.alone_with(project, location.path) as known:
             async with self.setup.replica.reader.snapshot() as snapshot:
                 row = await forge_queries.named(snapshot, project, name)
-                if known or row is None or not (followed := _pattern_of(codec.from_json(Forge, row["spec"]), location)):
+                if known or row is None:
+                    return
+                followed = _pattern_of(codec.from_json(Forge, row["spec"]), location)
+                if not followed:
                     return
                 if reason := await why_not_followed(snapshot, followed):
                     raise PistageError(Code.FORBIDDEN, reason)
@@ -192,7 +199,8 @@ async def _compare(
     async with replica.reader.single() as snapshot:
         stored = await repository_queries.of_project(snapshot, project)
     names = {one.name for one in stored}
-    own = {one.forge_id or one.settings.path.lower(): one for one in stored if one.settings.forge == forge}
+    at_forge = [one for one in stored if one.settings.forge == forge]
+    own = {one.forge_id or one.settings.path.lower(): one for one in at_forge}
     items = {}
     for location in found:
         path = location.path

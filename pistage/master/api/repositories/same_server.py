@@ -24,7 +24,8 @@ _OTHER_SERVER: Final = "for another server, add another provider and move each r
 async def refuse_other_repositories(api: ForgeApi, url: str, repositories: Sequence[StoredRepository]) -> None:
     """Raise `conflict` unless a repository has its ID at `url`, and none has another. Polls check the later ones."""
     gone = {RepositoryStanding.REPLACED, RepositoryStanding.TRANSFERRED}
-    compared = [one for one in repositories if one.forge_id and one.standing not in gone][:_REPOSITORIES_COMPARED]
+    confirmed = [one for one in repositories if one.forge_id and one.standing not in gone]
+    compared = confirmed[:_REPOSITORIES_COMPARED]
     if repositories and not compared:
         message = f"no repository has a confirmed ID, so {url} cannot be recognized as the same server"
         raise PistageError(Code.CONFLICT, message, hint="add another provider and move each repository")
@@ -32,7 +33,9 @@ async def refuse_other_repositories(api: ForgeApi, url: str, repositories: Seque
     for one in compared:
         with suppress(ForgeRefusalError):
             found[one.id] = (await api.repository(one.settings.path).fetch_location()).id
-    differing = [one for one in compared if found.get(one.id, one.forge_id) != one.forge_id] if found else compared
+    differing = compared  # if the server has none of them
+    if found:
+        differing = [one for one in compared if found.get(one.id, one.forge_id) != one.forge_id]
     if differing:
         message = f"{url} does not have the same repositories, such as {differing[0].settings.path}"
         raise PistageError(Code.CONFLICT, message, hint=f"check the URL and the credentials; {_OTHER_SERVER}")

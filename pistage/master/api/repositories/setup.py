@@ -291,7 +291,8 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             settings = self._hooks.with_app_hook(settings, forge.settings, known)
             hook = await fetch_app_hook(forge, has_missed=settings.hook_state is HookState.MISSED)
         elif settings.poll_s is None:
-            warnings += await self._hooks.remove(known) if known is not None and is_move and not known.is_lost else []
+            if known is not None and is_move and not known.is_lost:
+                warnings += await self._hooks.remove(known)
             hook = await self._add_with_hook(addition, settings, at_forge, can_test=access.can_test)
             return {"hook": hook, "warnings": warnings}
         await self._store(addition, settings, RepositoryCredentials())
@@ -455,11 +456,14 @@ def refuse_bad_marks(sent: RepositoryBody) -> None:
 
 
 def _refuse_unless_one(sent: RepositoryBody) -> None:
-    if bool(sent.url) == bool(sent.forge or sent.path) or bool(sent.forge) != bool(sent.path):
+    is_by_url = sent.url and not (sent.forge or sent.path)
+    is_by_forge = sent.forge and sent.path and not sent.url
+    if not (is_by_url or is_by_forge):
         raise PistageError(
             Code.INVALID, "expected either a Git provider and a path, or a URL", hint=f"send {_EXPECTED}"
         )
-    if sent.forge and (sent.username or sent.password or sent.authority):
+    has_own_access = sent.username or sent.password or sent.authority
+    if sent.forge and has_own_access:
         raise PistageError(
             Code.INVALID, "a repository at a Git provider uses the provider's credentials and CA certificate"
         )

@@ -71,7 +71,8 @@ class ActionHandlers(ClientHandlers, kw_only=False):
         project = self.callers.project_of(request)
         text = document_in(await http.read_body(request, bytes_max=limits.DOCUMENT_BYTES_MAX))
         found = await self.planner.lint(Submission(text=text), project)
-        if errors := [finding for finding in found.findings if finding.severity == "error"]:
+        errors = [finding for finding in found.findings if finding.severity == "error"]
+        if errors:
             raise PistageError(
                 Code.INVALID,
                 errors[0].message,

@@ -177,7 +177,9 @@ def _people_at_forge(run: RunHead) -> tuple[str | None, str | None]:
     git = run["git"]
     pull = git["pull_request"] if git else None
     is_pushed = not pull and run["started_by"]["kind"] == Starter.REPOSITORY
-    return pull["author"] if pull else None, git["sender"] if git and is_pushed else None
+    author = pull["author"] if pull else None
+    pusher = git["sender"] if git and is_pushed else None
+    return author, pusher
 
 
 def _inputs_in(sent: ApprovalBody, task: Task | None) -> dict[str, str]:

@@ -42,8 +42,8 @@ class RetentionHandlers(ClientHandlers, kw_only=False):
         project = self.callers.project_of(request)
         async with self.replica.reader.snapshot() as snapshot:
             settings = await retention_queries.retention_settings(snapshot)
-            set_ones = sorted(name for of, name in settings.bounds if of == project and name != ALL_PIPELINES)
-            pipelines = [(project, name) for name in (ALL_PIPELINES, *set_ones)]
+            with_policy = {name for owner, name in settings.bounds if owner == project} - {ALL_PIPELINES}
+            pipelines = [(project, name) for name in (ALL_PIPELINES, *sorted(with_policy))]
             items = [
                 _view(settings, pipeline, await retention_queries.usage(snapshot, pipeline)) for pipeline in pipelines
             ]

@@ -43,7 +43,8 @@ def without_lines(error: PistageError) -> PistageError:
     if not isinstance(found, list) or not found:
         return error
     findings = [finding | {"line": None, "column": None} for finding in found]
-    first, *others = [finding for finding in findings if finding["severity"] == "error"] or findings
+    errors = [finding for finding in findings if finding["severity"] == "error"]
+    first, *others = errors or findings
     more = f" (and {len(others)} more)" if others else ""
     message = f"{first['path']}: {first['message']}{more}"
     return PistageError(error.code, message, hint=error.hint, details=error.details | {"findings": findings})

@@ -54,7 +54,7 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
             waiting = await waiting_by_pipeline(snapshot, project)
             among = request.query.getall("name", None)
             if http.is_set(request, "waiting"):
-                among = [name for name in among or waiting if name in waiting]
+                among = [name for name in among if name in waiting] if among else list(waiting)
             rows = await queries.pipelines(
                 snapshot,
                 project,

@@ -189,10 +189,12 @@ def _page_of_days(
     room = limits.BACKFILL_TIMES_MAX
     while day >= first:
         periods = list(islice(timeline.periods(day, day, until=until), room + 1))
-        if (room := room - len(periods)) < 0:
+        room -= len(periods)
+        if room < 0:
             return items, day if day < last else None
         shown = [one for one in periods if one.run_id or one.nominal > since]
-        items += [_day_view(periods, shown)] if shown else []
+        if shown:
+            items.append(_day_view(periods, shown))
         day -= timedelta(days=1)
     return items, day if day >= days.FIRST_DAY else None
 

@@ -114,10 +114,11 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
             untrusted=sent.untrusted,
             changes=sent.changes,
         )
-        odd = list(suspicious_filters(webhook))
-        if errors := [one for one in odd if one.severity == "error"]:
-            raise _refusal(errors[0].message, errors[0].hint, map(finding_view, odd))
-        warnings = [*map(finding_view, odd), *await self._refuse_unless_runnable(sent, webhook, project)]
+        findings = list(suspicious_filters(webhook))
+        errors = [one for one in findings if one.severity == "error"]
+        if errors:
+            raise _refusal(errors[0].message, errors[0].hint, map(finding_view, findings))
+        warnings = [*map(finding_view, findings), *await self._refuse_unless_runnable(sent, webhook, project)]
         secret_if_new = secrets.token_urlsafe(32)
         owner = self.callers.owner_of(request)
         is_renewed = await self._needs_new_secret(project, name, sent.secret)
@@ -137,7 +138,8 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
             create_key=create_key_of(request),
         )
         is_new = bool((await self.credentials.put_webhook(command)).value["is_new"])
-        made: WebhookAnswer = {"secret": secret_if_new} if is_renewed or (is_new and sent.secret is None) else {}
+        is_secret_generated = is_renewed or (is_new and sent.secret is None)
+        made: WebhookAnswer = {"secret": secret_if_new} if is_secret_generated else {}
         shown = await self._shown(project, name)
         return http.answer(shown | {"is_new": is_new, "warnings": warnings} | made, status=201 if is_new else 200)
 

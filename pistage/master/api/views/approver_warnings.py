@@ -20,13 +20,17 @@ IN_PIPELINE: Final = "approve.by"
 
 async def unknown_approvers(snapshot: Snapshot, project: str, by: Iterable[str], path: str) -> list[FindingAnswer]:
     """Return a warning for each user or group in `by` that matches no person with the runner role in `project`."""
-    if not (named := [one for one in dict.fromkeys(by) if not one.startswith("role:")]):
+    named = [one for one in dict.fromkeys(by) if not one.startswith("role:")]
+    if not named:
         return []
     pool = await approval_queries.pool(snapshot, project, ())
     if path == IN_PIPELINE and not pool.has_people:  # the cluster token approves, whatever the file says
         return []
     people = [who for who in pool.users if who.is_person and who.has(Role.RUNNER)]
-    known = {one for who in people for one in (who.name, *who.former_names, *(GROUP + name for name in who.groups))}
+    known: set[str] = set()
+    for who in people:
+        known |= {who.name, *who.former_names}
+        known |= {GROUP + name for name in who.groups}
     unknown = [one for one in named if one not in known]
     owners = await approval_queries.users_by_login(snapshot, (who.name for who in people)) if unknown else {}
     return [finding_view(_warning(one, known, owners.get(one.lower()), project, path)) for one in unknown]

@@ -13,7 +13,8 @@ from pistage.master.state.queries import task_queries
 async def background_steps(snapshot: Snapshot, run_id: str) -> dict[int, list[str]]:
     """Return the names of unfinished `async` steps, by task position, for tasks whose other steps have all finished."""
     running = await task_queries.running_with_async_steps(snapshot, run_id)
-    return {position: names for position, task, states in running if (names := still_awaited(task, states))}
+    awaited = {position: still_awaited(task, states) for position, task, states in running}
+    return {position: names for position, names in awaited.items() if names}
 
 
 def still_awaited(task: Task, states: Mapping[str, State]) -> list[str]:
@@ -22,7 +23,9 @@ def still_awaited(task: Task, states: Mapping[str, State]) -> list[str]:
     `states` has the state of each step that has started.
     """
     open_steps = [(step, is_async) for step, is_async in _steps(task.body) if not _has_ended(states.get(step.id))]
-    return [step.name for step, _ in open_steps] if all(is_async for _, is_async in open_steps) else []
+    if not all(is_async for _, is_async in open_steps):
+        return []
+    return [step.name for step, _ in open_steps]
 
 
 def _steps(block: Block, *, is_async: bool = False) -> Iterator[tuple[Step, bool]]:

@@ -60,4 +60,5 @@ def web_url(url: str) -> str:
 
     These URLs come from Git providers, and clients render them as links.
     """
-    return url if url.startswith(("http://", "https://")) and url.isprintable() and " " not in url else ""
+    is_web_url = url.startswith(("http://", "https://")) and url.isprintable() and " " not in url
+    return url if is_web_url else ""

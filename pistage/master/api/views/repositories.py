@@ -111,11 +111,14 @@ class RepositoryView(Frozen, kw_only=False):
         newest = [await head_queries.runs_of_head(self.snapshot, self.row, head) for head in heads]
         shown = await runs_of(self.snapshot, [run.id for runs in newest for run in runs])
         found = [self._head(head, runs, shown) for head, runs in zip(heads, newest, strict=True)]
-        for branch in (one for one in found if one["kind"] == "branch" and not one["runs"]):
+        for branch in found:
+            if branch["kind"] != "branch" or branch["runs"]:
+                continue
             rows = await head_queries.pull_request_runs(self.snapshot, self.row, branch["commit"])
             # Set only the summary, because a pull request's run does not determine the state of a branch.
-            if row := next((row for row in rows if row["state"] in {State.FAILED, State.LOST}), None):
-                branch["summary"] = f"{row['state']} in pull request #{row['pull_request']}"
+            failed = [row for row in rows if row["state"] in {State.FAILED, State.LOST}]
+            if failed:
+                branch["summary"] = f"{failed[0]['state']} in pull request #{failed[0]['pull_request']}"
             elif rows:
                 branch["summary"] = f"see pull request #{rows[0]['pull_request']}"
         return found
@@ -129,7 +132,8 @@ class RepositoryView(Frozen, kw_only=False):
         return [_delivery(row, runs) for row in rows]
 
     def _head(self, head: Row, runs: list[HeadRun], shown: Mapping[str, RunHead]) -> RepositoryHead:
-        (kind, name), about = _kind_and_name(head["ref"]), head["pull_request"]
+        kind, name = _kind_and_name(head["ref"])
+        about = head["pull_request"]
         found = head_state_of(runs, head_queries.due_files(head), is_lost=self.row["is_lost"])
         assert kind is not None
         return {
@@ -184,8 +188,12 @@ def _kind_and_name(ref: str) -> tuple[str | None, str]:
 
 
 def _delivery(row: Row, known: Mapping[str, RunHead]) -> RepositoryDelivery:
-    (kind, name), made = _kind_and_name(row["ref"]), json.loads(row["runs"])
-    runs = [known[run_id] for run_id in made if run_id in known]
+    kind, name = _kind_and_name(row["ref"])
+    run_ids = json.loads(row["runs"])
+    runs = [known[run_id] for run_id in run_ids if run_id in known]
+    reason = displayed(row["reason"])
+    if not reason:
+        reason = "its runs were removed" if run_ids and not runs else ""
     return {
         "number": row["number"],
         "at": rfc3339(row["at"]),
@@ -194,6 +202,6 @@ def _delivery(row: Row, known: Mapping[str, RunHead]) -> RepositoryDelivery:
         "kind": kind,
         "name": name,
         "commit": row["commit_id"],
-        "reason": displayed(row["reason"]) or ("its runs were removed" if made and not runs else ""),
+        "reason": reason,
         "runs": runs,
     }

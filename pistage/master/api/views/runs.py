@@ -168,7 +168,8 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
     if any(one["has_awaited_runs"] for one in rows):
         warnings += map(plan_warning_view, await add_awaited_runs(snapshot, row, tasks))
     body = Run(tasks=tasks, notices=notices, warnings=warnings, applied_index=row["applied_index"])
-    if called := {pin["name"]: pin["commit"] for pin in json.loads(row["pins"]) if pin.get("commit")}:
+    called = {pin["name"]: pin["commit"] for pin in json.loads(row["pins"]) if pin.get("commit")}
+    if called:
         body["called_commits"] = called
     if errors := errors_view(row):
         body["errors"] = errors
@@ -303,6 +304,7 @@ def _task(
         waiting = sentence_of(row["reason"])
     elif waiting and Reason.load(row["reason"]).code is ReasonCode.WAITS_FOR_PROVIDER:
         waiting = f"{sentence_of(row['reason'])}; {waiting}"
+    values_of_call = spec.call.values if spec.call else ""
     return {
         "name": row["name"],
         "state": state,
@@ -327,7 +329,7 @@ def _task(
         "leg_of": row["leg_of"],
         "called_by": row["called_by"],
         "call": spec.call.pipeline if spec.call else None,
-        "matrix": json.loads(row["matrix"] or (spec.call.values if spec.call else "") or "{}"),
+        "matrix": json.loads(row["matrix"] or values_of_call or "{}"),
         "may_fail": bool(row["may_fail"]),
         "awaited_runs": [],
         "awaited_runs_left_out": 0,

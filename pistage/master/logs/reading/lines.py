@@ -188,7 +188,7 @@ def whole_characters(data: bytes) -> int:
     for back in range(1, min(4, len(data) + 1)):
         byte = data[-back]
         if byte & 0xC0 != 0x80:  # the first byte of a character
-            length = 2 if byte >> 5 == 0b110 else 3 if byte >> 4 == 0b1110 else 4 if byte >> 3 == 0b11110 else 1
+            length = _character_bytes(byte)
             return len(data) - back if length > back and back < len(data) else len(data)
     return len(data)
 
@@ -196,3 +196,14 @@ def whole_characters(data: bytes) -> int:
 def _order(key: Key) -> tuple[int, str, int, int]:
     source, (attempt_id, step, stream) = key
     return source, attempt_id, int(step), stream
+
+
+def _character_bytes(first_byte: int) -> int:
+    """Return the length of a UTF-8 character, which the leading bits of its first byte give."""
+    if first_byte >> 5 == 0b110:
+        return 2
+    if first_byte >> 4 == 0b1110:
+        return 3
+    if first_byte >> 3 == 0b11110:
+        return 4
+    return 1

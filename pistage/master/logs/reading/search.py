@@ -247,7 +247,9 @@ class LineSearch:
     async def found(self, batches: AsyncIterator[PieceBatch]) -> AsyncGenerator[list[LineSpan | OutputPiece], None]:
         """Yield lists of matching lines, in the order in which their newlines arrived."""
         async for arrived in batches:
-            batch = arrived if self._before is None else [piece for piece in arrived if piece.lines < self._before]
+            batch = arrived
+            if self._before is not None:
+                batch = [piece for piece in arrived if piece.lines < self._before]
             self.is_at_limit = len(batch) < len(arrived)
             if not batch:
                 return

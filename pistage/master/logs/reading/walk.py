@@ -124,7 +124,8 @@ class RecordWalk(Mutable, kw_only=False):
         for source in takewhile(lambda one: one < len(self.selection.sources), count(start.source)):
             at, skipped = (start.record, start) if source == start.source else (0, OutputPosition())
             dropped = _gap_pieces(source, 0, await self.live.dropped(self.selection, source), lines)
-            if dropped := [piece for piece in dropped if piece.number >= at]:
+            dropped = [piece for piece in dropped if piece.number >= at]
+            if dropped:
                 yield dropped
             async with aclosing(self._records(source, at)) as pages:
                 async for number, records in pages:
@@ -137,13 +138,15 @@ class RecordWalk(Mutable, kw_only=False):
                 await self.live.update_sources(self.selection)
             lost = await self.live.lost(self.selection, source)
             lost_pieces = _gap_pieces(source, SOURCE_RECORDS_MAX // 2, lost, lines)
-            if lost_pieces := [piece for piece in lost_pieces if piece.number >= at]:
+            lost_pieces = [piece for piece in lost_pieces if piece.number >= at]
+            if lost_pieces:
                 yield lost_pieces
 
     async def _update_attempts(self, source: int, records: Sequence[FrameRecord]) -> None:
         known = self.selection.attempts
-        is_own = self.selection.sources[source] == self.selection.run_id
-        if is_own and any(record.attempt_id not in known and not record.is_barrier for record in records):
+        if self.selection.sources[source] != self.selection.run_id:
+            return
+        if any(record.attempt_id not in known and not record.is_barrier for record in records):
             await self.live.update_attempts(self.selection)
 
     async def _records(self, source: int, at: int) -> AsyncGenerator[tuple[int, list[FrameRecord]], None]:

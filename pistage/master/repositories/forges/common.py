@@ -87,10 +87,12 @@ class ClosedPull(Model):
     def pushes(self) -> list[Push]:
         ref = BRANCHES + (self.target_branch if self.base is None else self.base.ref)
         commit = self.commit
-        people = ((self.user, True), (self.merged_by, False))
-        return [
-            Push(ref=ref, after=commit, account=who.account, is_author=has) for who, has in people if who and commit
-        ]
+        pushes = []
+        if commit and self.user:
+            pushes.append(Push(ref=ref, after=commit, account=self.user.account, is_author=True))
+        if commit and self.merged_by:
+            pushes.append(Push(ref=ref, after=commit, account=self.merged_by.account, is_author=False))
+        return pushes
 
 
 class _SinglePull(ClosedPull):
@@ -246,7 +248,8 @@ class RestRepository:
 
     async def fetch_merged_pulls(self) -> Sequence[MergedPullRequest]:
         closed = await self._fetch_newest(ListedPull, f"{self._CLOSED}&", 1, _MERGES)
-        return [merged for one in closed if (merged := one.merged) is not None]
+        merged = [one.merged for one in closed]
+        return [one for one in merged if one is not None]
 
     async def fetch_merged_head(self, pull: MergedPullRequest) -> str:
         return checked_commit(pull.listed_head)

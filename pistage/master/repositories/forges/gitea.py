@@ -222,7 +222,11 @@ class _Repository(RestRepository):
         if pull.commit != commit:  # Gitea 1.22.1 returns an unrelated pull request
             return []
         own = await self._fetch_newest(_Side, f"/pulls/{pull.number}/commits?files=false&verification=false&", 5)
-        return [*pull.pushes, *(replace(push, after=one.sha) for push in pull.pushes if push.is_author for one in own)]
+        pushes = list(pull.pushes)
+        for push in pull.pushes:
+            if push.is_author:
+                pushes += [replace(push, after=one.sha) for one in own]
+        return pushes
 
     async def fetch_merged_head(self, pull: MergedPullRequest) -> str:
         """Read the pull request's own ref. The listed head may follow the branch even after the merge."""

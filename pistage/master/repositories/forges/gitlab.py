@@ -138,7 +138,9 @@ class GitLabApi:
         is_main = token == self._credentials.token
         http = self._http if is_main else self._http.with_own_limit()
         scopes = (await http.fetch(_Token, "/personal_access_tokens/self", token)).scopes
-        return ("api" in scopes or (not is_main and "write_repository" in scopes)) if scopes else None
+        if not scopes:
+            return None
+        return "api" in scopes or (not is_main and "write_repository" in scopes)
 
     async def fetch_repositories(self) -> Sequence[ForgeLocation]:
         path = "/projects?membership=true&archived=false&order_by=id&sort=asc&per_page=100"

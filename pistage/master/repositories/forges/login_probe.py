@@ -49,7 +49,9 @@ class LoginProbe:
             async with _patiently():
                 path = "/api/v1/user/applications/oauth2?limit=50"
                 listed = await self._http().fetch_all(_Application, path, token, per_page=50, most=_APPLICATIONS_MAX)
-                return next((one.redirect_uris or [] for one in listed if one.client_id == client_id), None)
+                for application in listed:
+                    if application.client_id == client_id:
+                        return application.redirect_uris or []
         return None
 
     async def fetch_accepts(self, client_id: str, secret: str) -> bool | None:

@@ -61,7 +61,9 @@ class ForgePayload(Model):
 
     def is_about(self, forge_id: str) -> bool:
         """Return False if the payload names a repository other than the one with the id `forge_id`."""
-        return not (forge_id and self.repository and self.repository.id) or str(self.repository.id) == forge_id
+        if not (forge_id and self.repository and self.repository.id):
+            return True
+        return str(self.repository.id) == forge_id
 
     def has_owner_of(self, path: str) -> bool:
         """Return False if the payload names an owner other than the one in `path`. Webhooks survive a transfer."""
@@ -82,5 +84,6 @@ class ForgePayload(Model):
             return []
         after = commit_in(self.after)
         if after and self.ref.startswith(TAGS):
-            after = self.checkout_sha or str((self.head_commit and self.head_commit.id) or after)
+            head_id = self.head_commit.id if self.head_commit else None
+            after = self.checkout_sha or str(head_id or after)
         return [Push(ref=self.ref, before=commit_in(self.before), after=after, account=self.account)]

@@ -193,7 +193,9 @@ async def approval_views(snapshot: Snapshot, rows: Sequence[Row]) -> list[Approv
     views = [approval_view(row) for row in rows]
     if not asked:
         return views
-    named = {name for one in asked.values() for by in (one.terms.by, *one.demands.values()) for name in by}
+    named: set[str] = set()
+    for one in asked.values():
+        named.update(one.terms.by, *one.demands.values())
     users = await pool(snapshot, rows[0]["project"], named)
     for at, one in asked.items():
         needs_two = bool(rows[at]["takes_two"])

@@ -89,7 +89,8 @@ async def _assignment_or_end(snapshot: Snapshot, row: Row, url_of_run: UrlOfRun 
             assign = await _with_build_storage(snapshot, assign, row)
         run_url = url_of_run(row["project"], assign.run_id) if url_of_run and _has(row["info"], Feature.FACTS) else ""
         files = await files_at_start(snapshot, assign.run_id, assign.task)
-        if any(one.alias or one.is_foreign for one in files) and not _has(row["info"], Feature.RELEASE_0_7):
+        needs_release_0_7 = any(one.alias or one.is_foreign for one in files)
+        if needs_release_0_7 and not _has(row["info"], Feature.RELEASE_0_7):
             files = tuple(_for_older_agent(files))
         return replace(assign, run_url=run_url, files=files)
     except (MissingArtifactError, ReservedNameError) as refusal:
@@ -167,7 +168,8 @@ async def _used_volumes(snapshot: Snapshot, row: Row, assign: wire.Assign) -> tu
             break
         task = _task_from(spec)
         step_ids = json.loads(started)
-        if contexts := [task.context_of(step) for step in task.steps() if step.id in step_ids]:
+        contexts = [task.context_of(step) for step in task.steps() if step.id in step_ids]
+        if contexts:
             shared = wanted if task.item == assign.task.item else wanted & external
             used |= shared & mounted_volumes([*contexts, *task.services])
     # The assignment has the project's own names for external volumes.
@@ -284,7 +286,10 @@ def _image_owner(row: Row, task: Task) -> str:
 
 def _registries_with_login(logins: str, task: Task) -> tuple[str, ...]:
     known = {name.removeprefix(SECRET_OF_REGISTRY) for name in json.loads(logins)}
-    return tuple(sorted(known if task.needs_engine or task.has_publish or not known else known & registries_of(task)))
+    may_use_any = task.needs_engine or task.has_publish
+    if known and not may_use_any:
+        known &= registries_of(task)
+    return tuple(sorted(known))
 
 
 _TASK_OF_ATTEMPT = f"""

@@ -172,7 +172,11 @@ async def unstored(
         return {}
     running = {row["id"] for row in await snapshot.rows(_RUNNING, (run_id,))}
     stored = {(row["attempt_id"], row["name"]) for row in await snapshot.rows(_STORED, (run_id,))}
-    return {one: size for one, size in uploads.items() if one[0] in running and one not in stored}
+    return {
+        (attempt_id, name): size
+        for (attempt_id, name), size in uploads.items()
+        if attempt_id in running and (attempt_id, name) not in stored
+    }
 
 
 _RUNNING: Final = "SELECT id FROM attempt WHERE run_id = ? AND finished_at IS NULL"

@@ -94,11 +94,14 @@ def may_name_images(task: Task, builder: str) -> bool:
     """Return whether `task` can learn the names of the images of `builder`, from its outputs or its artifacts."""
     if task.call is not None and task.matrix is not None:  # its tasks may not exist yet
         return builder in task.needs
-    paths = (path for late in task.late for path in paths_read_by(late.text) if path[2:] != ("state",))
-    return any(one.task == builder for one in task.files) or any(one[:2] == ("needs", builder) for one in paths)
+    if any(one.task == builder for one in task.files):
+        return True
+    paths = (path for late in task.late for path in paths_read_by(late.text))
+    return any(path[:2] == ("needs", builder) and path[2:] != ("state",) for path in paths)
 
 
 def runs_image(task: Task, builder: str) -> bool:
     """Return whether `task` starts a container from the output `image` of `builder`."""
-    paths = (path for late in task.late if late.kind is LateKind.IMAGE for path in paths_read_by(late.text))
+    images = [late for late in task.late if late.kind is LateKind.IMAGE]
+    paths = (path for image in images for path in paths_read_by(image.text))
     return any(one[:2] == ("needs", builder) and one[-2:] == ("outputs", "image") for one in paths)

@@ -30,7 +30,8 @@ async def output_sources(snapshot: Snapshot, run_id: str, task: str | None = Non
     rows = await snapshot.rows(_SOURCES, (run_id,))
     reused = [source for source, decided in rows if decided is not None]
     has_ended = bool(reused) and await snapshot.row(_ENDED, (run_id, task)) is not None
-    return [*(source for source, decided in rows if decided is None), run_id, *(reused if has_ended else ())]
+    retried = [source for source, decided in rows if decided is None]
+    return [*retried, run_id, *reused] if has_ended else [*retried, run_id]
 
 
 _SOURCES: Final = """

@@ -136,11 +136,12 @@ async def failure_counts(snapshot: Snapshot, run_id: str) -> FailureCounts:
 @reads_details
 async def contradictions(snapshot: Snapshot, run_id: str, task: str | None = None) -> list[Problem]:
     """Return a warning for each report that contradicts the success of its task."""
-    return [
-        _problem(name, {"severity": "warning", "message": contradiction_text(code, found)}, None) | {"code": code}
-        for name, code, text in await snapshot.rows(_CONTRADICTIONS, (run_id, task, False))
-        if (found := codec.from_json_or_none(Contradiction, text))
-    ]
+    problems: list[Problem] = []
+    for name, code, text in await snapshot.rows(_CONTRADICTIONS, (run_id, task, False)):
+        if found := codec.from_json_or_none(Contradiction, text):
+            problem = _problem(name, {"severity": "warning", "message": contradiction_text(code, found)}, None)
+            problems.append(problem | {"code": code})
+    return problems
 
 
 def _distinct(items: list[tuple[Problem, str]]) -> list[Problem]:
@@ -155,8 +156,10 @@ def _distinct(items: list[tuple[Problem, str]]) -> list[Problem]:
     first = dict[object, int]()
     for at, (one, test) in enumerate(items):
         namesakes[one["task"], test] += 1
-        if one["test"] and (known := first.setdefault((test, namesakes[one["task"], test]), at)) != at:
-            one["same_as"] = known
+        if one["test"]:
+            first_at = first.setdefault((test, namesakes[one["task"], test]), at)
+            if first_at != at:
+                one["same_as"] = first_at
     return [one for one, _ in items]
 
 

@@ -57,7 +57,8 @@ def caption_view(row: Row, fallback: Caption | None = None) -> RunCaption:
 
     `fallback` is used if the run has no stored caption.
     """
-    caption: Caption = (row["caption"] and codec.from_json_or_none(Caption, row["caption"])) or fallback or Caption()
+    stored: Caption | None = codec.from_json_or_none(Caption, row["caption"]) if row["caption"] else None
+    caption = stored or fallback or Caption()
     return {
         "title": caption.title,
         "parameters": dict(caption.parameters),
@@ -165,7 +166,10 @@ async def _image_inputs(snapshot: Snapshot, run_id: str) -> dict[str, list[tuple
     """Return for each task the builds whose images it may use, like `_files_in` but with "" as the artifact."""
     rows = await snapshot.rows("SELECT spec FROM task WHERE run_id = ? AND leg_of IS NULL", (run_id,))
     tasks = (codec.from_json(Task, spec) for (spec,) in rows)
-    return {one.name: [(need, "") for need in one.needs if may_name_images(one, need)] for one in tasks}
+    inputs = {}
+    for task in tasks:
+        inputs[task.name] = [(need, "") for need in task.needs if may_name_images(task, need)]
+    return inputs
 
 
 def _files_in(text: str | None) -> list[tuple[str, str]]:
@@ -237,7 +241,8 @@ async def find_run(
     """
     if match := _NUMBERED.fullmatch(reference):
         rows = await snapshot.rows(_BY_NUMBER, (project, match["name"], int(match["number"])))
-        rows = [row for row in rows if not (hides_remote and row["is_remote"])]
+        if hides_remote:
+            rows = [row for row in rows if not row["is_remote"]]
     elif reference and reference.isascii() and reference.isalnum():
         between = (reference.lower(), reference.lower() + "~")
         if is_anywhere:
@@ -282,7 +287,8 @@ async def _no_run(snapshot: Snapshot, reference: str, project: str, *, hides_rem
         if sum(not row["is_remote"] for row in found) > _NAMED_MAX:
             break
     # Remote runs must not make the short name of a repository's pipeline ambiguous.
-    found = [row for row in found if not row["is_remote"]] or found[: _NAMED_MAX + 1]
+    not_remote = [row for row in found if not row["is_remote"]]
+    found = not_remote or found[: _NAMED_MAX + 1]
     candidates = [{"id": row["id"], "title": f"{row['name']}#{row['number']}"} for row in found]
     if not candidates:
         hint = f"pistage ps lists the runs of project {project}; --project selects another"
@@ -333,7 +339,11 @@ async def run_titles(snapshot: Snapshot, texts: Iterable[str], project: str | No
     sql = "SELECT run.id, run.project, name, number FROM json_each(?) AS asked JOIN run ON run.id = asked.value"
     rows = await snapshot.rows(sql, (json.dumps(named),)) if named else []
     titles = {row["id"]: f"{row['name']}#{row['number']}" for row in rows if project in {None, row["project"]}}
-    return lambda text: _ID.sub(lambda match: titles.get(match[0], match[0]), text) if titles else text
+
+    def with_titles(text: str) -> str:
+        return _ID.sub(lambda match: titles.get(match[0], match[0]), text) if titles else text
+
+    return with_titles
 
 
 #: SQL expression: whether `run` is waiting for a user, either for an approval or paused on a failure.

@@ -51,7 +51,8 @@ async def changes(snapshot: Snapshot) -> AsyncIterator[list[Change]]:
     yield [project_in(tuple(row)) for row in await snapshot.rows(f"{PROJECTS} ORDER BY name")]
     stored = await snapshot.rows(_STORED)
     yield [StorageUseChanged(*row) for row in stored]
-    yield [agent for row in await snapshot.rows(f"{AGENTS} ORDER BY id") if (agent := _agent(row))]
+    agents = [_agent(row) for row in await snapshot.rows(f"{AGENTS} ORDER BY id")]
+    yield [agent for agent in agents if agent]
     running = await snapshot.rows(f"{STARTED_RUNS} WHERE state = 'running' ORDER BY id")
     yield [RunActivated(*row) for row in running]
     yield [RunParked(*row) for row in await snapshot.rows("SELECT id FROM run WHERE state = 'running' AND is_parked")]

@@ -79,7 +79,10 @@ async def token(snapshot: Snapshot, caller: Caller, token_id: str) -> Row | None
 
 
 def _seen_by(caller: Caller) -> tuple[object, ...]:
-    project, most = (None, None) if caller.token is None else (caller.token.project, caller.token.role)
-    roles = None if most is None else json.dumps([role for role in Role if most.includes(role)])
+    project = None if caller.token is None else caller.token.project
+    highest_role = None if caller.token is None else caller.token.role
+    roles = None
+    if highest_role is not None:
+        roles = json.dumps([role for role in Role if highest_role.includes(role)])
     administered = json.dumps([name for name, role in caller.roles.items() if role is Role.ADMIN])
     return caller.is_operator, caller.name, project, roles, administered

@@ -140,7 +140,10 @@ async def shown(snapshot: Snapshot, project: str, name: str, repository: str = "
     """Return an environment with its deployment history in JSON form. Raises the same errors as `named`."""
     row = await named(snapshot, project, name, repository)
     parts = await load_parts(snapshot, EnvironmentKey(project, name, row["scope"]), repository)
-    targets = [_view(found) for part in parts if (found := await target_of(snapshot, name, part))]
+    targets = []
+    for part in parts:
+        if found := await target_of(snapshot, name, part):
+            targets.append(_view(found))
     return {
         **await environment_view(snapshot, row),
         "history": [_view(one) for one in await snapshot.rows(_HISTORY, (project, name, row["scope"]))],

@@ -109,7 +109,8 @@ async def last_results(
     found |= await results_of_ref(snapshot, repository_id, git.ref, git)
     for ref in stands_for:
         for task, other in (await results_of_ref(snapshot, repository_id, ref, git)).items():
-            if task in found and other.run_id > found[task].run_id and not (other.has_passed or other.was_not_needed):
+            is_newer = task in found and other.run_id > found[task].run_id
+            if is_newer and not (other.has_passed or other.was_not_needed):
                 del found[task]
     return found
 
@@ -119,10 +120,9 @@ async def results_of_ref(snapshot: Snapshot, repository_id: str, ref: str, git: 
     runs = await snapshot.rows(_RUNS, (repository_id, ref, git.file))
     snapshot = await snapshot.of_runs(run_id for (run_id,) in runs)
     rows = await snapshot.rows(_LAST, (repository_id, ref, git.file, git.is_untrusted))
-    unsuccessful = {
-        run_id: frozenset(name for (name,) in await snapshot.rows(_UNSUCCESSFUL, (run_id,)))
-        for run_id in {row["run_id"] for row in rows}
-    }
+    unsuccessful = {}
+    for run_id in {row["run_id"] for row in rows}:
+        unsuccessful[run_id] = frozenset(name for (name,) in await snapshot.rows(_UNSUCCESSFUL, (run_id,)))
     return {
         row["task"]: LastResult(
             run_id=row["run_id"],

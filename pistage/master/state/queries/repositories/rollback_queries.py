@@ -53,7 +53,8 @@ async def load_parts(snapshot: Snapshot, key: EnvironmentKey, repository: str = 
     history = await _started_history(snapshot, key)
     is_named = repository not in {SHARED, SUBMITTED}
     parts = []
-    for name in [repository] if is_named else await _current_repositories(snapshot, key, history):
+    names = [repository] if is_named else await _current_repositories(snapshot, key, history)
+    for name in names:
         own = [one for one in history if one.repository == name]
         tasks = await _current_tasks(snapshot, key, own)
         for latest in tasks:
@@ -98,7 +99,8 @@ async def _current_tasks(
     rollbacks do not make a task current.
     """
     latest: dict[tuple[str, str], OrderedDeployment] = {}
-    for one in [one for one in history if not one.is_rollback] or history:
+    without_rollbacks = [one for one in history if not one.is_rollback]
+    for one in without_rollbacks or history:
         latest.setdefault((one.file, one.task), one)
     if len(latest) < 2:
         return list(latest.values())
@@ -107,7 +109,8 @@ async def _current_tasks(
     for one in latest.values():
         run = await snapshot.row(_RUN, (one.run_id,))
         newest = run and newest_runs.setdefault(run["git_file"] or run["name"], run)
-        if not current or (run and newest and await _still_deploys(snapshot, key, run["name"], one.task, newest)):
+        has_deployed_last = not current
+        if has_deployed_last or (run and newest and await _still_deploys(snapshot, key, run["name"], one.task, newest)):
             current.append(one)
     return current
 

@@ -87,7 +87,9 @@ async def open_statuses(snapshot: Snapshot, repository_id: str) -> list[OpenStat
         if not one.is_of_fork and one.run is not None and not one.standing.is_abandoned:
             trusted[one.commit, one.context].append(one.run_id)
     for at, one in enumerate(found):
-        if one.is_of_fork and one.run is not None and (others := trusted[one.commit, one.context]):
+        if not one.is_of_fork or one.run is None:
+            continue
+        if others := trusted[one.commit, one.context]:
             found[at] = replace(one, is_covered=await _is_covered(snapshot, one.run_id, others))
     return found
 

@@ -414,7 +414,8 @@ class Master:
     ) -> _TriggerParts:
         settings = self._settings
         refuse_full_disk = partial(refuse_unless_space, settings)
-        stack.push_async_callback((remotes := Remotes(replica, secrets)).close)
+        remotes = Remotes(replica, secrets)
+        stack.push_async_callback(remotes.close)
         looks = PollContext(
             replica=replica,
             planner=planner,

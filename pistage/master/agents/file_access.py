@@ -313,5 +313,6 @@ async def _caches_of(snapshot: Snapshot, attempt: Row, task: Task) -> list[str]:
         for key in sorted(_cache_keys(task))
         for files_hash in await file_queries.cache_hashes(snapshot, storing.project, key)
     ]
-    found += await image_queries.layers(snapshot, storing, layers_prefix(task)) if task.has_build else []
+    if task.has_build:
+        found += await image_queries.layers(snapshot, storing, layers_prefix(task))
     return list(dict.fromkeys(cache["bundle"] for cache in found if cache is not None))

@@ -193,7 +193,8 @@ class Sessions:
         """
         if session := self._sessions.get(agent_id):
             if isinstance(message, wire.Assign):
-                session.run_of[message.attempt_id], session.is_idle = message.run_id, False
+                session.run_of[message.attempt_id] = message.run_id
+                session.is_idle = False
             try:
                 session.outgoing.put_nowait(message)
             except asyncio.QueueFull:
@@ -272,11 +273,13 @@ class Sessions:
             outcome = await self._replica.propose(RegisterAgent(info=info))
         epoch = int(str(outcome.value["epoch"]))
         session = AgentSession(info.id, info.name, epoch, info.incarnation, socket, asyncio.Queue(_OUTGOING_MAX))
-        session.is_leaving, session.refusal = message.is_leaving, shortened(message.refusal, _REFUSAL_CHARS)
+        session.is_leaving = message.is_leaving
+        session.refusal = shortened(message.refusal, _REFUSAL_CHARS)
         session.file_check = None if Feature.JOB_FILES in message.info.features else self._file_check
         session.config_file = shortened(message.config_file, _REFUSAL_CHARS)
         session.is_ephemeral = info.is_ephemeral
-        session.is_understated, session.invited = is_understated, invited_in(request)
+        session.is_understated = is_understated
+        session.invited = invited_in(request)
         session.lease_s = max(self._lease_s, info.lease_s)
         session.is_early = is_early
         if is_early:
@@ -322,7 +325,8 @@ class Sessions:
             )
 
     def _on_leaving(self, session: AgentSession, reason: str) -> None:
-        session.is_leaving, session.refusal = True, shortened(reason, _REFUSAL_CHARS)
+        session.is_leaving = True
+        session.refusal = shortened(reason, _REFUSAL_CHARS)
         log.info("agent=%s accepts no new tasks: %s", session.name, session.refusal or "it is leaving")
         self._on_change()
 

@@ -113,7 +113,8 @@ class SessionTraffic:
     async def run(self) -> None:
         """Serve the session until the socket closes, an error occurs, or another session of the agent replaces it."""
         owned = [self._read(), self._write(), self._record(), self._acknowledge(), self._session.is_closing.wait()]
-        owned += [self._write_deferred()] if self._session.file_check else []
+        if self._session.file_check:
+            owned.append(self._write_deferred())
         try:
             async with asyncio.TaskGroup() as group:
                 tasks = [group.create_task(coroutine) for coroutine in owned]

@@ -26,7 +26,8 @@ def _only(shown: str, blank: Mapping[str, object] | None = None, /, **nested: Fi
     apply to their values. `blank` maps field names to empty replacement values, for hidden fields that clients expect
     to be present.
     """
-    names, blanks = frozenset(shown.split()), blank or {}
+    names = frozenset(shown.split())
+    blanks = blank or {}
 
     def sight(value: Any) -> Any:
         if not isinstance(value, dict):

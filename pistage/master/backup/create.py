@@ -122,7 +122,8 @@ async def _write(client: Client, path: Path, progress: ProgressCallback, *, veri
                 await backup.save_pending()
             progress("finishing", 0, 0)
             packs.finish()
-            taken.runs, taken.artifacts = packs.catalog.count_runs(), backup_queries.count_artifacts(db)
+            taken.runs = packs.catalog.count_runs()
+            taken.artifacts = backup_queries.count_artifacts(db)
     return taken
 
 

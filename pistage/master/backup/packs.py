@@ -75,7 +75,8 @@ class PackWriter:
         catalog.parent.mkdir(exist_ok=True)
         if previous is not None and not catalog.exists():
             if has_intact_catalog(previous):
-                copies.copy_file(previous / PACKS / CATALOG, fresh := catalog.with_suffix(".part"))
+                fresh = catalog.with_suffix(".part")
+                copies.copy_file(previous / PACKS / CATALOG, fresh)
                 fresh.rename(catalog)
             elif (previous / PACKS).exists():
                 log.warning("the catalog of %s is damaged, so all logs and artifacts are downloaded again", previous)
@@ -217,7 +218,9 @@ def _tar_entries(directory: Path, prefix: Path) -> Iterator[bytes]:
 
 def _header(name: Path, size: int) -> bytes:
     entry = tarfile.TarInfo(name.as_posix())
-    entry.size, entry.mode, entry.mtime = size, 0o640, int(time.time())
+    entry.size = size
+    entry.mode = 0o640
+    entry.mtime = int(time.time())
     return entry.tobuf(tarfile.GNU_FORMAT)
 
 

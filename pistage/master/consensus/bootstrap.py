@@ -72,7 +72,12 @@ def advertised_url(settings: MasterConfig) -> str:
             f"listen: the other masters cannot reach the address {settings.listen}",
             hint="set advertise to the URL at which they can reach it",
         )
-    shown = "127.0.0.1" if host in {"0.0.0.0", "localhost"} else f"[{host}]" if ":" in host else host
+    if host in {"0.0.0.0", "localhost"}:
+        shown = "127.0.0.1"
+    elif ":" in host:
+        shown = f"[{host}]"
+    else:
+        shown = host
     return f"{'https' if settings.tls == 'on' else 'http'}://{shown}:{port}"
 
 

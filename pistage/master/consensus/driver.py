@@ -203,7 +203,8 @@ class Driver:
                 for _ in range(3):
                     await asyncio.sleep(0)
             if late_s >= self.lag_s:
-                self._lag_s, self._lag_until = late_s, time.monotonic() + 10
+                self._lag_s = late_s
+                self._lag_until = time.monotonic() + 10
             self.step(raft.Tick())
 
     async def _watch_for_failure(self) -> None:

@@ -125,7 +125,8 @@ def pack_entries(entries: Sequence[raft.Entry]) -> bytes:
 
 def unpack_entries(raw: bytes) -> tuple[raft.Entry, ...]:
     """Decode the result of `pack_entries`. Raise PistageError if it is invalid."""
-    if not isinstance(message := unpack_peer_message(raw), raft.Append):
+    message = unpack_peer_message(raw)
+    if not isinstance(message, raft.Append):
         raise PistageError(Code.INVALID, f"expected Raft log entries, got {type(message).__name__}")
     return message.entries
 

@@ -44,7 +44,8 @@ class NextState:
             await self.discard()
             await run_in_thread(self._start)
         if not self.path.exists():
-            await write(partial := self.path.with_suffix(".part"))
+            partial = self.path.with_suffix(".part")
+            await write(partial)
             await run_in_thread(self._complete, partial)
         if self.state is None:
             progress.note("opening the state")

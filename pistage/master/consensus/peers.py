@@ -281,7 +281,8 @@ class Peers:
             progress.report(answer.done_bytes, answer.total_bytes, "the other master has copied")
 
     async def _fetch_parts(self, url: str, manifest: snapshots.Manifest, fd: int, progress: ProgressLog) -> None:
-        numbers, present_bytes = iter(range(len(manifest.sha256))), os.fstat(fd).st_size
+        numbers = iter(range(len(manifest.sha256)))
+        present_bytes = os.fstat(fd).st_size
 
         async def fetch_some() -> None:
             for number in numbers:
@@ -430,7 +431,8 @@ class _Link:
     async def _poll_clock(self) -> None:
         while True:
             await asyncio.sleep(_CLOCK_EVERY_S)
-            self._queue.append(question := pack_clock_question(clock.boottime_ms()))
+            question = pack_clock_question(clock.boottime_ms())
+            self._queue.append(question)
             self._queued_bytes += len(question)
             self._has_queued.set()
 

@@ -128,7 +128,9 @@ class RaftLog:
         self.identity = Identity(node_id=row[0], group_id=row[1], founders=json.loads(row[2]))
         self.hard_state = raft.HardState(term=row[3], vote=row[4])
         self.base = raft.Base(index=row[5], term=row[6], config=raft.Membership.decode(row[7].encode()))
-        self._base_crc, self.generation, self._writes = row[8], row[9], row[10]
+        self._base_crc = row[8]
+        self.generation = row[9]
+        self._writes = row[10]
         self.entries = self._verified(db)
         self.last_index = self.entries[-1].index if self.entries else self.base.index
         if self._mark_path.exists() and self._writes < (known := _number_in(self._mark_path)):

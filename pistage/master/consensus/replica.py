@@ -91,7 +91,9 @@ class LogClock:
 
         `was_ms` is the wrong timestamp: the newest in the Raft log, which lies in the future.
         """
-        self._newest_ms, self._since_s, self._least_ms = to_ms, self._monotonic_s(), to_ms
+        self._newest_ms = to_ms
+        self._since_s = self._monotonic_s()
+        self._least_ms = to_ms
         self._void_ms = (to_ms + was_ms) // 2
 
 

@@ -250,7 +250,8 @@ async def _unless_set(event: asyncio.Event, work: Coroutine[Any, Any, T]) -> T |
     """Return the result of `work`, or cancel it and return None as soon as `event` is set."""
     try:
         async with asyncio.TaskGroup() as group:
-            working, waiting = group.create_task(work), group.create_task(event.wait())
+            working = group.create_task(work)
+            waiting = group.create_task(event.wait())
             await asyncio.wait((working, waiting), return_when=asyncio.FIRST_COMPLETED)
             working.cancel()
             waiting.cancel()

@@ -78,7 +78,8 @@ class BlockArchiver:
             except PistageError as refusal:
                 if str(refusal) != self.last_error:
                     log.warning("artifacts are not archived; will retry: %s", refusal)
-                rest_s, self.last_error = _EVERY_S, str(refusal)
+                rest_s = _EVERY_S
+                self.last_error = str(refusal)
             await asyncio.sleep(rest_s)
 
     async def store_new(self) -> None:

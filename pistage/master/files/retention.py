@@ -73,7 +73,8 @@ class FileRetention:
     async def _remove_expired(self) -> None:
         while True:
             async with self._replica.reader.single() as snapshot:
-                keys = await file_queries.expired_artifacts(snapshot, now := self._earliest_ms())
+                now = self._earliest_ms()
+                keys = await file_queries.expired_artifacts(snapshot, now)
             if not keys:
                 return
             by = now if self._replica.command_version >= versions.RESULTS_SINCE else 0

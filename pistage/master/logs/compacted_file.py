@@ -310,7 +310,8 @@ def _read_directory(path: Path, fd: int, size: int) -> tuple[tuple[str, str] | N
     `location` is the archive URL and object name if the file is a stub for archived logs, otherwise None.
     """
     try:
-        magic, tail_at = platforms.read_at(fd, len(_MAGIC), 0), size - _TAIL.size
+        magic = platforms.read_at(fd, len(_MAGIC), 0)
+        tail_at = size - _TAIL.size
         if tail_at < len(_MAGIC) or magic not in {_MAGIC, _STUB_MAGIC}:
             raise _damaged(path, "it lacks the header of a compacted log file")
         check, length, end = _TAIL.unpack(platforms.read_at(fd, _TAIL.size, tail_at))
@@ -326,7 +327,8 @@ def _read_directory(path: Path, fd: int, size: int) -> tuple[tuple[str, str] | N
         return None, body
     try:
         of_url, of_name = _NAMES.unpack_from(body)
-        names, directory = body[_NAMES.size :][: of_url + of_name], body[_NAMES.size + of_url + of_name :]
+        names = body[_NAMES.size :][: of_url + of_name]
+        directory = body[_NAMES.size + of_url + of_name :]
         return (names[:of_url].decode(), names[of_url:].decode()), directory
     except (struct.error, ValueError):
         raise _damaged(path, "it does not name an object in an archive") from None

@@ -175,7 +175,8 @@ class LogCompactor:
 
     def _enqueue(self, attempt_id: str, after_s: float = 0.0, run_ids: tuple[str, ...] = ()) -> None:
         if attempt_id not in self._pauses and len(self._pauses) < _WAITING_MAX:
-            self._pauses[attempt_id], self._scopes[attempt_id] = _PAUSE_S, run_ids
+            self._pauses[attempt_id] = _PAUSE_S
+            self._scopes[attempt_id] = run_ids
             heapq.heappush(self._due, (time.monotonic() + after_s, attempt_id))
             self._has_queued.set()
 
@@ -240,7 +241,8 @@ class LogCompactor:
             for start in range(0, len(plain), _ROWS_AT_ONCE):
                 async with self._reader().snapshot() as snapshot:
                     details = await snapshot.of_runs([run_id])
-                    over = await log_queries.ended_among(details, asked := plain[start : start + _ROWS_AT_ONCE])
+                    asked = plain[start : start + _ROWS_AT_ONCE]
+                    over = await log_queries.ended_among(details, asked)
                     ended_at = await log_queries.end_of_probing_run(snapshot, run_id)
                 if ended_at is not None:  # the plain files of deleted probes would keep the run out of the archive
                     probes = [_EndedAttempt(one, run_id, ended_at, {}) for one in asked if one not in over]
@@ -440,7 +442,8 @@ class LogCompactor:
 
     def _report_damaged(self, attempt: _EndedAttempt, what: str) -> None:
         if attempt.id not in self.damaged:
-            self.damaged[attempt.id], self._damaged_runs[attempt.id] = False, attempt.run_id
+            self.damaged[attempt.id] = False
+            self._damaged_runs[attempt.id] = attempt.run_id
             log.error("%s", what)
 
     async def _in_thread(self, work: Callable[[], T]) -> T:

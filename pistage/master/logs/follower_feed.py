@@ -134,7 +134,12 @@ class ReplicatedRun(Mutable, kw_only=False):
             (position.match for node_id, position in self.positions.items() if node_id in voters), reverse=True
         )
         others = needed - 1
-        reached = self.count if others <= 0 else min(self.count, counts[others - 1]) if len(counts) >= others else 0
+        if others <= 0:
+            reached = self.count
+        elif len(counts) >= others:
+            reached = min(self.count, counts[others - 1])
+        else:
+            reached = 0
         has_progress = reached > self.replicated_count
         self.replicated_at = time.monotonic() if has_progress else self.replicated_at
         self.replicated_count = max(reached, self.replicated_count)
@@ -226,7 +231,8 @@ class FollowerFeed:
         left = COPY_BYTES
         for run in self._next_runs():
             position = run.position_of(self.node_id)
-            start, count = position.next, run.count  # the run may grow while it is read
+            start = position.next
+            count = run.count  # the run may grow while it is read
             try:
                 batch = await self._store.read_batch(run.run_id, start, count, left)
             except PistageError as damage:

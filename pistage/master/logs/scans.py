@@ -160,7 +160,8 @@ class RunScan(LogScan):
         try:
             await super().check_recent(before)
             for start in range(0, len(marked), _PAGE_MAX):
-                self._marked.items.difference_update(page := marked[start : start + _PAGE_MAX])
+                page = marked[start : start + _PAGE_MAX]
+                self._marked.items.difference_update(page)
                 try:
                     async with self._lock:
                         await self._visit(page)

@@ -263,7 +263,8 @@ class OutputStore:
 
     async def remove(self, run_id: str) -> None:
         """Delete a run's logs from this master. Raises PistageError `unavailable` on a disk error."""
-        directory, aside = self.directory / run_id, self.directory / (run_id + _REMOVED)
+        directory = self.directory / run_id
+        aside = self.directory / (run_id + _REMOVED)
 
         def set_aside() -> None:
             # The writer thread renames the directory atomically, so that a half-deleted directory is never read or

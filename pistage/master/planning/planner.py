@@ -221,7 +221,8 @@ def document_in(body: bytes) -> str:
 
 
 def _submission_from(loaded: dict[str, Any]) -> Submission:
-    is_remote = isinstance(tree := loaded.get("working_tree"), dict) and "remote" in tree
+    tree = loaded.get("working_tree")
+    is_remote = isinstance(tree, dict) and "remote" in tree
     if is_remote and "mounts" in loaded:
         message = "a remote run cannot have --mount, because the agents do not have the paths of your machine"
         raise PistageError(Code.INVALID, message, hint="put the files into the working tree, or omit --remote")
@@ -439,7 +440,8 @@ class Planner:
         A cached tree cannot become outdated, because it depends only on the text and is never modified.
         """
         if (tree := self._trees.get(text)) is None:
-            self._trees.keep(text, tree := read_tree(text), len(text))
+            tree = read_tree(text)
+            self._trees.keep(text, tree, len(text))
         return tree
 
     async def plan_run(self, submission: Submission, project: str, owner: str) -> tuple[PlanningResult, str]:
@@ -679,7 +681,8 @@ def _open_catalogue(opened: Callable[[], sqlite3.Connection], project: str) -> C
 
     Other actions appear not to exist.
     """
-    whole, names = _catalogue(opened, project), cache(lambda: action_queries.open_names(opened(), project))
+    whole = _catalogue(opened, project)
+    names = cache(lambda: action_queries.open_names(opened(), project))
     return Catalogue(
         lambda name: whole(name) if name in names() else predefined_action(name),
         lambda: [*predefined_actions(), *names()[:_NAMES_MAX]],

@@ -68,12 +68,14 @@ async def retirement_of(
 ) -> FileRun | None:
     """Plan only the task that would retire the preview `name` if `about` were closed, with its `needs`."""
     commit, files = await _closing_files(reader)
-    if commit is None or (commit := _with_event(reader, commit, about)).git.is_untrusted:
+    if commit is None:
+        return None
+    commit = _with_event(reader, commit, about)
+    if commit.git.is_untrusted:
         return None
     for file in files:
-        if isinstance(
-            run := await plan_file(planner, replace(commit, git=replace(commit.git, file=file)), project), FileRun
-        ):
+        run = await plan_file(planner, replace(commit, git=replace(commit.git, file=file)), project)
+        if isinstance(run, FileRun):
             for task in run.plan.tasks:
                 if task.is_retirement and task.deploys == name and task.skip_reason is None:
                     return replace(run, plan=replace(with_only(run.plan, [task.name]), only=()))  # so that it notifies

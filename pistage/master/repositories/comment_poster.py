@@ -86,7 +86,8 @@ class CommentPoster:
         if found is None:
             self._last.pop(ref, None)
             return set()
-        (comment, known_problem), last = found, self._last.get(ref)
+        comment, known_problem = found
+        last = self._last.get(ref)
         if last is not None and last.has_failed:
             is_due = is_retry and self.probes.admits(ref)
             is_recheck = False
@@ -121,7 +122,8 @@ class CommentPoster:
         """Make the oldest own comment match `comment`, or create it, and delete duplicates."""
         if (at_forge := await self._remotes.at_forge(repository)) is None:
             return
-        listed = await at_forge.fetch_own_comments(number := comment.pull_request.number)
+        number = comment.pull_request.number
+        listed = await at_forge.fetch_own_comments(number)
         marker, body = await self._render(repository, comment)
         own = [one for one in listed if one.body.startswith(marker)]
         await self._replica.confirm_leadership()  # a deposed leader may not know of a newer head

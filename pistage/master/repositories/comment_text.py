@@ -74,7 +74,8 @@ class _Text:
     def add_list(self, items: list[str], title: str = "", omitted: int = 0) -> None:
         """Add as many items as fit, and count the rest."""
         for count in range(len(items), 0, -1):
-            more = [f"and {rest:,} more"] if (rest := len(items) - count + omitted) else []
+            rest = len(items) - count + omitted
+            more = [f"and {rest:,} more"] if rest else []
             if self.add((title and f"**{title}**\n\n") + "\n".join(f"- {one}" for one in (*items[:count], *more))):
                 return
 
@@ -92,7 +93,8 @@ def _add_details(text: _Text, details: RunDetails, base: str) -> None:
     text.add_list(shares, "Line coverage", len(coverage[_ITEMS_MAX:]))
     if count := len(details.saved_s):
         saved = duration_text(round(sum(details.saved_s)))
-        text.add(f"Reusing the results of {count:,} task{'s' * (count != 1)} saved {saved}.")
+        noun = "task" if count == 1 else "tasks"
+        text.add(f"Reusing the results of {count:,} {noun} saved {saved}.")
     summaries = details.summaries[:_ITEMS_MAX]
     for done, summary in enumerate(summaries):
         text.add(_summary_block(summary, (text.bytes_left - 2 * _size(_MORE)) // (len(summaries) - done)))
@@ -159,14 +161,18 @@ def _coverage_item(coverage: TaskCoverage, base: str) -> str:
 
 def _summary_block(summary: StepSummary, bytes_max: int) -> str:
     """Quote a summary, shortening its source until the result fits."""
-    title = f"**Summary of** {_code(summary['task'])}{' (from an earlier run)' * summary['is_reused']}"
+    title = f"**Summary of** {_code(summary['task'])}"
+    if summary["is_reused"]:
+        title += " (from an earlier run)"
     source = summary["markdown"][: max(0, bytes_max)]
     is_cut = summary["is_truncated"] or source != summary["markdown"]
     while True:
         quoted = "> " + inert_markdown(source).replace("\n", "\n> ")
         if quoted.count("\n") >= _UNFOLDED_LINES_MAX or len(quoted) > _UNFOLDED_CHARS_MAX:
             quoted = _folded("Show the summary", quoted)
-        block = "\n\n".join([title, quoted, *[_MORE] * is_cut])
+        block = f"{title}\n\n{quoted}"
+        if is_cut:
+            block += f"\n\n{_MORE}"
         if _size(block) <= bytes_max or not source:
             return block
         source = source[: max(0, int(0.9 * len(source) * bytes_max / _size(block)))]

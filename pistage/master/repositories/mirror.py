@@ -94,7 +94,8 @@ class MasterMirror:
         if line.split()[1] != b"commit":
             return None
         head, _, message = content.partition(b"\n\n")
-        author = found_author[1] if (found_author := _AUTHOR.search(head)) else b""
+        found_author = _AUTHOR.search(head)
+        author = found_author[1] if found_author else b""
         if b"\nencoding " in head:
             words = ("log", "--no-walk", "--encoding=UTF-8", "--format=%an%n%B", commit, "--")
             author, _, message = (await self._read(*words, output_bytes_max=limits.MIB, may_cut=True)).partition(b"\n")
@@ -116,7 +117,8 @@ class MasterMirror:
         links = {}
         for entry in listed.split(b"\0")[:-1]:
             about, _, name = entry.partition(b"\t")
-            (mode, kind, blob, size), path = about.split(), name.decode(errors="replace")
+            mode, kind, blob, size = about.split()
+            path = name.decode(errors="replace")
             if kind == b"blob" and path.endswith(ENDINGS) and path not in sizes:
                 if mode == _LINK_MODE:
                     links[path] = unreadable(IS_A_LINK)
@@ -124,9 +126,11 @@ class MasterMirror:
                 sizes[path] = int(size)
         check_file_limits(sizes)
         found = await self._read("cat-file", "--batch=", stdin=b"\n".join(blobs) + b"\n") if blobs else b""
-        files, at = {}, 1  # each blob is enclosed by two newlines
+        files = {}
+        at = 1  # each blob is enclosed by two newlines
         for path, length in sizes.items():
-            files[path], at = found[at : at + length], at + length + 2
+            files[path] = found[at : at + length]
+            at += length + 2
         return files | links
 
     async def list_files(self, commit: str) -> bytes:

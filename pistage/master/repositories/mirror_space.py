@@ -59,7 +59,8 @@ class MirrorSpace:
         """Delete local Git clones, oldest first, until enough disk space is free. Clones in use are skipped."""
         self._is_used.set()
         async with self._turn:
-            for mirror in await run_in_thread(self._oldest_first) if self._is_short() else ():
+            mirrors = await run_in_thread(self._oldest_first) if self._is_short() else []
+            for mirror in mirrors:
                 if not self._readers[mirror.name] and self._is_short():
                     await self._evict(mirror)
 

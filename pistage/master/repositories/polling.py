@@ -347,7 +347,8 @@ class RepositoryPoller:
         events = events_between(known, reader.seen, reader.were_open)
         unread = []
         self.pushes = _pushes_in(events)
-        events += edits_between(reader.were_open, reader.seen) if self._knows_edits else ()
+        if self._knows_edits:
+            events += edits_between(reader.were_open, reader.seen)
         if reader.at_forge is not None and self._parts.replica.command_version >= versions.POSITIVE_ANSWERS_SINCE:
             reader = await self._with_stored_pushers(repository, reader, events)
         for event in events:

@@ -120,7 +120,8 @@ class Watch:
         self._is_slow = False
         self._urgency = _Urgency.PERIODIC  # of the next poll
         self._queued: asyncio.Timeout | None = None  # ends the next poll's wait for its turn
-        self._requester, self._patience_s = Requester(), _PATIENCE_S  # of the latest poll
+        self._requester = Requester()  # of the latest poll
+        self._patience_s = _PATIENCE_S  # of the latest poll
         self._hook = HookTracker(replica)
 
     def wake(self, cause: str, sender: str) -> None:

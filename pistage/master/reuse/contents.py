@@ -163,7 +163,8 @@ class ContentDigests:
             if root.outer_links:
                 digest.update(await asyncio.to_thread(_without_times, await self._bundles.outer_links(root)))
             digest.update(b"keeps times" * root.keeps_times)
-            self._recent.keep(bundle, known := digest.hexdigest(), 0)
+            known = digest.hexdigest()
+            self._recent.keep(bundle, known, 0)
         return known
 
     async def of_artifacts(self, stored: Iterable[StoredFiles]) -> dict[str, str]:
@@ -205,7 +206,8 @@ def _digests_of(top: str, prefix: str, files: Sequence[tree.WorkingFile], patter
     passes = expression_of_list(patterns).fullmatch
     found = {}
     for one in files:
-        if one.mode == tree.SUBMODULE or not passes(path := prefix + one.path):
+        path = prefix + one.path
+        if one.mode == tree.SUBMODULE or not passes(path):
             continue
         if one.mode == tree.LINK:
             found[path] = digest_of_file(_MODES[one.mode], os.fsdecode(one.target), ())

@@ -219,7 +219,8 @@ async def _load_uses_of_jobs(
     snapshot: Snapshot, run_id: str, position: int, task: Mapping[str, Any], own_values: str | None
 ) -> list[StepSecret]:
     """Return the distinct uses of secrets by a task with the runtime values `own_values`, or by its pending jobs."""
-    values_of_jobs = await attempt_queries.runtime_values_of_jobs(snapshot, run_id, position) or [own_values]
+    values_of_pending = await attempt_queries.runtime_values_of_jobs(snapshot, run_id, position)
+    values_of_jobs: Sequence[str | None] = values_of_pending or [own_values]
     if task.get("variants"):  # the jobs have different plans
         plans = await attempt_queries.plans_of_jobs(snapshot, run_id, position)
         jobs = [(json.loads(spec), values) for spec, values in plans]

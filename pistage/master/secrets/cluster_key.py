@@ -135,7 +135,8 @@ def _write(path: Path, lines: list[str]) -> None:
                 file.flush()
                 platforms.sync_file(file.fileno())
             if path.exists():
-                owner, own = path.stat(), scratch.stat()
+                owner = path.stat()
+                own = scratch.stat()
                 if (owner.st_uid, owner.st_gid) != (own.st_uid, own.st_gid):
                     os.chown(scratch, owner.st_uid, owner.st_gid)
             scratch.replace(path)

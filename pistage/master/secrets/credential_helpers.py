@@ -62,7 +62,6 @@ async def _ask(program: str, registry: str) -> RegistryLogin:
             case 0, {"Username": str(username), "Secret": str(password)}:
                 return RegistryLogin(username=username, password=password)
     # A helper's words are about the master's own identity, so only its operator reads them. Errors go to stdout too.
-    log.warning(
-        "program=%s exit=%s said %r", program, process.returncode, (err + out * bool(process.returncode))[-500:]
-    )
+    output = err + out if process.returncode else err  # the stdout of a success may contain a password
+    log.warning("program=%s exit=%s said %r", program, process.returncode, output[-500:])
     raise PistageError(Code.CONFLICT, f"{program} gave no login for {registry}", hint="see the master's log")

@@ -70,7 +70,8 @@ class PasswordMigration:
             try:
                 is_due = self._given.has_passwords_left or (self._may_record and time.monotonic() >= record_at_s)
                 if is_due and await self._given.may_take_passwords():
-                    self._given.has_passwords_left, record_at_s = False, time.monotonic() + _RECORD_EVERY_S
+                    self._given.has_passwords_left = False
+                    record_at_s = time.monotonic() + _RECORD_EVERY_S
                     await self._search()
             except PistageError as error:
                 self._given.has_passwords_left = True

@@ -66,7 +66,8 @@ def _refusal(run: Row, suspension: Row, what: str, command: str = "", secret: st
     if _is_awaited(run, suspension):
         return PistageError(Code.UNAVAILABLE, f"{what} is unconfirmed, since {why}", hint="its answers may lag")
     options = [] if run["project"] == DEFAULT_PROJECT else ["--project", run["project"]]
-    options += ["--branch", suspension["branch"]] if suspension["branch"] else []
+    if suspension["branch"]:
+        options += ["--branch", suspension["branch"]]
     command = command or shlex.join(["pistage", "repo", "renew", run["repository"], *options])
     hint = f"an admin must check that it is protected, then renew it: {command}"
     if suspension["lacks_protection"]:

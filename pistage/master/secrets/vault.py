@@ -76,11 +76,13 @@ class VaultReader:
                 if headers != renewed or time.monotonic() >= due_s:
                     if headers != renewed:
                         self.token_lifetime = None
-                    renewed, due_s = headers, time.monotonic() + _RENEW_AGAIN_S
+                    renewed = headers
+                    due_s = time.monotonic() + _RENEW_AGAIN_S
                     wait_s, trouble = await self._renew()
                     due_s = time.monotonic() + wait_s
             except PistageError as error:
-                trouble, due_s = error.message, min(due_s, time.monotonic() + _RENEW_AGAIN_S)
+                trouble = error.message
+                due_s = min(due_s, time.monotonic() + _RENEW_AGAIN_S)
             if trouble and trouble != self.last_error:
                 log.warning("the token for Vault may expire: %s", trouble)
             self.last_error = trouble

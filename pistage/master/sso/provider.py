@@ -231,7 +231,8 @@ class IdentityProvider:
             async with self._client().request(
                 "GET" if form is None else "POST", url, headers=headers, data=form, allow_redirects=False
             ) as response:
-                status, body = response.status, await _bounded_body(response)
+                status = response.status
+                body = await _bounded_body(response)
         except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as error:
             raise self._silence(error) from None
         if form is not None and status in {400, 401}:  # RFC 6749, section 5.2

@@ -31,7 +31,10 @@ from pistage.master.state.progress import ProgressLog
 # followed by one checksum per page and a checksum of the whole file.
 _HEAD = struct.Struct("<8sIQI")
 _MAGIC = b"pistage1"
-_WAL_MAGIC, _WAL_HEAD, _FRAME_HEAD = 0x377F0682, 32, 24  # https://www.sqlite.org/fileformat2.html#walformat
+# https://www.sqlite.org/fileformat2.html#walformat
+_WAL_MAGIC = 0x377F0682
+_WAL_HEAD = 32
+_FRAME_HEAD = 24
 _PAGES_PER_READ = 256
 _NOT_DAMAGE = {
     sqlite3.SQLITE_CANTOPEN,

@@ -137,5 +137,6 @@ def _measure_files(data_dir: Path) -> tuple[dict[str, int], list[str], float]:
         tree = TreeSize(_SAMPLE_FILES if kind in {"logs", "artifacts_and_caches"} else math.inf)
         # An operator may have moved a known directory to another place, and left a link.
         used[kind] = sum(tree.of(str(root) if kind == "other" else os.path.realpath(root)) for root in roots)
-        estimated += [kind] if tree.is_estimate else []
+        if tree.is_estimate:
+            estimated.append(kind)
     return used, estimated, time.thread_time() - began_s

@@ -128,7 +128,8 @@ class Snapshots:
         Yield the size of each batch of runs. Without such runs, nothing is copied. Raise PistageError `storage` if the
         disk has no room.
         """
-        with closing(open_read_only(source := self.path_of(index))) as db:
+        source = self.path_of(index)
+        with closing(open_read_only(source)) as db:
             if not (runs := db.execute(_RUNS_TO_EXPAND).fetchall()):
                 return
         refuse_unless_copy_fits(source)
@@ -139,7 +140,8 @@ class Snapshots:
                 for start in range(0, len(runs), _EXPANDED_AT_ONCE):
                     room = to.stat().st_size + shutil.disk_usage(self._directory).free - RESERVE_BYTES
                     db.execute(f"PRAGMA max_page_count = {max(1, room // page_copy.read_layout(db)[-1])}")
-                    for (run_id,) in (batch := runs[start : start + _EXPANDED_AT_ONCE]):
+                    batch = runs[start : start + _EXPANDED_AT_ONCE]
+                    for (run_id,) in batch:
                         details.unpack(db, run_id)
                     db.commit()
                     yield len(batch)
@@ -226,7 +228,8 @@ class Snapshots:
         self._changed.set()
 
     def _write(self, copy: _Copy, to: Path) -> Manifest:
-        progress, size = ProgressLog("creating a snapshot"), page_copy.size_of(copy.source)
+        progress = ProgressLog("creating a snapshot")
+        size = page_copy.size_of(copy.source)
 
         def report(done_bytes: int) -> bool:
             copy.done_bytes = done_bytes

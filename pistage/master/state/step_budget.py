@@ -41,7 +41,8 @@ class StepBudget:
 
         If they exceed the limit on SQLite steps or on time, they are interrupted with OverBudgetError.
         """
-        self._checks_left, self._until_s = STEPS_MAX // _CHECK_EVERY, time.monotonic() + SECONDS_MAX
+        self._checks_left = STEPS_MAX // _CHECK_EVERY
+        self._until_s = time.monotonic() + SECONDS_MAX
         self._db.set_progress_handler(self._is_spent, _CHECK_EVERY)
         try:
             yield

@@ -48,7 +48,8 @@ async def load_spans(reader: Reader, run_id: str, url_of_run: Callable[[str, str
     if run is None:
         return
     url = URL(url_of_run(run["project"], run_id))
-    yield (root := _run_span(run, url))
+    root = _run_span(run, url)
+    yield root
     parents: dict[int | None, TraceSpan] = {None: root}  # by position
     names_from = None
     step_names = {}
@@ -105,7 +106,8 @@ async def _below_task(
             key = "pistage.attempt.result"
             result = {key: "moved"} if attempt["is_returned"] else _outcome(key, attempt["state"], attempt["failure"])
             about = {**_placement(attempt), **result}
-            yield (parent := _child(task, span_id_of(attempt["id"]), f"attempt {attempt['number']}", attempt, about))
+            parent = _child(task, span_id_of(attempt["id"]), f"attempt {attempt['number']}", attempt, about)
+            yield parent
         if attempt["is_returned"]:  # no step was started
             continue
         async with reader.single() as snapshot:

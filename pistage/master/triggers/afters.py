@@ -77,7 +77,8 @@ class AfterRunsTrigger:
             async with self._replica.reader.single() as snapshot:
                 source = await after_queries.source_of(snapshot, one.after_id)
             # Runs share a plan, unless it depends on the upstream run.
-            for runs in [(run_id,) for run_id in one.runs] if may_read_upstream(source) else [one.runs]:
+            groups = [(run_id,) for run_id in one.runs] if may_read_upstream(source) else [one.runs]
+            for runs in groups:
                 await self._fire(replace(one, runs=runs), source)
         return bool(due)
 

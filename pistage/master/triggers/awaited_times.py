@@ -101,7 +101,8 @@ async def _needed(snapshot: Snapshot, upstreams: list[_Upstream]) -> list[Awaite
 
 
 async def _occurrences(snapshot: Snapshot, upstream: _Upstream) -> list[AwaitedTime]:
-    first, last = upstream.recurrence.date_of(upstream.after + 1), upstream.recurrence.date_of(upstream.until)
+    first = upstream.recurrence.date_of(upstream.after + 1)
+    last = upstream.recurrence.date_of(upstream.until)
     timeline = await schedule_queries.load_dates(snapshot, upstream.id, upstream.schedule, first, last)
     bounds = {} if upstream.is_by_date else {"after": upstream.after, "until": upstream.until}
     periods = list(islice(timeline.periods(first, last, **bounds), limits.AWAITED_RUNS_MAX + 1))

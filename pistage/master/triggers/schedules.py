@@ -167,7 +167,8 @@ class CronTrigger:
         self._queue.clear()
         self._changed.clear()
         self._plan_cache = _PlanCache()  # actions may have changed under another leader
-        self._is_serving, self._since = True, self._now_ms()
+        self._is_serving = True
+        self._since = self._now_ms()
         self._clock_base = self._since - self._boottime_ms()
         self._set_to = 0
         try:
@@ -302,7 +303,8 @@ class CronTrigger:
     ) -> _SizedPlan | PistageError:
         if about.file is not None:
             return await self._plan_file(about, time, refresh)
-        plans, key = self._plan_cache, f"{self._replica.command_version} {_key_of(about)}"  # upgrades change plans
+        plans = self._plan_cache
+        key = f"{self._replica.command_version} {_key_of(about)}"  # upgrades change plans
         if (made := plans.get(key)) is not None:
             return made
         async with self._replica.reader.single() as snapshot:

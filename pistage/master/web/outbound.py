@@ -271,6 +271,7 @@ async def _drain(response: aiohttp.ClientResponse) -> bytes:
     with contextlib.suppress(TimeoutError, aiohttp.ClientError, OSError, ValueError):
         async with asyncio.timeout(_ANSWER_S):
             while left > 0 and (piece := await response.content.read(left)):
-                left, body = left - len(piece), body + piece
+                left -= len(piece)
+                body += piece
     response.close()
     return body

@@ -103,7 +103,8 @@ def refuse_unless_permitted(caller: Caller, needed: Permission, project: str, pr
     if role is None or not role.includes(least):
         has = "no role" if role is None else f"the role {role}"
         asked = f"an admin can grant it: pistage member add {caller.name} --role {least} --project {project}"
-        hint = f"{narrowing}; else {asked}" if (narrowing := _narrowing(caller, of_role=True)) else asked
+        narrowing = _narrowing(caller, of_role=True)
+        hint = f"{narrowing}; else {asked}" if narrowing else asked
         message = f"this needs the role {least} in project {project!r}, and {caller.name} has {has} there"
         raise PistageError(Code.FORBIDDEN, message, hint=hint)
 

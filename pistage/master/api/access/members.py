@@ -81,7 +81,8 @@ class MemberHandlers(ClientHandlers, kw_only=False):
             message = f"{name[:70]!r} is not a member of {project!r}"
             raise PistageError(Code.NOT_FOUND, message, hint="`pistage member ls` lists them")
         roles = {other: role for other, role in account.roles.items() if other != project}
-        roles |= {project: Role(row["role_by_group"])} if row["role_by_group"] else {}
+        if row["role_by_group"]:
+            roles |= {project: Role(row["role_by_group"])}
         return await dependents_response(self.replica, account, replace(account, roles=roles))
 
     @Route(

@@ -125,7 +125,8 @@ class ProjectHandlers(ClientHandlers, kw_only=False):
             items = await load_open_defaults(snapshot, name)
             warnings = await load_warnings(snapshot, name)
             for repository in await repository_queries.every(snapshot):
-                warnings += await unprotected_branches(snapshot, repository) if repository.project == name else []
+                if repository.project == name:
+                    warnings += await unprotected_branches(snapshot, repository)
         return http.answer(Strictness(is_strict=settings.is_strict, items=items, warnings=warnings))
 
     async def _views(self, snapshot: Snapshot, names: Sequence[str], caller: Caller) -> Sequence[ListedProject]:

@@ -369,7 +369,8 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
                 values.refuse_if_shared(key, request.query.getall("repository"))
             if values.are_per_repository and not key:
                 key = values.only(list(values.rules))
-            for one in [key] if key else values.rules or [name]:
+            keys = [key] if key else list(values.rules)
+            for one in keys or [name]:
                 await self.secrets.delete(project, one, check)
         return web.Response(status=204)
 

@@ -181,7 +181,8 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
 
     async def _make_token(self, user: str, project: str | None) -> TerminalToken:
         await self._refuse_unless_member(user, project)
-        (token_id, token), ends_at = new_token(), self.replica.now_ms() + limits.TOKEN_S * 1000
+        token_id, token = new_token()
+        ends_at = self.replica.now_ms() + limits.TOKEN_S * 1000
         made = await self.replica.propose(
             CreateToken(
                 id=token_id,

@@ -145,7 +145,8 @@ class AgentFileHandlers(Mutable, kw_only=False):
                 raise PistageError(Code.FORBIDDEN, "this task builds no image")
             scope = self.own_files.layer_scope(task, wanted.secrets)
             bundle = ""
-            found = await image_queries.layers(snapshot, attempt, f"{scope}:", files_hash := f"{scope}:{wanted.build}")
+            files_hash = f"{scope}:{wanted.build}"
+            found = await image_queries.layers(snapshot, attempt, f"{scope}:", files_hash)
         if task.renews_layers:  # a manual run stores no caches, so only their removal renews the layers of later runs
             old = [one for one in found if one["git_ref"] == attempt.git_ref and one["run_id"] != attempt.run_id]
             for at in range(0, len(old), limits.STORED_REMOVALS_MAX):

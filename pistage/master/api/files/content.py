@@ -35,7 +35,8 @@ async def send_part(
     select a smaller part of that range.
     """
     offset, size = place
-    if request.headers.get("If-Match", etag := headers.get("ETag", "")) != etag:
+    etag = headers.get("ETag", "")
+    if request.headers.get("If-Match", etag) != etag:
         raise PistageError(Code.CONFLICT, "the artifact has been replaced", hint="read its list again")
     part = _range_in(request, size, etag)
     start, end = part or (0, size)

@@ -26,7 +26,8 @@ async def load_excerpt(context: OutputContext, files: OutputFiles, run_id: str, 
     """
     query = OutputQuery(task=task["task"], attempt=str(task["attempt"]))
     live = LiveRunStatus(context=context, files=files, is_stale=False, includes_kept=True, has_gaps=False)
-    await live.update_sources(selection := StreamSelection(run_id, (), query))
+    selection = StreamSelection(run_id, (), query)
+    await live.update_sources(selection)
     layout = await live.layout(selection)
     start, _ = await files.do(partial(layout.find_from_end, OutputUnit.BYTE, _BYTES_MAX))
     lines = list[bytes]()
@@ -38,6 +39,7 @@ async def load_excerpt(context: OutputContext, files: OutputFiles, run_id: str, 
                 if b"::add-mask" in (text := unfinished[stream] + data).lower():
                     return []
                 *whole, unfinished[stream] = text.split(b"\n")
-                lines += whole if piece.record.step == task["step"] else ()
+                if piece.record.step == task["step"]:
+                    lines += whole
     lines += (rest for (step, _), rest in unfinished.items() if step == task["step"])
     return relevant_lines(line.decode(errors="replace") for line in lines[-LOG_LINES:])

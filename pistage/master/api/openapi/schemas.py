@@ -79,7 +79,8 @@ class Components:
             schema = self.schema_of(hint if is_always else get_args(hint)[0])
             is_time = _TIME.fullmatch(key) and "string" in schema.get("type", ())
             properties[key] = schema | {"format": "date-time"} if is_time else schema
-            required += [key] * is_always
+            if is_always:
+                required.append(key)
         about = " ".join((kind.__doc__ or "").split())
         return {"type": "object", "description": about, "properties": properties, "required": required}
 

@@ -84,7 +84,8 @@ class _Maker:
         if origin in (list, tuple):
             return {"type": "array", "items": self._of(parts[0])}
         if origin in (dict, Mapping):
-            names = {"propertyNames": said} if (said := self._of(parts[0])) != {"type": "string"} else {}
+            key_schema = self._of(parts[0])
+            names = {} if key_schema == {"type": "string"} else {"propertyNames": key_schema}
             return {"type": "object", "additionalProperties": self._of(parts[1]) or True} | names
         if hint is Any or hint in _PLAIN:
             return {} if hint is Any else {"type": _PLAIN[hint]}

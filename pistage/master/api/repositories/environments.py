@@ -127,7 +127,8 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
     the rule.""")
     async def put(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, EnvironmentBody, expected='{"repositories": […], "branches": […]}')
-        if not is_environment_name(name := request.match_info["name"]):
+        name = request.match_info["name"]
+        if not is_environment_name(name):
             message = f"{name[:200]!r} is not a valid environment name"
             raise PistageError(Code.INVALID, message, hint=ENVIRONMENT_NAMES)
         project = self.callers.project_of(request)
@@ -380,7 +381,7 @@ async def _target_of(snapshot: Snapshot, project: str, name: str, repository: st
         run_id = await run_queries.resolve_run(snapshot, run, project)
         target = await environment_queries.success_of(snapshot, name, run_id)
     if target is None or target["scope"] != environment["scope"]:
-        of_repository = f" of {repository[:200]}" * (repository not in {SHARED, environment["scope"]})
+        of_repository = "" if repository in {SHARED, environment["scope"]} else f" of {repository[:200]}"
         message = (
             f"{name!r} has no earlier successful deployment of another release{of_repository} whose tests have passed"
             if run is None

@@ -273,7 +273,8 @@ async def _scope_warnings(api: ForgeApi, credentials: ForgeCredentials) -> list[
                 if credentials.clone_token and await api.fetch_may_write(credentials.clone_token):
                     warnings.append("the clone token can write, and agents get it: replace it with a read-only one")
             except ForgeRefusalError as refusal:
-                warnings += [f"the clone token was rejected: {refusal.message}"] if refusal.status == 401 else []
+                if refusal.status == 401:
+                    warnings.append(f"the clone token was rejected: {refusal.message}")
     return warnings
 
 

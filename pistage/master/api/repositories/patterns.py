@@ -75,7 +75,8 @@ class PatternHandlers(ClientHandlers, kw_only=False):
         project = self.callers.project_of(request)
         name = request.match_info["name"]
         sent = await read_repository_body(request)
-        check_pattern(pattern := sent.path.lower())
+        pattern = sent.path.lower()
+        check_pattern(pattern)
         if sent.forge != name or sent.move:
             raise PistageError(Code.INVALID, "expected this Git provider as forge, and no move")
         self.forge_store.refuse_unless_ready()

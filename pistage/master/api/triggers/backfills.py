@@ -152,7 +152,8 @@ class BackfillHandlers(ClientHandlers, kw_only=False):
 
 
 def _record_of(sent: BackfillBody, row: Row, schedule: Schedule, owner: str, backfill_id: str) -> Backfill:
-    first, last = days.parse_schedule_date(sent.first_day, "from"), days.parse_schedule_date(sent.last_day, "to")
+    first = days.parse_schedule_date(sent.first_day, "from")
+    last = days.parse_schedule_date(sent.last_day, "to")
     if first > last:
         raise PistageError(
             Code.INVALID, f"the range ends on {last}, before it starts on {first}", hint="swap the dates"

@@ -85,7 +85,8 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
                 Code.INVALID, f"the name of the channel {problem or 'is a URL'}", hint="give it another name"
             )
         sent = await bodies.read(request, ReceiverBody, expected=_EXPECTED)
-        self._refuse_invalid(receiver := sent.receiver)
+        receiver = sent.receiver
+        self._refuse_invalid(receiver)
         if sent.format is None and not sent.body and self.replica.command_version >= versions.CHATS_SINCE:
             receiver = replace(receiver, format=await self._format_at(sent.url, project, name))
         command = PutReceiver(

@@ -115,7 +115,8 @@ async def _check(
         raise PistageError(Code.INVALID, f"among the parameters, {problem}", hint="put it in quotes")
     given = [submission.parameters | dict(schedule.parameters) for schedule in found.schedules.values()]
     plans = []
-    for parameters in [*given, submission.parameters] if found.afters else given:
+    parameter_sets = [*given, submission.parameters] if found.afters else given
+    for parameters in parameter_sets:
         planned, _ = await planner.plan(replace(submission, parameters=parameters, keeps_parameters=True), project)
         plans.append(planned.plan)
     warnings = [finding_view(finding) for finding in found.findings]

@@ -50,7 +50,9 @@ def _view(accepted: AcceptedRun, row: Row | None) -> AwaitedRun:
 
 async def _warning(snapshot: Snapshot, run: Row, task: str, replaced: Sequence[AcceptedRun]) -> PlanWarning:
     pipelines = list(dict.fromkeys(one.pipeline for one in replaced))
-    named = ", ".join(pipelines[:_NAMED_MAX]) + ", …" * (len(pipelines) > _NAMED_MAX)
+    named = ", ".join(pipelines[:_NAMED_MAX])
+    if len(pipelines) > _NAMED_MAX:
+        named += ", …"
     message = f"the task {task!r} accepted results of {named} that a newer run or a running backfill replaces"
     hint = None
     if not await retry_queries.newer_run(snapshot, run["id"]):

@@ -109,9 +109,10 @@ class _Baseline(Frozen):
         for test in (failure["name"] for failure in summary["failures"]):
             if test in flaky:
                 yield {"branch": self.branch, "state": "flaky", "run": titles[flaky[test][-1]]}
+            elif test in failing:
+                yield {"branch": self.branch, "state": "failing", "run": title}
             else:
-                state = "failing" if test in failing else "not_failing" if is_complete else "unknown"
-                yield {"branch": self.branch, "state": state, "run": title}
+                yield {"branch": self.branch, "state": "not_failing" if is_complete else "unknown", "run": title}
 
 
 async def _load_baseline(snapshot: Snapshot, head: Row) -> _Baseline | None:

@@ -48,7 +48,8 @@ class GiteaAccount:
         except ForgeRefusalError as refusal:
             refusal.hint = "check the URL, user name and password; with two-factor authentication, give tokens instead"
             raise
-        path, name = f"/users/{quote(login, safe='')}/tokens", f"pistage-{secrets.token_hex(3)}"  # names are unique
+        path = f"/users/{quote(login, safe='')}/tokens"
+        name = f"pistage-{secrets.token_hex(3)}"  # names are unique
         tokens = []
         for one, scopes in ((name, _SCOPES), (f"{name}-clone", ("read:repository",))):
             tokens.append((await self._http.fetch(_Token, path, "", {"name": one, "scopes": scopes})).sha1)

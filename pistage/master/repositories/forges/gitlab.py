@@ -124,7 +124,9 @@ class GitLabApi:
 
     def __init__(self, session: aiohttp.ClientSession, forge: Forge, credentials: ForgeCredentials) -> None:
         self._http = ForgeHttp(session, f"{forge.url}/api/v4", forge.authority)
-        self._url, self._credentials, self.queues = forge.url, credentials, {"": self._http.queue}
+        self._url = forge.url
+        self._credentials = credentials
+        self.queues = {"": self._http.queue}
 
     async def check(self) -> None:
         await self._http.fetch(ForgeItem, "/user", self._credentials.token)

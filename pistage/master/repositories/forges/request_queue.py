@@ -136,7 +136,8 @@ class RequestQueue:
 
     def pause(self, priority: RequestPriority, seconds: float) -> None:
         """Pause all requests after one hit a rate limit. Comments have limits of their own, which pause only them."""
-        for one in [priority] if priority is RequestPriority.COMMENT else RequestPriority:
+        affected = [priority] if priority is RequestPriority.COMMENT else list(RequestPriority)
+        for one in affected:
             self._paused_until_s[one] = max(self._paused_until_s[one], self._monotonic_s() + seconds)
 
     def note_limit(self, limit: float, remaining: float, reset_in_s: float) -> None:

@@ -224,7 +224,8 @@ def _with_approval(told: NoticeContent, row: Row | None, shortage: str) -> Notic
     view = approval_queries.approval_view(row)
     asked = {key: view[key] for key in ("task", "by", "command", "asked_at", "until")}
     asked["message"] = _printable(view["message"], limits.APPROVAL_TEXT_CHARS_MAX)
-    after = "" if (mark := mark_in(row["debugged"])) is None else f", after {displayed(mark.text)}"
+    mark = mark_in(row["debugged"])
+    after = "" if mark is None else f", after {displayed(mark.text)}"
     reason = f"task {asked['task']!r} waits for an approval{after}: {asked['command']}{shortage and '; '}{shortage}"
     return replace(told, event=APPROVAL_ASKED, run={**told.run, "reason": reason}, approval=asked)
 

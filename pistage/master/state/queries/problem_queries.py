@@ -101,7 +101,8 @@ async def run_problems(snapshot: Snapshot, run_id: str, task: str | None = None)
 
     Contradictions come first, then errors, warnings and notices. Within a severity, failed tasks come first.
     """
-    rows = await snapshot.rows(_FIRST, chosen := (run_id, task, False))
+    chosen = (run_id, task, False)
+    rows = await snapshot.rows(_FIRST, chosen)
     commit = await snapshot.row(_COMMIT, (run_id,)) if rows else None
     found = [(one, "") for one in await contradictions(snapshot, run_id, task)]
     items = _distinct(
@@ -122,7 +123,8 @@ async def run_problems(snapshot: Snapshot, run_id: str, task: str | None = None)
 @reads_details
 async def failure_counts(snapshot: Snapshot, run_id: str) -> FailureCounts:
     """Count the problems of the tasks without `may_fail` that have failed."""
-    tasks = await snapshot.rows(_FAILED_TASKS, chosen := (run_id, None, True))
+    chosen = (run_id, None, True)
+    tasks = await snapshot.rows(_FAILED_TASKS, chosen)
     tests = int(await snapshot.value(_DISTINCT_TESTS, chosen)) if tasks else 0
     names = [json.loads(row["item"]).get("name") for row in (await snapshot.rows(_FIRST, chosen) if tests else ())]
     return FailureCounts(

@@ -293,7 +293,9 @@ async def _no_run(snapshot: Snapshot, reference: str, project: str, *, hides_rem
     if not candidates:
         hint = f"pistage ps lists the runs of project {project}; --project selects another"
         return PistageError(Code.NOT_FOUND, f"no run {reference!r}", hint=hint)
-    titles = ", ".join(one["title"] for one in candidates[:_NAMED_MAX]) + ", …" * (len(candidates) > _NAMED_MAX)
+    titles = ", ".join(one["title"] for one in candidates[:_NAMED_MAX])
+    if len(candidates) > _NAMED_MAX:
+        titles += ", …"
     if len(candidates) > 1:
         message = f"{reference!r} matches several runs"
         hint = f"use one of {titles}"

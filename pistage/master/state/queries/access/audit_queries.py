@@ -44,7 +44,9 @@ async def newest_rows(snapshot: Snapshot, wanted: AuditFilter, count: int) -> li
 def _query(
     columns: str, wanted: AuditFilter, given: Mapping[str, str], index: str, count: int
 ) -> tuple[str, Sequence[object]]:
-    terms = "".join(f" AND {column} = ?" for column in given) + " AND outcome != 'done'" * (index == "outcome")
+    terms = "".join(f" AND {column} = ?" for column in given)
+    if index == "outcome":
+        terms += " AND outcome != 'done'"
     sql = f"""
     SELECT {columns} FROM audit INDEXED BY audit_by_{index}
     WHERE at >= ? AND (at, id) < (?, ?){terms} ORDER BY at DESC, id DESC LIMIT ?

@@ -88,9 +88,13 @@ def grant_for(
         raise PistageError(
             Code.FORBIDDEN, message, hint="omit the role, or raise the user's role: pistage member add NAME --role ROLE"
         )
-    is_lasting = scope is not None and asked.age_s is None
-    wanted_end = ends_at = limits.TOKEN_NEVER_MS if is_lasting else now + round(1000 * (asked.age_s or limits.TOKEN_S))
-    if (parent := caller.token) is not None and parent.user == account.name:
+    if scope is not None and asked.age_s is None:
+        wanted_end = limits.TOKEN_NEVER_MS
+    else:
+        wanted_end = now + round(1000 * (asked.age_s or limits.TOKEN_S))
+    ends_at = wanted_end
+    parent = caller.token
+    if parent is not None and parent.user == account.name:  # a token cannot create a stronger one for its user
         role = role or parent.role
         ends_at = min(ends_at, parent.ends_at)
         _refuse_wider(parent, project, role)

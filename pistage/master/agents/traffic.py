@@ -217,7 +217,8 @@ class SessionTraffic:
             refused = list(foreign)
             digests: tuple[tuple[str, str, str], ...] = ()
             if self._session.invited is not None and self._own_files is not None:
-                own, sent = await self._own_files.checked(self._session.invited, own), own
+                sent = own
+                own = await self._own_files.checked(self._session.invited, sent)
                 # Events that the ownership check replaced mark their attempts lost, so report those attempts as
                 # refused.
                 refused += [event.attempt_id for event in own if event not in sent]

@@ -48,6 +48,7 @@ NAMED_ACTIONS: Final = {
 _VERBS: Final = {"GET": "read", "PUT": "set", "DELETE": "remove"}
 #: The path parameters that identify a resource. Other parameters may contain a ticket or a code.
 _TARGETS: Final = ("id", "name", "task", "artifact")
+# An API token. The group is its prefix and id, and the rest is its secret.
 _TOKEN: Final = re.compile(rf"({TOKEN_PREFIX}[0-9a-f]+_)[\w-]+")
 #: The command fields that are recorded in audit log entries, mapped to their names there.
 _SHOWN: Final = {

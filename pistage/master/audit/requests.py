@@ -39,6 +39,7 @@ REFUSED_AS: Final = web.RequestKey("refused_as", AuditEntry)
 REFUSED_SECRETS: Final[web.RequestKey[list[AuditEntry]]] = web.RequestKey("refused_secrets")
 
 _REFUSING: Final = frozenset({401, 403, 429})
+# The id of the API token in an Authorization header.
 _TOKEN_ID: Final = re.compile(rf"bearer +{TOKEN_PREFIX}([0-9a-f]{{12}})_", re.IGNORECASE)
 
 

@@ -36,6 +36,7 @@ from pistage.wire.block_compression import plain_block
 
 log = logging.getLogger(__name__)
 
+# A backup's directory is named after its time, such as 2026-01-31T235959.000Z.
 _NAME: Final = re.compile(r"\d{4}-\d\d-\d\dT\d{6}\.\d{3}Z")
 _UNFINISHED: Final = "unfinished"
 

@@ -19,6 +19,7 @@ from pistage.master.logs.compacted_file import CompactedFile
 from pistage.master.logs.run_index import RECORD_BYTES
 from pistage.wire.codecs import Codec
 
+# The files of a run's logs: the index, and for each attempt a compacted file, a stub or its STEP.STREAM files.
 _MEMBER: Final = re.compile(r"index|[0-9a-z]{26}(\.sealed|\.stub|/\d+\.[12])")
 _KEEPALIVE_BLOCKS = 64
 

@@ -58,8 +58,10 @@ async def with_retirements(
     by_ref = {move.ref: move for move in moves}
     for name, about in previews.items():
         is_left = about.ref in by_ref and name not in handled and about.base != bases.get(about.ref)
-        if is_left and (run := await retirement_of(planner, project, name, about, reader)):
-            by_ref[about.ref] = replace(by_ref[about.ref], runs=(*by_ref[about.ref].runs, run))
+        run = await retirement_of(planner, project, name, about, reader) if is_left else None
+        if run:
+            former_move = by_ref[about.ref]
+            by_ref[about.ref] = replace(former_move, runs=(*former_move.runs, run))
     return list(by_ref.values())
 
 

@@ -31,6 +31,7 @@ _SUBMODULE_MODE: Final = "160000"
 _LINK_MODE: Final = b"120000"
 #: With this setting, all fetched objects land in objects/pack, so one directory listing gives the mirror's size.
 _IN_PACKS: Final = {"fetch.unpackLimit": "1"}
+# The name in a commit's header `author NAME <ADDRESS> TIME`.
 _AUTHOR: Final = re.compile(rb"^author ([^<\n]*)<", re.MULTILINE)
 
 

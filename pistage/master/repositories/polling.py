@@ -242,8 +242,9 @@ class RepositoryPoller:
         assert sight.at_forge is not None
         async with self._parts.replica.reader.snapshot() as snapshot:
             known = await repository_queries.commits_of_heads(snapshot, repository.id)
-            moved = {ref: head for ref, head in reader.seen.items() if known.get(ref) != head.commit}
-            moved = moved if repository.has_heads else {}
+            moved = {}
+            if repository.has_heads:
+                moved = {ref: head for ref, head in reader.seen.items() if known.get(ref) != head.commit}
             # Accept a recorded push only if it starts from the ref's last known commit. Otherwise, an earlier webhook
             # delivery may have been lost, for example one for a deletion of the ref.
             next_pushers = [

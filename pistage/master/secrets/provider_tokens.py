@@ -26,14 +26,17 @@ async def tokens_to_create(snapshot: Snapshot, run: Row, uses: Sequence[StepSecr
     if asked and run["is_untrusted"]:
         reason = "runs that are marked untrusted get no provider tokens"
         raise PistageError(Code.FORBIDDEN, reason, hint="skip this step there with `when`")
-    if not asked or (settings := await forge_queries.repository_with_app(snapshot, run["repository_id"])) is None:
+    if not asked:
+        return []
+    settings = await forge_queries.repository_with_app(snapshot, run["repository_id"])
+    if settings is None:
         return []
     await refuse_if_suspended(snapshot, run, f"the provider token of {run['repository']}", ())
     for use in asked:
         await refuse_unless_guarded(snapshot, run, use, SecretRule(repositories=(run["repository"],)))
         written = {name for name, access in permissions_in(use.name).items() if access == "write"}
         if denied := sorted(written - set(settings.token_write)):
-            options = [word for name in sorted({*written, *settings.token_write}) for word in ("--token-write", name)]
+            options = _repeated("--token-write", sorted({*written, *settings.token_write}))
             reason = f"provider tokens of {run['repository']} may not write {', '.join(denied)}"
             raise _refusal(run, settings, reason, options)
         if written:
@@ -51,15 +54,16 @@ async def _refuse_unless_of_ref(snapshot: Snapshot, run: Row, settings: Reposito
     if repository is not None and moves_refs and not names_refs:
         branches = await repository_queries.bound_refs(snapshot, repository, "branches")
         tags = await repository_queries.bound_refs(snapshot, repository, "tags")
-        branches = sorted({*branches, repository.default_branch} - {""}) if branches or tags else []
+        if branches or tags:
+            branches = sorted({*branches, repository.default_branch} - {""})
         what = "write contents, which can move the refs of secrets and environments,"
     if not (branches or tags) or "**" in settings.token_branches:
         return
     if not is_among(run["ref"], branches, tags):
         option, name = ref_options(run["ref"]) or ("--branch", "**")
-        wider = [*(("--branch", one) for one in branches), *(("--tag", one) for one in tags), (option, name)]
         reason = f"provider tokens of {run['repository']} may {what} only on {refs_text(branches, tags)}"
-        options = [word for kind, one in wider for word in (kind.replace("--", "--token-"), one)]
+        options = [*_repeated("--token-branch", branches), *_repeated("--token-tag", tags)]
+        options += [option.replace("--", "--token-"), name]
         raise _refusal(run, settings, f"{reason}, and this run is for {ref_text(run['ref'])}", options)
     await refuse_if_suspended(snapshot, run, f"the write token of {run['repository']}", branches)
 
@@ -68,3 +72,11 @@ def _refusal(run: Row, settings: Repository, reason: str, options: Sequence[str]
     target = [f"{settings.forge}/{settings.path}", "--name", run["repository"], "--project", run["project"]]
     hint = f"an admin can allow it: `{shlex.join(['pistage', 'repo', 'add', *target, *options])}`"
     return PistageError(Code.FORBIDDEN, reason, hint=hint)
+
+
+def _repeated(option: str, values: Sequence[str]) -> list[str]:
+    """Return the command-line arguments that give `option` each of the `values`."""
+    arguments = []
+    for value in values:
+        arguments += [option, value]
+    return arguments

@@ -59,12 +59,13 @@ def address_of(request: web.Request) -> str:
     trust = request.get(_TRUST)
     if trust is None:
         return address
-    if said := request.headers.get(_NAMED, ""):
-        named = said.partition(" ")[0]
-        if said.isascii() and hmac.compare_digest(said, trust.signed(named)) and _is_address(named):
+    if signed := request.headers.get(_NAMED, ""):
+        named = signed.partition(" ")[0]
+        if signed.isascii() and hmac.compare_digest(signed, trust.signed(named)) and _is_address(named):
             return named
     # Each proxy appends the address of its client. Entries to the left of the first untrusted one may be forged.
-    hops = [hop.strip() for hop in ",".join(request.headers.getall(hdrs.X_FORWARDED_FOR, ())).split(",")]
+    forwarded = ",".join(request.headers.getall(hdrs.X_FORWARDED_FOR, ()))
+    hops = [hop.strip() for hop in forwarded.split(",")]
     while hops and hops[-1] and _is_address(hops[-1]) and trust.is_proxy(address):
         address = hops.pop()
     return address

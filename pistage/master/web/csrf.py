@@ -28,6 +28,7 @@ FORWARDED_HOST: Final = "X-Forwarded-Host"
 _FORWARDED_SCHEME: Final = "X-Forwarded-Proto"
 #: The header with the path prefix that a proxy removed.
 _FORWARDED_PREFIX: Final = "X-Forwarded-Prefix"
+# A path of at most ten short segments. None begins with a dot, so `..` cannot occur.
 _PREFIX: Final = re.compile(r"(/[A-Za-z0-9_~%-][A-Za-z0-9_.~%-]{0,99}){1,10}")
 #: The header in which the browser reports where a request comes from (https://www.w3.org/TR/fetch-metadata/). Browsers
 #: send it only to HTTPS and local addresses.

@@ -31,6 +31,7 @@ from pistage.master.web.http import Handler
 from pistage.master.web.permissions import Permission
 from pistage.value import replace
 
+# The time and the id of the entry before which a page starts.
 _CURSOR: Final = re.compile(r"([0-9]{1,15})-([0-9]{1,18})")
 #: The audit action for removing a project. After it, the project's name may belong to a different project.
 PROJECT_REMOVED: Final = "projects.remove"

@@ -40,6 +40,7 @@ from pistage.value import Frozen, Mutable, replace
 _RUNS_AT_ONCE: Final = 8
 #: Tolerance for clock skew on agents: log timestamps may be earlier or later than the times of their run.
 _CLOCKS_MS: Final = 3_600_000
+# RUN_ID[.LINE[.SENT]]; see `_Cursor`.
 _CURSOR = re.compile(r"([0-9a-z]{26})(?:\.(\d{1,18})(?:\.(\d{1,18}))?)?", re.ASCII)
 
 

@@ -40,7 +40,9 @@ class _Maker:
         self.parts: dict[str, Schema] = {}
 
     def of_class(self, kind: Any) -> Schema:
-        head = {"title": kind.__name__} | ({"description": cleandoc(kind.__doc__)} if kind.__doc__ else {})
+        head: Schema = {"title": kind.__name__}
+        if kind.__doc__:
+            head["description"] = cleandoc(kind.__doc__)
         if isinstance(kind, EnumType):
             return head | {"type": "string", "enum": list(map(str, kind))}
         properties = {
@@ -53,9 +55,10 @@ class _Maker:
             properties = {"kind": tag | {"title": "Kind", "type": "string"}} | properties
             required = ["kind", *required] if kinds else required
         closed = {"additionalProperties": False} if kind.__struct_config__.forbid_unknown_fields else {}
-        return (
-            head | closed | {"type": "object", "properties": properties} | ({"required": required} if required else {})
-        )
+        schema = head | closed | {"type": "object", "properties": properties}
+        if required:
+            schema["required"] = required
+        return schema
 
     def _of_field(self, kind: Any, name: str, hint: Any, key: str) -> Schema:
         schema = self._of(hint)

@@ -287,8 +287,11 @@ def _forge_in(sent: ForgeBody) -> tuple[Forge, ForgeCredentials]:
         is_gitea_login = kind is ForgeKind.GITEA and sent.username and sent.password
         if not is_gitea_login or sent.token or sent.clone_token:
             raise PistageError(Code.INVALID, "expected either tokens, or on Gitea a user name and a password")
-    elif is_app == bool(sent.token) or bool(sent.app_id) != bool(sent.app_key):
-        raise PistageError(Code.INVALID, "expected either a token, or the id and the key of a GitHub App")
+    else:
+        has_only_token = sent.token and not is_app
+        has_only_app = sent.app_id and sent.app_key and not sent.token
+        if not (has_only_token or has_only_app):
+            raise PistageError(Code.INVALID, "expected either a token, or the id and the key of a GitHub App")
     forge = Forge(
         kind=kind,
         url=checked_url(sent.url),

@@ -397,8 +397,10 @@ async def read_repository_body(request: web.Request) -> RepositoryBody:
 
 def with_requested_marks(settings: Repository, known: Repository, sent: RepositoryBody) -> Repository:
     """Return `settings` with the lists and flags of a request, and with those of `known` that the request omits."""
-    lists = {key: getattr(sent, key) for key in (*_REF_PATTERN_KEYS, "untrusted_authors")}
-    marks: dict[str, Any] = {key: getattr(known, key) if one is None else tuple(one) for key, one in lists.items()}
+    marks: dict[str, Any] = {}
+    for key in (*_REF_PATTERN_KEYS, "untrusted_authors"):
+        requested = getattr(sent, key)
+        marks[key] = getattr(known, key) if requested is None else tuple(requested)
     is_waived = sent.waive_second_approval
     has_comments = known.has_comments if sent.comments is None else sent.comments
     return replace(

@@ -37,6 +37,7 @@ from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
 
 _EXPECTED: Final = '{"task": name, "reject": false, "with": {…}, "comment": text}'
+# A run's id and a task's position.
 _CURSOR: Final = re.compile(r"([0-9a-z]{26})-([0-9]{1,9})")
 
 

@@ -163,12 +163,17 @@ def _chosen(facts: _RunFacts, name: str | None) -> tuple[list[Row], int]:
     paths = {}
     for own, row in rows.items():
         path = [own, *calls_around(own, facts.callers)]
-        if own == name or (name in {None, *path} and _needs_explanation(row, facts)):
+        is_selected = name is None or name in path
+        if own == name or (is_selected and _needs_explanation(row, facts)):
             paths[own] = path if name is None else path[: path.index(name) + 1]
     calls = {call for path in paths.values() for call in path[1:]}
     tasks = [rows[one] for one in paths if one not in calls]
-    tasks.sort(key=lambda task: (_relevance(task), rows[paths[task["name"]][-1]]["position"]))
-    shown = {one: rows[one] for task in tasks[:_TASKS_MAX] for one in reversed(paths[task["name"]])}
+    outermost = {own: rows[path[-1]] for own, path in paths.items()}
+    tasks.sort(key=lambda task: (_relevance(task), outermost[task["name"]]["position"]))
+    shown = {}
+    for task in tasks[:_TASKS_MAX]:
+        for one in reversed(paths[task["name"]]):
+            shown[one] = rows[one]
     return list(shown.values()), len(tasks[_TASKS_MAX:])
 
 

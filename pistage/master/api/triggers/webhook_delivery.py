@@ -39,6 +39,7 @@ SIGNATURE: Final = "X-Pistage-Signature-256"
 TIMESTAMP: Final = "X-Pistage-Timestamp"
 _PREFIX: Final = "sha256="
 FORM: Final = "application/x-www-form-urlencoded"
+# A percent sign that does not begin an escape such as %20.
 _LONE_PERCENT: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _REFUSED: Final = "the delivery's signature is wrong, or there is no such webhook"
 

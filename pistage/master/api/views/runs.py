@@ -141,9 +141,8 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
     attempts = await task_queries.attempts_by_position(snapshot, run_id)
     steps = await task_queries.steps_by_attempt(snapshot, run_id) if attempts else {}
     rows = await task_queries.tasks_to_show(snapshot, run_id, task_name)
-    waiting = await _waiting_reasons(
-        [row for row in rows if row["state"] == State.QUEUED][:_EXPLAINED_MAX], why_waiting
-    )
+    queued = [task for task in rows if task["state"] == State.QUEUED]
+    waiting = await _waiting_reasons(queued[:_EXPLAINED_MAX], why_waiting)
     tasks = [_task(task, attempts.get(task["position"], []), steps, waiting) for task in rows]
     await _add_holds(snapshot, run_id, tasks)
     in_background = await background_steps(snapshot, run_id) if attempts else {}

@@ -26,6 +26,7 @@ from pistage.master.repositories.forges.locations import LocatedRepository
 from pistage.validation import AlternativeKeys, Model
 from pistage.value import replace
 
+# A commit id with SHA-1 or SHA-256.
 _COMMIT: Final = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
 _COMMENTS_MAX: Final = 5_000  # of one pull request
 _HOOKS_MAX: Final = 500

@@ -37,6 +37,8 @@ ORDER BY files = 0, instr(files_hash, ?9) = 1 DESC, git_ref = ?7 DESC, at DESC, 
 """
 # Only planned tasks and those of its own item can need a task. Matrix jobs and items follow all planned tasks.
 _IS_OF_ITEM: Final = "IIF(call_of IS NOT NULL AND leg_of IS NULL, json_extract(spec, '$.item') > 0, 0)"
+# `own` is the attempt's task with the matrix and calls around it. `planned` walks the planned tasks by position, and
+# `item` has the tasks of the items that `own` is in. Of these two, the tasks that need one of `own` are selected.
 _DEPENDENTS: Final = f"""
 WITH RECURSIVE own (run_id, position, name, parent, is_of_item) AS (
   SELECT run_id, position, name, COALESCE(leg_of, call_of), {_IS_OF_ITEM}

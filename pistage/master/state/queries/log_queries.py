@@ -39,6 +39,7 @@ SELECT kept_from, MIN(task_key.decided) AS decided FROM task LEFT JOIN task_key 
 WHERE run_id = ? AND kept_from IS NOT NULL GROUP BY kept_from ORDER BY decided, kept_from
 """
 _IF_FINISHED: Final = "SELECT position FROM task WHERE run_id = ?1 AND name = ?2 AND finished_at IS NOT NULL"
+# Selects a row if the run ?1 has finished, or if its task ?2 has finished and it or a part of it reused a result.
 _ENDED: Final = f"""
 SELECT 1 FROM run WHERE id = ?1 AND (finished_at IS NOT NULL OR EXISTS (
   SELECT 1 FROM task WHERE run_id = ?1 AND reuse_state = 'hit'

@@ -277,11 +277,10 @@ async def _no_run(snapshot: Snapshot, reference: str, project: str, *, hides_rem
     names = [name] if is_exact else [one for (one,) in await snapshot.rows(_ENDING_WITH, asked)]
     found: list[Row] = []
     for one in names:
-        row = await (
-            snapshot.row(_BY_NUMBER, (project, one, int(match["number"])))
-            if match
-            else snapshot.row(_NEWEST, (project, one))
-        )
+        if match:
+            row = await snapshot.row(_BY_NUMBER, (project, one, int(match["number"])))
+        else:
+            row = await snapshot.row(_NEWEST, (project, one))
         if row is not None and not (hides_remote and row["is_remote"]):
             found.append(row)
         if sum(not row["is_remote"] for row in found) > _NAMED_MAX:

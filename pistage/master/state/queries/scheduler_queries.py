@@ -46,7 +46,10 @@ async def changes(snapshot: Snapshot) -> AsyncIterator[list[Change]]:
     They are yielded as batches of `Change` events, from which the scheduler builds its in-memory state.
     """
     queues = await snapshot.rows("SELECT name, priority, run_limit, placing FROM queue ORDER BY name")
-    yield [QueueChanged(QueueSettings(name=row[0], priority=row[1], limit=row[2], placing=row[3])) for row in queues]
+    yield [
+        QueueChanged(QueueSettings(name=name, priority=priority, limit=run_limit, placing=placing))
+        for name, priority, run_limit, placing in queues
+    ]
     yield [QueueScopeChanged(is_by_project=bool(await snapshot.value(f"SELECT {ARE_PROJECTS_ISOLATED}")))]
     yield [project_in(tuple(row)) for row in await snapshot.rows(f"{PROJECTS} ORDER BY name")]
     stored = await snapshot.rows(_STORED)

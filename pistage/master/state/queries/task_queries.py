@@ -184,6 +184,7 @@ _READ_CHARS: Final = f"""
 {_WITH_NAMED} SELECT SUM(LENGTH(outputs)) FROM needed CROSS JOIN task_values USING (position)
 WHERE run_id = ?1 AND is_read
 """
+# The last column is the exit code: 0 after a success, the last attempt's if a step failed with one, otherwise NULL.
 _NEEDED: Final = f"""
 {_WITH_NAMED} SELECT task.name, task.state, task.spec, IIF(is_read, COALESCE(task_values.outputs, ''), ''),
   task.position, task.legs_max IS NOT NULL, task.leg_of, task_values.matrix, IIF(is_read, awaited, NULL),

@@ -11,6 +11,7 @@ from pistage.core.machine.access.owners import DependentKind
 from pistage.core.wording import displayed
 from pistage.master.state.database import Snapshot
 
+# Whether ?1 is a former user name, and whether that user may edit project ?2, which is NULL if there is no such user.
 _STANDING: Final = """
 SELECT EXISTS (SELECT 1 FROM former_user WHERE name = ?1) AS was_user,
   (SELECT is_operator OR is_operator_by_group OR EXISTS (

@@ -31,6 +31,7 @@ _STILL_WAITING: Final = """
 SELECT name, json_extract(spec, '$.unchanged_since') AS since FROM task
 WHERE run_id = ? AND leg_of IS NULL AND NOT is_skip_planned AND since != ''
 """
+# A task's state, and whether that counts as passed. There is no row if the plan has skipped the task.
 _TASK: Final = """
 SELECT state, state = 'succeeded' OR may_fail OR state = 'skipped' AND (is_skip_planned OR run_when = 'failure')
 FROM task WHERE run_id = ? AND name = ? AND leg_of IS NULL AND is_skip_planned IS NOT 1
@@ -61,9 +62,13 @@ async def has_passed_since(snapshot: Snapshot, run_id: str, task: str, commit: s
     may hold it back until this run ends.
     """
     for run in await snapshot.rows(_OTHER_RUNS, (run_id, commit)):
-        if (row := await (await snapshot.of_runs([run["id"]])).row(_TASK, (run["id"], task))) is None:
+        details = await snapshot.of_runs([run["id"]])
+        row = await details.row(_TASK, (run["id"], task))
+        if row is None:
             continue
-        if row[1] or await state_of_check(snapshot, run) is State.SUCCEEDED:
+        state, has_passed = row
+        if has_passed or await state_of_check(snapshot, run) is State.SUCCEEDED:
             return run["debugged"] is None
-        return False if State(row[0]).is_terminal or run["id"] > run_id else None
+        is_newer = run["id"] > run_id
+        return False if State(state).is_terminal or is_newer else None
     return False

@@ -23,6 +23,7 @@ SELECT IIF(COUNT(DISTINCT json_extract(value, '$.login')) = 1, MIN(json_extract(
 FROM head, json_each(causes, '$.accounts')
 WHERE repository_id = ? AND ref = ? AND commit_id = ? AND json_extract(causes, '$.spans[0].is_traced')
 """
+# The patterns under the key ?3 in those rules of secrets and environments that are bound to the repository ?2.
 _BOUND_REFS: Final = """
 SELECT DISTINCT named.value
 FROM (SELECT rule FROM secret WHERE project = ?1 UNION ALL SELECT rule FROM environment WHERE project = ?1),
@@ -34,6 +35,7 @@ _WITHOUT_AUTHOR: Final = """
 SELECT value FROM json_each(?3) WHERE ?2 GLOB 'refs/heads/*' AND NOT EXISTS (
   SELECT 1 FROM push WHERE repository_id = ?1 AND ref = ?2 AND commit_id = value AND is_author) ORDER BY key
 """
+# Untrusted manual runs are left out, because they may be of a commit that the ref never pointed to.
 _PAST: Final = """
 SELECT COUNT(*) > 0 OR EXISTS (SELECT 1 FROM repository_event WHERE repository_id = ?1 AND ref = ?2 AND commit_id = ?3),
        COUNT(is_untrusted) > 0

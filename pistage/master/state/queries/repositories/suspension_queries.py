@@ -23,6 +23,8 @@ renewed_at IS NULL AND NOT EXISTS (
   SELECT 1 FROM branch_suspension AS other WHERE other.repository_id = listed.repository_id
   AND other.branch = listed.branch AND other.former_id < listed.former_id AND other.renewed_at IS NULL)
 """
+# The three parts select secrets whose repository is gone or has changed, the suspensions of single secrets, and
+# secrets whose rule names a suspended branch. ?2 and ?3 are the range of secret names, and ?4 a repository or NULL.
 _SUSPENDED: Final = f"""
 SELECT secret, repository, branch, reason, outdated_rule FROM (
   SELECT secret.name AS secret, named.value AS repository, '' AS branch, CASE

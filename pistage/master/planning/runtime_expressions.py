@@ -164,7 +164,7 @@ def groups_read(spec: str) -> list[str]:
     """Return the names of the dependencies whose outputs a stored task reads."""
     try:
         task: Task = codec.from_json(Task, spec)
-        paths = [path for expression in task.late for path in paths_read_by(expression.text)]
+        paths = (path for expression in task.late for path in paths_read_by(expression.text))
         return sorted({path[1] for path in paths if path[0] == NEEDS})
     except (PistageError, TemplateError):
         return []  # evaluating the task reports the error

@@ -51,7 +51,9 @@ class Grant(Frozen):
         if self.account.is_operator and self.project is None and self.role is None:
             return "operator"
         held = _highest_role(self.account, self.project)
-        return self.role if held and self.role and held.includes(self.role) else held
+        if held and self.role and held.includes(self.role):
+            return self.role
+        return held
 
 
 def grant_for(
@@ -86,9 +88,13 @@ def grant_for(
         raise PistageError(
             Code.FORBIDDEN, message, hint="omit the role, or raise the user's role: pistage member add NAME --role ROLE"
         )
-    is_lasting = scope is not None and asked.age_s is None
-    wanted_end = ends_at = limits.TOKEN_NEVER_MS if is_lasting else now + round(1000 * (asked.age_s or limits.TOKEN_S))
-    if (parent := caller.token) is not None and parent.user == account.name:
+    if scope is not None and asked.age_s is None:
+        wanted_end = limits.TOKEN_NEVER_MS
+    else:
+        wanted_end = now + round(1000 * (asked.age_s or limits.TOKEN_S))
+    ends_at = wanted_end
+    parent = caller.token
+    if parent is not None and parent.user == account.name:  # a token cannot create a stronger one for its user
         role = role or parent.role
         ends_at = min(ends_at, parent.ends_at)
         _refuse_wider(parent, project, role)
@@ -122,7 +128,9 @@ def refuse_foreign_service(accounts: Mapping[str, Account], name: str, project: 
     """
     account = accounts.get(name)
     own = accounts.get(caller.name)
-    if account is None or own is None or account.kind is not UserKind.SERVICE or project in account.roles:
+    if account is None or own is None:
+        return
+    if account.kind is not UserKind.SERVICE or project in account.roles:
         return
     if any(own.role_in(other) is not Role.ADMIN for other in account.roles):
         hint = (
@@ -180,7 +188,9 @@ def _is_administered(account: Account, project: str | None, caller: Caller) -> b
     Such a caller may create API tokens for the account.
     """
     is_service = account.kind is UserKind.SERVICE and not account.is_operator
-    return is_service and project is not None and project in account.roles and caller.role_in(project) is Role.ADMIN
+    if not is_service or project is None:
+        return False
+    return project in account.roles and caller.role_in(project) is Role.ADMIN
 
 
 def _highest_role(account: Account, project: str | None) -> Role | None:

@@ -113,7 +113,8 @@ class SessionTraffic:
     async def run(self) -> None:
         """Serve the session until the socket closes, an error occurs, or another session of the agent replaces it."""
         owned = [self._read(), self._write(), self._record(), self._acknowledge(), self._session.is_closing.wait()]
-        owned += [self._write_deferred()] if self._session.file_check else []
+        if self._session.file_check:
+            owned.append(self._write_deferred())
         try:
             async with asyncio.TaskGroup() as group:
                 tasks = [group.create_task(coroutine) for coroutine in owned]
@@ -166,9 +167,9 @@ class SessionTraffic:
     def _has_more_to_say(self) -> bool:
         session = self._session
         version = self._replica.command_version
-        return (session.is_understated and version > versions.FIRST) or (
-            session.is_early and version >= versions.OFFERS_SINCE
-        )
+        if session.is_understated and version > versions.FIRST:
+            return True
+        return session.is_early and version >= versions.OFFERS_SINCE
 
     async def _write(self) -> None:
         """Send the messages. While an assignment is checked, only answers overtake it, so that the lease is renewed."""
@@ -178,7 +179,9 @@ class SessionTraffic:
             if self._session.file_check and isinstance(message, wire.Assign) and not _has_files(message):
                 self._session.without_files.add(message.attempt_id)
             has_jobs = isinstance(message, wire.Assign) and any(one.job for one in message.files)
-            if (has_jobs and self._session.file_check) or (self._unsent and not is_answer):
+            needs_check = has_jobs and self._session.file_check
+            must_keep_order = self._unsent and not is_answer
+            if needs_check or must_keep_order:
                 self._unsent += 1
                 await self._deferred.put(message)
             else:
@@ -214,7 +217,8 @@ class SessionTraffic:
             refused = list(foreign)
             digests: tuple[tuple[str, str, str], ...] = ()
             if self._session.invited is not None and self._own_files is not None:
-                own, sent = await self._own_files.checked(self._session.invited, own), own
+                sent = own
+                own = await self._own_files.checked(self._session.invited, sent)
                 # Events that the ownership check replaced mark their attempts lost, so report those attempts as
                 # refused.
                 refused += [event.attempt_id for event in own if event not in sent]

@@ -175,9 +175,12 @@ class StateUpkeep:
                     await self._next.discard()
             self._needs_upkeep.clear()
             result = await self._applier.vacuum()
-            if result is VacuumResult.NEEDS_REBUILD and not has_download and (state := await self._rebuild()):
-                return state
-            if result is VacuumResult.DONE and not (kept.receivers or has_download or self.fetch_progress):
+            if result is VacuumResult.NEEDS_REBUILD and not has_download:
+                state = await self._rebuild()
+                if state:
+                    return state
+            is_transferring = kept.receivers or has_download or self.fetch_progress
+            if result is VacuumResult.DONE and not is_transferring:
                 await self._needs_upkeep.wait()
 
     async def _rebuild(self) -> StateDatabase | None:
@@ -247,7 +250,8 @@ async def _unless_set(event: asyncio.Event, work: Coroutine[Any, Any, T]) -> T |
     """Return the result of `work`, or cancel it and return None as soon as `event` is set."""
     try:
         async with asyncio.TaskGroup() as group:
-            working, waiting = group.create_task(work), group.create_task(event.wait())
+            working = group.create_task(work)
+            waiting = group.create_task(event.wait())
             await asyncio.wait((working, waiting), return_when=asyncio.FIRST_COMPLETED)
             working.cancel()
             waiting.cancel()

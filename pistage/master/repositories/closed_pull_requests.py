@@ -51,13 +51,17 @@ async def with_retirements(
     """Retire the `previews` that a pull request has deployed for another base, unless a run of `moves` handles them."""
     known = [*(one.pull_request for one in reader.were_open), *(move.pull_request for move in moves)]
     bases = {about.ref: about.base for about in known if about}
-    tasks = (task for move in moves for run in move.runs for task in run.plan.tasks if task.skip_reason is None)
-    handled = {task.deploys for task in tasks}
+    handled = set()
+    for move in moves:
+        for run_of_move in move.runs:
+            handled |= {task.deploys for task in run_of_move.plan.tasks if task.skip_reason is None}
     by_ref = {move.ref: move for move in moves}
     for name, about in previews.items():
         is_left = about.ref in by_ref and name not in handled and about.base != bases.get(about.ref)
-        if is_left and (run := await retirement_of(planner, project, name, about, reader)):
-            by_ref[about.ref] = replace(by_ref[about.ref], runs=(*by_ref[about.ref].runs, run))
+        run = await retirement_of(planner, project, name, about, reader) if is_left else None
+        if run:
+            former_move = by_ref[about.ref]
+            by_ref[about.ref] = replace(former_move, runs=(*former_move.runs, run))
     return list(by_ref.values())
 
 
@@ -66,12 +70,14 @@ async def retirement_of(
 ) -> FileRun | None:
     """Plan only the task that would retire the preview `name` if `about` were closed, with its `needs`."""
     commit, files = await _closing_files(reader)
-    if commit is None or (commit := _with_event(reader, commit, about)).git.is_untrusted:
+    if commit is None:
+        return None
+    commit = _with_event(reader, commit, about)
+    if commit.git.is_untrusted:
         return None
     for file in files:
-        if isinstance(
-            run := await plan_file(planner, replace(commit, git=replace(commit.git, file=file)), project), FileRun
-        ):
+        run = await plan_file(planner, replace(commit, git=replace(commit.git, file=file)), project)
+        if isinstance(run, FileRun):
             for task in run.plan.tasks:
                 if task.is_retirement and task.deploys == name and task.skip_reason is None:
                     return replace(run, plan=replace(with_only(run.plan, [task.name]), only=()))  # so that it notifies
@@ -80,8 +86,10 @@ async def retirement_of(
 
 async def _closing_files(reader: CommitReader) -> tuple[Commit | None, list[str]]:
     commit = await replace(reader, is_rereading=True).read_default_branch()
+    if commit is None:
+        return None, []
     event = GitEvent.PULL_REQUEST_CLOSED.encode()
-    return commit, [] if commit is None else [file for file in commit.pipelines if event in commit.files[file]]
+    return commit, [file for file in commit.pipelines if event in commit.files[file]]
 
 
 async def _as_closing(reader: CommitReader, commit: Commit, about: PullRequest) -> Commit:

@@ -76,11 +76,13 @@ class VaultReader:
                 if headers != renewed or time.monotonic() >= due_s:
                     if headers != renewed:
                         self.token_lifetime = None
-                    renewed, due_s = headers, time.monotonic() + _RENEW_AGAIN_S
+                    renewed = headers
+                    due_s = time.monotonic() + _RENEW_AGAIN_S
                     wait_s, trouble = await self._renew()
                     due_s = time.monotonic() + wait_s
             except PistageError as error:
-                trouble, due_s = error.message, min(due_s, time.monotonic() + _RENEW_AGAIN_S)
+                trouble = error.message
+                due_s = min(due_s, time.monotonic() + _RENEW_AGAIN_S)
             if trouble and trouble != self.last_error:
                 log.warning("the token for Vault may expire: %s", trouble)
             self.last_error = trouble
@@ -229,6 +231,10 @@ def _refusal(status: int, body: Mapping[str, Any], place: str) -> PistageError:
 def _reason_in(body: Mapping[str, Any]) -> str:
     """Join a response's errors into one line, without the heading and bullets that Vault adds to a list of them."""
     errors = body.get("errors")
-    lines = [line.strip() for error in errors for line in str(error).splitlines()] if isinstance(errors, list) else []
+    if not isinstance(errors, list):
+        return ""
+    lines = [line.strip() for error in errors for line in str(error).splitlines()]
     bullets = [line.removeprefix("* ") for line in lines if line.startswith("* ")]
-    return "; ".join(bullets or [line for line in lines if line])
+    if bullets:
+        return "; ".join(bullets)
+    return "; ".join(line for line in lines if line)

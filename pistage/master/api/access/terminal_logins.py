@@ -181,7 +181,8 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
 
     async def _make_token(self, user: str, project: str | None) -> TerminalToken:
         await self._refuse_unless_member(user, project)
-        (token_id, token), ends_at = new_token(), self.replica.now_ms() + limits.TOKEN_S * 1000
+        token_id, token = new_token()
+        ends_at = self.replica.now_ms() + limits.TOKEN_S * 1000
         made = await self.replica.propose(
             CreateToken(
                 id=token_id,
@@ -199,6 +200,9 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
     async def _refuse_unless_member(self, user: str, project: str | None) -> None:
         await self.directory.until_current()
         account = self.directory.accounts.get(user)
-        if project is not None and not (project in self.directory.projects and account and account.role_in(project)):
+        if project is None:
+            return
+        is_member = project in self.directory.projects and account and account.role_in(project)
+        if not is_member:
             hint = "leave out --project, or ask an admin of the project for a role"
             raise PistageError(Code.NOT_FOUND, f"{user} has no project {project[:50]!r}", hint=hint)

@@ -40,6 +40,7 @@ from pistage.value import Frozen, Mutable, replace
 _RUNS_AT_ONCE: Final = 8
 #: Tolerance for clock skew on agents: log timestamps may be earlier or later than the times of their run.
 _CLOCKS_MS: Final = 3_600_000
+# RUN_ID[.LINE[.SENT]]; see `_Cursor`.
 _CURSOR = re.compile(r"([0-9a-z]{26})(?:\.(\d{1,18})(?:\.(\d{1,18}))?)?", re.ASCII)
 
 
@@ -257,6 +258,8 @@ class _Search:
 def _cursor_in(request: web.Request) -> _Cursor:
     text = request.query.get("cursor", "")
     match = _CURSOR.fullmatch(text)
-    if text and match is None:
+    if match is not None:
+        return _Cursor(match[1], int(match[2] or 0), int(match[3] or 0))
+    if text:
         raise PistageError(Code.USAGE, f"cursor: expected the `next` of a page, got {text[:50]!r}")
-    return _Cursor(match[1], int(match[2] or 0), int(match[3] or 0)) if match is not None else _Cursor("")
+    return _Cursor("")

@@ -40,7 +40,9 @@ class _Maker:
         self.parts: dict[str, Schema] = {}
 
     def of_class(self, kind: Any) -> Schema:
-        head = {"title": kind.__name__} | ({"description": cleandoc(kind.__doc__)} if kind.__doc__ else {})
+        head: Schema = {"title": kind.__name__}
+        if kind.__doc__:
+            head["description"] = cleandoc(kind.__doc__)
         if isinstance(kind, EnumType):
             return head | {"type": "string", "enum": list(map(str, kind))}
         properties = {
@@ -53,9 +55,10 @@ class _Maker:
             properties = {"kind": tag | {"title": "Kind", "type": "string"}} | properties
             required = ["kind", *required] if kinds else required
         closed = {"additionalProperties": False} if kind.__struct_config__.forbid_unknown_fields else {}
-        return (
-            head | closed | {"type": "object", "properties": properties} | ({"required": required} if required else {})
-        )
+        schema = head | closed | {"type": "object", "properties": properties}
+        if required:
+            schema["required"] = required
+        return schema
 
     def _of_field(self, kind: Any, name: str, hint: Any, key: str) -> Schema:
         schema = self._of(hint)
@@ -84,7 +87,8 @@ class _Maker:
         if origin in (list, tuple):
             return {"type": "array", "items": self._of(parts[0])}
         if origin in (dict, Mapping):
-            names = {"propertyNames": said} if (said := self._of(parts[0])) != {"type": "string"} else {}
+            key_schema = self._of(parts[0])
+            names = {} if key_schema == {"type": "string"} else {"propertyNames": key_schema}
             return {"type": "object", "additionalProperties": self._of(parts[1]) or True} | names
         if hint is Any or hint in _PLAIN:
             return {} if hint is Any else {"type": _PLAIN[hint]}
@@ -107,7 +111,8 @@ class _Maker:
 def _with_limits(schema: Schema, notes: list[Meta]) -> Schema:
     for meta in notes:
         counted = _COUNTED.get(schema.get("type", ""))
-        said = {keyword: getattr(meta, name) for name, keyword in _KEYWORDS.items()}
-        said |= {f"min{counted}": meta.min_length, f"max{counted}": meta.max_length, "pattern": meta.pattern}
-        schema = dict(meta.extra_json_schema or schema) | {key: one for key, one in said.items() if one is not None}
+        keywords = {keyword: getattr(meta, name) for name, keyword in _KEYWORDS.items()}
+        keywords |= {f"min{counted}": meta.min_length, f"max{counted}": meta.max_length, "pattern": meta.pattern}
+        schema = dict(meta.extra_json_schema or schema)
+        schema |= {keyword: limit for keyword, limit in keywords.items() if limit is not None}
     return schema

@@ -127,7 +127,8 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
     the rule.""")
     async def put(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, EnvironmentBody, expected='{"repositories": […], "branches": […]}')
-        if not is_environment_name(name := request.match_info["name"]):
+        name = request.match_info["name"]
+        if not is_environment_name(name):
             message = f"{name[:200]!r} is not a valid environment name"
             raise PistageError(Code.INVALID, message, hint=ENVIRONMENT_NAMES)
         project = self.callers.project_of(request)
@@ -213,12 +214,14 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         repository = _repository_in(request)
         sent = bodies.parse(await http.read_body(request), ResumeEnvironmentBody, expected='{"only": run}, or nothing')
         async with self.replica.reader.snapshot() as snapshot:
-            if run_id := await run_queries.resolve_run(snapshot, sent.only, project) if sent.only else "":
+            run_id = await run_queries.resolve_run(snapshot, sent.only, project) if sent.only else ""
+            if run_id:
                 repository, pauses = await environment_queries.held_deployment(snapshot, name, run_id)
             else:
                 row = await environment_queries.named(snapshot, project, name, repository)
                 pauses = list(environment_queries.pauses_of(row))
-        wanted = [kind for kind in pauses if kind in (sent.kinds or pauses)]
+        asked = sent.kinds or pauses
+        wanted = [kind for kind in pauses if kind in asked]
         if wanted:
             kinds = await self._permitted(request, wanted, needs_all=bool(run_id or sent.kinds))
             await self.replica.propose(
@@ -351,8 +354,9 @@ def _commit_views(commits: Sequence[tuple[str, str, str]]) -> list[DeployedCommi
 
 
 def _rule_of(sent: EnvironmentBody) -> EnvironmentRule:
-    if (sent.branches or sent.tags or sent.approved_by) and not sent.repositories:
-        what = "branches and tags" if sent.branches or sent.tags else "approvers"
+    has_refs = sent.branches or sent.tags
+    if (has_refs or sent.approved_by) and not sent.repositories:
+        what = "branches and tags" if has_refs else "approvers"
         raise PistageError(Code.INVALID, f"{what} require a repository", hint="name one with --repo")
     for pattern in (*sent.branches, *sent.tags):
         if not is_ref_pattern(pattern):
@@ -377,7 +381,7 @@ async def _target_of(snapshot: Snapshot, project: str, name: str, repository: st
         run_id = await run_queries.resolve_run(snapshot, run, project)
         target = await environment_queries.success_of(snapshot, name, run_id)
     if target is None or target["scope"] != environment["scope"]:
-        of_repository = f" of {repository[:200]}" * (repository not in {SHARED, environment["scope"]})
+        of_repository = "" if repository in {SHARED, environment["scope"]} else f" of {repository[:200]}"
         message = (
             f"{name!r} has no earlier successful deployment of another release{of_repository} whose tests have passed"
             if run is None

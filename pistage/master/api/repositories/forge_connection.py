@@ -273,7 +273,8 @@ async def _scope_warnings(api: ForgeApi, credentials: ForgeCredentials) -> list[
                 if credentials.clone_token and await api.fetch_may_write(credentials.clone_token):
                     warnings.append("the clone token can write, and agents get it: replace it with a read-only one")
             except ForgeRefusalError as refusal:
-                warnings += [f"the clone token was rejected: {refusal.message}"] if refusal.status == 401 else []
+                if refusal.status == 401:
+                    warnings.append(f"the clone token was rejected: {refusal.message}")
     return warnings
 
 
@@ -283,10 +284,14 @@ def _forge_in(sent: ForgeBody) -> tuple[Forge, ForgeCredentials]:
     if is_app and kind is not ForgeKind.GITHUB:
         raise PistageError(Code.INVALID, "only GitHub has Apps", hint="give a token")
     if sent.username or sent.password:
-        if kind is not ForgeKind.GITEA or not (sent.username and sent.password) or sent.token or sent.clone_token:
+        is_gitea_login = kind is ForgeKind.GITEA and sent.username and sent.password
+        if not is_gitea_login or sent.token or sent.clone_token:
             raise PistageError(Code.INVALID, "expected either tokens, or on Gitea a user name and a password")
-    elif is_app == bool(sent.token) or bool(sent.app_id) != bool(sent.app_key):
-        raise PistageError(Code.INVALID, "expected either a token, or the id and the key of a GitHub App")
+    else:
+        has_only_token = sent.token and not is_app
+        has_only_app = sent.app_id and sent.app_key and not sent.token
+        if not (has_only_token or has_only_app):
+            raise PistageError(Code.INVALID, "expected either a token, or the id and the key of a GitHub App")
     forge = Forge(
         kind=kind,
         url=checked_url(sent.url),

@@ -54,7 +54,7 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
             waiting = await waiting_by_pipeline(snapshot, project)
             among = request.query.getall("name", None)
             if http.is_set(request, "waiting"):
-                among = [name for name in among or waiting if name in waiting]
+                among = [name for name in among if name in waiting] if among else list(waiting)
             rows = await queries.pipelines(
                 snapshot,
                 project,
@@ -115,7 +115,8 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
             (pipeline,) = pipelines
             run_ids = [run["id"] for run in runs if not run["is_debugged"]]
             schedules = await self._schedules(request, snapshot, [name])
-            tasks, specs = await queries.tasks_of(snapshot, run_ids), await queries.specs_of(snapshot, run_ids)
+            tasks = await queries.tasks_of(snapshot, run_ids)
+            specs = await queries.specs_of(snapshot, run_ids)
             with_steps = await snapshot.of_runs({task["run_id"] for task in specs})
             steps = await queries.steps_of(with_steps, [task["attempt_id"] for task in specs])
             executed = [(task["run_id"], task["name"]) for task in specs]

@@ -141,9 +141,8 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
     attempts = await task_queries.attempts_by_position(snapshot, run_id)
     steps = await task_queries.steps_by_attempt(snapshot, run_id) if attempts else {}
     rows = await task_queries.tasks_to_show(snapshot, run_id, task_name)
-    waiting = await _waiting_reasons(
-        [row for row in rows if row["state"] == State.QUEUED][:_EXPLAINED_MAX], why_waiting
-    )
+    queued = [task for task in rows if task["state"] == State.QUEUED]
+    waiting = await _waiting_reasons(queued[:_EXPLAINED_MAX], why_waiting)
     tasks = [_task(task, attempts.get(task["position"], []), steps, waiting) for task in rows]
     await _add_holds(snapshot, run_id, tasks)
     in_background = await background_steps(snapshot, run_id) if attempts else {}
@@ -168,7 +167,8 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
     if any(one["has_awaited_runs"] for one in rows):
         warnings += map(plan_warning_view, await add_awaited_runs(snapshot, row, tasks))
     body = Run(tasks=tasks, notices=notices, warnings=warnings, applied_index=row["applied_index"])
-    if called := {pin["name"]: pin["commit"] for pin in json.loads(row["pins"]) if pin.get("commit")}:
+    called = {pin["name"]: pin["commit"] for pin in json.loads(row["pins"]) if pin.get("commit")}
+    if called:
         body["called_commits"] = called
     if errors := errors_view(row):
         body["errors"] = errors
@@ -303,6 +303,7 @@ def _task(
         waiting = sentence_of(row["reason"])
     elif waiting and Reason.load(row["reason"]).code is ReasonCode.WAITS_FOR_PROVIDER:
         waiting = f"{sentence_of(row['reason'])}; {waiting}"
+    values_of_call = spec.call.values if spec.call else ""
     return {
         "name": row["name"],
         "state": state,
@@ -327,7 +328,7 @@ def _task(
         "leg_of": row["leg_of"],
         "called_by": row["called_by"],
         "call": spec.call.pipeline if spec.call else None,
-        "matrix": json.loads(row["matrix"] or (spec.call.values if spec.call else "") or "{}"),
+        "matrix": json.loads(row["matrix"] or values_of_call or "{}"),
         "may_fail": bool(row["may_fail"]),
         "awaited_runs": [],
         "awaited_runs_left_out": 0,

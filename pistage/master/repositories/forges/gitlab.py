@@ -124,7 +124,9 @@ class GitLabApi:
 
     def __init__(self, session: aiohttp.ClientSession, forge: Forge, credentials: ForgeCredentials) -> None:
         self._http = ForgeHttp(session, f"{forge.url}/api/v4", forge.authority)
-        self._url, self._credentials, self.queues = forge.url, credentials, {"": self._http.queue}
+        self._url = forge.url
+        self._credentials = credentials
+        self.queues = {"": self._http.queue}
 
     async def check(self) -> None:
         await self._http.fetch(ForgeItem, "/user", self._credentials.token)
@@ -138,7 +140,9 @@ class GitLabApi:
         is_main = token == self._credentials.token
         http = self._http if is_main else self._http.with_own_limit()
         scopes = (await http.fetch(_Token, "/personal_access_tokens/self", token)).scopes
-        return ("api" in scopes or (not is_main and "write_repository" in scopes)) if scopes else None
+        if not scopes:
+            return None
+        return "api" in scopes or (not is_main and "write_repository" in scopes)
 
     async def fetch_repositories(self) -> Sequence[ForgeLocation]:
         path = "/projects?membership=true&archived=false&order_by=id&sort=asc&per_page=100"

@@ -37,6 +37,8 @@ ORDER BY files = 0, instr(files_hash, ?9) = 1 DESC, git_ref = ?7 DESC, at DESC, 
 """
 # Only planned tasks and those of its own item can need a task. Matrix jobs and items follow all planned tasks.
 _IS_OF_ITEM: Final = "IIF(call_of IS NOT NULL AND leg_of IS NULL, json_extract(spec, '$.item') > 0, 0)"
+# `own` is the attempt's task with the matrix and calls around it. `planned` walks the planned tasks by position, and
+# `item` has the tasks of the items that `own` is in. Of these two, the tasks that need one of `own` are selected.
 _DEPENDENTS: Final = f"""
 WITH RECURSIVE own (run_id, position, name, parent, is_of_item) AS (
   SELECT run_id, position, name, COALESCE(leg_of, call_of), {_IS_OF_ITEM}
@@ -94,11 +96,14 @@ def may_name_images(task: Task, builder: str) -> bool:
     """Return whether `task` can learn the names of the images of `builder`, from its outputs or its artifacts."""
     if task.call is not None and task.matrix is not None:  # its tasks may not exist yet
         return builder in task.needs
-    paths = (path for late in task.late for path in paths_read_by(late.text) if path[2:] != ("state",))
-    return any(one.task == builder for one in task.files) or any(one[:2] == ("needs", builder) for one in paths)
+    if any(one.task == builder for one in task.files):
+        return True
+    paths = (path for late in task.late for path in paths_read_by(late.text))
+    return any(path[:2] == ("needs", builder) and path[2:] != ("state",) for path in paths)
 
 
 def runs_image(task: Task, builder: str) -> bool:
     """Return whether `task` starts a container from the output `image` of `builder`."""
-    paths = (path for late in task.late if late.kind is LateKind.IMAGE for path in paths_read_by(late.text))
+    images = [late for late in task.late if late.kind is LateKind.IMAGE]
+    paths = (path for image in images for path in paths_read_by(image.text))
     return any(one[:2] == ("needs", builder) and one[-2:] == ("outputs", "image") for one in paths)

@@ -30,7 +30,8 @@ async def output_sources(snapshot: Snapshot, run_id: str, task: str | None = Non
     rows = await snapshot.rows(_SOURCES, (run_id,))
     reused = [source for source, decided in rows if decided is not None]
     has_ended = bool(reused) and await snapshot.row(_ENDED, (run_id, task)) is not None
-    return [*(source for source, decided in rows if decided is None), run_id, *(reused if has_ended else ())]
+    retried = [source for source, decided in rows if decided is None]
+    return [*retried, run_id, *reused] if has_ended else [*retried, run_id]
 
 
 _SOURCES: Final = """
@@ -38,6 +39,7 @@ SELECT kept_from, MIN(task_key.decided) AS decided FROM task LEFT JOIN task_key 
 WHERE run_id = ? AND kept_from IS NOT NULL GROUP BY kept_from ORDER BY decided, kept_from
 """
 _IF_FINISHED: Final = "SELECT position FROM task WHERE run_id = ?1 AND name = ?2 AND finished_at IS NOT NULL"
+# Selects a row if the run ?1 has finished, or if its task ?2 has finished and it or a part of it reused a result.
 _ENDED: Final = f"""
 SELECT 1 FROM run WHERE id = ?1 AND (finished_at IS NOT NULL OR EXISTS (
   SELECT 1 FROM task WHERE run_id = ?1 AND reuse_state = 'hit'

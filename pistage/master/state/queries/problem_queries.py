@@ -101,7 +101,8 @@ async def run_problems(snapshot: Snapshot, run_id: str, task: str | None = None)
 
     Contradictions come first, then errors, warnings and notices. Within a severity, failed tasks come first.
     """
-    rows = await snapshot.rows(_FIRST, chosen := (run_id, task, False))
+    chosen = (run_id, task, False)
+    rows = await snapshot.rows(_FIRST, chosen)
     commit = await snapshot.row(_COMMIT, (run_id,)) if rows else None
     found = [(one, "") for one in await contradictions(snapshot, run_id, task)]
     items = _distinct(
@@ -122,7 +123,8 @@ async def run_problems(snapshot: Snapshot, run_id: str, task: str | None = None)
 @reads_details
 async def failure_counts(snapshot: Snapshot, run_id: str) -> FailureCounts:
     """Count the problems of the tasks without `may_fail` that have failed."""
-    tasks = await snapshot.rows(_FAILED_TASKS, chosen := (run_id, None, True))
+    chosen = (run_id, None, True)
+    tasks = await snapshot.rows(_FAILED_TASKS, chosen)
     tests = int(await snapshot.value(_DISTINCT_TESTS, chosen)) if tasks else 0
     names = [json.loads(row["item"]).get("name") for row in (await snapshot.rows(_FIRST, chosen) if tests else ())]
     return FailureCounts(
@@ -136,11 +138,12 @@ async def failure_counts(snapshot: Snapshot, run_id: str) -> FailureCounts:
 @reads_details
 async def contradictions(snapshot: Snapshot, run_id: str, task: str | None = None) -> list[Problem]:
     """Return a warning for each report that contradicts the success of its task."""
-    return [
-        _problem(name, {"severity": "warning", "message": contradiction_text(code, found)}, None) | {"code": code}
-        for name, code, text in await snapshot.rows(_CONTRADICTIONS, (run_id, task, False))
-        if (found := codec.from_json_or_none(Contradiction, text))
-    ]
+    problems: list[Problem] = []
+    for name, code, text in await snapshot.rows(_CONTRADICTIONS, (run_id, task, False)):
+        if found := codec.from_json_or_none(Contradiction, text):
+            problem = _problem(name, {"severity": "warning", "message": contradiction_text(code, found)}, None)
+            problems.append(problem | {"code": code})
+    return problems
 
 
 def _distinct(items: list[tuple[Problem, str]]) -> list[Problem]:
@@ -155,8 +158,10 @@ def _distinct(items: list[tuple[Problem, str]]) -> list[Problem]:
     first = dict[object, int]()
     for at, (one, test) in enumerate(items):
         namesakes[one["task"], test] += 1
-        if one["test"] and (known := first.setdefault((test, namesakes[one["task"], test]), at)) != at:
-            one["same_as"] = known
+        if one["test"]:
+            first_at = first.setdefault((test, namesakes[one["task"], test]), at)
+            if first_at != at:
+                one["same_as"] = first_at
     return [one for one, _ in items]
 
 

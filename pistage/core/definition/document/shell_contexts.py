@@ -1,51 +1,94 @@
 """Analysis of shell quoting: which characters are code at an offset in a script, and where its commands start.
 
-Where the context is uncertain, all shell metacharacters count as code.
+The check for script injection asks whether a value that a template inserts into a script could run as code. The answer
+depends on where the value lands:
+
+    echo VALUE          any metacharacter is code, such as `;` or `$`
+    echo 'VALUE'        only `'` is code, because it ends the quotes
+    echo "VALUE"        `"`, `$`, the backtick and the backslash are code
+    VALUE --help        a space is code too, because it would give the command arguments
+    sh -c 'echo VALUE'  the quotes protect nothing, because a second shell parses the string again
+
+`ShellReader` is not a parser. It jumps from one significant token to the next, and keeps a stack of the open quotes and
+brackets, and the text of the current command. Where the context is uncertain, all shell metacharacters count as code.
 """
 
 from __future__ import annotations
 
 import re
-from itertools import takewhile
 from typing import Final
 
 from pistage.core.bounded_cache import compile_regex
 from pistage.value import Frozen
 
-_SYNTAX: Final = r"""[;&|<>()$`\\"'\n\r]|(?<!\S)#"""
-SYNTAX: Final = re.compile(_SYNTAX)
+# Characters that are code in an inserted value.
+
+#: Operators, expansions, quotes, line breaks, and a `#` that starts a word.
+SYNTAX: Final = re.compile(r"""[;&|<>()$`\\"'\n\r]|(?<!\S)#""")
 #: The characters that are shell syntax in a command name, or in an assignment before it. They include whitespace, which
 #: would start the command or its arguments.
-SYNTAX_IN_FRONT: Final = re.compile(_SYNTAX + r"|[ \t{*?]")
-_IN_QUOTES: Final = {"'": re.compile("'"), '"': re.compile(r'["$`\\]')}
-_BARE: Final = re.compile(
-    r"""\\|\$[{\['(]|<<<|<<(?P<tabs>-?)[ \t]*\\?['"]?(?P<end>[^\s;&|<>()'"]+|(?<=')(?=')|(?<=")(?="))['"]?"""
-    r"""|['"`()#;|\n]|(?<![<>])&|\b(?:case|esac)\b"""
+SYNTAX_IN_FRONT: Final = re.compile(SYNTAX.pattern + r"|[ \t{*?]")
+_SYNTAX_IN_QUOTES: Final = {"'": re.compile("'"), '"': re.compile(r'["$`\\]')}
+
+# Tokens that change the scanner's state.
+
+_UNQUOTED_TOKEN: Final = re.compile(
+    r"\\"  # an escape
+    r"|\$[{\['(]"  # the start of ${…}, $[…], $'…' or $(…)
+    r"|<<<"  # a here-string, matched so that it is not taken for a here-document
+    r"""|<<(?P<tabs>-?)[ \t]*\\?['"]?"""  # a here-document: << or <<-, and any quote before its delimiter,
+    r"""(?P<end>[^\s;&|<>()'"]+|(?<=')(?=')|(?<=")(?="))['"]?"""  # then the delimiter, which may be '' or ""
+    r"""|['"`()#;|\n]"""  # a quote, a bracket, a comment, or the end of a command
+    r"|(?<![<>])&"  # an & that is not part of a redirection such as 2>&1
+    r"|\b(?:case|esac)\b"  # these act as brackets, because the patterns between them end with an unmatched )
 )
-_TOKENS: Final = {
+#: The few tokens that matter inside each kind of quotes, and inside `${…}`.
+_TOKEN_INSIDE: Final = {
     "'": re.compile("'"),
     "$'": re.compile(r"\\'?|'"),
     '"': re.compile(r'\\|\$[({\[]|["`]'),
-    "${": re.compile(r"""\\|\$[({]|'[^'"`$}\\]*'|['"`}]"""),
+    "${": re.compile(r"""\\|\$[({]|'[^'"`$}\\]*'|['"`}]"""),  # a plain 'string' is one token, which has no effect
 }
-_CLOSERS: Final = {"'": "'", "$'": "'", '"': '"', "(": ")", "$(": ")", "((": ")", "${": "}", "case": "esac"}
-_LEADING: Final = r"\s*(?:(?:\w+=\S*|\d?[<>]+\s*[^\s<>]+|[!{]|if|then|elif|else|while|until|do|time|exec|env|sudo)\s+)*"
-_FRONT: Final = re.compile(_LEADING + r"""(?:\w+=\S*|[\w./${}"'-]*)""")
+_CLOSER_OF: Final = {"'": "'", "$'": "'", '"': '"', "(": ")", "$(": ")", "((": ")", "${": "}", "case": "esac"}
+_COMMAND_ENDS: Final = frozenset(";&|)\n")
+_UNESCAPED_BACKTICK: Final = r"(?<!\\)(?:\\\\)*`"
+_END_OF_PIPELINE: Final = re.compile(r"(?<![\\|])\n")  # a line break that does not follow \ or |
+#: Separates the commands in a string that is evaluated: an operator, a subshell, or the ) before an assignment.
+_INNER_SEPARATOR: Final = r"[;&|\n`]|(?<!\w)\(|\)(?=\s+\w+=)"
+
+# Kinds of commands. These patterns match the text of a command up to the scanner's position.
+
+_ASSIGNMENT: Final = r"\w+=\S*"
+_REDIRECTION: Final = r"\d?[<>]+\s*[^\s<>]+"
+_KEYWORD_OR_WRAPPER: Final = r"[!{]|if|then|elif|else|while|until|do|time|exec|env|sudo"
+_BEFORE_NAME: Final = rf"\s*(?:(?:{_ASSIGNMENT}|{_REDIRECTION}|{_KEYWORD_OR_WRAPPER})\s+)*"
+_PARTIAL_NAME: Final = r"""[\w./${}"'-]*"""
+#: A command that has not got past its name, such as `CC=gcc sudo ./bui`.
+_WITHOUT_ARGUMENTS: Final = re.compile(rf"{_BEFORE_NAME}(?:{_ASSIGNMENT}|{_PARTIAL_NAME})")
 _SHELLS: Final = r"(?:a|ba|da|k|z)?sh|su"
 _OTHER_LANGUAGES: Final = r"python[\d.]*|node|perl|ruby|php|pwsh|psql|mysql"
-#: Matches the start of a command, such as `eval` or `sh -c`, whose next word is evaluated as code.
+_CODE_OPTION: Final = r"-[A-Za-z]*[ce]|--eval|--command|-Command"
+#: A command whose next word is evaluated as code.
 _EVALUATES: Final = re.compile(
-    rf"(?:^|[\s/])(?:(?:eval|ssh|trap)\s|(?:{_SHELLS}|{_OTHER_LANGUAGES})\s+(?:\S+\s+){{0,8}}"
-    rf"""(?:-[A-Za-z]*[ce]|--eval|--command|-Command)\s+\S*$)|^{_LEADING}(?:(?:\$\w+|"")\s+)?-c\s+\S*$"""
+    r"(?:^|[\s/])(?:eval|ssh|trap)\s"  # any argument of these
+    rf"|(?:^|[\s/])(?:{_SHELLS}|{_OTHER_LANGUAGES})\s+(?:\S+\s+){{0,8}}(?:{_CODE_OPTION})\s+\S*$"  # bash -x -c CODE
+    rf"""|^{_BEFORE_NAME}(?:(?:\$\w+|"")\s+)?-c\s+\S*$"""  # $SHELL -c CODE, or -c after a program that is not known
 )
-_RUNS_INPUT: Final = re.compile(rf"(?:^|[\s/|])(?:ssh|{_SHELLS})\s")
-_PRINTS: Final = re.compile(_LEADING + r"(?:echo|printf)\s")
+_RUNS_INPUT: Final = re.compile(rf"(?:^|[\s/|])(?:ssh|{_SHELLS})\s")  # a command that executes its here-document
+_PRINTS: Final = re.compile(_BEFORE_NAME + r"(?:echo|printf)\s")
+_TAKES_PROGRAM: Final = re.compile(r"(?:^|[\s/])(?:awk|sed)\s")  # a quoted argument may be a program
+#: The rest of a pipeline that executes its input, such as `| sudo /bin/sh`.
 _PIPE_INTO_SHELL: Final = re.compile(rf"(?<!\|)\|&?\s*(?:sudo\s+)?(?:[\w.]*/){{0,5}}(?:ssh|{_SHELLS})(?![\w.-])")
-_END_OF_PIPELINE: Final = re.compile(r"(?<![\\|])\n")
-_HAS_PROGRAM: Final = re.compile(r"(?:^|[\s/])(?:awk|sed)\s")
-# A prefix for code with unknown quoting rules. It opens a here-document, in which quotes give no protection.
-_UNKNOWN_PLACE: Final = "<<'~'\n"
+
+#: A prefix for code with unknown quoting rules. It opens a here-document, in which quotes give no protection.
+_UNKNOWN_QUOTING: Final = "<<'~'\n"
+#: Stands in the text of a command for a part that was in quotes or brackets.
+_ELIDED: Final = '""'
+
+# These limits bound the work for each query.
 _COMMAND_CHARS_MAX: Final = 400  # characters examined at each end of a command
+_OUTER_COMMANDS_MAX: Final = 3  # enclosing commands examined for `eval` and the like
+_ARITHMETIC_DEPTH_MAX: Final = 20  # enclosing brackets examined for `((`
 
 
 class QuotingContext(Frozen, kw_only=False):
@@ -70,60 +113,72 @@ def script_for(words: list[str]) -> str | None:
     argument. The prefix is "" for shell code. For another language, the prefix makes the check treat the quoting as
     unknown.
     """
-    before = "".join(f"{word} " for word in words)[-_COMMAND_CHARS_MAX:]
-    if not _EVALUATES.search(before):
+    command = "".join(f"{word} " for word in words)[-_COMMAND_CHARS_MAX:]
+    if not _EVALUATES.search(command):
         return None
-    return _UNKNOWN_PLACE if re.search(rf"\b(?:{_OTHER_LANGUAGES})\s", before) else ""
+    return _UNKNOWN_QUOTING if re.search(rf"\b(?:{_OTHER_LANGUAGES})\s", command) else ""
 
 
 class ShellReader:
-    """A single-pass scanner that tracks the quoting state of a shell script. Query offsets in ascending order."""
+    """A single-pass scanner that tracks the quoting state of a shell script. Query offsets in ascending order.
+
+    The scanner skips comments, backticks, here-documents and escaped characters whole. If it ends up beyond the offset
+    of a query, that offset is inside such text.
+    """
 
     def __init__(self, script: str) -> None:
         self._script = script
         self._at = 0
         self._command = ""  # the current command so far, without its quoted parts
-        # Open quotes and brackets, each with the preceding command and its offset.
-        self._open: list[tuple[str, str, int]] = []
-        # The here-documents that start on the next line: the pattern of each end, and whether it is expanded.
-        self._ends: list[tuple[str, bool]] = []
+        self._open: list[_Opening] = []  # innermost last
+        self._here_documents: list[_HereDocument] = []  # those that start on the next line
         self._expanded: list[range] = []  # the offsets of the latest here-documents whose text the shell expands
-        self._skips_code = False  # whether a shell executes the most recently skipped text
+        self._skipped_code = False  # whether a shell executes the most recently skipped text
 
     def place_at(self, offset: int, length: int) -> QuotingContext:
         """Return the shell quoting rules that apply to the `length` characters at `offset` in the script."""
-        self._read(offset)
+        self._scan_to(offset)
         is_skipped = self._at > offset
-        near = self._open[-3:]
-        opener, _, begin = near[-1] if near else ("", "", 0)
-        is_evaluated = any(_EVALUATES.search(one) for one in (self._command, *(outer for _, outer, _ in near)))
-        if is_evaluated or (is_skipped and self._skips_code) or self._is_piped_into_shell(offset + length):
-            is_word = opener not in _IN_QUOTES and not is_skipped
-            inner = self._command.rpartition(" ")[2] if is_word else self._script[begin:offset][-_COMMAND_CHARS_MAX:]
-            syntax = _bare_syntax(re.split(r"[;&|\n`]|(?<!\w)\(|\)(?=\s+\w+=)", inner)[-1])
+        opener = self._opener()
+
+        is_in_skipped_code = is_skipped and self._skipped_code
+        if self._is_evaluated() or is_in_skipped_code or self._is_piped_into_shell(offset + length):
+            # A second shell parses the value, so the quotes of this script protect nothing.
+            syntax = _unquoted_syntax(self._inner_command(offset, is_skipped=is_skipped))
             return QuotingContext(syntax, syntax)
-        bare = _bare_syntax(self._command)
         if is_skipped or opener == "${" or self._is_in_arithmetic():
             return QuotingContext()
-        is_in_expansion = len(near) > 1 and near[-2][0] == "${"
-        if opener == "$'" or is_in_expansion or self._script.endswith("$", 0, offset):
-            return QuotingContext(bare, bare)
-        if opener in _IN_QUOTES:
-            return QuotingContext(SYNTAX if _HAS_PROGRAM.search(self._command) else _IN_QUOTES[opener], bare)
-        return QuotingContext(bare, bare, trusts_quoting=True)
+
+        unquoted = _unquoted_syntax(self._command)
+        is_nested_in_expansion = len(self._open) > 1 and self._open[-2].token == "${"
+        follows_dollar = self._script.endswith("$", 0, offset)
+        if opener == "$'" or is_nested_in_expansion or follows_dollar:  # quotes have other rules in these places
+            return QuotingContext(unquoted, unquoted)
+        if opener in _SYNTAX_IN_QUOTES:
+            syntax = SYNTAX if _TAKES_PROGRAM.search(self._command) else _SYNTAX_IN_QUOTES[opener]
+            return QuotingContext(syntax, unquoted)
+        return QuotingContext(unquoted, unquoted, trusts_quoting=True)
 
     def starts_command(self, offset: int) -> bool:
         """Return whether the line at `offset` starts a command, outside all quotes, brackets and here-documents."""
-        self._read(offset)
+        self._scan_to(offset)
         return self._at == offset and not self._open and not self._command
 
     def expands_at(self, offset: int) -> bool:
         """Return whether the shell certainly expands a `$` at `offset`: it is neither escaped nor in single quotes."""
-        self._read(offset)
+        self._scan_to(offset)
         if any(offset in text for text in self._expanded):
             return not self._script.endswith("\\", 0, offset)
-        opener = self._open[-1][0] if self._open else ""
-        return self._at == offset and opener not in {"'", "$'"}
+        return self._at == offset and self._opener() not in {"'", "$'"}
+
+    def _opener(self) -> str:
+        """Return the innermost open quote or bracket, or "" if there is none."""
+        return self._open[-1].token if self._open else ""
+
+    def _is_evaluated(self) -> bool:
+        """Return whether the current command, or one around it, runs the current word as code."""
+        outer_commands = [opening.command_before for opening in self._open[-_OUTER_COMMANDS_MAX:]]
+        return any(_EVALUATES.search(command) for command in (self._command, *outer_commands))
 
     def _is_piped_into_shell(self, offset: int) -> bool:
         """Return whether the current command prints its arguments and may be piped into a shell after `offset`."""
@@ -134,74 +189,135 @@ class ShellReader:
 
     def _is_in_arithmetic(self) -> bool:
         """Return whether the scanner is inside `((…))`, where quotes give no protection and `<<` is a shift."""
-        return any(opener == "((" for opener, _, _ in self._open[-20:])
+        return any(opening.token == "((" for opening in self._open[-_ARITHMETIC_DEPTH_MAX:])
 
-    def _read(self, offset: int) -> None:
+    def _inner_command(self, offset: int, *, is_skipped: bool) -> str:
+        """Return the command that a second shell has read at `offset`, such as `make ` in `sh -c 'cd a; make `."""
+        if is_skipped or self._opener() in _SYNTAX_IN_QUOTES:
+            start = self._open[-1].offset if self._open else 0
+            code = self._script[start:offset][-_COMMAND_CHARS_MAX:]
+        else:
+            code = self._command.rpartition(" ")[2]  # without quotes, the code is the current word
+        return re.split(_INNER_SEPARATOR, code)[-1]
+
+    def _scan_to(self, offset: int) -> None:
         while self._at < offset:
-            opener = self._open[-1][0] if self._open else ""
-            found = _TOKENS.get(opener, _BARE).search(self._script, self._at, offset)
-            if opener not in _TOKENS:
-                command = self._command + self._script[self._at : found.start() if found else offset]
-                self._command = command[:_COMMAND_CHARS_MAX] + command[_COMMAND_CHARS_MAX:][-_COMMAND_CHARS_MAX:]
+            opener = self._opener()
+            found = _TOKEN_INSIDE.get(opener, _UNQUOTED_TOKEN).search(self._script, self._at, offset)
+            if opener not in _TOKEN_INSIDE:
+                plain_text = self._script[self._at : found.start() if found else offset]
+                self._command = _without_middle(self._command + plain_text)
             self._at = found.end() if found else offset
-            self._skips_code = False
+            self._skipped_code = False
             if found:
-                self._take(found, opener)
+                self._take_token(found, opener)
 
-    def _take(self, found: re.Match[str], opener: str) -> None:
+    def _take_token(self, found: re.Match[str], opener: str) -> None:
         token = found[0]
-        is_new_word = not self._command[-1:].strip()
-        if token.isalpha() and not (is_new_word and _FRONT.fullmatch(self._command)):
-            self._command += token
-        elif token == _CLOSERS.get(opener):
-            before = self._open.pop()[1]
-            self._command = "" if opener == "(" and not before.endswith(("<", ">", "=")) else before + '""'
-        elif token in {"$[", "\\'"} or (token == "'" and opener == "${"):  # shells disagree on where these end
-            self._at = len(self._script) + 1
-            self._skips_code = True
-        elif token in _CLOSERS:
-            is_arithmetic = token == "(" and self._script.endswith("((", 0, self._at)
-            self._open.append(("((" if is_arithmetic else token, self._command, self._at))
-            self._command = self._command if token in _TOKENS else ""
-        elif opener not in _TOKENS or token in {"\\", "`"}:
-            self._take_other(found, is_new_word=is_new_word)
-
-    def _take_other(self, found: re.Match[str], *, is_new_word: bool) -> None:
-        token = found[0]
-        if token == "\\":
-            self._command += "" if self._script.startswith("\n", self._at) else "/"
-            self._at += 1
+        if token in {"case", "esac"} and not self._expects_command_name():
+            self._command += token  # an ordinary word, as in `echo case`
+        elif token == _CLOSER_OF.get(opener):
+            self._close()
+        elif token in {"$[", "\\'"} or (token == "'" and opener == "${"):
+            # Shells disagree on where these end, so the rest of the script counts as code.
+            self._skip_rest()
+            self._skipped_code = True
+        elif token in _CLOSER_OF:
+            self._open_with(token)
+        elif token == "\\":
+            self._skip_escaped_character()
         elif token == "`":  # ends at the next backtick, regardless of any quotes in between
-            self._command = self._command + '""'
-            self._skips_code = True
-            self._skip_to(r"(?<!\\)(?:\\\\)*`")
-        elif token == "#" and is_new_word:
-            self._skip_to("$")
-        elif found.lastgroup and not self._is_in_arithmetic():
-            end = ("^\t*" if found["tabs"] else "^") + re.escape(found["end"]) + "$"
-            is_quoted = any(quote in token for quote in "'\"\\")
-            self._ends.append((end, not is_quoted))
-        elif token in ";&|)\n":
-            self._skips_code = bool(_RUNS_INPUT.search(self._command + " "))
+            self._command += _ELIDED
+            self._skipped_code = True
+            self._skip_past(_UNESCAPED_BACKTICK)
+        elif opener not in _TOKEN_INSIDE:
+            self._take_unquoted_token(found)
+
+    def _take_unquoted_token(self, found: re.Match[str]) -> None:
+        token = found[0]
+        if token == "#" and self._is_between_words():
+            self._skip_past("$")  # the comment
+        elif found["end"] is not None and not self._is_in_arithmetic():
+            self._here_documents.append(_here_document(found))
+        elif token in _COMMAND_ENDS:
+            self._skipped_code = bool(_RUNS_INPUT.search(self._command + " "))
             self._command = ""
             if token == "\n":
                 self._skip_here_documents()
         else:
             self._command += token
 
+    def _is_between_words(self) -> bool:
+        return not self._command[-1:].strip()
+
+    def _expects_command_name(self) -> bool:
+        return self._is_between_words() and _WITHOUT_ARGUMENTS.fullmatch(self._command) is not None
+
+    def _open_with(self, token: str) -> None:
+        is_arithmetic = token == "(" and self._script.endswith("((", 0, self._at)
+        self._open.append(_Opening("((" if is_arithmetic else token, self._command, self._at))
+        if token not in _TOKEN_INSIDE:  # brackets contain commands of their own, while quotes continue the current one
+            self._command = ""
+
+    def _close(self) -> None:
+        opening = self._open.pop()
+        # A subshell is a whole command. `<(…)`, `>(…)` and `name=(…)` are only words of a command.
+        is_subshell = opening.token == "(" and not opening.command_before.endswith(("<", ">", "="))
+        self._command = "" if is_subshell else opening.command_before + _ELIDED
+
+    def _skip_escaped_character(self) -> None:
+        continues_line = self._script.startswith("\n", self._at)
+        if not continues_line:
+            self._command += "/"  # a stand-in that continues the word, and has no meaning to a shell
+        self._at += 1
+
     def _skip_here_documents(self) -> None:
         self._expanded.clear()
-        for end, is_expanded in takewhile(lambda _: self._at <= len(self._script), self._ends):
+        for document in self._here_documents:
+            if self._at > len(self._script):  # the previous one never ends
+                break
             start = self._at
-            self._skip_to(end)
-            if is_expanded:
+            self._skip_past(document.end_pattern)
+            if document.is_expanded:
                 self._expanded.append(range(start, self._at))
-        self._ends.clear()
+        self._here_documents.clear()
 
-    def _skip_to(self, pattern: str) -> None:
+    def _skip_past(self, pattern: str) -> None:
         found = compile_regex(pattern, re.MULTILINE).search(self._script, self._at)
-        self._at = found.end() if found else len(self._script) + 1
+        if found:
+            self._at = found.end()
+        else:
+            self._skip_rest()
+
+    def _skip_rest(self) -> None:
+        self._at = len(self._script) + 1  # beyond every offset that can be queried
 
 
-def _bare_syntax(command: str) -> re.Pattern[str]:
-    return SYNTAX_IN_FRONT if _FRONT.fullmatch(command) else SYNTAX
+class _Opening(Frozen, kw_only=False):
+    """A quote or bracket that is not closed yet."""
+
+    token: str
+    command_before: str
+    offset: int  # of the first character inside
+
+
+class _HereDocument(Frozen, kw_only=False):
+    end_pattern: str  # matches the line with the delimiter
+    is_expanded: bool  # the delimiter is not quoted, so the shell expands `$` in the text
+
+
+def _here_document(found: re.Match[str]) -> _HereDocument:
+    """Describe the here-document that a token such as `<<-'EOF'` announces."""
+    indentation = "\t*" if found["tabs"] else ""
+    is_quoted = any(quote in found[0] for quote in "'\"\\")
+    return _HereDocument(f"^{indentation}{re.escape(found['end'])}$", is_expanded=not is_quoted)
+
+
+def _unquoted_syntax(command: str) -> re.Pattern[str]:
+    """Return the characters that are code in an unquoted value after the text `command`."""
+    return SYNTAX_IN_FRONT if _WITHOUT_ARGUMENTS.fullmatch(command) else SYNTAX
+
+
+def _without_middle(command: str) -> str:
+    """Shorten a long command to its start, which has the program, and its end, which has the latest option."""
+    return command[:_COMMAND_CHARS_MAX] + command[_COMMAND_CHARS_MAX:][-_COMMAND_CHARS_MAX:]

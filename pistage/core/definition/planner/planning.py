@@ -192,32 +192,23 @@ def build_plan(
     """
     is_stored = (is_stored or is_unattended) and commit is None
     lint_report = LintReport(is_stored=is_stored, homes=HOMES, rejects_unknown_keys=rejects_unknown_keys)
-    lint_report.defers_todos = may_refuse_tasks
     planner = _Planner(lint_report, actions, languages, bytes_max, is_strict=True, is_unattended=is_unattended)
-    planner.library.default_image = default_image
-    planner.renderer.may_share = may_share
-    planner.names_secrets = names_secrets
-    planner.renderer.keeps_parameters = keeps_parameters
-    planner.knows_approvals = knows_approvals
-    planner.library.commit = commit
-    planner.foreign = frozenset(foreign)
-    planner.library.parse = parse
-    planner.renderer.time, planner.now_ms = scheduled, 0 if scheduled else now_ms
-    is_triggered = is_unattended or keeps_parameters or scheduled
-    is_manual = commit.git.as_seen.event is GitEvent.MANUAL if commit else not is_triggered
     planner.check_import = check_import
-    planner.renderer.is_manual = is_manual
-    planner.renderer.is_latest = scheduled is None or is_latest(scheduled, now_ms)
-    planner.renderer.upstream = None if upstream is None else upstream_parameter(upstream)
-    if secret_suffix is not None:
-        planner.renderer.secrets.suffix_of = secret_suffix
+    planner.library.default_image = default_image
+    planner.library.commit = commit
+    planner.library.parse = parse
+    planner.set_compatibility(may_share=may_share, knows_approvals=knows_approvals, may_refuse_tasks=may_refuse_tasks)
+    planner.set_secret_rules(secret_suffix, foreign, names_secrets=names_secrets, keeps_parameters=keeps_parameters)
+    planner.set_origin(scheduled, now_ms, upstream)
+
     plan = planner.plan(text, parameters or {}, start_node)
     if planner.lint_report.errors or plan is None:
         raise planner.lint_report.refusal()
-    plan = _guarded(planner, unsettled := plan, actions, has_fingerprints=has_fingerprints)
-    plan = replace(plan, parameters=planner.parameters) if has_parameters else plan
-    plan = plan if marks_computed_lists else without_computed_lists(plan)
-    return _planned(planner, replace(plan, caption=planner.caption) if has_caption else plan, unsettled)
+    guarded = _guarded(planner, plan, actions, has_fingerprints=has_fingerprints)
+    final = _with_newer_fields(
+        planner, guarded, has_parameters=has_parameters, has_caption=has_caption, marks_lists=marks_computed_lists
+    )
+    return _planned(planner, final, unsettled=plan)
 
 
 def lint_pipeline(
@@ -246,7 +237,8 @@ def lint_pipeline(
 
     def check(report: LintReport, time: ScheduledTime | None, *, assumes_text: bool = False) -> _Planner:
         planner = _Planner(report, actions, languages, limits.DOCUMENT_BYTES_MAX, is_strict=False)
-        planner.knows_approvals, planner.library.commit = knows_approvals, commit and replace(commit, changed=None)
+        planner.knows_approvals = knows_approvals
+        planner.library.commit = None if commit is None else replace(commit, changed=None)
         planner.foreign = frozenset(foreign)
         planner.renderer.time = time
         planner.renderer.assumes_text = assumes_text
@@ -347,6 +339,42 @@ class _Planner:
         self.parameters: Mapping[str, str] = {}
         self.approvers: tuple[str, ...] = ()
 
+    def set_compatibility(self, *, may_share: bool, knows_approvals: bool, may_refuse_tasks: bool) -> None:
+        """Restrict the planner to what every master of the cluster supports."""
+        self.renderer.may_share = may_share
+        self.knows_approvals = knows_approvals
+        self.lint_report.defers_todos = may_refuse_tasks
+
+    def set_secret_rules(
+        self,
+        secret_suffix: Callable[[str], str] | None,
+        foreign: Collection[str],
+        *,
+        names_secrets: bool,
+        keeps_parameters: bool,
+    ) -> None:
+        """Set how secret and untrusted parameters are treated."""
+        self.names_secrets = names_secrets
+        self.foreign = frozenset(foreign)
+        self.renderer.keeps_parameters = keeps_parameters
+        if secret_suffix is not None:
+            self.renderer.secrets.suffix_of = secret_suffix
+
+    def set_origin(self, scheduled: ScheduledTime | None, now_ms: int, upstream: Mapping[str, Value] | None) -> None:
+        """Tell the templates what starts the run, and for which time.
+
+        Set `library.commit` and `renderer.keeps_parameters` first, since they decide whether the run is manual.
+        """
+        self.now_ms = 0 if scheduled else now_ms
+        self.renderer.time = scheduled
+        if self.library.commit is not None:
+            self.renderer.is_manual = self.library.commit.git.as_seen.event is GitEvent.MANUAL
+        else:
+            is_triggered = self._is_unattended or self.renderer.keeps_parameters or scheduled
+            self.renderer.is_manual = not is_triggered
+        self.renderer.is_latest = scheduled is None or is_latest(scheduled, now_ms)
+        self.renderer.upstream = None if upstream is None else upstream_parameter(upstream)
+
     def plan(
         self, text: str | bytes, parameters: Mapping[str, object], start_node: str | None, names: Collection[str] = ()
     ) -> Plan | None:
@@ -364,7 +392,7 @@ class _Planner:
             root = with_tasks_key(self.document.root, report, is_of_commit=self.library.commit is not None)
             self._note_name(root)
             self.library.root_text = text
-            if foreign := {one: tool for one in (root, *self.document.others) if (tool := tool_of(one)) is not None}:
+            if foreign := _of_other_tools((root, *self.document.others)):
                 self._list_changes(foreign, report)
                 return None
             check_texts(root, report)
@@ -391,13 +419,15 @@ class _Planner:
         the date from environment variables.
         """
         is_dated = self.renderer.is_dated or names_schedule(plan)
-        return replace(plan, scheduled=self.renderer.time) if is_dated or (self.now_ms and self.schedules) else plan
+        is_manual_run_of_schedule = self.now_ms and self.schedules
+        return replace(plan, scheduled=self.renderer.time) if is_dated or is_manual_run_of_schedule else plan
 
     def _list_changes(self, documents: Mapping[MapNode, OtherTool], report: DocumentReport) -> None:
         """Report all the changes needed to port pipelines written for other tools."""
         from pistage.core.definition.other_tools.porting import ported_draft  # noqa: PLC0415 - rarely needed
 
-        self.renderer.is_strict = self.library.is_strict = False
+        self.renderer.is_strict = False
+        self.library.is_strict = False
         self.lint_report.findings_max = PORTING_FINDINGS_MAX
         try:
             for root, tool in documents.items():
@@ -405,7 +435,8 @@ class _Planner:
                 if not draft.entries:
                     continue
                 if tool.is_of_repository or self.library.commit is not None or "on" in root.entries:
-                    self.library.is_of_repository, self.renderer.git = True, git_parameter(None)
+                    self.library.is_of_repository = True
+                    self.renderer.git = git_parameter(None)
                 _plan_fields(draft.without("notify"), report, "pistages")  # other tools have a `notify` of their own
                 parts = self._parts_of_pistages(draft, report, Scope())
                 check_legs(parts.tasks if parts else (), {}, report, tries_values=False)
@@ -453,23 +484,26 @@ class _Planner:
     def _given(self, parameters: Mapping[str, object], report: DocumentReport) -> Scope:
         entries = {}
         for name, value in parameters.items():
+            if value is None:
+                continue
             try:
-                if value is not None:
-                    given = given_value(value)
-                    given = (
-                        with_stored_secrets(given, is_exposed=True)
-                        if self.names_secrets and name not in self.foreign
-                        else given
-                    )
-                    giver = ValueSupplier.STRANGER if name in self.foreign else ValueSupplier.STARTER
-                    is_text = giver is ValueSupplier.STRANGER and self.library.commit is not None
-                    entries[name] = ScopedParameter(given, GIVEN_TO_RUN, input_text=name if is_text else "")
-                    if giver is ValueSupplier.STRANGER or not self.library.is_of_repository:
-                        entries[name] = mark_tainted(name, entries[name], giver)
+                entries[name] = self._given_parameter(name, value)
             except TemplateError as error:
                 report.error(NOT_IN_THE_DOCUMENT, error.code, f"the parameter '{shortened(name)}' {error.message}")
                 entries[name] = ScopedParameter("", GIVEN_TO_RUN, is_unknown=True)
         return Scope(entries, open_names=self.foreign)
+
+    def _given_parameter(self, name: str, value: object) -> ScopedParameter:
+        """Convert a parameter of the run, and record who supplied it for the check of script injection."""
+        given = given_value(value)
+        if name in self.foreign:
+            input_text = "" if self.library.commit is None else name
+            parameter = ScopedParameter(given, GIVEN_TO_RUN, input_text=input_text)
+            return mark_tainted(name, parameter, ValueSupplier.STRANGER)
+        if self.names_secrets:
+            given = with_stored_secrets(given, is_exposed=True)
+        parameter = ScopedParameter(given, GIVEN_TO_RUN)
+        return parameter if self.library.is_of_repository else mark_tainted(name, parameter, ValueSupplier.STARTER)
 
     def _check_usage(self, root: MapNode, report: DocumentReport, names: Collection[str]) -> None:
         """Report the parameters that the run or a schedule supplies but that the pipeline file never uses.
@@ -495,7 +529,8 @@ class _Planner:
         if definition is None:
             return None
         parts = plan_groups(definition, given, self.library, self.renderer)
-        if commit and definition.events and (reason := definition.events.reason_to_skip_tree(commit)):
+        reason = definition.events.reason_to_skip_tree(commit) if commit and definition.events else None
+        if reason:
             self.renderer.skips_unchanged = True
             skipped = tuple(replace(task, skip_reason=task.skip_reason or reason) for task in parts.tasks)
             parts = replace(parts, tasks=skipped)
@@ -522,7 +557,8 @@ class _Planner:
         self.caption = parts.caption
         self.with_changed = parts.with_changed
         self.parameters = parts.parameters
-        self.approvers = tuple(dict.fromkeys(one for task in parts.tasks if task.approval for one in task.approval.by))
+        approvals = [task.approval for task in parts.tasks if task.approval]
+        self.approvers = tuple(dict.fromkeys(approver for approval in approvals for approver in approval.by))
         start, at = (with_plain_spaces(start_node), NOT_IN_THE_DOCUMENT) if start_node is not None else _start_of(parts)
         dialect: Literal["pistages", "pipeline"] = "pistages" if self.dialect == "pistages" else "pipeline"
         fields = _plan_fields(root, report, dialect)
@@ -534,7 +570,7 @@ class _Planner:
         gangs = colocation_groups(tasks)
         check_agent_expressions(tasks, gangs, report, root)
         # The labels of a skipped task must not restrict the agent of the others.
-        tasks = tuple(replace(one, constraints=()) if one.skip_reason and one.name in gangs else one for one in tasks)
+        tasks = tuple(_without_labels_if_skipped(task) if task.name in gangs else task for task in tasks)
         self._check_legs(tasks, root, report)
         plan = Plan(
             name=self.name or NAMELESS,
@@ -593,6 +629,16 @@ class _Planner:
         )
 
 
+def _of_other_tools(roots: Sequence[MapNode]) -> dict[MapNode, OtherTool]:
+    """Return the documents that were written for another CI tool, each with its tool."""
+    tools = {root: tool_of(root) for root in roots}
+    return {root: tool for root, tool in tools.items() if tool is not None}
+
+
+def _without_labels_if_skipped(task: Task) -> Task:
+    return replace(task, constraints=()) if task.skip_reason else task
+
+
 def _guarded(planner: _Planner, plan: Plan, actions: Actions, *, has_fingerprints: bool) -> Plan:
     """Finish a plan: settle optional secrets, withhold restricted ones if a parameter injects code, and add hashes.
 
@@ -616,6 +662,19 @@ def _guarded(planner: _Planner, plan: Plan, actions: Actions, *, has_fingerprint
 
 def _has_path_filters(git: GitFacts) -> bool:
     return git.remote is not None if git.event is GitEvent.LOCAL else not git.is_of_tag
+
+
+def _with_newer_fields(
+    planner: _Planner, plan: Plan, *, has_parameters: bool, has_caption: bool, marks_lists: bool
+) -> Plan:
+    """Give the plan only those optional fields that every master can read. See the module docstring."""
+    if has_parameters:
+        plan = replace(plan, parameters=planner.parameters)
+    if not marks_lists:
+        plan = without_computed_lists(plan)
+    if has_caption:
+        plan = replace(plan, caption=planner.caption)
+    return plan
 
 
 def _planned(planner: _Planner, plan: Plan, unsettled: Plan) -> PlanningResult:
@@ -654,8 +713,10 @@ def _has_no_start(root: MapNode, commit: Commit) -> bool:
     if root.get("inputs") is None or parts_of_on(root)[0] is not None or root.get("schedule") is not None:
         return False
     file = commit.git.file
+    if file not in commit.pipelines:
+        return False
     name = file.rpartition("/")[2].encode()
-    return file in commit.pipelines and not any(name in text for path, text in commit.files.items() if path != file)
+    return not any(name in text for path, text in commit.files.items() if path != file)
 
 
 def _start_of(parts: PlanParts) -> tuple[str | None, SourcePosition]:

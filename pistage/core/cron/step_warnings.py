@@ -42,7 +42,7 @@ def cron_step_warnings(cron: Cron) -> tuple[CronStepWarning, ...]:
     if len(parts) < len(_FIELDS):  # a macro
         return ()
     fields = (cron.seconds, cron.minutes, cron.hours, cron.days, cron.months, cron.weekdays)
-    remarks = []
+    warnings = []
     for place, (part, field, (name, size, larger)) in enumerate(zip(parts, fields, _FIELDS, strict=False)):
         found = re.fullmatch(r"(\*|[0-9A-Z]*)/([0-9]+)", part)
         if found is None or 2 * (step := int(found[2])) <= size or step == size:
@@ -52,14 +52,14 @@ def cron_step_warnings(cron: Cron) -> tuple[CronStepWarning, ...]:
         fires = " and ".join(map(str, values)) + (" only" if len(values) == 1 else "")
         plain = [*parts[:place], ",".join(map(str, values)), *parts[place + 1 :]]
         shown = " ".join(plain[1:] if cron.dialect is Dialect.CRON else plain)
-        remarks.append(
+        warnings.append(
             CronStepWarning(
                 f"the {name} field '{part}' means {fires}, not every {step} {_UNITS[place]}:"
                 f" a step restarts every {larger}",
                 interval_hint(parts, place, step, cron.dialect) or f"if that is intended, write '{shown}'",
             )
         )
-    return tuple(remarks)
+    return tuple(warnings)
 
 
 def interval_hint(parts: Sequence[str], place: int, step: int, dialect: Dialect = Dialect.QUARTZ) -> str | None:

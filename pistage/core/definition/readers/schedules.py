@@ -264,8 +264,8 @@ def _timed(
         return None
     if next_after(parse_cron(written), zone_named(zone), 0) is None:
         report.error(cron, "bad-cron", f"the crontab '{written}' matches no date", "check its year field")
-    for remark in cron_step_warnings(parse_cron(written)):
-        report.warn(cron, ODD_STEP, remark.message, remark.hint)
+    for warning in cron_step_warnings(parse_cron(written)):
+        report.warn(cron, ODD_STEP, warning.message, warning.hint)
     return made(written, zone)
 
 

@@ -64,8 +64,8 @@ def read_document(
         report.error(error.at, error.code, error.message, error.hint)
         return None
     lint_report.sources[action] = SourceText(written, document.root)
-    for remark in read.remarks:
-        report.warn(remark.place, remark.code, remark.message, remark.hint)
+    for warning in read.remarks:
+        report.warn(warning.place, warning.code, warning.message, warning.hint)
     return document
 
 

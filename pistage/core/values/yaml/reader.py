@@ -66,10 +66,10 @@ def read_yaml(text: str) -> YamlText:
     at = next(at for at, char in enumerate(text) if seen[at] != char)
     line, column = position_after(text[:at])
     message = f"expected a space, found {describe_character(text[at])}; treated as a space"
-    remark = RepairRemark(
+    warning = RepairRemark(
         place=SourcePosition(line=line, column=column), code="unseen-blank", message=message, hint="use a plain space"
     )
-    return YamlText(read.root, (remark, *read.remarks), read.normalised or seen)
+    return YamlText(read.root, (warning, *read.remarks), read.normalised or seen)
 
 
 class _Reader(FlowReader):

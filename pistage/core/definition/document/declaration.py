@@ -102,7 +102,9 @@ def read_keys(report: DocumentReport, node: MapNode, keys: Iterable[KeySpec]) ->
     Keys that are absent, are invalid or have no parsing function are skipped.
     """
     for key in keys:
-        if key.name in node.entries and key.read is not None and (item := node.get(key.name)) is not None:
-            value = key.read(report, item, key.name)
-            if value is not None:
-                yield key, value
+        if key.name not in node.entries or key.read is None:
+            continue
+        item = node.get(key.name)
+        value = None if item is None else key.read(report, item, key.name)
+        if value is not None:
+            yield key, value

@@ -82,7 +82,8 @@ def text_field(report: DocumentReport, node: Node | None, label: str) -> str | N
 
 def check_unused_text(report: DocumentReport, node: Node | None, label: str) -> None:
     """Warn about a value that this run does not use, and that `text_field` would reject in another."""
-    if node is None or (isinstance(node, ScalarNode) and node.kind is ScalarKind.TEXT and node.text.strip()):
+    is_valid = isinstance(node, ScalarNode) and node.kind is ScalarKind.TEXT and bool(node.text.strip())
+    if node is None or is_valid:
         return
     is_blank = isinstance(node, ScalarNode) and (node.kind is ScalarKind.NULL or not node.text.strip())
     hint = f"write a value, or remove '{label}'" if is_blank else _quoting(node)
@@ -195,7 +196,7 @@ def command_line_field(report: DocumentReport, node: Node | None, label: str) ->
         return None
     if isinstance(node, ListNode):
         words = [scalar_field(report, item, f"an argument of {label}") for item in node.items]
-        return None if None in words else tuple(word for word in words if word is not None)
+        return _if_all_valid(words)
     text = text_field(report, node, label)
     words_of_text = None if text is None else split_command_line(text)
     if text is not None and words_of_text is None:
@@ -237,7 +238,8 @@ def strings_field(report: DocumentReport, node: Node | None, label: str) -> tupl
         texts = [text_field(report, item, f"a line of {label}") for item in node.items]
         if not texts:
             report.error(node, "empty", f"{label} is empty", f"write a value, or remove '{label}'")
-        return tuple(text for text in texts if text is not None) if texts and None not in texts else None
+            return None
+        return _if_all_valid(texts)
     if not isinstance(node, ScalarNode) or node.kind is not ScalarKind.TEXT:
         wrong_kind(report, node, label, "a string or a list of strings", _quoting(node))
         return None
@@ -266,14 +268,11 @@ def check_keys(report: DocumentReport, node: MapNode, level: Level) -> None:
     An unknown key whose value contains commands is reported as a probable mistake (see `DocumentReport.slip`). An
     unknown key with a null value gets only a warning.
     """
-    notes = {"error": report.error, "slip": report.slip, "warning": report.warn}
-    found = [key for key in node.keys if key not in level.keys and not re.match(NOTE, key)]
+    reporters = {"error": report.error, "slip": report.slip, "warning": report.warn}
+    found = unknown_keys_in(node, level)
     for key in found[: limits.FINDINGS_MAX]:
         value = node.entries[key]
-        shape = "{" + " ".join(value.keys) if isinstance(value, MapNode) else "["
-        said = explain_unknown_key(
-            key, level, value.text if isinstance(value, ScalarNode) else shape, report.lint_report.homes
-        )
+        said = explain_unknown_key(key, level, _summary_of(value), report.lint_report.homes)
         is_absent = said.severity == "slip" and node.get(key) is None and not said.holds_value
         severity = "warning" if is_absent else said.severity
         unrecognized = f"the key '{shortened(key)}' is not recognized in {level.what}"
@@ -285,11 +284,16 @@ def check_keys(report: DocumentReport, node: MapNode, level: Level) -> None:
             hint = "events belong in the top-level 'on', as in on: {push: main}"
             report.slip(node.keys[key], MISPLACED_EVENT, unrecognized, hint)
         else:
-            notes[severity](node.keys[key], said.code, said.message, said.hint)
+            reporters[severity](node.keys[key], said.code, said.message, said.hint)
     if len(found) > limits.FINDINGS_MAX:  # the remaining keys are unchecked and might contain commands
         message = f"{level.what} has more than {limits.FINDINGS_MAX} unknown keys"
         report.slip(node, "unknown-key", message, "start the names of custom keys with 'x-'", effect="")
     check_values(report, node, level)
+
+
+def unknown_keys_in(node: MapNode, level: Level) -> list[str]:
+    """Return the keys of a mapping that are neither valid at `level` nor custom keys, such as `x-note`."""
+    return [key for key in node.keys if key not in level.keys and not re.match(NOTE, key)]
 
 
 def with_canonical_keys(report: DocumentReport, node: MapNode, spellings: Iterable[tuple[str, ...]]) -> MapNode:
@@ -317,3 +321,17 @@ def with_canonical_keys(report: DocumentReport, node: MapNode, spellings: Iterab
 
 def _is_unknown(node: Node) -> bool:
     return isinstance(node, ScalarNode) and node.is_unknown
+
+
+def _if_all_valid(texts: list[str | None]) -> tuple[str, ...] | None:
+    """Return the parsed items of a list, or None if any of them is None."""
+    if None in texts:
+        return None
+    return tuple(text for text in texts if text is not None)
+
+
+def _summary_of(value: Node) -> str:
+    """Summarize the value of a key in the form that `explain_unknown_key` takes."""
+    if isinstance(value, ScalarNode):
+        return value.text
+    return "{" + " ".join(value.keys) if isinstance(value, MapNode) else "["

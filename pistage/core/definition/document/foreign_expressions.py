@@ -140,18 +140,21 @@ _CALLS: Final = (
 def translated(expression: str) -> Translation:
     """Translate a GitHub Actions expression, given without its braces."""
     source = expression[:_CHARS_MAX]
-    for call, same in _CALLS if "(" in source else ():
-        source = re.sub(call, same, source)
+    if "(" in source:
+        for call, same in _CALLS:
+            source = re.sub(call, same, source)
     words: list[str | None] = []
     notes: dict[str, None] = {}
     for token in _TOKEN.findall(source):
         word, note = _word(token)
         words.append(word)
-        notes |= {note: None} if note else {}
-    is_whole = bool(words) and None not in words and len(expression) <= _CHARS_MAX
-    is_whole = is_whole and not re.search(r"[^\s(=]''", source)  # an escaped quote inside a string
-    spaced = (word if word == ")" or before == "(" else f" {word}" for before, word in pairwise(["(", *words]))
-    return Translation("".join(map(str, spaced)) if is_whole else None, tuple(notes))
+        if note:
+            notes[note] = None
+    has_escaped_quote = re.search(r"[^\s(=]''", source) is not None
+    is_translatable = bool(words) and None not in words and not has_escaped_quote
+    if not is_translatable or len(expression) > _CHARS_MAX:
+        return Translation(None, tuple(notes))
+    return Translation(_joined([str(word) for word in words]), tuple(notes))
 
 
 def hint_for_template(text: str) -> str | None:
@@ -173,3 +176,11 @@ def _filled(text: str, found: re.Match[str]) -> str:
     for number, part in enumerate(found.groups(), 1):
         text = text.replace(f"\\{number}", re.sub(r"\W", "_", part))
     return text.replace("\\0", found[1]) if found.groups() else text
+
+
+def _joined(words: list[str]) -> str:
+    """Join the words of an expression with spaces, except on the inner side of a parenthesis."""
+    text = ""
+    for before, word in pairwise(["(", *words]):
+        text += word if before == "(" or word == ")" else f" {word}"
+    return text

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from functools import partial
 from itertools import accumulate
+from math import inf
 from typing import Final
 
 from pistage.core.definition.document.declaration import NOTE, Level
@@ -29,7 +30,7 @@ _TEXTS: Final = frozenset({"description", "todo", "title", "message", "stdin"})
 #: parameter or setting names.
 _SIGNIFICANT: Final = GUARDS | {"run", "dep", "concurrency", "schedule", "after", "on"}
 _CONDITION: Final = re.compile(r"(success|failure|always|false)$|(not |\{\{ ?|\()*\.[^\W\d][\w.]*( |$)")
-_KEY_LINE: Final = re.compile(r" *(- +)?(\w+):( |$)")
+_KEY_LINE: Final = re.compile(r" *(?P<dash>- +)?(?P<key>\w+):( |$)")
 
 
 def find_work(report: DocumentReport, outer: ScalarNode, value: Node) -> ScalarNode | None:
@@ -40,7 +41,10 @@ def find_work(report: DocumentReport, outer: ScalarNode, value: Node) -> ScalarN
     Custom `x-` keys are skipped, and so are YAML anchors that are used elsewhere through an alias.
     """
     if isinstance(value, ListNode):
-        return next(filter(None, (find_work(report, outer, item) for item in value.items)), None)
+        for item in value.items:
+            if found := find_work(report, outer, item):
+                return found
+        return None
     if not isinstance(value, MapNode):
         return None
     for name, item in value.entries.items():
@@ -71,7 +75,8 @@ def has_events(key: str, value: Node) -> bool:
     """Return whether an unknown top-level key looks like a mistyped trigger: an event such as `push` that belongs under
     `on`, or a misspelling of `on`.
     """
-    return key in _EVENTS or (len(key) <= 3 and re.search("[noNO]", key) is not None and _names_event(value))
+    resembles_on = len(key) <= 3 and re.search("[noNO]", key) is not None
+    return key in _EVENTS or (resembles_on and _names_event(value))
 
 
 def check_values(report: DocumentReport, node: MapNode, level: Level) -> None:
@@ -89,11 +94,21 @@ def check_values(report: DocumentReport, node: MapNode, level: Level) -> None:
             _report_nested(report, found, key, is_error=True)
         elif isinstance(value, ScalarNode) and key in {"run", "script", "description", "message"}:
             _check_lines(report, key, value)
-        elif isinstance(value, MapNode) and key in _FREE_NAMES and not (key == "with" and node.get("dep")):
-            lists = (value.get("include"), value.get("exclude")) if key == "matrix" else ()
-            for names in (value, *(row for rows in lists for row in getattr(rows, "items", ()))):
-                if isinstance(names, MapNode):
+        elif isinstance(value, MapNode) and key in _FREE_NAMES:
+            is_for_action = key == "with" and node.get("dep") is not None
+            if not is_for_action:
+                for names in _mappings_of_names(key, value):
                     _check_names(report, key, names, level)
+
+
+def _mappings_of_names(key: str, value: MapNode) -> list[MapNode]:
+    """Return the free-form mapping `value`, and for a matrix also the rows of its `include` and `exclude`."""
+    mappings = [value]
+    if key == "matrix":
+        for rows in (value.get("include"), value.get("exclude")):
+            if isinstance(rows, ListNode):
+                mappings += [row for row in rows.items if isinstance(row, MapNode)]
+    return mappings
 
 
 def _check_names(report: DocumentReport, parent: str, names: MapNode, level: Level) -> None:
@@ -106,7 +121,8 @@ def _check_names(report: DocumentReport, parent: str, names: MapNode, level: Lev
     for name, value in list(names.entries.items())[1:]:
         key = names.keys[name]
         is_task = parent in {"with", "settings"} and find_work(report, key, value) is not None
-        if source is None or not (is_task or name in level.keys or name in GUARDS or name in {"run", "dep"}):
+        is_pipeline_key = name in level.keys or name in GUARDS or name in {"run", "dep"}
+        if source is None or not (is_task or is_pipeline_key):
             continue
         if not source.starts_line(key) or name.lower() in source.references:
             continue
@@ -141,34 +157,49 @@ def _check_lines(report: DocumentReport, key: str, value: ScalarNode) -> None:
     if report.source is None or ":" not in value.text or not report.source.is_block(value):
         return
     lines = value.text.split("\n")
-    first = None
-    text_depth = len(value.text)
-    for at, line in reversed(list(enumerate(lines))):
-        depth = len(line) - len(line.lstrip(" "))
-        if found := _KEY_LINE.match(line):
-            if depth < text_depth and (found[2] in report.lint_report.homes or found[2] in GUARDS | WORK):
-                first = at, found[2]
-        elif line.strip() and not line.lstrip().startswith(("- ", "#")):
-            text_depth = min(text_depth, depth)
+    trailing_key = _first_trailing_key(lines, report)
     shell = ShellReader(value.text)
     offsets = [0, *accumulate(len(line) + 1 for line in lines)]
-    steps = _steps_in(lines) if key == "run" else ()
-    if (suspect := first or next((step for step in steps if shell.starts_command(offsets[step[0]])), None)) is None:
+    suspect = trailing_key
+    if suspect is None and key == "run":
+        suspect = _first_step(lines, offsets, shell)
+    if suspect is None:
         return
     at, name = suspect
     # The script is not rendered yet, so the scanner can take a `#` in a template for a comment, and miss a quote.
     has_false_comment = any("#" in part.partition("}}")[0] for part in value.text[: offsets[at]].split("{{")[1:])
     is_command = not has_false_comment and shell.starts_command(offsets[at])
-    is_error = first is not None and key == "run" and name in GUARDS | WORK and is_command
+    loses_guard_or_work = trailing_key is not None and name in GUARDS | WORK
+    is_error = key == "run" and loses_guard_or_work and is_command
     note = partial(report.slip, effect="") if is_error else report.warn
     place = SourcePosition(line=value.line + 1 + at, path=value.path)
     note(place, _NESTED, f"'{name}:' is a line of the text of '{key}', not a key", "indent it less")
 
 
-def _steps_in(lines: list[str]) -> list[tuple[int, str]]:
-    """Return the index and the key of each line that looks like the start of a step, such as `- run: |`."""
-    matches = enumerate(map(_KEY_LINE.match, lines))
-    return [(at, found[2]) for at, found in matches if found and found[1] and found[2] in WORK | {"name"}]
+def _first_trailing_key(lines: list[str], report: DocumentReport) -> tuple[int, str] | None:
+    """Return the index and the key of the first line that looks like a known key, with all later text indented more."""
+    first = None
+    text_depth = inf  # the least indentation of the ordinary text below the current line
+    for at, line in reversed(list(enumerate(lines))):
+        depth = len(line) - len(line.lstrip(" "))
+        if found := _KEY_LINE.match(line):
+            name = found["key"]
+            if depth < text_depth and (name in report.lint_report.homes or name in GUARDS | WORK):
+                first = at, name
+        elif line.strip() and not line.lstrip().startswith(("- ", "#")):
+            text_depth = min(text_depth, depth)
+    return first
+
+
+def _first_step(lines: list[str], offsets: list[int], shell: ShellReader) -> tuple[int, str] | None:
+    """Return the index and the key of the first command that looks like the start of a step, such as `- run: |`."""
+    for at, line in enumerate(lines):
+        found = _KEY_LINE.match(line)
+        if found is None or not found["dash"]:
+            continue
+        if found["key"] in WORK | {"name"} and shell.starts_command(offsets[at]):
+            return at, found["key"]
+    return None
 
 
 def _check_items(report: DocumentReport, key: str, value: Node) -> None:

@@ -18,6 +18,9 @@ def tasks_key_of(root: MapNode) -> str | None:
     defines what to run. This matches releases before 0.4.0, which ignore `tasks` in such a file and reject a file that
     has only `tasks`. A stored file therefore never runs differently depending on the leader's release.
     """
-    if root.get("uses") is not None or ("uses" in root.entries and not root.entries.keys() & {"run", "script"}):
+    has_script = bool(root.entries.keys() & {"run", "script"})
+    if root.get("uses") is not None or ("uses" in root.entries and not has_script):
         return "uses"
-    return "tasks" if "tasks" in root.entries and all(root.get(key) is None for key in _OTHER_WORK) else None
+    if "tasks" in root.entries and all(root.get(key) is None for key in _OTHER_WORK):
+        return "tasks"
+    return None

@@ -56,18 +56,9 @@ def explain_unknown_key(
     homes = homes or {}
     if key in UNSUPPORTED_KEYS:
         return UnknownKey("not-yet", f"'{key}' is not supported yet", _ADVICE[_plain(key)].hint, "error")
-    if (home := homes.get(key)) is not None and home.only:
-        message = f"'{key}' has no effect in {level.what}: it belongs to {home.only}"
-        order = "dependencies" if level.is_pipeline else "needs"
-        way = f"move it there to run after other runs; to order tasks, use '{order}'" if key == "after" else ""
-        if not level.has_work and (own := _advice_for(key, level, value)):
-            way = own.hint
-        severity: Literal["error", "slip", "warning"] = "warning" if home.is_minor else "error"
-        if key == "docker":  # releases that did not know the key have accepted and stored such files
-            severity = "slip" if level.has_work else "warning"
-        if key == "wait":
-            severity = _severity_near(key, value)
-        return UnknownKey("misplaced-key", message, way or "move it there", severity)
+    home = homes.get(key)
+    if home is not None and home.only:
+        return _misplaced_key(key, home, level, value)
     if key.lower() in level.keys:
         return _misspelt_key(key, level, value, homes)
     advice = _advice_for(key, level, value)
@@ -87,6 +78,28 @@ def misspelt_run(keys: Iterable[str]) -> str | None:
     return next((key for key in keys if closest_match(key, ("run",))), None)
 
 
+def _misplaced_key(key: str, home: KeyHome, level: Level, value: str) -> UnknownKey:
+    """Return the diagnostic for a known key that is read only at the levels that `home` names."""
+    own_advice = None if level.has_work else _advice_for(key, level, value)
+    if own_advice is not None:
+        hint = own_advice.hint
+    elif key == "after":
+        order = "dependencies" if level.is_pipeline else "needs"
+        hint = f"move it there to run after other runs; to order tasks, use '{order}'"
+    else:
+        hint = "move it there"
+
+    severity: Literal["error", "slip", "warning"]
+    if key == "docker":  # releases that did not know the key have accepted and stored such files
+        severity = "slip" if level.has_work else "warning"
+    elif key == "wait":
+        severity = _severity_near(key, value)
+    else:
+        severity = "warning" if home.is_minor else "error"
+    message = f"'{key}' has no effect in {level.what}: it belongs to {home.only}"
+    return UnknownKey("misplaced-key", message, hint, severity)
+
+
 def _advice_for(key: str, level: Level, value: str) -> _Advice | None:
     """Look up advice on how to replace a key of another CI tool, or return None.
 
@@ -94,15 +107,22 @@ def _advice_for(key: str, level: Level, value: str) -> _Advice | None:
     for the key.
     """
     name = _plain(key)
-    general = _OWN.get(level.what, {}).get(name) or (_ADVICE.get(name) if level.has_work else None)
-    for pattern, rows in _BY_VALUE.items() if general else ():
-        if name in rows and (level.has_work or pattern == _OFF) and re.fullmatch(pattern, value):
+    general = _OWN.get(level.what, {}).get(name)
+    if general is None and level.has_work:
+        general = _ADVICE.get(name)
+    if general is None:
+        return None
+    for pattern, rows in _BY_VALUE.items():
+        applies_here = level.has_work or pattern == _OFF
+        if name in rows and applies_here and re.fullmatch(pattern, value):
             return replace(rows[name], hint=rows[name].hint.replace("<value>", shortened(value)))
     return general
 
 
 def _mistyped_sign(key: str, level: Level) -> UnknownKey | None:
-    if (joined := re.match(_JOINED, key)) and (head := joined["colon"] or joined["blank"]) in level.keys:
+    joined = re.match(_JOINED, key)
+    head = (joined["colon"] or joined["blank"]) if joined else None
+    if head in level.keys:
         message = f"'{shortened(key)}' is read as one key, which is not recognized in {level.what}"
         return UnknownKey("unknown-key", message, f"write '{head}: ', with its colon and a space", holds_value=True)
     if key in {"<", "<<<", ">>"}:
@@ -115,22 +135,36 @@ def _misspelt_key(key: str, level: Level, value: str, homes: Mapping[str, KeyHom
     if key.startswith("."):
         hint = f"call it 'x-{shortened(key[1:])}', give it an anchor, and merge it with <<: *NAME"
         return UnknownKey("unknown-key", f"{unrecognized} and is ignored", hint, "warning")
-    if level.has_work and (note := _NOTES.get(_plain(key))) is not None:
+    note = _NOTES.get(_plain(key))
+    if level.has_work and note is not None:
         return UnknownKey("unknown-key", f"{unrecognized} and is ignored", note, "warning")
-    if (near := closest_match(key, sorted(level.keys))) is not None:
+
+    near = closest_match(key, sorted(level.keys))
+    if near is not None:
         return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'?", _severity_near(near, value))
-    if (near := closest_match(key, (name for name, home in homes.items() if home.only))) is not None:
+
+    keys_of_other_levels = [name for name, home in homes.items() if home.only]
+    near = closest_match(key, keys_of_other_levels)
+    if near is not None:
         hint = f"did you mean '{near}'? it belongs to {homes[near].only}"
         return UnknownKey("unknown-key", unrecognized, hint, _severity_near(near, value))
-    if level.has_work and (near := closest_match(key, _LONG)) and (advice := _advice_for(near, level, value)):
+
+    near = closest_match(key, _LONG) if level.has_work else None
+    advice = _advice_for(near, level, value) if near else None
+    if advice is not None:
         return _key_of_another_tool(key, advice, level, homes)
     return _key_of_another_level(key, level, value, homes)
 
 
 def _severity_near(known: str, value: str) -> Literal["slip", "warning"]:
     """Return the severity for a key that resembles the key `known`. A wait for `runs` is never a note."""
-    is_guard = known == "wait" and value.startswith("{") and "runs" in value[1:].split()
+    is_guard = known == "wait" and _is_mapping_with("runs", value)
     return "warning" if known in _NEAR_NOTES and not is_guard else "slip"
+
+
+def _is_mapping_with(key: str, value: str) -> bool:
+    """Return whether the summary `value` (see `explain_unknown_key`) describes a mapping that has `key`."""
+    return value.startswith("{") and key in value[1:].split()
 
 
 def _key_of_another_level(key: str, level: Level, value: str, homes: Mapping[str, KeyHome]) -> UnknownKey:
@@ -140,14 +174,17 @@ def _key_of_another_level(key: str, level: Level, value: str, homes: Mapping[str
     another kind of mapping is reported as a probable mistake. Any other key gets only a warning.
     """
     unrecognized = f"the key '{shortened(key)}' is not recognized in {level.what}"
-    if (home := homes.get(key)) and home.level and not home.is_minor and key not in _ALSO_NOTES:
+    home = homes.get(key, KeyHome())
+    may_be_note = home.is_minor or key in _ALSO_NOTES
+    if home.level and not may_be_note:
         hint = "it belongs at another level: correct its indentation, or move it"
         return UnknownKey("misplaced-key", f"'{key}' has no effect in {level.what}", hint)
-    if key == "publish" and level.has_work and value.startswith("{") and "tags" in value[1:].split():
+    if key == "publish" and level.has_work and _is_mapping_with("tags", value):
         return UnknownKey("misplaced-key", f"'publish' has no effect in {level.what}", "make it a step of its own")
-    # Suggest only these three keys for a near match. Words that resemble the others are often the author's own keys:
+    # Suggest only these four keys for a near match. Words that resemble the others are often the author's own keys:
     # `path`, `dept`, `step`.
-    if near := key if key in WORK | GUARDS else closest_match(key, ("approve", "deploys", "retires", "needs")):
+    near = key if key in WORK | GUARDS else closest_match(key, ("approve", "deploys", "retires", "needs"))
+    if near:
         return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'? it belongs at another level")
     known = f"{level.what} can have {', '.join(sorted(level.keys))}; custom keys start with 'x-'"
     return UnknownKey("unknown-key", f"{unrecognized} and is ignored", known, "warning")
@@ -352,10 +389,9 @@ _NOTES: Final[Mapping[str, str]] = {
     )
     for name in names.split()
 }
+_FOREIGN_NAMES: Final = tuple(name for _, names, _ in _TABLE for name in names.split())
 #: Names that are also recognized when misspelled. Short names and `comments` are more likely the author's own keys.
-_LONG: Final = tuple(
-    name for _, names, _ in _TABLE for name in names.split() if len(_plain(name)) > 6 and name != "commands"
-)
+_LONG: Final = tuple(name for name in _FOREIGN_NAMES if len(_plain(name)) > 6 and name != "commands")
 
 _CONDITIONS: Final = "when if condition only except branch branches"
 _ONLY_IF: Final = f"put the condition in 'when' of the pipeline, a task or a step: {ON_MAIN}"

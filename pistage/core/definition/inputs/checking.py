@@ -65,7 +65,8 @@ def check_inputs(
     if size > limits.INPUTS_BYTES_MAX:  # matching this much data against patterns would take too long
         message = f"the inputs{whose} have {size} characters in total; the limit is {limits.INPUTS_BYTES_MAX}"
         faults.append(InputFault((), TOO_LARGE, message, "pass large data in files"))
-        given, pending = {}, {*pending, *given}
+        pending = {*pending, *given}
+        given = {}
     for name, one in declared.entries.items():
         label = f"the input '{shortened(name)}'{whose}"
         value = given.get(name)
@@ -108,7 +109,9 @@ def chars_in(value: object) -> int:
     """Return the length of a string, or the total length of the strings in a list."""
     if isinstance(value, str):
         return len(value)
-    return sum(len(item) for item in value if isinstance(item, str)) if isinstance(value, list | tuple) else 0
+    if isinstance(value, list | tuple):
+        return sum(len(item) for item in value if isinstance(item, str))
+    return 0
 
 
 def _unknown(name: str, declared: Inputs, whose: str, *, looks_near: bool) -> InputFault:
@@ -313,7 +316,8 @@ def _items_in(text: str) -> Sequence[object] | None:
     Splitting drops empty items. Return None for invalid JSON.
     """
     if not text.lstrip().startswith("["):
-        return [part for part in (piece.strip() for piece in re.split("[,\n]", text)) if part]
+        items = [item.strip() for item in re.split("[,\n]", text)]
+        return [item for item in items if item]
     try:
         loaded = json.loads(text, parse_int=Number, parse_float=Number, parse_constant=Number)
     except (ValueError, RecursionError):

@@ -179,7 +179,8 @@ def inputs_field(
     if what == "inputs":
         scope = Scope({name: ScopedParameter("", what) for name in mapping.entries})
         unusable = check_names(scope, report, mapping)
-    own_names = frozenset(name for name, item in with_.entries.items() if not is_null(item)) if with_ else frozenset()
+    own_values = with_.entries if with_ else {}
+    own_names = frozenset(name for name, item in own_values.items() if not is_null(item))
     for name in mapping.entries:
         if with_ is not None and name in with_.entries:
             report.error(
@@ -210,9 +211,9 @@ def _input(report: DocumentReport, name: str, mapping: MapNode, what: str, has_t
     domain = _domain(report, node, label)
     is_secret = boolean_field(report, node.get("secret"), f"{label}.secret")
     of_schedule = name_alone_in(node.get("default")) if has_time else ""
-    default = (
-        None if domain is None or is_secret or of_schedule else _default(report, node.get("default"), domain, label)
-    )
+    default = None
+    if domain is not None and not is_secret and not of_schedule:
+        default = _default(report, node.get("default"), domain, label)
     required = node.get("required")
     is_manual = has_time and isinstance(required, ScalarNode) and required.text == "manual"
     is_required = not is_manual and boolean_field(report, required, f"{label}.required")

@@ -43,7 +43,8 @@ def _home_of(name: str) -> str:
     level or at all three, the result is the `home` text of the key's declaration, which is usually "".
     """
     keys = [key for key in KEYS if key.name == name]
-    places = [both for both in (ROOTS, TASKS, STEPS) if any(key.read and key.places & both for key in keys)]
+    read_at = [key.places for key in keys if key.read]
+    places = [level for level in (ROOTS, TASKS, STEPS) if any(level & place for place in read_at)]
     if places == [ROOTS]:
         return WHOLE_DEFINITION
     if not places or len(places) == 3:

@@ -60,9 +60,10 @@ def _env(key: ForeignKey) -> Entries:
     if isinstance(key.value, MapNode):
         return {"env": key.value}
     key.changes("write env: {NAME: value}", "is a mapping here")
-    entries = {
-        name: one for item in items_of(key.value) if isinstance(item, MapNode) for name, one in item.entries.items()
-    }
+    entries: Entries = {}
+    for item in items_of(key.value):
+        if isinstance(item, MapNode):
+            entries |= item.entries
     return {"env": map_node(key.value, entries)}
 
 

@@ -13,7 +13,7 @@ from typing import Final
 from pistage.core.definition.document.declaration import NOTE
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.keys.levels import DEFINITION, LEAF
-from pistage.core.values.nodes import ListNode, MapNode, ScalarNode, shortened
+from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, shortened
 
 # --- files that are not YAML, or not a mapping ---------------------------------------------------------------
 
@@ -125,7 +125,8 @@ def tool_of(root: MapNode) -> OtherTool | None:
     port.
     """
     runs = (root.get(key) for key in ("run", "script", "command", "entrypoint", "dep"))
-    is_step = any(one is not None and not isinstance(one, MapNode) for one in runs) or root.get("settings") is not None
+    has_command = any(one is not None and not isinstance(one, MapNode) for one in runs)
+    is_step = has_command or root.get("settings") is not None
     if is_step or root.entries.keys() & {"uses", "pipelineTasks"} or isinstance(root.get("pipeline"), ListNode):
         return None
     if _has_tasks_of_here(root):
@@ -144,14 +145,17 @@ def _has_tasks_of_here(root: MapNode) -> bool:
     tasks = root.get("tasks")
     if not isinstance(tasks, MapNode):
         return False
-    marks = (tasks.get(key) for key in _OF_GITLAB_JOB)
-    values = (one for mark in marks for one in (mark.items if isinstance(mark, ListNode) else (mark,)))
-    return not any(isinstance(one, ScalarNode) for one in values)
+    for key in _OF_GITLAB_JOB:
+        value = tasks.get(key)
+        items = value.items if isinstance(value, ListNode) else (value,)
+        if any(isinstance(item, ScalarNode) for item in items):
+            return False
+    return True
 
 
 def _tool_with(key: str, root: MapNode) -> OtherTool | None:
     work = root.entries[key]
-    items = work.items if isinstance(work, ListNode) else work.entries.values() if isinstance(work, MapNode) else ()
+    items = _children_of(work)
     inner = {name for item in items if isinstance(item, MapNode) for name in item.entries}
     if key == "jobs" and ("on" in root.entries or "runs-on" in inner):
         return OtherTool.GITHUB
@@ -159,7 +163,15 @@ def _tool_with(key: str, root: MapNode) -> OtherTool | None:
         return OtherTool.WOODPECKER
     if key == "steps" and inner & {"command", "depends", "executor"}:
         return OtherTool.DAGU
-    return OtherTool.UNKNOWN if items and (key != "pipeline" or inner) else None
+    if not items or (key == "pipeline" and not inner):
+        return None
+    return OtherTool.UNKNOWN
+
+
+def _children_of(node: Node) -> tuple[Node, ...]:
+    if isinstance(node, MapNode):
+        return tuple(node.entries.values())
+    return node.items if isinstance(node, ListNode) else ()
 
 
 def work_key_of(root: MapNode) -> str | None:
@@ -172,15 +184,16 @@ def jobs_at_the_top(root: MapNode) -> MapNode | None:
 
     The result includes job templates, whose names start with a dot.
     """
-    jobs = {
-        key: node
-        for key, node in root.entries.items()
-        if isinstance(node, MapNode) and key not in GITLAB_SETTINGS and not re.match(NOTE, key)
-    }
+    jobs = {}
+    for key, node in root.entries.items():
+        may_name_job = key not in GITLAB_SETTINGS and not re.match(NOTE, key)
+        if may_name_job and isinstance(node, MapNode):
+            jobs[key] = node
     marks = (node.get(key) for node in jobs.values() for key in _OF_GITLAB_JOB)
-    is_marked = root.entries.keys() & {"include", "stages"} and work_key_of(root) is None
-    # In a pipeline file, a group or a step may also be named `script`.
-    if all(isinstance(mark, MapNode | None) for mark in marks) and not (jobs and is_marked):
+    # A mapping proves nothing: in a pipeline file, a group or a step may also be named `script`.
+    has_gitlab_job = not all(isinstance(mark, MapNode | None) for mark in marks)
+    has_gitlab_settings = root.entries.keys() & {"include", "stages"} and work_key_of(root) is None
+    if not has_gitlab_job and not (jobs and has_gitlab_settings):
         return None
     return MapNode(entries={**jobs}, keys={key: root.keys[key] for key in jobs}, line=root.line)
 

@@ -167,7 +167,11 @@ def _texts_in(node: Node, place: _Place, *, has_names: bool = False) -> Iterator
 
 
 def _texts_of_work(node: MapNode, place: _Place, *, has_names: bool) -> Iterator[tuple[ScalarNode, _Place]]:
-    own = {name for key in _SETTING if isinstance(one := node.get(key), MapNode) for name in one.entries}
+    own: set[str] = set()
+    for key in _SETTING:
+        setting = node.get(key)
+        if isinstance(setting, MapNode):
+            own.update(setting.entries)
     variables = place.variables if place.tool is not None else place.variables | own
     is_plugin = "settings" in node.entries
     place = replace(place, compat=getattr(node.get("compat"), "text", place.compat))
@@ -192,17 +196,24 @@ def _all_variables_in(root: MapNode) -> frozenset[str]:
 
     Scopes are ignored, because each tool has its own scoping rules.
     """
-    keys = {key for node in walk_nodes(root) if isinstance(node, MapNode) for key in node.entries}
-    return frozenset(
-        keys.union(*(_assigned_in(node.text) for node in walk_nodes(root) if isinstance(node, ScalarNode)))
-    )
+    names = _keys_below(root)
+    for node in walk_nodes(root):
+        if isinstance(node, ScalarNode):
+            names.update(_assigned_in(node.text))
+    return frozenset(names)
 
 
 def _matrix_names_in(root: MapNode) -> frozenset[str]:
-    matrices = (node.entries["matrix"] for node in walk_nodes(root) if isinstance(node, MapNode) and node.get("matrix"))
-    return frozenset(
-        key for one in matrices for node in walk_nodes(one) if isinstance(node, MapNode) for key in node.entries
-    )
+    names: set[str] = set()
+    for node in walk_nodes(root):
+        if isinstance(node, MapNode) and node.get("matrix"):
+            names |= _keys_below(node.entries["matrix"])
+    return frozenset(names)
+
+
+def _keys_below(root: Node) -> set[str]:
+    mappings = (node for node in walk_nodes(root) if isinstance(node, MapNode))
+    return {key for mapping in mappings for key in mapping.entries}
 
 
 def _assigned_in(text: str) -> set[str]:
@@ -274,8 +285,10 @@ def _variables(text: str, place: _Place) -> Iterator[tuple[str, str]]:
     for name in dict.fromkeys(_VARIABLE.findall(text)):
         is_of_plugin = place.tool is None and place.is_plugin and name.startswith(("CI", "DRONE"))
         is_of_compat = place.compat in set(Compat) and is_set_by(Compat(place.compat), name)
-        is_set = not is_literal and (name in place.variables or name in assigned or is_of_plugin or is_of_compat)
-        if not is_set and (hint := hint_for_variable(name, is_literal=is_literal)):
+        is_defined = name in place.variables or name in assigned or is_of_plugin or is_of_compat
+        if is_defined and not is_literal:
+            continue
+        if hint := hint_for_variable(name, is_literal=is_literal):
             effect = "stays in the string" if is_literal else "is not set"
             yield f"${name} is a variable of other tools, and {effect} here", hint
 

@@ -49,7 +49,9 @@ def _has_tasks_as_jobs(root: MapNode, jobs: MapNode, *, is_of_commit: bool) -> b
     tool = tool_of(root)
     keys = {key for job in jobs.entries.values() if isinstance(job, MapNode) for key in job.entries}
     if tool is OtherTool.UNKNOWN:
-        return is_of_commit or (keys <= _TASK_KEYS - {"docker"} and root.entries.keys() <= {*DEFINITION.keys, "jobs"})
+        has_only_task_keys = keys <= _TASK_KEYS - {"docker"}
+        has_only_pipeline_keys = root.entries.keys() <= {*DEFINITION.keys, "jobs"}
+        return is_of_commit or (has_only_task_keys and has_only_pipeline_keys)
     if tool is not OtherTool.GITHUB:
         return False
     has_own_keys = bool(root.entries.keys() & _OWN_AT_THE_TOP or keys & _OWN_IN_A_JOB)

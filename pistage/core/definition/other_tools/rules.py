@@ -163,7 +163,8 @@ def texts_of(node: Node | None) -> list[str]:
 
 def lines_of(node: Node) -> Node:
     """Flatten all commands in `node` into one list, in the form that `run` accepts."""
-    lines = [text_node(one, one.text) for one in walk_nodes(node) if isinstance(one, ScalarNode) and one.text.strip()]
+    scalars = (one for one in walk_nodes(node) if isinstance(one, ScalarNode))
+    lines = [text_node(one, one.text) for one in scalars if one.text.strip()]
     return list_node(node, lines or [text_node(node, "true")])
 
 
@@ -191,7 +192,9 @@ def all_of(conditions: Iterable[str | None]) -> str | None:
     parts = list(conditions)
     if None in parts or not parts:
         return None
-    return " and ".join(f"({part})" if " or " in str(part) and len(parts) > 1 else str(part) for part in parts)
+    if len(parts) == 1:
+        return str(parts[0])
+    return " and ".join(f"({part})" if " or " in part else part for part in map(str, parts))
 
 
 def is_branch(name: str) -> str | None:

@@ -71,7 +71,8 @@ def _step(node: Node, report: DocumentReport) -> Node:
     if not isinstance(node, MapNode) or node.entries.keys() & {"commands", "settings", "command", "entrypoint"}:
         return ported_step(node, _STEP, report)
     # In older files, a plugin's settings are on the same level as its image.
-    own = [key for key in node.entries if key not in {*_STEP, *STEP.keys, "privileged"} and not re.match(NOTE, key)]
+    step_keys = {*_STEP, *STEP.keys, "privileged"}
+    own = [key for key in node.entries if key not in step_keys and not re.match(NOTE, key)]
     hint = f"move {shortened(', '.join(own), 200)} into 'settings'" if own else "write settings: {}"
     report.error(node, "no-run", "a step without commands needs 'settings' to run as a plugin", hint)
     return ported_step(node.without(*own), _STEP, report)
@@ -80,7 +81,8 @@ def _step(node: Node, report: DocumentReport) -> Node:
 def _environment(key: ForeignKey) -> Entries:
     if not isinstance(key.value, MapNode):
         return key.is_called("env", "write env: {NAME: value}")
-    secret = {name: kept for name, one in key.value.entries.items() if (kept := text_at(one, "from_secret"))}
+    sources = {name: text_at(value, "from_secret") for name, value in key.value.entries.items()}
+    secret = {name: source for name, source in sources.items() if source}
     for name, kept in secret.items():
         hint = f"write secrets: {{{shortened(name)}: {shortened(kept)}}}, and store it with pistage secret set"
         key.report.error(key.value.keys[name], "secret-value", "a secret belongs in 'secrets' here", hint)
@@ -88,10 +90,12 @@ def _environment(key: ForeignKey) -> Entries:
 
 
 def _secrets(key: ForeignKey) -> Entries:
-    pairs = (
-        (text_at(one) or text_at(one, "target"), text_at(one) or text_at(one, "source")) for one in items_of(key.value)
-    )
-    said = ", ".join(f"{variable.upper()}: {name}" for variable, name in pairs)
+    pairs = []
+    for item in items_of(key.value):  # each is a name, or a mapping with `source` and `target`
+        variable = text_at(item) or text_at(item, "target")
+        name = text_at(item) or text_at(item, "source")
+        pairs.append(f"{variable.upper()}: {name}")
+    said = ", ".join(pairs)
     return key.changes(f"write secrets: {{{said}}}, and store them with pistage secret set", "is a mapping here")
 
 

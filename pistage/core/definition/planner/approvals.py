@@ -19,7 +19,8 @@ def check_approvals(plan: Plan, report: DocumentReport, at: SourcePosition, *, a
     if count > limits.APPROVALS_OF_RUN_MAX:
         message = f"{count} tasks require approval; the limit is {limits.APPROVALS_OF_RUN_MAX} per run"
         report.error(at, "plan-too-large", message, "use a matrix, whose jobs share one approval")
-    if not are_known and (count or any(one.on_approval for one in plan.notify)):
+    uses_approvals = count > 0 or any(one.on_approval for one in plan.notify)
+    if uses_approvals and not are_known:
         report.error(at, "not-yet", "some masters do not support approvals yet", "upgrade all masters first")
 
 

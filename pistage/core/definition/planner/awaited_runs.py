@@ -25,7 +25,8 @@ def tasks_within_limit(tasks: Mapping[str, Value], chars_max: int) -> Value:
     sizes = sorted((len(dumps(task)), name) for name, task in tasks.items())
     while excess > 0 and sizes:
         size, name = sizes.pop()
-        kept[name], excess = None, excess - size + len("null")
+        kept[name] = None
+        excess -= size - len("null")
     return _TOO_LARGE if excess > 0 else kept
 
 

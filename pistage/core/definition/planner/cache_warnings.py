@@ -19,8 +19,11 @@ def check_caches_are_stored(definition: Definition, tasks: Sequence[Task], commi
     root = definition.node
     if definition.events is None or set(definition.events.filters) != {GitEvent.MANUAL} or root.get("schedule"):
         return
-    others = [] if commit is None else [text for path, text in commit.files.items() if path != commit.git.file]
-    for cache in dict.fromkeys(step.cache for task in tasks for step in task.steps() if step.cache is not None):
+    others = []
+    if commit is not None:
+        others = [text for path, text in commit.files.items() if path != commit.git.file]
+    steps = (step for task in tasks for step in task.steps())
+    for cache in dict.fromkeys(step.cache for step in steps if step.cache is not None):
         words = [word.encode() for word in ("cache", cache.key.partition("{{")[0], *cache.paths)]
         if not any(all(word in text for word in words) for text in others):
             paths = shortened(", ".join(cache.paths))

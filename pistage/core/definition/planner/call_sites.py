@@ -120,7 +120,10 @@ def has_own_images(definition: Definition, actions_with_images: Collection[str])
 
 
 def _has_image(group: TaskSource, actions_with_images: Collection[str]) -> bool:
-    return group.image is not None or any(
-        step.node.get("image") is not None or (step.dep is not None and step.dep.text in actions_with_images)
-        for step in group.steps[:1]
-    )
+    """Return whether the task names an image, or its first step has one, of its own or from its action."""
+    if group.image is not None:
+        return True
+    if not group.steps:
+        return False
+    first = group.steps[0]
+    return first.node.get("image") is not None or (first.dep is not None and first.dep.text in actions_with_images)

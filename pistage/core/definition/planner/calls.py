@@ -55,9 +55,13 @@ class CallPlanner(Frozen, kw_only=False):
         """Plan the task `group` of the file `use`. `inner` is what its members inherit."""
         tasks = self._each(use, group, inner) if group.matrix else self._once(use, group, inner, use.call.name)
         rows = loads(tasks[0].matrix.include) if tasks[0].matrix else []
-        tolerant = {one.name for one in tasks if one.call and (one.may_fail or any("may_fail" in row for row in rows))}
+        has_tolerant_row = any("may_fail" in row for row in rows)
+        calls = (one for one in tasks if one.call)
+        tolerant = {one.name for one in calls if one.may_fail or has_tolerant_row}
         within = tasks_within(tolerant, {one.name: one.called_by for one in tasks})
-        for task in (one for one in tasks if one.name in within and one.skip_reason is None):
+        for task in tasks:
+            if task.name not in within or task.skip_reason is not None:
+                continue
             if task.approval or task.deploys or task.name in self.graph.with_changed:
                 message = f"'may_fail' would bypass the 'approve', 'deploys' or 'changed' of '{shortened(task.name)}'"
                 use.definition.report.error(group.node, "conflicting-keys", message, "move it to the called tasks")
@@ -274,7 +278,9 @@ def _paths_of(use: CallSite, group: TaskSource, inner: EnclosingCall, leg: LegVa
 def _check_deployments(use: CallSite, group: TaskSource, members: Sequence[Task]) -> None:
     """Keep those who can move a ref of another repository from deploying with the rights of the run's ref."""
     remote = group.call.remote if group.call else None
-    if remote and not is_commit_id(remote.ref) and any(one.deploys and one.skip_reason is None for one in members):
+    if not remote or is_commit_id(remote.ref):
+        return
+    if any(one.deploys and one.skip_reason is None for one in members):
         message = f"'{remote.name}' has 'deploys' or 'retires', so it cannot be called by a branch or tag"
         use.definition.report.error(group.node, "bad-value", message, "write the full commit ID in 'ref'")
 

@@ -33,7 +33,8 @@ def with_engine(task: Task, workspace: Workspace | None, report: DocumentReport,
 
 def without_containers(task: Task, report: DocumentReport, at: SourcePosition, *, has_split: bool) -> Task:
     """If every step of a task is `publish`, drop the checkout and the containers that it inherits from its file."""
-    if {step.publish is not None for step in task.steps()} != {True}:
+    steps = list(task.steps())
+    if not steps or any(step.publish is None for step in steps):
         return task
     if task.artifacts or task.files or task.reports or has_split:
         message = "a task that only publishes has no workspace for 'artifacts', 'files', 'reports' or 'split'"
@@ -51,8 +52,11 @@ def check_containers(task: Task, report: DocumentReport, at: SourcePosition) -> 
         message = f"the task has {len(task.services)} services; the limit is {limits.SERVICES_MAX}"
         report.error(at, "too-many-services", message, "split it into several tasks")
     ports = Counter(port.local for service in task.services for port in service.ports)
-    for local in (local for local, count in ports.items() if count > 1):
-        names = " and ".join(f"'{one.name}'" for one in task.services if any(p.local == local for p in one.ports))
+    for local, count in ports.items():
+        if count == 1:
+            continue
+        services = [one for one in task.services if local in {port.local for port in one.ports}]
+        names = " and ".join(f"'{one.name}'" for one in services)
         hint = f"give each its own port on localhost, as in ports: ['{local % 65535 + 1}:{local}']"
         report.error(at, "port-conflict", f"localhost:{local} appears more than once in the 'ports' of {names}", hint)
     _check_localhost(task, set(ports), report, at)

@@ -20,14 +20,17 @@ from pistage.core.values.nodes import SourcePosition, shortened
 from pistage.value import Mutable, field
 
 USE_CALL: Final = "use 'call' instead of 'dep', in a task of its own"
-_OF_TASKS: Final = {key.sets: key.name for key in KEYS if key.sets and key.sets[0] is Task and key.name != "docker"}
+_KEY_OF_FIELD: Final = {key.sets: key.name for key in KEYS if key.sets and key.name != "docker"}
+#: The keys that set a field of the whole task, by that field.
+_OF_TASKS: Final = {(owner, name): key for (owner, name), key in _KEY_OF_FIELD.items() if owner is Task}
 
 
 def check_meaning(use: CallSite, group: TaskSource, own: SharedSettings, task: TaskBuilder) -> None:
     """Warn about what the task `group` of an action, with the settings `own`, would do differently on its own."""
     if use.caller is None or use.skip_reason is not None:
         return
-    (report, at), outer = use.caller, task.settings
+    report, at = use.caller
+    outer = task.settings
     retry = outer.retry.task if outer.retry else task.retry
     changes = [*_retries_and_timeouts(group, own, outer, retry), *_ignored_keys(use.definition, group, own, task)]
     if len(use.definition.groups) > 1:
@@ -64,7 +67,8 @@ def _ignored_keys(
     written: dict[str, object] = {key: definition.node.get(key) for key in OF_WHOLE_RUNS}
     written |= {"may_fail": group.may_fail, "paths": group.paths}
     written["checkout"] = task.checkout and (group.checkout or definition.node.get("checkout"))
-    for key in (*keys, *(key for key, value in written.items() if value and key not in task.written_keys)):
+    keys += [key for key, value in written.items() if value and key not in task.written_keys]
+    for key in keys:
         yield f"its '{key}' is ignored", f"write '{key}' in this {'pipeline' if key in OF_WHOLE_RUNS else 'task'}"
 
 

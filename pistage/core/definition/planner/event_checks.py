@@ -79,7 +79,10 @@ def _any(kind: GitEvent) -> _Sample:
 
 def _samples_of(events: Events, kind: GitEvent, git: GitFacts) -> Iterator[_Sample]:
     patterns = events.filters[kind].patterns
-    for pattern in ["**"] if patterns[0].startswith(NOT) else [one for one in patterns if not one.startswith(NOT)]:
+    included = [one for one in patterns if not one.startswith(NOT)]
+    if patterns[0].startswith(NOT):  # such a list implicitly starts with `**`
+        included = ["**"]
+    for pattern in included:
         usual = "v1.0.0" if kind is GitEvent.TAG else git.default_branch
         name = usual if pattern == "**" else _WILDCARD.sub(_example_of, pattern)
         has_ref = kind in {GitEvent.PUSH, GitEvent.TAG} and not _WILDCARD.search(pattern)

@@ -260,7 +260,7 @@ class Expander(Mutable, kw_only=False):
         settings = use.beside.over(own.over(spot.base.without_step_fields("tools") if step.is_plugin else spot.base))
         build, publish, settings = self._build(step, scope, use, settings)
         own_image = self._image(step.node.get("image"), scope, use)
-        image = ENGINE_IMAGE if build else spot.images.replacement or own_image or spot.images.fallback
+        image = ENGINE_IMAGE if build else (spot.images.replacement or own_image or spot.images.fallback)
         program = None if step.node.get("script") is None else program_of(step.node, report, self.library.languages)
         context = self._context(use, step, spot, image, settings, program=program)
         if step.with_ is not None:
@@ -273,7 +273,7 @@ class Expander(Mutable, kw_only=False):
         exported, inherited = (spot.task.exported(one, use.scope) if use.is_root else one for one in (scope, use.scope))
         made = Step(
             id=spot.task.next_id(),
-            name=_name_of(step, scope) or (title_of(step.node) if program is not None else None) or "",
+            name=_written_name(step, scope, is_program=program is not None),
             context=context,
             script=self._script(step, scope, use),
             program=program,
@@ -286,7 +286,7 @@ class Expander(Mutable, kw_only=False):
             when=verdict.when or When.SUCCESS,
             skip_reason=use.skip_reason or verdict.skip_reason,
             is_async=step.is_async or (use.is_root and use.definition.is_async),
-            retries=settings.tries or 0 if reactions.retries is None else reactions.retries,
+            retries=(settings.tries or 0) if reactions.retries is None else reactions.retries,
             retried=settings.retried if reactions.retries is None and self.budget.may_share else RETRIED_DEFAULT,
             reentry=reactions.reentry or (),
             failed=reactions.failed or (),
@@ -385,7 +385,8 @@ class Expander(Mutable, kw_only=False):
         if key == "command":
             check_command(node, use.definition.report)
             entrypoint = step.node.get("entrypoint")
-            after = [one.text for one in walk_nodes(entrypoint) if isinstance(one, ScalarNode)] if entrypoint else []
+            if entrypoint is not None:
+                after = [one.text for one in walk_nodes(entrypoint) if isinstance(one, ScalarNode)]
         rendered = self.renderer.code(node, scope, use.definition.report, are_words=True, after=after)
         return command_line_field(use.definition.report, rendered, key)
 
@@ -509,7 +510,8 @@ class Expander(Mutable, kw_only=False):
     def arguments(self, use: CallSite, step: StepSource, scope: Scope, origin: str) -> dict[str, ScopedParameter]:
         """Render the `with` beside `dep` or `call`."""
         binding = self.renderer.entries(step.with_, scope, use.definition.report, origin, is_binding=True)
-        return self._from_caller(binding, step.with_) if use.is_root and (use.is_file or not use.chain) else binding
+        is_in_own_file = use.is_root and (use.is_file or not use.chain)
+        return self._from_caller(binding, step.with_) if is_in_own_file else binding
 
     def scope_of_callee(
         self,
@@ -534,7 +536,8 @@ class Expander(Mutable, kw_only=False):
             with_=step.with_,
             dep=step.dep,
         )
-        if step.with_ is not None and (pin := self.library.pins.get(name)) is not None and pin.is_predefined:
+        pin = self.library.pins.get(name)
+        if step.with_ is not None and pin is not None and pin.is_predefined:
             self._reject_untrusted_inputs(name, step.with_, given, scope, report)
         given = self.renderer.with_time(definition.node, definition.with_, given)
         origin = f"with of action {definition.name}"
@@ -656,3 +659,11 @@ def default_name(step: Step) -> str:
         text = step.script or (step.program.text if step.program else "")
     lines = [line.strip() for line in text.splitlines() if line.strip() and not line.startswith("#!")]
     return shortened(lines[0]) if lines else f"step {step.id}"
+
+
+def _written_name(step: StepSource, scope: Scope, *, is_program: bool) -> str:
+    """Return the step's `name`, or else the title of its program, or else ""."""
+    name = _name_of(step, scope)
+    if not name and is_program:
+        name = title_of(step.node)
+    return name or ""

@@ -34,7 +34,8 @@ def checked_needs(
             if node.text in asked:
                 known.append(node.text)
             elif node.text not in invalid:
-                names = ", ".join(shortened(other, 40) for other in [*asked, *invalid][:20] if other != name) or "none"
+                others = [other for other in [*asked, *invalid][:20] if other != name]
+                names = ", ".join(shortened(other, 40) for other in others) or "none"
                 report.error(
                     node,
                     "unknown-need",
@@ -85,7 +86,10 @@ def layers_of(needs: Needs) -> list[list[str]]:
         for name in ready:
             level[name] = max((level[need] + 1 for need in needs[name]), default=0)
         waiting = {name: wanted for name, wanted in waiting.items() if name not in level}
-    return [[name for name in needs if level[name] == depth] for depth in range(max(level.values(), default=-1) + 1)]
+    layers: list[list[str]] = [[] for _ in set(level.values())]
+    for name in needs:
+        layers[level[name]].append(name)
+    return layers
 
 
 def upstream_of(name: str, needs: Needs) -> frozenset[str]:
@@ -122,7 +126,8 @@ def with_needs_past_skipped(tasks: Sequence[Task]) -> tuple[Task, ...]:
         while pending:
             beyond = skipped[pending.pop()]
             needs |= dict.fromkeys(need for need in beyond if need not in skipped)
-            pending += (new := [need for need in beyond if need in skipped and need not in seen])
+            new = [need for need in beyond if need in skipped and need not in seen]
+            pending += new
             seen.update(new)
         made.append(replace(task, needs=tuple(needs)))
     return tuple(made)
@@ -148,12 +153,14 @@ def colocation_groups(tasks: Sequence[Task]) -> dict[str, str]:
     members: dict[str, list[str]] = {}
     for task in tasks:
         members.setdefault(root(task.name), []).append(task.name)
-    legged = {task.name for task in tasks if (task.matrix is not None or task.is_template) and _shared_of(task)}
-    together = [names for names in members.values() if len(names) > 1 or legged.intersection(names)]
+    with_jobs = (task for task in tasks if task.matrix is not None or task.is_template)
+    with_sharing_jobs = {task.name for task in with_jobs if _shared_of(task)}
+    together = [names for names in members.values() if len(names) > 1 or with_sharing_jobs.intersection(names)]
     return {name: f"g{number}" for number, names in enumerate(together, 1) for name in names}
 
 
 def _shared_of(task: Task) -> set[tuple[str, str]]:
     networks = {("network", joined.network) for context in task.contexts for joined in context.networks}
-    volumes = {("volume", mount.source) for one in task.containers for mount in one.mounts if mount.kind == "volume"}
+    mounts = (mount for container in task.containers for mount in container.mounts)
+    volumes = {("volume", mount.source) for mount in mounts if mount.kind == "volume"}
     return networks | volumes

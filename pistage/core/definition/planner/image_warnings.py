@@ -19,12 +19,16 @@ def check_image_is_used(group: TaskSource, task: Task, image: str | None, report
     The following steps then continue in the action's container.
     """
     is_complete = len(group.steps) == len(task.body.children)  # otherwise an action is missing
-    if image is None or not is_complete or group.steps[0].dep is None or group.steps[0].node.get("image"):
+    if image is None or not is_complete:
+        return
+    first = group.steps[0]
+    if first.dep is None or first.node.get("image"):
         return
     images = {context.id: context.image for context in task.contexts}
     of_action = {step.context for step in _steps_in(task.body.children[0]) if images[step.context] != image}
     for source, step in zip(group.steps, task.body.children, strict=True):
-        if isinstance(step, Step) and source.dep is None and step.context in of_action and not source.node.get("from"):
+        is_plain_step = source.dep is None and not source.node.get("from")
+        if is_plain_step and isinstance(step, Step) and step.context in of_action:
             message = (
                 f"this step runs in the image of the action before it, {shortened(images[step.context])}:"
                 f" {shortened(image)} applies only to a first step without an image"
@@ -49,7 +53,8 @@ def check_clone_is_seen(group: TaskSource, task: Task, report: DocumentReport) -
     ):
         if before.dep is not None and before.dep.text == _CLONE:
             own = {step.context for step in _steps_in(node)}
-            if not any(contexts[one].mounts for one in own) and own.isdisjoint(one.context for one in _steps_in(after)):
+            has_mounts = any(contexts[one].mounts for one in own)
+            if not has_mounts and own.isdisjoint(step.context for step in _steps_in(after)):
                 message = "this step starts a container of its own, without the files that were cloned before it"
                 report.warn(source.node, "own-workspace", message, "write 'workspace: shared' in the task")
 

@@ -47,7 +47,9 @@ def validate_run_inputs(inputs: Inputs | None, given: Scope, report: DocumentRep
 
     needed = [] if renderer.is_strict else [one for one in declared.values() if one.is_required]
     renderer.needed.update(dict.fromkeys(one.name for one in needed))
-    if dates := [one.name for one in needed if one.domain.type is InputType.DATE and one.name not in given.entries]:
+    missing = (one for one in needed if one.name not in given.entries)
+    dates = [one.name for one in missing if one.domain.type is InputType.DATE]
+    if dates:
         # Makes lint repeat its check with a sample date, which is then used for these inputs too.
         renderer.is_dated = True
         if renderer.time is not None:
@@ -57,9 +59,7 @@ def validate_run_inputs(inputs: Inputs | None, given: Scope, report: DocumentRep
     if renderer.keeps_parameters:
         why = ", but a schedule's parameters are stored where others can read them"
         _refuse_plain_secrets(inputs, given, tell, why, f"store it with pistage secret set NAME, and pass {_STORED}")
-    options = {
-        name: tuple(text for text in one.domain.options if isinstance(text, str)) for name, one in declared.items()
-    }
+    options = {name: _text_options(one) for name, one in declared.items()}
     open_names = frozenset(name for name, one in declared.items() if _takes_any_text(one))
     return _with_hidden_secrets(inputs, replace(admitted, options=options, open_names=open_names))
 
@@ -115,9 +115,8 @@ def _given_texts(inputs: Inputs | None, admitted: Scope) -> dict[str, Value]:
     A value equal to the input's default is omitted, since the author of the pipeline file chose that value.
     """
     defaults = {} if inputs is None else {name: one.default for name, one in inputs.entries.items()}
-    return {
-        name: one.value for name, one in admitted.entries.items() if one.input_text and one.value != defaults.get(name)
-    }
+    free_texts = {name: one.value for name, one in admitted.entries.items() if one.input_text}
+    return {name: value for name, value in free_texts.items() if value != defaults.get(name)}
 
 
 def _with_times(inputs: Inputs, given: Scope, renderer: Renderer) -> Scope:
@@ -186,7 +185,9 @@ def _refuse_plain_secrets(
     """
     for name, one in inputs.entries.items():
         entry = given.entries.get(name)
-        if one.is_secret and entry and not entry.is_unknown and not isinstance(entry.value, SecretText):
+        if not one.is_secret or entry is None or entry.is_unknown:
+            continue
+        if not isinstance(entry.value, SecretText):
             message = f"the input '{shortened(name)}' is secret{why}"
             tell(InputFault((name,), "secret-value", message, hint))
 
@@ -198,12 +199,11 @@ def _with_hidden_secrets(inputs: Inputs, admitted: Scope) -> Scope:
     secret = frozenset(name for name, one in inputs.entries.items() if one.is_secret)
     if not secret:
         return admitted
-    entries = {
-        name: replace(entry, value=SecretText(entry.value))
-        if name in secret and isinstance(entry.value, str) and not isinstance(entry.value, SecretText | RuntimeString)
-        else entry
-        for name, entry in admitted.entries.items()
-    }
+    entries = dict(admitted.entries)
+    for name, entry in admitted.entries.items():
+        is_hidden_or_late = isinstance(entry.value, SecretText | RuntimeString)
+        if name in secret and isinstance(entry.value, str) and not is_hidden_or_late:
+            entries[name] = replace(entry, value=SecretText(entry.value))
     return replace(admitted, entries=entries, secret=secret)
 
 
@@ -240,15 +240,11 @@ def _admitted(
     whose: str = "",
     later: list[Input] | None = None,
 ) -> Scope:
-    late = {name for name, entry in given.entries.items() if isinstance(entry.value, RuntimeString)}
-    late |= {
-        name
-        for name, entry in given.entries.items()
-        if isinstance(entry.value, SecretText) and not entry.value.is_value
-    }
-    coming = {name for name, entry in given.entries.items() if entry.is_unknown} | {one.name for one in later or ()}
-    coming |= late
-    known = {name: entry.value for name, entry in given.entries.items() if not entry.is_unknown and name not in late}
+    late = {name for name, entry in given.entries.items() if _is_known_only_later(entry.value)}
+    unknown = {name for name, entry in given.entries.items() if entry.is_unknown}
+    without_value = late | unknown
+    coming = without_value | {one.name for one in later or ()}
+    known = {name: entry.value for name, entry in given.entries.items() if name not in without_value}
     values = _valid_values(inputs, known, coming, fuel, tell, whose=whose)
     entries: dict[str, ScopedParameter] = {}
     for name, one in inputs.entries.items():
@@ -339,3 +335,12 @@ def _place_in(node: Node, fault: InputFault) -> Node:
         else:
             break
     return node
+
+
+def _text_options(declared: Input) -> tuple[str, ...]:
+    return tuple(option for option in declared.domain.options if isinstance(option, str))
+
+
+def _is_known_only_later(value: Value) -> bool:
+    """Return whether a value is computed during the run, or is only the name of a stored secret."""
+    return isinstance(value, RuntimeString) or (isinstance(value, SecretText) and not value.is_value)

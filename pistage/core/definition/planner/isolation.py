@@ -45,7 +45,8 @@ def with_isolation_checked(
     """
     # Each variant counts as a task of its own.
     jobs = {f"{task.name}\0{index}": one for task in tasks for index, one in _jobs_of(task)}
-    calls = [replace(use, task=key) for use in uses if (key := f"{use.task}\0{use.variant}") in jobs]
+    of_jobs = (replace(use, task=f"{use.task}\0{use.variant}") for use in uses)
+    calls = [use for use in of_jobs if use.task in jobs]
     checked = {one.name: one for one in _checked([replace(jobs[key], name=key) for key in jobs], calls, declared_in)}
     made = []
     for task in tasks:
@@ -62,12 +63,14 @@ def _checked(
     tasks: Sequence[Task], uses: Sequence[ActionUse], declared_in: Mapping[Storage, tuple[str, ...]]
 ) -> tuple[Task, ...]:
     shared: dict[str, dict[tuple[str, str], str]] = {}  # keyed by task, then by (step, action)
-    asking = {secret.action for task in tasks for step in task.steps() for secret in step.secrets}
+    steps = (step for task in tasks for step in task.steps())
+    asking = {secret.action for step in steps for secret in step.secrets}
     for action in asking - {""}:
         own = [use for use in uses if use.action == action]
         others = _Others(tasks, own, {storage for storage, chain in declared_in.items() if action not in chain})
         for use in own:
-            if what := (f"gets {use.given} from its caller" if use.given else others.shared_with(use)):
+            what = f"gets {use.given} from its caller" if use.given else others.shared_with(use)
+            if what:
                 said = f"{shortened(action, 40)} {what}"
                 shared.setdefault(use.task, {}).update({(str(number), action): said for number in use.steps})
     return tuple(
@@ -84,17 +87,18 @@ def shared_with_caller(tasks: Sequence[Task], action: str) -> str:
     for task in (one for one in tasks if one.skip_reason is None):
         if task.checkout is not None:
             return "a checkout (unless the call has 'checkout: false')"
-        is_cached = task.reuse or task.has_build or task.has_tools or any(step.cache for step in task.steps())
+        has_implicit_cache = task.reuse or task.has_build or task.has_tools
+        is_cached = has_implicit_cache or any(step.cache for step in task.steps())
         if is_cached and all(use.action != action for use in task.secret_uses()):
             return f"the caches of '{shortened(task.name, 40)}', which requests none of its secrets,"
     return ""
 
 
 def _unbound(shared: Mapping[tuple[str, str], str], step: Step) -> Step:
-    secrets = (
-        replace(secret, action="", shared=said) if (said := shared.get((step.id, secret.action))) else secret
-        for secret in step.secrets
-    )
+    secrets = []
+    for secret in step.secrets:
+        reason = shared.get((step.id, secret.action))
+        secrets.append(replace(secret, action="", shared=reason) if reason else secret)
     return replace(step, secrets=tuple(secrets))
 
 
@@ -116,9 +120,12 @@ class _Others:
         self._caching: set[str] = set()  # tasks in which another step has a cache
         self._storage = set(declared)
         for name, steps in self._steps.items():
-            for step in (step for step in steps.values() if (name, step.id) not in own):
+            for step in steps.values():
+                if (name, step.id) in own:
+                    continue
                 self._entered[name].add(step.context)
-                self._caching |= {name} if step.cache or step.tools else set()
+                if step.cache or step.tools:
+                    self._caching.add(name)
             self._storage.update(self._storage_in(name, self._entered[name]))
 
     def shared_with(self, use: ActionUse) -> str:
@@ -126,7 +133,8 @@ class _Others:
 
         The result is a phrase such as "shares its container with a step of its caller".
         """
-        steps = [step for number in use.steps if (step := self._steps[use.task].get(str(number))) is not None]
+        step_of = self._steps[use.task]
+        steps = [step_of[step_id] for step_id in map(str, use.steps) if step_id in step_of]
         contexts = {step.context for step in steps}
         if not contexts.isdisjoint(self._entered[use.task]):
             return "shares its container with a step of its caller"
@@ -139,7 +147,7 @@ class _Others:
         if use.task in self._caching and any(step.cache or step.tools for step in steps):
             return "shares the caches of its task with a step of its caller"
         kind, name = min(self._storage.intersection(self._storage_in(use.task, contexts)), default=("", ""))
-        return kind and f"shares the {kind} '{shortened(name, 40)}' with its caller"
+        return f"shares the {kind} '{shortened(name, 40)}' with its caller" if kind else ""
 
     def _storage_in(self, task: str, contexts: set[str]) -> Iterator[Storage]:
         for context in filter(None, map(self._contexts[task].get, contexts)):

@@ -82,11 +82,7 @@ def with_sources_needed(task: Task) -> Task:
     """Make a called task also need the tasks of its callers whose outputs or artifacts it receives."""
     if task.called_by is None:
         return task
-    read = (
-        path[1]
-        for job in (task, *task.variants)
-        for one in job.late
-        for path in paths_read_by(one.text)
-        if path[0] == NEEDS
-    )
+    late = [one for job in (task, *task.variants) for one in job.late]
+    paths = [path for one in late for path in paths_read_by(one.text)]
+    read = [path[1] for path in paths if path[0] == NEEDS]
     return replace(task, needs=tuple(dict.fromkeys((*task.needs, *read, *(one.task for one in task.files)))))

@@ -39,8 +39,10 @@ def skip_steps_without_secrets(
 
     def narrowed(task: Task) -> Task:
         task = with_known_logins(task, known)
-        live = [step for step in task.steps() if task.skip_reason is None and step.skip_reason is None]
-        lacking = {step.id: name for step in live if (name := lacking_secret(step, task, known))}
+        steps = task.steps() if task.skip_reason is None else ()
+        live = [step for step in steps if step.skip_reason is None]
+        secret_of = {step.id: lacking_secret(step, task, known) for step in live}
+        lacking = {step_id: name for step_id, name in secret_of.items() if name}
         for name in lacking.values():
             warnings[name] = _warning(name, task, reserved)
         reasons = {step_id: _reason(name, reserved) for step_id, name in lacking.items()}
@@ -94,13 +96,16 @@ def _chosen(plan: Plan, name: str) -> tuple[Task, str | None]:
     with_jobs = {one.name for one in plan.tasks if one.matrix or one.has_todo}  # a `todo` replaces all jobs of its task
     names = {name, *(one for one in with_jobs if name.startswith(f"{one}:"))}
     found = (one for one in plan.tasks if one.name in names)
-    if (task := max(found, key=lambda one: len(one.name), default=None)) is None:
-        hint = f"the tasks are {', '.join(one.name for one in plan.tasks[:20])}{', …' * (len(plan.tasks) > 20)}"
+    task = max(found, key=lambda one: len(one.name), default=None)
+    if task is None:
+        more = ", …" if len(plan.tasks) > 20 else ""
+        hint = f"the tasks are {', '.join(one.name for one in plan.tasks[:20])}{more}"
         raise PistageError(Code.INVALID, f"--only: there is no task {name[:100]!r}", hint=hint)
     label = None if name == task.name or task.has_todo else name[len(task.name) + 1 :]
     problem = task.skip_reason and f"it is skipped: {displayed(task.skip_reason)}"
     jobs = task.variants
-    if label is not None and task.matrix and not any(one.kind is LateKind.MATRIX for one in task.late):
+    has_late_matrix = any(one.kind is LateKind.MATRIX for one in task.late)
+    if label is not None and task.matrix and not has_late_matrix:
         legs = legs_of(task.matrix, {})[0]
         variant_of = variant_finder(task)
         problem = problem or problem_of_labels([label], legs)

@@ -27,10 +27,12 @@ def check_legs(
 
     With `tries_values`, also try each matrix job's values in the task's templates, and warn if any would fail.
     """
-    unskipped = (task for task in tasks if task.skip_reason is None)
-    matrices = [
-        (task, task.matrix, late) for task in unskipped if task.matrix and (late := _late_lists(task)) is not None
-    ]
+    matrices = []
+    for task in tasks:
+        if task.skip_reason is None and task.matrix:
+            late = _late_lists(task)
+            if late is not None:
+                matrices.append((task, task.matrix, late))
     most = [_legs_at_most(matrix, late) for _, matrix, late in matrices]
     if not tries_values and max(most, default=0) <= limits.LEGS_MAX and len(tasks) + sum(most) <= limits.RUN_TASKS_MAX:
         return
@@ -77,7 +79,8 @@ def _runs_in_any_case(task: Task) -> bool:
 
 
 def _try_values(task: Task, at: SourcePosition, report: DocumentReport) -> None:
-    if task.is_template or any(path[0] == NEEDS for one in task.late for path in paths_read_by(one.text)):
+    paths = (path for one in task.late for path in paths_read_by(one.text))
+    if task.is_template or any(path[0] == NEEDS for path in paths):
         return
     try:
         resolve_task(task, ())

@@ -45,7 +45,8 @@ def check_when_has_needs(definition: Definition, tasks: Sequence[Task]) -> None:
     when_of = {task.name: task.when for task in tasks if not task.needs}
     for group in definition.groups:
         when = when_of.get(group.name)
-        if group.when is not None and (when is When.FAILURE or (when is When.ALWAYS and group.name not in needed)):
+        waits_in_vain = when is When.FAILURE or (when is When.ALWAYS and group.name not in needed)
+        if group.when is not None and waits_in_vain:
             effect = "never runs" if when is When.FAILURE else "starts immediately, in parallel with the others"
             message = f"'{group.name}' has 'when: {when}' and needs no other task, so it {effect}"
             definition.report.warn(group.when, "no-effect", message, "list the tasks to wait for in 'needs'")

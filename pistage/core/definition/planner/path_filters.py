@@ -57,7 +57,8 @@ def fingerprints_of(plan: Plan, paths: Mapping[str, NameFilter]) -> tuple[Finger
     flow = DataFlow.of(plan)
     own = {name: _digest(plan, task, paths.get(name), paths.get(WHOLE_FILE)) for name, task in flow.tasks.items()}
     found = []
-    for name in (name for name in flow.tasks if name in paths or flow.outputs[name]):
+    candidates = [name for name in flow.tasks if name in paths or flow.outputs[name]]
+    for name in candidates:
         sources = sorted(flow.all_sources_of([name]))
         if name in paths or not paths.keys().isdisjoint(sources):
             # Earlier releases ignored the files of upstream tasks that have no `paths`. Change the digest, so that
@@ -89,7 +90,8 @@ def commits_to_compare(plan: Plan, results: Mapping[str, LastResult]) -> list[st
     These are the commits of the earlier runs whose results might allow a task to be skipped. The caller computes the
     diffs and passes them to `with_skips`.
     """
-    return sorted({last.commit for one in plan.fingerprints if (last := _of_same_definition(one, results))})
+    usable = (_of_same_definition(one, results) for one in plan.fingerprints)
+    return sorted({last.commit for last in usable if last})
 
 
 def filters_of(plan: Plan, paths: Mapping[str, Patterns]) -> dict[str, tuple[Patterns, ...]]:
@@ -116,7 +118,9 @@ def with_skips(plan: Plan, results: Mapping[str, LastResult], since: Mapping[str
         skipped = {name: holding[name] for name in _unneeded(plan, flow, filters, holding, passed)}
         retested = {test for name in tests.keys() - skipped for test in tests[name]}
         due = {name for name in filters.keys() - skipped if name not in holding or holding[name].has_passed}
-        if not (retested := (retested | _called_with(plan, due & flow.tasks.keys())) & holding.keys()):
+        retested |= _called_with(plan, due & flow.tasks.keys())
+        retested &= holding.keys()
+        if not retested:
             break
         holding = {name: holding[name] for name in holding.keys() - retested}
         passed = passed - retested
@@ -205,14 +209,18 @@ def _holding(
     holding = {}
     of_jobs = {}
     for one in plan.fingerprints:
-        if not (last := _of_same_definition(one, results)) or not last.unsuccessful.isdisjoint(required_for(one.task)):
+        last = _of_same_definition(one, results)
+        if last is None or not last.unsuccessful.isdisjoint(required_for(one.task)):
             continue
         if any(changed_lists(last.commit, name) for name in sorted(flow.all_sources_of({one.task} - {WHOLE_FILE}))):
             continue
-        if not one.paths or not (changed := changed_lists(last.commit, one.task)):
+        changed = changed_lists(last.commit, one.task) if one.paths else frozenset()
+        if not changed:
             holding[one.task] = last
-        elif last.has_passed and (unchanged := tuple(own for own in filters[one.task] if own not in changed)):
-            of_jobs[one.task] = UnchangedJobs(paths=one.paths, patterns=unchanged, passed_in=last.title)
+        elif last.has_passed:
+            unchanged = tuple(own for own in filters[one.task] if own not in changed)
+            if unchanged:
+                of_jobs[one.task] = UnchangedJobs(paths=one.paths, patterns=unchanged, passed_in=last.title)
     return holding, of_jobs
 
 
@@ -233,8 +241,10 @@ def _of_same_definition(fingerprint: Fingerprint, results: Mapping[str, LastResu
     The last result of a whole pipeline file stays usable even if tasks were removed from the file afterward.
     """
     last = results.get(fingerprint.task)
-    is_good = last is not None and (last.has_passed or last.was_not_needed)
-    return last if last is not None and is_good and last.definitions >= set(fingerprint.definitions) else None
+    if last is None:
+        return None
+    is_good = last.has_passed or last.was_not_needed
+    return last if is_good and last.definitions >= set(fingerprint.definitions) else None
 
 
 def _digest(plan: Plan, task: Task, *paths: NameFilter | None) -> str:
@@ -306,19 +316,25 @@ def _past_calls(sources: Needs, tasks: Mapping[str, Task], kind: str) -> dict[st
     """
     callers = {name: task.called_by for name, task in tasks.items()}
 
+    def is_producer(task: Task) -> bool:
+        if task.call:
+            return bool(task.late or task.matrix)
+        return bool(getattr(task, kind))
+
     @cache
     def producers(name: str) -> list[str]:
         if tasks[name].call is None:
             return [name]
         within = (tasks[one] for one in sorted(tasks_within({name}, callers) | {name}))
-        return [one.name for one in within if (one.late or one.matrix if one.call else getattr(one, kind))]
+        return [one.name for one in within if is_producer(one)]
 
     return {name: tuple(one for source in own for one in producers(source)) for name, own in sources.items()}
 
 
 def volumes_of(task: Task) -> set[str]:
     """Return the names of the volumes that a task mounts."""
-    return {mount.source for one in task.containers for mount in one.mounts if mount.kind == "volume"}
+    mounts = (mount for container in task.containers for mount in container.mounts)
+    return {mount.source for mount in mounts if mount.kind == "volume"}
 
 
 def _files_from(task: Task, tasks: Mapping[str, Task], volumes: Sequence[Volume]) -> Iterator[str]:
@@ -328,7 +344,8 @@ def _files_from(task: Task, tasks: Mapping[str, Task], volumes: Sequence[Volume]
         names.update(_last_with(volume, task, tasks))
     # Leave out the tasks that this task's condition reads, since the condition can check whether they ran.
     asked = _read_by([one for one in task.late if one.kind is LateKind.WHEN and not one.at])
-    yield from () if task.when is When.FAILURE else (names - asked) & tasks.keys()
+    if task.when is not When.FAILURE:
+        yield from (names - asked) & tasks.keys()
 
 
 def _last_with(volume: str, task: Task, tasks: Mapping[str, Task]) -> Iterator[str]:
@@ -362,4 +379,5 @@ def _selectors_of(task: Task) -> set[str]:
 
 
 def _read_by(late: Sequence[LateValue]) -> set[str]:
-    return {path[1] for one in late for path in paths_read_by(one.text) if path[0] == NEEDS}
+    paths = (path for one in late for path in paths_read_by(one.text))
+    return {path[1] for path in paths if path[0] == NEEDS}

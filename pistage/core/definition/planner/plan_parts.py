@@ -36,14 +36,16 @@ class PlanParts(Frozen):
     @property
     def used_networks(self) -> tuple[Network, ...]:
         """Return the declared networks and the undeclared networks that a step joins."""
-        used = [joined.network for task in self.tasks for context in task.contexts for joined in context.networks]
+        contexts = [context for task in self.tasks for context in task.contexts]
+        used = [joined.network for context in contexts for joined in context.networks]
         implicit = {name: Network(name=name) for name in used if name not in self.networks}
         return (*self.networks.values(), *implicit.values())
 
     @property
     def used_volumes(self) -> tuple[Volume, ...]:
         """Return the declared volumes and the undeclared volumes that a container mounts."""
-        mounts = [mount for task in self.tasks for one in task.containers for mount in one.mounts]
+        containers = [container for task in self.tasks for container in task.containers]
+        mounts = [mount for container in containers for mount in container.mounts]
         used = [mount.source for mount in mounts if mount.kind == "volume"]
         implicit = {name: Volume(name=name) for name in used if name not in self.volumes}
         return (*self.volumes.values(), *implicit.values())

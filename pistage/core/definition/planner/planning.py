@@ -631,8 +631,8 @@ class _Planner:
 
 def _of_other_tools(roots: Sequence[MapNode]) -> dict[MapNode, OtherTool]:
     """Return the documents that were written for another CI tool, each with its tool."""
-    tools = {root: tool_of(root) for root in roots}
-    return {root: tool for root, tool in tools.items() if tool is not None}
+    tools = ((root, tool_of(root)) for root in roots)
+    return {root: tool for root, tool in tools if tool is not None}
 
 
 def _without_labels_if_skipped(task: Task) -> Task:

@@ -75,7 +75,8 @@ class _Skipper:
 
     def _without_forbidden_steps(self, task: Task) -> Task:
         live = [step for step in task.steps() if step.skip_reason is None]
-        causes = {step.id: cause for step in live if (cause := self._cause_for(step, task))}
+        cause_of = {step.id: self._cause_for(step, task) for step in live}
+        causes = {step_id: cause for step_id, cause in cause_of.items() if cause}
         if not causes:
             return task
         self._causes |= dict.fromkeys(causes.values())
@@ -154,8 +155,10 @@ def _dependents(flow: DataFlow, after: dict[str, str], gone: set[str]) -> Iterat
 
 
 def _pushes_a_build(job: Task) -> bool:
+    if job.skip_reason is not None:
+        return False
     builds = (step.build for step in job.steps() if step.skip_reason is None)
-    return job.skip_reason is None and any(build is not None and build.push.text == "true" for build in builds)
+    return any(build is not None and build.push.text == "true" for build in builds)
 
 
 def _is_skipped(task: Task) -> bool:

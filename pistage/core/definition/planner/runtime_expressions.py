@@ -112,7 +112,8 @@ def values_of_task(needed: NeededTask) -> dict[str, Any]:
     It holds the task's state, and its outputs or, for a matrix task, the matrix values, state and outputs of each job.
     """
     if needed.call is not None and needed.call.has_items:
-        items = ((loads(one.call.values), one) for one in needed.members if one.call and needed.state != State.SKIPPED)
+        members = () if needed.state == State.SKIPPED else needed.members
+        items = ((loads(one.call.values), one) for one in members if one.call)
         return {
             "state": needed.state,
             "legs": [JobRecord(matrix=values, **values_of_task(one)) for values, one in items],
@@ -143,7 +144,8 @@ def _exported(needed: NeededTask, call: Call) -> Iterator[tuple[str, Value]]:
 
 
 def _with_legs(task: Task, matrix: Matrix, evaluation: RuntimeEvaluator, needed: Sequence[NeededTask]) -> ResolvedTask:
-    of_all_legs = [one for one in task.late if not one.at and one.kind is LateKind.WHEN and not _reads_matrix(one)]
+    conditions = (one for one in task.late if one.kind is LateKind.WHEN and not one.at)  # those of the whole task
+    of_all_legs = [one for one in conditions if not _reads_matrix(one)]
     if reason := _reasons_to_skip(of_all_legs, {}, evaluation, needed).get(""):
         return ResolvedTask(skip_reason=reason)
     lists, skipped = _lists_of(task, evaluation, needed)
@@ -154,7 +156,8 @@ def _with_legs(task: Task, matrix: Matrix, evaluation: RuntimeEvaluator, needed:
         raise ResolutionError(f"its matrix has {count} jobs; the limit is {limits.LEGS_MAX}")
     if problem := problem_of_labels(matrix.only, legs):
         raise ResolutionError(problem)
-    legs = [leg for leg in legs if not matrix.only or leg.label in matrix.only]
+    if matrix.only:
+        legs = [leg for leg in legs if leg.label in matrix.only]
     if not legs:
         return ResolvedTask(skip_reason="its matrix has no legs")
     made = []
@@ -218,8 +221,11 @@ def _list(one: LateValue, evaluation: RuntimeEvaluator, needed: Sequence[NeededT
 def _skipped_source(one: LateValue, needed: Sequence[NeededTask]) -> str | None:
     """Return a skipped task whose outputs a template reads, unless it also reads a task that did not succeed."""
     tasks = {task.name: task for task in needed}
-    paths = [path for path in paths_read_by(one.text) if path[0] == NEEDS and path[1:] and path[1] in tasks]
-    sources = [_source_of(tasks[path[1]], path[3] if path[3:] else "") for path in paths]
+    sources = []
+    for path in paths_read_by(one.text):  # such as (needs, TASK, outputs, NAME)
+        if path[0] == NEEDS and len(path) > 1 and path[1] in tasks:
+            output = path[3] if len(path) > 3 else ""
+            sources.append(_source_of(tasks[path[1]], output))
     others = {source.name: source.state for source in sources if source.state is not State.SUCCEEDED}
     return min(others) if set(others.values()) == {State.SKIPPED} else None
 
@@ -265,7 +271,8 @@ def _resolved(
     if "" in skipped:
         return ResolvedTask(skip_reason=skipped[""])
     running = [step for step in task.steps() if step.id not in skipped]
-    if not running and task.has_files and (first := next(task.steps(), None)):
+    first = next(task.steps(), None)
+    if not running and task.has_files and first is not None:
         is_late = any(one.kind is LateKind.IMAGE and one.at == first.context for one in task.late)
         if is_late or task.context_of(first).image.startswith("<"):  # no container could handle the files
             return ResolvedTask(skip_reason=skipped[first.id])

@@ -319,7 +319,8 @@ class TaskBuilder(Mutable, kw_only=False):
         """
         containers: list[Context | Service] = [*self.contexts, *self.services.values()]
         mounts = (mount for one in containers for mount in one.mounts)
-        is_bound = any(one.networks for one in self.contexts) or any(mount.kind == "volume" for mount in mounts)
+        has_volumes = any(mount.kind == "volume" for mount in mounts)
+        is_bound = has_volumes or any(one.networks for one in self.contexts)
         for number, (constraints, conditions) in enumerate(self._conditional, 1):
             if is_bound:
                 self.add_constraints(constraints)
@@ -387,8 +388,10 @@ def _written_s(node: Block | Step, *, is_counted: bool = True) -> float:
     is_counted = is_counted or node.when is When.ALWAYS
     if isinstance(node, Block):
         return sum(_written_s(child, is_counted=is_counted) for child in node.children)
+    if not is_counted or node.skip_reason is not None:
+        return 0
     tries = 1 + node.retries if FailureClass.TIMEOUT in node.retried else 1
-    return tries * (node.timeout_s or 0) if is_counted and node.skip_reason is None else 0
+    return tries * (node.timeout_s or 0)
 
 
 def _fitting(default_s: float, written_s: float) -> float:

@@ -89,17 +89,21 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
     expander = Expander(library, renderer, PlanBudget(may_share=renderer.may_share))
     verdict = decide_when(definition.when, scope, renderer, report)
     use = CallSite(definition=definition, scope=scope, when=verdict.when).skipped(verdict.skip_reason)
-    calls = CallPlanner(expander, sizes, graph := JoinedPipelines(), _plan_file)
+    graph = JoinedPipelines()
+    calls = CallPlanner(expander, sizes, graph, _plan_file)
     tasks = tuple(sorted(map(with_sources_needed, _plan_file(calls, use)), key=lambda task: task.is_template))
-    for name in (name for name, count in Counter(task.name for task in tasks).items() if count > 1):
-        message = f"a call adds a second task with the name '{shortened(name)}'"
-        report.error(definition.node, "repeated-name", message, "rename one of them")
-        raise StopError
-    tasks = _blocked_by_todos(tasks, needs := {task.name: task.needs for task in tasks})
+    for name, count in Counter(task.name for task in tasks).items():
+        if count > 1:
+            message = f"a call adds a second task with the name '{shortened(name)}'"
+            report.error(definition.node, "repeated-name", message, "rename one of them")
+            raise StopError
+    needs = {task.name: task.needs for task in tasks}
+    tasks = _blocked_by_todos(tasks, needs)
     if library.is_of_repository:
         check_caches_are_stored(definition, tasks, library.commit)
     _check_effects(definition, tasks, scope, renderer)
-    if given.has_given_text and any(step.compat is Compat.GITHUB for task in tasks for step in task.steps()):
+    steps = (step for task in tasks for step in task.steps())
+    if given.has_given_text and any(step.compat is Compat.GITHUB for step in steps):
         reject_env_injection(definition.inputs, admitted, report)
     if definition.events is not None and definition.events.paths is not None:
         graph.paths[WHOLE_FILE] = definition.events.paths
@@ -170,7 +174,10 @@ def _plan_calls(
     planned = {}
     library = calls.expander.library
     layers = layers_of(needs) if any(group.call for group in group_of.values()) else []
-    for group in (group_of[name] for layer in layers for name in layer if group_of[name].call):
+    ordered = [group_of[name] for layer in layers for name in layer]
+    for group in ordered:
+        if not group.call:
+            continue
         needed = [group_of[one] for one in needs[group.name]]
         site = _in_group(use, group, needed)
         _with_limits(None, group, use.definition.report)
@@ -229,7 +236,9 @@ def _check_effects(definition: Definition, tasks: Sequence[Task], scope: Scope, 
     """
     node = definition.node.get("effects")
     report = definition.report
-    if node is not None and evaluate_effects(node, scope, renderer, report) and all(task.reuse for task in tasks):
+    if node is None or not evaluate_effects(node, scope, renderer, report):
+        return
+    if all(task.reuse for task in tasks):
         message = "the pipeline has effects, but every task has 'reuse', so a reused result would skip them"
         report.slip(node, "not-reusable", message, "remove 'reuse' from the task that has the effects", effect="")
 
@@ -291,7 +300,10 @@ def _task_if_changed(
 ) -> Task:
     """Plan a task, and apply its `changed` unless a `when` skips the task anyway."""
     files = _changed_filter(group, use, expander.renderer)
-    if files is None or matcher is None or (is_changed := matcher.matches(files)):
+    if files is None or matcher is None:
+        return _task(expander, use, group, needed, when)
+    is_changed = matcher.matches(files)
+    if is_changed:
         return _task(expander, use, group, needed, when)
     if is_changed is None:
         task = _task(expander, use, group, needed, when)
@@ -334,7 +346,7 @@ def _in_group(use: CallSite, group: TaskSource, needed: Sequence[TaskSource]) ->
     may_split = not use.definition.report.lint_report.is_stored  # see `_checkout`
     names = names_of_group(
         {one.name: one.outputs for one in needed},
-        (one.name for one in needed if one.matrix is not None or one.has_matrix_of_action or (one.split and may_split)),
+        (one.name for one in needed if _has_jobs(one, may_split=may_split)),
         names_in_matrix(group.matrix),
         may_have_legs=(one.name for one in needed if one.has_matrix_of_action is None),
     )
@@ -346,6 +358,12 @@ def _in_group(use: CallSite, group: TaskSource, needed: Sequence[TaskSource]) ->
         closed = ((task, "outputs", one.name) for task, one in outputs if not input_of(one).domain.is_free_text)
         names = replace(names, closed=frozenset(closed))
     return replace(use, scope=replace(use.scope, late=replace(names, versions=versions_in_matrix(group.matrix))))
+
+
+def _has_jobs(group: TaskSource, *, may_split: bool) -> bool:
+    """Return whether a task has several jobs: by its own matrix, its action's matrix, or `split`."""
+    has_matrix = group.matrix is not None or group.has_matrix_of_action
+    return bool(has_matrix or (group.split and may_split))
 
 
 def _task(
@@ -434,9 +452,12 @@ def _builder_of(expander: Expander, use: CallSite, group: TaskSource) -> TaskBui
 def _skipped_without_an_image(task: Task) -> Task:
     """Skip a task whose steps are all skipped, if the image in which it would handle its files is a placeholder."""
     unknown = {one.id for one in task.contexts if one.image.startswith("<")}
-    if task.skip_reason or not (unknown and task.has_files) or (first := task.first_step()).context not in unknown:
+    if task.skip_reason or not unknown or not task.has_files:
         return task
-    return replace(task, skip_reason=first.skip_reason, late=()) if first.skip_reason else task
+    first = task.first_step()
+    if first.context in unknown and first.skip_reason:
+        return replace(task, skip_reason=first.skip_reason, late=())
+    return task
 
 
 def _with_files(

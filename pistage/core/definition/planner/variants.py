@@ -80,8 +80,10 @@ def _variant(expander: Expander, use: CallSite, group: TaskSource, plan: _Planne
 
 def _covering(task: Task, variants: tuple[Task, ...]) -> Task:
     """Add the variants to a task, and the artifacts, volumes and networks by which they relate to other tasks."""
-    mounts = dict.fromkeys(mount for job in variants for one in job.containers for mount in one.mounts)
-    networks = dict.fromkeys(network for job in variants for one in job.contexts for network in one.networks)
+    containers = [container for job in variants for container in job.containers]
+    contexts = [context for job in variants for context in job.contexts]
+    mounts = dict.fromkeys(mount for container in containers for mount in container.mounts)
+    networks = dict.fromkeys(network for context in contexts for network in context.networks)
     first = replace(task.contexts[0], mounts=tuple(mounts), networks=tuple(networks))
     files = dict.fromkeys(one for job in variants for one in job.files)
     return replace(task, variants=variants, contexts=(first, *task.contexts[1:]), files=tuple(files))

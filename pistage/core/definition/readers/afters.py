@@ -83,9 +83,14 @@ def _written(report: DocumentReport, node: Node) -> After | None:
 
 def _patterns(report: DocumentReport, node: Node | None, label: str) -> tuple[str, ...]:
     patterns = strings_field(report, node, label) or ()
-    if node is not None and len(patterns) > limits.AFTERS_OF_DEFINITION_MAX:
+    if node is None:
+        return patterns
+    if len(patterns) > limits.AFTERS_OF_DEFINITION_MAX:
         message = f"{label} has {len(patterns)} patterns; at most {limits.AFTERS_OF_DEFINITION_MAX} are allowed"
         report.error(node, "too-many-afters", message, REF_PATTERNS)
-    elif node is not None and (bad := next((one for one in patterns if not is_ref_pattern(one)), None)) is not None:
-        report.error(node, "bad-name", f"{label}: {bad[:100]!r} is not a valid pattern", REF_PATTERNS)
+        return patterns
+    for pattern in patterns:
+        if not is_ref_pattern(pattern):
+            report.error(node, "bad-name", f"{label}: {pattern[:100]!r} is not a valid pattern", REF_PATTERNS)
+            break
     return patterns

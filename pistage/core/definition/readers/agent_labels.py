@@ -43,8 +43,8 @@ def constraints_field(report: DocumentReport, node: Node | None) -> tuple[Constr
         case MapNode():
             return tuple(filter(None, (_mapped(report, node, key) for key in node.entries)))
         case ListNode():
-            items = [constraints_field(report, item) for item in node.items]
-            return tuple(constraint for item in items for constraint in item or ())
+            of_items = [constraints_field(report, item) or () for item in node.items]
+            return tuple(constraint for constraints in of_items for constraint in constraints)
         case ScalarNode():
             text = text_field(report, node, "agent")
             return tuple(filter(None, (_demanded(report, node, part) for part in constraints_in(text or ""))))

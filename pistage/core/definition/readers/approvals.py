@@ -9,8 +9,14 @@ from typing import Final
 from pistage.core import limits
 from pistage.core.approvals import APPROVERS, is_approver
 from pistage.core.definition.document import schemas
-from pistage.core.definition.document.declaration import NOTE, KeySpec, Schema, level_of
-from pistage.core.definition.document.fields import boolean_field, measure_field, text_field, wrong_kind
+from pistage.core.definition.document.declaration import KeySpec, Schema, level_of
+from pistage.core.definition.document.fields import (
+    boolean_field,
+    measure_field,
+    text_field,
+    unknown_keys_in,
+    wrong_kind,
+)
 from pistage.core.definition.document.findings import DocumentReport, LintReport
 from pistage.core.definition.document.unknown_keys import explain_unknown_key
 from pistage.core.definition.inputs import Inputs, check_inputs, inputs_field
@@ -86,8 +92,7 @@ def approval_field(report: DocumentReport, node: Node | None, render: Callable[[
 
 def _check_keys(report: DocumentReport, node: MapNode) -> None:
     """Report every unknown key as an error, since it may have been meant to restrict who can approve."""
-    unknown = [key for key in node.keys if key not in APPROVE.keys and not re.match(NOTE, key)]
-    for key in unknown[: limits.FINDINGS_MAX]:
+    for key in unknown_keys_in(node, APPROVE)[: limits.FINDINGS_MAX]:
         message = f"the key '{shortened(key)}' is not recognized in {APPROVE.what}"
         report.error(node.keys[key], "unknown-key", message, explain_unknown_key(key, APPROVE).hint)
 
@@ -112,11 +117,9 @@ def _message(report: DocumentReport, node: Node | None) -> str:
     if isinstance(node, ScalarNode) and node.kind is ScalarKind.TEXT and not node.text.strip():
         return ""  # a template may render to nothing
     text = text_field(report, node, "approve.message") or ""
-    if (
-        node is not None
-        and isinstance(text, RuntimeString)
-        and any(one[0] == MATRIX for one in paths_read_by(text.late))
-    ):
+    if node is None or not isinstance(text, RuntimeString):
+        return text
+    if any(path[0] == MATRIX for path in paths_read_by(text.late)):
         report.error(
             node, "late-value", "all matrix jobs share one approval, so its message cannot use '.matrix'", "remove it"
         )
@@ -164,11 +167,13 @@ def checked_inputs(declared: Inputs, given: Mapping[str, object], bytes_max: int
         missing = [one.at[0] for one in checked.faults if one.code == MISSING]
         first = checked.faults[0]
         domain = declared.entries[str(first.at[0])].domain if first.code == MISSING else None
-        hint = None if domain and domain.type is InputType.STRING and not domain.options else first.hint
+        takes_any_string = domain and domain.type is InputType.STRING and not domain.options
+        hint = None if takes_any_string else first.hint
         raise PistageError(Code.INVALID, message, hint=hint, details={"missing_inputs": missing})
     fuel = Fuel()
     texts = {name: text_of(checked.values.get(name, ""), fuel) for name in declared.entries}
-    if (size := sum(len(f"{name}{text}".encode()) for name, text in texts.items())) > bytes_max:
+    size = sum(len(f"{name}{text}".encode()) for name, text in texts.items())
+    if size > bytes_max:
         message = f"the inputs of the approval have {size} bytes; the limit for this task is {bytes_max}"
         raise PistageError(Code.INVALID, message, hint="give shorter values")
     return texts

@@ -275,7 +275,8 @@ class FilesReader(Frozen, kw_only=False):
                 self.report.error(cache, "no-cache", message, "for example, write {paths: [/root/.npm], key: node22}")
         cache = self._rendered(cache)
         key = scalar_field(self.report, cache.get("key"), "cache.key")
-        if key is not None and not isinstance(key, RuntimeString) and (problem := cache_key_problem(key)):
+        problem = None if key is None or isinstance(key, RuntimeString) else cache_key_problem(key)
+        if problem:
             self.report.error(cache.entries["key"], "bad-cache-key", f"cache.key {problem}", "write a short line")
         paths = self._patterns(cache.get("paths"), "cache.paths", may_be_anywhere=True)
         files = self._patterns(cache.get("files"), "cache.files", may_be_anywhere=True)
@@ -374,24 +375,21 @@ class FilesReader(Frozen, kw_only=False):
         return artifact
 
     def _steps_named(self, artifact: MapNode, label: str) -> tuple[str, ...]:
-        if (name := text_field(self.report, node := artifact.get("step"), label)) is None or not isinstance(
-            node, ScalarNode
-        ):
+        node = artifact.get("step")
+        name = text_field(self.report, node, label)
+        if name is None or not isinstance(node, ScalarNode):
             return ()
         if artifact.get("every") is not None:
             self.report.error(node, "no-effect", f"{label} cannot be combined with 'every'", "remove one of them")
-        if (
-            not (found := tuple(step.id for step in self.steps if step.name == name))
-            and self.steps
-            and not node.is_unknown
-        ):
+        named = [step for step in self.steps if step.name == name]
+        if self.steps and not named and not node.is_unknown:
             names = ", ".join(f"'{shortened(step.name, 40)}'" for step in self.steps[:20])
             self.report.error(node, "unknown-step", f"there is no step '{shortened(name)}'", f"the steps are {names}")
-        if len({step.action for step in self.steps if step.name == name}) > 1:
+        if len({step.action for step in named}) > 1:
             self.report.error(
                 node, "repeated-name", f"an action also has a step '{shortened(name)}'", "rename the step"
             )
-        return found
+        return tuple(step.id for step in named)
 
     def _every(self, node: Node | None, label: str) -> float | None:
         least = limits.CHECKPOINT_S_MIN
@@ -500,7 +498,9 @@ def cache_key_problem(text: str) -> str | None:
         return "is empty"
     if len(text) > limits.CACHE_KEY_CHARS_MAX:
         return f"has {len(text)} characters; at most {limits.CACHE_KEY_CHARS_MAX} are allowed"
-    return "contains a control character" if any(char < " " or char == "\x7f" for char in text) else None
+    if any(char < " " or char == "\x7f" for char in text):
+        return "contains a control character"
+    return None
 
 
 def runtime_patterns(patterns: tuple[str, ...], at: str = "") -> dict[str, LateValue]:

@@ -147,9 +147,13 @@ def with_build_outputs(outputs: tuple[Output, ...], builds: Sequence[MapNode]) -
 
     They are empty by default if every build may be skipped or may fail.
     """
+    if not builds:
+        return outputs
     is_certain = any(step.get("when") is None and step.get("may_fail") is None for step in builds)
-    missing = [name for name in BUILD_OUTPUTS if builds and all(one.name != name for one in outputs)]
-    return (*outputs, *(Output(name=name, declared="{}" if is_certain else '{"default":""}') for name in missing))
+    declaration = "{}" if is_certain else '{"default":""}'
+    names = {output.name for output in outputs}
+    added = [Output(name=name, declared=declaration) for name in BUILD_OUTPUTS if name not in names]
+    return (*outputs, *added)
 
 
 def docker_field(report: DocumentReport, node: Node, label: str) -> bool | None:
@@ -189,7 +193,9 @@ class BuildReader(Mutable, kw_only=False):
             self.report.error(node.keys["push"], "no-tags", "'push' needs 'tags'", "write tags: ['HOST/NAME:TAG']")
         logins = tuple(self._logins(node.get("login")))
         # If a condition rules the push out, the build must work without the password: a fork would not get it.
-        if push == default.push and isinstance(asked := node.get("push"), ScalarNode) and asked.kind is ScalarKind.TEXT:
+        written = node.get("push")
+        is_condition = isinstance(written, ScalarNode) and written.kind is ScalarKind.TEXT
+        if is_condition and push == default.push:
             self.secrets.clear()
             logins = ()
         return Build(
@@ -272,9 +278,10 @@ class BuildReader(Mutable, kw_only=False):
         mapping = map_field(self.report, node, label, "a mapping, or a list of NAME=VALUE")
         if mapping is None or not self._is_short(mapping, label, len(mapping.entries)):
             return ()
-        for name in (name for name in mapping.entries if not name or "=" in name):
-            message = f"'{shortened(name)}' is not a valid name in '{label}'"
-            self.report.error(mapping.keys[name], "bad-name", message, "write NAME: value")
+        for name in mapping.entries:
+            if not name or "=" in name:
+                message = f"'{shortened(name)}' is not a valid name in '{label}'"
+                self.report.error(mapping.keys[name], "bad-name", message, "write NAME: value")
         return tuple(
             replace(self._value(item, f"'{shortened(name, 40)}' in {label}", may_have), name=name)
             for name, item in mapping.entries.items()
@@ -284,9 +291,13 @@ class BuildReader(Mutable, kw_only=False):
     def _checked_tag(self, node: Node) -> Node:
         """Keep a parameter of a less trusted user from selecting the repository of a tag, or from adding a tag."""
         self.renderer.scripts.check_image(node, self.scope, self.report)
-        for name in sorted(self.renderer.names_in(node.text)) if isinstance(node, ScalarNode) else ():
+        if not isinstance(node, ScalarNode):
+            return node
+        for name in sorted(self.renderer.names_in(node.text)):
             entry = self.scope.entries.get(name)
-            if entry is not None and entry.foreign and isinstance(entry.value, str) and re.search("[,\n]", entry.value):
+            if entry is None or not entry.foreign:
+                continue
+            if isinstance(entry.value, str) and re.search("[,\n]", entry.value):
                 message = f"the value of '{shortened(name, 40)}' has a comma or a line break, which would add a tag"
                 self.report.error(node, "free-text", message, "give a value without it")
         return node

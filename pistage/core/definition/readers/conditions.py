@@ -117,7 +117,8 @@ def decide_when(
         renderer.conditions[condition.line, condition.column] = condition
     is_keyword = isinstance(node, ScalarNode) and node.text in _WORDS
     may_skip = result.skip_reason is not None or result.late is not None or result.when is When.FAILURE
-    if may_skip and not is_keyword and not scope.is_skipped and renderer.reads_git(node, scope, is_condition=True):
+    is_decisive = may_skip and not is_keyword and not scope.is_skipped
+    if is_decisive and renderer.reads_git(node, scope, is_condition=True):
         renderer.skips_by_git |= not _is_false_without_git(condition, scope, renderer)
     return result
 
@@ -188,8 +189,10 @@ def _check_its_meaning(node: ScalarNode, scope: Scope, renderer: Renderer, repor
         message = f"the condition {shortened(node.text)} is always true: what is outside its braces is plain text"
         hint = "write it without braces, as in when: .branch == 'main'"
         report.slip(node, "odd-condition", message, hint, effect="")
-    elif found := [odd for one in expressions for odd in condition_problems(node.text, one.tree, scope)]:
-        odd = max(found, key=lambda one: one.is_slip)
+        return
+    problems = [odd for one in expressions for odd in condition_problems(node.text, one.tree, scope)]
+    if problems:
+        odd = max(problems, key=lambda one: one.is_slip)
         tell = partial(report.slip, effect="") if odd.is_slip else report.warn
         tell(node, "odd-condition", f"in the condition {shortened(node.text)} {odd.what}", odd.hint)
 

@@ -21,11 +21,13 @@ def deploys_field(report: DocumentReport, node: Node | None, key: str = "deploys
             "use a fixed name, or move the task to a file and 'call' it with the matrix",
         )
         return None
-    if node is not None and name is not None and key == "retires" and not name.startswith(PREVIEWS):
+    if node is None or name is None:
+        return name
+    if key == "retires" and not name.startswith(PREVIEWS):
         message = f"only an environment in {PREVIEWS} can be retired, not {shortened(name)!r}"
         report.error(node, "bad-name", message, f"write {PREVIEWS}NAME in 'deploys' and in 'retires'")
         return None
-    if node is None or name is None or is_environment_name(name):
+    if is_environment_name(name):
         return name
     report.error(node, "bad-name", f"{shortened(name)!r} is not a valid environment name", ENVIRONMENT_NAMES)
     return None

@@ -148,7 +148,9 @@ def image_field(report: DocumentReport, rendered: Node) -> str | None:
 
 def can_be_image(text: str) -> bool:
     """Return whether `text` is well-formed enough to pass to a container engine as an image name."""
-    return 0 < len(text) <= 500 and text.isprintable() and not any(map(str.isspace, text)) and text[0] not in "-/"
+    if not 0 < len(text) <= 500 or text.startswith(("-", "/")):
+        return False
+    return text.isprintable() and not any(map(str.isspace, text))
 
 
 def check_images_in_use(task: Task, report: DocumentReport, at: SourcePosition) -> None:

@@ -72,9 +72,7 @@ def names_in_matrix(node: Node | None) -> frozenset[str]:
     """Return the names available under `.matrix` in a task with this matrix."""
     if not isinstance(node, MapNode):
         return frozenset()
-    included = node.get(_INCLUDE)
-    rows = included.items if isinstance(included, ListNode) else ()
-    added = {name for row in rows if isinstance(row, MapNode) for name in row.entries}
+    added = {name for row in _mappings_in(node.get(_INCLUDE)) for name in row.entries}
     return frozenset(node.entries.keys() - {_INCLUDE, _EXCLUDE} | added.difference(_MAY_FAIL_SPELLINGS))
 
 
@@ -86,10 +84,12 @@ def versions_in_matrix(node: Node | None) -> dict[str, str]:
     These are misleading in conditions: as a decimal number, 3.10 is less than 3.9.
     """
     lists = node.entries if isinstance(node, MapNode) else {}
-    texts = (
-        (name, one.text) for name, items in lists.items() for one in walk_nodes(items) if isinstance(one, ScalarNode)
-    )
-    return {name: text for name, text in texts if re.fullmatch(r"[1-9]\d*\.[1-9]\d", text)}
+    versions = {}
+    for name, items in lists.items():
+        for one in walk_nodes(items):
+            if isinstance(one, ScalarNode) and re.fullmatch(r"[1-9]\d*\.[1-9]\d", one.text):
+                versions[name] = one.text
+    return versions
 
 
 class MatrixReader(Frozen, kw_only=False):
@@ -153,8 +153,7 @@ class MatrixReader(Frozen, kw_only=False):
 
         Such an entry excludes nothing. Only variables whose values are listed literally are checked.
         """
-        excluded = matrix.get(_EXCLUDE)
-        rows = [row for row in excluded.items if isinstance(row, MapNode)] if isinstance(excluded, ListNode) else []
+        rows = _mappings_in(matrix.get(_EXCLUDE))
         written = {name: _texts_in(one.items) for name, one in matrix.entries.items() if isinstance(one, ListNode)}
         hints = {name: f"it has {shortened(', '.join(sorted(known)))}" for name, known in written.items()}
         for name, node in (entry for row in rows for entry in row.entries.items()):
@@ -221,10 +220,17 @@ def _may_shrink_to_one(written: Node, items: Any, *, has_exclude: bool) -> bool:
 
 def _literal_names(matrix: MapNode) -> frozenset[str]:
     """Return the variables that have no template, neither in their list nor in `include`."""
-    included = matrix.get(_INCLUDE)
-    rows = (one for one in (included.items if isinstance(included, ListNode) else ()) if isinstance(one, MapNode))
-    computed = {name for row in (matrix, *rows) for name, node in row.entries.items() if has_template(node)}
+    computed: set[str] = set()
+    for row in (matrix, *_mappings_in(matrix.get(_INCLUDE))):
+        computed.update(name for name, node in row.entries.items() if has_template(node))
     return names_in_matrix(matrix) - computed
+
+
+def _mappings_in(rows: Node | None) -> list[MapNode]:
+    """Return the rows of `include` or `exclude`, without those that are not mappings."""
+    if not isinstance(rows, ListNode):
+        return []
+    return [row for row in rows.items if isinstance(row, MapNode)]
 
 
 def _texts_in(nodes: Sequence[Node]) -> frozenset[str]:
@@ -234,7 +240,7 @@ def _texts_in(nodes: Sequence[Node]) -> frozenset[str]:
     """
     plain = [one for one in nodes if isinstance(one, ScalarNode) and one.kind is not ScalarKind.BOOLEAN]
     is_fixed = len(plain) == len(nodes) and not any(is_template(one.text) for one in plain)
-    return frozenset(one.text for one in plain if is_fixed)
+    return frozenset(one.text for one in plain) if is_fixed else frozenset()
 
 
 def is_valid_matrix_list(name: str, items: Sequence[Value]) -> bool:
@@ -288,7 +294,7 @@ class LegValues(Frozen):
     def label(self) -> str:
         """Return a short label for the job: its values in order, separated by commas."""
         values = _labelling(self.values)
-        texts = ["".join(char if char.isprintable() else " " for char in _text(one)) for one in values]
+        texts = [_printable(_text(one)) for one in values]
         while len(texts) > 1 and not texts[-1]:  # drop values that only other jobs have
             texts.pop()
         label = ",".join(texts)
@@ -328,7 +334,8 @@ def _combinations_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tup
     if count > COMBINATIONS_MAX or len(rows) > limits.LEGS_MAX:
         return [], count
     excluded = [texts_of(row) for row in left_out]
-    names = dict.fromkeys((*lists, *(name for row in rows for name in row if name != _MAY_FAIL)))
+    row_names = (name for row in rows for name in row)
+    names = dict.fromkeys((*lists, *(name for name in row_names if name != _MAY_FAIL)))
     kept = (one for one in _combined(lists) if not _is_among(one, excluded))
     of_combination = {_key(one): [(one, dict[str, str]())] for one in kept}  # each job with its extra values as strings
     found = [one for ((one, _),) in of_combination.values()]
@@ -393,3 +400,7 @@ def _key(values: Mapping[str, Value]) -> tuple[tuple[str, str], ...]:
 
 def _text(value: Value) -> str:
     return text_of(value, Fuel())
+
+
+def _printable(text: str) -> str:
+    return "".join(char if char.isprintable() else " " for char in text)

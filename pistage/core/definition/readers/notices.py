@@ -152,13 +152,14 @@ def _on(report: DocumentReport, node: Node | None) -> list[_When | None]:
 
 def _body(report: DocumentReport, node: Node | None) -> str:
     body = text_field(report, node, "notify.body")
-    if body is not None and (problem := problem_of_body(body)) is not None:
-        report.error(
-            node or ScalarNode(text="", kind=ScalarKind.NULL),
-            "bad-body",
-            f"notify.body {problem}",
-            "the template can use 'run' and 'tasks': {{ run.name | tojson }}",
-        )
-    elif body is not None and node is not None and (mistake := mistake_in_body(body)) is not None:
+    if body is None or node is None:
+        return ""
+    problem = problem_of_body(body)
+    if problem is not None:
+        hint = "the template can use 'run' and 'tasks': {{ run.name | tojson }}"
+        report.error(node, "bad-body", f"notify.body {problem}", hint)
+        return body
+    mistake = mistake_in_body(body)
+    if mistake is not None:
         report.warn(node, "bad-body", f"notify.body {mistake}", "a field that a notification lacks is printed as empty")
-    return body or ""
+    return body

@@ -98,7 +98,11 @@ def values_in(outputs: Sequence[Output], files: Mapping[str, bytes]) -> OutputVa
 
 def with_defaults(outputs: Sequence[Output], text: str) -> dict[str, Value]:
     """Parse the JSON output values of a task, and add the defaults of the missing outputs."""
-    defaults = {one.name: default for one in outputs if (default := input_of(one).default) is not None}
+    defaults: dict[str, Value] = {}
+    for output in outputs:
+        default = input_of(output).default
+        if default is not None:
+            defaults[output.name] = default
     return {**defaults, **loads(text)}
 
 
@@ -120,7 +124,9 @@ def _records(domain: InputDomain, items: list[Value], label: str) -> Value:
     """Validate a list with mappings, which follows the rules of a list in a `matrix`."""
     _converted(domain, list(map(dumps, items)), label)  # checks the length and size
     for number, item in enumerate(items, 1):
-        if isinstance(item, Mapping) and (nulls := [name for name, one in item.items() if one is None]):
+        fields = item if isinstance(item, Mapping) else {}
+        nulls = [name for name, value in fields.items() if value is None]
+        if nulls:
             field = f"the field '{shortened(nulls[0], 40)}' in item {number} of {label}"
             raise ValueError(f'{field} is null: write a value, such as "", or omit the field')
         if not is_matrix_value(item):

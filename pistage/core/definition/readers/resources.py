@@ -40,7 +40,8 @@ def shm_size_field(report: DocumentReport, node: Node | None, label: str) -> int
     """Read the size of /dev/shm in bytes."""
 
     def bounded(text: str) -> int | None:
-        return size if (size := bytes_of(text)) and size <= limits.SHM_BYTES_MAX else None
+        size = bytes_of(text)
+        return size if size and size <= limits.SHM_BYTES_MAX else None
 
     expected = f"a size from 6m to {limits.SHM_BYTES_MAX // limits.GIB}g"
     return measure_field(report, node, label, bounded, expected=expected, sample="256Mi or 2g")

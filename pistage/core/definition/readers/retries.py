@@ -200,7 +200,9 @@ def _memory(report: DocumentReport, node: Node | None) -> MemoryGrowth | None:
     most = measure_field(
         report, node.get("max"), "retry.memory.max", bytes_of, expected="a size of at least 6m", sample="8Gi"
     )
-    if (factor is None and node.get("factor") is not None) or (most is None and node.get("max") is not None):
+    is_factor_invalid = factor is None and node.get("factor") is not None
+    is_max_invalid = most is None and node.get("max") is not None
+    if is_factor_invalid or is_max_invalid:
         return None
     return MemoryGrowth(factor=_GROWTH_DEFAULT if factor is None else factor, most=most)
 

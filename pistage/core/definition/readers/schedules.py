@@ -260,7 +260,10 @@ def _timed(
     written = text_field(report, cron, label)
     zone = text_field(report, timezone, "timezone") or "UTC"
     is_zone = _is_read(report, timezone, "bad-timezone", zone_named, zone)
-    if cron is None or written is None or not _is_read(report, cron, "bad-cron", parse_cron, written) or not is_zone:
+    if cron is None or written is None:
+        return None
+    is_cron = _is_read(report, cron, "bad-cron", parse_cron, written)
+    if not is_cron or not is_zone:
         return None
     if next_after(parse_cron(written), zone_named(zone), 0) is None:
         report.error(cron, "bad-cron", f"the crontab '{written}' matches no date", "check its year field")

@@ -98,7 +98,9 @@ def title_of(node: MapNode) -> str | None:
 def _file(report: DocumentReport, node: MapNode) -> str | None:
     given = node.get("file")
     file = text_field(report, given, "file")
-    if file is not None and given is not None and (problem := problem_of_name(file)):
+    if file is None or given is None:
+        return file
+    if problem := problem_of_name(file):
         report.error(given, "bad-name", f"file {problem}", "a file's name is one line of printable characters")
         return None
     return file

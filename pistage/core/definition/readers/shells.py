@@ -35,8 +35,13 @@ def _shell_field(report: DocumentReport, node: Node | None) -> tuple[str, ...]:
     if node is None:
         return ()
     words = node.text.removesuffix(" {0}").split() if isinstance(node, ScalarNode) else []
-    if not words or not is_shell(words[0]) or any(word.startswith("{") or word == "-c" for word in words):
+    runs_other_code = any(word.startswith("{") or word == "-c" for word in words)
+    if not words or not is_shell(words[0]) or runs_other_code:
         message = f"'shell' must be one of {', '.join(SHELL_OPTIONS)}, with or without options"
         report.slip(node, "bad-shell", message, "for another language write the code as 'script', with 'language'")
         return ()
-    return (*words, *(SHELL_OPTIONS[words[0].rpartition("/")[2]] if len(words) == 1 else ()))
+    has_options = len(words) > 1
+    if has_options:
+        return tuple(words)
+    program = words[0].rpartition("/")[2]
+    return (*words, *SHELL_OPTIONS[program])

@@ -196,7 +196,8 @@ def mounts_field(report: DocumentReport, node: Node | None, *, declares: bool = 
         return ()
     found: dict[str, Mount] = {}
     for item in list_field(report, node, "volumes", f"a list of {_MOUNT}"):
-        if declares and (_is_declaration(item) or (isinstance(item, ScalarNode) and ":" not in item.text)):
+        is_bare_name = isinstance(item, ScalarNode) and ":" not in item.text
+        if declares and (_is_declaration(item) or is_bare_name):
             continue
         mount = _long_mount(report, item) if isinstance(item, MapNode) else _short_mount(report, item)
         if mount is None:
@@ -217,7 +218,8 @@ def _short_mount(report: DocumentReport, item: Node) -> Mount | None:
         return None
     source, _, rest = text.partition(":")
     target, colon, mode = rest.partition(":")
-    if not source or not target or mode not in ("ro", "rw", "") or (colon and not mode):
+    has_valid_mode = not colon or mode in ("ro", "rw")
+    if not source or not target or not has_valid_mode:
         report.error(
             item, "bad-volume", f"a volume must be {_MOUNT}, not '{shortened(text)}'", "for example, write cache:/cache"
         )
@@ -248,9 +250,11 @@ def _mount(report: DocumentReport, at: SourcePosition, source: str, target: str,
         )
         return None
     paths = [source, target] if is_bind else [target]
-    if [path for path in paths if not is_path(report, at, path, "a volume's path")]:
+    are_valid = [is_path(report, at, path, "a volume's path") for path in paths]  # reports every invalid one
+    if not all(are_valid):
         return None
-    if odd := [path for path in paths if not Alphabet.MOUNT_PATH.allows(path)]:
+    odd = [path for path in paths if not Alphabet.MOUNT_PATH.allows(path)]
+    if odd:
         message = f"'{shortened(odd[0])}' cannot be mounted, since an engine could read a part of it as options"
         report.error(at, "bad-path", message, f"use {Alphabet.MOUNT_PATH.expected}")
         return None
@@ -268,7 +272,9 @@ def _mount(report: DocumentReport, at: SourcePosition, source: str, target: str,
 def directory_field(report: DocumentReport, node: Node | None, label: str) -> str | None:
     """Read an absolute path inside a container."""
     text = text_field(report, node, label)
-    return text if text is not None and node is not None and is_path(report, node, text, label) else None
+    if text is None or node is None:
+        return None
+    return text if is_path(report, node, text, label) else None
 
 
 def workdir_field(report: DocumentReport, node: Node | None, label: str) -> str | None:

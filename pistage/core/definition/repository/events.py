@@ -113,10 +113,13 @@ class Events(Frozen):
         if git.event in _KINDS:
             if git.event not in self.filters:
                 return f"'on' has no '{git.event}'"
-            if not self.filters[git.event].takes(name := _name_of(git)):
+            name = _name_of(git)
+            if not self.filters[git.event].takes(name):
                 return f"'{shortened(name)}' does not match on.{git.event}: {self.filters[git.event]}"
-        if (files := self.changed.get(git.event)) and (matcher := PushMatcher(commit)).matches(files) is False:
-            return matcher.reason_to_skip(files)
+        if files := self.changed.get(git.event):
+            matcher = PushMatcher(commit)
+            if matcher.matches(files) is False:  # None means that the changes are unknown
+                return matcher.reason_to_skip(files)
         return ChangedFiles(commit).reason_to_skip(self.paths)
 
     def reason_to_skip_tree(self, commit: Commit) -> str | None:
@@ -192,12 +195,16 @@ def _flattened(on: Node | None) -> Node | None:
     if not isinstance(on, MapNode):
         return on
     for event, homes in _NESTED.items():
-        if isinstance(inner := on.get(event), MapNode) and inner.entries and inner.entries.keys() <= homes.keys():
-            others = on.without(event)
-            moved = {homes[key]: node for key, node in inner.entries.items()}
-            if others.entries.keys().isdisjoint(moved) and not any(map(is_null, moved.values())):
-                keys = {**others.keys, **dict.fromkeys(moved, on.keys[event])}
-                on = replace(on, entries={**others.entries, **moved}, keys=keys)
+        inner = on.get(event)
+        if not isinstance(inner, MapNode) or not inner.entries:
+            continue
+        if not inner.entries.keys() <= homes.keys():
+            continue
+        others = on.without(event)
+        moved = {homes[key]: node for key, node in inner.entries.items()}
+        if others.entries.keys().isdisjoint(moved) and not any(map(is_null, moved.values())):
+            keys = {**others.keys, **dict.fromkeys(moved, on.keys[event])}
+            on = replace(on, entries={**others.entries, **moved}, keys=keys)
     return on
 
 
@@ -267,13 +274,11 @@ def _listed(node: MapNode, name: str) -> str:
 
     Return "" if both keys are absent.
     """
-    texts = [
-        f"'{sign}{shortened(one.text)}'"
-        for key, sign in ((name, ""), (f"{name}-ignore", "!"), (f"{name}_ignore", "!"))
-        if (value := node.get(key)) is not None
-        for one in (value.items[:20] if isinstance(value, ListNode) else (value,))
-        if isinstance(one, ScalarNode)
-    ]
+    texts = []
+    for key, sign in ((name, ""), (f"{name}-ignore", "!"), (f"{name}_ignore", "!")):
+        value = node.get(key)
+        items = value.items[:20] if isinstance(value, ListNode) else (value,)
+        texts += [f"'{sign}{shortened(item.text)}'" for item in items if isinstance(item, ScalarNode)]
     return f"[{', '.join(texts)}]" if texts else ""
 
 

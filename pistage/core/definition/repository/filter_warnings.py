@@ -104,7 +104,8 @@ def check_events(report: DocumentReport, node: Node | None, events: Events | Non
         return
     filters = {str(kind): one for kind, one in events.filters.items()} | {"paths": events.paths}
     for key, one in filters.items():
-        if one is not None and (value := node.get(key)) is not None and one != NameFilter():
+        value = node.get(key)
+        if one is not None and value is not None and one != NameFilter():
             _check_patterns(report, value, one, key, f"on.{key}")
             _check_exclusions(report, value, one, key)
     for event, files in events.changed.items():
@@ -155,11 +156,10 @@ def _check_exclusions(report: DocumentReport, node: Node, names: NameFilter, key
         if pattern.startswith(_NOT):
             later.append((pattern, expression_of(pattern.removeprefix(_NOT), is_whole=key != "paths")))
             continue
-        is_directory = (
-            key == "paths" and "*" not in pattern and any(one.startswith(f"{_NOT}{pattern}/") for one, _ in later)
-        )
+        is_plain_path = key == "paths" and "*" not in pattern
+        is_directory = is_plain_path and any(one.startswith(f"{_NOT}{pattern}/") for one, _ in later)
         samples = _samples_of(f"{pattern}/**" if is_directory else pattern)
-        if not later or any(not any(rule.fullmatch(one) for _, rule in later) for one in samples):
+        if not later or not _excludes_all([rule for _, rule in later], samples):
             is_alive = True
         elif item is not None:
             message = f"everything that '{shortened(pattern)}' in on.{key} matches is excluded by a later pattern"
@@ -168,21 +168,32 @@ def _check_exclusions(report: DocumentReport, node: Node, names: NameFilter, key
             report.warn(node, NEVER_MATCHES, f"on.{key} excludes everything", "exclude less, or add what should match")
 
 
+def _excludes_all(rules: list[re.Pattern[str]], samples: Iterator[str]) -> bool:
+    return all(any(rule.fullmatch(sample) for rule in rules) for sample in samples)
+
+
 def _samples_of(pattern: str) -> Iterator[str]:
     """Yield a few example paths or ref names that match a glob pattern: short, long and deeply nested ones.
 
     They are used to detect a pattern that has no effect: if later `!` patterns exclude every example, they are assumed
     to exclude every match.
     """
-    rules = {one: expression_of(one, is_whole=True) for one in CHARACTER_CLASS.findall(pattern)}
-    members = {
-        one: [char for char in printable + one if rule.fullmatch(char)] or [_RARE] for one, rule in rules.items()
-    }
+    members = {one: _members_of(one) for one in CHARACTER_CLASS.findall(pattern)}
+    # Each sample has a text for `*`, and a number of directories for `**`.
     for pick, (star, depth) in enumerate(((_RARE, 1), (_RARE * 20, 8), ("", 0), (_RARE, 0))):
         text = _with_members(pattern, members, pick)
-        parts = [name for part in text.split("/") for name in (["*"] * depth if part == "**" else [part])]
-        parts += ["*"] * (depth == 0 and text.endswith("**"))
+        parts: list[str] = []
+        for part in text.split("/"):
+            parts += ["*"] * depth if part == "**" else [part]
+        if depth == 0 and text.endswith("**"):  # a final `**` matches at least one name
+            parts.append("*")
         yield "/".join(part.replace("*", star).replace("?", _RARE) or _RARE for part in parts)
+
+
+def _members_of(character_class: str) -> list[str]:
+    """Return some characters that a class such as `[a-z]` matches, or a stand-in if none is found."""
+    rule = expression_of(character_class, is_whole=True)
+    return [char for char in printable + character_class if rule.fullmatch(char)] or [_RARE]
 
 
 def _with_members(pattern: str, members: dict[str, list[str]], pick: int) -> str:

@@ -128,7 +128,8 @@ def _filter(report: DocumentReport, node: Node, label: str, clean: Callable[[str
         message = f"{label} has {len(items)} patterns; it takes 1 to {limits.FILTER_PATTERNS_MAX}"
         report.slip(node, "bad-pattern", message, "'*' matches part of a name, and '**' any number of path segments")
         return None
-    found = [one for item in items if (one := _pattern(report, item, label, clean)) is not None]
+    patterns = [_pattern(report, item, label, clean) for item in items]
+    found = [pattern for pattern in patterns if pattern is not None]
     return NameFilter(tuple(found)) if len(found) == len(items) else None
 
 

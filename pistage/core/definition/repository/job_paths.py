@@ -37,9 +37,9 @@ def check_job_paths(task: Task, patterns: Patterns, label: str, at: SourcePositi
     """Report matrix values in `patterns` that the task's matrix lacks, or that do not give a valid path."""
     if task.skip_reason is not None or not has_matrix_values(patterns):
         return
-    rows = loads(task.matrix.include) if task.matrix else ()
-    names = {*(dict(task.matrix.lists) if task.matrix else ()), *(name for row in rows for name in row)}
-    if unknown := {found[1] for one in patterns for found in MATRIX_VALUE.finditer(one)} - names:
+    read = {found[1] for pattern in patterns for found in MATRIX_VALUE.finditer(pattern)}
+    unknown = read - _matrix_names_of(task)
+    if unknown:
         message = f"{label} reads .matrix.{shortened(min(unknown), 40)}, which the task does not have"
         report.error(at, "unknown-name", message, "add it to the task's 'matrix'")
     elif label == "paths" and _is_dynamic(task):
@@ -67,3 +67,12 @@ def _lists_of(patterns: Patterns, jobs: Sequence[Mapping[str, str]]) -> tuple[Pa
         problem = f"is repeated for each job, which gives more than {limits.JOB_PATTERNS_MAX:,} patterns"
         raise PathPatternError(problem, "list directories instead of single files")
     return tuple(dict.fromkeys(tuple(pattern_for_job(one, texts) for one in patterns) for texts in jobs))
+
+
+def _matrix_names_of(task: Task) -> set[str]:
+    if not task.matrix:
+        return set()
+    names = {name for name, _ in task.matrix.lists}
+    for row in loads(task.matrix.include):
+        names.update(row)
+    return names

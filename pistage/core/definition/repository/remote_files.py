@@ -59,7 +59,15 @@ def remote_file_field(report: DocumentReport, node: MapNode) -> RemoteFile | Non
     check_keys(report, node, REMOTE_FILE)
     texts = {key.name: scalar_field(report, node.get(key.name), key.name) or "" for key in REMOTE_FILE.declared}
     for key, text in texts.items():
-        if problem := "is missing" if not text else "has a template" if "{{" in text else problem_of_name(text):
+        if problem := _problem_of_value(text):
             report.error(node.get(key) or node, "bad-value", f"the '{key}' of the call {problem}", _HINT)
             return None
     return RemoteFile(texts["repository"], texts["ref"], path_of(texts["file"].removeprefix(f"{DIRECTORY}/")))
+
+
+def _problem_of_value(text: str) -> str | None:
+    if not text:
+        return "is missing"
+    if "{{" in text:
+        return "has a template"
+    return problem_of_name(text)

@@ -113,7 +113,8 @@ def with_reuse(
         _check_files(task, reuse, paths, report)
         if knows_matrix:
             check_job_paths(task, reuse.paths, "reuse.paths", paths, report)
-    per_job = (one for one in dict.fromkeys(reuse.paths) if task.skip_reason is None and has_matrix_values([one]))
+    patterns = reuse.paths if task.skip_reason is None else ()
+    per_job = (one for one in dict.fromkeys(patterns) if has_matrix_values([one]))
     late = (LateValue(kind=LateKind.CHECKOUT_PATTERN, name=one, text=LateText(template=one)) for one in per_job)
     return replace(task, reuse=reuse, late=(*task.late, *late))
 
@@ -125,9 +126,10 @@ def _check_files(task: Task, reuse: Reuse, at: Node, report: DocumentReport) -> 
         report.warn(at, "no-effect", message, "write reuse: true, or put the file in .pistage/ of a repository")
         return
     passes = expression_of_list([MATRIX_VALUE.sub("*", one) for one in reuse.paths]).fullmatch
-    named = (posixpath.join(step.workdir, one) for step in task.steps() if step.cache for one in step.cache.files)
-    for path in dict.fromkeys(posixpath.normpath(one) for one in named if root_of(one) == one and not is_template(one)):
-        if (name := path.removeprefix("/workspace/")) != path and name[0] != "~" and not passes(name):
+    for path in _files_of_cache_keys(task):
+        name = path.removeprefix("/workspace/")
+        is_in_workspace = name != path and name[0] != "~"
+        if is_in_workspace and not passes(name):
             message = f"'{shortened(name)}' selects a cache, but the task does not get it"
             report.warn(at, "not-in-paths", message, "add it to reuse.paths")
 
@@ -144,3 +146,13 @@ def _reuse_field(report: DocumentReport, node: Node) -> Reuse | None:
     paths = check_paths(report, node.get("paths"), task_paths_field(report, node.get("paths"), "reuse.paths"))
     for_s = retention_field(report, node.get("for"), "reuse.for")
     return Reuse(paths=usual.paths if paths is None else paths.patterns, for_s=for_s or usual.for_s)
+
+
+def _files_of_cache_keys(task: Task) -> list[str]:
+    """Return the normalized paths in the task's `cache.files` that have neither a wildcard nor a template."""
+    paths: list[str] = []
+    for step in task.steps():
+        if step.cache:
+            paths += [posixpath.join(step.workdir, file) for file in step.cache.files]
+    literal = [path for path in paths if root_of(path) == path and not is_template(path)]
+    return list(dict.fromkeys(map(posixpath.normpath, literal)))

@@ -106,16 +106,17 @@ def dialect_of(root: MapNode, report: DocumentReport) -> str | None:
 
 def _note_no_dialect(root: MapNode, report: DocumentReport) -> None:
     """Report that the file defines nothing to run, pointing to a misspelled key or another tool's key if present."""
-    if (loud := next((key for key in root.keys if key.lower() in {"tasks", *_PISTAGES}), None)) is not None:
-        hint = f"did you mean '{loud.lower()}'?"
-        report.error(root.keys[loud], "no-dialect", f"'{loud}' is not recognized in a pipeline file", hint)
-        return
+    for key in root.keys:
+        if key.lower() in {"tasks", *_PISTAGES}:
+            hint = f"did you mean '{key.lower()}'?"
+            report.error(root.keys[key], "no-dialect", f"'{key}' is not recognized in a pipeline file", hint)
+            return
     if note_resource(root, report):
         return
     said = {key: explain_unknown_key(key, DEFINITION, homes=HOMES) for key in root.keys if key not in LEAF.keys}
     found = [key for key, one in said.items() if key in UNSUPPORTED_KEYS or one.called in _WORK]
-    work = next((key for key in found if said[key].called in _GROUPS), next(iter(found), None))
-    if work is not None:
+    if found:
+        work = next((key for key in found if said[key].called in _GROUPS), found[0])
         code = said[work].code if work in UNSUPPORTED_KEYS else "no-dialect"
         report.error(root.keys[work], code, said[work].message, said[work].hint)
         return
@@ -185,7 +186,9 @@ class Library(Mutable, kw_only=False):
         """
         found = self.pipeline_of(dep, report, chain, remote)
         name = shortened(dep.text)
-        if found is None or (found.groups and not any(group.call for group in found.groups)):
+        if found is None:
+            return None
+        if found.groups and not any(group.call for group in found.groups):
             return found
         problem = "has a task with 'call', so it cannot become steps"
         if not found.groups:
@@ -230,9 +233,10 @@ class Library(Mutable, kw_only=False):
         """Return the name of the pipeline at the end of `chain`, prefixed with its own repository if it has one."""
         if chain and (remote := self._remotes.get(chain[-1])):
             return f"{remote.repository}/{name}"[: limits.NAME_CHARS_MAX].rstrip()
-        return (
-            name if self.commit is None or (chain and not self.is_file(chain[-1])) else run_name(self.commit.git, name)
-        )
+        if self.commit is None:
+            return name
+        is_action = bool(chain) and not self.is_file(chain[-1])
+        return name if is_action else run_name(self.commit.git, name)
 
     def has_root_schedule(self) -> bool:
         """Return whether the root file has a schedule."""
@@ -248,11 +252,10 @@ class Library(Mutable, kw_only=False):
             for path in self.commit.pipelines:
                 with suppress(StopError):
                     document = read_document(self.commit.files[path], LintReport(), parse=self.parse)
-                    if (
-                        document
-                        and document.root.get("schedule")
-                        and isinstance(own := document.root.get("name"), ScalarNode)
-                    ):
+                    if not document or not document.root.get("schedule"):
+                        continue
+                    own = document.root.get("name")
+                    if isinstance(own, ScalarNode):
                         self._scheduled_names.add(own.text)
         return name in self._scheduled_names
 

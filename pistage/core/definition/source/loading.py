@@ -54,9 +54,12 @@ def read_document(
             read = parse(written)
             document = Document(_root(read.root), read.normalised)
         except UnreadableError as error:
-            if may_be_foreign and error.code in _READ_BY_OTHERS and (foreign := _foreign(written, report)):
-                return foreign
-            if action is not None or (known := file_of_another_tool(written)) is None:
+            if may_be_foreign and error.code in _READ_BY_OTHERS:
+                foreign = _foreign(written, report)
+                if foreign:
+                    return foreign
+            known = file_of_another_tool(written) if action is None else None
+            if known is None:
                 raise
             what, hint = known
             raise UnreadableError("not-a-definition", f"this is {what}, not a pipeline file", hint, error.at) from None

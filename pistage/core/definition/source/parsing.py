@@ -231,9 +231,12 @@ def _blocking_todos(node: MapNode, report: DocumentReport, *, has_work: bool) ->
     error, unless the planner fails its task instead.
     """
     todo = node.entries.get("todo")
+    if todo is None:
+        return ()
+    items = todo.items if isinstance(todo, ListNode) and todo.items else (todo,)
     messages = []
     tell = report.warn if has_work or report.lint_report.defers_todos else report.error
-    for one in () if todo is None else (isinstance(todo, ListNode) and todo.items) or (todo,):
+    for one in items:
         said = shortened(one.text, 400) if isinstance(one, ScalarNode) else ""
         messages.append(f"{TODO}{said or 'something is left to do here'}")
         tell(one, "todo", messages[-1], "make the change, then remove this 'todo'")
@@ -247,7 +250,9 @@ def _with_shell(steps: tuple[StepSource, ...], far: ShellSetting, report: Docume
     """
     made = tuple(replace(step, shell=step.shell.over(far)) if step.node.get("run") else step for step in steps)
     for step in made:
-        if (run := step.node.get("run")) is not None and (lines := strings_field(report, run, "run")) is not None:
+        run = step.node.get("run")
+        lines = strings_field(report, run, "run")
+        if run is not None and lines is not None:
             check_shell_text(run, lines, report, has_shell=step.shell != ShellSetting())
     return made
 
@@ -287,7 +292,8 @@ def _groups(root: MapNode, key: str, report: DocumentReport) -> tuple[TaskSource
         return ()
     if not uses.entries:
         report.error(uses, "empty", f"{key} is empty", "add a task, such as 'main:' with a list of steps")
-    groups = [group for name in uses.entries if (group := _group(name, uses, report)) is not None]
+    parsed = [_group(name, uses, report) for name in uses.entries]
+    groups = [group for group in parsed if group is not None]
     named = {group.name: group for group in reversed(groups)}
     for group in groups:
         if named[group.name] is not group:  # the keys differ only in their kind of space
@@ -442,7 +448,9 @@ def _listed_step(node: Node, report: DocumentReport) -> StepSource | str | None:
     check_keys(report, node, STEP)
     if todos := _blocking_todos(node, report, has_work=any(node.get(key) is not None for key in COMMANDS)):
         return todos[0]
-    if node.get("run") is None and (key := next((one for one in ("shell", "compat") if node.get(one)), None)):
+    keys_of_run = [key for key in ("shell", "compat") if node.get(key)]
+    if keys_of_run and node.get("run") is None:
+        key = keys_of_run[0]
         tell = report.slip if key == "shell" else report.warn
         tell(node.keys[key], "no-effect", f"'{key}' applies only to 'run', which this step does not have", "remove it")
     return _step(node, report)
@@ -501,9 +509,12 @@ def _check_build(node: MapNode, report: DocumentReport) -> None:
         is_joined = isinstance(build, MapNode) and node.keys[first].line > node.keys[key].line
         hint = "give each its own step, starting with '- '"
         tell(node.keys[first if is_joined else key], "misplaced-key", message, hint)
-    for key in (key for key in NOT_WITH_BUILD if first in _WITHOUT_CONTAINER and node.get(key) is not None):
-        hint = f"remove it; {_WITHOUT_CONTAINER[first]}"
-        report.error(node.keys[key], "no-effect", f"'{key}' has no effect in a step with '{first}'", hint)
+    if first not in _WITHOUT_CONTAINER:
+        return
+    for key in NOT_WITH_BUILD:
+        if node.get(key) is not None:
+            hint = f"remove it; {_WITHOUT_CONTAINER[first]}"
+            report.error(node.keys[key], "no-effect", f"'{key}' has no effect in a step with '{first}'", hint)
 
 
 def _check_command(node: MapNode, report: DocumentReport) -> bool:

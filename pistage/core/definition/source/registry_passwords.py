@@ -78,7 +78,8 @@ def with_masked_passwords(text: str) -> str:
         return text
     masked = without_passwords(text, lambda _: _MASK)
     with suppress(UnreadableError):
-        if (root := read_tree(masked).root) is None or all(one.text == _MASK for one in _passwords_in(root)):
+        root = read_tree(masked).root
+        if root is None or all(one.text == _MASK for one in _passwords_in(root)):
             return masked
     return ""
 

@@ -64,7 +64,8 @@ def _check_rows(run: ScalarNode, report: DocumentReport) -> None:
 
 
 def _check_characters(run: Node, text: str, report: DocumentReport) -> None:
-    if unseen := next((char for char in text if char in INVISIBLE), ""):
+    unseen = next((char for char in text if char in INVISIBLE), "")
+    if unseen:
         report.warn(
             run,
             "odd-character",

@@ -18,8 +18,10 @@ def wait_before_steps(task: MapNode, report: DocumentReport) -> Node | None:
     hint = "for a delay, write wait: 10m; to keep it as a note, start its name with 'x-'"
     time = node.get("until") if isinstance(node, MapNode) else node
     has_time = isinstance(time, ScalarNode) and (time.text[:1].isdigit() or has_template(time))
-    is_invalid = wait_field(trial := LintReport().for_document(), node, SAMPLE_TIME) is None
-    if is_invalid and not (has_time or has_key(node, "runs") or has_key(node, "every")):
+    trial = LintReport().for_document()
+    is_invalid = wait_field(trial, node, SAMPLE_TIME) is None
+    looks_like_wait = has_time or has_key(node, "runs") or has_key(node, "every")
+    if is_invalid and not looks_like_wait:
         problem = "'wait' has no duration, time, 'runs' or 'every'"
         if find_work(report, at, node):
             report.slip(at, "bad-wait", problem, hint)
@@ -35,6 +37,5 @@ def wait_before_steps(task: MapNode, report: DocumentReport) -> Node | None:
 
 def _excludes_wait(task: MapNode) -> bool:
     reuse = task.get("reuse")
-    return bool(
-        task.get("deploys") or task.get("retires") or (is_true(reuse) if isinstance(reuse, ScalarNode) else reuse)
-    )
+    has_reuse = is_true(reuse) if isinstance(reuse, ScalarNode) else reuse is not None
+    return bool(task.get("deploys") or task.get("retires") or has_reuse)

@@ -55,7 +55,10 @@ def days_in(cron: Cron, year: int, month: int) -> int:
 
 def month_length(year: int, month: int) -> int:
     """Return the number of days in a month of the Gregorian calendar."""
-    return _MONTH_DAYS[month] + (month == 2 and year % 4 == 0 and (year % 100 != 0 or year % 400 == 0))
+    if month != 2:
+        return _MONTH_DAYS[month]
+    is_leap_year = year % 4 == 0 and (year % 100 != 0 or year % 400 == 0)
+    return 29 if is_leap_year else 28
 
 
 def _day_at_or_after(cron: Cron, day: int) -> int | None:

@@ -111,7 +111,9 @@ def parse_cron(text: str) -> Cron:
             f"write '{macro}'" if macro in _MACROS else "for example, write 30 2 * * *",
         )
     if len(parts) == 5:
-        parts = ["*" if part == "?" and place in (2, 4) else part for place, part in enumerate(parts)]
+        for day_field in (2, 4):  # the day of the month, and of the week
+            if parts[day_field] == "?":
+                parts[day_field] = "*"
     is_quartz = len(parts) == 7 or _is_quartz(parts)
     if is_quartz and len(parts) == 5:
         raise CronError(
@@ -232,7 +234,8 @@ def _term(term: str, part: str, shape: _Shape) -> list[int]:
     step = _step(step_text, part, shape) if slash else 1
     first, dash, last = base.partition("-")
     size = shape.most - shape.least + 1
-    if base == "*" or (not base and slash and shape.is_quartz):
+    is_bare_step = shape.is_quartz and slash and not base  # Quartz reads /5 as */5
+    if base == "*" or is_bare_step:
         low, high = shape.least, shape.most
     elif dash:
         low, high = _number(first, part, shape), _number(last, part, shape)
@@ -241,7 +244,8 @@ def _term(term: str, part: str, shape: _Shape) -> list[int]:
                 f"the {shape.name} field '{_shown(part)}': the range {base} runs backwards",
                 "write it as two ranges, joined by ','",
             )
-        high += size * (high < low)
+        if high < low:  # the range wraps around
+            high += size
     else:
         low = _number(base, part, shape)
         high = shape.most if slash else low
@@ -286,7 +290,9 @@ def _days(part: str) -> tuple[Field, tuple[DayRule, ...]]:
             continue
         from_end, offset, weekday_from_end, day, weekday = found.groups()
         number = int(offset or day or 0)
-        if not (1 <= number <= (30 if from_end else 31) or (from_end and offset is None)):
+        is_last_day = from_end and offset is None
+        number_max = 30 if from_end else 31
+        if not is_last_day and not 1 <= number <= number_max:
             raise CronError(
                 f"the day of the month field '{_shown(part)}': there is no day '{term}'", "write L, L-3, LW or 15W"
             )

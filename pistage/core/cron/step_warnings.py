@@ -45,7 +45,10 @@ def cron_step_warnings(cron: Cron) -> tuple[CronStepWarning, ...]:
     warnings = []
     for place, (part, field, (name, size, larger)) in enumerate(zip(parts, fields, _FIELDS, strict=False)):
         found = re.fullmatch(r"(\*|[0-9A-Z]*)/([0-9]+)", part)
-        if found is None or 2 * (step := int(found[2])) <= size or step == size:
+        if found is None:
+            continue
+        step = int(found[2])
+        if 2 * step <= size or step == size:
             continue
         # Day names mean the same in every dialect, but day numbers do not.
         values = [_DAYS[value] if place == 5 else value for value in sorted(field.values)]

@@ -176,9 +176,10 @@ class Timeline:
         day = self.recurrence.date_of(time)
         period = next(self.periods(day, day, after=time - 1, until=time), None)
         left, _ = self._neighbors(bisect_left(self.stored, time, key=lambda one: one.nominal))
-        if period is None or period.run_id or left is None or not left.nominal < period.since <= self._retimed_at:
+        if period is None or period.run_id or left is None:
             return period
-        if left.recurrence == self.recurrence:
+        spans_change = left.nominal < period.since <= self._retimed_at
+        if not spans_change or left.recurrence == self.recurrence:
             return period
         # The schedule changed after the last run, so the new expression's earlier times were never due. Extend this
         # run's period back over them, unless the old expression missed a date.
@@ -219,7 +220,8 @@ class Timeline:
     def _uncovered(self, left: Period | None, right: Period | None, after: int, until: int) -> Period | None:
         after = max(after, self._forgotten_until) if left is None else left.nominal
         missing = self._divide(left, right, after, until)
-        if (first := next((one for one in missing if after < one.nominal <= until), None)) is None:
+        first = next((one for one in missing if after < one.nominal <= until), None)
+        if first is None:
             return None
         return replace(first, nominal=right.since if right else self.recurrence.last_time(first.nominal, until))
 
@@ -234,7 +236,8 @@ class Timeline:
         Only periods that end in (`after`, `until`] are computed. As an exception, the periods next to `left` and
         `right` are always yielded if they had to be adjusted to avoid an overlap or a hole.
         """
-        low, high = left.nominal if left else BEGINNING, right.since if right else END
+        low = left.nominal if left else BEGINNING
+        high = right.since if right else END
         if low >= high:
             return
         head, start = self._start_of_gap(left, right) if left else ([], BEGINNING)

@@ -18,7 +18,9 @@ def stays_inside(path: str, target: str) -> bool:
     directory and not a link. Later components of `target` may be links, which is safe because those links stay inside
     the base directory too.
     """
-    above = path.count("/")
+    if not target or target.startswith("/") or "\0" in target:
+        return False
+    depth = path.count("/")
     parts = [part for part in target.split("/") if part not in {"", "."}]
     ups = next((number for number, part in enumerate(parts) if part != ".."), len(parts))
-    return bool(target) and target[0] != "/" and "\0" not in target and ups <= above and ".." not in parts[ups:]
+    return ups <= depth and ".." not in parts[ups:]

@@ -31,5 +31,11 @@ def reached_submodules(patterns: Sequence[str], submodules: Sequence[str]) -> li
         return []
     passes = expression_of_list(patterns).fullmatch
     wanted = Selection(one for one in patterns if not one.startswith(NOT))
-    unwanted = Selection(one[1:] for one in takewhile(lambda one: one.startswith(NOT), reversed(patterns)))
-    return [path for path in submodules if passes(path) or (wanted.enters(path) and not unwanted.takes(path))]
+    # Only the exclusions at the end are certain, since a later pattern can include a file again.
+    final_exclusions = takewhile(lambda one: one.startswith(NOT), reversed(patterns))
+    unwanted = Selection(one[1:] for one in final_exclusions)
+
+    def is_reached(path: str) -> bool:
+        return bool(passes(path)) or (wanted.enters(path) and not unwanted.takes(path))
+
+    return [path for path in submodules if is_reached(path)]

@@ -103,8 +103,11 @@ def _text(pattern: str) -> str:
     """Translate a glob to a regular expression."""
     if not pattern:
         return ".+"
-    names = pattern.split("/")
-    parts = [part for at, part in enumerate(names) if [part] != names[at + 1 : at + 2] or part != _ANY]
+    parts: list[str] = []
+    for part in pattern.split("/"):
+        repeats_any = part == _ANY and parts[-1:] == [_ANY]  # `**/**` means the same as `**`
+        if not repeats_any:
+            parts.append(part)
     pieces = [""]
     for part in parts[:-1]:
         if part == _ANY:
@@ -163,4 +166,7 @@ def _one_of(members: str, *, is_other: bool) -> str:
     """Translate a glob character class to a regular expression, negated if `is_other`. A reversed range is empty."""
     ranges = [(found[1] or found[3], found[2] or found[3]) for found in _MEMBER.finditer(members)]
     text = "".join(f"{re.escape(first)}-{re.escape(last)}" for first, last in ranges if first <= last)
-    return f"(?!/)[{'^' if is_other else ''}{text}]" if text else "[^/]" if is_other else "(?!)"
+    if not text:
+        return "[^/]" if is_other else "(?!)"
+    negation = "^" if is_other else ""
+    return f"(?!/)[{negation}{text}]"

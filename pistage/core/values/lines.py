@@ -14,7 +14,8 @@ def short_line(text: str, chars_max: int) -> str:
     Control characters become spaces.
     """
     start = text.lstrip()[: 4 * chars_max]
-    line = " ".join("".join(char if char.isprintable() or char in _JOINERS else " " for char in start).split())
+    printable = "".join(char if char.isprintable() or char in _JOINERS else " " for char in start)
+    line = " ".join(printable.split())
     is_whole = len(line) <= chars_max and len(start) >= len(text.strip())
     return line if is_whole else line[: chars_max - 1] + "…"
 

@@ -52,8 +52,10 @@ def describe_text(text: str) -> str:
     if not text:
         return "an empty string"
     shown = f"the string '{shortened(text, 40)}'"
-    if not text.isascii() and (found := next((char for char in text if char in INVISIBLE), "")):
-        return f"{shown} with {describe_character(found)} in it"
+    if not text.isascii():
+        for char in text:
+            if char in INVISIBLE:
+                return f"{shown} with {describe_character(char)} in it"
     if text == text.strip():
         return shown
     return f"{shown} with a space {'after' if text == text.lstrip() else 'before'} it"

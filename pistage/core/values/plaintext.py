@@ -41,7 +41,8 @@ class PlainText:
 
         An incomplete sequence or line ending at the end of the chunk is buffered until the next call.
         """
-        if not self._begun and not self._has_returned and (text.isprintable() or not _has_controls(text)):
+        has_buffer = self._begun or self._has_returned
+        if not has_buffer and (text.isprintable() or not _has_controls(text)):
             return text
         text = _SEQUENCE.sub("", self._begun + text)
         self._begun = ""

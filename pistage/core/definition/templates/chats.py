@@ -53,8 +53,12 @@ def format_at(url: str, *, is_new: bool) -> NoticeFormat:
 
     If the URL is ambiguous, an existing channel (`is_new` is false) continues to receive plain JSON.
     """
-    known = (name for name, chat in _CHATS.items() if is_new or not chat.may_want_json)
-    return next((name for name in known if re.fullmatch(_CHATS[name].webhook, url.partition("?")[0])), "json")
+    address = url.partition("?")[0]
+    for name, chat in _CHATS.items():
+        may_detect = is_new or not chat.may_want_json
+        if may_detect and re.fullmatch(chat.webhook, address):
+            return name
+    return "json"
 
 
 def payload_of(message: ChatMessage, chat: NoticeFormat) -> Mapping[str, object]:

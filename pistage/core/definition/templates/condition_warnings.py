@@ -70,17 +70,24 @@ def _of_alternatives(node: nodes.Or | nodes.And) -> Iterator[ConditionProblem]:
     parts = list(_parts_of(node, type(node)))
     if is_or and any(isinstance(one, nodes.Compare) and _is_compared_value(other) for one, other in pairwise(parts)):
         yield ConditionProblem("the value after 'or' is always true: nothing is compared to it", _AS_LIST)
-    compared = {
-        (repr(part.expr), part.ops[0].expr.value)
-        for part in parts
-        if isinstance(part, nodes.Compare) and part.ops[0].op == ("ne" if is_or else "eq")
-        if isinstance(part.ops[0].expr, nodes.Const) and isinstance(part.ops[0].expr.value, str)
-    }
-    if len(dict(compared)) < len(compared):
+    # `.a != 'x' or .a != 'y'` is always true, and `.a == 'x' and .a == 'y'` never is.
+    if _compares_with_two_strings(parts, "ne" if is_or else "eq"):
         if is_or:
             yield ConditionProblem("one of the two '!=' is always true", _AS_NO_LIST)
         else:
             yield ConditionProblem("one of the two '==' is never true", _AS_LIST, is_slip=False)
+
+
+def _compares_with_two_strings(parts: list[nodes.Node], operator: str) -> bool:
+    """Return whether `parts` compare the same expression with two different strings, using `operator`."""
+    strings_of: dict[str, set[str]] = {}
+    for part in parts:
+        if not isinstance(part, nodes.Compare) or part.ops[0].op != operator:
+            continue
+        other = part.ops[0].expr
+        if isinstance(other, nodes.Const) and isinstance(other.value, str):
+            strings_of.setdefault(repr(part.expr), set()).add(other.value)
+    return any(len(strings) > 1 for strings in strings_of.values())
 
 
 def _of_comparison(left: nodes.Node, right: nodes.Operand, scope: Scope) -> Iterator[ConditionProblem]:
@@ -105,7 +112,9 @@ def _of_comparison(left: nodes.Node, right: nodes.Operand, scope: Scope) -> Iter
         if len(text) > 1 and "*" in text:
             hint = "for a part of a string for example, write 'release/' in .branch"
             yield ConditionProblem(f"the '*' of '{shortened(text, 40)}' is not a wildcard", hint, is_slip=False)
-        elif text and (options := _options_of(name, scope)) and text not in options:
+            continue
+        options = _options_of(name, scope) if text else ()
+        if options and text not in options:
             what = f"'{shortened(text, 40)}' is not a valid value of '{shortened(name, 40)}'"
             yield ConditionProblem(
                 what, f"its values are {shortened(', '.join(options))}", is_slip=is_denial and not is_of_many
@@ -149,4 +158,6 @@ def _parts_of(node: nodes.Node, kind: type[nodes.BinExpr]) -> Iterator[nodes.Nod
 
 
 def _is_compared_value(node: nodes.Node) -> bool:
-    return isinstance(node, nodes.Const) and bool(node.value) and node.value is not True and node.value not in set(When)
+    if not isinstance(node, nodes.Const) or not node.value:
+        return False
+    return node.value is not True and node.value not in set(When)

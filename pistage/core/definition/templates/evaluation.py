@@ -133,10 +133,9 @@ def _filtered(tree: nodes.Filter, names: Mapping[str, Value], fuel: Fuel) -> Val
 
 
 def _default(value: Value, instead: Value = "", is_for_false: Value = False) -> Value:
-    is_wanted = (
-        isinstance(value, MissingParameter) or value is None or (is_truthy(is_for_false) and not is_truthy(value))
-    )
-    return instead if is_wanted else value
+    if isinstance(value, MissingParameter) or value is None:
+        return instead
+    return instead if is_truthy(is_for_false) and not is_truthy(value) else value
 
 
 def _tested(tree: nodes.Test, names: Mapping[str, Value], fuel: Fuel) -> bool:
@@ -237,7 +236,8 @@ def _beside(value: Value, other: Value, fuel: Fuel) -> Value:
 
 
 def _sum(tree: nodes.Add | nodes.Sub, names: Mapping[str, Value], fuel: Fuel) -> Value:
-    left, right = evaluate(tree.left, names, fuel), evaluate(tree.right, names, fuel)
+    left = evaluate(tree.left, names, fuel)
+    right = evaluate(tree.right, names, fuel)
     if isinstance(tree, nodes.Add):
         for day, days in ((left, right), (right, left)):
             if is_date(day) and isinstance(days, Number | int | float):

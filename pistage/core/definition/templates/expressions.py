@@ -64,7 +64,8 @@ _REFUSED: dict[type[nodes.Node], str] = {
 
 def parse_expression(source: str, fuel: Fuel) -> Expression:
     """Parse an expression, with or without Go-style leading dots. Raise TemplateError if it is invalid or forbidden."""
-    if (found := _NAME.fullmatch(source)) and (found["dot"] or found["path"] not in _RESERVED):
+    found = _NAME.fullmatch(source)
+    if found and (found["dot"] or found["path"] not in _RESERVED):
         return _plain_name(found["path"].split("."))
     fuel.spend(len(source) * _PARSE_FUEL_BYTES)
     python = _without_dots(source)
@@ -153,9 +154,8 @@ def _without_dots(source: str) -> str:
         _check_token(kind, token, count, depth, source)
         is_root_dot = token == "." and not is_operand_before and source[found.end() : found.end() + 1].isidentifier()
         pieces.append("" if is_root_dot else _SIGNS.get(token, token))
-        is_operand_before = (
-            (kind == "word" and token not in _OPERATORS) or kind in ("text", "number") or token in (")", "]", "}")
-        )
+        is_name = kind == "word" and token not in _OPERATORS
+        is_operand_before = is_name or kind in ("text", "number") or token in (")", "]", "}")
     return "".join(pieces)
 
 
@@ -194,7 +194,8 @@ def _check_allowed(tree: nodes.Node) -> None:
 
 def _check_filter(node: nodes.Filter) -> None:
     known = {*FILTERS, "default", "d"}
-    if node.name not in known or node.node is None or node.dyn_args or node.dyn_kwargs or node.kwargs:
+    has_special_arguments = node.dyn_args or node.dyn_kwargs or node.kwargs
+    if node.name not in known or node.node is None or has_special_arguments:
         raise TemplateError(
             f"there is no filter '{node.name}' in templates" if node.name not in known else f"bad use of '{node.name}'",
             f"the filters are {', '.join(sorted(known))}",

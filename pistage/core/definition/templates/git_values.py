@@ -84,11 +84,13 @@ def git_fields_read_by(segments: Sequence[Segment], facts: Value) -> Value:
     paths = [path[1:3] for tree in trees for path in paths_of({GIT}, tree)]
     if () in paths or not isinstance(facts, dict):
         return facts
-    read = {name: value for name, value in facts.items() if any(path[0] == name for path in paths)}
+    names_read = {path[0] for path in paths}
+    read = {name: value for name, value in facts.items() if name in names_read}
     printed = {id(one.tree) for one in printed_in(segments)}
     tested = [path[1:] for tree in trees for path in _tested_by(tree, is_tested=id(tree) not in printed)]
     is_whole = paths.count((_PULL_REQUEST,)) > tested.count((_PULL_REQUEST,))
-    if isinstance(about := read.get(_PULL_REQUEST), dict) and not is_whole:
+    about = read.get(_PULL_REQUEST)
+    if isinstance(about, dict) and not is_whole:
         unread = {name for name in _CHANGING if (_PULL_REQUEST, name) not in paths}
         read[_PULL_REQUEST] = {name: value for name, value in about.items() if name not in unread}
     return read

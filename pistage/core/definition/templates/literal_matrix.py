@@ -21,7 +21,8 @@ class LiteralMatrix(Mutable):
     def defer(self, late: frozenset[str], scope: Scope) -> bool:
         """Leave a template to the variants, if its runtime values `late` all come from the matrix."""
         values = (scope.entries[name].value for name in late if name in scope.entries)
-        roots = {path[0] for one in values if isinstance(one, RuntimeString) for path in paths_read_by(one.late)}
+        templates = (value.late for value in values if isinstance(value, RuntimeString))
+        roots = {path[0] for template in templates for path in paths_read_by(template)}
         is_deferred = self.may_defer and roots.union(late - scope.entries.keys()) == {MATRIX}
         self.is_needed |= is_deferred
         return is_deferred

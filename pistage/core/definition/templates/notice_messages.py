@@ -39,13 +39,17 @@ class NoticeContent(Frozen):
 
     def to_plain(self) -> dict[str, object]:
         """Return the notification as a dict, in the layout of the JSON body that is sent by default."""
-        about = {"approval": self.approval, "schedule": self.schedule}
-        return {
+        plain: dict[str, object] = {
             "event": self.event,
             "run": dict(self.run),
             "tasks": [dict(task) for task in self.tasks],
             "tasks_left_out": self.tasks_left_out,
-        } | {key: dict(value) for key, value in about.items() if value is not None}
+        }
+        if self.approval is not None:
+            plain["approval"] = dict(self.approval)
+        if self.schedule is not None:
+            plain["schedule"] = dict(self.schedule)
+        return plain
 
 
 def problem_of_body(template: str) -> str | None:

@@ -48,7 +48,10 @@ def unknown_field_in(template: str, sample: Mapping[str, object]) -> str | None:
     """
     expressions = list(expressions_in(parse_template(template).segments))
     guarded = {path for one in expressions if one.guarded for path in _paths_of(one)}
-    for path in (path for one in expressions for path in _paths_of(one) if path not in guarded):
+    paths = (path for one in expressions for path in _paths_of(one))
+    for path in paths:
+        if path in guarded:
+            continue
         known: Any = sample
         for count, name in enumerate(path):
             if isinstance(known, list) or known == {}:  # any task index and any parameter name is valid
@@ -57,7 +60,8 @@ def unknown_field_in(template: str, sample: Mapping[str, object]) -> str | None:
                 known = known[name]
             else:
                 names = list(known) if isinstance(known, dict) else []
-                meant = f"; did you mean {near!r}?" if (near := closest_match(name, names)) else ""
+                near = closest_match(name, names)
+                meant = f"; did you mean {near!r}?" if near else ""
                 return f"uses '{'.'.join(path[: count + 1])[:80]}', which no notification has{meant}"
     return None
 
@@ -69,8 +73,10 @@ def _pieces(segments: Sequence[Segment], names: Mapping[str, Value], fuel: Fuel)
         elif isinstance(segment, Expression):
             yield text_of(_value_of(segment, names, fuel), fuel)
         else:
-            taken = (body for test, body in segment.branches if test is None or is_truthy(_value_of(test, names, fuel)))
-            yield from _pieces(next(taken, []), names, fuel)
+            for test, body in segment.branches:
+                if test is None or is_truthy(_value_of(test, names, fuel)):
+                    yield from _pieces(body, names, fuel)
+                    break
 
 
 def _value_of(expression: Expression, names: Mapping[str, Value], fuel: Fuel) -> Value:

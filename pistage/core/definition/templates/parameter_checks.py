@@ -30,7 +30,7 @@ def check_names(scope: Scope, report: DocumentReport, node: MapNode | None) -> f
     unusable = set()
     for name in scope.entries:
         variable = variable_of(name)
-        at: SourcePosition = node.keys[name] if node is not None and name in node.keys else node or SourcePosition()
+        at = SourcePosition() if node is None else node.keys.get(name, node)
         if problem := _problem_of_parameter(name):
             report.error(at, "bad-parameter", problem, "a parameter's name is one short line")
             unusable.add(name)

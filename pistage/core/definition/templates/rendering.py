@@ -259,7 +259,8 @@ class Renderer(Mutable, kw_only=False, dict=True):
         if node is not None:
             check = self.scripts.check if self.is_strict else self.scripts.warn
             check(node, scope, report, after if are_words else None)
-        if node is None or (report.is_of_action and are_words and isinstance(node, ListNode)):
+        is_arguments_of_action = report.is_of_action and are_words and isinstance(node, ListNode)
+        if node is None or is_arguments_of_action:
             return
         for at, path in self._free_texts(node, scope, trusts_quoting=report.is_of_action):
             name = shortened(".".join(path))
@@ -508,21 +509,19 @@ class Renderer(Mutable, kw_only=False, dict=True):
         return self.secrets.hide(step, self._parameters[id(scope.entries)].secret)
 
     def _written(self, scope: Scope, report: DocumentReport, at: SourcePosition) -> tuple[Parameter, ...]:
+        parameters = []
         try:
-            return tuple(
-                masked_parameter(
-                    Parameter(name=name, value=text_of(entry.value, self.fuel), origin=entry.origin), entry.value
-                )
-                for name, entry in sorted(scope.entries.items())
-                if not entry.is_unknown
-                and entry is not self.git
-                and entry is not self.matrix.parameter
-                and entry is not self.upstream
-                and not (name == SCHEDULE and has_time(scope))
-            )
+            for name, entry in sorted(scope.entries.items()):
+                is_context = entry is self.git or entry is self.matrix.parameter or entry is self.upstream
+                is_time = name == SCHEDULE and has_time(scope)
+                if entry.is_unknown or is_context or is_time:
+                    continue
+                parameter = Parameter(name=name, value=text_of(entry.value, self.fuel), origin=entry.origin)
+                parameters.append(masked_parameter(parameter, entry.value))
         except TemplateError as error:
             report.error(at, error.code, error.message, error.hint)
             return ()
+        return tuple(parameters)
 
     def _lone_value(
         self, node: ScalarNode, scope: Scope, report: DocumentReport, may_have: SpecialValues = SpecialValues.NONE
@@ -625,7 +624,9 @@ class Renderer(Mutable, kw_only=False, dict=True):
         if text is None:
             message = f"the parameter '{name}' is a stored secret, so it cannot be part of another string here"
             report.error(node, "secret-value", message, "pass it on unchanged, or build the string in a step")
-        return text if text is None or not self.is_strict or any(map(scope.has_secret, secret)) else str(text)
+            return None
+        has_only_defaults = self.is_strict and not any(map(scope.has_secret, secret))
+        return str(text) if has_only_defaults else text
 
     def _unknown_text(self, node: ScalarNode, scope: Scope, report: DocumentReport, error: TemplateError) -> ScalarNode:
         """Handle a template that failed to render: report `error`, and return the node marked as having an unknown
@@ -702,7 +703,9 @@ def with_each_service(settings: MapNode, change: Callable[[MapNode], MapNode]) -
 
 
 def _is_parameter(name: str, with_: MapNode | None, given: Scope) -> bool:
-    return any(name in names for names in (given.entries, given.declared or (), with_.entries if with_ else ()))
+    if name in given.entries or name in (given.declared or ()):
+        return True
+    return with_ is not None and name in with_.entries
 
 
 def _unknown(node: ScalarNode) -> ScalarNode:

@@ -144,9 +144,10 @@ def _problems_of_matrix(path: tuple[str, ...], names: RuntimeNames) -> Iterator[
 
 def _problems_of_need(path: tuple[str, ...], names: RuntimeNames) -> Iterator[tuple[str, str]]:
     spelled = shortened("." + ".".join(path), 60)
+    meant = _tasks_with_hyphen(path, names)
     if names.needs is None:
         yield f"'{spelled}' has a value only in a task", "move it into a task that lists the other task in 'needs'"
-    elif len(path) == 2 and (meant := [one for one in names.needs if one.startswith(f"{path[1]}-")]):
+    elif meant:
         yield f"'{spelled}' does not name an output", f"'-' subtracts: write .needs['{shortened(meant[0], 40)}']"
     elif path[2:] == ("exit_code",) and path[1] in names.with_legs | names.calls:
         yield "a matrix or a call has no exit code", f"read .needs.{shortened(path[1], 40)}.state"
@@ -192,3 +193,10 @@ def paths_in(segments: Sequence[Segment]) -> Iterator[tuple[str, ...]]:
                 for condition, body in segment.branches:
                     yield from () if condition is None else paths_of(LATE_NAMES, condition.tree)
                     yield from paths_in(body)
+
+
+def _tasks_with_hyphen(path: tuple[str, ...], names: RuntimeNames) -> list[str]:
+    """Return the needed tasks that `path` may be meant to name: `.needs.unit-tests` reads only `.needs.unit`."""
+    if names.needs is None or len(path) != 2:
+        return []
+    return [task for task in names.needs if task.startswith(f"{path[1]}-")]

@@ -108,7 +108,8 @@ class ScriptChecks(Mutable, kw_only=False):
         self, lines: Sequence[ScalarNode], scope: Scope, report: DocumentReport, script: str = ""
     ) -> tuple[str, list[TaintedText]]:
         found: list[TaintedText] = []
-        if not any(is_template(line.text) for line in lines) or not any(one.foreign for one in scope.entries.values()):
+        has_template = any(is_template(line.text) for line in lines)
+        if not has_template or not any(one.foreign for one in scope.entries.values()):
             return "", found
         for line in lines:
             try:

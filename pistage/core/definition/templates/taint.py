@@ -87,9 +87,12 @@ def publishers_in(image: str, texts: Sequence[TaintedText]) -> Iterator[TaintedT
 
     A string has that control if it was inserted at the start of the image name, or into the registry or namespace part.
     """
+    publisher_end = max(image.rfind("/"), 0)
     for one in texts:
-        at = one.at + max((one.printed or "").find(one.text), 0)
-        if one.text and one.printed and not one.is_restricted and at <= max(image.rfind("/"), 0):
+        if not one.text or not one.printed or one.is_restricted:
+            continue
+        at = one.at + max(one.printed.find(one.text), 0)
+        if at <= publisher_end:
             yield one
 
 
@@ -106,8 +109,10 @@ def code_in(script: str, texts: Sequence[TaintedText]) -> Iterator[tuple[Tainted
         # If a filter or JSON encoding changed the value, it may have added quotes that close the script's own. Then
         # treat every metacharacter as code.
         syntax = place.syntax if one.text == printed else place.unquoted
-        if character := next((char for char in dict.fromkeys(syntax.findall(one.text)) if char in printed), ""):
-            yield one, character
+        for character in dict.fromkeys(syntax.findall(one.text)):
+            if character in printed:
+                yield one, character
+                break
 
 
 def texts_in(value: Value) -> Iterator[str]:

@@ -55,12 +55,17 @@ def input_texts_in(segments: Sequence[Segment], scope: Scope) -> Iterator[str]:
     Values that the template only compares are ignored.
     """
     for path in paths_printed_in(segments):
-        if (entry := scope.entries.get(path[0])) is not None:
-            yield from filter(None, [entry.input_text])
+        entry = scope.entries.get(path[0])
+        if entry is not None:
+            if entry.input_text:
+                yield entry.input_text
         elif path[0] in scope.text_inputs:
             yield path[0]
-        elif path[0] == NEEDS and scope.has_given_text and not (scope.late and path[1:] in scope.late.closed):
-            yield ".".join(path)  # every step gets the inputs as variables, and may copy them into an output
+        elif path[0] == NEEDS and scope.has_given_text:
+            # Every step gets the inputs as variables, and may copy them into an output that takes free text.
+            is_restricted = scope.late and path[1:] in scope.late.closed
+            if not is_restricted:
+                yield ".".join(path)
 
 
 def chooses_code(variable: str) -> bool:

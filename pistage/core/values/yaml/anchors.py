@@ -108,6 +108,7 @@ def merge(node: MapNode, bounds: DocumentBounds | None = None) -> None:
             break
         for key, item in source.entries.items():
             if key not in own and key not in node.entries:
-                node.entries[key], node.keys[key] = item, source.keys[key]
+                node.entries[key] = item
+                node.keys[key] = source.keys[key]
     node.entries.update(own)
     node.keys.update(keys)

@@ -98,7 +98,8 @@ class FlowReader(ScalarReader):
             if not isinstance(node, ScalarNode):
                 raise self.bounds.no_key(node)
             self.at = place.column - 1  # the scalar was a key, so parse it again as one
-            self.n, self.row = place.line - 1, self.rows[place.line - 1]
+            self.n = place.line - 1
+            self.row = self.rows[self.n]
         entries: dict[str, Node] = {}
         keys: dict[str, ScalarNode] = {}
         self.bounds.depth(depth, place)
@@ -116,9 +117,10 @@ class FlowReader(ScalarReader):
         self.bounds.key(key, keys)
         below = key.path
         has_value = self._is_colon(is_closed)
-        if not (has_value or is_closed) and (found := _NO_BLANK.match(key.text)):
+        if has_value:
+            self.at += 1
+        elif not is_closed and (found := _NO_BLANK.match(key.text)):
             self.remarks.append(missing_blank(key, found[0]))
-        self.at += has_value
         if not has_value or self._next_char() in (",", "}", "]"):
             entries[key.text] = ScalarNode(
                 text="", kind=ScalarKind.NULL, line=self.n + 1, column=self.at + 1, path=below

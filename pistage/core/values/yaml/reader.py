@@ -60,7 +60,8 @@ def read_yaml(text: str) -> YamlText:
     try:
         return _Reader(text).read()
     except UnreadableError:
-        if text.isascii() or (seen := _BEFORE.sub(lambda found: found[0].translate(_SEEN), text)) == text:
+        seen = text if text.isascii() else _BEFORE.sub(lambda found: found[0].translate(_SEEN), text)
+        if seen == text:
             raise
     read = _Reader(seen).read()
     at = next(at for at, char in enumerate(text) if seen[at] != char)
@@ -156,7 +157,8 @@ class _Reader(FlowReader):
         node = MapNode(line=place.line, column=place.column, path=path, entries={}, keys={})
         is_item = self.row[:column].strip() == "-"
         self._entries(node, column, depth + 1)
-        if self.indent > column and is_item and len(node.entries) == 1 and self.before == node.line - 1:
+        has_only_first_line = len(node.entries) == 1 and self.before == node.line - 1
+        if self.indent > column and is_item and has_only_first_line:
             self._deeper_entries(node, column, depth + 1)
         if self.indent > column:
             raise self._wrong_indentation(path, place.line)
@@ -188,7 +190,9 @@ class _Reader(FlowReader):
             return
         self._entries(node, indent, depth)
         if self.indent > column:
-            self.n, self.row, self.at = first, self.rows[first], indent
+            self.n = first
+            self.row = self.rows[first]
+            self.at = indent
             return
         (key, *_) = node.keys.values()
         place = SourcePosition(line=node.line, column=node.column, path=node.path)

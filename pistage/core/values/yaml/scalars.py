@@ -187,7 +187,8 @@ class ScalarReader(RowReader):
         end = text_end = first
         while end < len(self.rows):
             row = self.rows[end]
-            if (row[:indent].strip(" ") and row.strip(" \t")) or (indent == 0 and MARKER.match(row)):
+            is_outdented = row[:indent].strip(" ") and row.strip(" \t")
+            if is_outdented or (indent == 0 and MARKER.match(row)):
                 break
             end += 1
             if row[indent:]:

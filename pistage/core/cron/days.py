@@ -111,7 +111,9 @@ def parse_scheduled_time(schedule: Schedule, text: str) -> int:
     message = f"the schedule has {'several times on' if has_several else 'no time at'} {text[:40]}"
     near = next_after(parse_cron(schedule.cron), zone_named(schedule.timezone), before)
     hint = "" if near is None else f"specify a scheduled time, such as {local_time(near, schedule.timezone)}"
-    raise PistageError(Code.INVALID, message, hint=hint + ", or use a backfill" * has_several or None)
+    if has_several:
+        hint += ", or use a backfill"
+    raise PistageError(Code.INVALID, message, hint=hint or None)
 
 
 def logical_time(schedule: Schedule | None, at: int) -> ScheduledTime:

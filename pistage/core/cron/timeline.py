@@ -77,7 +77,8 @@ class Recurrence(Frozen, kw_only=False):
             return shown
         zone = zone_named(self.timezone)
         time_s = time // 1000
-        if at_or_after(cron, local_s := latest_local_time(zone, time_s)) == local_s:
+        local_s = latest_local_time(zone, time_s)
+        if at_or_after(cron, local_s) == local_s:
             return shown
         skipped_s = at_or_after(cron, latest_local_time(zone, time_s - 1) + 1)
         return shown if skipped_s is None else days.FIRST_DAY + timedelta(seconds=skipped_s)

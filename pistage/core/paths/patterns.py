@@ -41,4 +41,7 @@ def clean_pattern(text: str, *, may_be_anywhere: bool = False) -> str:
         raise PathPatternError("is in a home directory", "write it below /workspace, where the steps put the files")
     if (is_absolute and not parts) or parts == ["~"]:
         raise PathPatternError("matches the whole root or home directory", "name the directories in it")
-    return "/" * is_absolute + "/".join(parts) or "."
+    path = "/".join(parts)
+    if is_absolute:
+        return f"/{path}"
+    return path or "."

@@ -28,7 +28,8 @@ def dumps(value: Any) -> str:
         case Sequence():
             return "[" + ", ".join(dumps(item) for item in value) + "]"
         case _:
-            return json.dumps(value) if (text := _written(value)) is None else text
+            text = _written(value)
+            return json.dumps(value) if text is None else text
 
 
 def has_exact_json(value: Any) -> bool:

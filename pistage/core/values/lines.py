@@ -22,5 +22,8 @@ def short_line(text: str, chars_max: int) -> str:
 
 def counted_names(count: int, noun: str, names: Sequence[str]) -> str:
     """Format a count with the first names, as in "5 tests (a, b, …)"."""
-    named = f" ({', '.join(names)}{', …' * (count > len(names))})" if names else ""
-    return f"{count:,} {noun}{'s' * (count != 1)}{named}"
+    counted = f"{count:,} {noun}" if count == 1 else f"{count:,} {noun}s"
+    if not names:
+        return counted
+    more = ", …" if count > len(names) else ""
+    return f"{counted} ({', '.join(names)}{more})"

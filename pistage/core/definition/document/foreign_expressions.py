@@ -164,11 +164,14 @@ def hint_for_template(text: str) -> str | None:
 
 
 def _word(token: str) -> tuple[str | None, str]:
+    """Return Pistage's spelling of a token, or None if it has none, and a note for the user."""
     if token in _SIGNS or _SAME.fullmatch(token):
         return _SIGNS.get(token, token), ""
-    for look, here, note in _NAMES if _ANY_NAME.fullmatch(token) else ():
-        if found := re.fullmatch(look, token):
-            return here and _filled(here, found), _filled(note, found)
+    if not _ANY_NAME.fullmatch(token):
+        return None, ""
+    for pattern, replacement, note in _NAMES:
+        if found := re.fullmatch(pattern, token):
+            return replacement and _filled(replacement, found), _filled(note, found)
     return None, ""
 
 

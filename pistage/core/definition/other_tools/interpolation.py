@@ -149,8 +149,10 @@ def _top_of(root: MapNode, tool: OtherTool | None) -> _Place:
 
 def _findings(root: MapNode, top: _Place) -> Iterator[tuple[ScalarNode, bool, tuple[str, str]]]:
     for node, place in _texts_in(root, top):
+        if place.use is _Use.INPUT:
+            continue
         text = node.text if top.tool is not None else _RAW.sub("", node.text)
-        for check in () if place.use is _Use.INPUT else (_expressions, _variables, _references, _signs, _guesses):
+        for check in (_expressions, _variables, _references, _signs, _guesses):
             yield from ((node, check is not _guesses, found) for found in check(text, place))
 
 

@@ -153,7 +153,9 @@ def text_at(node: Node | None, *keys: str) -> str:
 
 def items_of(node: Node | None) -> tuple[Node, ...]:
     """Return the items of a list. A single value counts as a list of one item."""
-    return () if node is None else node.items if isinstance(node, ListNode) else (node,)
+    if node is None:
+        return ()
+    return node.items if isinstance(node, ListNode) else (node,)
 
 
 def texts_of(node: Node | None) -> list[str]:

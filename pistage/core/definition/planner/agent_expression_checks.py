@@ -43,7 +43,9 @@ def check_agent_labels(tasks: Sequence[Task], report: DocumentReport, at: Source
     note = report.error if is_certain else report.warn
     groups: dict[object, dict[Constraint, str]] = {}
     for position, task in enumerate(tasks):
-        for index, job in enumerate(task.variants or [task]) if task.skip_reason is None else ():
+        if task.skip_reason is not None:
+            continue
+        for index, job in enumerate(task.variants or [task]):
             groups.setdefault(task.gang or (position, index), {}).update(dict.fromkeys(job.constraints, task.name))
     for askers in groups.values():
         if found := contradiction_in(askers):

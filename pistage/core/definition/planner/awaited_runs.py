@@ -35,7 +35,8 @@ def awaited_runs_in(stored: str) -> Value:
     runs = loads(stored)
     for pipeline, run in runs.items():
         run.pop(ACCEPTED, None)
-        if isinstance(tasks := run["tasks"], str):
+        tasks = run["tasks"]
+        if isinstance(tasks, str):
             run["tasks"] = _UnavailableOutputs(f"the tasks of {pipeline!r} cannot be read: {tasks}")
             continue
         for name, task in tasks.items():

@@ -78,7 +78,9 @@ class CallSite(Frozen):
     @property
     def title(self) -> str | None:
         """Return the display name of the called action or file, or None for the root."""
-        return None if not self.chain else self.chain[-1] if self.is_file else self.definition.name
+        if not self.chain:
+            return None
+        return self.chain[-1] if self.is_file else self.definition.name
 
     @property
     def is_alone(self) -> bool:

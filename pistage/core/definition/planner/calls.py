@@ -76,8 +76,9 @@ class CallPlanner(Frozen, kw_only=False):
         legs, count = legs_of(matrix, {}) if matrix and not lists else ([], 0)
         self._check_values_are_passed(use, group)
         if not lists and count <= limits.PLANNED_ITEMS_MAX:
-            for message in merged_items(matrix, {}) if matrix and legs else ():
-                report.warn(group.node, "merged-items", message, "add a field that tells them apart, such as an id")
+            if matrix and legs:
+                for message in merged_items(matrix, {}):
+                    report.warn(group.node, "merged-items", message, "add a field that tells them apart, such as an id")
             members = self._items(use, group, inner, legs)
             task = replace(members[0], late=(), skip_reason=_common_skip(members, inner.name))
         else:
@@ -132,15 +133,18 @@ class CallPlanner(Frozen, kw_only=False):
         """Plan the item that the state machine copies once the values of the matrix are known."""
         item = replace(inner, name=f"{inner.name}:{TEMPLATE_LABEL}", is_template=True)
         tasks = self._once(use, replace(group, when=None, may_fail=False), item, inner.name)
-        for task in (one for one in tasks if one.skip_reason is None):
+        for task in tasks:
+            if task.skip_reason is not None:
+                continue
             refused = {
                 "'deploys' or 'retires'": task.deploys,
                 "'paths' or 'changed'": task.name in self.graph.paths or task.name in self.graph.with_changed,
                 "such items too": task.call and task.matrix,
             }
-            for what in (what for what, is_used in refused.items() if is_used):
-                message = f"the items of this call are made during the run, so '{shortened(task.name)}' cannot have"
-                use.definition.report.error(group.node, "late-value", f"{message} {what}", _PER_ITEM_HINT)
+            for what, is_used in refused.items():
+                if is_used:
+                    message = f"the items of this call are made during the run, so '{shortened(task.name)}' cannot have"
+                    use.definition.report.error(group.node, "late-value", f"{message} {what}", _PER_ITEM_HINT)
         return tasks
 
     def _once(
@@ -288,7 +292,9 @@ def _check_deployments(use: CallSite, group: TaskSource, members: Sequence[Task]
 def _check_keys_of_runs(callee: Definition, use: CallSite, group: TaskSource) -> None:
     report = use.definition.report
     name = shortened(callee.name, 40)
-    for key in (key for key in OF_WHOLE_RUNS if callee.node.get(key) is not None):
+    for key in OF_WHOLE_RUNS:
+        if callee.node.get(key) is None:
+            continue
         if key == "concurrency":
             message = f"'{name}' limits its runs with 'concurrency', but a call starts no run"
             report.error(

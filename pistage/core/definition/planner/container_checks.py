@@ -68,9 +68,13 @@ def _check_localhost(task: Task, ports: set[int], report: DocumentReport, at: So
     Tests often skip themselves when they find no database, so the task would otherwise pass unnoticed.
     """
     hidden = next((service.name for service in task.services if not service.ports), None)
-    for step in task.steps() if hidden and not task.has_docker else ():  # the engine publishes ports there too
-        for found in _LOOPBACK.finditer("\n".join((step.script or "", *step.env.values(), *(step.command or ())))):
-            if int(found[1]) not in ports if found[1] else not ports:
+    if not hidden or task.has_docker:  # the engine publishes ports there too
+        return
+    for step in task.steps():
+        text = "\n".join((step.script or "", *step.env.values(), *(step.command or ())))
+        for found in _LOOPBACK.finditer(text):
+            is_published = int(found[1]) in ports if found[1] else bool(ports)
+            if not is_published:
                 message = f"'{shortened(step.name, 40)}' uses {found[0]}, where the service '{hidden}' is not reachable"
                 hint = f"give the service ports: [{found[1] or 'PORT'}], or use its host name '{hidden}'"
                 report.warn(at, "service-not-on-localhost", message, hint)

@@ -76,13 +76,15 @@ def _merged_tasks(
     definition: Definition, group: TaskSource, own: SharedSettings, retry: Retry
 ) -> Iterator[tuple[str, str]]:
     shared = {"approve": group.approve, "deploys": group.deploys, "retires": group.retires, "services": own.services}
-    for key in (key for key, value in (shared | {"agent": group.settings.get("agent")}).items() if value):
-        yield f"all its tasks share the '{key}' of each", ""
+    for key, value in {**shared, "agent": group.settings.get("agent")}.items():
+        if value:
+            yield f"all its tasks share the '{key}' of each", ""
     if group.name != definition.groups[0].name:
         return
     if retry.limits.get(FailureClass.FAILURE):
         yield "if one of its tasks fails, the others run again too", "write retry: 0 in this task"
-    layers = layers_of(needs := needs_of(definition.groups, definition.report, definition.invalid_tasks))
+    needs = needs_of(definition.groups, definition.report, definition.invalid_tasks)
+    layers = layers_of(needs)
     if any(not set(before) <= set(needs[name]) for before, layer in pairwise(layers) for name in layer):
         yield "a failed task also stops tasks that do not need it", ""
 
@@ -99,7 +101,8 @@ class StorageUsers(Mutable):
         if use.caller is None:
             self._of_caller.update(used)
         elif use.skip_reason is None:
-            calls = [(task.name, id(use.caller[1]), job) for job in range(1 + ("matrix" in task.written_keys))]
+            jobs = 2 if "matrix" in task.written_keys else 1  # a matrix makes the same call several times
+            calls = [(task.name, id(use.caller[1]), job) for job in range(jobs)]
             for one in used:
                 self._calls.setdefault(one, {}).update(dict.fromkeys(calls, use.caller))
 

@@ -57,10 +57,13 @@ def event_warnings(checked: Lint, commit: Commit, actions: Actions, *, now_ms: i
     filters = checked.events.filters if checked.events and git.simulated is None else {}
     samples = {kind: list(_samples_of(checked.events, kind, git)) for kind in filters if checked.events}
     planned = [git.simulated] if git.simulated else []
-    for kind in (one for one in samples if one is not GitEvent.MANUAL):  # a manual run can have parameters
-        planned += [one.event for one in samples[kind] if filters[kind].takes(one.name)][:_PLANS_MAX]
+    for kind, of_kind in samples.items():
+        if kind is not GitEvent.MANUAL:  # a manual run can have parameters
+            planned += [one.event for one in of_kind if filters[kind].takes(one.name)][:_PLANS_MAX]
+    if checked.actions_missing:
+        planned = []
     found: dict[object, Finding] = {}
-    for event in () if checked.actions_missing else planned:
+    for event in planned:
         for one in _rejections(replace(commit, git=replace(git, simulated=event)), actions, now_ms):
             message = f"the event {event} would be rejected: {one.message}"
             hint = _NO_PARAMETERS if one.code == "missing-parameter" else one.hint
@@ -108,7 +111,8 @@ def _never_true(conditions: Sequence[ScalarNode], events: Sequence[_Sample], git
     renderer = Renderer(True)
     for node in conditions:
         segments = renderer.segments_of(node.text.strip())
-        if len(segments) != 1 or not isinstance(condition := segments[0], Expression):
+        condition = segments[0] if len(segments) == 1 else None
+        if not isinstance(condition, Expression):
             continue
         is_about_event = set(paths_of({GIT}, condition.tree)) == {(GIT, "event")}
         is_about_event |= nodes.Const(GitEvent.LOCAL.value) in walk(condition.tree)

@@ -84,7 +84,9 @@ def shared_with_caller(tasks: Sequence[Task], action: str) -> str:
 
     Only a task that requests a secret of the action has caches of its own; see `core.machine.runs.cache_owners`.
     """
-    for task in (one for one in tasks if one.skip_reason is None):
+    for task in tasks:
+        if task.skip_reason is not None:
+            continue
         if task.checkout is not None:
             return "a checkout (unless the call has 'checkout: false')"
         has_implicit_cache = task.reuse or task.has_build or task.has_tools
@@ -152,8 +154,9 @@ class _Others:
     def _storage_in(self, task: str, contexts: set[str]) -> Iterator[Storage]:
         for context in filter(None, map(self._contexts[task].get, contexts)):
             yield from _storage_of(context)
-        for service in self._tasks[task].services if contexts else ():
-            yield from (("volume", mount.source) for mount in service.mounts)
+        if contexts:
+            for service in self._tasks[task].services:
+                yield from (("volume", mount.source) for mount in service.mounts)
 
 
 def _storage_of(context: Context) -> Iterator[Storage]:

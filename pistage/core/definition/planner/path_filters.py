@@ -359,7 +359,8 @@ def _last_with(volume: str, task: Task, tasks: Mapping[str, Task]) -> Iterator[s
         if before is not None and volume in volumes_of(before):
             yield before.name
         elif before is not None:
-            waiting += (new := set(before.needs) - seen)
+            new = set(before.needs) - seen
+            waiting += new
             seen |= new
 
 

@@ -254,9 +254,10 @@ def lint_pipeline(
                 lint_report.add(finding)
     if planner.renderer.takes_text and not lint_report.errors:
         started = check(LintReport(is_stored=lint_report.is_stored, homes=HOMES), None, assumes_text=True)
-        for finding in (one for one in started.lint_report.errors if one.code == "free-text"):
-            message = f"a start that gives free text to an input will be rejected: {finding.message}"
-            lint_report.add(replace(finding, severity="warning", message=message))
+        for finding in started.lint_report.errors:
+            if finding.code == "free-text":
+                message = f"a start that gives free text to an input will be rejected: {finding.message}"
+                lint_report.add(replace(finding, severity="warning", message=message))
     return _lint_of(planner)
 
 

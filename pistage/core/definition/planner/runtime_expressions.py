@@ -135,7 +135,9 @@ def values_of_task(needed: NeededTask) -> dict[str, Any]:
 def _exported(needed: NeededTask, call: Call) -> Iterator[tuple[str, Value]]:
     """Yield the outputs of a call. The output of a matrix in it is a list of the values that its jobs produced."""
     members = {one.name: values_of_task(one) for one in needed.members}
-    for export, (task, name) in call.outputs.items() if members else ():
+    if not members:
+        return
+    for export, (task, name) in call.outputs.items():
         member = members[member_name(needed.name, task)]
         if "legs" in member:
             yield export, [leg["outputs"][name] for leg in member["legs"] if name in leg["outputs"]]
@@ -310,8 +312,10 @@ def _checked(one: LateValue, text: str) -> str:
     `one.kind` specifies what the text must be, such as an image name or a cache key. Raise ResolutionError if the text
     is invalid.
     """
-    if one.kind is LateKind.IMAGE and not can_be_image(text := strip_invisible(text)):
-        raise ResolutionError(f"{shortened(text)!r} is not a valid image name")
+    if one.kind is LateKind.IMAGE:
+        text = strip_invisible(text)
+        if not can_be_image(text):
+            raise ResolutionError(f"{shortened(text)!r} is not a valid image name")
     if one.kind is LateKind.ENV and bytes_of(f"{one.name}={text}") > limits.WORD_BYTES_MAX:
         most = f"the limit is {limits.WORD_BYTES_MAX - bytes_of(one.name) - 1}; pass large data in a file"
         raise ResolutionError(f"the variable {one.name} has {bytes_of(text)} bytes; {most}")

@@ -73,7 +73,8 @@ from pistage.value import replace
 def plan_groups(definition: Definition, given: Scope, library: Library, renderer: Renderer) -> PlanParts:
     """Plan all tasks of the pipeline file being run, using the run's parameters in `given`."""
     report = definition.report
-    (sizes := PlanSizeCounter(library)).check(definition)
+    sizes = PlanSizeCounter(library)
+    sizes.check(definition)
     check_indentation(definition)
     admitted = validate_run_inputs(definition.inputs, given, report, renderer)
     given = _with_texts(definition, admitted, library, renderer)
@@ -322,8 +323,9 @@ def _blocked_by_todos(tasks: Sequence[Task], needs: Needs) -> tuple[Task, ...]:
 
 
 def _checkout(use: CallSite, group: TaskSource, library: Library) -> Checkout | None:
+    definition = use.definition
     # Such a file is not from a commit, and may have been stored by a release that ignored `checkout`.
-    if (definition := use.definition).report.forgives_slips and not library.is_of_repository:
+    if definition.report.forgives_slips and not library.is_of_repository:
         return None
     of_file = checkout_field(definition.report, definition.node.get("checkout"), use.call.checkout)
     of_group = checkout_field(definition.report, group.checkout, of_file)

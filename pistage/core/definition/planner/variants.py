@@ -33,7 +33,8 @@ def plan_with_variants(expander: Expander, use: CallSite, group: TaskSource, pla
     whole = renderer.matrix = LiteralMatrix(may_defer=group.matrix is not None or bool(group.has_matrix_of_action))
     task = plan(use, group)
     variants = list[Task]()
-    for key in _keys_of(task, whole.names) if whole.is_needed else ():
+    keys = _keys_of(task, whole.names) if whole.is_needed else []
+    for key in keys:
         errors = report.lint_report.errors_count
         first_use = len(expander.action_uses)
         made = _variant(expander, use, group, plan, loads(key)[0])

@@ -234,7 +234,9 @@ class BuildReader(Mutable, kw_only=False):
 
     def _check_literals(self, build: MapNode) -> None:
         """Report the strings that the agent would reject. A bad value of a template fails only its step."""
-        for key, check in () if self.scope.is_skipped else _LITERAL_CHECKS.items():
+        if self.scope.is_skipped:
+            return
+        for key, check in _LITERAL_CHECKS.items():
             node = build.get(key)
             for one in node.items if isinstance(node, ListNode) else (node,):
                 if isinstance(one, ScalarNode) and one.kind is ScalarKind.TEXT and not is_template(one.text):

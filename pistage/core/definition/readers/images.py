@@ -159,7 +159,9 @@ def check_images_in_use(task: Task, report: DocumentReport, at: SourcePosition) 
     This happens if a step without an image follows a skipped step whose image template could not be rendered.
     """
     unmade = {one.id: one.image for one in task.contexts if one.image.startswith("<")}
-    for step in task.steps() if unmade else ():
+    if not unmade:
+        return
+    for step in task.steps():
         if step.skip_reason is None and step.context in unmade:
             message = f"'{step.name}' runs in the container of a skipped step, whose image is {unmade[step.context]}"
             report.error(at, "bad-image", message, "give it an 'image' of its own")

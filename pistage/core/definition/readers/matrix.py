@@ -373,7 +373,9 @@ def problem_of_labels(labels: Sequence[str], legs: Sequence[LegValues]) -> str |
     """
     known = [leg.label for leg in legs] if labels else []
     wrong = next((label for label in labels if label not in known), None)
-    some = "; ".join(known[:20]) + "; …" * (len(known) > 20)
+    some = "; ".join(known[:20])
+    if len(known) > 20:
+        some += "; …"
     return None if wrong is None else f"its matrix has no job {wrong[:100]!r}; it has: {some or 'none'}"
 
 

@@ -64,9 +64,10 @@ def provider_token_field(report: DocumentReport, node: Node | None) -> Mapping[s
 
 def _permissions(report: DocumentReport, node: Node | None) -> str:
     mapping = map_field(report, node, "permissions", "a mapping such as {contents: write}")
+    if mapping is None:
+        return ""
     found = []
-    for name in sorted(mapping.entries) if mapping is not None else ():
-        assert mapping is not None
+    for name in sorted(mapping.entries):
         if name not in TOKEN_PERMISSIONS:
             hint = f"the permissions are {', '.join(TOKEN_PERMISSIONS)}"
             report.error(mapping.keys[name], "bad-permission", f"there is no permission '{shortened(name)}'", hint)

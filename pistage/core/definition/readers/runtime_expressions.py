@@ -105,7 +105,8 @@ class RuntimeEvaluator(Mutable, kw_only=False):
 
     def _values_in(self, call: str | None) -> Mapping[str, Value]:
         """Return `values` with the tasks in `.needs` named as in the pipeline of `call`."""
-        if not call or not isinstance(needs := self.values.get(NEEDS), Mapping):
+        needs = self.values.get(NEEDS) if call else None
+        if not call or not isinstance(needs, Mapping):
             return self.values
         own = {name[len(call) + 1 :]: one for name, one in needs.items() if name.startswith(f"{call}/")}
         return {**self.values, NEEDS: own}

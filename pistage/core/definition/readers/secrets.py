@@ -75,21 +75,24 @@ def secrets_field(report: DocumentReport, node: Node | None) -> Mapping[str, Ste
     """Read `secrets`, keyed by environment variable. Null values are skipped."""
     hint = "write secrets: {TOKEN: upload-token}, with the variable first"
     mapping = map_field(report, node, "secrets", "a mapping of variables to names of secrets", hint)
+    if mapping is None:
+        return {}
     found: dict[str, StepSecret] = {}
-    for variable, item in mapping.entries.items() if mapping is not None else ():
-        assert mapping is not None
+    for variable, item in mapping.entries.items():
         if is_variable(report, mapping.keys[variable], variable) and not is_null(item):
             secret = secret_field(report, variable, item, may_be_optional=True)
-            found |= {} if secret is None else {variable: secret}
+            if secret is not None:
+                found[variable] = secret
     return found
 
 
 def id_tokens_field(report: DocumentReport, node: Node | None) -> Mapping[str, StepSecret]:
     """Read `id_tokens`, keyed by environment variable. A step receives them as secrets that the masters generate."""
     mapping = map_field(report, node, "id_tokens", "a mapping of variables to {audience: …}")
+    if mapping is None:
+        return {}
     found: dict[str, StepSecret] = {}
-    for variable, item in mapping.entries.items() if mapping is not None else ():
-        assert mapping is not None
+    for variable, item in mapping.entries.items():
         if not is_variable(report, mapping.keys[variable], variable) or is_null(item):
             continue
         label = f"the identity token '{shortened(variable, 40)}'"

@@ -181,7 +181,8 @@ def _ref_pattern(text: str) -> str:
 
 
 def _task_path_pattern(text: str) -> str:
-    if is_template(plain := MATRIX_VALUE.sub("x", text)):
+    plain = MATRIX_VALUE.sub("x", text)
+    if is_template(plain):
         raise PathPatternError("has a template", "only a matrix value can be inserted, as in 'src/{{ .matrix.name }}'")
     if any(MATRIX_VALUE.search(one) for one in CHARACTER_CLASS.findall(text)):
         raise PathPatternError("has a matrix value between '[' and ']'", "write [[] for a literal '['")

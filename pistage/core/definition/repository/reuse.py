@@ -106,9 +106,10 @@ def with_reuse(
     for variable in dict.fromkeys(one for step in task.steps() for one in absent_variables(step)):
         message = f"the task '{name}' reads {variable}, which is not set in a task with 'reuse'"
         report.error(node, "not-reusable", message, _PASS_IN)
-    for variable in () if parameters is None else absent_parameters(task, parameters):
-        message = f"the task '{name}' reads {shortened(variable)}, which is not in its reuse.parameters"
-        report.error(node, "not-reusable", message, "add the parameter's name to the list")
+    if parameters is not None:
+        for variable in absent_parameters(task, parameters):
+            message = f"the task '{name}' reads {shortened(variable)}, which is not in its reuse.parameters"
+            report.error(node, "not-reusable", message, "add the parameter's name to the list")
     if isinstance(node, MapNode) and (paths := node.get("paths")) is not None:
         _check_files(task, reuse, paths, report)
         if knows_matrix:

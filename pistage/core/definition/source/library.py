@@ -293,7 +293,8 @@ class Library(Mutable, kw_only=False):
             is_fixed = is_commit_id(remote.ref)
             self.pins[dep.text] = Pin(name=dep.text, version=0, sha256="", commit=found.id, is_fixed=is_fixed)
             self.has_private_files |= found.is_private
-            self.lint_report.files.add(name := f"{remote.path} of {place}")
+            name = f"{remote.path} of {place}"
+            self.lint_report.files.add(name)
             return self._parse(name, found.files[remote.path], file=remote.path, remote=remote)
         self.missing[dep.text] = None
         if found is None:

@@ -499,7 +499,9 @@ def _command_keys(node: MapNode) -> list[str]:
 def _check_build(node: MapNode, report: DocumentReport) -> None:
     """Report the keys of a step that conflict with `build` or `publish`."""
     first, *others = _command_keys(node) or [""]
-    for key in (key for key in others if key in _WITHOUT_CONTAINER):
+    for key in others:
+        if key not in _WITHOUT_CONTAINER:
+            continue
         # Earlier releases ignored the key, so it is a mistake only if it names an image or is a misplaced task.
         build = node.entries[key]
         is_task = key == "publish" and find_work(report, node.keys[key], build) is not None

@@ -118,7 +118,8 @@ def _end_of(node: ScalarNode, text: str, start: int) -> int:
     """
     if quoted := _QUOTED.match(text, start):
         return quoted.end()
-    end = head.end() if (head := _HEAD_OF_BLOCK.match(text, start)) else start
+    head = _HEAD_OF_BLOCK.match(text, start)
+    end = head.end() if head else start
     for word in node.text.split():
         if (at := text.find(word, end)) < 0:
             break

@@ -57,7 +57,8 @@ def _of_version(node: nodes.Compare, versions: Mapping[str, str]) -> Iterator[Co
     """Yield a problem if a condition compares matrix versions as numbers, which makes 3.10 less than 3.9."""
     names = [path[1] for path in paths_of({MATRIX}, node) if len(path) == 2 and path[1] in versions]
     numbers = [str(one.value) for one in walk(node) if isinstance(one, nodes.Const) and isinstance(one.value, float)]
-    for version in (versions[name] for name in names):
+    for name in names:
+        version = versions[name]
         if any(compile_regex(rf"{version.partition('.')[0]}\.\d").fullmatch(number) for number in numbers):
             hint = f"compare a version as a string: == '{version}', or in ['{version}', …]"
             yield ConditionProblem(
@@ -126,7 +127,9 @@ def _of_fact(left: nodes.Node, texts: list[str], scope: Scope) -> Iterator[Condi
     if not has_git_context(scope) or not is_path(left):
         return
     path = next(paths_of({GIT}, left), ())
-    for text in texts if path else ():
+    if not path:
+        return
+    for text in texts:
         if path[-1] in _REF_NAMES and text.startswith((BRANCHES, TAGS)):
             name = shortened(text.split("/", 2)[2], 40)
             yield ConditionProblem(

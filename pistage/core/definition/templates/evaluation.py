@@ -91,7 +91,9 @@ def _item(tree: nodes.Expr, owner: Value, key: Value) -> Value:
             pass
         case bool() | Boolean() if _spelled(tree) == "git.pull_request" and not is_truthy(owner):
             # Lets one condition work for both pushes and pull requests.
-            return False if name in {"is_fork", "is_draft"} else [] if name == "labels" else ""
+            if name in {"is_fork", "is_draft"}:
+                return False
+            return [] if name == "labels" else ""
         case Sequence():
             index = key.value if isinstance(key, Number) else key
             if isinstance(index, bool) or not isinstance(index, int):

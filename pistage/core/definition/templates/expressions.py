@@ -84,7 +84,8 @@ def conjuncts_of(expression: Expression) -> Iterator[Expression]:
     """Yield the operands of `a and b and c`, or the whole expression if it has another form."""
     waiting = [expression.tree]
     while waiting:
-        if isinstance(tree := waiting.pop(), nodes.And):
+        tree = waiting.pop()
+        if isinstance(tree, nodes.And):
             waiting += (tree.right, tree.left)
         else:
             yield Expression(tree, _names(tree), _guarded(tree))
@@ -150,7 +151,10 @@ def _without_dots(source: str) -> str:
             pieces.append(token)
             continue
         count += 1
-        depth += (token in ("(", "[", "{")) - (token in (")", "]", "}"))
+        if token in ("(", "[", "{"):
+            depth += 1
+        elif token in (")", "]", "}"):
+            depth -= 1
         _check_token(kind, token, count, depth, source)
         is_root_dot = token == "." and not is_operand_before and source[found.end() : found.end() + 1].isidentifier()
         pieces.append("" if is_root_dot else _SIGNS.get(token, token))

@@ -210,9 +210,14 @@ def _tested_by(tree: nodes.Node, *, is_tested: bool) -> Iterator[tuple[str, ...]
     from pistage.core.definition.templates.expressions import is_path, paths_of  # noqa: PLC0415 - as above
 
     if is_path(tree):
-        yield from paths_of({GIT}, tree) if is_tested else ()
+        if is_tested:
+            yield from paths_of({GIT}, tree)
         return
-    test = tree.left if isinstance(tree, nodes.And) else tree.test if isinstance(tree, nodes.CondExpr) else None
+    test = None
+    if isinstance(tree, nodes.And):
+        test = tree.left
+    elif isinstance(tree, nodes.CondExpr):
+        test = tree.test
     are_all_tested = isinstance(tree, nodes.Not) or (is_tested and isinstance(tree, nodes.And | nodes.Or))
     for part in tree.iter_child_nodes():
         yield from _tested_by(part, is_tested=are_all_tested or part is test)

@@ -48,10 +48,15 @@ def check_names(scope: Scope, report: DocumentReport, node: MapNode | None) -> f
 
 
 def _problem_of_parameter(name: str) -> str | None:
-    problem = "is empty" if not name else None if name.isprintable() else problem_of_name(name)
+    problem: str | None = None
+    if not name:
+        problem = "is empty"
+    elif not name.isprintable():
+        problem = problem_of_name(name)
     if problem is None and len(name) <= limits.NAME_CHARS_MAX:
         return None
-    return f"'{shortened(name)}' is not a valid parameter name{f': it {problem}' if problem else ''}"
+    message = f"'{shortened(name)}' is not a valid parameter name"
+    return f"{message}: it {problem}" if problem else message
 
 
 def given_value(value: object, depth: int = 0) -> Value:

@@ -212,9 +212,11 @@ class Renderer(Mutable, kw_only=False, dict=True):
 
     def settings(self, node: MapNode, scope: Scope, report: DocumentReport) -> MapNode:
         """Render the settings of a file, task or step."""
-        for name, item in env.entries.items() if isinstance(env := node.get("env"), MapNode) else ():
-            if (self.git or self.upstream) and chooses_code(name):
-                self.refuse_input_text(item, scope, report, f"as ${shortened(name, 40)}")
+        env = node.get("env")
+        if isinstance(env, MapNode) and (self.git or self.upstream):
+            for name, item in env.entries.items():
+                if chooses_code(name):
+                    self.refuse_input_text(item, scope, report, f"as ${shortened(name, 40)}")
         if not node.entries:
             return node
         node = with_each_service(node, lambda service: self._service(service, scope, report))
@@ -277,14 +279,18 @@ class Renderer(Mutable, kw_only=False, dict=True):
             report.error(at, "free-text", *problem_of_text(name, place))
 
     def _input_texts(self, node: Node, scope: Scope) -> Iterator[tuple[ScalarNode, str]]:
-        for one in walk_nodes(node) if self.git or self.upstream else ():
+        if not self.git and not self.upstream:
+            return
+        for one in walk_nodes(node):
             if isinstance(one, ScalarNode) and is_template(one.text):
                 yield from ((one, name) for name in dict.fromkeys(input_texts_in(self.segments_of(one.text), scope)))
 
     def _free_texts(
         self, node: Node, scope: Scope, *, trusts_quoting: bool = False
     ) -> Iterator[tuple[ScalarNode, tuple[str, ...]]]:
-        for one in walk_nodes(node) if self.git is not None else ():
+        if self.git is None:
+            return
+        for one in walk_nodes(node):
             if isinstance(one, ScalarNode) and is_template(one.text):
                 found = free_texts_in(self.segments_of(one.text), scope, trusts_quoting=trusts_quoting)
                 yield from ((one, path) for path in found)
@@ -391,7 +397,9 @@ class Renderer(Mutable, kw_only=False, dict=True):
         """
         found: dict[str, ScopedParameter] = {}
         self._refuse_own_git(node, report)
-        for name, item in node.entries.items() if node is not None else ():
+        if node is None:
+            return found
+        for name, item in node.entries.items():
             if is_null(item):
                 continue
             found[name] = self._entry(item, scope, report, origin, is_binding=is_binding)
@@ -432,7 +440,8 @@ class Renderer(Mutable, kw_only=False, dict=True):
             self._refuse_own_git(node, report)
             entries[GIT] = self.git
         scope = replace(given, entries=entries)
-        for name, item in node.entries.items() if node is not None else ():
+        written = {} if node is None else node.entries
+        for name, item in written.items():
             if name not in entries and not is_null(item) and len(entries) <= limits.PARAMETERS_MAX:
                 entries[name] = self._entry(item, scope, report, origin)
         check_names(scope, report, node)

@@ -126,7 +126,9 @@ def paths_read_by(late: LateText) -> Iterator[tuple[str, ...]]:
     """Yield each reference to `.needs` or `.matrix` in a template that is evaluated during the run, as a tuple such as
     ("needs", "build", "outputs", "x"). A task has the name that it has in the run.
     """
-    for path in () if late.is_structure else paths_in(parse_template(late.template, Fuel()).segments):
+    if late.is_structure:
+        return
+    for path in paths_in(parse_template(late.template, Fuel()).segments):
         if path[0] == NEEDS and late.call and path[1:]:
             yield NEEDS, member_name(late.call, path[1]), *path[2:]
         elif path[0] != MATRIX or not late.reads_item:

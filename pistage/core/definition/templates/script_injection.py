@@ -65,7 +65,9 @@ class ScriptChecks(Mutable, kw_only=False):
         """
         if not any(one.has_syntax for entry in scope.entries.values() for one in entry.foreign):
             return
-        for prefix, lines in () if scope.is_skipped else _scripts_in(node, words_before):
+        if scope.is_skipped:
+            return
+        for prefix, lines in _scripts_in(node, words_before):
             for one, character in code_in(*self._traced(lines, scope, report, prefix)):
                 if one.giver is ValueSupplier.STRANGER:
                     message = f"the value of '{shortened(one.name)}' has {character!r}, which is shell syntax here"

@@ -168,7 +168,9 @@ class SecretNames(Mutable, kw_only=False):
 
     def _secrets_in(self, variables: Mapping[str, object]) -> Iterator[tuple[str, StepSecret]]:
         for name, value in variables.items():
-            for place, text in secrets_inside(unpacked(value)).items() if isinstance(value, SecretText) else ():
+            if not isinstance(value, SecretText):
+                continue
+            for place, text in secrets_inside(unpacked(value)).items():
                 variable = name + place
                 yield variable, StepSecret(variable=variable, name=self.name_of(text), is_exposed=text.is_exposed)
 

@@ -152,7 +152,11 @@ class ScalarReader(RowReader):
     def _unescaped(self, text: str, path: Path, begun: int, column: int) -> str:
         def char(found: re.Match[str]) -> str:
             code = found[1] or found[2] or found[3]
-            made = _ESCAPES.get(found[4]) if code is None else chr(int(code, 16)) if int(code, 16) < 0x110000 else None
+            if code is None:
+                made = _ESCAPES.get(found[4])
+            else:
+                code_point = int(code, 16)
+                made = chr(code_point) if code_point < 0x110000 else None
             if made is None:
                 raise self.fault(
                     f"'{found[0][:2]}' is not a valid escape in double quotes",

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from itertools import pairwise
 from typing import Final, Literal
 
 from pistage.core.definition.document.declaration import Level
@@ -186,8 +187,40 @@ def _key_of_another_level(key: str, level: Level, value: str, homes: Mapping[str
     near = key if key in WORK | GUARDS else closest_match(key, ("approve", "deploys", "retires", "needs"))
     if near:
         return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'? it belongs at another level")
-    known = f"{level.what} can have {', '.join(sorted(level.keys))}; custom keys start with 'x-'"
-    return UnknownKey("unknown-key", f"{unrecognized} and is ignored", known, "warning")
+    return UnknownKey("unknown-key", f"{unrecognized} and is ignored", _hint_of_valid_keys(key, level), "warning")
+
+
+def _hint_of_valid_keys(key: str, level: Level) -> str:
+    """List the keys of a small mapping. For a large one, name only those nearest to `key`, and the reference page."""
+    custom = "custom keys start with 'x-'"
+    if len(level.keys) <= _LISTED_KEYS_MAX:
+        return f"{level.what} can have {', '.join(sorted(level.keys))}; {custom}"
+    hint = f"see {_REFERENCE_PAGE} for all keys; {custom}"
+    nearest = [f"'{name}'" for name in _nearest_keys(key, level.keys)]
+    if not nearest:
+        return hint
+    subject = "the nearest key is" if len(nearest) == 1 else "the nearest keys are"
+    return f"{subject} {', '.join(nearest)}; {hint}"
+
+
+def _nearest_keys(key: str, known: Iterable[str]) -> list[str]:
+    """Return the few `known` keys that share the most pairs of letters with `key`, relative to their length.
+
+    Unlike `closest_match`, this also finds keys that are more than a typo away, such as `timeout` for `time_limit`.
+    """
+    pairs = _letter_pairs(key[:_COMPARED_CHARS_MAX])
+    similarity = {}
+    for name in sorted(known):
+        other = _letter_pairs(name)
+        shared = pairs & other
+        if len(shared) > 1:  # one pair, such as the same last letter, is a coincidence
+            similarity[name] = len(shared) / len(pairs | other)
+    return sorted(similarity, key=lambda name: -similarity[name])[:_NEAREST_KEYS_MAX]
+
+
+def _letter_pairs(key: str) -> set[tuple[str, str]]:
+    """Return the pairs of adjacent letters in a key. The first and the last letter also pair with a space."""
+    return set(pairwise(f" {_plain(key)} "))
 
 
 def _key_of_another_tool(key: str, advice: _Advice, level: Level, homes: Mapping[str, KeyHome]) -> UnknownKey:
@@ -229,6 +262,11 @@ GUARDS: Final = frozenset({"when", "needs", "approve", "deploys", "retires", "pa
 _ALSO_NOTES: Final = frozenset({"name", "description", "todo", "language", "file", "from", "call"})
 #: Known keys that resemble common notes, such as `TODO` and `built`.
 _NEAR_NOTES: Final = frozenset({"todo", "build", "publish", "docker", "wait", "call"})
+
+_REFERENCE_PAGE: Final = "docs/reference/pipeline-keys.md"
+_LISTED_KEYS_MAX: Final = 10  # a hint lists all keys of a mapping that has no more than these
+_NEAREST_KEYS_MAX: Final = 3
+_COMPARED_CHARS_MAX: Final = 100  # of an unknown key, which can be of any length
 
 #: Matches a key that YAML joined to its value, as in `{when:false}` and `{needs build}`. The form with a space is
 #: limited to `when` and `needs`, since other words may start a free-text note.

@@ -65,7 +65,7 @@ async def test_stored_warnings_are_bounded(tmp_path: Path) -> None:
         (run,) = await wait_for_runs(api, 1)
     assert [one["code"] for one in run["warnings"]] == ["unknown-key"] * limits.RUN_WARNINGS_MAX + ["more-warnings"]
     assert max(len(str(value)) for one in run["warnings"] for value in one.values()) <= limits.WARNING_CHARS_MAX
-    assert run["warnings"][0]["hint"] == "custom keys start with 'x-'"
+    assert run["warnings"][0]["hint"] == "see docs/reference/pipeline-keys.md for all keys; custom keys start with 'x-'"
     standing = RunStatusInputs(
         number=1, state=State.FAILED, reason="task 'a': exit code 1", warnings=len(run["warnings"])
     )

@@ -13,6 +13,7 @@ from pistage.core.definition.inputs import parsing
 from pistage.core.definition.inputs.parsing import INPUT, ITEMS
 from pistage.errors import PistageError, closest_match
 from tests.support.core.definition.documents import library, only_step, plan_of, planned, refused
+from tests.support.paths import ROOT
 
 LEAF = "name: a\nimage: i\nrun: x\n"
 
@@ -262,6 +263,41 @@ def test_keys_of_inputs_match_the_keys_of_their_types() -> None:
     bounds = frozenset().union(*parsing.KEYS_OF_TYPES.values())
     assert bounds | {"type", "title", "description"} == ITEMS.keys
     assert ITEMS.keys | {"required", "default", "secret"} == INPUT.keys
+
+
+SEE_REFERENCE = "see docs/reference/pipeline-keys.md for all keys; custom keys start with 'x-'"
+
+
+def only_hint(text: str) -> str:
+    (finding,) = lint_pipeline(text, actions=None).findings
+    assert (finding.code, finding.severity) == ("unknown-key", "warning")
+    return str(finding.hint)
+
+
+@pytest.mark.parametrize(
+    ("text", "nearest"),
+    [
+        (f"{LEAF}time_limit: 1\n", "the nearest keys are 'timeout', 'run_timeout', 'title'"),
+        (in_group("time_limit"), "the nearest keys are 'timeout', 'split', 'queue_timeout'"),
+        (in_step("time_limit"), "the nearest key is 'timeout'"),
+    ],
+)
+def test_unknown_key_names_the_nearest_keys_and_the_reference_page(text: str, nearest: str) -> None:
+    assert only_hint(text) == f"{nearest}; {SEE_REFERENCE}"
+
+
+@pytest.mark.parametrize("key", ["gate", "所有者"])
+def test_unknown_key_that_resembles_none_names_only_the_reference_page(key: str) -> None:
+    assert only_hint(in_step(key)) == SEE_REFERENCE
+
+
+def test_reference_page_of_the_hint_exists() -> None:
+    assert (ROOT / only_hint(in_step("所有者")).split()[1]).is_file()
+
+
+def test_unknown_key_of_a_small_mapping_lists_its_keys() -> None:
+    hint = only_hint(f"{LEAF}retry: {{memory: {{most: 1g}}}}\nresources: {{memory: 1g}}\n")
+    assert hint == "retry.memory can have factor, max; custom keys start with 'x-'"
 
 
 def test_all_unknown_keys_are_reported_at_once() -> None:

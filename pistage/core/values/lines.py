@@ -14,12 +14,16 @@ def short_line(text: str, chars_max: int) -> str:
     Control characters become spaces.
     """
     start = text.lstrip()[: 4 * chars_max]
-    line = " ".join("".join(char if char.isprintable() or char in _JOINERS else " " for char in start).split())
+    printable = "".join(char if char.isprintable() or char in _JOINERS else " " for char in start)
+    line = " ".join(printable.split())
     is_whole = len(line) <= chars_max and len(start) >= len(text.strip())
     return line if is_whole else line[: chars_max - 1] + "…"
 
 
 def counted_names(count: int, noun: str, names: Sequence[str]) -> str:
     """Format a count with the first names, as in "5 tests (a, b, …)"."""
-    named = f" ({', '.join(names)}{', …' * (count > len(names))})" if names else ""
-    return f"{count:,} {noun}{'s' * (count != 1)}{named}"
+    counted = f"{count:,} {noun}" if count == 1 else f"{count:,} {noun}s"
+    if not names:
+        return counted
+    more = ", …" if count > len(names) else ""
+    return f"{counted} ({', '.join(names)}{more})"

@@ -148,7 +148,9 @@ def text_at(node: Node | None, *keys: str) -> str:
 
 def items_of(node: Node | None) -> tuple[Node, ...]:
     """Return the items of a list. A single value counts as a list of one item."""
-    return () if node is None else node.items if isinstance(node, ListNode) else (node,)
+    if node is None:
+        return ()
+    return node.items if isinstance(node, ListNode) else (node,)
 
 
 def texts_of(node: Node | None) -> list[str]:
@@ -158,7 +160,8 @@ def texts_of(node: Node | None) -> list[str]:
 
 def lines_of(node: Node) -> Node:
     """Flatten all commands in `node` into one list, in the form that `run` accepts."""
-    lines = [text_node(one, one.text) for one in walk_nodes(node) if isinstance(one, ScalarNode) and one.text.strip()]
+    scalars = (one for one in walk_nodes(node) if isinstance(one, ScalarNode))
+    lines = [text_node(one, one.text) for one in scalars if one.text.strip()]
     return list_node(node, lines or [text_node(node, "true")])
 
 
@@ -186,7 +189,9 @@ def all_of(conditions: Iterable[str | None]) -> str | None:
     parts = list(conditions)
     if None in parts or not parts:
         return None
-    return " and ".join(f"({part})" if " or " in str(part) and len(parts) > 1 else str(part) for part in parts)
+    if len(parts) == 1:
+        return str(parts[0])
+    return " and ".join(f"({part})" if " or " in part else part for part in map(str, parts))
 
 
 def is_branch(name: str) -> str | None:

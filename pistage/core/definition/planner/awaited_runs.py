@@ -25,7 +25,8 @@ def tasks_within_limit(tasks: Mapping[str, Value], chars_max: int) -> Value:
     sizes = sorted((len(dumps(task)), name) for name, task in tasks.items())
     while excess > 0 and sizes:
         size, name = sizes.pop()
-        kept[name], excess = None, excess - size + len("null")
+        kept[name] = None
+        excess -= size - len("null")
     return _TOO_LARGE if excess > 0 else kept
 
 
@@ -34,7 +35,8 @@ def awaited_runs_in(stored: str) -> Value:
     runs = loads(stored)
     for pipeline, run in runs.items():
         run.pop(ACCEPTED, None)
-        if isinstance(tasks := run["tasks"], str):
+        tasks = run["tasks"]
+        if isinstance(tasks, str):
             run["tasks"] = _UnavailableOutputs(f"the tasks of {pipeline!r} cannot be read: {tasks}")
             continue
         for name, task in tasks.items():

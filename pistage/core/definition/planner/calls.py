@@ -55,9 +55,13 @@ class CallPlanner(Frozen, kw_only=False):
         """Plan the task `group` of the file `use`. `inner` is what its members inherit."""
         tasks = self._each(use, group, inner) if group.matrix else self._once(use, group, inner, use.call.name)
         rows = loads(tasks[0].matrix.include) if tasks[0].matrix else []
-        tolerant = {one.name for one in tasks if one.call and (one.may_fail or any("may_fail" in row for row in rows))}
+        has_tolerant_row = any("may_fail" in row for row in rows)
+        calls = (one for one in tasks if one.call)
+        tolerant = {one.name for one in calls if one.may_fail or has_tolerant_row}
         within = tasks_within(tolerant, {one.name: one.called_by for one in tasks})
-        for task in (one for one in tasks if one.name in within and one.skip_reason is None):
+        for task in tasks:
+            if task.name not in within or task.skip_reason is not None:
+                continue
             if task.approval or task.deploys or task.name in self.graph.with_changed:
                 message = f"'may_fail' would bypass the 'approve', 'deploys' or 'changed' of '{shortened(task.name)}'"
                 use.definition.report.error(group.node, "conflicting-keys", message, "move it to the called tasks")
@@ -72,8 +76,9 @@ class CallPlanner(Frozen, kw_only=False):
         legs, count = legs_of(matrix, {}) if matrix and not lists else ([], 0)
         self._check_values_are_passed(use, group)
         if not lists and count <= limits.PLANNED_ITEMS_MAX:
-            for message in merged_items(matrix, {}) if matrix and legs else ():
-                report.warn(group.node, "merged-items", message, "add a field that tells them apart, such as an id")
+            if matrix and legs:
+                for message in merged_items(matrix, {}):
+                    report.warn(group.node, "merged-items", message, "add a field that tells them apart, such as an id")
             members = self._items(use, group, inner, legs)
             task = replace(members[0], late=(), skip_reason=_common_skip(members, inner.name))
         else:
@@ -128,15 +133,18 @@ class CallPlanner(Frozen, kw_only=False):
         """Plan the item that the state machine copies once the values of the matrix are known."""
         item = replace(inner, name=f"{inner.name}:{TEMPLATE_LABEL}", is_template=True)
         tasks = self._once(use, replace(group, when=None, may_fail=False), item, inner.name)
-        for task in (one for one in tasks if one.skip_reason is None):
+        for task in tasks:
+            if task.skip_reason is not None:
+                continue
             refused = {
                 "'deploys' or 'retires'": task.deploys,
                 "'paths' or 'changed'": task.name in self.graph.paths or task.name in self.graph.with_changed,
                 "such items too": task.call and task.matrix,
             }
-            for what in (what for what, is_used in refused.items() if is_used):
-                message = f"the items of this call are made during the run, so '{shortened(task.name)}' cannot have"
-                use.definition.report.error(group.node, "late-value", f"{message} {what}", _PER_ITEM_HINT)
+            for what, is_used in refused.items():
+                if is_used:
+                    message = f"the items of this call are made during the run, so '{shortened(task.name)}' cannot have"
+                    use.definition.report.error(group.node, "late-value", f"{message} {what}", _PER_ITEM_HINT)
         return tasks
 
     def _once(
@@ -274,7 +282,9 @@ def _paths_of(use: CallSite, group: TaskSource, inner: EnclosingCall, leg: LegVa
 def _check_deployments(use: CallSite, group: TaskSource, members: Sequence[Task]) -> None:
     """Keep those who can move a ref of another repository from deploying with the rights of the run's ref."""
     remote = group.call.remote if group.call else None
-    if remote and not is_commit_id(remote.ref) and any(one.deploys and one.skip_reason is None for one in members):
+    if not remote or is_commit_id(remote.ref):
+        return
+    if any(one.deploys and one.skip_reason is None for one in members):
         message = f"'{remote.name}' has 'deploys' or 'retires', so it cannot be called by a branch or tag"
         use.definition.report.error(group.node, "bad-value", message, "write the full commit ID in 'ref'")
 
@@ -282,7 +292,9 @@ def _check_deployments(use: CallSite, group: TaskSource, members: Sequence[Task]
 def _check_keys_of_runs(callee: Definition, use: CallSite, group: TaskSource) -> None:
     report = use.definition.report
     name = shortened(callee.name, 40)
-    for key in (key for key in OF_WHOLE_RUNS if callee.node.get(key) is not None):
+    for key in OF_WHOLE_RUNS:
+        if callee.node.get(key) is None:
+            continue
         if key == "concurrency":
             message = f"'{name}' limits its runs with 'concurrency', but a call starts no run"
             report.error(

@@ -33,7 +33,8 @@ def with_engine(task: Task, workspace: Workspace | None, report: DocumentReport,
 
 def without_containers(task: Task, report: DocumentReport, at: SourcePosition, *, has_split: bool) -> Task:
     """If every step of a task is `publish`, drop the checkout and the containers that it inherits from its file."""
-    if {step.publish is not None for step in task.steps()} != {True}:
+    steps = list(task.steps())
+    if not steps or any(step.publish is None for step in steps):
         return task
     if task.artifacts or task.files or task.reports or has_split:
         message = "a task that only publishes has no workspace for 'artifacts', 'files', 'reports' or 'split'"
@@ -51,8 +52,11 @@ def check_containers(task: Task, report: DocumentReport, at: SourcePosition) -> 
         message = f"the task has {len(task.services)} services; the limit is {limits.SERVICES_MAX}"
         report.error(at, "too-many-services", message, "split it into several tasks")
     ports = Counter(port.local for service in task.services for port in service.ports)
-    for local in (local for local, count in ports.items() if count > 1):
-        names = " and ".join(f"'{one.name}'" for one in task.services if any(p.local == local for p in one.ports))
+    for local, count in ports.items():
+        if count == 1:
+            continue
+        services = [one for one in task.services if local in {port.local for port in one.ports}]
+        names = " and ".join(f"'{one.name}'" for one in services)
         hint = f"give each its own port on localhost, as in ports: ['{local % 65535 + 1}:{local}']"
         report.error(at, "port-conflict", f"localhost:{local} appears more than once in the 'ports' of {names}", hint)
     _check_localhost(task, set(ports), report, at)
@@ -64,9 +68,13 @@ def _check_localhost(task: Task, ports: set[int], report: DocumentReport, at: So
     Tests often skip themselves when they find no database, so the task would otherwise pass unnoticed.
     """
     hidden = next((service.name for service in task.services if not service.ports), None)
-    for step in task.steps() if hidden and not task.has_docker else ():  # the engine publishes ports there too
-        for found in _LOOPBACK.finditer("\n".join((step.script or "", *step.env.values(), *(step.command or ())))):
-            if int(found[1]) not in ports if found[1] else not ports:
+    if not hidden or task.has_docker:  # the engine publishes ports there too
+        return
+    for step in task.steps():
+        text = "\n".join((step.script or "", *step.env.values(), *(step.command or ())))
+        for found in _LOOPBACK.finditer(text):
+            is_published = int(found[1]) in ports if found[1] else bool(ports)
+            if not is_published:
                 message = f"'{shortened(step.name, 40)}' uses {found[0]}, where the service '{hidden}' is not reachable"
                 hint = f"give the service ports: [{found[1] or 'PORT'}], or use its host name '{hidden}'"
                 report.warn(at, "service-not-on-localhost", message, hint)

@@ -20,14 +20,17 @@ from pistage.core.values.nodes import SourcePosition, shortened
 from pistage.value import Mutable, field
 
 USE_CALL: Final = "use 'call' instead of 'dep', in a task of its own"
-_OF_TASKS: Final = {key.sets: key.name for key in KEYS if key.sets and key.sets[0] is Task and key.name != "docker"}
+_KEY_OF_FIELD: Final = {key.sets: key.name for key in KEYS if key.sets and key.name != "docker"}
+#: The keys that set a field of the whole task, by that field.
+_OF_TASKS: Final = {(owner, name): key for (owner, name), key in _KEY_OF_FIELD.items() if owner is Task}
 
 
 def check_meaning(use: CallSite, group: TaskSource, own: SharedSettings, task: TaskBuilder) -> None:
     """Warn about what the task `group` of an action, with the settings `own`, would do differently on its own."""
     if use.caller is None or use.skip_reason is not None:
         return
-    (report, at), outer = use.caller, task.settings
+    report, at = use.caller
+    outer = task.settings
     retry = outer.retry.task if outer.retry else task.retry
     changes = [*_retries_and_timeouts(group, own, outer, retry), *_ignored_keys(use.definition, group, own, task)]
     if len(use.definition.groups) > 1:
@@ -64,7 +67,8 @@ def _ignored_keys(
     written: dict[str, object] = {key: definition.node.get(key) for key in OF_WHOLE_RUNS}
     written |= {"may_fail": group.may_fail, "paths": group.paths}
     written["checkout"] = task.checkout and (group.checkout or definition.node.get("checkout"))
-    for key in (*keys, *(key for key, value in written.items() if value and key not in task.written_keys)):
+    keys += [key for key, value in written.items() if value and key not in task.written_keys]
+    for key in keys:
         yield f"its '{key}' is ignored", f"write '{key}' in this {'pipeline' if key in OF_WHOLE_RUNS else 'task'}"
 
 
@@ -72,13 +76,15 @@ def _merged_tasks(
     definition: Definition, group: TaskSource, own: SharedSettings, retry: Retry
 ) -> Iterator[tuple[str, str]]:
     shared = {"approve": group.approve, "deploys": group.deploys, "retires": group.retires, "services": own.services}
-    for key in (key for key, value in (shared | {"agent": group.settings.get("agent")}).items() if value):
-        yield f"all its tasks share the '{key}' of each", ""
+    for key, value in {**shared, "agent": group.settings.get("agent")}.items():
+        if value:
+            yield f"all its tasks share the '{key}' of each", ""
     if group.name != definition.groups[0].name:
         return
     if retry.limits.get(FailureClass.FAILURE):
         yield "if one of its tasks fails, the others run again too", "write retry: 0 in this task"
-    layers = layers_of(needs := needs_of(definition.groups, definition.report, definition.invalid_tasks))
+    needs = needs_of(definition.groups, definition.report, definition.invalid_tasks)
+    layers = layers_of(needs)
     if any(not set(before) <= set(needs[name]) for before, layer in pairwise(layers) for name in layer):
         yield "a failed task also stops tasks that do not need it", ""
 
@@ -95,7 +101,8 @@ class StorageUsers(Mutable):
         if use.caller is None:
             self._of_caller.update(used)
         elif use.skip_reason is None:
-            calls = [(task.name, id(use.caller[1]), job) for job in range(1 + ("matrix" in task.written_keys))]
+            jobs = 2 if "matrix" in task.written_keys else 1  # a matrix makes the same call several times
+            calls = [(task.name, id(use.caller[1]), job) for job in range(jobs)]
             for one in used:
                 self._calls.setdefault(one, {}).update(dict.fromkeys(calls, use.caller))
 

@@ -260,12 +260,15 @@ def _timed(
     written = text_field(report, cron, label)
     zone = text_field(report, timezone, "timezone") or "UTC"
     is_zone = _is_read(report, timezone, "bad-timezone", zone_named, zone)
-    if cron is None or written is None or not _is_read(report, cron, "bad-cron", parse_cron, written) or not is_zone:
+    if cron is None or written is None:
+        return None
+    is_cron = _is_read(report, cron, "bad-cron", parse_cron, written)
+    if not is_cron or not is_zone:
         return None
     if next_after(parse_cron(written), zone_named(zone), 0) is None:
         report.error(cron, "bad-cron", f"the crontab '{written}' matches no date", "check its year field")
-    for remark in cron_step_warnings(parse_cron(written)):
-        report.warn(cron, ODD_STEP, remark.message, remark.hint)
+    for warning in cron_step_warnings(parse_cron(written)):
+        report.warn(cron, ODD_STEP, warning.message, warning.hint)
     return made(written, zone)
 
 

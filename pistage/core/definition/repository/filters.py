@@ -128,7 +128,8 @@ def _filter(report: DocumentReport, node: Node, label: str, clean: Callable[[str
         message = f"{label} has {len(items)} patterns; it takes 1 to {limits.FILTER_PATTERNS_MAX}"
         report.slip(node, "bad-pattern", message, "'*' matches part of a name, and '**' any number of path segments")
         return None
-    found = [one for item in items if (one := _pattern(report, item, label, clean)) is not None]
+    patterns = [_pattern(report, item, label, clean) for item in items]
+    found = [pattern for pattern in patterns if pattern is not None]
     return NameFilter(tuple(found)) if len(found) == len(items) else None
 
 
@@ -180,7 +181,8 @@ def _ref_pattern(text: str) -> str:
 
 
 def _task_path_pattern(text: str) -> str:
-    if is_template(plain := MATRIX_VALUE.sub("x", text)):
+    plain = MATRIX_VALUE.sub("x", text)
+    if is_template(plain):
         raise PathPatternError("has a template", "only a matrix value can be inserted, as in 'src/{{ .matrix.name }}'")
     if any(MATRIX_VALUE.search(one) for one in CHARACTER_CLASS.findall(text)):
         raise PathPatternError("has a matrix value between '[' and ']'", "write [[] for a literal '['")

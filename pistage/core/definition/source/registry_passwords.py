@@ -78,7 +78,8 @@ def with_masked_passwords(text: str) -> str:
         return text
     masked = without_passwords(text, lambda _: _MASK)
     with suppress(UnreadableError):
-        if (root := read_tree(masked).root) is None or all(one.text == _MASK for one in _passwords_in(root)):
+        root = read_tree(masked).root
+        if root is None or all(one.text == _MASK for one in _passwords_in(root)):
             return masked
     return ""
 
@@ -117,7 +118,8 @@ def _end_of(node: ScalarNode, text: str, start: int) -> int:
     """
     if quoted := _QUOTED.match(text, start):
         return quoted.end()
-    end = head.end() if (head := _HEAD_OF_BLOCK.match(text, start)) else start
+    head = _HEAD_OF_BLOCK.match(text, start)
+    end = head.end() if head else start
     for word in node.text.split():
         if (at := text.find(word, end)) < 0:
             break

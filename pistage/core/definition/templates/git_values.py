@@ -84,11 +84,13 @@ def git_fields_read_by(segments: Sequence[Segment], facts: Value) -> Value:
     paths = [path[1:3] for tree in trees for path in paths_of({GIT}, tree)]
     if () in paths or not isinstance(facts, dict):
         return facts
-    read = {name: value for name, value in facts.items() if any(path[0] == name for path in paths)}
+    names_read = {path[0] for path in paths}
+    read = {name: value for name, value in facts.items() if name in names_read}
     printed = {id(one.tree) for one in printed_in(segments)}
     tested = [path[1:] for tree in trees for path in _tested_by(tree, is_tested=id(tree) not in printed)]
     is_whole = paths.count((_PULL_REQUEST,)) > tested.count((_PULL_REQUEST,))
-    if isinstance(about := read.get(_PULL_REQUEST), dict) and not is_whole:
+    about = read.get(_PULL_REQUEST)
+    if isinstance(about, dict) and not is_whole:
         unread = {name for name in _CHANGING if (_PULL_REQUEST, name) not in paths}
         read[_PULL_REQUEST] = {name: value for name, value in about.items() if name not in unread}
     return read
@@ -208,9 +210,14 @@ def _tested_by(tree: nodes.Node, *, is_tested: bool) -> Iterator[tuple[str, ...]
     from pistage.core.definition.templates.expressions import is_path, paths_of  # noqa: PLC0415 - as above
 
     if is_path(tree):
-        yield from paths_of({GIT}, tree) if is_tested else ()
+        if is_tested:
+            yield from paths_of({GIT}, tree)
         return
-    test = tree.left if isinstance(tree, nodes.And) else tree.test if isinstance(tree, nodes.CondExpr) else None
+    test = None
+    if isinstance(tree, nodes.And):
+        test = tree.left
+    elif isinstance(tree, nodes.CondExpr):
+        test = tree.test
     are_all_tested = isinstance(tree, nodes.Not) or (is_tested and isinstance(tree, nodes.And | nodes.Or))
     for part in tree.iter_child_nodes():
         yield from _tested_by(part, is_tested=are_all_tested or part is test)

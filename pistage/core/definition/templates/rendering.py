@@ -212,9 +212,11 @@ class Renderer(Mutable, kw_only=False, dict=True):
 
     def settings(self, node: MapNode, scope: Scope, report: DocumentReport) -> MapNode:
         """Render the settings of a file, task or step."""
-        for name, item in env.entries.items() if isinstance(env := node.get("env"), MapNode) else ():
-            if (self.git or self.upstream) and chooses_code(name):
-                self.refuse_input_text(item, scope, report, f"as ${shortened(name, 40)}")
+        env = node.get("env")
+        if isinstance(env, MapNode) and (self.git or self.upstream):
+            for name, item in env.entries.items():
+                if chooses_code(name):
+                    self.refuse_input_text(item, scope, report, f"as ${shortened(name, 40)}")
         if not node.entries:
             return node
         node = with_each_service(node, lambda service: self._service(service, scope, report))
@@ -259,7 +261,8 @@ class Renderer(Mutable, kw_only=False, dict=True):
         if node is not None:
             check = self.scripts.check if self.is_strict else self.scripts.warn
             check(node, scope, report, after if are_words else None)
-        if node is None or (report.is_of_action and are_words and isinstance(node, ListNode)):
+        is_arguments_of_action = report.is_of_action and are_words and isinstance(node, ListNode)
+        if node is None or is_arguments_of_action:
             return
         for at, path in self._free_texts(node, scope, trusts_quoting=report.is_of_action):
             name = shortened(".".join(path))
@@ -276,14 +279,18 @@ class Renderer(Mutable, kw_only=False, dict=True):
             report.error(at, "free-text", *problem_of_text(name, place))
 
     def _input_texts(self, node: Node, scope: Scope) -> Iterator[tuple[ScalarNode, str]]:
-        for one in walk_nodes(node) if self.git or self.upstream else ():
+        if not self.git and not self.upstream:
+            return
+        for one in walk_nodes(node):
             if isinstance(one, ScalarNode) and is_template(one.text):
                 yield from ((one, name) for name in dict.fromkeys(input_texts_in(self.segments_of(one.text), scope)))
 
     def _free_texts(
         self, node: Node, scope: Scope, *, trusts_quoting: bool = False
     ) -> Iterator[tuple[ScalarNode, tuple[str, ...]]]:
-        for one in walk_nodes(node) if self.git is not None else ():
+        if self.git is None:
+            return
+        for one in walk_nodes(node):
             if isinstance(one, ScalarNode) and is_template(one.text):
                 found = free_texts_in(self.segments_of(one.text), scope, trusts_quoting=trusts_quoting)
                 yield from ((one, path) for path in found)
@@ -390,7 +397,9 @@ class Renderer(Mutable, kw_only=False, dict=True):
         """
         found: dict[str, ScopedParameter] = {}
         self._refuse_own_git(node, report)
-        for name, item in node.entries.items() if node is not None else ():
+        if node is None:
+            return found
+        for name, item in node.entries.items():
             if is_null(item):
                 continue
             found[name] = self._entry(item, scope, report, origin, is_binding=is_binding)
@@ -431,7 +440,8 @@ class Renderer(Mutable, kw_only=False, dict=True):
             self._refuse_own_git(node, report)
             entries[GIT] = self.git
         scope = replace(given, entries=entries)
-        for name, item in node.entries.items() if node is not None else ():
+        written = {} if node is None else node.entries
+        for name, item in written.items():
             if name not in entries and not is_null(item) and len(entries) <= limits.PARAMETERS_MAX:
                 entries[name] = self._entry(item, scope, report, origin)
         check_names(scope, report, node)
@@ -508,21 +518,19 @@ class Renderer(Mutable, kw_only=False, dict=True):
         return self.secrets.hide(step, self._parameters[id(scope.entries)].secret)
 
     def _written(self, scope: Scope, report: DocumentReport, at: SourcePosition) -> tuple[Parameter, ...]:
+        parameters = []
         try:
-            return tuple(
-                masked_parameter(
-                    Parameter(name=name, value=text_of(entry.value, self.fuel), origin=entry.origin), entry.value
-                )
-                for name, entry in sorted(scope.entries.items())
-                if not entry.is_unknown
-                and entry is not self.git
-                and entry is not self.matrix.parameter
-                and entry is not self.upstream
-                and not (name == SCHEDULE and has_time(scope))
-            )
+            for name, entry in sorted(scope.entries.items()):
+                is_context = entry is self.git or entry is self.matrix.parameter or entry is self.upstream
+                is_time = name == SCHEDULE and has_time(scope)
+                if entry.is_unknown or is_context or is_time:
+                    continue
+                parameter = Parameter(name=name, value=text_of(entry.value, self.fuel), origin=entry.origin)
+                parameters.append(masked_parameter(parameter, entry.value))
         except TemplateError as error:
             report.error(at, error.code, error.message, error.hint)
             return ()
+        return tuple(parameters)
 
     def _lone_value(
         self, node: ScalarNode, scope: Scope, report: DocumentReport, may_have: SpecialValues = SpecialValues.NONE
@@ -625,7 +633,9 @@ class Renderer(Mutable, kw_only=False, dict=True):
         if text is None:
             message = f"the parameter '{name}' is a stored secret, so it cannot be part of another string here"
             report.error(node, "secret-value", message, "pass it on unchanged, or build the string in a step")
-        return text if text is None or not self.is_strict or any(map(scope.has_secret, secret)) else str(text)
+            return None
+        has_only_defaults = self.is_strict and not any(map(scope.has_secret, secret))
+        return str(text) if has_only_defaults else text
 
     def _unknown_text(self, node: ScalarNode, scope: Scope, report: DocumentReport, error: TemplateError) -> ScalarNode:
         """Handle a template that failed to render: report `error`, and return the node marked as having an unknown
@@ -702,7 +712,9 @@ def with_each_service(settings: MapNode, change: Callable[[MapNode], MapNode]) -
 
 
 def _is_parameter(name: str, with_: MapNode | None, given: Scope) -> bool:
-    return any(name in names for names in (given.entries, given.declared or (), with_.entries if with_ else ()))
+    if name in given.entries or name in (given.declared or ()):
+        return True
+    return with_ is not None and name in with_.entries
 
 
 def _unknown(node: ScalarNode) -> ScalarNode:

@@ -122,8 +122,8 @@ class Outbox:
         if not stream.takes_all and (self._waiting_puts or not self._has_room(len(data))):
             reserved = await self._enter(stream, len(data))
         held = stream.held + reserved
-        is_changed = stream.add(offset, data, at=at or now_ms(), now=time.monotonic())
-        if is_changed or stream.is_full or reserved:
+        may_be_due_earlier = stream.add(offset, data, at=at or now_ms(), now=time.monotonic())
+        if may_be_due_earlier or stream.is_full or reserved:
             self._changed(stream, held)
         else:  # the common case: data is added to a frame that is not due yet
             self._held += stream.held - held

@@ -74,7 +74,7 @@ class WorkspaceAccess:
         self.engine = engine
         self.own = own
         self._start_helper = start_helper
-        self._helper = ""  # its id, once it has started
+        self._helper = ""  # its name, once it has started
         self._lock = asyncio.Lock()
         self._is_running_steps = False
         self._may_have_leftovers = False  # processes that steps have started in `own`
@@ -97,7 +97,7 @@ class WorkspaceAccess:
                     await self._clear(self.own.container)
 
     async def opened(self, *, needs_helper: bool = False) -> str:
-        """Return the id of a running container that has the workspace and no process of a step."""
+        """Return the id or name of a running container that has the workspace and no process of a step."""
         async with self._lock:
             if self._helper:
                 return self._helper

@@ -31,6 +31,7 @@ _MESSAGE_BYTES: Final = 256 * limits.KIB
 _STDIN: Final = b"\0"
 _STATUS: Final = 3  # the channel that carries the exec's exit status
 _STDERR_BYTES: Final = 4_096
+_SMALL_WRITE_BYTES: Final = 4_096  # a larger write to standard input gets the long timeout
 
 
 class PodExec:
@@ -110,7 +111,7 @@ class PodLink(SupervisorLink):
         self._on_drop(self)
 
     async def write_in(self, data: bytes) -> None:
-        most_s = _VERB_SILENCE_S if self._is_verb or len(data) > _STDERR_BYTES else SILENCE_S
+        most_s = _VERB_SILENCE_S if self._is_verb or len(data) > _SMALL_WRITE_BYTES else SILENCE_S
         await self.streams.write_in(data, partial(self._within, most_s))
 
     async def receive(self, most_s: float = _VERB_SILENCE_S) -> SupervisorCommandOutput:

@@ -91,10 +91,10 @@ def scratch_login(settings: AgentConfig) -> RegistryAuth:
 
 def refuse_scratch_names(settings: AgentConfig, task: Task) -> None:
     """Raise ExecutionError if a task could get another owner's image from a node, which checks no login for it."""
-    # A pod whose steps are all skipped still has a container.
-    names = (one.image for one in containers_of(task, settings) if one.image)
     if not settings.kubernetes_scratch_registry:
         return
+    # A pod whose steps are all skipped still has a container.
+    names = (one.image for one in containers_of(task, settings) if one.image)
     for name in names:
         is_id = re.fullmatch(r"sha256:[0-9a-f]+|[0-9a-f]{64}", name)
         if is_id or str(parse_reference(name)).startswith(f"{settings.kubernetes_scratch_registry}/"):

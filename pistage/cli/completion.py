@@ -26,7 +26,7 @@ Fetch = Callable[["Client"], Awaitable["Page | list[Any]"]]
 
 def complete_run(context: Context, parameter: Parameter, begun: str) -> list[CompletionItem]:
     """Complete runs as `name#number`, newest first. A run is offered by id if its name would need quoting."""
-    runs = _fetch_items(lambda client: client.fetch_runs(limit=_RUNS_MAX))
+    runs = _fetch_items(context, lambda client: client.fetch_runs(limit=_RUNS_MAX))
     titles = [(f"{run['name']}#{run['number']}", run) for run in runs]
     named = [(run["id"] if " " in title else title, f"{title} {run['state']}") for title, run in titles]
     return [CompletionItem(value, help=about) for value, about in named if value.startswith(begun)]
@@ -36,7 +36,7 @@ def _names_of(fetch: Fetch) -> Complete:
     """Return a completion function for the names that `fetch` lists. Names that would need quoting are omitted."""
 
     def complete(context: Context, parameter: Parameter, begun: str) -> list[CompletionItem]:
-        names = [item["name"] for item in _fetch_items(fetch)]
+        names = [item["name"] for item in _fetch_items(context, fetch)]
         return [CompletionItem(name) for name in names if name.startswith(begun) and " " not in name]
 
     return complete
@@ -82,17 +82,23 @@ def complete_definition(context: Context, parameter: Parameter, begun: str) -> l
     return complete_action(context, parameter, begun)
 
 
-def _fetch_items(fetch: Fetch) -> list[dict[str, Any]]:
+def _fetch_items(context: Context, fetch: Fetch) -> list[dict[str, Any]]:
     """Fetch the candidates for shell completion, such as runs, from a running cluster without retrying.
 
-    Return an empty list if no cluster is running or the request fails.
+    The typed connection options apply. Return an empty list if no cluster is running or the request fails.
     """
     from pistage.cli.connection import find  # Imported here so that commands that need no cluster start faster.
     from pistage.client import Client
     from pistage.client.sockets import SocketNetwork
 
+    flags = _typed_connection_options(context)
+    config_file = flags.pop("config_file", None)
+    server = flags.get("server") or ""
+    if server.endswith(":"):  # the cursor is still inside the URL, which Bash splits at colons
+        return []
+
     async def ask() -> list[dict[str, Any]]:
-        config = options.load_client(None, {})
+        config = options.load_client(config_file, flags)
         if (found := await find(config)) is None:
             return []
         servers, token, authorities = found
@@ -107,3 +113,9 @@ def _fetch_items(fetch: Fetch) -> list[dict[str, Any]]:
     with suppress(PistageError, OSError):
         return run_blocking(ask())
     return []
+
+
+def _typed_connection_options(context: Context) -> dict[str, Any]:
+    """Return the value of each connection option by parameter name, with None for an omitted option."""
+    names = [one.name for one in context.command.params if isinstance(one, options.ConnectionOption)]
+    return {name: value for name, value in context.params.items() if name in names}

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 import click
+from click.core import ParameterSource
 
 from pistage.errors import closest_match
 
@@ -69,7 +70,7 @@ class CommandGroup(click.Group):
         starts_with_option = bool(args) and args[0].startswith("-")
         if starts_with_option or ctx.resilient_parsing:  # other command lines are spared the cost of the options
             ctx.meta.setdefault(_GIVEN_OPTIONS, {})
-        if starts_with_option and ctx.resilient_parsing:
+        if ctx.resilient_parsing:
             args = _without_word_breaks(args)
         return super().parse_args(ctx, args)
 
@@ -80,6 +81,9 @@ class CommandGroup(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         name = args[0] if args else ""
+        flag = name.partition("=")[0]
+        if flag in _CONNECTION_PARAMETERS and not ctx.resilient_parsing:  # Click's own message would show the value
+            raise click.UsageError(f"expected a command after `--`, got {flag}; leave `--` out", ctx)
         is_command_name = bool(name) and not name.startswith("-")
         if is_command_name and not ctx.resilient_parsing and self.get_command(ctx, name) is None:
             near = self._nearest(name)
@@ -89,7 +93,7 @@ class CommandGroup(click.Group):
         if command is None or isinstance(command, click.Group):
             return resolved_name, command, rest
         # Click keeps the last value of a repeated option, so the command's own arguments win.
-        return resolved_name, command, [*_passed_options(ctx, name, command), *rest]
+        return resolved_name, command, [*_passed_options(ctx, name, command, rest), *rest]
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete command names. Aliases are offered only if no name matches, so each command is listed once."""
@@ -131,6 +135,18 @@ def without_leading_options(words: list[str]) -> list[str]:
     return words
 
 
+def reject_missing_value(ctx: click.Context, option: click.Parameter, value: object) -> None:
+    """Raise a usage error if `option` took the next connection option for its value, as after an empty shell variable.
+
+    Otherwise the next option's value, which can be a token, would be printed as an unknown command or argument.
+    """
+    if ctx.resilient_parsing or not isinstance(value, str):
+        return
+    flag = value.partition("=")[0]
+    if flag in _CONNECTION_PARAMETERS:
+        raise click.UsageError(f"{option.opts[0]} needs a value, but is followed by {flag}", ctx)
+
+
 class _GroupOption(click.Option):
     """A connection option of a group. `pistage --help` explains it, so the group's own help omits it."""
 
@@ -150,26 +166,44 @@ def _group_options() -> list[click.Option]:
 
 
 def _record_option(ctx: click.Context, option: click.Parameter, value: str | None) -> None:
+    reject_missing_value(ctx, option, value)
     if value is not None:
         ctx.meta[_GIVEN_OPTIONS][option.opts[0]] = value
 
 
-def _passed_options(ctx: click.Context, name: str, command: click.Command) -> list[str]:
-    """Return the connection options that were given before the command `name`, as arguments for that command."""
+def _passed_options(ctx: click.Context, name: str, command: click.Command, rest: list[str]) -> list[str]:
+    """Return the connection options that were given before the command `name`, as arguments for that command.
+
+    `rest` holds the command's own arguments.
+    """
     given = ctx.meta.get(_GIVEN_OPTIONS)
     if not given:
         return []
-    # Options are matched by parameter, not by flag: in `forge add`, `--token-file` holds the Git provider's token, and
-    # must never receive the cluster's.
     own_flags = {one.name: one.opts[0] for one in command.params if isinstance(one, click.Option)}
     arguments = []
     for flag, value in given.items():
         own_flag = own_flags.get(_CONNECTION_PARAMETERS[flag])
-        if own_flag is not None:
-            arguments += [own_flag, value]
-        elif not ctx.resilient_parsing:
+        if own_flag == flag:
+            arguments += [flag, value]
+        elif ctx.resilient_parsing or _asks_for_help(ctx, command, rest):
+            continue
+        elif own_flag is None:
             raise click.UsageError(f"`{ctx.command_path} {name}` does not take {flag}; leave the option out", ctx)
+        else:
+            # Only `forge add` renames an option. A wrong guess would send a token to the wrong party.
+            problem = f"{flag} is ambiguous before `{ctx.command_path} {name}`"
+            advice = f"after `{name}`, use {own_flag} for the Pistage token and {flag} for the Git provider's token"
+            raise click.UsageError(f"{problem}; {advice}", ctx)
     return arguments
+
+
+def _asks_for_help(ctx: click.Context, command: click.Command, arguments: list[str]) -> bool:
+    """Return whether a command's arguments have `--help` as an option, and not as a value."""
+    trial = command.make_context(command.name, list(arguments), parent=ctx, resilient_parsing=True)
+    option = command.get_help_option(trial)
+    if option is None or option.name is None:
+        return False
+    return trial.get_parameter_source(option.name) is ParameterSource.COMMANDLINE
 
 
 def _without_word_breaks(words: list[str]) -> list[str]:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from pistage.cli.arguments.command_group import reject_missing_value
 from pistage.cli.arguments.parsed import ParsedParamType
 from pistage.cli.arguments.suggested_commands import choose_project
 from pistage.config.client import ClientConfig
@@ -38,6 +39,10 @@ class ConnectionOption(click.Option):
         return (
             ("--server, --project, ...", "Connection options; see `pistage --help`.") if self.name == "server" else None
         )
+
+    def type_cast_value(self, ctx: click.Context, value: Any) -> Any:
+        reject_missing_value(ctx, self, value)
+        return super().type_cast_value(ctx, value)
 
 
 def config_class_of(role: str) -> type[MasterConfig] | type[AgentConfig] | type[ClientConfig]:

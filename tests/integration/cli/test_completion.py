@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from pistage.cli.root import execute
+from pistage.client import Client
 from tests.support.cli.fake_master import FakeMaster, Pistage
 
 
@@ -23,8 +24,8 @@ def complete(
     monkeypatch.chdir(tmp_path)
     (tmp_path / "first.yaml").write_text("name: First\n")
 
-    def ask(*words: str) -> list[str]:
-        monkeypatch.setenv("PISTAGE_SERVER", master.url)
+    def ask(*words: str, server: str = master.url) -> list[str]:
+        monkeypatch.setenv("PISTAGE_SERVER", server)
         monkeypatch.setenv("_PISTAGE_COMPLETE", "bash_complete")
         monkeypatch.setenv("COMP_WORDS", " ".join(["pistage", *words]))
         monkeypatch.setenv("COMP_CWORD", str(len(words)))
@@ -84,3 +85,32 @@ def test_connection_options_and_their_files_are_completed_before_the_command(com
     assert complete("repo", "--pro") == ["plain,--project"]
     assert complete("--config", "fi") == ["file,fi"]
     assert complete("--project", "p") == []
+
+
+def test_a_missing_value_does_not_stop_completion(complete) -> None:
+    assert complete("--project", "--token=x", "noti") == ["plain,notification"]
+
+
+def test_names_come_from_the_typed_server(complete, master: FakeMaster) -> None:
+    assert complete("logs", "de", server="") == []
+    for url in ([master.url], master.url.replace(":", " : ").split()):  # Bash splits at colons
+        assert complete("--server", *url, "logs", "de", server="") == ["plain,demo#1"]
+        assert complete("logs", "--server", *url, "de", server="") == ["plain,demo#1"]
+        assert complete("agent", "--server", *url, "drain", "b", server="") == ["plain,box"]
+
+
+def test_names_come_from_the_typed_project_or_configuration_file(
+    complete, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    projects = []
+    create = Client.__init__
+
+    def record(self: Client, *args, **kwargs) -> None:
+        projects.append(kwargs["project"])
+        create(self, *args, **kwargs)
+
+    monkeypatch.setattr(Client, "__init__", record)
+    (tmp_path / "client.yaml").write_text("project: blog\n")
+    complete("--project", "shop", "logs", "de")
+    complete("logs", "--config", "client.yaml", "de")
+    assert projects == ["shop", "blog"]

@@ -64,10 +64,12 @@ def test_every_command_takes_an_option_in_both_positions_or_in_neither(flag: str
             assert parameters_of(flag, "x", *words) == parameters_of(*words, flag, "x"), words
 
 
-def test_the_token_file_of_the_cluster_does_not_become_that_of_a_git_provider() -> None:
-    expected = parameters_of("forge", "add", "--cluster-token-file", "x")
-    assert parameters_of("--token-file", "x", "forge", "add") == expected
-    assert parameters_of("forge", "--token-file", "x", "add") == expected
+@pytest.mark.parametrize(
+    "line", ["--token-file x forge add", "forge --token-file=x add", "--token-file x forge create --token-file y"]
+)
+def test_token_file_before_forge_add_is_rejected(line: str) -> None:
+    with pytest.raises(click.UsageError, match=r"after `\w+`, use --cluster-token-file .* and --token-file for"):
+        parameters_of(*line.split())
 
 
 @pytest.mark.parametrize(
@@ -125,3 +127,36 @@ def test_help_is_the_same_after_an_option(line: str, capsys: pytest.CaptureFixtu
     assert "--server" not in usual
     assert execute(line.split()) == 0
     assert capsys.readouterr().out == usual
+
+
+@pytest.mark.parametrize("command", ["version", "example ls", "forge add"])
+@pytest.mark.parametrize("flag", ["--help", "-h"])
+def test_help_is_shown_despite_a_rejected_option(command: str, flag: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert execute([*command.split(), flag]) == 0
+    usual = capsys.readouterr().out
+    assert execute(["--server", "x", "--token-file", "y", *command.split(), flag]) == 0
+    assert capsys.readouterr().out == usual
+
+
+@pytest.mark.parametrize("rest", ["--token-file --help", "-- --help"])
+def test_help_as_a_value_does_not_excuse_a_rejected_option(rest: str) -> None:
+    with pytest.raises(click.UsageError, match="is ambiguous"):
+        parameters_of("--token-file", "x", "forge", "add", *rest.split())
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("--project --token S3CRET version", "--project needs a value"),
+        ("--config --token=S3CRET ps", "--config needs a value"),
+        ("repo --server --token S3CRET ls", "--server needs a value"),
+        ("repo ls --project --token S3CRET", "--project needs a value"),
+        ("-- --token=S3CRET version", "expected a command after `--`, got --token;"),
+        ("repo -- --token=S3CRET ls", "expected a command after `--`, got --token;"),
+    ],
+)
+def test_a_misplaced_token_is_not_printed(line: str, message: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert execute(line.split()) == 2
+    out, err = capsys.readouterr()
+    assert message in err
+    assert "S3CRET" not in out + err

@@ -1,8 +1,9 @@
 """Records requirements and keys: `PYTHONPATH=RELEASE PYTHON tests/released/requirements.py >requirements-X.json`.
 
 The record has a plan for each field of a plan, at any depth, in which only that field is set. It has the tasks'
-requirements on an agent, which the replicated state stores, and their reuse keys. RELEASE is a checkout of the release,
-and PYTHON is the interpreter of a virtual environment with its dependencies.
+requirements on an agent, which the replicated state stores, and their reuse keys. One more key has every field of
+`TaskInputs` set. RELEASE is a checkout of the release, and PYTHON is the interpreter of a virtual environment with its
+dependencies.
 """
 
 from __future__ import annotations
@@ -17,9 +18,10 @@ from msgspec import inspect as types
 from pistage.core import codec
 from pistage.core.demand import demand_of_variant, demands_of, from_json, to_json
 from pistage.core.model import Feature
-from pistage.core.plans.plan import Plan
+from pistage.core.plans.plan import Plan, Task
 from pistage.core.reuse.keys import TaskInputs, key_of
 from pistage.core.values.structures import INSIDE
+from pistage.value import fields
 
 #: Further values of the string fields with these names, whose content decides what a task requires.
 STRINGS = {
@@ -43,7 +45,20 @@ COMBINED = (
     ("tasks.gang", "tasks.variants.has_docker", "tasks.skip_reason"),
     ("tasks.variants", "git.event='manual'"),
     ("scheduled.is_backfill", "scheduled.day"),
+    ("tasks.variants", "scheduled.is_backfill", "scheduled.day"),
+    ("tasks.variants", "tasks.body.children.publish", "tasks.body.children.build"),
 )
+#: A value for each field of `TaskInputs` except `task`.
+INPUTS = {
+    "scope": ["project", "branch"],
+    "matrix": {"python": "3.12"},
+    "files": "digest of the checkout",
+    "artifacts": {"dist": "digest of the artifact"},
+    "aliases": ["link"],
+    "secrets": {"password": "version"},
+    "dates": {"PISTAGE_SCHEDULE_DATE": "2026-01-01"},
+    "has_outer_links": True,
+}
 
 
 class Sample(NamedTuple):
@@ -63,12 +78,29 @@ def sample_plans() -> dict[str, Any]:
         while name in plans:  # the kinds of a union can have the same field
             name += "+"
         plans[name] = sample.value
-    for names in COMBINED:
+    groups = list(COMBINED)
+    if "git.remote" in plans:  # 0.6.0 has no remote runs
+        groups.append(("tasks.variants", "git.remote"))
+    for names in groups:
         combined = plans[""]
         for name in names:
             combined = merged(combined, plans[name])
         plans[" & ".join(names)] = combined
+    plans["two tasks of a gang on one network"] = _gang_on_one_network(plans)
+    plans["two users in one container"] = _two_users_in_one_container(plans)
     return plans
+
+
+def sample_inputs() -> dict[str, Any]:
+    """Return `TaskInputs` as JSON data, with every field set."""
+    values = INPUTS | {"task": next(samples_of(Task)).value}
+    return {one.name: values[one.name] for one in fields(TaskInputs)}
+
+
+def key_from(plain: Any) -> Any:
+    """Return the reuse key of `TaskInputs`, with the digest of each input. Both values are JSON data."""
+    key = key_of(codec.from_plain(TaskInputs, plain))
+    return codec.to_plain(type(key), key)
 
 
 def samples_of(kind: type) -> Iterator[Sample]:
@@ -94,6 +126,21 @@ def merged(first: Any, second: Any) -> Any:
     if isinstance(first, list) and isinstance(second, list) and len(first) == len(second):
         return list(map(merged, first, second))
     return first if first is not None and second == "x" else second
+
+
+def _gang_on_one_network(plans: dict[str, Any]) -> Any:
+    plan = merged(plans["tasks.gang"], plans["tasks.contexts.networks"])
+    [task] = plan["tasks"]
+    return plan | {"tasks": [task, task | {"name": "y"}]}
+
+
+def _two_users_in_one_container(plans: dict[str, Any]) -> Any:
+    plan = plans["tasks.body.children.user='1000'"]
+    [task] = plan["tasks"]
+    [step] = task["body"]["children"]
+    other = step | {"id": "y", "name": "y", "user": "1001"}
+    body = task["body"] | {"children": [step, other]}
+    return plan | {"tasks": [task | {"body": body}]}
 
 
 def _samples(kind: types.Type, name: str, enclosing: tuple[type, ...]) -> Iterator[Sample]:
@@ -164,4 +211,8 @@ def _digest(text: str) -> str:
 if __name__ == "__main__":
     rows = [[name, derived_from(plan), plan] for name, plan in sample_plans().items()]
     one_per_line = ",\n".join(json.dumps(row, separators=(",", ":")) for row in rows)
-    print(f'{{"features": {json.dumps(sorted(Feature))}, "plans": [\n{one_per_line}\n]}}')
+    inputs = sample_inputs()
+    print(f'{{"features": {json.dumps(sorted(Feature))},')
+    print(f'"inputs": {json.dumps(inputs)},')
+    print(f'"key": {json.dumps(key_from(inputs))},')
+    print(f'"plans": [\n{one_per_line}\n]}}')

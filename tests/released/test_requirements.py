@@ -17,7 +17,7 @@ from pistage.core.field_versions import Since, features_in, unset_fields
 from pistage.core.model import AgentInfo, Capacity
 from pistage.core.plans.plan import Plan, Resources, Task
 from pistage.value import Frozen, fields
-from tests.released.requirements import derived_from, samples_of
+from tests.released.requirements import derived_from, key_from, samples_of
 
 RECORDS = sorted(Path(__file__).parent.glob("requirements-*.json"))
 #: The last release that added a feature for each capability.
@@ -37,6 +37,12 @@ def test_requirements_and_reuse_keys_are_as_recorded(record: Path) -> None:
     rows = _read(record)["plans"]
     assert len(rows) > 500
     assert {name: derived_from(plan) for name, _, plan in rows} == {name: derived for name, derived, _ in rows}
+
+
+@pytest.mark.parametrize("record", RECORDS, ids=lambda path: path.stem)
+def test_reuse_key_with_every_input_is_as_recorded(record: Path) -> None:
+    recorded = _read(record)
+    assert key_from(recorded["inputs"]) == recorded["key"]
 
 
 def test_each_release_adds_one_feature() -> None:

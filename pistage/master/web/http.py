@@ -197,7 +197,8 @@ def number_in(request: web.Request, name: str, default: int, *, least: int = 0, 
     if not text.isascii() or not text.isdigit() or len(text) > 18:
         raise PistageError(Code.USAGE, f"{name}: expected a whole number, got {text[:50]!r}")
     if int(text) < least or (most is not None and int(text) > most):
-        raise PistageError(Code.USAGE, f"{name}: expected {least} to {most}, got {text}")
+        expected = f"at least {least}" if most is None else f"{least} to {most}"
+        raise PistageError(Code.USAGE, f"{name}: expected {expected}, got {text}")
     return int(text)
 
 

@@ -16,6 +16,7 @@ from pistage.core import limits
 from pistage.errors import PistageError
 from pistage.master.web.authentication import require_token
 from pistage.master.web.csrf import Login
+from pistage.master.web.http import number_in
 from pistage.master.web.server import listening
 from tests.support.master.fakes import TOKEN, Api, FakeAgent, a_master, an_agent
 
@@ -151,3 +152,9 @@ async def test_stream_that_ends_immediately_leaks_no_logout_watcher(
     assert await require_token(TOKEN, Logins())(request, handler) is ended
     gc.collect()
     assert not recwarn.list
+
+
+@pytest.mark.parametrize(("most", "expected"), [(None, "at least 1"), (9, "1 to 9")])
+def test_number_out_of_range_is_rejected_with_its_range(most: int | None, expected: str) -> None:
+    with pytest.raises(PistageError, match=f"limit: expected {expected}, got 0"):
+        number_in(make_mocked_request("GET", "/?limit=0"), "limit", 5, least=1, most=most)

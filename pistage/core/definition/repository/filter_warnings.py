@@ -178,7 +178,7 @@ def _samples_of(pattern: str) -> Iterator[str]:
     They are used to detect a pattern that has no effect: if later `!` patterns exclude every example, they are assumed
     to exclude every match.
     """
-    members = {one: _members_of(one) for one in CHARACTER_CLASS.findall(pattern)}
+    members = {one: _members_of(one) for one in dict.fromkeys(CHARACTER_CLASS.findall(pattern))}
     # Each sample has a text for `*`, and a number of directories for `**`.
     for pick, (star, depth) in enumerate(((_RARE, 1), (_RARE * 20, 8), ("", 0), (_RARE, 0))):
         text = _with_members(pattern, members, pick)

@@ -48,13 +48,10 @@ def stored_errors(errors: Sequence[Finding]) -> tuple[PlanWarning, ...]:
 
 
 def _shorten(finding: Finding) -> PlanWarning:
-    hint = finding.hint
-    if hint and len(hint) > limits.WARNING_CHARS_MAX and finding.code in IGNORED_KEY_CODES:
-        hint = hint.rpartition("; ")[2]  # omits the list of all known keys
     return PlanWarning(
         code=finding.code,
         message=short_line(finding.message, limits.WARNING_CHARS_MAX),
-        hint=hint and short_line(hint, limits.WARNING_CHARS_MAX),
+        hint=finding.hint and short_line(finding.hint, limits.WARNING_CHARS_MAX),
         path=short_line(finding.path, limits.WARNING_CHARS_MAX),
         line=finding.line,
         column=finding.column,

@@ -58,10 +58,11 @@ class KeySpec(Frozen, kw_only=False):
     # For a key with `sets`: whether the caller of an action could use the key to get at the action's secrets. See
     # `isolation`.
     reaches_in: bool = True
-    # The last three fields are documentation. The readers apply the defaults, and a test compares the two.
+    # The next three fields are documentation. The readers apply the defaults, and a test compares the two.
     default: Any = None  # the JSON value that has the same effect as omitting the key
     default_text: str = ""  # Markdown that describes a default which is not a fixed value
     example: Any = None  # a JSON value
+    has_effect: bool = True  # False for a key that is only tolerated, which no hint suggests
 
 
 class Level(Frozen):

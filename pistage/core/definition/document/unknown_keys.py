@@ -196,7 +196,8 @@ def _hint_of_valid_keys(key: str, level: Level) -> str:
     if len(level.keys) <= _LISTED_KEYS_MAX:
         return f"{level.what} can have {', '.join(sorted(level.keys))}; {custom}"
     hint = f"see {_REFERENCE_PAGE} for all keys; {custom}"
-    nearest = [f"'{name}'" for name in _nearest_keys(key, level.keys)]
+    tolerated = {declared.name for declared in level.declared if not declared.has_effect}
+    nearest = [f"'{name}'" for name in _nearest_keys(key, level.keys - tolerated)]
     if not nearest:
         return hint
     subject = "the nearest key is" if len(nearest) == 1 else "the nearest keys are"
@@ -213,8 +214,9 @@ def _nearest_keys(key: str, known: Iterable[str]) -> list[str]:
     for name in sorted(known):
         other = _letter_pairs(name)
         shared = pairs & other
-        if len(shared) > 1:  # one pair, such as the same last letter, is a coincidence
-            similarity[name] = len(shared) / len(pairs | other)
+        share = len(shared) / len(pairs | other)
+        if len(shared) > 2 and share >= _SIMILARITY_MIN:  # a common ending such as "er" already gives two pairs
+            similarity[name] = share
     return sorted(similarity, key=lambda name: -similarity[name])[:_NEAREST_KEYS_MAX]
 
 
@@ -266,6 +268,7 @@ _NEAR_NOTES: Final = frozenset({"todo", "build", "publish", "docker", "wait", "c
 _REFERENCE_PAGE: Final = "docs/reference/pipeline-keys.md"
 _LISTED_KEYS_MAX: Final = 10  # a hint lists all keys of a mapping that has no more than these
 _NEAREST_KEYS_MAX: Final = 3
+_SIMILARITY_MIN: Final = 0.25  # the shared fraction of two keys' letter pairs
 _COMPARED_CHARS_MAX: Final = 100  # of an unknown key, which can be of any length
 
 #: Matches a key that YAML joined to its value, as in `{when:false}` and `{needs build}`. The form with a space is

@@ -1037,7 +1037,7 @@ _OF_JSON: Final = (
 #: Keys without effect that the original Pistage project writes into exported pipelines. The typo in `finishedPipeliens`
 #: is theirs.
 IGNORED: Final = tuple(
-    KeySpec(one, "Has no effect.", {}, places)
+    KeySpec(one, "Has no effect.", {}, places, has_effect=False)
     for names, places in (
         ("id _id _class", JSON),
         ("isAvailable runningPipelines finishedPipeliens finished", KeyPlacement.JSON_PIPELINE),

@@ -277,8 +277,8 @@ def only_hint(text: str) -> str:
 @pytest.mark.parametrize(
     ("text", "nearest"),
     [
-        (f"{LEAF}time_limit: 1\n", "the nearest keys are 'timeout', 'run_timeout', 'title'"),
-        (in_group("time_limit"), "the nearest keys are 'timeout', 'split', 'queue_timeout'"),
+        (f"{LEAF}hard_timeout: 1\n", "the nearest keys are 'timeout', 'run_timeout', 'queue_timeout'"),
+        (in_group("time_limit"), "the nearest keys are 'timeout', 'split'"),
         (in_step("time_limit"), "the nearest key is 'timeout'"),
     ],
 )
@@ -286,9 +286,15 @@ def test_unknown_key_names_the_nearest_keys_and_the_reference_page(text: str, ne
     assert only_hint(text) == f"{nearest}; {SEE_REFERENCE}"
 
 
-@pytest.mark.parametrize("key", ["gate", "所有者"])
+@pytest.mark.parametrize("key", ["gate", "owner", "maintainer", "所有者"])
 def test_unknown_key_that_resembles_none_names_only_the_reference_page(key: str) -> None:
     assert only_hint(in_step(key)) == SEE_REFERENCE
+
+
+def test_keys_without_effect_are_not_suggested() -> None:
+    step = {"name": "a", "image": "alpine", "command": ["true"]}
+    tasks = [{"name": "a", "steps": [step]}]
+    assert "_class" not in only_hint(json.dumps({"name": "a", "classification": 1, "pipelineTasks": tasks}))
 
 
 def test_reference_page_of_the_hint_exists() -> None:

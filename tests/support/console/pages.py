@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from base64 import b64encode
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
-from playwright.async_api import Browser, Page, Request, expect
+from playwright.async_api import Browser, Error, Page, Request, expect
 
 from pistage.client import Client
 from tests.support.master.fakes import TOKEN, Api
@@ -45,7 +47,8 @@ async def a_page(
     """Yield a logged-in page, by default using the cluster token. An uncaught JavaScript error fails the test."""
     context = await browser.new_context(
         base_url=cluster.url,
-        **{"viewport": {"width": 1280, "height": 800}, **looks},
+        # With motion, the icon of a running task makes the browser draw 60 frames a second.
+        **{"viewport": {"width": 1280, "height": 800}, "reduced_motion": "reduce", **looks},
     )
     context.set_default_timeout(PATIENCE_MS)
     assert (await context.request.post("/api/v1/session", data=login or {"token": cluster.token})).ok
@@ -90,6 +93,31 @@ class Settling:
         while self._asked:
             assert time.monotonic() < deadline, f"{path} still waits for {[request.url for request in self._asked]}"
             await self._page.evaluate("() => new Promise(requestAnimationFrame)")
+
+
+async def intercept_api(page: Page, answer: Callable[[str], Awaitable[tuple[int, Any] | None]]) -> None:
+    """Call `answer` with the URL of each API request. It returns a status and a JSON body, or None to ask the master.
+
+    `Page.route` disables the browser's cache, so that every page would load all modules again.
+    """
+
+    async def respond(event: dict[str, Any]) -> None:
+        request = {"requestId": event["requestId"]}
+        with suppress(Error):  # the page was left or closed
+            if (answered := await answer(event["request"]["url"])) is None:
+                await session.send("Fetch.continueRequest", request)
+                return
+            status, body = answered
+            response = {
+                "responseCode": status,
+                "responseHeaders": [{"name": "Content-Type", "value": "application/json"}],
+                "body": b64encode(json.dumps(body).encode()).decode(),
+            }
+            await session.send("Fetch.fulfillRequest", request | response)
+
+    session = await page.context.new_cdp_session(page)
+    session.on("Fetch.requestPaused", respond)
+    await session.send("Fetch.enable", {"patterns": [{"urlPattern": "*/api/v1/*"}]})
 
 
 async def rerun(page: Page, way: str) -> None:

@@ -75,9 +75,8 @@ async def photograph(served: Served, file: Path) -> None:
     async with async_playwright() as playwright:
         path = os.environ["PISTAGE_TEST_BROWSER"]
         browser = await playwright.chromium.launch(executable_path=path, args=["--no-sandbox"])
-        async with a_page(
-            browser, served, login={"user": "ada", "password": PASSWORD}, viewport={"width": 1280, "height": 560}
-        ) as page:
+        looks = {"viewport": {"width": 1280, "height": 560}, "reduced_motion": "no-preference"}
+        async with a_page(browser, served, login={"user": "ada", "password": PASSWORD}, **looks) as page:
             await page.goto(f"/runs/{runs[0]['id']}")
             await expect(page.get_by_text("short test summary info").first).to_be_attached(timeout=PATIENCE_MS)
             await page.screenshot(path=file, animations="disabled")

@@ -24,6 +24,8 @@ from tests.support.suite.needs import require
 
 #: Browsers treat loopback addresses as secure. A *.test name reaches the master without that special treatment.
 NAMES = "--host-resolver-rules=MAP *.test 127.0.0.1"
+#: The console uses no WebGL, and emulating a GPU costs CPU time for every frame.
+NO_GPU = ("--disable-gpu", "--disable-software-rasterizer")
 expect.set_options(timeout=PATIENCE_MS)
 shared = pytest_asyncio.fixture(loop_scope="session")
 
@@ -59,7 +61,7 @@ async def browser() -> AsyncIterator[Browser]:
         # Chromium's sandbox does not work as root. The browser opens only the pages of these tests.
         chromium = await playwright.chromium.launch(
             executable_path=ROOT / "tests/support/console/steady_browser.py",
-            args=["--no-sandbox", NAMES],
+            args=["--no-sandbox", NAMES, *NO_GPU],
             env=os.environ | {"PISTAGE_TEST_BROWSER": path},
         )
         yield chromium

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from urllib.parse import quote
+from typing import Any
+from urllib.parse import quote, urlsplit
 
 import pytest
-from playwright.async_api import Browser, Page, Route, expect
+from playwright.async_api import Browser, Page, expect
 
 from pistage.core.plans.git import GitEvent, PullRequest
 from pistage.master.web.console import PAGES
-from tests.support.console.pages import Served, Settling, a_page, a_page_of_master
+from tests.support.console.pages import Served, Settling, a_page, a_page_of_master, intercept_api
 from tests.support.master.fakes import HELLO_YAML, a_master
 from tests.support.master.repositories import a_push, a_repository, a_run_of
 
@@ -104,13 +105,26 @@ async def wrong_with(page: Page) -> list[str]:
     return wrong
 
 
-async def renamed(route: Route) -> None:
-    """Give the agents or queues in a response names and labels that a master would reject."""
-    answer = await route.fetch()
-    known = await answer.json()
-    for one in known["items"]:
-        one |= {"name": SHORT, "labels": {SHORT: SHORT}}
-    await route.fulfill(response=answer, json=known)
+class HostileApi:
+    """Gives agents and queues names and labels that a master would reject, or fails every request with `error`."""
+
+    def __init__(self, page: Page) -> None:
+        self._page = page
+        self.error: dict[str, str] | None = None
+
+    async def answer(self, url: str) -> tuple[int, Any] | None:
+        path = urlsplit(url).path
+        if path == "/api/v1/session":  # every page needs the session
+            return None
+        if self.error is not None:
+            return 422, {"code": "invalid", **self.error}
+        if path not in {"/api/v1/agents", "/api/v1/queues"}:
+            return None
+        response = await self._page.request.get(url)
+        known = await response.json()
+        for one in known["items"]:
+            one |= {"name": SHORT, "labels": {SHORT: SHORT}}
+        return response.status, known
 
 
 async def test_hostile_text_is_harmless_on_every_page(browser: Browser, cluster: Served) -> None:
@@ -119,8 +133,8 @@ async def test_hostile_text_is_harmless_on_every_page(browser: Browser, cluster:
     async with a_page(browser, cluster) as page:
         settling = Settling(page)
         await page.add_init_script("globalThis.hack = () => { globalThis.isHacked = true }")
-        for kind in ("agents", "queues"):
-            await page.route(f"**/api/v1/{kind}*", renamed)
+        api = HostileApi(page)
+        await intercept_api(page, api.answer)
         for path in paths:
             await settling.open(path)
             if path != "/masters":  # this page has no user text
@@ -129,9 +143,7 @@ async def test_hostile_text_is_harmless_on_every_page(browser: Browser, cluster:
                 found[path] = wrong
 
         # Repeat with hostile API errors, which each page displays in its own way.
-        said = {"detail": SHORT}
-        await page.route("**/api/v1/**", lambda route: route.fulfill(status=422, json={"code": "invalid", **said}))
-        await page.route("**/api/v1/session", lambda route: route.continue_())  # every page needs the session
+        api.error = {"detail": SHORT}
         forms = {"/login", "/password", "/device", "/search"}  # these send no request when opened
         others = ("/runs/none", "/runs/none/log", "/search?grep=x")
         for path in (*(one for one in PAGES if "{" not in one and one not in forms), *others):
@@ -139,7 +151,7 @@ async def test_hostile_text_is_harmless_on_every_page(browser: Browser, cluster:
             await expect(page.locator("body")).to_contain_text("<img src=x onerror=")
             if wrong := await wrong_with(page):
                 found[f"{path} with an error"] = wrong
-        said |= {"detail": TEXT, "hint": TEXT}
+        api.error = {"detail": TEXT, "hint": TEXT}
         await settling.open("/queues")
         found |= {"a long error": wrong} if (wrong := await wrong_with(page)) else {}
     assert not found, json.dumps({path: [one[:400] for one in wrong] for path, wrong in found.items()}, indent=1)

@@ -7,6 +7,7 @@ from base64 import b64encode
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from functools import cache
 from pathlib import Path
 
 from aiohttp import web
@@ -81,7 +82,7 @@ class GitServer:
             "CONTENT_LENGTH": str(len(body)),
         }
         done = await asyncio.to_thread(
-            subprocess.run, ["git", "http-backend"], input=body, env=ENVIRONMENT | variables, capture_output=True
+            subprocess.run, [_http_backend()], input=body, env=ENVIRONMENT | variables, capture_output=True
         )
         head, _, content = done.stdout.partition(b"\r\n\r\n")
         headers = dict(line.split(": ", 1) for line in head.decode().splitlines())
@@ -96,3 +97,10 @@ async def a_git_server(root: Path, login: tuple[str, str] | None = None) -> Asyn
     async with TestServer(application) as server:
         git.url = str(server.make_url("")).rstrip("/")
         yield git
+
+
+@cache
+def _http_backend() -> Path:
+    """Return the program behind `git http-backend`. Calling it directly saves one process for each request."""
+    done = subprocess.run(["git", "--exec-path"], env=ENVIRONMENT, capture_output=True, text=True, check=True)
+    return Path(done.stdout.strip(), "git-http-backend")

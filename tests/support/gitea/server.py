@@ -145,6 +145,7 @@ async def _started(program: Path, directory: Path, *words: str) -> AsyncIterator
         "PATH": f"{program.parent}{os.pathsep}{os.environ['PATH']}",  # conda installs Git in the same directory
         "HOME": str(directory),
         "USER": pwd.getpwuid(os.getuid()).pw_name,
+        "GOGC": "400",  # every hook of a push starts Gitea again, and garbage collection is much of that start
     }
     with (directory / "output").open("ab") as output:
         process = await asyncio.create_subprocess_exec(

@@ -5,7 +5,7 @@ import gc
 import os
 import socket
 import sys
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -78,6 +78,16 @@ def leaked_connections_name_their_test() -> Iterator[None]:
 def unpatched_accept(monkeypatch: pytest.MonkeyPatch) -> None:
     """Undo `late_connections_are_closed`, to test a server that must close such connections itself."""
     monkeypatch.delattr(asyncio.SelectorEventLoop, "_accept_connection2")  # exposes the inherited method
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Pause the garbage collector while tests are collected, because nearly all new objects stay alive."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
 
 
 def pytest_collection_finish() -> None:

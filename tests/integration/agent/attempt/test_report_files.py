@@ -15,6 +15,7 @@ from pistage.master.state.queries import notice_queries
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent
 from tests.support.core.reports.record import RECORD
+from tests.support.e2e.processes import until
 from tests.support.forges.comments import PATH, a_scene
 
 pytestmark = pytest.mark.real_clock("the agent runs steps as real processes")
@@ -82,11 +83,13 @@ async def failed_tests_by_view(directory: Path, summary: dict[str, object]) -> d
         _, commit = await scene.forge.open_pull_request(PATH, "topic")
         await scene.finish(summary)
         _, comment = await scene.says(commit, "failed")
-        await scene.settled()
-        [status], [(run_id,)] = (
-            (await scene.forge.statuses(PATH, commit)).values(),
-            await scene.rows("SELECT id FROM run"),
-        )
+
+        async def fetch_failed_statuses() -> list[dict[str, str]]:
+            statuses = list((await scene.forge.statuses(PATH, commit)).values())
+            return statuses if all(one["state"] == "failure" for one in statuses) else []
+
+        [status] = await until(fetch_failed_statuses)
+        [(run_id,)] = await scene.rows("SELECT id FROM run")
         run, why, problems = [
             (await scene.api.call("GET", f"/api/v1/runs/{run_id}{one}"))[1] for one in ("", "/why", "/problems")
         ]

@@ -22,6 +22,7 @@ from pistage.wire import codecs
 from tests.support.master.backup.clusters import a_build, context_of, printed, read, restore
 from tests.support.master.fakes import Api, a_master
 from tests.support.master.history import compact_history
+from tests.support.virtual_time import CLOCK
 from tests.support.waiting import until
 
 # The joins by which those clients list what to save.
@@ -88,7 +89,8 @@ async def test_an_older_client_receives_bytes_while_its_snapshot_is_made(
         if outcome == "rebuilt":
             monkeypatch.setattr(page_copy.PageChecksums, "of_open_read", lambda _: None)
         async with api.session.get(f"{api.url}/api/v1/cluster/snapshot", headers={"User-Agent": client}) as answer:
-            early = await answer.content.readexactly(24)
+            with CLOCK.flowing():  # the virtual clock nearly stands still while a thread is blocked
+                early = await answer.content.readexactly(24)
             may_copy.set()
             if outcome == "failed":
                 with pytest.raises(aiohttp.ClientPayloadError):

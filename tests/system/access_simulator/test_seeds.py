@@ -105,6 +105,7 @@ def test_same_seed_produces_the_same_history() -> None:
     assert runs.run([5], events=events) == runs.run([5], events=events)
 
 
+@pytest.mark.by_day.with_args(EnvironmentWorld)  # a plain call would mark the class
 @pytest.mark.timeout(nightly.seeds(900, 14_400))
 @pytest.mark.parametrize("kind", [runs.World, EnvironmentWorld])
 def test_hidden_answers_of_the_provider_grant_nothing(kind: type[runs.World]) -> None:

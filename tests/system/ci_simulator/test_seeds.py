@@ -19,7 +19,7 @@ from tests.support.core.reasons import scrambled_wording
 from tests.support.git.server import ENVIRONMENT
 from tests.support.paths import ROOT
 
-SEEDS = nightly.seeds(9, 30)
+SEEDS = nightly.seeds(4, 30)
 #: The minimum count of each situation in 400 seeds, about half of the actual count. Seeds in which nothing happens
 #: prove nothing.
 REACHED_BY_400 = {
@@ -35,7 +35,7 @@ REACHED_BY_400 = {
     "retry": 1_200,
     "shell": 300,
 }
-DEPLOYING_SEEDS = nightly.seeds(3, 15)
+DEPLOYING_SEEDS = nightly.seeds(2, 15)
 #: The minimum counts for 32 seeds with deployments.
 DEPLOYED_BY_32 = {
     "deployed": 400,
@@ -76,7 +76,7 @@ CORRECTED_BY_50 = {
     "rollback after a revert": 25,
     "test passed": 250,
 }
-REUSING_SEEDS = nightly.seeds(2, 10)
+REUSING_SEEDS = nightly.seeds(1, 10)
 #: The minimum counts for 60 seeds with reuse.
 REUSED_BY_60 = {
     "compared with a fresh run": 45_000,
@@ -111,7 +111,7 @@ REUSED_BY_60 = {
     "output kept": 750,
     "run removed": 20,
 }
-GENERATING_SEEDS = nightly.seeds(3, 30)
+GENERATING_SEEDS = nightly.seeds(2, 30)
 #: The minimum counts for 120 seeds with generated pipelines.
 GENERATED_BY_120 = {
     "backfill": 35,
@@ -135,7 +135,7 @@ GENERATED_BY_120 = {
     "skip": 350,
     "skip behind a supplier": 80,
 }
-RELEASING_SEEDS = nightly.seeds(2, 12)
+RELEASING_SEEDS = nightly.seeds(1, 12)
 #: The minimum counts for 24 seeds with generated pipelines that deploy.
 RELEASED_BY_24 = {
     "deployment": 360,

@@ -83,6 +83,7 @@ def started(master: FakeMaster, assign: Assign, step: str = "1") -> list[StepSta
     return [event for event in own if event.step == step]
 
 
+@pytest.mark.by_day(script, False)
 @pytest.mark.engine
 @pytest.mark.parametrize("made", [script, program])
 @pytest.mark.parametrize("is_shared", [False, True], ids=["own process", "exec"])

@@ -130,6 +130,7 @@ async def test_restart_after_lease_expiry_kills_the_step_but_recovers_logs(scene
     assert end.result.state is State.LOST and "no master answered" in end.result.reason
 
 
+@pytest.mark.by_day(b"on\n")
 @pytest.mark.parametrize("seen", [b"on\n", b""])
 async def test_logs_removed_with_their_container_become_a_gap(scene: Scene, seen: bytes) -> None:
     async with scene.without_agent(script(UNSEEN + "sleep 600")) as (assign, container):

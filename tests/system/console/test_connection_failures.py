@@ -14,6 +14,7 @@ HAS_ALL_STYLES = """(count) => {
 }"""
 
 
+@pytest.mark.by_day("dom.js", "masters.js", "log.css", "reloads.js main.js style.css")
 @pytest.mark.parametrize(
     "files", ["main.js", "dom.js", "masters.js", "style.css", "log.css", "reloads.js main.js style.css"]
 )

@@ -38,6 +38,7 @@ async def test_generated_pipeline_gives_the_results_of_a_push(laptop: Laptop, tm
     assert any(pushed.logs.values()) or pushed.hits
 
 
+@pytest.mark.by_day("oci")
 @pytest.mark.engine
 @pytest.mark.parametrize("runtime", ["docker", "oci"])
 async def test_results_equal_those_of_a_push_in_containers(tmp_path: Path, runtime: str) -> None:

@@ -354,6 +354,7 @@ async def test_service_account_batch_takes_two_approvers_unless_all_authors_are_
         assert await ci.given() == VALUE
 
 
+@pytest.mark.by_day("", "robot")
 @pytest.mark.parametrize("bot", ["robot", "queue[bot]", "project_7_bot_a1"])
 @pytest.mark.parametrize("author", ["", "lovelace"])
 async def test_push_of_a_bot_takes_two_approvers_without_a_known_author(tmp_path: Path, bot: str, author: str) -> None:

@@ -77,6 +77,7 @@ async def printed(master: FakeMaster, *steps: Step, is_trusted: bool = True) -> 
     return [master.stdout(end.attempt_id, step.id) for step in steps]
 
 
+@pytest.mark.by_day("oci")
 @pytest.mark.usefixtures("agent")
 async def test_no_job_sees_the_changes_of_another_job_or_of_a_fork(
     master: FakeMaster, caplog: pytest.LogCaptureFixture
@@ -102,6 +103,7 @@ async def test_no_job_sees_the_changes_of_another_job_or_of_a_fork(
     assert counts() == [2, 6], "trusted and untrusted runs share no tree"
 
 
+@pytest.mark.by_day("oci", False)
 @pytest.mark.parametrize("is_unmounted", [False, True])
 async def test_task_with_mounted_tools_survives_a_restart_and_leaves_no_mount(
     master: FakeMaster, lasting: AgentProcess, is_unmounted: bool

@@ -110,6 +110,7 @@ async def test_concurrent_jobs_share_a_tree_but_no_changes(jobs: Jobs) -> None:
     assert jobs.counts() == (3, 6), "trusted and untrusted runs share no tree"
 
 
+@pytest.mark.by_day("oci")
 async def test_large_files_are_mounted_with_the_current_time_from_their_second_use(jobs: Jobs) -> None:
     files = (await jobs.artifact(TREE, "m", keeps_times=False),)
     first, *later = [await jobs.run(script(CHANGE), files=files) for _ in range(3)]
@@ -117,6 +118,7 @@ async def test_large_files_are_mounted_with_the_current_time_from_their_second_u
     assert (later, jobs.counts()) == ([first] * 2, (1, 2))
 
 
+@pytest.mark.by_day("oci")
 async def test_mounted_files_that_differ_in_content_alone_get_different_times(jobs: Jobs) -> None:
     text = f"mkdir -p m/a m/b m/c; {LARGE}m/large; echo 1 | tee m/a/f >m/b/f; echo 2 >m/c/f"
     files, kept = (await jobs.artifact(text, "m", keeps_times=False),), Artifact(name="a", paths=("m/*/f",))
@@ -174,6 +176,7 @@ async def test_image_that_is_not_pulled_yet_opens_artifacts_only_for_another_use
     assert (end.result.state, jobs.master.stdout(end.attempt_id)) == (State.SUCCEEDED, mode)
 
 
+@pytest.mark.by_day("oci")
 async def test_mounted_cache_from_a_clock_that_is_ahead_is_older_than_each_task(jobs: Jobs) -> None:
     cache = Cache(paths=("m",), key="k")
     await jobs.run(script(f"{TREE}; touch -d '2099-01-01 00:00:00' m/large", cache=cache))
@@ -190,6 +193,7 @@ async def test_mounted_cache_from_a_clock_that_is_ahead_is_older_than_each_task(
     assert jobs.counts() == (1, 2), "the tree is too new for the earlier task, which gets a copy"
 
 
+@pytest.mark.by_day("oci")
 @pytest.mark.parametrize("seed", range(nightly.seeds(2, 12)))
 async def test_overlapping_artifacts_combine_as_copies_do(jobs: Jobs, seed: int) -> None:
     rng, files = Random(seed), []
@@ -205,6 +209,7 @@ async def test_overlapping_artifacts_combine_as_copies_do(jobs: Jobs, seed: int)
     assert jobs.counts()[1]
 
 
+@pytest.mark.by_day("oci")
 @pytest.mark.parametrize(
     ("odd", "reason"),
     [("chmod 4755 m/c/g", "sticky bit"), (f"mkdir m/{'x' * 250}", "240 bytes")],
@@ -231,6 +236,7 @@ async def test_files_are_copied_if_the_container_does_not_see_the_mount(jobs: Jo
         mounts.release(tmp_path / "other")
 
 
+@pytest.mark.by_day("oci")
 async def test_mounted_cache_is_read_again_only_after_a_change(jobs: Jobs, monkeypatch: pytest.MonkeyPatch) -> None:
     cache, reports = Cache(paths=("m",), key="k"), ReportPaths(junit=("m/r.xml",))
     report = """echo '<testsuite><testcase name="t"/></testsuite>' >m/r.xml"""

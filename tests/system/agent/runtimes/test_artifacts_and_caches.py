@@ -265,6 +265,7 @@ async def test_exceeded_quota_or_full_disk_is_the_failure_reason(master: FakeMas
     assert end.result.reason == "artifact some: no master responded to a file transfer for 2 s: the disk is full"
 
 
+@pytest.mark.by_day("host", Evict)
 @pytest.mark.parametrize("order", [Cancel, Evict])
 async def test_task_resumes_from_its_last_checkpoint(master: FakeMaster, order: type[Cancel | Evict]) -> None:
     kept = Artifact(name="state", paths=("state",), every_s=0.2, is_resumed=True)
@@ -406,6 +407,7 @@ async def test_starting_a_container_for_files_is_a_phase_of_its_own(master: Fake
     assert has_started_one == [runtime in {"docker", "oci", "kubernetes"}, runtime in {"docker", "oci"}]
 
 
+@pytest.mark.by_day("host")
 async def test_cache_errors_never_fail_a_step(master: FakeMaster) -> None:
     master.files.is_full = True
     end = await master.run(task(script("echo 1 >one", cache=Cache(paths=("one",), key="a"))))

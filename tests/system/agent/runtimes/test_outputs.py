@@ -196,6 +196,7 @@ async def test_variables_reach_later_steps_in_every_container(master: FakeMaster
     assert printed == ["[]\n", text, "21\n", "1 /own\n"]
 
 
+@pytest.mark.by_day("host")
 async def test_variable_is_passed_on_when_its_step_ends_with_any_result(master: FakeMaster) -> None:
     wait = "until [ -e {} ]; do sleep 0.05; done"
     printed = await printed_by(
@@ -214,6 +215,7 @@ async def test_setting_a_reserved_variable_fails_the_step(master: FakeMaster) ->
     assert "the variable 'PISTAGE_GIT_BRANCH' in $PISTAGE_ENV is reserved" in end.result.reason
 
 
+@pytest.mark.by_day("host")
 async def test_steps_get_their_traceparent_unless_the_pipeline_sets_one(master: FakeMaster) -> None:
     steps = (
         script('echo "$TRACEPARENT" >$PISTAGE_OUTPUTS/given'),

@@ -121,9 +121,8 @@ async def test_stale_patterns_are_found_in_a_pipeline_that_skips_the_default_bra
         assert (await site.push(MOVED)).tasks["main"]["reason"].startswith("'api' in")
 
 
-BOTH_KEYS = pytest.mark.parametrize(
-    "keys", ["paths: ['api/*', go.sum, '*.lock']", "reuse: {paths: ['api/*', go.sum, '*.lock']}"]
-)
+PATHS = "paths: ['api/*', go.sum, '*.lock']"
+BOTH_KEYS = pytest.mark.parametrize("keys", [PATHS, f"reuse: {{{PATHS}}}"])
 
 
 def a_pipeline(keys: str, task: str = "main") -> str:
@@ -141,6 +140,7 @@ def break_listing(monkeypatch: pytest.MonkeyPatch, commit: str) -> None:
     monkeypatch.setattr(MasterMirror, "list_files", broken)
 
 
+@pytest.mark.by_day(PATHS, "renamed")
 @BOTH_KEYS
 @pytest.mark.parametrize(("file", "task"), [(FILE, "renamed"), (".pistage/renamed.yaml", "main")])
 async def test_a_rename_does_not_hide_a_stale_pattern(tmp_path: Path, keys: str, file: str, task: str) -> None:

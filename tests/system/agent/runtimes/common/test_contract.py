@@ -100,6 +100,7 @@ async def test_failed_step_reports_its_exit_code(master: FakeMaster) -> None:
     assert end.result.reason == "step 1: the command ended with exit code 7"
 
 
+@pytest.mark.by_day("host")
 async def test_mount_target_with_a_comma_is_rejected_before_any_step(master: FakeMaster) -> None:
     usual, mount = task(script("true")), Mount(kind="volume", source="v", target="/x,volume-opt=device=/etc")
     end = await master.run(replace(usual, contexts=(replace(usual.contexts[0], mounts=(mount,)),)))
@@ -131,6 +132,7 @@ async def test_reason_names_the_signal_that_killed_a_command(master: FakeMaster)
     assert "signal 11 (SIGSEGV)" in end.result.reason
 
 
+@pytest.mark.by_day("host", 129)
 @pytest.mark.parametrize(("code", "more"), [(129, ", which may mean signal 1 (SIGHUP)"), (147, "")])
 async def test_high_exit_code_is_not_reported_as_a_definite_signal(master: FakeMaster, code: int, more: str) -> None:
     end = await master.run(task(script(f"exit {code}")))
@@ -312,6 +314,7 @@ async def test_step_skipped_by_a_condition_reports_the_reason(master: FakeMaster
     assert end.result.state is State.SUCCEEDED
 
 
+@pytest.mark.by_day("host")
 async def test_failure_of_a_parallel_branch_does_not_stop_the_others(master: FakeMaster) -> None:
     # Each branch waits for the other, so they finish only if they run concurrently.
     left = "touch left; while [ ! -e right ]; do sleep 0.05; done; exit 3"
@@ -345,6 +348,7 @@ async def test_concurrent_steps_of_one_context_do_not_mix_their_output(master: F
     master.check_output(end.attempt_id)
 
 
+@pytest.mark.by_day("host", "docker")
 async def test_step_is_retried_in_place_with_its_reentry_hook(master: FakeMaster) -> None:
     step = script(
         "echo try; n=$(cat n 2>/dev/null || echo 0); echo $((n+1)) > n; [ $n = 2 ]",
@@ -519,6 +523,7 @@ async def test_repeated_assignment_runs_only_once(master: FakeMaster) -> None:
     assert sum(isinstance(event, Accepted) for event in master.events) == 1
 
 
+@pytest.mark.by_day("host")
 async def test_logs_reach_the_master_after_a_reconnect(master: FakeMaster) -> None:
     text = "i=0; while [ $i -lt 20 ]; do echo line $i; i=$((i+1)); sleep 0.05; done"
     assign = await master.assign(task(script(text)))

@@ -165,6 +165,7 @@ async def test_the_next_task_notices_a_moved_tag_and_a_revoked_login(
             await asyncio.to_thread(subprocess.run, removal, check=True, capture_output=True)
 
 
+@pytest.mark.by_day("oci", 429)
 @pytest.mark.parametrize("status", [None, 429, 404])
 async def test_the_local_copy_is_used_with_a_note_if_the_registry_fails(
     *,
@@ -190,6 +191,7 @@ async def test_the_local_copy_is_used_with_a_note_if_the_registry_fails(
             assert "(pull: always)" in (await smoke(api, tag.name, pull="always")).tasks["main"]["reason"]
 
 
+@pytest.mark.by_day("oci")
 async def test_later_tasks_see_a_moved_tag_despite_a_slow_registry(
     api: Api, tag: MovingTag, tmp_path: Path, settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -233,6 +235,7 @@ async def test_local_image_is_neither_looked_up_nor_replaced(
             docker("rmi", tag.name)
 
 
+@pytest.mark.by_day("oci")
 async def test_matrix_jobs_share_a_digest_but_later_tasks_resolve_again(
     api: Api, tag: MovingTag, tmp_path: Path, settings: dict[str, Any]
 ) -> None:
@@ -293,6 +296,7 @@ async def test_attempt_keeps_its_image_across_a_tag_move_and_restart(
     assert (master.stdout(other.attempt_id), master.stdout(slow.attempt_id, "2")) == (b"two", b"one")
 
 
+@pytest.mark.by_day("oci")
 async def test_reuse_resolves_a_tag_with_the_step_credentials(
     api: Api, tmp_path: Path, settings: dict[str, Any], engine: str, runtime: str
 ) -> None:
@@ -315,6 +319,7 @@ async def test_reuse_resolves_a_tag_with_the_step_credentials(
         assert (len(limited.hits), len(warnings_in(limited))) == (1, 1)
 
 
+@pytest.mark.by_day("docker")
 async def test_reuse_resolves_a_private_tag_on_another_agent(
     api: Api, tmp_path: Path, settings: dict[str, Any], engine: str, runtime: str
 ) -> None:

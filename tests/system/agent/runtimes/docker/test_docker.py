@@ -220,6 +220,7 @@ async def test_container_is_removed_if_the_master_rejects_its_attempt_as_stale(
     assert master.end_of(assign) is None
 
 
+@pytest.mark.by_day(400_000)
 @pytest.mark.parametrize("is_shared", [False, True], ids=["own", "shared"])
 @pytest.mark.parametrize("beyond", [20_000, 400_000, *nightly.only(100_000)])  # less than a pipe holds, and more
 async def test_no_logs_are_lost_if_a_command_exits_with_a_full_outbox(

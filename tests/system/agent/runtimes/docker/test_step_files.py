@@ -97,6 +97,7 @@ async def test_interrupted_read_is_repeated(
     assert bool(downloads) == (event == "container stops")
 
 
+@pytest.mark.by_day("engine", "kill -9 $$")
 @pytest.mark.parametrize("text", ["kill -9 $$", "sleep 600"], ids=["killed", "stalled"])
 async def test_files_are_not_downloaded_if_the_supervisor_does_not_respond(
     master: FakeMaster, downloads: list[str], monkeypatch: pytest.MonkeyPatch, text: str
@@ -110,6 +111,7 @@ async def test_files_are_not_downloaded_if_the_supervisor_does_not_respond(
     assert "its files could not be read" in end.result.reason
 
 
+@pytest.mark.by_day("engine")
 async def test_too_many_files_fail_the_task(master: FakeMaster) -> None:
     end = await master.run(writing("1001", first='cd "$PISTAGE_OUTPUTS"; touch $(seq 1000)'))
     assert end.result.failure is FailureClass.FAILURE and "more than 1000 files" in end.result.reason

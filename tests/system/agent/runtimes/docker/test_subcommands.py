@@ -125,6 +125,7 @@ async def test_container_that_stopped_before_its_first_command_is_started_again(
     assert end.result.state is State.SUCCEEDED, end.result.reason
 
 
+@pytest.mark.by_day("engine", "KILL")
 @pytest.mark.parametrize("signal", ["KILL", "STOP"])
 async def test_log_is_exact_after_the_channel_dies_or_hangs(
     master: FakeMaster, monkeypatch: pytest.MonkeyPatch, signal: str
@@ -157,6 +158,7 @@ async def test_new_channel_waits_for_a_paused_container(
     assert (await master.finished(assign)).result.state is State.SUCCEEDED
 
 
+@pytest.mark.by_day("engine")
 async def test_more_steps_than_slots_run_at_once(master: FakeMaster, calls: Counter[str]) -> None:
     text = ": >$$; until set -- *; [ $# = 70 ]; do sleep 0.5; done"
     end = await master.run(
@@ -208,6 +210,7 @@ async def test_artifact_is_not_unpacked_through_a_link(
     assert "Not a directory" in end.result.reason
 
 
+@pytest.mark.by_day("engine")
 async def test_wrapper_that_a_stopped_channel_cannot_reap_has_ended(
     master: FakeMaster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -216,6 +219,7 @@ async def test_wrapper_that_a_stopped_channel_cannot_reap_has_ended(
     assert end.result.exit_code == 137, end.result.reason
 
 
+@pytest.mark.by_day("engine", "1001")
 @pytest.mark.parametrize(("user", "memory_bytes"), [(None, None), ("1001", 32 << 20)])
 async def test_single_step_with_files_needs_one_container(
     master: FakeMaster, calls: Counter[str], user: str | None, memory_bytes: int | None
@@ -231,6 +235,7 @@ async def test_single_step_with_files_needs_one_container(
     assert calls == {"create": 2, "create_exec": 2, "unpack": 2}
 
 
+@pytest.mark.by_day("engine")
 async def test_channel_survives_error_output_and_a_start_that_blocks(master: FakeMaster, address: str) -> None:
     assign = await master.assign(job(script("echo on; until [ -e out ]; do sleep 0.1; done")))
     await master.until(lambda: bool(master.stdout(assign.attempt_id)))
@@ -247,6 +252,7 @@ async def test_channel_survives_error_output_and_a_start_that_blocks(master: Fak
     assert (await master.finished(assign)).result.state is State.SUCCEEDED
 
 
+@pytest.mark.by_day("engine")
 async def test_restarted_agent_kills_leftover_processes_before_it_reads_artifacts(
     master: FakeMaster, agent: Any, address: str, start_agent: StartAgent, stop_agent: StopAgent
 ) -> None:
@@ -275,6 +281,7 @@ async def test_single_script_logs_what_it_writes_to_process_1(master: FakeMaster
     assert (end.result.state, calls["create"]) == (State.SUCCEEDED, 1)
 
 
+@pytest.mark.by_day("engine")
 async def test_script_runs_once_in_a_container_that_an_older_agent_only_created(
     master: FakeMaster, agent: Any, address: str, start_agent: StartAgent, stop_agent: StopAgent
 ) -> None:

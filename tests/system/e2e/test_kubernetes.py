@@ -44,6 +44,7 @@ async def register(api: Api, name: str, text: bytes | None = None) -> None:
     assert status in {200, 201}, put
 
 
+@pytest.mark.nightly("tests/system/e2e/test_seed_examples.py")
 async def test_seed_examples_run_unchanged_on_kubernetes(baseline: Namespace, tmp_path: Path) -> None:
     """Root is allowed, because one example runs `ping`."""
     async with a_cluster(tmp_path, "kubernetes", tuple(flags_in(baseline, kubernetes_security="baseline"))) as (_, api):

@@ -30,6 +30,7 @@ def assert_whole(run: dict[str, Any], output: bytes) -> None:
     assert (step["stdout_bytes"], step["stdout_sha256"]) == (len(output), hashlib.sha256(output).hexdigest())
 
 
+@pytest.mark.by_day(SHARED_CONTEXT)
 @pytest.mark.parametrize("definition", [OWN_PROCESS, SHARED_CONTEXT], ids=["own process", "shared context"])
 async def test_a_master_killed_while_a_step_prints_loses_nothing(tmp_path: Path, engine: Any, definition: str) -> None:
     async with a_cluster(tmp_path) as (owned, api), the_engine(engine.socket) as docker:
@@ -93,6 +94,7 @@ async def test_step_that_exited_while_its_agent_was_down_is_not_rerun(tmp_path: 
         await nothing_left(engine)
 
 
+@pytest.mark.nightly("tests/system/agent/test_crash.py")
 async def test_cancel_while_the_agent_is_down_takes_effect_on_restart(tmp_path: Path, engine: Any) -> None:
     async with a_cluster(tmp_path, agent_flags=("--stop-grace", "1s")) as (owned, api):
         run = await api.submit(OWN_PROCESS)

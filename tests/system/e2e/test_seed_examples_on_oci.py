@@ -27,6 +27,7 @@ PRINTED = {
 }
 
 
+@pytest.mark.nightly("tests/system/e2e/test_seed_examples.py")
 async def test_each_seed_example_succeeds_with_the_expected_output(tmp_path: Path) -> None:
     flags = (*oci_flags("alpine/git", "bitnami/git"), "--slots", "16")
     async with a_cluster(tmp_path, "oci", flags) as (_, api), leaving_nothing(tmp_path / "agent"):

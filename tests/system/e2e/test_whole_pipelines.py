@@ -145,7 +145,7 @@ async def user(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
 
 
 @IN_IMAGES
-@pytest.mark.by_day("docker")
+@pytest.mark.nightly("tests/system/e2e/test_outputs_and_matrices.py")
 async def test_failed_test_matrix_still_caches_and_reports_every_job(user: User) -> None:
     given = {"repo": "file:///src", "python": "3.12"}
     user.commit({"tests/cart": "works", "tests/till": "broken", "requirements-dev.txt": "pytest"})
@@ -159,6 +159,7 @@ async def test_failed_test_matrix_still_caches_and_reports_every_job(user: User)
         assert await user.artifact(one, "report/html") == {"index.html": "covered by 3.12\ncovered by 3.14-rc\n"}
 
 
+@pytest.mark.by_day("docker")
 @IN_IMAGES
 async def test_release_deploys_its_build_without_leaking_secrets(user: User) -> None:
     user.commit({"main.go": "package main", "go.sum": "example.org/left v1"})
@@ -175,7 +176,7 @@ async def test_release_deploys_its_build_without_leaking_secrets(user: User) -> 
 
 
 @IN_IMAGES
-@pytest.mark.by_day("docker")
+@pytest.mark.nightly("tests/system/e2e/test_outputs_and_matrices.py")
 async def test_nightly_load_copies_each_table_listed_by_the_database(user: User) -> None:
     run = await user.run("nightly-load.yaml")
     assert set(states(run).values()) == {"succeeded"}

@@ -17,7 +17,6 @@ REACHED = {
 }
 
 
-@pytest.mark.nightly("tests/integration/master/api/access/test_offboarding.py")
 @pytest.mark.timeout(nightly.seeds(900, 7_200))
 def test_somebody_who_left_starts_no_run_that_gets_a_secret() -> None:
     report = runs.run(range(SEEDS), kind=OwnerWorld)

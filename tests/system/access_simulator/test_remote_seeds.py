@@ -32,7 +32,7 @@ WANTED = {
 
 @pytest.mark.timeout(3_600)
 def test_remote_runs_get_only_open_grants_and_change_nothing() -> None:
-    seeds = range(nightly.seeds(1, NIGHTLY_SEEDS))
+    seeds = range(nightly.seeds(2, NIGHTLY_SEEDS))
     report = runs.run(seeds, kind=RemoteWorld)
     assert report.failures == []
     assert nightly.idle(report.reached, WANTED, len(seeds) / NIGHTLY_SEEDS) == {}

@@ -109,7 +109,6 @@ new MutationObserver(() => {
 """
 
 
-@pytest.mark.nightly("tests/system/console/test_log.py")
 async def test_log_shows_each_line_once_across_a_leader_failure(browser: Browser, tmp_path: Path) -> None:
     gate = tmp_path / "gate"
     async with a_fleet(tmp_path, masters=3) as (fleet, api):

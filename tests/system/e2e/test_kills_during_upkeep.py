@@ -141,7 +141,6 @@ async def kill_while_copying(cluster: KilledCluster) -> None:
         await cluster.ask.voting(4)
 
 
-@pytest.mark.nightly("tests/integration/master/consensus/test_catching_up.py")
 @pytest.mark.parametrize("seed", range(nightly.seeds(1, 8)))
 async def test_killed_masters_lose_nothing_and_agree(tmp_path: Path, seed: int) -> None:
     async with a_group(tmp_path, **SETTINGS) as (masters, ask):

@@ -113,7 +113,6 @@ async def piped(group: Group, *arguments: str) -> Sum:
     return sum_of([out])
 
 
-@pytest.mark.by_day("host")
 @pytest.mark.parametrize("where", WHERE)
 async def test_log_over_the_limit_retains_its_head_and_tail(tmp_path: Path, where: str) -> None:
     head = 2 * limits.MIB

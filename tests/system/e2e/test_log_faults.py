@@ -60,7 +60,6 @@ def is_tried(harm: Harm, work: Work) -> bool:
     return nightly.IS_NIGHTLY or not is_flood or (harm, work.agent) == (log_faults.AGENT_KILLED, log_faults.DOCKER)
 
 
-@pytest.mark.nightly("tests/integration/master/logs/test_replication.py")
 async def test_logs_are_complete_despite_kills_partitions_and_full_disks(scene: Scene) -> None:
     for harm in SHORTLY if nightly.IS_NIGHTLY else BY_DAY:
         seconds = SHORTLY[harm]

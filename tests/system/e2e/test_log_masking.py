@@ -106,7 +106,6 @@ async def test_secret_is_masked_at_every_split_and_in_every_encoding(tmp_path: P
             await look()
 
 
-@pytest.mark.by_day("shared")
 @pytest.mark.engine
 @pytest.mark.parametrize("where", ["own", "shared"])
 async def test_secret_split_across_an_agent_restart_is_masked(tmp_path: Path, where: str) -> None:

@@ -94,7 +94,6 @@ async def test_step_that_exited_while_its_agent_was_down_is_not_rerun(tmp_path: 
         await nothing_left(engine)
 
 
-@pytest.mark.nightly("tests/system/agent/test_crash.py")
 async def test_cancel_while_the_agent_is_down_takes_effect_on_restart(tmp_path: Path, engine: Any) -> None:
     async with a_cluster(tmp_path, agent_flags=("--stop-grace", "1s")) as (owned, api):
         run = await api.submit(OWN_PROCESS)

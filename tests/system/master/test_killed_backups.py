@@ -42,8 +42,7 @@ async def master_process(data_dir: Path, listen: str) -> AsyncIterator[asyncio.s
         await process.wait()
 
 
-@NIGHTLY
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=NIGHTLY) for seed in range(1, 8))])
 async def test_killed_backups_and_restores_end_complete_and_equal(tmp_path: Path, seed: int) -> None:
     rng, listen = Random(seed), f"127.0.0.1:{free_port()}"
     old, backups, new = (tmp_path / name for name in ("old", "backups", "new"))

@@ -523,7 +523,6 @@ async def test_repeated_assignment_runs_only_once(master: FakeMaster) -> None:
     assert sum(isinstance(event, Accepted) for event in master.events) == 1
 
 
-@pytest.mark.by_day("host")
 async def test_logs_reach_the_master_after_a_reconnect(master: FakeMaster) -> None:
     text = "i=0; while [ $i -lt 20 ]; do echo line $i; i=$((i+1)); sleep 0.05; done"
     assign = await master.assign(task(script(text)))

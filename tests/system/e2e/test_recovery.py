@@ -30,6 +30,7 @@ def assert_whole(run: dict[str, Any], output: bytes) -> None:
     assert (step["stdout_bytes"], step["stdout_sha256"]) == (len(output), hashlib.sha256(output).hexdigest())
 
 
+@pytest.mark.by_day(SHARED_CONTEXT)
 @pytest.mark.parametrize("definition", [OWN_PROCESS, SHARED_CONTEXT], ids=["own process", "shared context"])
 async def test_a_master_killed_while_a_step_prints_loses_nothing(tmp_path: Path, engine: Any, definition: str) -> None:
     async with a_cluster(tmp_path) as (owned, api), the_engine(engine.socket) as docker:

@@ -35,8 +35,12 @@ class Admission:
     @property
     def refusal(self) -> str:
         """Return the most serious reason for rejecting assignments, or "" if they are accepted."""
-        gravest = min(self._refusals, key=lambda what: (what != "leaving", what == "disk"), default="")
-        return self._refusals.get(gravest, "")
+        if "leaving" in self._refusals:
+            return self._refusals["leaving"]
+        for blocker, reason in self._refusals.items():  # the oldest comes first
+            if blocker != "disk":
+                return reason
+        return self._refusals.get("disk", "")
 
     @property
     def finishes_gangs(self) -> bool:
@@ -66,7 +70,7 @@ class Admission:
 
         Once the log is writable again, call `resume_with` to accept new tasks.
         """
-        self._say_closed(reason)
+        self._log_refusal(reason)
         self._close("journal", reason)
 
     async def resume_with(self, journal: Journal) -> None:
@@ -81,11 +85,15 @@ class Admission:
         self._reopen("journal")
 
     def note_trouble(self, trouble: str, *, of: str = "runtime") -> None:
-        """Reject new tasks because of a problem with the runtime or the disk. An empty `trouble` clears the problem."""
+        """Reject new tasks because of a problem with the runtime or the disk. An empty `trouble` clears the problem.
+
+        `of` is "runtime" or "disk". Its first reason is kept until it is cleared, except that a real problem replaces
+        the placeholder `STARTING`.
+        """
         if not trouble:
             self._reopen(of)
         elif self._refusals.get(of) in {None, STARTING}:
-            self._say_closed(trouble)
+            self._log_refusal(trouble)
             self._close(of, trouble)
 
     def refusal_for_hello(self) -> str:
@@ -113,16 +121,16 @@ class Admission:
                 self._changed.clear()
                 await self._changed.wait()
 
-    def _close(self, what: str, reason: str) -> None:
-        self._refusals[what] = reason
+    def _close(self, blocker: str, reason: str) -> None:
+        self._refusals[blocker] = reason
         self._changed.set()
 
-    def _reopen(self, what: str) -> None:
-        if self._refusals.pop(what, None):
+    def _reopen(self, blocker: str) -> None:
+        if self._refusals.pop(blocker, None):
             self._changed.set()  # the remaining reason may allow the masters to send some tasks
             if not self._refusals:
                 log.info("accepting new tasks again")
 
     @staticmethod
-    def _say_closed(reason: str) -> None:
+    def _log_refusal(reason: str) -> None:
         log.error("not accepting new tasks: %s", reason)

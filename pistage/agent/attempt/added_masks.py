@@ -3,6 +3,10 @@
 A restarted agent reads the output of running commands again, and skips as many masked bytes as the masters have. It
 must therefore mask each byte exactly as its predecessor did. For each value, the journal records the position that
 every log stream had reached when the value was added. The value itself is stored only in a memory-backed file.
+
+A position is a pair: the number of a command, and a byte offset in its output. A value with the position `[2, 100]` for
+a stream is masked there from byte 100 of command 2 onwards. A stream without a position is masked from its start.
+Values are only ever appended, so a count identifies a set of them: the first `count` values.
 """
 
 from __future__ import annotations
@@ -67,6 +71,7 @@ class AddedMasks:
         self.has_overflowed = False  # a value was not masked, so nothing that steps produce may leave the agent
         self._since: dict[str, Mapping[str, list[int]]] = {}  # by value, in order: the position of each stream
         self._stored: dict[str, str] = {}  # the contents of the files, by name
+        # For each set of base masks: the number of added values that were last compiled with it, and the result.
         self._compiled: WeakKeyDictionary[Masks, tuple[int, Masks]] = WeakKeyDictionary()
         self._compiling = asyncio.Lock()
 
@@ -89,7 +94,10 @@ class AddedMasks:
         self.add_value(value, {_name_of(source): [source.position[0], offset]}, is_cut=line.is_cut)
 
     def add_value(self, value: str, since: Mapping[str, list[int]], *, is_cut: bool = False) -> None:
-        """Mask a value from now on, or from the position that `since` has for a stream."""
+        """Mask a value from now on, or from the position that `since` has for a stream.
+
+        `is_cut` tells that the value was truncated. It cannot be masked in full, so it counts as exceeding the limits.
+        """
         if value in self._since and not is_cut:
             return
         sizes = [len(one.encode(errors="surrogateescape")) for one in (*self._since, value)]
@@ -106,7 +114,10 @@ class AddedMasks:
             self._store(value, self._since[value])
 
     def due_at(self, stream: MaskedStream) -> tuple[int, int | None]:
-        """Return how many values apply at the position of `stream`, and after how many bytes that changes, if known."""
+        """Return how many values apply at the position of `stream`, and after how many bytes that changes, if known.
+
+        The search starts at the newest value. Once a value applies, all older ones apply too.
+        """
         name = _name_of(stream)
         command, offset = stream.position
         length = None
@@ -120,10 +131,12 @@ class AddedMasks:
 
     async def masks(self, base: Masks, count: int | None = None) -> Masks:
         """Return `base` plus the first `count` values, or plus all of them."""
-        if not (count := len(self._since) if count is None else count):
+        if count is None:
+            count = len(self._since)
+        if not count:
             return base
         async with self._compiling:
-            if self._compiled.get(base, (0, base))[0] != count:
+            if self._compiled_count(base) != count:
                 self._compiled[base] = count, await asyncio.to_thread(base.plus, (), list(self._since)[:count])
             masks = self._compiled[base][1]
         if base is self.base and count == len(self._since):
@@ -132,12 +145,15 @@ class AddedMasks:
 
     async def refresh(self) -> None:
         """Pass the masks of all secrets and values to `on_change`."""
-        while self._since and self._compiled.get(self.base, (0, self.base))[0] != len(self._since):
+        while self._since and self._compiled_count(self.base) != len(self._since):
             await self.masks(self.base)
         self._on_change(self._compiled[self.base][1] if self._since else self.base)
 
     async def concealed(self, variables: Mapping[str, str]) -> dict[str, str | list[str]]:
-        """Return `variables` in a form for the journal, in which those with a masked value refer to a file."""
+        """Return `variables` in a form for the journal, in which those with a masked value refer to a file.
+
+        Such a reference is a list that holds only the file's name. All other values remain strings.
+        """
         if not self._since:
             return dict(variables)
         masks = await self.masks(self.base)
@@ -153,7 +169,13 @@ class AddedMasks:
             with suppress(OSError):  # the next agent process removes them
                 self._files.remove(self._entry.attempt_id)
 
+    def _compiled_count(self, base: Masks) -> int:
+        """Return how many added values were last compiled together with `base`."""
+        count, _ = self._compiled.get(base, (0, base))
+        return count
+
     def _store(self, value: str, positions: Mapping[str, list[int]] | None) -> str:
+        """Write `value` to a new file and its `positions` to the journal. Return the file's name."""
         name = secrets.token_hex(8)
         self._stored[name] = value
         if self._files is not None:

@@ -36,7 +36,11 @@ class GatewayHost(Protocol):
 
 
 class BuildResults:
-    """Methods raise ExecutionError. Those about steps do nothing before `connect`. `remark` receives warnings."""
+    """Moves built images and cached layers between the masters and one attempt's runtime and private engine.
+
+    Methods raise ExecutionError. Those that take a step do nothing until `connect` has been called. `remark` receives
+    warnings.
+    """
 
     def __init__(
         self,
@@ -54,7 +58,8 @@ class BuildResults:
         self._warn = remark
         self._gateway: AttemptGateway | None = None
         self._layers: StoredLayers | None = None
-        self._errors: dict[tuple[str, bool], Exception] = {}  # those of the `BuildRegistry`
+        # The last errors of the `BuildRegistry`. A key is a repository, and whether the request was an upload.
+        self._errors: dict[tuple[str, bool], Exception] = {}
 
     async def provide_images(self) -> None:
         """Give the runtime the stored images from which the task starts containers."""
@@ -85,7 +90,8 @@ class BuildResults:
 
     def check_pulls(self, *, has_failed: bool) -> None:
         """Call this after each command. If it has failed, and was denied a stored image, raise the cause."""
-        if (error := self._errors.pop((f"library/{BUILT_REPOSITORY}", False), None)) and has_failed:
+        error = self._errors.pop((f"library/{BUILT_REPOSITORY}", False), None)
+        if error and has_failed:
             raise failure_of("the private engine could not pull a built image", error)
 
     def has_cache_failed(self, step: Step, key: str) -> bool:
@@ -99,7 +105,8 @@ class BuildResults:
     async def receive_image(self, step: Step, options: BuildOptions, key: str) -> str:
         """Take the image of the successful command `key` from the engine.
 
-        If a cached build has made an earlier image again, but with another digest, return the digest to keep.
+        A cached build can produce the same image as an earlier build, but with other timestamps and therefore another
+        digest. In that case, return the earlier digest, which the image keeps. Otherwise return "".
         """
         if self._gateway is None or self._layers is None:
             return ""
@@ -114,6 +121,7 @@ class BuildResults:
         pushes = self._gateway.pushes
         if re.fullmatch(DIGEST, digest) and "SOURCE_DATE_EPOCH" not in options.args:  # that sets the times itself
             read = pushes.blobs.read if options.pushes else self.images.blobs.read
+            # The earlier image's documents by digest, starting with the image's own. Empty if the image has changed.
             earlier = await self._layers.settle_digest(step, digest, read)
             with explained("the built image could not be copied to the agent"):
                 if earlier and (not options.pushes or await pushes.substitute(options, earlier)):
@@ -130,7 +138,8 @@ class BuildResults:
         is_tagged = store.settings.keep_build_tags and self._assign.is_trusted
         name = await self._variable(step, "BUILD_IMAGE")
         await self.images.store(name, is_tagged=is_tagged)
-        if (is_tagged or self.images.stays_on_agent) and not store.own.tags.source.is_remote:
+        runtime_needs_image = is_tagged or self.images.stays_on_agent
+        if runtime_needs_image and not store.own.tags.source.is_remote:
             await self.images.fetch(name)
             try:
                 await store.adopt(name, options.tags if is_tagged else ())
@@ -138,4 +147,5 @@ class BuildResults:
                 self._warn(f"the agent's runtime did not get the built image: {problem}")
 
     async def _variable(self, step: Step, name: str) -> str:
+        """Return a variable that the build's script has exported, or ""."""
         return (await self._executor.variables(step)).get(name, b"").decode(errors="replace")

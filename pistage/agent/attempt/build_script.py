@@ -44,17 +44,21 @@ done
 mkdir -p "$DOCKER_CONFIG"
 [ -z "${{LOGINS:-}}" ] || ln -sf "$LOGINS" "$DOCKER_CONFIG/config.json"
 """
-# COPY keeps modes. The original must stay writable for the users of other steps.
+# A Dockerfile's COPY keeps file modes, so a world-writable checkout is built from a copy without those permissions.
+# The original must stay writable for the users of other steps.
 _COPY_CONTEXT: Final = """\
 rm -rf /tmp/pistage-context; umask 022; cp -RP "$context/." /tmp/pistage-context; context=/tmp/pistage-context
 """
+# Sets $built to the digest in Buildx's metadata file, and $digest to the digest that the step reports.
 _READ_DIGEST: Final = r"""
 built=$(sed -n 's/^ *"containerimage.digest": "\(sha256:[0-9a-f]*\)".*/\1/p' "$DOCKER_CONFIG/result")
 [ -n "$built" ] || fail "the builder reported no digest"
 [ -z "${KEPT_DIGEST:-}" ] || echo "the image is unchanged, so it keeps its earlier digest"
 digest=${KEPT_DIGEST:-$built}
 """
+# Names an unpushed image. Its tag is the owner followed by the digest without "sha256:".
 _TAG: Final = f'image={BUILT_REPOSITORY}:$IMAGE_OWNER${{digest#*:}}; docker image tag "$built" "$image"'
+# `put DIRECTORY NAME VALUE` writes one output or exported variable. It does nothing if DIRECTORY is empty.
 _OUTPUTS: Final = """
 put() { [ -z "$1" ] || printf %s "$3" >"$1/$2"; }
 put "$PISTAGE_OUTPUTS" image "$image"; put "$PISTAGE_OUTPUTS" digest "$digest"
@@ -75,7 +79,7 @@ def build_script(
     """
     words = ["${LAYER_FLAGS:-}", *map(shlex.quote, _flags(options, agent_env))]
     words += (shlex.quote(f"--secret=id={name},src=") + f'"$SECRET_{at}"' for at, name in enumerate(options.secrets))
-    pushed = repository and shlex.quote(f"{repository}@") + "$digest"
+    pushed = shlex.quote(f"{repository}@") + "$digest" if repository else ""
     name_image = f"image={pushed}" if options.pushes else _TAG
     print_note = shlex.join(["echo", note]) if note else ""
     return (

@@ -3,6 +3,8 @@
 To its runtime, a builder is an attempt of its own, which has an engine but neither a workspace nor a run's networks.
 The attempt that uses it mounts only its socket, and keeps a copy of its notes in the journal for a restarted agent.
 An idle builder is in no journal, so the sweep after a crash removes it. See decision 0036.
+
+A builder alternates between being lent to one attempt and being idle, until it is retired, which starts its removal.
 """
 
 from __future__ import annotations
@@ -38,8 +40,10 @@ log = logging.getLogger(__name__)
 
 _NOTES: Final = "builder-notes"  # journal key
 _WAIT_S: Final = 20.0  # for a script in a builder, or for its release or removal
-#: Tags would hide newer images. The routes show later whether the container has lost its network.
+#: Runs before a builder becomes idle. It removes all images, because their tags would hide newer images from the next
+#: build. It also saves the routing table for `_PROBE`.
 _RESET: Final = f"docker -H {DOCKER_HOST} image prune --all --force >&2 && cat /proc/net/route >/run/routes"
+#: Runs before a builder is reused. The engine must answer, and changed routes mean that it has lost its network.
 _PROBE: Final = f'docker -H {DOCKER_HOST} ps >&2 && [ "$(cat /proc/net/route)" = "$(cat /run/routes)" ]'
 
 
@@ -65,6 +69,7 @@ class WarmBuilders:
     ) -> None:
         self._runtime = runtime
         self._spawn = spawn
+        # How long an idle builder is kept. 0 turns warm builders off.
         self._idle_s = settings.builder_keep if settings.allow_build and runtime.name in {"docker", "oci"} else 0
         self.by_id: dict[str, WarmBuilder] = {}
         self._idle: dict[WarmBuilder, asyncio.TimerHandle] = {}  # the longest idle comes first
@@ -82,7 +87,7 @@ class WarmBuilders:
         if not (builder_id := entry.read(BUILDER)):
             return None
         notes = _BuilderNotes(entry.read(_NOTES), is_inherited=True, is_of_this_boot=entry.is_of_this_boot)
-        return self._add(builder_id, entry, "", notes)
+        return self._add(builder_id, entry, "", notes)  # it needs no key, because an inherited builder is not reused
 
     async def acquire(self, entry: JournalEntry, key: str) -> WarmBuilder:
         """Lend an attempt a working builder with the same owner and `key`, or else a new one. Call `release` later."""
@@ -93,7 +98,8 @@ class WarmBuilders:
             is_usable = False
             self._idle.pop(builder).cancel()
             try:
-                if is_usable := await builder.succeeds(_PROBE):
+                is_usable = await builder.succeeds(_PROBE)
+                if is_usable:
                     builder.notes.entry = entry
                     builder.task = task
                     builder.uses += 1
@@ -104,6 +110,7 @@ class WarmBuilders:
                 if not is_usable:
                     self._retire(builder)
         await self.free_cache(entry.assign)
+        # The builder must use the same version of the engine's image as the attempt, so it gets the attempt's pin.
         pin = PIN + builder_context(entry.assign).image
         builder = self._add(new_id(), entry, key, _BuilderNotes({pin: entry.read(pin)}))
         log.info("attempt=%s starts builder=%s", entry.assign.attempt_id, builder.id)
@@ -120,14 +127,16 @@ class WarmBuilders:
         builder.notes.values[DEBUGGED] = entry.read(DEBUGGED)
         may_stay = may_stay and not (entry.read(DEBUGGED) or builder.notes.is_inherited)
         may_stay = may_stay and builder.uses < limits.BUILDER_USES_MAX
-        if may_stay and await builder.succeeds(f"{builder.gateway.reset_script} && {_RESET}") and self._idle_s:
+        is_reset = may_stay and await builder.succeeds(f"{builder.gateway.reset_script} && {_RESET}")
+        if is_reset and self._idle_s:  # `close` may have been called during the reset
             with suppress(JournalError):
                 entry.write(BUILDER, "")
                 builder.notes.entry = None
                 builder.used_ns = time.time_ns()
                 self._idle[builder] = asyncio.get_running_loop().call_later(self._idle_s, self._retire, builder)
                 builder.is_released.set()
-                self._retire(*list(self._idle)[: -limits.IDLE_BUILDERS_MAX])
+                oldest_over_limit = list(self._idle)[: -limits.IDLE_BUILDERS_MAX]
+                self._retire(*oldest_over_limit)
                 return
         self._retire(builder)
         await builder.is_released.wait()
@@ -188,6 +197,8 @@ class WarmBuilders:
         return builder
 
     async def _serve(self, builder: WarmBuilder) -> None:
+        """Remove a builder once it is retired. An idle builder is also retired if its engine exits."""
+
         async def follow() -> None:
             with suppress(ExecutionError):
                 await log_errors(builder.follow(), f"builder={builder.id}")
@@ -219,8 +230,8 @@ class WarmBuilder:
         # This gateway only runs scripts. Each attempt serves the engine through its own.
         self.engine = executor.private_engine()
         self.gateway = executor.gateway()
-        self.is_retired = asyncio.Event()
-        self.is_released = asyncio.Event()
+        self.is_retired = asyncio.Event()  # set to request the builder's removal
+        self.is_released = asyncio.Event()  # set while the builder is idle, and once it has been removed
         self._started: asyncio.Queue[RunningCommand] = asyncio.Queue(1)  # the engine starts once
         self._is_ready = False
 
@@ -253,7 +264,10 @@ class WarmBuilder:
 
 
 class _BuilderNotes:
-    """The `AttemptNotes` of a builder. They are copied to `entry`, the journal of the attempt that uses it."""
+    """The `AttemptNotes` of a builder. They are copied to `entry`, the journal of the attempt that uses it.
+
+    `is_inherited` tells that an earlier agent process started the builder.
+    """
 
     def __init__(self, values: dict[str, Any], *, is_inherited: bool = False, is_of_this_boot: bool = True) -> None:
         self.values = dict(values)

@@ -23,8 +23,10 @@ from pistage.wire import Assign
 
 #: How much of the end of a build's log is searched for hints. BuildKit quotes a failed command after its output.
 BUILD_TAIL_BYTES: Final = 32_768
+#: Captures the cause in a line such as "ERROR: failed to build: failed to solve: CAUSE".
 _ERROR: Final = re.compile(r"^ERROR: (?:failed to build: )?(?:failed to solve: )?(.+)", re.MULTILINE)
 _ERROR_CHARS_MAX: Final = 400
+#: Matches a cause which says that a registry refused the upload of an image or a cache.
 _DENIED: Final = re.compile(
     r"(?:failed to push|error writing) .*(?:denied|unauthorized|forbidden|authorization failed|no basic auth)",
     re.IGNORECASE,
@@ -58,15 +60,18 @@ class PreparedBuild(Frozen):
 
     def hint(self, last_words: str) -> str:
         """Return the cause of a failure, and its remedy if one is known, from the end of the step's stderr."""
-        error = "".join(_ERROR.findall(last_words)[-1:])
+        errors = _ERROR.findall(last_words)
+        error = errors[-1] if errors else ""
         if self.options.platforms and "exec format error" in last_words:
             return _NO_EMULATION
         if found := re.match(r"(\S+): failed to resolve source .*no match for platform", error):
             return f"the base image {found[1]} lacks a platform of this build: change FROM or 'platforms'"
+        # A registry that the error names comes first.
         registries = sorted(map(registry_of, self.options.pushed_names), key=lambda one: one not in error)
         if not (registries and _DENIED.match(error)):
             return truncate_end(error, _ERROR_CHARS_MAX)
-        if (registry := registries[0]) in self.options.logins:
+        registry = registries[0]
+        if registry in self.options.logins:
             return f"{registry} refused the push: check the password, and that the user may write to the repository"
         return f"{registry} refused the push without a login: store one with `{_login_command(registry)}`"
 
@@ -93,7 +98,11 @@ async def prepare_build(
 async def resolve_push(
     assign: Assign, step: Step, step_env: Mapping[str, str], fetch_login: FetchLogin, masks: Masks
 ) -> tuple[BuildOptions, str, str]:
-    """Return the options of `build` or `publish` with all logins, the repository for its output, and a note."""
+    """Decide whether a `build` or `publish` step pushes, and return three values.
+
+    They are the step's options with all logins, the repository that its output `image` names, and a note for its log
+    that explains what was left out. The last two may be empty.
+    """
     build = step.as_build
     note = ""
     assert build is not None
@@ -148,10 +157,16 @@ def _not_pushed(registry: str) -> str:
 def _without_login(options: BuildOptions) -> str:
     """Return a registry on another machine that the build pushes to without a login, or ""."""
     registries = (one for one in map(registry_of, options.pushed_names) if one not in options.logins)
-    return next((one for one in registries if not is_loopback(re.sub(r":\d+$", "", one).strip("[]"))), "")
+    return next((one for one in registries if not is_loopback(_host_of(one))), "")
+
+
+def _host_of(registry: str) -> str:
+    """Remove the port and the brackets of an IPv6 address: "[::1]:5000" becomes "::1"."""
+    return re.sub(r":\d+$", "", registry).strip("[]")
 
 
 def _repository(tag: str) -> str:
+    """Remove the tag from an image name: "host:5000/app:v1" becomes "host:5000/app"."""
     return re.sub(r":[^:/]*$", "", tag)
 
 

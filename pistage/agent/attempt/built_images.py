@@ -1,4 +1,9 @@
-"""Stores the unpushed images that an attempt builds, and fetches those that it uses."""
+"""Stores the unpushed images that an attempt builds, and fetches those that it uses.
+
+The name of a built image contains its digest and its owner, which stands for the project and the run's trust. If the
+owner ends in the suffix `STORED`, the masters store the image as an artifact, and any agent can fetch it. Any other
+image exists only on the agent that built it.
+"""
 
 from __future__ import annotations
 
@@ -40,10 +45,11 @@ class AttemptBuiltImages:
         self._files = files
         self.transfers = transfers
         self.report = report
+        #: The fields that identify the attempt in requests and reports to the masters.
         self.about: dict[str, Any] = {"attempt_id": entry.attempt_id, "fence": entry.assign.fence}
         self.blobs = ImageBlobs(transfers, files.built_by(entry.assign.image_owner + STORED))
         #: The owner in the names of the images that this attempt builds.
-        self.owner = entry.assign.image_owner + STORED * entry.assign.stores_images
+        self.owner = entry.assign.image_owner + (STORED if entry.assign.stores_images else "")
         self._opened: set[str] = set()
 
     @property
@@ -59,7 +65,9 @@ class AttemptBuiltImages:
     @property
     def stays_on_agent(self) -> bool:
         """Return whether the agent keeps the attempt's images for any run of their owner, instead of the masters."""
-        return not self._assign.stores_images and not (self._assign.stores_layers and self.is_private)
+        if self._assign.stores_images:
+            return False
+        return not (self._assign.stores_layers and self.is_private)
 
     async def open(self, name: str) -> bool:
         """Make the blobs of a stored image readable. Return False if `name` is not that of a stored image.
@@ -92,7 +100,11 @@ class AttemptBuiltImages:
         return blobs
 
     async def store(self, name: str, *, is_tagged: bool) -> None:
-        """Store an image that the engine has pushed. With `is_tagged`, the agent's runtime gets it in any case."""
+        """Store an image that the private engine has sent to the agent.
+
+        It goes to the masters if the assignment says so. Otherwise the agent keeps it, provided that `stays_on_agent`
+        is true or that the agent's runtime is to get it under the build's tags (`is_tagged`).
+        """
         self._opened.add(name)
         with explained("the built image could not be stored"):
             digest = built_digest(name)
@@ -121,7 +133,7 @@ class AttemptBuiltImages:
 def failure_of(what: str, error: Exception) -> ExecutionError:
     """Return the failure for an error of `ImageBlobs`. Trouble with the agent's own files is `lost`."""
     if isinstance(error, ExecutionError):
-        # Only the master that has granted an image of another run knows of that.
+        # Access to another run's image is known only to the master that granted it, so another master refuses it.
         is_of_other_master = isinstance(error, RefusedFilesError) and error.code is Code.FORBIDDEN
         return ExecutionError(FailureClass.LOST if is_of_other_master else error.failure, f"{what}: {error.reason}")
     is_too_large = isinstance(error, BlobTooLargeError)

@@ -20,7 +20,11 @@ _SAVING = "saving:"  # journal key prefix, plus a step id: whether caches may st
 
 
 class CacheSchedule:
-    """Restores a cache before its step. Saves it after that step, the one that it names, or its container's last."""
+    """Restores each cache before the step that declares it, and saves it at one of three times.
+
+    By default, a cache is saved after the same step. If it names a saving step, it is saved after the steps of that
+    name that follow in the same container. With `save: task`, it is saved after the container's last step.
+    """
 
     def __init__(
         self,
@@ -39,17 +43,18 @@ class CacheSchedule:
         self._stops = stops
         self._phases = phases
         self._restored_s: dict[str, float] = {}  # how long each step's cache took to restore
-        self._spanning: defaultdict[str, list[Step]] = defaultdict(list)  # by container, the steps with `save: task`
-        self._due: defaultdict[str, list[Step]] = defaultdict(list)  # by step id, the steps whose caches it saves
+        # The steps that declare a cache, by the id of the container or step after which that cache is saved.
+        self._saved_after_container: defaultdict[str, list[Step]] = defaultdict(list)
+        self._saved_after_step: defaultdict[str, list[Step]] = defaultdict(list)
         steps = list(entry.assign.task.steps())
         for number, step in enumerate(steps):
             if step.cache is not None and step.cache.spans_task:
-                self._spanning[step.context].append(step)
+                self._saved_after_container[step.context].append(step)
             elif step.cache is not None and (name := step.cache.saving_step):
                 for later in (one for one in steps[number:] if (one.name, one.context) == (name, step.context)):
-                    self._due[later.id].append(step)
+                    self._saved_after_step[later.id].append(step)
             elif step.cache is not None:
-                self._due[step.id].append(step)
+                self._saved_after_step[step.id].append(step)
 
     async def restore(self, step: Step, cases: Cases) -> None:
         began = time.monotonic()
@@ -58,26 +63,28 @@ class CacheSchedule:
             async with self._stops.scope(cases=cases):
                 if self._tools.are_needed(step):
                     await self._tools.provide(step)
-                    began = time.monotonic()
+                    began = time.monotonic()  # installing tools does not count as restoring the cache
                 await self._caches.put_back(step, self._home_of(step))
         self._restored_s[step.id] = time.monotonic() - began
 
     def take_note(self, step: Step) -> str:
         """Describe how the step's cache was restored, or return "". Call this once, when the step has started."""
         note = self._caches.note_of(step)
-        return note and f"{note}, {self._restored_s.pop(step.id):.1f} s"
+        if not note:
+            return ""
+        return f"{note}, {self._restored_s.pop(step.id):.1f} s"
 
     def begin_saving(self, step: Step) -> None:
         """Record that caches may be due after `step`, so that a restarted agent still saves them."""
-        if self._due[step.id] or self._spanning[step.context]:
+        if self._saved_after_step[step.id] or self._saved_after_container[step.context]:
             self._entry.write(_SAVING + step.id, True)
 
     async def save_after_step(self, step: Step, cases: Cases) -> None:
-        for owner in self._due[step.id]:
+        for owner in self._saved_after_step[step.id]:
             await self._store_cache(owner, cases)
 
     async def save_after_container(self, context: str) -> None:
-        for step in self._spanning[context]:
+        for step in self._saved_after_container[context]:
             await self._store_cache(step, NO_CASES)
 
     def end_saving(self, step: Step) -> None:

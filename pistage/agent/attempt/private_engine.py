@@ -1,4 +1,9 @@
-"""Starts and stops the private engine of one attempt, or borrows a warm builder for it."""
+"""Starts and stops the private engine of one attempt, or borrows a warm builder for it.
+
+A private engine is the container engine that a task with `build` steps or `docker: true` uses. A warm builder is such
+an engine that keeps running between attempts. The gateway is the agent's HTTP server through which an engine pulls and
+pushes images.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +41,7 @@ from pistage.wire import Assign
 if TYPE_CHECKING:  # the gateway needs an HTTP server, which only some runtimes load
     from pistage.agent.runtimes.gateway.attempt import AttemptGateway
 
-_CLEAR_S: Final = 20.0
+_CHECK_TIMEOUT_S: Final = 20.0  # for inspecting or clearing the engine's container
 
 
 class AttemptEngine:
@@ -69,7 +74,8 @@ class AttemptEngine:
 
         async def read() -> None:
             with suppress(ExecutionError):
-                await (await self._started.get()).ended(OutputTail())
+                engine_process = await self._started.get()
+                await engine_process.ended(OutputTail())
 
         async def serve() -> None:
             await self._has_gateway.wait()
@@ -85,7 +91,8 @@ class AttemptEngine:
     async def prepare(self) -> None:
         """Choose the attempt's builder, if any. Call this before a container is created. Raises ExecutionError."""
         if self._loan is not None:
-            await self._loan.begin(self._executor, self._defaults.under({}, {}))
+            default_env = self._defaults.under(own={}, files={})
+            await self._loan.begin(self._executor, default_env)
 
     async def start(self, *, is_new: bool) -> None:
         """Start the engine or reattach to it, and wait until it is ready. Raises ExecutionError on failure."""
@@ -93,12 +100,17 @@ class AttemptEngine:
         builder = self._loan.builder if self._loan else None
         if not isinstance(self._executor, EngineHost) or not (builder or private_engine.engine_of(task)):
             raise refused("this agent's runtime cannot start a private engine for `build` or `docker: true`")
-        command = private_engine.engine_command(task, self._defaults.under({}, {}))
+        default_env = self._defaults.under(own={}, files={})
+        command = private_engine.engine_command(task, default_env)
         command = replace(command, has_secrets=bool(self._defaults.secrets), is_resumed=not is_new)
         engine = builder.engine if builder else self._executor.private_engine()
         try:
-            await (builder.start(command) if builder else engine.start(command, self._started.put_nowait))
+            if builder:
+                await builder.start(command)
+            else:
+                await engine.start(command, self._started.put_nowait)
         except ExecutionError as failure:
+            # If the image is usable, the pipeline is not at fault, so the attempt counts as lost.
             is_lost = failure.failure is FailureClass.FAILURE and await _has_dockerd(engine)
             raise ExecutionError(
                 FailureClass.LOST if is_lost else failure.failure, _about_engine(failure.reason)
@@ -143,7 +155,7 @@ class AttemptEngine:
         if self._ready is None or is_lost:
             return ()
         with suppress(ExecutionError, TimeoutError):
-            async with asyncio.timeout(_CLEAR_S):
+            async with asyncio.timeout(_CHECK_TIMEOUT_S):
                 if (complaint := await self._ready.complaint()) is not None:
                     return (_about_engine(complaint),)
                 if self._assign.task.has_docker and self._assign.layer_cache:
@@ -160,7 +172,9 @@ class AttemptEngine:
         """Give back the builder, if any. Call this once the attempt's containers are gone."""
         if self._loan is not None:
             has_succeeded = finished is not None and finished.result.state is State.SUCCEEDED
-            await self._loan.end(may_stay=has_succeeded and not (self._gateway is None or self._gateway.has_lent_login))
+            # BuildKit caches a login with which it has contacted a registry, and the next attempt must not get that.
+            has_no_cached_login = self._gateway is not None and not self._gateway.has_lent_login
+            await self._loan.end(may_stay=has_succeeded and has_no_cached_login)
 
 
 class BuilderLoan:
@@ -192,6 +206,7 @@ class BuilderLoan:
         await self.builder.prepare(self._entry)
 
     async def end(self, *, may_stay: bool) -> None:
+        """Give back the builder, if any. It is kept for later attempts only if `may_stay` and `is_reusable` hold."""
         async with self._ending:
             builder, self.builder = self.builder, None
             if builder is not None:
@@ -201,12 +216,13 @@ class BuilderLoan:
 async def _has_dockerd(engine: EngineContainer) -> bool:
     """Return whether the image of an engine that did not start is usable, so that another attempt may succeed."""
     try:
-        async with asyncio.timeout(_CLEAR_S):
+        async with asyncio.timeout(_CHECK_TIMEOUT_S):
             return await engine.check("dockerd", ("/bin/sh", "-c", "command -v dockerd"), OutputTail()) == 0
     except (ExecutionError, TimeoutError):
         return True
 
 
 def _about_engine(reason: str) -> str:
+    """Reword a runtime's error, which calls the engine a service, so that it says "the private engine"."""
     what = reason.removeprefix(f"service {ENGINE_HOST} ")
     return f"the private engine could not be started: {reason}" if what == reason else f"the private engine {what}"

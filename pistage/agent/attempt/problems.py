@@ -25,7 +25,7 @@ from pistage.core.values.plaintext import to_plain_text
 from pistage.core.values.text import truncate_end
 from pistage.value import replace
 
-_NOTE: Final = "annotations:"  # journal key prefix, plus a step id
+_JOURNAL_PREFIX: Final = "annotations:"  # journal key prefix, plus a step id
 _MESSAGE_CHARS_MAX: Final = 2_000
 _TITLE_CHARS_MAX: Final = 200
 _LINE_NUMBER: Final = re.compile(r"[1-9][0-9]{0,8}")
@@ -42,8 +42,9 @@ class StepAnnotations:
         self._items: list[_Annotation] = []
         self._counts: Counter[str] = Counter()
         self._seen: set[str] = set()
-        # A restarted agent reads the output of all tries again, unless the step was paused for debugging.
-        if note := entry.read(_NOTE + step.id):
+        # A restarted agent normally reads the output of all tries again. It does not if the step was paused for
+        # debugging, so start with the annotations in the journal.
+        if note := entry.read(_JOURNAL_PREFIX + step.id):
             self._items = list(note["items"])
             self._counts = Counter(note["counts"])
 
@@ -53,6 +54,7 @@ class StepAnnotations:
         self._seen = set()
 
     def add(self, line: CommandLine, masks: Masks) -> None:
+        """Record a line such as `::error file=a.py::message`. Lines over their severity's limit are only counted."""
         if line.text in self._seen:
             return
         self._counts[line.name] += 1
@@ -60,7 +62,8 @@ class StepAnnotations:
             return
         self._seen.add(line.text)
         # Masked before parsing too, because a secret may contain a separator or an escape.
-        text = masks.in_text(line.text.encode(errors="surrogateescape").decode(errors="replace"), is_cut=line.is_cut)
+        valid_utf8 = line.text.encode(errors="surrogateescape").decode(errors="replace")
+        text = masks.in_text(valid_utf8, is_cut=line.is_cut)
         if (command := parse_command(text)) is None:
             return
 
@@ -81,28 +84,36 @@ class StepAnnotations:
 
     def save(self) -> None:
         """Write the annotations to the journal. Call this after each command."""
-        if self._counts or self._entry.read(_NOTE + self._step.id):
-            self._entry.write(_NOTE + self._step.id, {"items": _fitted(self._items), "counts": dict(self._counts)})
+        if self._counts or self._entry.read(_JOURNAL_PREFIX + self._step.id):
+            self._entry.write(
+                _JOURNAL_PREFIX + self._step.id, {"items": _within_limits(self._items), "counts": dict(self._counts)}
+            )
 
 
 async def with_annotations(report: str, entry: JournalEntry, executor: Executor) -> str:
     """Add the annotations of all steps to the attempt's `report`, which is a JSON object or ""."""
-    notes = [note for _, note in entry.notes(_NOTE)]
+    notes = [note for _, note in entry.notes(_JOURNAL_PREFIX)]
     count = sum(sum(note["counts"].values()) for note in notes)
     if not count:
         return report
-    items = _fitted(item for note in notes for item in note["items"])
+    items = _within_limits(item for note in notes for item in note["items"])
     workdirs = {step.id: step.workdir for step in entry.assign.task.steps()}
     # A relative path may start at the step's working directory or, as on GitHub, at the root of the repository.
     sources = SourcePaths([WORKSPACE])
-    named = [one for one in items if one["file"]]
-    if entry.assign.task.shares_workspace and named:
-        elsewhere = (one for one in named if workdirs[one["step"]] != WORKSPACE)
-        near = {sources.relative(workdirs[one["step"]], one["file"]) for one in elsewhere}
-        patterns = [glob.escape(path) for path in near if not leaves(path)]
+    # So check which files exist below the working directories. `in_directory` resolves the others from the root.
+    with_file = [one for one in items if one["file"]]
+    if entry.assign.task.shares_workspace and with_file:
+        in_other_workdir = (one for one in with_file if workdirs[one["step"]] != WORKSPACE)
+        candidates = {sources.relative(workdirs[one["step"]], one["file"]) for one in in_other_workdir}
+        patterns = [glob.escape(path) for path in candidates if not leaves(path)]  # only paths inside the workspace
         sources = await search_sources(executor, patterns) or sources
-    items = [one | {"file": one["file"] and sources.in_directory(workdirs[one["step"]], one["file"])} for one in items]
-    annotations = {"annotations": {"items": items, "count": count}}
+    resolved = []
+    for item in items:
+        file = item["file"]
+        if file:
+            file = sources.in_directory(workdirs[item["step"]], file)
+        resolved.append(item | {"file": file})
+    annotations = {"annotations": {"items": resolved, "count": count}}
     return json.dumps(json.loads(report or "{}") | annotations, ensure_ascii=False)
 
 
@@ -124,11 +135,13 @@ async def locate_failures(
     return located
 
 
-def _fitted(items: Iterable[_Annotation]) -> list[_Annotation]:
+def _within_limits(items: Iterable[_Annotation]) -> list[_Annotation]:
     """Return the annotations that fit the limits, the most severe first."""
     kept = []
     size = 0
-    for item in sorted(items, key=lambda one: SEVERITIES.index(one["severity"]))[: limits.ANNOTATIONS_MAX]:
-        if (size := size + len(json.dumps(item, ensure_ascii=False).encode())) <= limits.ANNOTATIONS_BYTES_MAX:
+    by_severity = sorted(items, key=lambda one: SEVERITIES.index(one["severity"]))
+    for item in by_severity[: limits.ANNOTATIONS_MAX]:
+        size += len(json.dumps(item, ensure_ascii=False).encode())
+        if size <= limits.ANNOTATIONS_BYTES_MAX:
             kept.append(item)
     return kept

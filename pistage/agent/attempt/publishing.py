@@ -53,48 +53,56 @@ class AttemptPublisher(Frozen, kw_only=False):
                 raise refused("an untrusted run cannot publish: add a condition such as `when: .git.event == 'push'`")
             _check_names(image, options)
             digest = await self._copy(image, digest, options, say)
-            image = repository and f"{repository}@{digest}"
+            image = f"{repository}@{digest}" if repository else ""  # empty if every tag contains a secret
         await say("\n".join(filter(None, (f"image: {image or digest}", note))))
         return {"image": image.encode(), "digest": digest.encode()}
 
     async def _copy(self, image: str, digest: str, options: BuildOptions, say: Callable[[str], Awaitable[None]]) -> str:
+        """Copy `image` to all of `options.tags`, and return its digest. Pass "" as `digest` if only a tag is known.
+
+        The source is the first of these: a destination repository that already has the digest, the blobs of an
+        unpushed build, or the image's own repository.
+        """
         client = RegistryClient(self.settings.registry_mirrors if self.settings else None)
         logins = AttemptLogins(self.assign, self.fetch_login)
         auth = None
-        doing = ""
+        operation = ""  # what is in progress, for the error message
         tags = [parse_reference(one) for one in options.tags]
-        places = list({(tag.registry, tag.repository): tag for tag in tags}.values())
+        repositories = list({(tag.registry, tag.repository): tag for tag in tags}.values())  # one tag of each
         source: ScopedBlobs | ImageRepository | None = None
 
         def destination(tag: ImageReference) -> ImageRepository:
-            nonlocal doing
-            doing = f"publish {tag}"
+            nonlocal operation
+            operation = f"publish {tag}"
             return client.destination(tag, options.logins.get(tag.registry))
 
         try:
             if digest:  # a rollback must work even if the original has expired
-                for place in places:
-                    copy = destination(place)
+                for target in repositories:
+                    copy = destination(target)
                     if await _has_image(copy, digest):
                         source = copy
                         break
-            doing = f"read {image}"
+            operation = f"read {image}"
             if source is None and built_digest(image):
                 assert self.fetch_built is not None, "an agent always has image files"
                 source = await self.fetch_built(image)
             elif source is None:
                 auth = await logins.login_for(image, None)
                 source, digest = await _open(client, image, auth, options)
-            for place in places[1:]:  # no tag moves until every repository has accepted the image
-                await destination(place).push(source, digest)
+            # No tag moves until every repository has accepted the image. The first repository needs no untagged push,
+            # because it gets the image with the first tag.
+            for target in repositories[1:]:
+                await destination(target).push(source, digest)
             for tag in tags:
                 await destination(tag).push(source, digest, [tag.tag])
                 await say(f"published {tag}")
-        except ExecutionError as error:  # nothing has been written, and `lost` would pause the environment
+        except ExecutionError as error:
+            # Nothing has been written, so report `pull`. A `lost` deployment would pause its environment.
             is_lost = error.failure is FailureClass.LOST
             raise ExecutionError(FailureClass.PULL if is_lost else error.failure, error.reason) from None
         except (RegistryError, OSError) as error:
-            reason = f"cannot {doing}: {error}"
+            reason = f"cannot {operation}: {error}"
             if logins.refusal:
                 reason += f"; the stored login was not used: {logins.refusal}"
             for one in (auth, *options.logins.values()):
@@ -137,11 +145,13 @@ async def _open(
         manifest = await with_retries(partial(source.fetch_manifest, name.digest or name.tag))
         return source, name.digest or digest_of(manifest)
 
-    if own := options.logins.get(name.registry):
+    if step_login := options.logins.get(name.registry):
         try:
-            return await resolve(client.destination(name, own))  # a mirror must not get a login that can push
+            return await resolve(client.destination(name, step_login))  # a mirror must not get a login that can push
         except RegistryError as error:
             if auth is None or error.is_outage:
                 raise
     is_destination = name.registry in map(registry_of, options.tags)  # a mirror's copy of a tag may be outdated
-    return await resolve((client.destination if is_destination else client.repository)(name, auth))
+    if is_destination:
+        return await resolve(client.destination(name, auth))  # bypasses the mirrors
+    return await resolve(client.repository(name, auth))

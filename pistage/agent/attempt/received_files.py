@@ -1,4 +1,12 @@
-"""Restores the artifacts and checkpoints that an attempt starts with, with their times, modes and links."""
+"""Restores the artifacts and checkpoints that an attempt starts with, with their times, modes and links.
+
+An artifact is "open" if it is made writable by all users, which is needed when steps run as different users. It is
+"foreign" if it comes from a matrix job with other matrix values than this job's. Of the foreign artifacts with one
+source, only the files that all of them have are restored.
+
+Symbolic links that point outside their artifact are created last. Until then they are collected in `links`, by
+workspace path. A later artifact removes from `links` the paths that it replaces.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +46,7 @@ def has_opened_artifacts(entry: JournalEntry) -> bool:
 
 
 class _Arrival(Frozen):
-    """What all artifacts of an attempt get when they are restored. See `FileTransfers.put`."""
+    """The modification times and permissions that all restored artifacts of an attempt get. See `FileTransfers.put`."""
 
     mtime_ns: int
     offsets_ns: Mapping[str, int]
@@ -69,32 +77,37 @@ class ReceivedFiles:
         tree = await self._executor.workspace()
         arrival = await self._prepare_arrival()
         links: dict[str, BundleEntry] = {}
+        # The foreign artifacts of a source are restored together, at the position of the first one.
         first_foreign = {files.source: files for files in reversed(self._assign.files) if files.is_foreign}
         for files in self._assign.files:
             with _restoring(files):
                 if files.is_foreign:
                     if files is first_foreign[files.source]:
                         await self._copy_common_files(tree, files, arrival, links)
-                elif mounted is None or not await self._mount(mounted, files, arrival, links):
+                    continue
+                is_mounted = mounted is not None and await self._mount(mounted, files, arrival, links)
+                if not is_mounted:
                     await self._copy(tree, files, arrival, links)
         await add_job_links(links, self._assign.files, tree)
-        for reason, paths in (await restore_links(tree, links.values(), is_on_host=is_on_host)).items():
+        skipped_links = await restore_links(tree, links.values(), is_on_host=is_on_host)
+        for reason, paths in skipped_links.items():
             names = abbreviate_names([display_path(path) for path in paths])
             self._warnings.add(f"links that {reason} were not restored: {names}")
 
     def _warn_of_missing_artifacts(self) -> None:
-        there = {posixpath.normpath(files.directory) for files in self._assign.files if files.directory}
+        restored_directories = {posixpath.normpath(files.directory) for files in self._assign.files if files.directory}
         sources = {files.source for files in self._assign.files}
         for wanted in self._assign.task.files:
             directory = posixpath.normpath(wanted.directory)
             # Warn unless an artifact is restored into this directory, or into a matrix job's subdirectory of it.
-            has_directory = any(PurePosixPath(one).is_relative_to(directory) for one in there)
+            has_directory = any(PurePosixPath(one).is_relative_to(directory) for one in restored_directories)
             if not has_directory and f"{wanted.task}.{wanted.artifact}" not in sources:
                 where = f"there is no directory {wanted.directory}" if wanted.directory else "files are missing"
                 whose = " for this job" if self._assign.matrix and not wanted.directory else ""
                 self._warnings.add(f"{where}: {wanted.task} left no artifact {wanted.artifact}{whose}")
 
     async def _prepare_arrival(self) -> _Arrival:
+        """Choose the artifacts' times and permissions. Lookalikes are files with the same name and size."""
         lookalikes = ArtifactLookalikes(self._transfers)
         for files in self._assign.files:
             if not _is_checkpoint(files):
@@ -113,12 +126,13 @@ class ReceivedFiles:
     async def _fetch_user(self, step: Step) -> str:
         """Return the user of a step, and pull its image to learn it. An unknown user counts as root.
 
-        Steps pack and publish artifacts, so their modes must not change on a mere suspicion of a second user.
+        A second non-root user makes the artifacts writable by all. Steps may package and publish those files with
+        their modes, so the user is looked up and not guessed.
         """
         user = await self._executor.known_user(step)
         if user is None and step.when is not When.FAILURE:
             with suppress(ExecutionError):  # the step reports it
-                await self._executor.files_of(step)
+                await self._executor.files_of(step)  # called only to pull the image
                 user = await self._executor.known_user(step)
         return user or "0"
 
@@ -181,8 +195,9 @@ class ReceivedFiles:
         )
         if provided is None:
             return False
-        unpacked = provided[0]
+        unpacked, _ = provided
         root = await self._transfers.read_root(bundle, is_kept=True)
+        # Drop the earlier links that this artifact replaces. A parent directory that it only implies replaces none.
         for replaced in await unpacked.look_at(sorted(links.keys() - unpacked.implied)):
             del links[replaced.path]
         for path, link in unpacked.outer_links.items():
@@ -191,6 +206,7 @@ class ReceivedFiles:
 
 
 def _is_checkpoint(files: StoredFiles) -> bool:
+    """Return whether an earlier attempt of this task stored the files. Other tasks' have a directory or a source."""
     return not (files.directory or files.source)
 
 

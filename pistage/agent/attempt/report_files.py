@@ -32,8 +32,8 @@ from pistage.core.splitting.timings import ShareTimings
 from pistage.wire.bundles import BundleEntry, FileKind
 
 _NEEDS_RESULTS: Final = "remove `strict` if the task may run no tests"
-_PIECE_BYTES: Final = 1 << 20
-_WITHIN_S: Final = 60.0  # time limit for reading all reports, which delays the attempt's result
+_CHUNK_BYTES: Final = 1 << 20
+_READ_TIMEOUT_S: Final = 60.0  # time limit for reading all reports, which delays the attempt's result
 
 
 class _Reader(Protocol):
@@ -48,25 +48,29 @@ class _Reports(Protocol):
 
 
 class ReportFiles:
-    """Reads the report files of one attempt. Problems with them are warnings, unless `strict` is set."""
+    """Reads the report files of one attempt. Problems with them are warnings, unless `strict` is set.
+
+    A contradiction is evidence against a successful exit code: failed tests, test files without results, or reports
+    that came from a cache. A share is the set of test files that one job of a task with `split` runs.
+    """
 
     def __init__(
         self, entry: JournalEntry, executor: Executor, remarks: AttemptWarnings, share: AttemptShare | None = None
     ) -> None:
         self._entry = entry
-        self._asked = entry.assign.task.reports
+        self._declared = entry.assign.task.reports
         self._executor = executor
         self._warnings = remarks
         self._share = share
         self.of_share: ShareReport | None = None  # set by `summary` for a job with `split`
         self.contradictions: dict[str, Contradiction] = {}  # set by `summary` after a success
         self._cached: set[str] = set()  # reports that came from a cache
-        self._unread: list[str] = []  # why test reports are missing
+        self._missing_reasons: list[str] = []  # why test reports are missing
 
     def checked(self, result: Result) -> Result:
         """Return `result`, or a failure if `strict` reports do not support its success. Call this after `summary`."""
-        objections = [*starmap(contradiction_text, self.contradictions.items()), *self._unread]
-        is_strict = self._asked and self._asked.is_strict
+        objections = [*starmap(contradiction_text, self.contradictions.items()), *self._missing_reasons]
+        is_strict = self._declared and self._declared.is_strict
         if is_strict and objections and result.state is State.SUCCEEDED:
             return results.failed(FailureClass.FAILURE, f"reports.strict: {'; '.join(objections)}")
         return result
@@ -80,47 +84,53 @@ class ReportFiles:
         has_begun = any(isinstance(event, StepStarted) for event in self._entry.events)
         if not has_begun or result.state in {State.CANCELLED, State.LOST}:
             return ""
-        summary = await with_annotations(await self._of_files(result), self._entry, self._executor)
+        summary = await with_annotations(await self._summarize_files(result), self._entry, self._executor)
         return masked_summary(summary, masks) if masks else summary
 
-    async def _of_files(self, result: Result) -> str:
-        if self._asked is None:
+    async def _summarize_files(self, result: Result) -> str:
+        """Read the declared reports, and return their summary as JSON, or "" if the task declares none.
+
+        This also records the warnings, `contradictions` and `of_share`.
+        """
+        if self._declared is None:
             return ""
-        by_file = self._share.collector() if self._share else None
-        tests = by_file.tests if by_file else JUnitResults()
+        timings = self._share.collector() if self._share else None
+        tests = timings.tests if timings else JUnitResults()
         coverage = CoverageReport()
         notes = list[str]()
-        tests.is_incomplete = bool(self._asked.junit)
-        coverage.is_incomplete = bool(self._asked.coverage)
+        # Declared reports count as incomplete until `_read` has finished, in case it fails or times out.
+        tests.is_incomplete = bool(self._declared.junit)
+        coverage.is_incomplete = bool(self._declared.coverage)
         try:
-            async with asyncio.timeout(_WITHIN_S):
+            async with asyncio.timeout(_READ_TIMEOUT_S):
                 tree = LinkedTree(await self._executor.workspace())
-                notes += await self._read(tree, self._asked.junit, tests)
-                if self._asked.junit and not (tests.count or notes or self._cached):
+                notes += await self._read(tree, self._declared.junit, tests)
+                if self._declared.junit and not (tests.count or notes or self._cached):
                     tests.is_incomplete = True
                     notes.append("the test reports have no <testcase>: no test was run")
-                notes += await self._read(tree, self._asked.coverage, coverage)
+                notes += await self._read(tree, self._declared.coverage, coverage)
         except TimeoutError:
-            notes.append(f"reports could not be read completely within {_WITHIN_S:g} s")
+            notes.append(f"reports could not be read completely within {_READ_TIMEOUT_S:g} s")
         except ExecutionError as error:
             notes.append(f"reports could not be read: {error.reason}")
-        self._unread = [*notes, _NEEDS_RESULTS] if tests.is_incomplete and notes else []
+        self._missing_reasons = [*notes, _NEEDS_RESULTS] if tests.is_incomplete and notes else []
         await asyncio.to_thread(tests.merge_reruns)
         notes += await self._merge_sources(coverage)
-        found = self._contradictions_in(tests, by_file, is_strict=self._asked.is_strict)
+        found = self._contradictions_in(tests, timings, is_strict=self._declared.is_strict)
         if result.state is State.SUCCEEDED:
             self.contradictions = found
         elif cached := found.get(ContradictionCode.CACHED_REPORTS):
             notes.append(contradiction_text(ContradictionCode.CACHED_REPORTS, cached))
-        warnings = {} if self._asked.is_strict else self.contradictions  # otherwise the result's reason has them
+        # With `strict`, `checked` puts the contradictions into the result's reason, so they need no warnings.
+        warnings = {} if self._declared.is_strict else self.contradictions
         for note in (*starmap(contradiction_text, warnings.items()), *notes):
             self._warnings.add(note)
-        if self._share and by_file:
-            self.of_share = await self._share.report(by_file, result) if self._asked.junit else None
-            coverage.is_incomplete |= by_file.is_partial
+        if self._share and timings:
+            self.of_share = await self._share.report(timings, result) if self._declared.junit else None
+            coverage.is_incomplete |= timings.is_partial
         task = self._entry.assign.task
         tests.failures = await locate_failures(tests.failures, task, self._executor, self._warnings.add)
-        return await asyncio.to_thread(summary_of, tests, coverage, notes, by_file.share if by_file else None, warnings)
+        return await asyncio.to_thread(summary_of, tests, coverage, notes, timings.share if timings else None, warnings)
 
     async def _read(self, tree: FileTree, patterns: Sequence[str], reports: _Reports) -> list[str]:
         """Add the data of the reports that match `patterns` to `reports`, except those that came from a cache.
@@ -147,7 +157,8 @@ class ReportFiles:
 
     async def _merge_sources(self, coverage: CoverageReport) -> list[str]:
         """Merge the coverage of each source file that several reports have. Return a message if that is impossible."""
-        if not (namesakes := await asyncio.to_thread(coverage.namesakes)):
+        namesakes = await asyncio.to_thread(coverage.namesakes)  # paths that may be the same source file
+        if not namesakes:
             return []
         workdirs = [step.workdir for step in self._entry.assign.task.steps()]
         sources = await search_sources(self._executor, patterns_for(namesakes), workdirs)
@@ -159,10 +170,10 @@ class ReportFiles:
         return [f"coverage counts {abbreviate_names(unknown)} once for each report, whose base is unknown: {hint}"]
 
     def _contradictions_in(
-        self, tests: JUnitResults, by_file: ShareTimings | None, *, is_strict: bool
+        self, tests: JUnitResults, timings: ShareTimings | None, *, is_strict: bool
     ) -> dict[str, Contradiction]:
         has_tests = tests.count or tests.is_incomplete
-        silent = by_file.files_without_results(is_strict=is_strict) if by_file and has_tests else []
+        silent = timings.files_without_results(is_strict=is_strict) if timings and has_tests else []
         found = {
             ContradictionCode.FAILED_TESTS: contradiction_of([one.name for one in tests.failures], tests.failed),
             ContradictionCode.FILES_WITHOUT_RESULTS: contradiction_of(silent),
@@ -178,17 +189,20 @@ async def _parse(tree: FileTree, files: Sequence[BundleEntry], reports: _Reports
     if len(kept) < len(files):
         most = f"{limits.REPORT_FILES_MAX} files and {limits.REPORT_FILES_BYTES_MAX >> 20} MiB"
         notes.append(f"only {len(kept)} of {len(files)} reports were read: the limit is {most}")
-    contents = tree.read(kept, [length for file in kept for length in _lengths(file.size)])
+    contents = tree.read(kept, [length for file in kept for length in _chunk_lengths(file.size)])
     try:
         for file in kept:
             reader = reports.reader(file.path, file.mtime_ns)
             cleaner = ReportCleaner()
             problem = ""
-            for _ in _lengths(file.size):
+            for _ in _chunk_lengths(file.size):
                 data = bytes(await anext(contents))
-                problem = problem or await asyncio.to_thread(_fed, reader, cleaner, data)
-            problem = problem or await asyncio.to_thread(_closed, reader)
-            notes += [f"the report {display_path(file.path)} {problem}"] if problem else []
+                if not problem:  # after an error, the remaining chunks are still consumed, to reach the next file
+                    problem = await asyncio.to_thread(_feed_reader, reader, cleaner, data)
+            if not problem:
+                problem = await asyncio.to_thread(_close_reader, reader)
+            if problem:
+                notes.append(f"the report {display_path(file.path)} {problem}")
     finally:
         await contents.aclose()
     return notes
@@ -202,11 +216,11 @@ def _within_limits(files: Sequence[BundleEntry]) -> Iterator[BundleEntry]:
             yield file
 
 
-def _lengths(size: int) -> list[int]:
-    return [min(_PIECE_BYTES, size - begin) for begin in range(0, size, _PIECE_BYTES)]
+def _chunk_lengths(size: int) -> list[int]:
+    return [min(_CHUNK_BYTES, size - begin) for begin in range(0, size, _CHUNK_BYTES)]
 
 
-def _fed(reader: _Reader, cleaner: ReportCleaner, data: bytes) -> str:
+def _feed_reader(reader: _Reader, cleaner: ReportCleaner, data: bytes) -> str:
     """Feed the next chunk of a report to `reader`. Return the parse error, or ""."""
     try:
         reader.feed(cleaner.feed(data))
@@ -215,7 +229,8 @@ def _fed(reader: _Reader, cleaner: ReportCleaner, data: bytes) -> str:
     return ""
 
 
-def _closed(reader: _Reader) -> str:
+def _close_reader(reader: _Reader) -> str:
+    """Tell `reader` that the report has ended. Return the parse error, or ""."""
     try:
         reader.close()
     except ReportError as error:

@@ -57,7 +57,8 @@ class InputObserver:
         if self._entry.read(_FAILED_TRY) or not self._entry.read(_IS_PINNED):
             return None
         pins = {key.removeprefix(PIN): pin for key, pin in self._entry.notes(PIN) if pin}
-        local = {name: pin for name, pin in pins.items() if not digest_in(pin)}
-        is_steady = await fetch_image_ids(self._runtime, local) == local
+        # A pin without a registry digest is the id of a local image. Check that each name still has that id.
+        local_ids = {name: pin for name, pin in pins.items() if not digest_in(pin)}
+        is_unchanged = await fetch_image_ids(self._runtime, local_ids) == local_ids
         pins |= used_tools(self._entry)
-        return ObservedInputs(files=checkout.inputs_digest_in(self._entry), images=pins) if is_steady else None
+        return ObservedInputs(files=checkout.inputs_digest_in(self._entry), images=pins) if is_unchanged else None

@@ -53,7 +53,15 @@ _LONG_OUTPUT_DELAY_S = 1.0
 
 
 class StepRunner:
-    """Runs the steps of one attempt and records which one failed first."""
+    """Runs the steps of one attempt and records which one failed first.
+
+    A step has "ended" when its commands have exited, and is "finished" when its result has been reported. Its container
+    (`step.context`) is retired when every step in it has finished and saved its cache.
+
+    After an agent restart, `run` is called for every step again. It continues from the progress in the journal, so a
+    finished step does not run twice. `cases` are the `when` conditions under which a step may outlast a stop as a
+    cleanup step.
+    """
 
     def __init__(
         self,
@@ -85,7 +93,7 @@ class StepRunner:
         self._outputs = outputs
         self._outbox = outbox
         self._stops = brake
-        self._added = added
+        self._added_masks = added
         self._report = report
         self.masks = Masks(())  # secrets to mask in logs and results; set when the attempt starts
         self.shells = AttemptShells(executor, self._shell_command)
@@ -112,7 +120,7 @@ class StepRunner:
         )
         self._logs: dict[str, StepOutput] = {}
         self._ended: set[str] = set()  # steps whose commands have all exited
-        self._has_ended = asyncio.Event()
+        self._step_ended = asyncio.Event()
         self._steps_left = self._count_steps_left()
 
     def _count_steps_left(self) -> Counter[str]:
@@ -150,8 +158,8 @@ class StepRunner:
         Call this only after the attempt was requested to stop, when no new command can start.
         """
         while set(self._progress.started) - set(self._progress.finished) - self._ended:
-            self._has_ended.clear()
-            await self._has_ended.wait()
+            self._step_ended.clear()
+            await self._step_ended.wait()
 
     def first_failure(self) -> Result:
         """Return the result of a failed attempt: that of the first failed step, with the step's name in the reason."""
@@ -169,7 +177,10 @@ class StepRunner:
 
     def after_first_failure(self, timeout: Result) -> Result:
         """Return the result of the task's `timeout`, whose reason starts with an earlier failure if there is one."""
-        if not self._progress.failures or self._progress.failures[0][1].reason == timeout.reason:
+        if not self._progress.failures:
+            return timeout
+        _, first_result = self._progress.failures[0]
+        if first_result.reason == timeout.reason:
             return timeout
         ending = f"; in addition, {timeout.reason}"
         beginning = self.first_failure().reason[: max(0, limits.REASON_CHARS_MAX - len(ending))]
@@ -177,7 +188,10 @@ class StepRunner:
 
     def unlabelled(self, result: Result) -> Result:
         """Return the step's own result if `result` is `first_failure`, or else `result`."""
-        return self._progress.failures[0][1] if self._progress.failures and result == self.first_failure() else result
+        if self._progress.failures and result == self.first_failure():
+            _, step_result = self._progress.failures[0]
+            return step_result
+        return result
 
     def excuse(self, block: Block) -> bool:
         """Discard the step failures in `block`, a group of steps that the pipeline allows to fail.
@@ -216,10 +230,11 @@ class StepRunner:
         if (known := self._progress.finished.get(step.id)) is not None:
             if self._caches.is_saving(step):  # an earlier agent process was interrupted
                 return await self._wrap_up(step, known.result, cases)
-            if step.publish is None and step.context not in self._steps_left:  # it may have leftover processes
-                self._steps_left[step.context] = 0
+            # An earlier agent process finished all steps of this container, which may still have processes.
+            if step.publish is None and step.context not in self._steps_left:
+                self._steps_left[step.context] = 0  # adds the key, so that the container is retired only once
                 self._executor.retire(self._assign.task.context_of(step))
-            return self._note(step, known.result)
+            return self._record_if_failed(step, known.result)
         reason = skip_reason or step.skip_reason
         if reason is not None:
             return await self._finish(step, results.skipped(reason), None)
@@ -232,7 +247,12 @@ class StepRunner:
         if is_new and step.tools and not self._has_containers:
             note_ignored_tools(self._entry, step)
         output = self._logs[step.id] = StepOutput(
-            self._outbox, self._assign.attempt_id, step.id, is_new=is_new, masks=self._added.base, added=self._added
+            self._outbox,
+            self._assign.attempt_id,
+            step.id,
+            is_new=is_new,
+            masks=self._added_masks.base,
+            added=self._added_masks,
         )
         active = ActiveStep(step=step, output=output, annotations=StepAnnotations(self._entry, step))
         output.settings.on_annotation = active.annotations.add
@@ -273,7 +293,7 @@ class StepRunner:
             pass  # `complete` raises the same error, which is reported below
         finally:
             self._ended.add(step.id)
-            self._has_ended.set()
+            self._step_ended.set()
         try:
             await output.complete(commands=self._runner.count_of(step))
         except OutputRefusedError as refusal:
@@ -288,7 +308,7 @@ class StepRunner:
             build = active.build = await self._commands.prepare_build(active.step, self.masks)
         active.output.tail_bytes = BUILD_TAIL_BYTES
         if build.passwords:
-            active.output.settings.masks = await asyncio.to_thread(self._added.base.plus, build.passwords)
+            active.output.settings.masks = await asyncio.to_thread(self._added_masks.base.plus, build.passwords)
 
     async def _publish(self, publisher: AttemptPublisher, active: ActiveStep) -> None:
         active.output.settings.masks = self.masks
@@ -305,11 +325,11 @@ class StepRunner:
         if result.state is State.LOST or (step.build and result.state is not State.SUCCEEDED):
             return result
         may_have_summary = step.id in self._progress.started and active.may_have_summary and step.as_build is None
-        if may_have_summary and not self._added.has_overflowed:
+        if may_have_summary and not self._added_masks.has_overflowed:
             await collect_summary(self._entry, self._executor, step, self.masks)
         try:
             await self._outputs.collect(step, active.published)
-            await self._variables.collect(step, self._added.base, active.published)
+            await self._variables.collect(step, self._added_masks.base, active.published)
         except ExecutionError as failure:
             if result.state is State.SUCCEEDED:
                 return results.failed(failure.failure, failure.reason)
@@ -325,6 +345,7 @@ class StepRunner:
         return result
 
     async def _finish(self, step: Step, result: Result, active: ActiveStep | None, cases: Cases = NO_CASES) -> bool:
+        """Report a step's result, and return whether it counts as a success. `active` is None for a skipped step."""
         stdout, stderr = (None, None) if active is None else active.output.ends()
         self._caches.begin_saving(step)
         await self._report(
@@ -347,7 +368,7 @@ class StepRunner:
         if result.state is State.SUCCEEDED:
             await self._caches.save_after_step(step, cases)
         self._steps_left[step.context] -= 1
-        is_ok = self._note(step, result)
+        is_ok = self._record_if_failed(step, result)
         is_last = not self._steps_left[step.context]
         if is_last and not self._progress.failures:
             await self._caches.save_after_container(step.context)
@@ -357,7 +378,8 @@ class StepRunner:
             self._executor.retire(self._assign.task.context_of(step))
         return is_ok
 
-    def _note(self, step: Step, result: Result) -> bool:
+    def _record_if_failed(self, step: Step, result: Result) -> bool:
+        """Return whether the result counts as a success. If it does not, add it to the attempt's failures."""
         is_ok = result.state in {State.SUCCEEDED, State.SKIPPED}
         is_ok = is_ok or (step.may_fail and _is_failure_of_its_own(result))
         if not is_ok:
@@ -365,6 +387,7 @@ class StepRunner:
         return is_ok
 
     def _shell_command(self, step_id: str, key: str) -> tuple[Context, StepCommand] | None:
+        """Return the container and command for a debug shell, or None if the step is not running or has no shell."""
         if step_id not in self._progress.started or step_id in self._progress.finished or step_id in self._ended:
             return None
         step = next(step for step in self._assign.task.steps() if step.id == step_id)

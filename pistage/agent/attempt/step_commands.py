@@ -52,7 +52,8 @@ class StepCommands:
     async def prepare_build(self, step: Step, masks: Masks) -> PreparedBuild:
         """Resolve the options of a `build` step, and fetch its registry logins."""
         env = self.values_of(step)
-        defaults = self._defaults.under({}, {})
+        defaults = self._defaults.under(own={}, files={})
+        # Whether the workspace has world-writable files, whose permissions must not end up in the image.
         is_open = checkout.users_in(self._entry) is StepUsers.OTHERS or has_opened_artifacts(self._entry)
         return await prepare_build(
             self._assign, step, env, defaults, fetch_login=self._secrets.login, masks=masks, is_open=is_open
@@ -65,15 +66,20 @@ class StepCommands:
     def command_of(
         self, step: Step, key: str, build: PreparedBuild | None = None, *, script: str | None = None
     ) -> StepCommand:
-        """Return the step's own command, or one that runs `script` in the step's environment."""
+        """Return the step's own command, or one that runs `script` in the step's environment.
+
+        `key` identifies the command within the attempt. It is the step's id for the first try, and has a suffix for
+        other commands, such as `-retry1`. A `build` step needs `build`, the result of `prepare_build`.
+        """
         has_secrets = bool(step.secrets or self._defaults.secrets) or self._variables.has_secrets
         variables_of = step.id if self._assign.task.hands_on_variables else ""
-        if step.build is not None:  # its container reaches the private engine, so it runs nothing else
+        if step.build is not None:  # `script` is ignored, because a build's container can reach the private engine
             assert build is not None, "a build is prepared before its first command"
             command = build.command(key, has_secrets=has_secrets, image_owner=self._assign.image_owner)
             return replace(command, is_resumed=step.id in self._progress.resumed, variables_of=variables_of)
         env = self._environment_of(step)
         files = self._secrets.files(step)
+        # The wrapper for `shell` or `compat` puts the script in a temporary file. With secrets, it stays off the disk.
         is_in_memory = has_secrets and script is None and is_wrapped(step)
         command = StepCommand(
             key=key,

@@ -16,10 +16,13 @@ from pistage.core.plans.transforms import with_steps, without_publish_steps
 from pistage.value import replace
 from pistage.wire import Assign
 
-_LAYOUT: Final = "defaults"  # journal key: whether containers have the CA bundle, and whether they can take passwords
+_CONTAINER_SETUP: Final = (
+    "defaults"  # journal key: whether containers have the CA bundle, and whether they can take passwords
+)
 _PASSWORDS: Final = "default-passwords"  # journal key: the fingerprints of the passwords that containers got
 _LOOPBACK: Final = ("localhost", "127.0.0.1", "::1")
-#: The variables that name the CA bundle. Each maps to a variable that it would override, if there is one.
+#: The variables that name the CA bundle. Each maps to the variable over which tools prefer it, or to "" for none. If a
+#: step sets SSL_CERT_FILE itself, for example, it gets no default CURL_CA_BUNDLE, which would override its choice.
 _CA_VARIABLES: Final = {
     "SSL_CERT_FILE": "",  # OpenSSL, Python, Go, Ruby
     "CURL_CA_BUNDLE": "SSL_CERT_FILE",
@@ -43,12 +46,13 @@ class AttemptDefaults:
         self._entry = entry
         assign = entry.assign
         self.secrets = agent.secrets if assign.is_trusted else frozenset()
-        self.notes = (*agent.notes, *([_WITHHELD] if agent.secrets and not assign.is_trusted else []))
+        withheld_notes = [_WITHHELD] if agent.secrets and not assign.is_trusted else []
+        self.notes = (*agent.notes, *withheld_notes)
         self._has_bundle = bool(agent.ca_bundle)
         self._has_secrets = bool(self.secrets)
         if any(isinstance(event, Accepted) for event in entry.events):
             # An earlier agent process, with another version or other settings, may have created the containers.
-            had_bundle, self._has_secrets = entry.read(_LAYOUT) or (False, False)
+            had_bundle, self._has_secrets = entry.read(_CONTAINER_SETUP) or (False, False)
             self._has_bundle &= had_bundle
         self._bundle = agent.ca_bundle if self._has_bundle else b""
         if any(agent.env.get(name) for name in PROXIES):
@@ -60,13 +64,14 @@ class AttemptDefaults:
     def record(self) -> None:
         """Record how containers are set up, for a restarted agent. Call this before the attempt is accepted."""
         if self._has_bundle or self._has_secrets:
-            self._entry.write(_LAYOUT, [self._has_bundle, self._has_secrets])
+            self._entry.write(_CONTAINER_SETUP, [self._has_bundle, self._has_secrets])
         if self._has_secrets:
             self._entry.write(_PASSWORDS, self._fingerprints())
 
     def check_passwords(self) -> None:
         """Raise ExecutionError if containers got a password that a restarted agent lacks, and so cannot mask."""
-        if not set(self._entry.read(_PASSWORDS) or ()) <= set(self._fingerprints()):
+        in_containers = set(self._entry.read(_PASSWORDS) or ())
+        if not in_containers.issubset(self._fingerprints()):
             reason = "the agent restarted without a password that the steps have, so their logs cannot be masked"
             raise ExecutionError(FailureClass.LOST, reason)
 
@@ -79,15 +84,17 @@ class AttemptDefaults:
 
         With `is_public`, the defaults contain no passwords.
         """
-        taken = {*own, *files}
+        own_names = {*own, *files}
         env = {}
         if self._bundle:
-            env = {name: CA_BUNDLE for name, weaker in _CA_VARIABLES.items() if weaker not in taken}
+            env = {name: CA_BUNDLE for name, overridden in _CA_VARIABLES.items() if overridden not in own_names}
         env |= self._public_env if is_public else self._env
+        # A proxy variable has a lowercase and an uppercase spelling. Setting either in `own` replaces both defaults.
         for name in (*PROXIES, NO_PROXY):
-            if name in env and (value := own.get(name, own.get(name.upper()))) is not None:
-                env[name] = env[name.upper()] = value
-        return {name: value for name, value in env.items() if name not in taken} | dict(own)
+            own_value = own.get(name, own.get(name.upper()))
+            if name in env and own_value is not None:
+                env[name] = env[name.upper()] = own_value
+        return {name: value for name, value in env.items() if name not in own_names} | dict(own)
 
     def provisions(self) -> Provisions:
         """Return what the runtime adds itself."""

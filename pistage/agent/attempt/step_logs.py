@@ -42,7 +42,7 @@ class StepOutput:
     A step may run several commands, such as retries and hooks. Their output is appended to the same two logs.
     """
 
-    is_discarding = False
+    is_discarding = False  # tells the runtime that this sink needs the output
 
     def __init__(
         self, outbox: Outbox, attempt_id: str, step: str, *, is_new: bool, masks: Masks, added: AddedMasks | None = None
@@ -160,7 +160,8 @@ class StepOutput:
         """
         target = self._streams[stream]
         async with target.lock:
-            if target.gap_at < offset == target.taken:
+            is_new_gap = offset > target.gap_at
+            if is_new_gap and offset == target.taken:
                 target.gap_at = offset
                 self.has_gaps = True
                 await self._flush_delay()
@@ -176,6 +177,7 @@ class StepOutput:
         was captured, the marker is added too.
         """
         await self.kept()
+        # The master has more than this process has read, so an earlier agent process saw output that is now gone.
         is_behind = any(
             self._outbox.kept_of(stream.sent.key)[0] > stream.sent.length for stream in self._streams.values()
         )
@@ -188,7 +190,8 @@ class StepOutput:
         await self.kept()  # only the master knows the streams' full length
         ends = {key: self._outbox.kept_of(key)[0] for key in self.keys}
         with_output = [key for key, end in ends.items() if end]
-        for key in with_output or list(ends)[:1]:
+        marked = with_output or [self._streams[STDOUT].sent.key]  # an empty log gets one marker, in stdout
+        for key in marked:
             self._outbox.note_gap(key, ends[key], GapReason.ENGINE)
 
     @property
@@ -258,5 +261,5 @@ class _Stream:
         self.sent = sent
         self.filter = StreamFilter(sent, settings, added)
         self.taken = 0  # bytes the current command has printed
-        self.gap_at = -1  # offset of the latest gap in the current command's output
+        self.gap_at = -1  # offset of the latest gap in the current command's output, or -1 if it has none
         self.lock = asyncio.Lock()

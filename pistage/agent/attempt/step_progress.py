@@ -18,7 +18,9 @@ from pistage.core.usage import StepUsage
 from pistage.value import Mutable, field, replace
 from pistage.wire import now_ms
 
-_STOP = "stop"  # journal key: the request to stop the attempt, once it has affected a step's result
+# Journal key, written once a request to stop the attempt has affected a step's result. Its value is the request and the
+# deadline for cleanup steps, in Unix seconds.
+_STOP = "stop"
 
 
 class StepProgress:
@@ -28,11 +30,12 @@ class StepProgress:
         self._entry = entry
         self._stops = stops
         self.started = {event.step: event for event in entry.events if isinstance(event, StepStarted)}
-        #: The steps that an earlier agent process has started, and those that it has finished.
+        #: The ids of the steps that an earlier agent process has started.
         self.resumed = frozenset(self.started)
+        #: The steps that an earlier agent process has finished, by id.
         self.finished = {event.step: event for event in entry.events if isinstance(event, StepFinished)}
         self.failures: list[tuple[Step, Result]] = []
-        self.was_untouched = entry.read(_STOP) is None
+        self.was_untouched = entry.read(_STOP) is None  # no request to stop has affected a step's result
 
     def note_stop(self) -> Stop:
         """Save and return the request that is ending the attempt early, such as a cancellation.
@@ -80,11 +83,15 @@ class ActiveStep(Mutable):
         """Add to a failure the probable cause that the end of the step's log suggests."""
         if result.failure is not FailureClass.FAILURE or not result.exit_code:
             return result
-        about = (task, self.step, self.output.last_words())
+        log_tail = self.output.last_words()
         if self.build is not None:
-            hint = hints.of_full_disk(about[2]) or self.build.hint(about[2])
+            hint = hints.of_full_disk(log_tail) or self.build.hint(log_tail)
         else:
-            hint = hints.of_full_disk(about[2]) or hints.of_missing_file(*about)
-            command = hints.of_missing_command(self.step, about[2]) if has_containers else ""
-            hint = hint or "; ".join(filter(None, (command, hints.of_reuse(*about))))
-        return result if hint in result.reason else replace(result, reason=f"{result.reason}; {hint}")
+            hint = hints.of_full_disk(log_tail) or hints.of_missing_file(task, self.step, log_tail)
+            command_hint = hints.of_missing_command(self.step, log_tail) if has_containers else ""
+            if not hint:
+                reuse_hint = hints.of_reuse(task, self.step, log_tail)
+                hint = "; ".join(filter(None, (command_hint, reuse_hint)))
+        if not hint or hint in result.reason:
+            return result
+        return replace(result, reason=f"{result.reason}; {hint}")

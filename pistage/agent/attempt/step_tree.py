@@ -38,29 +38,32 @@ class AttemptWalk:
         return all(branch.result() for branch in branches)
 
     async def _in_order(self, children: Sequence[Node], cases: Cases) -> bool:
-        has_failed = has_begun = False
+        """Run the children of a sequence, wait for those in the background, and return whether all succeeded."""
+        has_failed = False
+        has_begun = False  # a step of an earlier child has started
         background: list[asyncio.Task[bool]] = []
         async with asyncio.TaskGroup() as group:
-            for place, child in enumerate(children):
-                if background and not has_failed and _only_handle_failure(children[place:]):
+            for index, child in enumerate(children):
+                if background and not has_failed and _only_handle_failure(children[index:]):
                     await asyncio.wait(background)
-                has_failed |= await self._wait_for_holds(children, place)
+                has_failed |= await self._wait_for_holds(children, index)
                 if not has_failed:
                     has_failed = any(task.done() and not task.result() for task in background)
                 # Only steps that follow other work count as cleanup: a first step with `when: always` is stopped like
                 # any other.
-                node = self._node(child, cases | {child.when} if has_begun else cases, has_failed=has_failed)
+                child_cases = cases | {child.when} if has_begun else cases
+                child_run = self._node(child, child_cases, has_failed=has_failed)
                 if child.is_async and not self._steps.has_ended(child):
-                    background.append(group.create_task(node))
-                elif not await node:
+                    background.append(group.create_task(child_run))
+                elif not await child_run:
                     has_failed = True
                 has_begun = has_begun or self._steps.has_begun(child)
         return not has_failed and all(task.result() for task in background)
 
-    async def _wait_for_holds(self, children: Sequence[Node], place: int) -> bool:
+    async def _wait_for_holds(self, children: Sequence[Node], index: int) -> bool:
         """Delay the start of the next step in a sequence while any step is paused for debugging.
 
-        `children[place]` is that next step, or group of steps. There is no delay if a previous agent process already
+        `children[index]` is that next step, or group of steps. There is no delay if a previous agent process already
         started it or a later item of `children`.
 
         Return True if, after a delay, an earlier step in the sequence was paused and not resumed. The earlier step then
@@ -68,17 +71,20 @@ class AttemptWalk:
         """
         if self._holds is None or not self._holds.is_pausing:
             return False
-        if self._steps.has_ended(children[place]) or any(map(self._steps.has_begun, children[place:])):
+        if self._steps.has_ended(children[index]) or any(map(self._steps.has_begun, children[index:])):
             return False
         await self._holds.wait_unpaused()
-        return any(map(self._holds.is_left_to_fail, children[:place]))
+        return any(map(self._holds.is_left_to_fail, children[:index]))
 
     async def _node(self, node: Node, cases: Cases, *, has_failed: bool) -> bool:
+        """Run or skip a step or a block, and return whether later steps may treat it as a success."""
         reason = self._reason_to_skip(node.when, has_failed=has_failed)
         if reason is not None and self._stops.stop is not None:
             is_condition_met = results.unmet_condition_reason(node.when, has_failed=has_failed) is None
             if is_condition_met and self._steps.is_due(node):
-                self._steps.note_stop()  # otherwise a timeout between two commands would count as success
+                # Only the stop skips this node. Without a record of that, a timeout between two commands would count
+                # as success.
+                self._steps.note_stop()
         match node:
             case Step():
                 return await self._steps.run(node, skip_reason=reason, cases=cases)

@@ -26,7 +26,12 @@ from pistage.wire import now_ms
 
 
 class StepTries:
-    """Decides which commands a step runs, in which order and until when."""
+    """Decides which commands a step runs, in which order and until when.
+
+    A "try" is one run of the step's own command. Tries are numbered from 0, and the `reentry` hooks run before each but
+    the first. If the last try fails, the step may be paused for debugging (a "hold"), and each resume adds a try. The
+    `failed` hooks run last, unless the step has succeeded.
+    """
 
     def __init__(
         self,
@@ -67,15 +72,19 @@ class StepTries:
                 with suppress(StoppedError):  # the stop is handled when the command starts
                     async with self._stops.scope(cases=cases):
                         await output.say(line)
-            result, tries = await self._own_tries(active, cases)
+            result, tries = await self._run_with_retries(active, cases)
             hold = await self._hold(active, result, tries)
-        while hold is not None and (end := await self._holds.wait(hold)).outcome is HoldOutcome.RESUMED:
+        while hold is not None:
+            end = await self._holds.wait(hold)
+            if end.outcome is not HoldOutcome.RESUMED:
+                break
             with suppress(StoppedError):  # the stop is handled when the command starts
                 async with self._stops.scope(cases=cases):
                     await output.say(f"--- pistage: resumed by {actor_name(end.by)}, try {hold.tries + 1} ---")
-            began = now_ms()
+            edits_began_ms = now_ms()
             failure = await self._bring_edits(active, hold, cases)
-            bounds = StopConditions(self._deadline(step, since=end.at + now_ms() - began), cases)
+            edits_took_ms = now_ms() - edits_began_ms  # this time does not count toward the step's timeout
+            bounds = StopConditions(self._deadline(step, since=end.at + edits_took_ms), cases)
             result = failure or await self._result_of_try(active, hold.tries, bounds)
             hold = await self._hold(active, result, hold.tries + 1)
         if result.state is not State.SUCCEEDED:
@@ -110,7 +119,7 @@ class StepTries:
             return results.failed(FailureClass.FAILURE, f"the edits could not be applied: {error.reason}")
         return None
 
-    async def _own_tries(self, active: ActiveStep, cases: Cases) -> tuple[Result, int]:
+    async def _run_with_retries(self, active: ActiveStep, cases: Cases) -> tuple[Result, int]:
         """Run the step with up to `retries` retries. Return the last result and the number of tries."""
         step = active.step
         bounds = StopConditions(self._deadline(step), cases)
@@ -119,11 +128,14 @@ class StepTries:
         for number in range(step.retries + 1):
             if number == 1:
                 note_failed_try(self._entry)
-            if number and FailureClass.TIMEOUT in step.retried:
+            # The tries share one deadline, unless timeouts are retried.
+            if number > 0 and FailureClass.TIMEOUT in step.retried:
                 bounds = StopConditions(self._deadline_from_now(step), cases)
             result = await self._result_of_try(active, number, bounds)
-            is_push = result.failure is FailureClass.PULL and step.build is not None
-            if (FailureClass.FAILURE if is_push else result.failure) not in step.retried or self._stops.is_over(cases):
+            # A build's failed push has the class `pull`, but is retried like a failure of the step's command.
+            is_failed_push = result.failure is FailureClass.PULL and step.build is not None
+            failure_class = FailureClass.FAILURE if is_failed_push else result.failure
+            if failure_class not in step.retried or self._stops.is_over(cases):
                 break
         return self._engine.explained(result, None if active.build is None else active.build.options), number + 1
 
@@ -150,6 +162,7 @@ class StepTries:
         return await self._holds.begin(step, active.with_hint(result, self._assign.task), tries=tries, output=place)
 
     async def _result_of_try(self, active: ActiveStep, number: int, bounds: StopConditions) -> Result:
+        """Run one try and return its result. Raise StoppedError if a stop leaves no time even for `failed` hooks."""
         step = active.step
         try:
             if step.publish is not None:
@@ -159,7 +172,8 @@ class StepTries:
             if self._stops.is_over(bounds.cases | {When.FAILURE}):
                 raise
             return self._progress.interrupted(step, interruption)
-        except ExecutionError as error:  # the agent's own push is a part of the try
+        except ExecutionError as error:
+            # The agent pushes for a `build` or `publish` step itself, so an error there fails only this try.
             if step.as_build is None or error.failure is FailureClass.LOST or error.is_cut_off:
                 raise
             return results.failed(error.failure, error.reason, error.exit_code)
@@ -173,6 +187,7 @@ class StepTries:
         return Result(state=State.SUCCEEDED, exit_code=0)
 
     async def _try(self, active: ActiveStep, number: int, bounds: StopConditions) -> Exit:
+        """Run the `reentry` hooks of a retry, then the step's command. After a build, store its image and layers."""
         step = active.step
         build = active.build
         active.annotations.clear()
@@ -188,10 +203,10 @@ class StepTries:
             ended = await self._run_command(active, f"{key}-uncached", bounds)
         if ended.code == 0:
             async with self._stops.scope(bounds.deadline, cases=bounds.cases):
-                kept = await builds.receive_image(step, build.options, key)
-            if kept:
+                kept_digest = await builds.receive_image(step, build.options, key)
+            if kept_digest:  # a cached build made an earlier image again, which keeps its earlier digest
                 command = self._commands.command_of(step, f"{key}-digest", build)
-                env = {**command.env, "IMAGE_OWNER": builds.images.owner, "KEPT_DIGEST": kept}
+                env = {**command.env, "IMAGE_OWNER": builds.images.owner, "KEPT_DIGEST": kept_digest}
                 ended = await self._runner.run(active, replace(command, env=env), bounds)
         if ended.code == 0:
             async with self._stops.scope(bounds.deadline, cases=bounds.cases):

@@ -22,34 +22,36 @@ from pistage.core.plans.plan import Step
 
 log = logging.getLogger(__name__)
 
-_NOTE: Final = "summary:"  # journal key prefix, plus a step id: the masked text, and whether it is truncated
-_READ_BYTES: Final = 2 * limits.SUMMARY_BYTES_MAX + 3  # masking and decoding may shorten the text
-_WITHIN_S: Final = 20.0
-_INLINE: Final = frozenset({"a", "strong", "em", "s", "code", "br"})
+_KEY_PREFIX: Final = "summary:"  # journal key prefix, plus a step id: the masked text, and whether it is truncated
+# More than the limit is read, because masking and decoding may shorten the text. UTF-16 takes two bytes for each ASCII
+# character and two for its byte-order mark, and one more byte shows whether the file goes on.
+_READ_BYTES: Final = 2 * limits.SUMMARY_BYTES_MAX + 3
+_READ_TIMEOUT_S: Final = 20.0
+_INLINE_TAGS: Final = frozenset({"a", "strong", "em", "s", "code", "br"})
 
 
 async def collect_summary(entry: JournalEntry, executor: Executor, step: Step, masks: Masks) -> None:
     """Store the summary of a finished step in the journal. Call this before its container is removed."""
-    if entry.read(_NOTE + step.id) is not None or _so_far(entry).is_truncated:
+    if entry.read(_KEY_PREFIX + step.id) is not None or _collected_summary(entry).is_truncated:
         return
     warnings = AttemptWarnings(entry)
     try:
-        async with asyncio.timeout(_WITHIN_S):
+        async with asyncio.timeout(_READ_TIMEOUT_S):
             data = await executor.summary(step, _READ_BYTES)
     except (ExecutionError, TimeoutError) as error:
         log.info("attempt=%s step=%s its summary could not be read: %r", entry.assign.attempt_id, step.id, error)
         if isinstance(error, TimeoutError):
-            warnings.add(f"the summary of step {step.id} is missing: it could not be read in {_WITHIN_S:.0f} s")
+            warnings.add(f"the summary of step {step.id} is missing: it could not be read in {_READ_TIMEOUT_S:.0f} s")
         return
     if not data:
         return
     written = WrittenSummary(markdown=_decoded(data), is_truncated=len(data) == _READ_BYTES)
     masked = await asyncio.to_thread(masked_markdown, written, masks)
-    kept = masked.within(limits.SUMMARY_BYTES_MAX - len(_so_far(entry).markdown.encode()))
+    kept = masked.within(limits.SUMMARY_BYTES_MAX - len(_collected_summary(entry).markdown.encode()))
     if await asyncio.to_thread(_shows_secret, kept.markdown, masks):
         warnings.add(f"the summary of step {step.id} was discarded, because it shows a secret when it is rendered")
     else:
-        entry.write(_NOTE + step.id, [kept.markdown, kept.is_truncated])
+        entry.write(_KEY_PREFIX + step.id, [kept.markdown, kept.is_truncated])
 
 
 async def attempt_summary(entry: JournalEntry, masks: Masks) -> WrittenSummary | None:
@@ -57,7 +59,7 @@ async def attempt_summary(entry: JournalEntry, masks: Masks) -> WrittenSummary |
 
     They are checked again, because `masks` may have values that were added after a summary was collected.
     """
-    summary = _so_far(entry)
+    summary = _collected_summary(entry)
     if not summary.markdown.strip():
         return None
     masked = await asyncio.to_thread(masked_markdown, summary, masks)
@@ -85,7 +87,7 @@ def _text_of(node: MarkdownNode) -> str:
     if isinstance(node, str):
         return node
     text = "".join(map(_text_of, node["children"]))
-    return text if node["tag"] in _INLINE else f"{text}\0"
+    return text if node["tag"] in _INLINE_TAGS else f"{text}\0"
 
 
 def _urls_in(node: MarkdownNode) -> str:
@@ -95,8 +97,9 @@ def _urls_in(node: MarkdownNode) -> str:
     return f"\0{unquote(node['href'])}" if "href" in node else "".join(map(_urls_in, node["children"]))
 
 
-def _so_far(entry: JournalEntry) -> WrittenSummary:
-    parts = [note for _, note in entry.notes(_NOTE)]
+def _collected_summary(entry: JournalEntry) -> WrittenSummary:
+    """Join the steps' summaries that are in the journal, each starting on a new line, up to the size limit."""
+    parts = [note for _, note in entry.notes(_KEY_PREFIX)]
     lines = (text if text.endswith("\n") or is_cut else f"{text}\n" for text, is_cut in parts)
     summary = WrittenSummary(markdown="".join(lines), is_truncated=any(is_cut for _, is_cut in parts))
     return summary.within(limits.SUMMARY_BYTES_MAX)

@@ -1,4 +1,9 @@
-"""The caches that hold tools: one for each environment, and one with the facts of each tool that these do not imply."""
+"""Stores and restores the caches of installed `tools`.
+
+There are two kinds. One holds the files of an environment, a directory into which tools were installed. The other holds
+a tool's `ToolFacts`, which decide whether the tool gets an environment of its own. A "bundle" is the name under which
+the masters store a cache's files.
+"""
 
 from __future__ import annotations
 
@@ -44,12 +49,15 @@ class ToolCaches:
         self._warnings = remarks
         self._mounted = mounted
         self._report = report
-        self._about: dict[str, Any] = {"attempt_id": entry.attempt_id, "fence": entry.assign.fence}
+        self._attempt_fields: dict[str, Any] = {"attempt_id": entry.attempt_id, "fence": entry.assign.fence}
         self._may_store = not entry.assign.task.keeps_cached_tools
 
     async def find(self, files_hash: str) -> str:
-        """Return a cache's bundle, or "". An outage raises, because a new installation could change the versions."""
-        found = await self._transfers.cache(CacheRequest(**self._about, key=TOOLS_KEY, files_hash=files_hash))
+        """Return a cache's bundle, or "" if there is no such cache.
+
+        An outage raises an error. Treating it as a miss would install the tools again, possibly in other versions.
+        """
+        found = await self._transfers.cache(CacheRequest(**self._attempt_fields, key=TOOLS_KEY, files_hash=files_hash))
         return found.bundle if found is not None and found.is_exact else ""
 
     async def restore(self, tools: ToolInstallation, environment: ToolEnvironment, bundle: str, witness: str) -> bool:
@@ -62,7 +70,7 @@ class ToolCaches:
             if not await self._mounted.provide(tools.step.context, environment, bundle, put, witness=witness):
                 await put(tools.tree)
         except ExecutionError as error:
-            self._note_failed_restore(error)
+            self._warn_unless_lost(error)
             return False
         return True
 
@@ -78,6 +86,7 @@ class ToolCaches:
             return ""
 
     async def fetch_facts(self, files_hash: str) -> ToolFacts | None:
+        """Return a tool's cached facts, or None if they are missing, too large or unreadable."""
         content = bytearray()
 
         async def append(piece: bytes) -> None:
@@ -90,7 +99,7 @@ class ToolCaches:
             if sum(block.length for block in root.contents) <= _FACTS_BYTES_MAX:
                 await self._transfers.copy_blocks(root.contents, append, is_kept=True)
         except ExecutionError as error:
-            self._note_failed_restore(error)
+            self._warn_unless_lost(error)
         with suppress(msgspec.DecodeError):
             return msgspec.json.decode(content, type=ToolFacts)
         return None
@@ -103,19 +112,25 @@ class ToolCaches:
 
     async def _send(self, source: ReadableFiles, entries: Sequence[BundleEntry], files_hash: str) -> str:
         size = sum(one.size for one in entries)
-        await self._transfers.announce(UploadRequest(**self._about, size=size, files=len(entries)))
+        await self._transfers.announce(UploadRequest(**self._attempt_fields, size=size, files=len(entries)))
         stored = await self._transfers.send(source, entries, is_kept=True, is_cut_by_path=True)
-        about: dict[str, Any] = self._about | {"bundle": stored.name, "files": stored.files, "size": stored.size}
-        await self._report(CacheStored(**about, at=now_ms(), key=TOOLS_KEY, files_hash=files_hash))
+        fields: dict[str, Any] = self._attempt_fields | {
+            "bundle": stored.name,
+            "files": stored.files,
+            "size": stored.size,
+        }
+        await self._report(CacheStored(**fields, at=now_ms(), key=TOOLS_KEY, files_hash=files_hash))
         return stored.name
 
-    def _note_failed_restore(self, error: ExecutionError) -> None:
+    def _warn_unless_lost(self, error: ExecutionError) -> None:
         if error.failure is FailureClass.LOST:
             raise error
         self._warnings.add(f"the cache {TOOLS_KEY} was not restored: {error.reason}")
 
 
 class _SmallFile:
+    """Presents bytes in memory as the only file of an upload."""
+
     def __init__(self, content: bytes) -> None:
         self._content = content
 

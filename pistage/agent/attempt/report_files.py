@@ -33,7 +33,7 @@ from pistage.wire.bundles import BundleEntry, FileKind
 
 _NEEDS_RESULTS: Final = "remove `strict` if the task may run no tests"
 _CHUNK_BYTES: Final = 1 << 20
-_READ_TIMEOUT_S: Final = 60.0  # time limit for reading all reports, which delays the attempt's result
+_WITHIN_S: Final = 60.0  # time limit for reading all reports, which delays the attempt's result
 
 
 class _Reader(Protocol):
@@ -102,7 +102,7 @@ class ReportFiles:
         tests.is_incomplete = bool(self._declared.junit)
         coverage.is_incomplete = bool(self._declared.coverage)
         try:
-            async with asyncio.timeout(_READ_TIMEOUT_S):
+            async with asyncio.timeout(_WITHIN_S):
                 tree = LinkedTree(await self._executor.workspace())
                 notes += await self._read(tree, self._declared.junit, tests)
                 if self._declared.junit and not (tests.count or notes or self._cached):
@@ -110,7 +110,7 @@ class ReportFiles:
                     notes.append("the test reports have no <testcase>: no test was run")
                 notes += await self._read(tree, self._declared.coverage, coverage)
         except TimeoutError:
-            notes.append(f"reports could not be read completely within {_READ_TIMEOUT_S:g} s")
+            notes.append(f"reports could not be read completely within {_WITHIN_S:g} s")
         except ExecutionError as error:
             notes.append(f"reports could not be read: {error.reason}")
         self._missing_reasons = [*notes, _NEEDS_RESULTS] if tests.is_incomplete and notes else []

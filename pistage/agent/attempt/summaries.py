@@ -26,7 +26,7 @@ _KEY_PREFIX: Final = "summary:"  # journal key prefix, plus a step id: the maske
 # More than the limit is read, because masking and decoding may shorten the text. UTF-16 takes two bytes for each ASCII
 # character and two for its byte-order mark, and one more byte shows whether the file goes on.
 _READ_BYTES: Final = 2 * limits.SUMMARY_BYTES_MAX + 3
-_READ_TIMEOUT_S: Final = 20.0
+_WITHIN_S: Final = 20.0  # the timeout for reading the summary of one step
 _INLINE_TAGS: Final = frozenset({"a", "strong", "em", "s", "code", "br"})
 
 
@@ -36,12 +36,12 @@ async def collect_summary(entry: JournalEntry, executor: Executor, step: Step, m
         return
     warnings = AttemptWarnings(entry)
     try:
-        async with asyncio.timeout(_READ_TIMEOUT_S):
+        async with asyncio.timeout(_WITHIN_S):
             data = await executor.summary(step, _READ_BYTES)
     except (ExecutionError, TimeoutError) as error:
         log.info("attempt=%s step=%s its summary could not be read: %r", entry.assign.attempt_id, step.id, error)
         if isinstance(error, TimeoutError):
-            warnings.add(f"the summary of step {step.id} is missing: it could not be read in {_READ_TIMEOUT_S:.0f} s")
+            warnings.add(f"the summary of step {step.id} is missing: it could not be read in {_WITHIN_S:.0f} s")
         return
     if not data:
         return

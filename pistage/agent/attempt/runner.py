@@ -72,14 +72,21 @@ _CLEANUP = frozenset({When.ALWAYS, When.FAILURE})
 
 
 class Runner:
-    """Runs one attempt of a task. The agent calls `run` once, in a separate asyncio task."""
+    """Runs one attempt of a task. The agent calls `run` once, in a separate asyncio task.
+
+    After an agent restart, a new runner continues the attempt from its journal entry. Steps may therefore have been
+    started by an earlier agent process before `run` is called.
+
+    An attempt is "placed" once the runtime has the capacity to start it. A step is "held" while it is paused for
+    debugging. A stop is "ordered" if the agent evicted the attempt, as opposed to a failure that ended it.
+    """
 
     is_abandoned = False  # the masters have discarded the attempt
     is_fenced = False  # the lease has expired
     is_done = False  # `run` has returned and all resources are removed
     is_acknowledged = False  # the masters have committed the result
     _deadline: asyncio.TimerHandle | None = None
-    _is_unplaced = False  # the runtime told this agent process that the attempt is waiting for capacity
+    _is_waiting_for_capacity = False  # the runtime told this agent process that the attempt is waiting for capacity
     _missing_volume = ""  # set if a missing volume has failed the attempt
     _provider_wait_ms = 0  # set if a temporary error of the Git provider has failed the attempt
 
@@ -115,7 +122,8 @@ class Runner:
         self._outbox = outbox
         self._stops = StopController(check_lease)
         self._publish = publish
-        self._returns: set[FailureClass] = set()  # failures that return the task to the queue if no step has started
+        # These failures return the task to the queue if no step has started.
+        self._requeued_failures: set[FailureClass] = set()
         self._masks = Masks(())  # set when the attempt starts
         agent = AgentFacilities(
             agent_name=agent_name,
@@ -210,8 +218,8 @@ class Runner:
         """Stop the attempt without running its cleanup steps, and give it the result `lost`, so that the task is
         retried on another agent.
         """
-        if self._is_unplaced:
-            self._returns.add(FailureClass.LOST)
+        if self._is_waiting_for_capacity:
+            self._requeued_failures.add(FailureClass.LOST)
         self._stops.request(Stop(state=State.LOST, failure=FailureClass.LOST, reason=reason, is_ordered=True))
 
     def recall(self) -> None:
@@ -219,8 +227,8 @@ class Runner:
 
         This only affects an attempt that is still waiting for the runtime to have free capacity.
         """
-        if self._is_unplaced:
-            self.evict(f"rescheduled before it started: {self._waits_for()}"[: limits.REASON_CHARS_MAX])
+        if self._is_waiting_for_capacity:
+            self.evict(f"rescheduled before it started: {self._wait_reason()}"[: limits.REASON_CHARS_MAX])
 
     def fence_off(self, reason: str, *, grace_s: float) -> Awaitable[None]:
         """Stop the attempt and mark it as lost, so that the task does not run on two agents at once.
@@ -277,18 +285,13 @@ class Runner:
             async with self._parts.services.followed(), self._parts.engine.followed():
                 with self._phases.timed(Phase.SETUP):  # the steps and all other phases take precedence
                     result = await self._execute()
-                has_failed = result.state is State.FAILED
+                have_steps_failed = result.state is State.FAILED
                 result = await self._stop_services(result)
             with self._phases.timed(Phase.UPLOADS):
                 result, outputs = await self._parts.outputs.with_values(await self._parts.share.checked(result))
                 reports = await self._parts.reports.summary(result)
                 result = await self._parts.files.store(self._parts.reports.checked(result))
-            # After a success only idle containers are left, so they can be removed after the result is reported. After
-            # any other result a retry may start immediately, so this attempt's resources must be removed first. A lost
-            # attempt is the exception, since its engine may be unavailable: its resources are removed later. The
-            # exception does not apply if the attempt was stopped on request or only ran out of disk space.
-            can_be_proven_gone = result.state is not State.LOST or self._is_ordered or has_failed
-            if result.state is not State.SUCCEEDED and can_be_proven_gone:
+            if self._must_remove_before_report(result, have_steps_failed=have_steps_failed):
                 with self._phases.timed(Phase.CLEANUP):
                     await self._remove()
             is_reusable = result.state is State.SUCCEEDED and not self._parts.reports.contradictions
@@ -307,7 +310,8 @@ class Runner:
                     missing_volume=self._missing_volume,
                     provider_wait_ms=self._provider_wait_ms,
                     problem=self._secrets.problem,
-                    is_returned=result.failure in self._returns and not self._steps.has_begun(self._assign.task.body),
+                    is_returned=result.failure in self._requeued_failures
+                    and not self._steps.has_begun(self._assign.task.body),
                 )
             )
             # Mask the reason here. It may be truncated in the middle of a secret, which the log filter cannot know.
@@ -315,6 +319,16 @@ class Runner:
             log.info("attempt=%s task=%s %s %s", self.attempt_id, self._assign.task.name, result.state, reason)
         self._parts.added_masks.remove_files()
         await self._remove()
+
+    def _must_remove_before_report(self, result: Result, *, have_steps_failed: bool) -> bool:
+        """Return whether to remove the resources before reporting `result`, which may start a retry immediately."""
+        if result.state is State.SUCCEEDED:
+            return False  # only idle containers are left
+        if result.state is State.LOST:
+            # The engine may be unavailable, so the report normally does not wait for the removal. It does wait if the
+            # attempt was evicted, or if it had failed and was changed to `lost` afterwards, as for a full disk.
+            return self._is_stop_ordered or have_steps_failed
+        return True
 
     async def _accept(self) -> None:
         self._parts.defaults.record()
@@ -327,7 +341,7 @@ class Runner:
         """Stop the services and the private engine after the steps, and return `result` with their failures."""
         is_lost = result.state is State.LOST
         with self._phases.timed(Phase.CLEANUP):
-            result = await self._lost_if_crowded_out(result)
+            result = await self._lost_if_disk_full(result)
             engine_failures = await self._parts.engine.stop(is_lost=is_lost)
             service_failures = await self._parts.services.stop(is_lost=is_lost)
         return results.with_complaints(result, [*engine_failures, *service_failures])
@@ -366,6 +380,7 @@ class Runner:
         self._parts.use_masks(masks)
 
     def _fail_at_once(self, failure: ExecutionError) -> None:
+        """Stop the attempt with `failure`, without running cleanup steps. An earlier stop keeps its result."""
         if isinstance(failure, MissingVolumeError):
             self._missing_volume = failure.volume
         if isinstance(failure, ProviderOutageError) and self._stops.stop is None and self._settings:
@@ -399,7 +414,7 @@ class Runner:
         await self._remove()
 
     @property
-    def _is_ordered(self) -> bool:
+    def _is_stop_ordered(self) -> bool:
         return self._stops.stop is not None and self._stops.stop.is_ordered
 
     async def _remove(self) -> None:
@@ -443,13 +458,14 @@ class Runner:
         self._publish(event)
 
     async def _execute(self) -> Result:
+        """Wait for capacity, then prepare the task and run its steps within the task's timeout."""
         self._steps.resume_stop()
         # A task that this agent rejects normally returns to the queue. It must not do so if the masters denied a
         # secret, or if an earlier agent process may have started a step without recording it.
         if self._stops.stop is None and not self._entry.is_inherited:
-            self._returns.add(FailureClass.REFUSED)
+            self._requeued_failures.add(FailureClass.REFUSED)
         if self._assign.shows_pulls:
-            self._executor.pulls.tell = partial(self._tell_waiting, is_pull=True)
+            self._executor.pulls.tell = partial(self._report_waiting, is_pull=True)
             # Clear the pull status, which an earlier agent process may have left by exiting during a pull.
             if self._steps.has_begun(self._assign.task.body):
                 await self._executor.pulls.tell("")
@@ -467,10 +483,12 @@ class Runner:
         return self._result_of_steps(is_ok=is_ok)
 
     def _result_of_steps(self, *, is_ok: bool) -> Result:
-        if (stop := self._stops.stop) is not None:
+        stop = self._stops.stop
+        if stop is not None:
             is_timeout = stop.failure is FailureClass.TIMEOUT
-            # If the attempt finished on its own, that result counts, even if a stop was requested meanwhile.
-            ended_by_itself = self._steps.was_untouched and (is_ok or self._is_ordered or is_timeout)
+            # A stop may arrive too late to affect any step. The steps' own result then counts if it is a success. Their
+            # failure counts only against an eviction or a timeout; any other stop, such as a cancellation, replaces it.
+            ended_by_itself = self._steps.was_untouched and (is_ok or self._is_stop_ordered or is_timeout)
             if not ended_by_itself:
                 return self._steps.after_first_failure(stop.result()) if is_timeout else stop.result()
         return Result(state=State.SUCCEEDED, exit_code=0) if is_ok else self._steps.first_failure()
@@ -483,17 +501,19 @@ class Runner:
         has_images = self._runtime.name in WITH_IMAGES
         problem = next(problems_of(assign.task, (*assign.volumes, *assign.networks), has_images=has_images), None)
         if problem is not None and not self._steps.has_begun(assign.task.body):
-            self._returns.discard(FailureClass.REFUSED)  # every agent would reject it
+            self._requeued_failures.discard(FailureClass.REFUSED)  # every agent would reject it
             self._fail_at_once(refused(problem))
 
-    async def _lost_if_crowded_out(self, result: Result) -> Result:
+    async def _lost_if_disk_full(self, result: Result) -> Result:
         """Change a failed `result` to `lost` if a full disk on the agent caused it, so that the task retries.
 
         There are two such cases: an image pull ran out of space, or the agent's unused caches filled the disk and have
         now been evicted. Return `result` unchanged in other cases, or if the task is not safe to retry.
         """
-        is_possible = result.failure in {FailureClass.FAILURE, FailureClass.PULL, FailureClass.LOST}
-        if self._free_more is None or not is_possible or not hints.is_disk_full(self._steps.unlabelled(result)):
+        can_be_caused_by_disk = result.failure in {FailureClass.FAILURE, FailureClass.PULL, FailureClass.LOST}
+        if self._free_more is None or not can_be_caused_by_disk:
+            return result
+        if not hints.is_disk_full(self._steps.unlabelled(result)):
             return result
         is_reported_by_step = result.failure is FailureClass.FAILURE and bool(result.exit_code)
         has_evicted = await self._free_more(self._began_ns, is_reported_by_step)
@@ -515,7 +535,8 @@ class Runner:
 
     def _time_out(self) -> None:
         """Stop the attempt at the task's timeout. Cleanup and `when: failure` steps get additional time."""
-        if self.is_held or (self.holds.held_s() and self._time_left_s()):
+        # Time spent paused for debugging does not count, so a current or past pause postpones the timeout.
+        if self.is_held or (self.holds.held_s() > 0 and self._time_left_s() > 0):
             wait_s = max(self._time_left_s(), _HELD_CHECK_S if self.is_held else 0.0)
             self._deadline = asyncio.get_running_loop().call_later(wait_s, self._time_out)
             return
@@ -526,8 +547,10 @@ class Runner:
         self._stops.request(stop, cleanup_s=self._assign.task.cleanup_s)
 
     def _time_left_s(self) -> float:
-        began = self._entry.read(_PLACED) or self._accepted_at()
-        return max(0.0, self._assign.task.timeout_s + self.holds.held_s() - (now_ms() / 1000 - began / 1000))
+        began_ms = self._entry.read(_PLACED) or self._accepted_at()
+        allowed_s = self._assign.task.timeout_s + self.holds.held_s()
+        elapsed_s = now_ms() / 1000 - began_ms / 1000
+        return max(0.0, allowed_s - elapsed_s)
 
     def _accepted_at(self) -> int:
         return next((event.at for event in self._entry.events if isinstance(event, Accepted)), now_ms())
@@ -558,27 +581,29 @@ class Runner:
             deadline = asyncio.get_running_loop().time() + queue_timeout_s - (now_ms() - self._accepted_at()) / 1000
         try:
             async with self._stops.scope(deadline):
-                if await self._executor.wait_for_place(self._tell_waiting):
+                if await self._executor.wait_for_place(self._report_waiting):
                     self._entry.write(_PLACED, now_ms())
         except StoppedError as stopped:
-            if stopped.stop is None:
+            if stopped.stop is None:  # the deadline has passed
                 limit = results.seconds(queue_timeout_s or 0)
                 reason = f"it waited for capacity for longer than its queue_timeout of {limit}"
-                if awaited := self._waits_for():
+                if awaited := self._wait_reason():
                     reason += f": {awaited}"
                 self._fail_at_once(ExecutionError(FailureClass.TIMEOUT, reason))
         except ExecutionError as failure:
             self._fail_at_once(failure)
-        await self._tell_waiting("")
+        await self._report_waiting("")
 
-    def _waits_for(self) -> str:
+    def _wait_reason(self) -> str:
+        """Return the last reported reason for waiting, or "" if the attempt is not waiting."""
         return next((event.reason for event in reversed(self._entry.events) if isinstance(event, AttemptWaits)), "")
 
-    async def _tell_waiting(self, reason: str, *, is_pull: bool = False) -> None:
+    async def _report_waiting(self, reason: str, *, is_pull: bool = False) -> None:
+        """Report why the attempt waits for capacity or for an image pull. An empty `reason` ends the wait."""
         reason = reason[: limits.REASON_CHARS_MAX]
-        self._is_unplaced = bool(reason) and not is_pull
-        self._phases.switch(Phase.CAPACITY if self._is_unplaced else None)
-        if reason != self._waits_for() and self.finished is None:
+        self._is_waiting_for_capacity = bool(reason) and not is_pull
+        self._phases.switch(Phase.CAPACITY if self._is_waiting_for_capacity else None)
+        if reason != self._wait_reason() and self.finished is None:
             waits = AttemptWaits(at=now_ms(), attempt_id=self.attempt_id, fence=self.fence, reason=reason)
             await self._report(replace(waits, is_pull=is_pull))
 

@@ -34,9 +34,9 @@ from pistage.wire.secrets import (
 from pistage.wire.stored_files import pack_fields, unpack_fields
 
 # Longest time to collect a batch while the previous request is pending, for example on a slow Vault.
-_TOGETHER_S: Final = 0.05
+_BATCH_WAIT_S: Final = 0.05
 _TOKENS = "provider tokens"  # journal key
-_TOGETHER_MAX: Final = 100
+_BATCH_ATTEMPTS_MAX: Final = 100
 _OUTAGE_PAUSE_S: Final = 5.0
 
 #: Fetches the values of all secrets that an attempt uses. Raises PistageError if the masters deny them.
@@ -65,55 +65,58 @@ class _SecretCalls:
         self._incarnation = incarnation
         self._answered = asyncio.Event()  # set while no request is in flight
         self._answered.set()
-        self._next: _Together | None = None
+        self._open_batch: _Together | None = None  # the batch that attempts can still join
 
     async def fetch(self, assign: Assign) -> Mapping[str, str]:
         """Return the values of all secrets that an attempt uses. Raises PistageError if the masters deny them."""
-        if (together := self._next) is not None and len(together.attempts) < _TOGETHER_MAX:
-            together.attempts[assign.attempt_id] = assign.fence
-            values = (await asyncio.shield(together.answer)).get(assign.attempt_id)
+        batch = self._open_batch
+        if batch is not None and len(batch.attempts) < _BATCH_ATTEMPTS_MAX:
+            batch.attempts[assign.attempt_id] = assign.fence
+            values = (await asyncio.shield(batch.answer)).get(assign.attempt_id)
         else:
-            values = await self._begin(assign)
-        return await self._ask(assign) if values is None else values
+            values = await self._lead_batch(assign)
+        if values is None:  # the batch did not deliver this attempt's secrets
+            return await self._ask(assign)
+        return values
 
-    async def _begin(self, assign: Assign) -> Mapping[str, str] | None:
+    async def _lead_batch(self, assign: Assign) -> Mapping[str, str] | None:
         """Start a batch request for secrets, and return the secrets of the attempt `assign`.
 
         Other attempts can join the batch until the previous request completes or a short timeout passes. Return None if
         the batch did not fetch the secrets for `assign`. That happens, for example, if no other attempt joined, in
         which case no request is sent.
         """
-        together = self._next = _Together({assign.attempt_id: assign.fence})
+        batch = self._open_batch = _Together({assign.attempt_id: assign.fence})
         values: Mapping[str, Mapping[str, str]] = {}
         try:
-            await wait_at_most(self._answered, _TOGETHER_S)
-            if self._next is together:
-                self._next = None
-            if len(together.attempts) > 1:
-                values = await self._ask_together(together)
+            await wait_at_most(self._answered, _BATCH_WAIT_S)
+            if self._open_batch is batch:
+                self._open_batch = None
+            if len(batch.attempts) > 1:
+                values = await self._ask_for_batch(batch)
         finally:  # if this attempt was stopped, the others send their own requests
-            if self._next is together:
-                self._next = None
-            together.answer.set_result(values)
+            if self._open_batch is batch:
+                self._open_batch = None
+            batch.answer.set_result(values)
         return values.get(assign.attempt_id)
 
-    async def _ask_together(self, together: _Together) -> Mapping[str, Mapping[str, str]]:
-        asked = pack_fields(ManySecretsRequest(attempts=together.attempts, incarnation=self._incarnation))
+    async def _ask_for_batch(self, batch: _Together) -> Mapping[str, Mapping[str, str]]:
+        request = pack_fields(ManySecretsRequest(attempts=batch.attempts, incarnation=self._incarnation))
         try:
-            with self._under_way():
-                answer = await self._calls.ask("POST", SECRETS_OF_MANY_PATH, asked)
+            with self._request_in_flight():
+                answer = await self._calls.ask("POST", SECRETS_OF_MANY_PATH, request)
             return unpack_fields(ManyGivenSecrets, answer).values
         except PistageError:  # older masters have no batch route
             return {}
 
     async def _ask(self, assign: Assign) -> Mapping[str, str]:
-        asked = SecretsRequest(attempt_id=assign.attempt_id, fence=assign.fence, incarnation=self._incarnation)
-        with self._under_way():
-            answer = await self._calls.ask("POST", SECRETS_PATH, pack_fields(asked), outlasts_outage=False)
+        request = SecretsRequest(attempt_id=assign.attempt_id, fence=assign.fence, incarnation=self._incarnation)
+        with self._request_in_flight():
+            answer = await self._calls.ask("POST", SECRETS_PATH, pack_fields(request), outlasts_outage=False)
         return unpack_fields(GivenSecrets, answer).values
 
     @contextmanager
-    def _under_way(self) -> Iterator[None]:
+    def _request_in_flight(self) -> Iterator[None]:
         self._answered.clear()
         try:
             yield
@@ -138,11 +141,11 @@ def login_fetcher(calls: MasterCalls, incarnation: str) -> FetchLogin:
     """Return a function that fetches registry credentials from the masters on behalf of this agent process."""
 
     async def fetch(assign: Assign, registry: str) -> RegistryLogin | None:
-        asked = RegistryLoginRequest(
+        request = RegistryLoginRequest(
             attempt_id=assign.attempt_id, fence=assign.fence, incarnation=incarnation, registry=registry
         )
         try:
-            return unpack_fields(RegistryLogin, await calls.ask("POST", REGISTRY_LOGIN_PATH, pack_fields(asked)))
+            return unpack_fields(RegistryLogin, await calls.ask("POST", REGISTRY_LOGIN_PATH, pack_fields(request)))
         except PistageError as refusal:
             if refusal.code is Code.NOT_FOUND:
                 return None
@@ -176,8 +179,9 @@ class AttemptSecrets:
     @property
     def fingerprint(self) -> str:
         """Return a digest that changes with any secret's value. It must stay in memory, because it has no salt."""
-        tokens = (PROVIDER_TOKEN, ID_TOKEN)  # their values are new in every attempt
-        inputs = [(name, name.startswith(tokens) or value) for name, value in sorted(self._values.items())]
+        # These tokens have new values in every attempt, so a placeholder stands in for them.
+        tokens = (PROVIDER_TOKEN, ID_TOKEN)
+        inputs = [(name, True if name.startswith(tokens) else value) for name, value in sorted(self._values.items())]
         return hashlib.sha256(ascii(inputs).encode()).hexdigest()
 
     def title_of(self, value: str) -> str:
@@ -206,8 +210,10 @@ class AttemptSecrets:
             except PistageError as refusal:
                 if not refusal.details.get(PROVIDER_OUTAGE):
                     self.problem = problem_text(refusal)
-                    is_over = refusal.code is Code.STALE_FENCE
-                    raise ExecutionError(FailureClass.LOST if is_over else FailureClass.REFUSED, str(refusal)) from None
+                    is_superseded = refusal.code is Code.STALE_FENCE
+                    raise ExecutionError(
+                        FailureClass.LOST if is_superseded else FailureClass.REFUSED, str(refusal)
+                    ) from None
                 if not outlasts_outage:
                     raise ProviderOutageError(str(refusal)) from None
             await asyncio.sleep(_OUTAGE_PAUSE_S)
@@ -215,7 +221,8 @@ class AttemptSecrets:
     def check_tokens(self, entry: JournalEntry, *, has_begun: bool) -> None:
         """Record which provider tokens the steps get. Raise ExecutionError if steps that have begun have others.
 
-        Another master creates another token, and the first one would stay valid without being masked.
+        A restarted agent fetches the secrets again, and a different master would create a new token. The running steps
+        would still use the old token, which stays valid but could no longer be masked in their logs.
         """
         tokens = sorted(value for name, value in self._values.items() if name.startswith(PROVIDER_TOKEN))
         digests = [hashlib.sha256(token.encode()).hexdigest()[:16] for token in tokens]

@@ -64,7 +64,7 @@ class AttemptServices:
         self._report = report
         self.masks = Masks(())  # set when the attempt starts
         self._logs: dict[int, _ServiceLog] = {}
-        self._failures: dict[int, Result] = {}  # results of the services that are not ready
+        self._failures: dict[int, Result] = {}  # results of the services that are not ready, by index in the task
         self._group: asyncio.TaskGroup | None = None
 
     def stream_keys(self) -> Iterator[StreamKey]:
@@ -83,7 +83,7 @@ class AttemptServices:
         async def own_readers() -> None:
             async with asyncio.TaskGroup() as self._group:
                 is_open.set()
-                await asyncio.Event().wait()
+                await asyncio.Event().wait()  # keep the group open until this task is cancelled
 
         if not self._task.services:
             yield
@@ -106,7 +106,7 @@ class AttemptServices:
 
     async def _start(self, index: int, service: Service, *, is_new: bool) -> None:
         command = service_command(service, index)
-        self._failures[index] = Result(state=State.CANCELLED)
+        self._failures[index] = Result(state=State.CANCELLED)  # remains if the start is interrupted
         try:
             if is_new and service.links:
                 await self._refuse_dangling_links(service)
@@ -117,8 +117,9 @@ class AttemptServices:
             command = replace(command, env=env, secret_files=files, has_secrets=has_secrets, is_resumed=not is_new)
             await self._executor.start_service(index, command, partial(self._follow, index))
         except ExecutionError as failure:
-            is_clear = failure.failure is not FailureClass.FAILURE or failure.reason.startswith("service ")
-            reason = failure.reason if is_clear else f"service {service.name} could not be started: {failure.reason}"
+            reason = failure.reason
+            if failure.failure is FailureClass.FAILURE and not reason.startswith("service "):
+                reason = f"service {service.name} could not be started: {failure.reason}"
             self._failures[index] = results.failed(failure.failure, reason)
             raise ExecutionError(failure.failure, reason) from None
         del self._failures[index]
@@ -128,12 +129,12 @@ class AttemptServices:
 
         Without this check, a database could silently start without its seed data, for example.
         """
-        covered = [mount.target for context in self._task.contexts for mount in context.mounts]
+        mount_targets = [mount.target for context in self._task.contexts for mount in context.mounts]
         for source in (link.source for link in service.links):
             why = ""
             if not self._task.shares_workspace:
                 why = "the task has no checkout, and downloads no artifacts with 'files'"
-            elif any(f"{WORKSPACE}/{source}/".startswith(f"{target}/") for target in covered):
+            elif any(f"{WORKSPACE}/{source}/".startswith(f"{target}/") for target in mount_targets):
                 why = "the task mounts a volume there; give the service that volume"
             elif source != "." and not await (await self._executor.workspace()).look_at([source]):
                 why = "the workspace has no such file or directory before the first step"
@@ -154,6 +155,7 @@ class AttemptServices:
         self._logs[index] = _ServiceLog(command, output, start_in_group(self._group, self._read(command, output)))
 
     async def _read(self, command: RunningCommand, output: StepOutput) -> Exit | None:
+        """Read a service's log until the service exits. Return its exit status, or None if reading failed."""
         output.begin_part()
         with suppress(ExecutionError, OutputRefusedError):
             ended = await command.ended(output if self._entry.assign.keeps_service_logs else OutputTail())
@@ -170,29 +172,38 @@ class AttemptServices:
         if (complaints := self._entry.read(_STOPPED)) is not None:  # by an earlier agent process
             return list(complaints)
         # Omit the first failure, which is already in the attempt's reason, and services that never started.
-        first = min((index for index, one in self._failures.items() if one.failure), default=None)
-        omitted = (one for at, one in enumerate(self._task.services) if at == first or at not in self._logs)
-        prefixes = tuple(f"service {one.name} " for one in omitted)
+        first_failed = min((index for index, result in self._failures.items() if result.failure), default=None)
+        omitted_prefixes = tuple(
+            f"service {service.name} "
+            for index, service in enumerate(self._task.services)
+            if index == first_failed or index not in self._logs
+        )
         messages = await self._executor.complaints()
-        complaints = [self.masks.in_text(one) for one in messages if not one.startswith(prefixes)]
+        complaints = [self.masks.in_text(one) for one in messages if not one.startswith(omitted_prefixes)]
         if self._logs and not is_lost:
             self._entry.write(_STOPPED, complaints)
             await all_of(self._stop(index, log) for index, log in self._logs.items())
         return complaints
 
     async def _stop(self, index: int, log: _ServiceLog) -> None:
+        """Kill one service and read the rest of its log. If the log is kept, report the service as a finished step.
+
+        A service that was ready counts as succeeded, unless it has already exited with an error.
+        """
         result = Result(state=State.SUCCEEDED)
         ended = log.reading.result() if log.reading.done() else None
         if ended is not None and ended.code:
             result = results.result_of(ended, self._task.services[index])
         with suppress(TimeoutError):
             async with asyncio.timeout(_DRAIN_S):
-                if not log.reading.done() or log.reading.result() is None:
+                has_exited = log.reading.done() and log.reading.result() is not None
+                if not has_exited:
                     await log.command.signal("KILL")
                 await asyncio.wait([log.reading])
         if not self._entry.assign.keeps_service_logs:
             return
-        log.output.is_cut_off = log.reading.cancel() or log.reading.result() is None
+        was_still_reading = log.reading.cancel()
+        log.output.is_cut_off = was_still_reading or log.reading.result() is None
         await asyncio.wait([log.reading])
         with suppress(OutputRefusedError):  # `log.output.ends()` reports how much of the log is missing
             await log.output.complete(commands=0)

@@ -1,4 +1,9 @@
-"""The share of a job with `split`: writes $PISTAGE_SPLIT, and checks that no test file is left out of every share."""
+"""The share of a job with `split`: writes $PISTAGE_SPLIT, and checks that no test file is left out of every share.
+
+`split` divides the test files that match `split.files` among the jobs of a matrix. A job's share is the list of files
+that it must run. The files are divided before the jobs start, so no job would run a test file that appears later. The
+attempt fails if it finds one.
+"""
 
 from __future__ import annotations
 
@@ -25,8 +30,8 @@ from pistage.core.splitting.timings import ShareTimings
 from pistage.value import Frozen
 from pistage.wire.bundles import BundleEntry, FileKind
 
-_NOTE: Final = "share"  # journal key: a `_Prepared`
-_NAME: Final = ".pistage-split"
+_PREPARED_KEY: Final = "share"  # journal key: a `_Prepared`
+_FILE_NAME: Final = ".pistage-split"
 #: Directories in which steps install dependencies and caches. Test runners do not search them either.
 _INSTALLED: Final = tuple(
     f"**/{one}/*" for one in (".*", "node_modules", "site-packages", "__pycache__", "pkg/mod", "vendor")
@@ -34,6 +39,8 @@ _INSTALLED: Final = tuple(
 
 
 class _Prepared(Frozen):
+    """The journal's record that the share has been written into the workspace."""
+
     path: str  # of the share's file, as steps see it
     files: str  # all matching files, separated by NUL, in Latin-1 because names need not be UTF-8
     is_rerun: bool = False  # an agent of 0.5.0 has started the attempt with only the failed files
@@ -41,7 +48,10 @@ class _Prepared(Frozen):
 
 def share_variables(entry: JournalEntry, step: Step) -> dict[str, str]:
     """Return $PISTAGE_SPLIT and $PISTAGE_SPLIT_RELATIVE for a step, or nothing if its task has no `split`."""
-    if entry.assign.task.split is None or (prepared := _prepared_in(entry)) is None:
+    if entry.assign.task.split is None:
+        return {}
+    prepared = _prepared_in(entry)
+    if prepared is None:
         return {}
     relative = prepared.path + _suffixes(entry.assign.task)[step.workdir]
     return {SPLIT_VARIABLE: prepared.path, RELATIVE_SPLIT_VARIABLE: relative}
@@ -58,7 +68,8 @@ class AttemptShare:
 
     async def put(self) -> None:
         """Write the share into the workspace, after the checkout and the artifacts. Raises ExecutionError."""
-        if (split := self._task.split) is None or _prepared_in(self._entry) is not None:
+        split = self._task.split
+        if split is None or _prepared_in(self._entry) is not None:
             return
         assert split.share is not None, "only the jobs of a matrix are assigned"
         tree = await self._executor.workspace()
@@ -67,17 +78,19 @@ class AttemptShare:
             reason = "the files that match split.files are not those that were divided among the jobs"
             hint = "start a new run if the working tree has changed; exclude artifacts and submodules with '!'"
             raise ExecutionError(FailureClass.FAILURE, f"{reason}: {hint}")
-        name = _NAME if self._task.reuse else f".git/{_NAME}"  # `git status` stays clean
+        # Inside .git, the file does not show up in `git status`.
+        name = _FILE_NAME if self._task.reuse else f".git/{_FILE_NAME}"
         for workdir, suffix in _suffixes(self._task).items():
             paths = (posixpath.relpath(f"{WORKSPACE}/{one}", workdir) for one in split.share.files)
             text = lines_of(split, paths).encode()
             file = BundleEntry(path=name + suffix, size=len(text), mtime_ns=time.time_ns())
             await tree.write([file], _as_stream(text))
+        workspace_path = tree.names[-1] if self._is_on_host else WORKSPACE
         prepared = _Prepared(
-            path=f"{tree.names[-1] if self._is_on_host else WORKSPACE}/{name}",
+            path=f"{workspace_path}/{name}",
             files="\0".join(files).encode(errors="surrogateescape").decode("latin-1"),
         )
-        self._entry.write(_NOTE, codec.to_jsonable(_Prepared, prepared))
+        self._entry.write(_PREPARED_KEY, codec.to_jsonable(_Prepared, prepared))
 
     async def checked(self, result: Result) -> Result:
         """Return `result`, or a failure if the attempt has left out files, or the steps have created test files."""
@@ -105,24 +118,29 @@ class AttemptShare:
         return ShareTimings(self._task.split, {posixpath.relpath(one.workdir, WORKSPACE) for one in self._task.steps()})
 
     async def report(self, found: ShareTimings, result: Result) -> ShareReport:
-        """Conclude `found` once the reports have been read."""
+        """Return the share's report from `found`, the result of `collector`, after it has read the test reports."""
         return found.conclude(has_passed=result.state is State.SUCCEEDED)
 
     async def _matching(self, split: Split, omitted: Sequence[str]) -> list[str]:
+        """Return the workspace's files that match `split.files`, without the `omitted` paths and the share's files."""
+        # The search is only a prefilter. `matching_files` applies the patterns, including the exclusions.
         starts_with_exclusion = split.patterns[0].startswith(NOT)
         wanted = ["**"] if starts_with_exclusion else [one for one in split.patterns if one[0] != NOT]
         found = await (await self._executor.workspace()).find(Selection(wanted, omitted))
         paths = (one.path for one in found.entries if one.kind is not FileKind.DIRECTORY)
-        return await asyncio.to_thread(matching_files, split, (one for one in paths if not one.startswith(_NAME)))
+        return await asyncio.to_thread(matching_files, split, (one for one in paths if not one.startswith(_FILE_NAME)))
 
 
 def _suffixes(task: Task) -> dict[str, str]:
-    """Return for each working directory the suffix of the file that lists the share from there."""
+    """Map each working directory to the suffix of the file that lists the share's paths relative to that directory.
+
+    The workspace root has no suffix. Any other directory has "-" and the id of the last step that works in it.
+    """
     return {step.workdir: f"-{step.id}" for step in task.steps()} | {WORKSPACE: ""}
 
 
 def _prepared_in(entry: JournalEntry) -> _Prepared | None:
-    note = entry.read(_NOTE)
+    note = entry.read(_PREPARED_KEY)
     return None if note is None else codec.from_plain(_Prepared, note)
 
 

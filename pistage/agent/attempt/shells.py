@@ -17,17 +17,19 @@ from pistage.value import Mutable, field
 from pistage.wire import OpenShell
 from pistage.wire.shells import ShellAnswer, ShellFrame
 
-_ANY_SHELL = ("/bin/sh", "-c", 'exec "$(command -v bash || echo sh)"')
+_BASH_OR_SH = ("/bin/sh", "-c", 'exec "$(command -v bash || echo sh)"')
 _START_S: Final = 30.0
 #: When a step finishes, its debug shells get this long to exit and report their exit codes. A command in the shell may
 #: be the very thing that made the step finish.
 _GRACE_S: Final = 1.0
 # How long to wait for the reason why a shell broke off; a container may vanish before its step's end is known.
 _REASON_S: Final = 3.0
-_TIDY_S: Final = 10.0
+_FORGET_SECRETS_S: Final = 10.0
 
 
 class _Open(Mutable, kw_only=False, eq=False):
+    """An open debug shell. Set a reason on `to_end` to close it. `is_gone` completes once it is cleaned up."""
+
     context_id: str
     to_end: asyncio.Future[str] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
     is_gone: asyncio.Future[None] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
@@ -67,33 +69,39 @@ class AttemptShells:
         await wait_at_most(self._has_secrets, _START_S)
         try:
             found = self._command_of(asked.step, f"{asked.step}-shell-{asked.shell_id}")
-            if found is None or not self._ended.isdisjoint({None, found[0].id}):
+            if found is None or self._has_ended(context=found[0]):
                 raise PistageError(Code.CONFLICT, f"step {asked.step} has just ended", hint="try again")
             return await self._serve(asked, line, *found)
         except ExecutionError as error:
             raise PistageError(Code.CONFLICT, f"no shell could be opened: {error.reason}") from None
 
+    def _has_ended(self, context: Context) -> bool:
+        has_attempt_ended = None in self._ended
+        return has_attempt_ended or context.id in self._ended
+
     async def _serve(
         self, asked: OpenShell, line: ShellConnection, context: Context, command: StepCommand
     ) -> ShellFrame:
-        words = (*command.wrapper, *(asked.command or _ANY_SHELL)) if command.wrapper else asked.command
-        one = _Open(context.id)
-        self._open.add(one)
+        # A wrapper needs a command to run, so it gets a shell if the user did not name a command.
+        words = (*command.wrapper, *(asked.command or _BASH_OR_SH)) if command.wrapper else asked.command
+        opened = _Open(context.id)
+        self._open.add(opened)
         async with AsyncExitStack() as stack:
-            stack.callback(one.is_gone.set_result, None)
-            stack.callback(self._open.remove, one)
+            stack.callback(opened.is_gone.set_result, None)
+            stack.callback(self._open.remove, opened)
             stack.push_async_callback(self._forget_secrets, context, command)
-            async with running(_raise_when_told(one)):
+            async with running(_raise_on_close_request(opened)):
                 try:
                     async with asyncio.timeout(_START_S):
                         place = await self._executor.shell(context, command)
                         stack.push_async_callback(place.pipes.close)
                         shell = SupervisedShell(place)
                         await shell.start(words, asked.terminal)
-                    return await _carried(shell, line)
+                    return await _relay(shell, line)
                 except TimeoutError:
                     raise PistageError(Code.TIMEOUT, f"no shell could be opened within {_START_S:g} s") from None
                 except ShellGoneError:
+                    # If the step has ended, `end` interrupts this sleep with an error that gives the real reason.
                     await asyncio.sleep(_REASON_S)
                     raise
         raise AssertionError("no callback suppresses an error")
@@ -101,7 +109,7 @@ class AttemptShells:
     async def _forget_secrets(self, context: Context, command: StepCommand) -> None:
         if command.secret_files:
             with suppress(ExecutionError, TimeoutError):  # the files were in the memory of a container that is gone
-                async with asyncio.timeout(_TIDY_S):
+                async with asyncio.timeout(_FORGET_SECRETS_S):
                     await self._executor.forget_secrets(context, command)
 
     async def end(self, context_id: str | None = None) -> None:
@@ -112,30 +120,32 @@ class AttemptShells:
         """
         self._ended.add(context_id)
         self._has_secrets.set()  # wake waiters, since the secrets may never arrive
-        shells = [one for one in self._open if context_id in {None, one.context_id}]
+        shells = [opened for opened in self._open if context_id in {None, opened.context_id}]
         if not shells:
             return
-        await asyncio.wait([one.is_gone for one in shells], timeout=_GRACE_S)
-        for one in shells:
-            if not one.to_end.done():
-                one.to_end.set_result(
+        await asyncio.wait([opened.is_gone for opened in shells], timeout=_GRACE_S)
+        for opened in shells:
+            if not opened.to_end.done():
+                opened.to_end.set_result(
                     "the last step in its container has ended" if context_id else "its task has finished"
                 )
-        await asyncio.wait([one.is_gone for one in shells])
+        await asyncio.wait([opened.is_gone for opened in shells])
 
 
-async def _raise_when_told(one: _Open) -> None:
-    await asyncio.wait([one.to_end])
-    raise PistageError(Code.CONFLICT, f"the shell has ended: {one.to_end.result()}")
+async def _raise_on_close_request(opened: _Open) -> None:
+    await asyncio.wait([opened.to_end])
+    raise PistageError(Code.CONFLICT, f"the shell has ended: {opened.to_end.result()}")
 
 
-async def _carried(shell: SupervisedShell, line: ShellConnection) -> ShellFrame:
-    async def pass_orders() -> None:
+async def _relay(shell: SupervisedShell, line: ShellConnection) -> ShellFrame:
+    """Relay frames between the user's connection and the shell. Return the shell's last frame without sending it."""
+
+    async def forward_input() -> None:
         while True:
             await shell.send(await line.receive())
 
     await line.send(ShellFrame(ShellAnswer.BEGUN))
-    async with running(pass_orders()):
+    async with running(forward_input()):
         while not (answer := await shell.receive()).is_last:
             await line.send(answer)
         return answer

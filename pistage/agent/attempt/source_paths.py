@@ -19,7 +19,11 @@ _NOT_SOURCES: Final = ("**/.git", "**/node_modules", "**/site-packages")
 
 
 def patterns_for(paths: Iterable[ToolPath]) -> set[str]:
-    """Return a few patterns that match every file which the relative `paths` may mean."""
+    """Return a few patterns that match every file which the relative `paths` may mean.
+
+    There is one pattern for each extension: `src/a.py` gives `**/*.py`. Without an extension, the whole name is used:
+    `Makefile` gives `**/*Makefile`.
+    """
     names = (posixpath.basename(one.path) for one in paths if not one.path.startswith("/"))
     return {f"**/*{glob.escape(posixpath.splitext(name)[1] or name)}" for name in names}
 

@@ -1,4 +1,7 @@
-"""Hints for failed steps, derived by recognizing common mistakes in the end of their log."""
+"""Hints for failed steps, derived by recognizing common mistakes in the end of their log.
+
+`last_words` is that end of the log. Each `of_*` function returns a hint, or "" if it recognizes nothing.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +18,12 @@ from pistage.core.plans.tools import package_of, tools_line
 from pistage.core.reuse.obstacles import PARAMETER_VARIABLE, RUN_VARIABLE
 from pistage.core.values.nodes import shortened
 
+#: Matches a "file not found" error. Each alternative has exactly one group, which captures the path:
+#:     started   exec ./build failed: No such file or directory
+#:     before    cat: a.txt: No such file or directory
+#:     behind    [Errno 2] No such file or directory: 'a.txt'
+#:     module    Cannot find module './index.js'
+#:     program   sh: ./build: not found
 _MISSING = re.compile(
     r"""exec\ (?P<started>\S+)\ failed:\ No\ such\ file\ or\ directory
     | ['"]?(?P<before>[^\s:'"]+)['"]?:\ (?:\[Errno\ 2\]\ )?No\ such\ file\ or\ directory(?!:)
@@ -23,7 +32,9 @@ _MISSING = re.compile(
     | (?P<program>[^\s:]*/[^\s:]+):\ not\ found""",
     re.VERBOSE,
 )
-#: Matches what shells, `env` and make print. Only make's own message may follow.
+#: Matches a missing command at the very end of the log. Only lines that start with "make" may follow it.
+#:     shell     sh: 1: npm: not found
+#:     other     env: 'node': No such file or directory (make prints the same)
 _MISSING_COMMAND = re.compile(
     r"""(?: (?:sh|\d):\ (?:eval:\ )?(?:exec:\ )?(?P<shell>[a-z][a-z0-9_+-]{0,40}):\ (?:command\ )?not\ found
     | (?:env|make(?:\[\d+\])?):\ ['‘]?(?P<other>[a-z][a-z0-9_+-]{0,40})['’]?:\ No\ such\ file\ or\ directory )
@@ -49,7 +60,7 @@ _MISSES_SOMETHING = re.compile(
 )
 _WORKSPACE = "/workspace"
 #: Directories that typically contain users' files on a host, and are rarely used by images.
-_PLACES_OF_PEOPLE = ("/data", "/home", "/media", "/mnt", "/opt", "/srv", "/Users", "/var/lib", "/var/www")
+_USER_DIRECTORIES = ("/data", "/home", "/media", "/mnt", "/opt", "/srv", "/Users", "/var/lib", "/var/www")
 
 
 def of_full_disk(last_words: str) -> str:
@@ -69,21 +80,29 @@ def of_missing_file(task: Task, step: Step, last_words: str) -> str:
     """
     if (path := _missing_file(step, last_words)) is None:
         return ""
-    is_in_workspace = path.is_relative_to(_WORKSPACE)
-    if hint := _of_shell(step, path) or _of_file_of_machine(task, step, path):
+    if hint := _of_shell(step, path):
         return hint
+    if hint := _of_file_of_machine(task, step, path):
+        return hint
+    return _of_file_in_other_container(task, step, path)
+
+
+def _of_file_in_other_container(task: Task, step: Step, path: PurePosixPath) -> str:
+    """Return a hint if an earlier step mentions the missing file, but ran in a container that does not share it."""
+    is_in_workspace = path.is_relative_to(_WORKSPACE)
     if is_in_workspace and task.shares_workspace:
         return ""
     if not path.is_relative_to(step.workdir) or path.name in {"", ".."}:
         return ""
-    word = compile_regex(rf"(?<![\w-]){re.escape(path.name)}(?![\w-])")
+    name_as_whole_word = compile_regex(rf"(?<![\w-]){re.escape(path.name)}(?![\w-])")
     own = task.context_of(step)
     for earlier in task.steps():
         if earlier.id == step.id:
             break
         other = task.context_of(earlier)
-        is_apart = other.id != own.id and not _shares(own, other, path)
-        if is_apart and earlier.skip_reason is None and word.search(earlier.script or ""):
+        if other.id == own.id or _shares(own, other, path):
+            continue
+        if earlier.skip_reason is None and name_as_whole_word.search(earlier.script or ""):
             place = f"step {earlier.id} mentions {path.name}, but ran in another container"
             remedy = "write `workspace: shared`" if is_in_workspace else "share a volume"
             return f"{place}: each `image` starts a container with its own files; leave `image` out, or {remedy}"
@@ -100,7 +119,8 @@ def of_missing_command(step: Step, last_words: str) -> str:
         return "for a Docker client and engine, write `docker: true`"
     if program in _NO_TOOLS or any(package_of(one) == package_of(name) for one, _ in step.tools):
         return ""
-    return f"if conda-forge has {program} and the image has glibc, write `{tools_line((*step.tools, (name, '*')))}`"
+    suggested_tools = (*step.tools, (name, "*"))  # "*" is any version
+    return f"if conda-forge has {program} and the image has glibc, write `{tools_line(suggested_tools)}`"
 
 
 def of_reuse(task: Task, step: Step, last_words: str) -> str:
@@ -112,14 +132,15 @@ def of_reuse(task: Task, step: Step, last_words: str) -> str:
     """
     if task.reuse is None:
         return ""
-    if (hint := _of_absent_variable(step, last_words)) or task.checkout is None:
+    if hint := _of_absent_variable(step, last_words):
         return hint
+    if task.checkout is None:
+        return ""
     if _NEEDS_GIT.search(last_words):
         return "a task with 'reuse' has no .git: use 'env' to pass in the values that it needs from Git"
-    path = PurePosixPath(posixpath.normpath(_missing_file(step, last_words) or "/"))
-    name = str(path.relative_to(_WORKSPACE)) if path.parent.is_relative_to(_WORKSPACE) else ""
-    brought = [posixpath.normpath(one.directory) for one in task.files if one.directory]  # provided by artifacts
-    if name and not expression_of_list([*task.reuse.paths, *brought]).fullmatch(name):
+    name = _missing_workspace_file(step, last_words)
+    artifact_directories = [posixpath.normpath(one.directory) for one in task.files if one.directory]
+    if name and not expression_of_list([*task.reuse.paths, *artifact_directories]).fullmatch(name):
         return f"if {shortened(name, 200)} is in the repository, add it to reuse.paths: the task has only those files"
     listed = shortened(", ".join(task.reuse.paths), 100)
     may_lack = task.reuse.paths != ("**",) and _MISSES_SOMETHING.search(last_words)
@@ -127,10 +148,20 @@ def of_reuse(task: Task, step: Step, last_words: str) -> str:
 
 
 def _of_absent_variable(step: Step, last_words: str) -> str:
+    """Return a hint if the log mentions a variable of the run or of a parameter that `reuse` withholds."""
     if (found := RUN_VARIABLE.search(last_words)) is not None:
         return f"a task with 'reuse' has no {found[0]}: pass a value in with 'env', or use it in a later task"
     absent = set(PARAMETER_VARIABLE.findall(last_words)) - {variable_of(one.name) for one in step.parameters}
     return f"{min(absent)} is not set: if the task has reuse.parameters, add the parameter there" if absent else ""
+
+
+def _missing_workspace_file(step: Step, last_words: str) -> str:
+    """Return the missing file's path relative to the workspace, or "" if no file in the workspace is missing."""
+    missing = _missing_file(step, last_words)
+    if missing is None:
+        return ""
+    path = PurePosixPath(posixpath.normpath(missing))
+    return str(path.relative_to(_WORKSPACE)) if path.parent.is_relative_to(_WORKSPACE) else ""
 
 
 def _missing_file(step: Step, last_words: str) -> PurePosixPath | None:
@@ -142,7 +173,7 @@ def _missing_file(step: Step, last_words: str) -> PurePosixPath | None:
     if not found:
         return None
     last = found[-1]
-    name = last[last.lastgroup or 0]
+    name = last[last.lastgroup or 0]  # the only group that matched; `or 0` is for the type checker
     argv = step.entrypoint or step.command
     is_program = last["started"] or (argv and argv[0] == name)
     return None if is_program and "/" not in name else PurePosixPath(step.workdir, name)
@@ -162,7 +193,7 @@ def _of_file_of_machine(task: Task, step: Step, path: PurePosixPath) -> str:
     """
     if any(path.is_relative_to(mount.target) for mount in task.context_of(step).mounts):
         return ""
-    if any(path.is_relative_to(place) for place in _PLACES_OF_PEOPLE):
+    if any(path.is_relative_to(place) for place in _USER_DIRECTORIES):
         return f"if {path.parent} is a directory of your machine, mount it with 'volumes' or --mount"
     is_first = next(task.steps()).id == step.id
     gets_files = task.files or task.checkout is not None or step.cache is not None

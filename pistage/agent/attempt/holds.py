@@ -47,18 +47,18 @@ class AttemptHolds:
         self._assign = entry.assign
         self._stops = brake
         self._report = report
-        self._holds = [self._noted(event) for event in entry.events if isinstance(event, StepHeld)]
+        self._holds = [self._hold_from_journal(event) for event in entry.events if isinstance(event, StepHeld)]
         self._ends = {event.number: event for event in entry.events if isinstance(event, HoldEnded)}
-        self._orders: dict[int, EndHold] = {}
+        self._orders: dict[int, EndHold] = {}  # the masters' requests to end a pause, by hold number
         self._is_drained = False
         self._changed = asyncio.Event()
         finished = {event.step for event in entry.events if isinstance(event, StepFinished)}
-        last = {hold.event.step: self._ends.get(hold.event.number) for hold in self._holds}
+        last_end_by_step = {hold.event.step: self._ends.get(hold.event.number) for hold in self._holds}
         #: The ids of the steps that prevent other steps from starting. A step is in this set from the time it is paused
         #: until it is resumed or has finished.
-        self._pausing = {step for step, end in last.items() if not _is_resume(end)} - finished
+        self._pausing = {step for step, end in last_end_by_step.items() if not _is_resume(end)} - finished
 
-    def _noted(self, event: StepHeld) -> StepHold:
+    def _hold_from_journal(self, event: StepHeld) -> StepHold:
         tries, output = self._entry.read(f"{_NOTE}{event.number}")
         return StepHold(event=event, tries=tries, output=codec.from_plain(StepLogPosition, output))
 
@@ -82,12 +82,13 @@ class AttemptHolds:
 
     def held_s(self) -> float:
         """Return the total seconds during which at least one step of the attempt was paused for debugging."""
-        held_ms = reached = 0
+        held_ms = 0
+        counted_until = 0  # pauses of parallel steps can overlap, and the overlap counts only once
         for hold in self._holds:
             end = self._ends.get(hold.event.number)
             ended_at = now_ms() if end is None else end.at
-            held_ms += max(0, ended_at - max(hold.event.at, reached))
-            reached = max(reached, ended_at)
+            held_ms += max(0, ended_at - max(hold.event.at, counted_until))
+            counted_until = max(counted_until, ended_at)
         return held_ms / 1000
 
     def last_of(self, step: Step) -> StepHold | None:
@@ -218,5 +219,9 @@ def _is_resume(end: HoldEnded | None) -> bool:
 
 def _steps_that_must_succeed(block: Block) -> Iterator[str]:
     for child in block.children:
-        if not child.may_fail:
-            yield from _steps_that_must_succeed(child) if isinstance(child, Block) else (child.id,)
+        if child.may_fail:
+            continue
+        if isinstance(child, Block):
+            yield from _steps_that_must_succeed(child)
+        else:
+            yield child.id

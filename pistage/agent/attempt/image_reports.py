@@ -43,10 +43,13 @@ class ImageReports:
         )
         answer = self._answers[name] = asyncio.get_running_loop().create_future()
         await self._report(event)
+        if not is_shared:
+            return digest
         try:
-            return (await asyncio.wait_for(answer, _ANSWER_S) if is_shared else "") or digest
+            chosen_digest = await asyncio.wait_for(answer, _ANSWER_S)
         except TimeoutError:
             raise ExecutionError(FailureClass.LOST, f"no master confirmed the digest of image {name}") from None
+        return chosen_digest or digest
 
     def take_answer(self, name: str, digest: str) -> None:
         """Handle the masters' reply that states which `digest` they recorded for the container image `name`.

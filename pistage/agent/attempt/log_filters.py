@@ -28,7 +28,12 @@ class FilterSettings(Mutable):
 class StreamFilter:
     """Passes raw output through the scanner of workflow commands, the delay and the masker, to `sent`.
 
-    Without `added`, workflow commands are ordinary output.
+    The scanner splits the output into pieces: plain bytes, and workflow command lines such as `::add-mask::VALUE`.
+    `added` collects the values of those lines for the whole attempt, each with the position in every stream from which
+    it is masked. Without `added`, workflow commands are ordinary output.
+
+    The optional delay withholds the pieces briefly, so that an `add-mask` line on the step's other stream can still
+    take effect. "Command" alone means one of the commands that the step runs.
     """
 
     def __init__(self, sent: SentStream, settings: FilterSettings, added: AddedMasks | None) -> None:
@@ -92,10 +97,12 @@ class StreamFilter:
 
     async def _take_delayed(self, pieces: Iterable[_Piece], at: int) -> None:
         """Send delayed output, unless it may have overtaken an `add-mask` line whose value could not be masked."""
-        if self._ends_at_overflow or not (self._added and self._added.has_overflowed):
-            self._arrived_at = at
-            await self._take(pieces)
-            self._arrived_at = None
+        # The stream that has that line was cut off right after it, so its delayed output is known to come before it.
+        if not self._ends_at_overflow and self._added and self._added.has_overflowed:
+            return
+        self._arrived_at = at
+        await self._take(pieces)
+        self._arrived_at = None
 
     async def _take(self, pieces: Iterable[_Piece]) -> None:
         """Send the output among `pieces`, and report the annotations."""
@@ -111,6 +118,7 @@ class StreamFilter:
     async def _send_masked(self, data: bytes) -> None:
         """Mask and send `data`. Each added value is masked from the position that was recorded for it."""
         while data:
+            # `count` added values apply here. More apply after `length` bytes, unless that is None.
             count, length = self._added.due_at(self) if self._added else (0, None)
             if self._added and count != self._added_count:
                 masks = await self._added.masks(self._settings.masks, count)
@@ -119,7 +127,8 @@ class StreamFilter:
                 self._added_count = count
                 continue  # more values may have been added in the meantime
             piece, data = (data, b"") if length is None else (data[:length], data[length:])
-            self.position = (self.position[0], self.position[1] + len(piece))
+            command_number, offset = self.position
+            self.position = (command_number, offset + len(piece))
             await self._send(self._masker.feed(piece) if self._masker is not None else piece)
 
     async def _send(self, data: bytes) -> None:

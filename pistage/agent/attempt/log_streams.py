@@ -25,15 +25,19 @@ class SentStream:
         outbox.open(key, is_new=is_new)
 
     def skip_to(self, kept: tuple[int, int], tail: bytes) -> None:
-        """Continue after the output of an earlier agent process. `kept` has its length and its missing bytes."""
+        """Continue after the output of an earlier agent process.
+
+        `kept` is the length of that output, and how many of its bytes are recorded as missing.
+        """
         self._outbox.open(self.key, is_new=False, kept=kept)
         self.length = kept[0]
         self.tail = tail
-        self._is_hashed = not self.length
+        self._is_hashed = self.length == 0
 
     async def send(self, data: bytes, arrived_at: int | None = None) -> None:
         """Append masked output. `arrived_at` is the time at which delayed output was read, in Unix milliseconds."""
-        self.tail = (self.tail + data[-self.tail_bytes :])[-self.tail_bytes :]
+        recent = self.tail + data[-self.tail_bytes :]
+        self.tail = recent[-self.tail_bytes :]
         for at in range(0, len(data), limits.FRAME_BYTES_MAX):
             part = data[at : at + limits.FRAME_BYTES_MAX]
             await self._outbox.put(self.key, self.length, part, at=arrived_at)
@@ -41,6 +45,7 @@ class SentStream:
             self._digest.update(part)
 
     def end(self) -> StreamEnd:
+        """Return the final length and checksum. Bytes that the master has not acknowledged count as missing."""
         kept_to, missing = self._outbox.kept_of(self.key)
         if kept_to > self.length:
             # An earlier agent process read more than this one could re-read, so the checksum is unknown.

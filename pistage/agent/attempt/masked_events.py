@@ -41,7 +41,7 @@ def masked(event: AttemptEvent, masks: Masks) -> AttemptEvent:  # noqa: PLR0911 
                 reports=reports,
                 notes=_notes(event.notes, masks),
                 share=_share(event.share, masks),
-                summary=event.summary and masked_markdown(event.summary, masks),
+                summary=masked_markdown(event.summary, masks) if event.summary else event.summary,
             )
         case events.StepStarted():
             return replace(event, note=masks.in_text(event.note))
@@ -59,17 +59,23 @@ def masked(event: AttemptEvent, masks: Masks) -> AttemptEvent:  # noqa: PLR0911 
 
 def masked_summary(summary: str, masks: Masks) -> str:
     """Mask secrets in the JSON summary of test and coverage reports."""
-    return summary and json.dumps(_texts(json.loads(summary), masks), ensure_ascii=False)
+    if not summary:
+        return summary
+    return json.dumps(_texts(json.loads(summary), masks), ensure_ascii=False)
 
 
 def _share(report: ShareReport | None, masks: Masks) -> ShareReport | None:
-    if report is None or (rerun := report.rerun) is None:
+    """Mask the test names in the report of a job of a task with `split`."""
+    if report is None or report.rerun is None:
         return report
-    failures, flaky = (tuple(map(masks.in_text, names)) for names in (rerun.failures, rerun.flaky))
+    rerun = report.rerun
+    failures = tuple(map(masks.in_text, rerun.failures))
+    flaky = tuple(map(masks.in_text, rerun.flaky))
     return replace(report, rerun=replace(rerun, failures=failures, flaky=flaky))
 
 
 def _notes(notes: tuple[str, ...], masks: Masks) -> tuple[str, ...]:
+    """Mask notes. One that has the maximum length may have been cut in the middle of a secret."""
     return tuple(masks.in_text(note, is_cut=len(note) >= limits.REASON_CHARS_MAX) for note in notes)
 
 

@@ -65,8 +65,8 @@ class MountedTools:
     ) -> bool:
         """Mount a cached environment, whose `root` must exist. Return False if it must be copied instead.
 
-        `witness` is a file that was written through the container. It proves that the container has the overlay, and
-        has the owner that a copy would get.
+        `witness` is the path of a file that was written through the container. Finding it in the overlay proves that
+        the container sees the overlay. Its owner is the one that copied files would get, so the mounted files get it.
         """
         if (overlay := self._overlays.get(context_id)) is None or self._trees is None:
             return False
@@ -77,19 +77,20 @@ class MountedTools:
                 self._entry.attempt_id,
                 (bundle, self._entry.assign.is_trusted),
                 unpack,
-                top=environment.root[1:],
+                top=environment.root[1:],  # without the leading slash
                 owner=owner,
                 size=root.size + root.files * BYTES_PER_FILE,
             )
             await run_in_thread(overlay.move_directory, tree, posixpath.relpath(environment.prefix, ROOT))
             log.info("attempt=%s tree=%s was mounted", self._entry.attempt_id, tree.directory.name)
             return True
-        return False
+        return False  # `or_copied` has suppressed an error
 
     async def close(self) -> None:
         """Close the overlays. Call this after the executor has closed, and before the attempt's trees are released."""
         while self._overlays:
-            await run_in_thread(self._overlays.popitem()[1].close)
+            _, overlay = self._overlays.popitem()
+            await run_in_thread(overlay.close)
 
     def _wants_overlay(self, context: Context) -> bool:
         steps = self._entry.assign.task.steps_in(context)

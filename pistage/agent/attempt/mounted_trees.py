@@ -1,5 +1,9 @@
 """Decides which artifacts and caches of an attempt are mounted copy-on-write. Its callers copy all others.
 
+A bundle is an artifact or cache as the masters store it, and a tree is a bundle that the agent has unpacked once for
+all attempts. The workspace is an overlay whose lower layer holds the trees, so "mounting" a tree moves its directories
+into the workspace. `or_copied` suppresses the errors of mounting, and the caller then falls back to a copy.
+
 See docs/internals/decisions/0039-copy-on-write-workspaces.md.
 """
 
@@ -56,8 +60,8 @@ class MountedTrees:
         self._overlay: WorkspaceOverlay | None = None
         self._target = Path()
         self._artifacts: set[str] = set()  # the bundles that are worth mounting
-        self._moved: set[UnpackedTree] = set()
-        self._turn = asyncio.Lock()
+        self._moved: set[UnpackedTree] = set()  # the trees that have been renamed into the workspace
+        self._lock = asyncio.Lock()
 
     async def prepare(self) -> None:
         """Mount the workspace if a tree is likely to use it. Call this before any container has the workspace."""
@@ -86,6 +90,11 @@ class MountedTrees:
             self._entry.write(WORKSPACE_MOUNT, str(self._target))
 
     async def _choose_artifacts(self, trees: UnpackedTrees) -> None:
+        """Select the received artifacts that are worth mounting.
+
+        A large artifact that keeps its modification times (`touch: false`) always is. Any other needs a new time on
+        every file, so it is mounted only if its files are large on average, and only from its second use on.
+        """
         await self._transfers.prefetch(artifact_bundles(self._entry.assign.files))
         for bundle in {one.bundle for one in self._entry.assign.files if _is_artifact(one)}:
             root = await self._transfers.read_root(bundle, is_kept=True)
@@ -125,11 +134,15 @@ class MountedTrees:
     ) -> tuple[UnpackedTree, TreeMoves] | None:
         """Put a bundle into the workspace as if it were written to `files`. Return None if it must be copied instead.
 
-        `place` covers all else on which `unpack` depends. `top` is the path of the workspace in `files`.
-        The times are as for `FileTransfers.put`, except that `unpack` must do the backdating.
-        After `before_move`, a failure may leave a part of the bundle in the workspace.
+        `unpack` creates the tree if the agent does not have it yet. `place` is part of the tree's key, so it must
+        include everything besides `bundle` that affects what `unpack` writes. `top` is the path of the workspace in
+        `files`.
+
+        `mtime_ns` and `offsets_ns` set modification times as in `FileTransfers.put`. `before_s` is only checked here:
+        `unpack` must make the files older than that. Once `before_move` has been called, a failure may leave a part of
+        the bundle in the workspace.
         """
-        async with self._turn:
+        async with self._lock:
             if (overlay := self._overlay) is None or self._trees is None:
                 return None
             with or_copied(self._entry.attempt_id):
@@ -159,8 +172,10 @@ class MountedTrees:
         """Return the owner of what is written to `files`. Raises OSError if the container does not see the overlay."""
         assert self._overlay is not None, "the workspace is mounted"
         found = await files.look_at([top])
-        if [one.inode and one.inode.number for one in found] != [self._overlay.inode_number()]:
+        inode_numbers = [one.inode.number if one.inode else None for one in found]
+        if inode_numbers != [self._overlay.inode_number()]:
             raise OSError("the container has another workspace")
+        # Create a marker directory through the container. Removing it through the overlay returns its owner.
         name = f".pistage-{secrets.token_hex(8)}"
         try:
             await files.write([BundleEntry(path=f"{top}/{name}".lstrip("/"), kind=FileKind.DIRECTORY)], no_contents())
@@ -172,7 +187,7 @@ class MountedTrees:
 
     async def close(self) -> None:
         """Discard the workspace. Call this after the executor has closed."""
-        async with self._turn:
+        async with self._lock:
             overlay, self._overlay = self._overlay, None
             if overlay is not None:
                 await run_in_thread(overlay.close)
@@ -181,6 +196,7 @@ class MountedTrees:
 
 
 async def _plan(overlay: WorkspaceOverlay, tree: UnpackedTree, files: FileTree) -> TreeMoves:
+    """Plan the renames of `tree`, and check that the container sees the same inodes at the paths that already exist."""
     moves = await run_in_thread(overlay.plan, tree)
     expected = {tree.prefix + path: inode for path, inode in moves.existing.items()}
     if {one.path: one.inode for one in await files.look_at([*expected])} != expected:

@@ -21,7 +21,7 @@ _NOTE = "outputs:"
 class AttemptOutputs:
     """Collects a task's output values from the files that the attempt's steps write in $PISTAGE_OUTPUTS.
 
-    Does nothing if the task declares no outputs.
+    Does nothing if the task declares no outputs. `title_of` describes a secret for an error message.
     """
 
     def __init__(
@@ -44,9 +44,12 @@ class AttemptOutputs:
         found = (published or {}) if step.publish else await self._executor.outputs(self._task.context_of(step))
         # For files that are not declared outputs, store only the name, which is used in a hint. Invalid UTF-8 in a name
         # is replaced, because neither the journal nor the masters accept it.
-        files = {
-            self.masks.in_text(name.encode(errors="replace").decode()): b"" for name in sorted(found.keys() - declared)
-        } | {name: found[name] for name in sorted(found.keys() & declared)}
+        files: dict[str, bytes] = {}
+        for name in sorted(found.keys() - declared):
+            valid_name = name.encode(errors="replace").decode()
+            files[self.masks.in_text(valid_name)] = b""
+        for name in sorted(found.keys() & declared):
+            files[name] = found[name]
         if self.masks:
             await asyncio.to_thread(self._refuse_secrets, files)
         note = f"{_NOTE}{step.context}"
@@ -61,7 +64,7 @@ class AttemptOutputs:
         """
         if not self._task.outputs or result.state is State.LOST:
             return result, ""
-        files = {name: data for _, some in self._entry.notes(_NOTE) for name, data in some.items()}
+        files = {name: data for _, of_container in self._entry.notes(_NOTE) for name, data in of_container.items()}
         text, problems = await asyncio.to_thread(_values, self._task, files)
         if problems and result.state is State.SUCCEEDED:
             result = results.failed(FailureClass.FAILURE, "; ".join(problems)[: limits.REASON_CHARS_MAX])
@@ -72,15 +75,17 @@ class AttemptOutputs:
 
         Both are checked because a list may be written as JSON, whose escapes can hide a secret.
         """
-        values = json.loads(_values(self._task, files)[0])
+        values_json, _ = _values(self._task, files)
+        values = json.loads(values_json)
         for name, data in files.items():
             for text in (data.decode(errors="replace"), *_texts_in(values.get(name, ""))):
                 if (secret := self.masks.secret_in(text)) is not None:
-                    has = f"the output '{name}' contains a secret ({self._title_of(secret)}, or a part of it)"
-                    raise ExecutionError(FailureClass.FAILURE, f"{has}, and outputs are not confidential")
+                    problem = f"the output '{name}' contains a secret ({self._title_of(secret)}, or a part of it)"
+                    raise ExecutionError(FailureClass.FAILURE, f"{problem}, and outputs are not confidential")
 
 
 def _values(task: Task, files: Mapping[str, bytes]) -> tuple[str, tuple[str, ...]]:
+    """Parse output files. Return the values as a JSON object, and the problems of missing or invalid outputs."""
     from pistage.core.definition.readers.outputs import values_in  # noqa: PLC0415 - most agents never need the language
 
     made = values_in(task.outputs, files)

@@ -20,7 +20,7 @@ class PhaseTimer:
 
     def __init__(self) -> None:
         self._ended: list[tuple[Phase, int, int]] = []  # phase, start, duration
-        self._status: tuple[Phase, int] | None = None
+        self._status: tuple[Phase, int] | None = None  # the phase that `switch` has begun, and its start
 
     @contextmanager
     def timed(self, phase: Phase, *, applies: object = True) -> Iterator[None]:
@@ -41,11 +41,15 @@ class PhaseTimer:
             self._status = (phase, now_ms())
 
     def take(self, accepted_at: int) -> ReportedPhases:
-        """Return and forget the intervals that have ended. If there are too many, return the longest."""
+        """Return and forget the intervals that have ended. If there are too many, return the longest.
+
+        Each is the phase, its start in milliseconds since `accepted_at`, and its duration in milliseconds.
+        """
         longest = nlargest(limits.PHASES_PER_EVENT_MAX, self._ended, key=lambda one: one[2])
         self._ended = []
         return tuple((phase.value, max(0, start - accepted_at), ms) for phase, start, ms in longest)
 
     def _end(self, phase: Phase, start: int) -> None:
-        if (ms := now_ms() - start) > 1:  # an instant can straddle a tick of the clock
+        ms = now_ms() - start
+        if ms > 1:  # work that takes no time still measures 1 ms if the clock ticks during it
             self._ended.append((phase, start, ms))

@@ -43,11 +43,12 @@ def capacity_of(
     """
     machine = machine or _this_machine()
     cpus_milli = round(settings.cpus * 1000) if settings.cpus else _cpus_to_offer(settings.reserve_cpus, machine, root)
+    cpus_rounded_up = (cpus_milli + 999) // 1000
     return Capacity(
         cpus_milli=cpus_milli,
         memory_bytes=settings.memory if settings.memory is not None else _memory_to_offer(settings, machine, root),
         gpus=gpus,
-        slots=settings.slots or -(-cpus_milli // 1000) * limits.SLOTS_DEFAULT_PER_CPU,
+        slots=settings.slots or cpus_rounded_up * limits.SLOTS_DEFAULT_PER_CPU,
     )
 
 
@@ -81,11 +82,11 @@ def _cpus_to_offer(reserve: float, machine: MachineSize, root: Path) -> int:
 
 def _quotas(root: Path) -> Iterator[int]:
     """Yield each cgroup CPU quota that applies to this process, in thousandths of a core, rounded down."""
-    for group in _groups(root, ""):
+    for group in _groups(root, ""):  # cgroup v2: `cpu.max` holds "50000 100000", or "max 100000" without a limit
         match _words_in(group / "cpu.max"):
             case [quota, period] if quota.isdigit() and period.isdigit() and int(period):
                 yield int(quota) * 1000 // int(period)
-    for group in (*_groups(root, "cpu"), *_groups(root, "cpu,cpuacct")):
+    for group in (*_groups(root, "cpu"), *_groups(root, "cpu,cpuacct")):  # cgroup v1
         match _words_in(group / "cpu.cfs_quota_us"), _words_in(group / "cpu.cfs_period_us"):
             case [quota], [period] if quota.isdigit() and period.isdigit() and int(period):  # -1: no limit
                 yield int(quota) * 1000 // int(period)
@@ -99,6 +100,7 @@ def _groups(root: Path, controller: str) -> Iterator[Path]:
     top = root / _CGROUPS / controller
     yield top
     for line in _text_in(root / "proc/self/cgroup").splitlines():
+        # A line is `ID:CONTROLLERS:PATH`, such as `0::/system.slice/pistage.service`.
         _, _, rest = line.partition(":")
         names, _, path = rest.partition(":")
         if names == controller and ".." not in Path(path).parts:
@@ -115,12 +117,13 @@ def _memory_to_offer(settings: AgentConfig, machine: MachineSize, root: Path) ->
 
 
 def _memory_limits(settings: AgentConfig, root: Path) -> Iterator[int]:
+    """Yield each cgroup memory limit that applies to steps, in bytes, from cgroup v2 and then v1."""
     # Docker and rootful OCI containers run outside the agent's cgroup, so a memory limit on the agent's service does
     # not apply to them.
-    has_own_groups = settings.runtime == "docker" or (settings.runtime == "oci" and os.geteuid() == 0)
+    steps_have_own_cgroups = settings.runtime == "docker" or (settings.runtime == "oci" and os.geteuid() == 0)
     for controller, file in (("", "memory.max"), ("memory", "memory.limit_in_bytes")):
         top, *own = _groups(root, controller)
-        groups = [top] if has_own_groups else [top, *own]
+        groups = [top] if steps_have_own_cgroups else [top, *own]
         for group in groups:
             match _words_in(group / file):
                 case [limit] if limit.isdigit():

@@ -1,4 +1,9 @@
-"""Provides the `tools` of an attempt's steps, and records in the journal where they are."""
+"""Provides the `tools` of an attempt's steps, and records in the journal where they are.
+
+A set is the list of tools that a step asks for. Steps that ask for the same packages in the same container
+(`step.context`) share one installation. The first of these steps in the task is the set's first step, and its id
+identifies the set. The set's note, such as "tools: cached, 0.4 s", is logged by the first of them that really runs.
+"""
 
 from __future__ import annotations
 
@@ -20,22 +25,26 @@ from pistage.core.plans.tools import ToolSet, tools_line
 from pistage.core.plans.users import is_root, numbers_of
 from pistage.core.values.nodes import shortened
 
-_BEGUN: Final = "tools-begun:"  # journal key prefix, plus a container id
-_READY: Final = "tools:"  # journal key prefix, plus the id of a set's first step: its `_ReadyTools`
-_LOGS: Final = "tools-logs:"  # journal key prefix, plus the id of the step that logs a set: that of its first step
+# Prefixes of journal keys.
+_BEGUN: Final = "tools-begun:"  # followed by a container id; true once the installation there has begun
+_READY: Final = "tools:"  # followed by the id of a set's first step; the value is a `_ReadyTools`
+_LOGS: Final = "tools-logs:"  # followed by the id of the step that logs a set's note; the value is the first step's id
 
 
 class _ReadyTools(NamedTuple):
-    bundles: Mapping[str, str]  # by `files_hash`
+    """The journal's record of a set that was provided."""
+
+    bundles: Mapping[str, str]  # each tool environment's cached bundle, by `files_hash`; "" if it is in no cache
     paths: list[str]
     note: str
 
     @classmethod
     def of(cls, written: list[Any]) -> _ReadyTools:
-        first, second, note = written
-        if isinstance(first, str):  # Pistage 0.6 wrote the `files_hash` and the bundle of one environment
-            return cls({first: second}, [], note)
-        return cls(first, second, note)
+        if isinstance(written[0], str):  # the format of Pistage 0.6, with a single environment
+            files_hash, bundle, note = written
+            return cls({files_hash: bundle}, [], note)
+        bundles, paths, note = written
+        return cls(bundles, paths, note)
 
 
 def tools_note(entry: JournalEntry, step: Step) -> str:
@@ -56,7 +65,10 @@ def tools_paths(entry: JournalEntry, step: Step) -> list[str]:
 
 
 def used_tools(entry: JournalEntry) -> dict[str, str]:
-    """Return the bundles of the attempt's tools by `files_hash`, with "" unless exactly one stored bundle was used."""
+    """Return the bundle of each tool environment that the attempt used, by `files_hash`.
+
+    The bundle is "" if the environment is in no cache, or if two sets used different bundles for it.
+    """
     used: dict[str, str] = {}
     for _, ready in entry.notes(_READY):
         for files_hash, bundle in _ReadyTools.of(ready).bundles.items():
@@ -102,6 +114,7 @@ class AttemptTools:
                 return
             self._entry.write(_BEGUN + step.context, True)
             firsts = self._first[step.context]
+            # Record a failure in advance. It is reported only if `_provide` is cancelled before a set is ready.
             self._fail(firsts.values(), ExecutionError(FailureClass.FAILURE, "their installation was interrupted"))
             try:
                 await self._provide(firsts, _owner_among(self._steps[step.context]))
@@ -117,7 +130,8 @@ class AttemptTools:
             error = self._failures.get(first.id) or ExecutionError(FailureClass.LOST, "the agent has restarted")
             line = shortened(tools_line(step.tools), 300)
             raise ExecutionError(error.failure, f"cannot provide `{line}`: {error.reason}")
-        if all(one != first.id for _, one in self._entry.notes(_LOGS)):
+        is_note_logged = any(first_id == first.id for _, first_id in self._entry.notes(_LOGS))
+        if not is_note_logged:
             self._entry.write(_LOGS + step.id, first.id)
 
     async def _provide(self, firsts: Mapping[ToolSet, Step], owner: Step) -> None:
@@ -131,7 +145,7 @@ class AttemptTools:
         try:
             outcomes = await container.provide(firsts)
         finally:
-            await container.show("")
+            await container.show("")  # clears the progress message
         for tools, outcome in outcomes.items():
             if isinstance(outcome, ProvidedTools):
                 note = f"tools: {'installed' if outcome.is_new else 'cached'}, {time.monotonic() - began:.1f} s"
@@ -144,9 +158,10 @@ class AttemptTools:
 
 
 def _owner_among(steps: list[Step]) -> Step:
-    """Return the step whose user owns the tools: the first, unless it is root, which can write to them anyway.
+    """Return the step whose user owns the tools: the first step that does not run as root, or else the first step.
 
-    A later user must be a number, because an earlier step may create the account.
+    Root is passed over because it can write to the tools anyway. A step after the first counts only if its user is
+    numeric: a named account may not exist yet, because an earlier step may create it.
     """
     if not is_root(steps[0].user):
         return steps[0]

@@ -69,7 +69,8 @@ class WorkspaceFiles:
         self._report = report
         self._grace_s = max(grace_s, _LAST_CHECKPOINT_S)
         self._is_given_up = False
-        self._last_chance: asyncio.Timeout | None = None
+        # The timeout of the current upload of an attempt that did not succeed. `give_up` makes it expire at once.
+        self._upload_timeout: asyncio.Timeout | None = None
         self._seen: dict[str, Sequence[BundleEntry]] = {}  # each artifact's entries when it was last stored
         # File sizes in each artifact's last checkpoint, even of an earlier attempt.
         self._sizes: dict[str, dict[str, int]] = {}
@@ -79,8 +80,8 @@ class WorkspaceFiles:
         be running.
         """
         self._is_given_up = True
-        if self._last_chance is not None and not self._last_chance.expired():
-            self._last_chance.reschedule(0)
+        if self._upload_timeout is not None and not self._upload_timeout.expired():
+            self._upload_timeout.reschedule(0)
 
     async def put_at_start(self, *, is_on_host: bool = True, mounted: MountedTrees | None = None) -> None:
         """Restore the artifacts of other tasks and the task's own checkpoints into the workspace.
@@ -124,7 +125,7 @@ class WorkspaceFiles:
         Return the attempt's final result, which is a failure if a required upload fails.
         """
         if result.state is State.SUCCEEDED:
-            due = [artifact for artifact in self._left() if artifact.when is not KeepWhen.FAILURE]
+            due = [artifact for artifact in self._unstored() if artifact.when is not KeepWhen.FAILURE]
             try:
                 async with self._stops.scope() if due else _nothing():
                     for artifact in due:
@@ -136,7 +137,7 @@ class WorkspaceFiles:
                 assert stopped.stop is not None, "there is no deadline"
                 result = stopped.stop.result()
         if any(isinstance(event, StepStarted) for event in self._entry.events):
-            await self._store_after(result)
+            await self._store_after_failure(result)
         return result
 
     async def store_at_step(self, step_id: str, result: Result, cases: Cases) -> Result:
@@ -149,7 +150,7 @@ class WorkspaceFiles:
             return result
         if result.state is State.FAILED:
             cases = cases | {When.FAILURE}  # also after the task's timeout
-        for artifact in self._left(step_id):
+        for artifact in self._unstored(step_id):
             if artifact.when not in {outcome, KeepWhen.ALWAYS}:
                 continue
             try:
@@ -162,12 +163,16 @@ class WorkspaceFiles:
                     self._warnings.add(f"artifact {artifact.name} was not stored: {error.reason}")
         return result
 
-    def _left(self, step_id: str = "") -> list[Artifact]:
+    def _unstored(self, step_id: str = "") -> list[Artifact]:
         """Return the artifacts that are yet to be stored at the end of a step, or by default of the task."""
-        due = (one for one in self._assign.task.artifacts if step_id in (one.steps or ("",)))
+        artifacts = self._assign.task.artifacts
+        if step_id:
+            due = [one for one in artifacts if step_id in one.steps]
+        else:
+            due = [one for one in artifacts if not one.steps]
         return [one for one in due if self._entry.read(_STORED + one.name) is None]
 
-    async def _store_after(self, result: Result) -> None:
+    async def _store_after_failure(self, result: Result) -> None:
         """Upload the artifacts of an attempt that did not succeed. Upload errors only cause warnings.
 
         Only artifacts that are configured to be stored on failure are uploaded. If the attempt was stopped on request,
@@ -176,57 +181,67 @@ class WorkspaceFiles:
         stop = self._stops.stop
         is_lost = result.state is State.LOST
         # A lost task continues on another agent. Its files are consistent only if this agent stopped it on request.
-        was_stopped = stop is not None and stop.state is result.state and (stop.is_ordered or not is_lost)
+        was_stopped = False
+        if stop is not None and stop.state is result.state:  # the stop caused the result
+            was_stopped = stop.is_ordered or not is_lost
         if not was_stopped:
             left_s = None
         elif is_lost:
             left_s = self._grace_s
         else:
             left_s = max(self._grace_s, self._stops.cleanup_left_s)
-        for artifact in self._left():
+        for artifact in self._unstored():
             is_wanted = artifact.when is not KeepWhen.SUCCESS and not is_lost
             is_checkpoint = artifact.every_s is not None and was_stopped
             if self._is_given_up or not (is_wanted or is_checkpoint):
                 continue
-            if (reason := await self._reason_not_to_store(artifact, left_s, is_wanted=is_wanted)) is not None:
+            reason = await self._try_to_store(artifact, left_s, is_wanted=is_wanted)
+            if reason is not None:
                 self._warnings.add(f"artifact {artifact.name} was not stored: {reason}")
 
-    async def _reason_not_to_store(self, artifact: Artifact, within_s: float | None, *, is_wanted: bool) -> str | None:
+    async def _try_to_store(self, artifact: Artifact, within_s: float | None, *, is_wanted: bool) -> str | None:
         """Try to upload an artifact within `within_s` seconds. Return why the upload failed, or None.
 
         If `is_wanted` is set, the upload also fails when no file matches the artifact's paths.
         """
         try:
-            async with asyncio.timeout(within_s) as self._last_chance:
+            async with asyncio.timeout(within_s) as self._upload_timeout:
                 await self._store(artifact, is_last=is_wanted)
         except TimeoutError:
             return "the upload timed out"
         except ExecutionError as error:
             return error.reason
         finally:
-            self._last_chance = None
+            self._upload_timeout = None
         return None
 
     async def _store(self, artifact: Artifact, *, is_last: bool) -> None:
-        """Store an artifact and report it. Raises ExecutionError on failure, or if required files are missing."""
+        """Store an artifact and report it. Raises ExecutionError on failure, or if required files are missing.
+
+        `is_last` marks the final version, which must be complete. A checkpoint may be empty or omit changing files.
+        """
         tree = LinkedTree(await self._executor.workspace())
         top = ""
 
         async def find() -> list[BundleEntry]:
             nonlocal top
-            entries, top = await self._found(artifact, tree)
+            entries, top = await self._find_entries(artifact, tree)
             return entries
 
         async def store(entries: Sequence[BundleEntry]) -> None:
-            if any(entry.kind is not FileKind.DIRECTORY and not entry.is_outer for entry in entries):
+            has_files = any(entry.kind is not FileKind.DIRECTORY and not entry.is_outer for entry in entries)
+            if has_files:
                 if entries != self._seen.get(artifact.name):
                     await self._send(artifact, tree, entries, top)
             elif is_last and not artifact.may_be_missing:
                 patterns = abbreviate_names([display_path(path) for path in artifact.paths])
                 raise ExecutionError(FailureClass.FAILURE, f"no file was found at {patterns} in the workspace")
 
+        def never_omit(file: BundleEntry, _sizes: Sequence[int]) -> BundleEntry | None:
+            return file
+
         settle = partial(in_checkpoint, self._sizes.get(artifact.name, {}))
-        changing = await store_when_stable(find, store, (lambda file, _: file) if is_last else settle)
+        changing = await store_when_stable(find, store, never_omit if is_last else settle)
         if changing:
             self._warnings.add(
                 f"a checkpoint of {artifact.name} omits files that keep changing: {abbreviate_names(changing)}"
@@ -244,7 +259,8 @@ class WorkspaceFiles:
             top=top,
             keeps_times=artifact.keeps_times,
             announcement=UploadRequest(**about, size=size, files=files, artifact=artifact.name),
-            is_spare=artifact.every_s is None,  # the next checkpoint replaces this one
+            # A spare is kept in the agent's block cache. A checkpoint is not, because the next one replaces it.
+            is_spare=artifact.every_s is None,
         )
         if self._is_given_up:
             return
@@ -262,7 +278,7 @@ class WorkspaceFiles:
         self._seen[artifact.name] = entries
         self._sizes[artifact.name] = {entry.path: entry.size for entry in entries}
 
-    async def _found(self, artifact: Artifact, tree: LinkedTree) -> tuple[list[BundleEntry], str]:
+    async def _find_entries(self, artifact: Artifact, tree: LinkedTree) -> tuple[list[BundleEntry], str]:
         """Find the files that match an artifact's paths, and return them with the artifact's root directory.
 
         Special files, such as sockets, and relative links that leave the workspace are omitted with a warning.
@@ -271,16 +287,17 @@ class WorkspaceFiles:
         top = artifact_root(artifact.paths, found.entries)
         found = replace(found, entries=await self._without_mounts(artifact, tree, found.entries))
         kept = []
-        outer = []
-        lost = []
+        outer = []  # links that leave the artifact's root, but can be stored
+        lost = []  # links that leave the workspace, and cannot be stored
         # Use only the plan to decide whether the checkout may have been made writable for other users. Whether that
-        # really happened depends on which images the agent had.
+        # really happened depends on which images the agent had. `closed` removes those write permissions again.
         may_be_open = self._assign.task.checkout is not None and len(kinds_of_steps(self._assign.task)) > 1
         may_be_open = may_be_open or has_opened_artifacts(self._entry)
         entries = map(closed, found.entries) if may_be_open else found.entries
         for entry in entries:
             if entry.path == top:
                 continue
+            # `target` is "" for an entry that is no link, and None for a link that leaves the artifact's root.
             target = inner_target(entry, top, tree.names) if entry.kind is FileKind.LINK else ""
             if target is not None:
                 kept.append(replace(entry, target=target) if target != entry.target else entry)
@@ -347,7 +364,8 @@ def artifact_root(patterns: Sequence[str], entries: Sequence[BundleEntry]) -> st
     tops = []
     for pattern in map(_clean, patterns):
         root = root_of(pattern)
-        tops.append(root if root != pattern or root in directories else posixpath.dirname(root))
+        names_one_file = root == pattern and root not in directories
+        tops.append(posixpath.dirname(root) if names_one_file else root)
     return posixpath.commonpath(tops)
 
 

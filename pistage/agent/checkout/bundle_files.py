@@ -1,4 +1,8 @@
-"""Downloads chosen files of a bundle, without the blocks that only other files need."""
+"""Downloads chosen files of a bundle, without the blocks that only other files need.
+
+The contents of a bundle's files are concatenated in the order of its entries, and this stream is cut into blocks.
+A block can therefore hold several files, and a file can span several blocks.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,9 @@ class BundleFiles:
         self.entries = {entry.path: entry for entry in entries}
         self._transfers = transfers
         self._root = root
-        self._starts = dict(zip(self.entries, accumulate((one.size for one in entries), initial=0), strict=False))
+        # Offsets in the stream: where each file starts, by path, and where each block ends.
+        file_starts = accumulate((one.size for one in entries), initial=0)
+        self._starts = dict(zip(self.entries, file_starts, strict=False))
         self._ends = list(accumulate(block.length for block in root.contents))
 
     @classmethod
@@ -58,7 +64,8 @@ class BundleFiles:
             end = start + size
             while start < end:
                 number = bisect_right(self._ends, start)
-                begin = self._ends[number] - self._root.contents[number].length
-                slices[number].append(slice(start - begin, end - begin))
+                block_start = self._ends[number] - self._root.contents[number].length
+                # If the file continues in the next block, slicing stops at the end of this one.
+                slices[number].append(slice(start - block_start, end - block_start))
                 start = self._ends[number]
         return parts, slices

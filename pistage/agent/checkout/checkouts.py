@@ -105,7 +105,11 @@ class Checkouts:
         choose: ChoosePaths | None = None,
         stored: StoredCheckout | None = None,
     ) -> WrittenCheckout:
-        """Write an attempt's checkout into its workspace. Raises ExecutionError on failure."""
+        """Write an attempt's checkout into its workspace. Raises ExecutionError on failure.
+
+        `choose` updates an existing checkout: only the paths that it returns are written, and `.git` is left alone.
+        With `stored`, the files are collected through that stored checkout.
+        """
         files = CheckoutFiles(self._scratch / assign.attempt_id, bytes_max=self._bytes_max)
         collect = partial(self._source_of(git).collect, assign, git, checkout, files)
         try:
@@ -117,6 +121,7 @@ class Checkouts:
             elif users is not StepUsers.NOBODY:
                 files.add_text(ANY_OWNER_FILE, ANY_OWNER)
                 files.share_repositories()
+            # The user may have edited a local working tree since the reuse key was computed.
             may_have_changed = reuse is not None and _is_on_this_machine(git)
             inputs_digest = await run_in_thread(_digest_of, files) if may_have_changed else ""
             is_open = users is StepUsers.OTHERS
@@ -125,11 +130,11 @@ class Checkouts:
             # Files get the current time, as after a clone, because build tools compare it with the times of cached
             # files.
             entries = await run_in_thread(files.touched, entries, checkout_time_ns(time.time_ns()))
-            own = [one for one in entries if "/.git/" not in f"/{one.path}/"]
-            digests = await run_in_thread(files.digests, own) if takes_edits(assign) else {}
+            outside_git = [one for one in entries if ".git" not in one.path.split("/")]
+            digests = await run_in_thread(files.digests, outside_git) if takes_edits(assign) else {}
             if choose is not None:
                 chosen = await choose(digests)
-                entries = [one for one in own if one.path in chosen]
+                entries = [one for one in outside_git if one.path in chosen]
             if entries:
                 async with aclosing(files.contents(entries)) as contents:
                     await tree.write(entries, contents)
@@ -141,7 +146,7 @@ class Checkouts:
             raise ExecutionError(FailureClass.LOST, f"the agent cannot read or write a file: {error}") from None
         finally:
             await run_in_thread(remove_tree, files.scratch)
-        sizes = [one.size for one in own if one.kind is not FileKind.DIRECTORY]
+        sizes = [one.size for one in outside_git if one.kind is not FileKind.DIRECTORY]
         return WrittenCheckout(
             files=len(sizes),
             size=sum(sizes),
@@ -173,7 +178,8 @@ def takes_edits(assign: Assign) -> bool:
 def mounted_directories(task: Task) -> list[str]:
     """Return the workspace directories at which the task's containers have mounts. "" is the workspace itself."""
     targets = {posixpath.normpath(f"/{mount.target.lstrip('/')}") for one in task.contexts for mount in one.mounts}
-    return sorted(one[len(_WORKSPACE) + 1 :] for one in targets if f"{one}/".startswith(f"{_WORKSPACE}/"))
+    in_workspace = [target for target in targets if f"{target}/".startswith(f"{_WORKSPACE}/")]
+    return sorted(target.removeprefix(_WORKSPACE).removeprefix("/") for target in in_workspace)
 
 
 def _is_on_this_machine(git: GitFacts) -> bool:

@@ -94,7 +94,8 @@ class CheckoutFiles:
 
     def add_parents(self, path: str) -> None:
         """Add the missing parent directories of `path`."""
-        if (parent := path.rpartition("/")[0]) and not self.has_directory(parent):
+        parent = path.rpartition("/")[0]
+        if parent and not self.has_directory(parent):
             self.add_parents(parent)
             self.add_directory(parent)
 
@@ -116,7 +117,7 @@ class CheckoutFiles:
         where possible, which is safe for files that Git writes because it only ever replaces them.
         """
         kept = f"{self.scratch}/{len(self._entries)}"
-        if may_change or not _is_linked(source, kept):
+        if may_change or not _try_hard_link(source, kept):
             shutil.copyfile(source, kept)
         self._contents[path] = kept
         size = os.stat(kept).st_size  # noqa: PTH116 - a Path for each of many files takes longer than the call
@@ -152,7 +153,8 @@ class CheckoutFiles:
             if (name := _lfs_name(content)) is None:
                 pointers.append(path)
                 continue
-            if (place := f"{prefix}.git/lfs/objects/{name[:2]}/{name[2:4]}/{name}") not in self._entries:
+            place = f"{prefix}.git/lfs/objects/{name[:2]}/{name[2:4]}/{name}"
+            if place not in self._entries:
                 self.add_parents(place)
                 # Does not count against the size limit, since the agent stores the content only once.
                 self.raise_limit(entry.size)
@@ -195,9 +197,7 @@ class CheckoutFiles:
         for pattern in (one for one in patterns if not one.startswith(NOT)):
             if not any(map(expression_of_list([pattern]).fullmatch, files)):
                 self.remarks.append(f"{display_path(pattern)} in reuse.paths selects no file; {_NEVER_THERE}")
-        kept = parents = files
-        while parents := {path.rpartition("/")[0] for path in parents} - kept - {""}:
-            kept = kept | parents
+        kept = _with_parents(files)
         for link in sorted(path for path in files if self._entries[path].kind is FileKind.LINK):
             target = posixpath.normpath(posixpath.join(posixpath.dirname(link), self._entries[link].target))
             # Reject a link to an unselected path even if the target does not exist. The reuse key does not cover
@@ -227,7 +227,11 @@ class CheckoutFiles:
         return entries
 
     def touched(self, entries: Sequence[BundleEntry], mtime_ns: int) -> list[BundleEntry]:
-        """Give `entries` the time `mtime_ns`, but keep apart files that differ only in content. This call blocks."""
+        """Return `entries` with the modification time `mtime_ns`. This call blocks.
+
+        Files with the same name and size but different contents get slightly different times, so that tools which
+        compare only size and time can tell them apart.
+        """
         groups = lookalikes(entries)
         digests = {entry.path: self._content_digest(entry.path) for group in groups for entry in group}
         offsets = time_offsets(groups, digests)
@@ -294,7 +298,17 @@ def _lfs_name(content: str | FilePart | bytes) -> str | None:
     return digest.hexdigest()
 
 
-def _is_linked(source: str | Path, target: str) -> bool:
+def _with_parents(files: set[str]) -> set[str]:
+    """Return the paths `files` and all directories above them, except the checkout's root ("")."""
+    paths = files
+    level = files
+    while level:
+        level = {path.rpartition("/")[0] for path in level} - paths - {""}
+        paths = paths | level
+    return paths
+
+
+def _try_hard_link(source: str | Path, target: str) -> bool:
     try:
         os.link(source, target)
     except OSError:  # for example, the file system has no hard links
@@ -303,5 +317,7 @@ def _is_linked(source: str | Path, target: str) -> bool:
 
 
 def _is_hidden(entry: BundleEntry, directory: str) -> bool:
-    is_in_its_way = entry.kind is not FileKind.DIRECTORY and directory.startswith(f"{entry.path}/")
-    return not directory or is_in_its_way or f"{entry.path}/".startswith(f"{directory}/")
+    """Return whether a mount at `directory` keeps `entry` out of the workspace. A mount at "" covers all of it."""
+    blocks_mount_point = entry.kind is not FileKind.DIRECTORY and directory.startswith(f"{entry.path}/")
+    is_in_mount = not directory or f"{entry.path}/".startswith(f"{directory}/")
+    return blocks_mount_point or is_in_mount

@@ -21,7 +21,8 @@ ANY_OWNER: Final = """\
 \tdirectory = *
 """
 #: The LFS clean filter. It uses git-lfs if that is installed. Otherwise it outputs the LFS pointer from the index if
-#: the file is unchanged, and the file's content if it has changed.
+#: the file is unchanged, and the file's content if it has changed. Git passes the content on stdin, and the path as
+#: `%f`, which becomes `$1`. `$c` is a temporary copy of stdin, `$s` is its SHA-256, and `:0:$1` is the staged pointer.
 _LFS_CLEAN: Final = (
     'f() { if command -v git-lfs >/dev/null; then exec git-lfs clean -- "$1"; fi; '
     'c=$(mktemp) && cat >"$c" || return; s=$(sha256sum <"$c"); '
@@ -29,7 +30,8 @@ _LFS_CLEAN: Final = (
     'then git cat-file blob ":0:$1"; else cat "$c"; fi; r=$?; rm -f "$c"; return $r; }; f %f'
 )
 #: The LFS smudge filter. It replaces an LFS pointer with the file's content, and fails if that is unavailable. In a
-#: repository without an LFS object store, pointers are left unchanged.
+#: repository without an LFS object store, pointers are left unchanged. `$d` is the store, and `$c` is a temporary copy
+#: of stdin. `$s` is the file to output: `$d/ab/cd/abcd...` for a pointer with the id `$o` = `abcd...`, otherwise `$c`.
 _LFS_SMUDGE: Final = (
     "f() { d=$(git rev-parse --git-common-dir)/lfs/objects; "
     'if [ ! -d "$d" ] || [ "$GIT_LFS_SKIP_SMUDGE" = 1 ]; then exec cat; fi; '

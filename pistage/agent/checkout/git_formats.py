@@ -1,6 +1,6 @@
 """Writes a Git pack and a Git index from files and listings; see gitformat-pack(5) and gitformat-index(5).
 
-Git would need the files on disk under their own names, and would compress each of them for every task.
+Running Git for this would need the files on disk under their own names, and would compress each of them for every task.
 """
 
 from __future__ import annotations
@@ -32,8 +32,9 @@ class GitPackWriter:
         self._end = file.write(bytes(_HEADER.size))
 
     def add(self, name: bytes, kind: bytes, size: int, pieces: Iterable[bytes]) -> None:
-        """Add an object, unless the pack has it or its content does not have the hexadecimal id `name`."""
-        if (raw := bytes.fromhex(name.decode())) in self._places:
+        """Add the object with the hexadecimal id `name`. Skip it if the pack has it, or if `pieces` have another id."""
+        raw = bytes.fromhex(name.decode())
+        if raw in self._places:
             return
         digest = hashlib.new(self._algorithm, b"%s %d\0" % (kind, size), usedforsecurity=False)
         stream = zlib.compressobj(0)
@@ -46,7 +47,7 @@ class GitPackWriter:
             self._places[raw] = (self._end, checksum)
             self._end = self._file.tell()
         else:
-            self._file.seek(self._end)
+            self._file.seek(self._end)  # the next object overwrites this one, or `finish` cuts it off
 
     def finish(self) -> bytes:
         """Complete the pack, and return the content of its `.idx` file."""
@@ -61,6 +62,12 @@ class GitPackWriter:
         return _with_checksum(self._tables() + digest.digest(), self._algorithm)
 
     def _tables(self) -> bytes:
+        """Return the `.idx` file of version 2, up to its two final checksums.
+
+        After the header come the fan-out table, the sorted object ids, their CRC-32s, their 4-byte offsets, and the
+        8-byte offsets. Item N of the fan-out table counts the ids whose first byte is at most N. A 4-byte offset with
+        its highest bit set is a position in the table of 8-byte offsets.
+        """
         names = sorted(self._places)
         fanout = [bisect_right(names, first, key=lambda name: name[0]) for first in range(256)]
         checksums = [self._places[name][1] for name in names]
@@ -72,7 +79,10 @@ class GitPackWriter:
             if offset >= _LARGE:
                 large.append(offset)
         head = struct.pack(">4s257I", b"\xfftOc", 2, *fanout)
-        return b"".join([head, *names, struct.pack(f">{2 * len(names)}I{len(large)}Q", *checksums, *offsets, *large)])
+        checksum_table = struct.pack(f">{len(checksums)}I", *checksums)
+        offset_table = struct.pack(f">{len(offsets)}I", *offsets)
+        large_offset_table = struct.pack(f">{len(large)}Q", *large)
+        return b"".join([head, *names, checksum_table, offset_table, large_offset_table])
 
     def _write(self, data: bytes, checksum: int) -> int:
         self._file.write(data)
@@ -84,13 +94,20 @@ def write_index(file: Path, listing: Listing, algorithm: str) -> None:
     parts = [_HEADER.pack(b"DIRC", 2, len(listing))]
     for path in sorted(listing):
         row = listing[path]
-        name = bytes.fromhex(id_in(row).decode())
-        entry = _INDEX_ENTRY.pack(int(row[:6], 8)) + name + min(len(path), _NAME_LENGTH_MAX).to_bytes(2) + path
-        parts.append(entry + bytes(8 - len(entry) % 8))
+        object_id = bytes.fromhex(id_in(row).decode())
+        mode = int(row[:6], 8)  # a row starts with an octal mode, such as 100644
+        flags = min(len(path), _NAME_LENGTH_MAX).to_bytes(2)  # the low 12 bits are the path's length
+        entry = _INDEX_ENTRY.pack(mode) + object_id + flags + path
+        parts.append(entry + bytes(8 - len(entry) % 8))  # 1 to 8 NUL bytes pad it to a multiple of 8
     file.write_bytes(_with_checksum(b"".join(parts), algorithm))
 
 
 def _object_header(kind: int, size: int) -> bytes:
+    """Encode an object's type and size.
+
+    The first byte holds the type and the size's low 4 bits, and each further byte holds the next 7 bits. A byte's
+    highest bit is set if another byte follows.
+    """
     header = bytearray([kind << 4 | size & 0xF])
     size >>= 4
     while size:

@@ -62,6 +62,7 @@ def add_history(
     for name in _DIRECTORIES:
         files.add_directory(top + name)
     branch = place.branch if _is_plain(place.branch) else ""
+    # A repository without commits has no `history.commit`. Its HEAD names a branch that does not exist yet.
     is_detached = history.commit and not branch
     head = history.commit if is_detached else f"ref: {BRANCHES}{branch or 'main'}"
     files.add_text(f"{top}/HEAD", f"{head}\n")
@@ -72,7 +73,8 @@ def add_history(
     if place.url and REMOTE_BRANCHES + place.default_branch in refs:
         files.add_parents(f"{top}/{REMOTE_BRANCHES}HEAD")
         files.add_text(f"{top}/{REMOTE_BRANCHES}HEAD", f"ref: {REMOTE_BRANCHES}{place.default_branch}\n")
-    if history.commit and 0 < len(os.fsencode(branch)) <= _FILE_NAME_BYTES_MAX:  # build scripts read this file
+    # `packed-refs` has the branch too, but build scripts read its own file, `.git/refs/heads/BRANCH`.
+    if history.commit and 0 < len(os.fsencode(branch)) <= _FILE_NAME_BYTES_MAX:
         files.add_parents(f"{top}/{BRANCHES}{branch}")
         files.add_text(f"{top}/{BRANCHES}{branch}", f"{history.commit}\n")
     files.add_text(f"{top}/packed-refs", "".join(f"{one} {name}\n" for name, one in sorted(refs.items())))
@@ -81,7 +83,8 @@ def add_history(
     files.add_file(f"{top}/index", directory / "index")
     files.repositories[place.prefix] = object_format(tip)
     for number, pack in enumerate(sorted(directory.glob("pack-*.pack"))):
-        name = f"pack-{tip}-{number}" if number else f"pack-{tip}"  # overwrites the pack of an interrupted checkout
+        # The name depends only on the tip, so that a repeated checkout overwrites the packs of an interrupted one.
+        name = f"pack-{tip}-{number}" if number else f"pack-{tip}"
         for ending in (".pack", ".idx"):
             files.add_file(f"{top}/objects/pack/{name}{ending}", pack.with_suffix(ending))
 
@@ -92,8 +95,11 @@ def _refs_of(history: History, place: CheckoutRepository, branch: str) -> dict[s
     The tag or branch that triggered the run is included even if it has since been deleted on the server.
     """
     refs = {TAGS + place.tag: history.commit} if place.tag else {}
-    refs |= {REMOTE_BRANCHES + branch: history.commit} if branch and place.url else {}
-    refs |= {**history.refs, **({BRANCHES + branch: history.commit} if branch else {})}
+    if branch and place.url:
+        refs[REMOTE_BRANCHES + branch] = history.commit
+    refs.update(history.refs)  # these take precedence over the two above
+    if branch:
+        refs[BRANCHES + branch] = history.commit
     return {name: one for name, one in refs.items() if _is_plain(name)}
 
 
@@ -116,9 +122,10 @@ def _configuration(commit: str, place: CheckoutRepository, submodules: Mapping[s
 
 
 def _quoted(text: str) -> str:
+    """Quote a value for `.git/config`: escape double quotes and backslashes, and replace line breaks with spaces."""
     return '"' + re.sub(r'["\\]', r"\\\g<0>", text).replace("\n", " ") + '"'
 
 
 def _is_plain(name: str) -> bool:
     """Return whether a ref name is safe to write to `packed-refs`, as every name that Git accepts is."""
-    return re.fullmatch(r"[^\0- \x7f]+", name) is not None
+    return re.fullmatch(r"[^\0- \x7f]+", name) is not None  # no spaces or control characters, and not empty

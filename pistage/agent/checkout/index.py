@@ -38,10 +38,9 @@ async def refresh_indexes(
     equal times make Git compare file contents too ("racily clean"). Git therefore still detects a same-size edit that
     is made in the same second.
     """
-    if has_mounts:  # mounts may be too large to list; Docker's API cannot query non-UTF-8 names
-        found = await tree.look_at(
-            [one.path for one in written if one.path.encode(errors="ignore").decode() == one.path]
-        )
+    if has_mounts:
+        # Mounts may be too large to list, so look up each path. Docker's API can look up only UTF-8 names.
+        found = await tree.look_at([one.path for one in written if _is_utf8(one.path)])
     else:
         found = (await tree.find(Selection(["**"]))).entries
     by_path = {one.path: one for one in found}
@@ -55,17 +54,32 @@ async def refresh_indexes(
     if entries:
         async with aclosing(files.contents(entries)) as contents:
             await tree.write(entries, contents)
-    # Wait for the next second if a file was just written with an mtime in an earlier second. Git compares timestamps in
-    # whole seconds. If a step wrote the index and then replaced that file with `cp -p`, all within the current second,
-    # Git would not notice the change.
+    await _wait_until_changes_are_detectable(found)
+
+
+async def _wait_until_changes_are_detectable(found: Sequence[BundleEntry]) -> None:
+    """Wait for the next second if a file was just written with an mtime in an earlier second.
+
+    Git compares timestamps in whole seconds. If a step wrote the index and then replaced that file with `cp -p`, all
+    within the current second, the file's ctime would look the same, and Git would not notice the change.
+    """
     last_change_s = 0
     for entry in found:
         if entry.size and entry.inode and entry.inode.ctime_s > entry.mtime_ns // 10**9:
             last_change_s = max(last_change_s, entry.inode.ctime_s)
-    await asyncio.sleep(min(1, last_change_s + 1 - time.time()) + _TICK_S)
+    until_next_second_s = last_change_s + 1 - time.time()  # negative if that second has begun
+    await asyncio.sleep(min(1, until_next_second_s) + _TICK_S)
+
+
+def _is_utf8(path: str) -> bool:
+    return path.encode(errors="ignore").decode() == path
 
 
 def _with_stat_data(index: bytes, algorithm: str, prefix: str, found: Mapping[str, BundleEntry]) -> bytes:
+    """Return `index` with the stat data of the files in `found`. `prefix` is the repository's workspace directory.
+
+    Each entry has stat data, an object id, flags and a path. One to eight NUL bytes pad it to a multiple of 8 bytes.
+    """
     _, version, count = _HEADER.unpack_from(index)
     if version != _VERSION:
         return index
@@ -79,8 +93,8 @@ def _with_stat_data(index: bytes, algorithm: str, prefix: str, found: Mapping[st
         if file is not None and file.inode is not None and file.kind is not FileKind.DIRECTORY:
             inode = file.inode
             times = (inode.ctime_s, inode.ctime_fraction_ns, *divmod(file.mtime_ns, 10**9))
-            mode = _STAT.unpack_from(index, at)[6]
-            size = file.size or len(os.fsencode(file.target))
+            mode = _STAT.unpack_from(index, at)[6]  # keep the mode that the index has
+            size = file.size or len(os.fsencode(file.target))  # a link's size is the length of its target
             numbers = (*times, 0, inode.number, mode, inode.user, inode.group, size)
             _STAT.pack_into(body, at, *(one & 0xFFFFFFFF for one in numbers))
         at = end + 8 - (end - at) % 8  # entries are padded

@@ -1,6 +1,12 @@
 """Step caches: restored before a step, and stored afterwards if the step changed them.
 
 Cache errors become warnings and never fail a step.
+
+A cache is looked up by its `key` and a `files_hash`, which covers its paths and the contents of its `files`. A hit is
+exact if both match, and partial if the `files` differ. After an exact hit, a fingerprint of the restored files shows
+whether the step has changed them.
+
+Paths in the step's file system are written without the leading slash, as in `workspace/node_modules`.
 """
 
 from __future__ import annotations
@@ -36,19 +42,19 @@ from pistage.wire import Assign, now_ms, pack_value
 from pistage.wire.bundles import BundleEntry, FileKind
 from pistage.wire.stored_files import CacheRequest, FoundCache, UploadRequest
 
-_NOTE: Final = "cache:"  # journal key prefix: the state of a step's cache before the step ran
-_REPORTS: Final = "cached-reports:"  # journal key prefix: the reports that a step's cache has restored
+_BEFORE_KEY: Final = "cache:"  # journal key prefix: the state of a step's cache before the step ran
+_REPORTS_KEY: Final = "cached-reports:"  # journal key prefix: the reports that a step's cache has restored
 _HOME: Final = "~"
 _PATHS_DIGEST_CHARS: Final = 16
-_TOP: Final = WORKSPACE[1:]
-_ALL: Final = Selection([_TOP])
+_WORKSPACE_PATH: Final = WORKSPACE[1:]
+_WHOLE_WORKSPACE: Final = Selection([_WORKSPACE_PATH])
 
 
 class _Before(Frozen, kw_only=False):
     """Records what was restored from a step's cache, to decide after the step whether to save it again.
 
-    `files_hash` is the hash of the files listed in the cache's `files` key. `stored` is the restored cache entry, or
-    None on a cache miss.
+    `files_hash` joins the digest of the cache's paths and the hash of the files listed in its `files` key. `stored` is
+    the restored cache entry, or None on a cache miss.
     """
 
     files_hash: str
@@ -62,13 +68,13 @@ def cache_variables(entry: JournalEntry, step: Step) -> dict[str, str]:
     before = _before_in(entry, step)
     if step.cache is None:
         return {}
-    is_hit = before and before.is_exact
+    is_hit = before is not None and before.is_exact
     return {"PISTAGE_CACHE_HIT": "true" if is_hit else "false"}
 
 
 def restored_among(entry: JournalEntry, reports: Sequence[BundleEntry]) -> set[str]:
     """Return the paths of the `reports` that a cache has restored, and that no step has written since."""
-    restored = {stamp for _, stamps in entry.notes(_REPORTS) for stamp in stamps}
+    restored = {stamp for _, stamps in entry.notes(_REPORTS_KEY) for stamp in stamps}
     return {one.path for one in reports if _stamp_of(one) in restored}
 
 
@@ -95,7 +101,7 @@ class StepCaches:
 
     async def put_back(self, step: Step, home: str = "") -> None:
         """Restore the step's cache. Call this before the step starts."""
-        if step.cache is None or self._entry.read(_NOTE + step.id) is not None:
+        if step.cache is None or self._entry.read(_BEFORE_KEY + step.id) is not None:
             return
         before: _Before | None = None
         places: _Places | None = None
@@ -109,13 +115,13 @@ class StepCaches:
                     if places.is_in_workspace:
                         self._mounted.note_cache(step.cache.key, stored)
                     before = replace(before, stored=stored, is_exact=found.is_exact, seen=places.written)
-                    await self._note_reports(step, places.restored)
+                    await self._record_restored_reports(step, places.restored)
         except ExecutionError as error:
             self._warnings.add(f"the cache {step.cache.key} was not restored: {error.reason}")
             if places is not None and places.is_writing:  # a truncated file must not reach other runs
                 return
         if before is not None:  # recorded last, so that an interrupted restore is repeated
-            self._note(step, before)
+            self._record_before(step, before)
 
     async def _find(self, cache: Cache, files_hash: str, places: _Places) -> FoundCache | None:
         """Find the cache to restore. What an earlier step has saved comes first, because it is of this commit."""
@@ -134,7 +140,8 @@ class StepCaches:
         """Mount or copy a cache. Unless this attempt has saved it, its files become older than the attempt."""
         if any(saved.bundle == bundle for saved in self._saved()):
             return await self._transfers.put(bundle, places, placed=places.located, is_kept=True)
-        # The checkout and the artifacts arrive after this second has begun.
+        # Restored files are dated before the second in which the attempt was accepted. That makes them older than the
+        # checkout and the artifacts, which arrive later.
         before_s = next(event.at for event in self._entry.events if isinstance(event, Accepted)) // 1000
         if (mounted := await self._mount(step, bundle, places, before_s)) is not None:
             return mounted
@@ -143,21 +150,21 @@ class StepCaches:
     async def _mount(self, step: Step, bundle: str, places: _Places, before_s: int) -> StoredBundle | None:
         """Try to mount a cache, with the same effect on `places` as writing it. Return None if it must be copied."""
 
-        async def unpack(new: UnpackedTree) -> None:
-            await self._transfers.put(bundle, new, placed=places.checked_location, is_kept=True, before_s=before_s)
-            new.cache_fingerprint = await new.fingerprint(_ALL)
+        async def unpack(tree: UnpackedTree) -> None:
+            await self._transfers.put(bundle, tree, placed=places.checked_location, is_kept=True, before_s=before_s)
+            tree.cache_fingerprint = await tree.fingerprint(_WHOLE_WORKSPACE)
 
         async def before_move(tree: UnpackedTree) -> None:
             places.is_writing = True
             if (reports := self._report_paths()) is not None:
-                await self._note_reports(step, (await tree.find(reports)).entries)
+                await self._record_restored_reports(step, (await tree.find(reports)).entries)
 
         if not (places.is_in_workspace and self._mounted.wants_cache(bundle)):
             return None
         files = await self._executor.files_of(step)
         place = (places.digest, places.located(f"{_HOME}/"))
         provided = await self._mounted.provide(
-            bundle, place, unpack, files, top=_TOP, before_s=before_s, before_move=before_move
+            bundle, place, unpack, files, top=_WORKSPACE_PATH, before_s=before_s, before_move=before_move
         )
         if provided is None:
             return None
@@ -165,10 +172,10 @@ class StepCaches:
         root = await self._transfers.read_root(bundle, is_kept=True)
         places.written = tree.cache_fingerprint
         renamed = await files.look_at([tree.prefix + path for path in moves.renamed])
-        # A file that was renamed by itself has a new change time.
+        # A file that was moved on its own, not with its directory, has a new change time, which alters the fingerprint.
         changed = {one.path: one for one in renamed if one.kind is FileKind.FILE}
         if changed:
-            entries = (await tree.find(_ALL)).entries
+            entries = (await tree.find(_WHOLE_WORKSPACE)).entries
             places.written = await run_in_thread(fingerprint_of, (changed.get(one.path, one) for one in entries))
         places.is_writing = False
         return StoredBundle(bundle, root.files, root.size)
@@ -195,7 +202,8 @@ class StepCaches:
             if before.is_exact and await places.fingerprint(places.selection) == before.seen:
                 return
             store = partial(self._store, step.cache, places, before)
-            if changing := await store_when_stable(places.all, store, lambda *_: None):
+            changing = await store_when_stable(places.all, store, settle=lambda *_: None)  # omit files that change
+            if changing:
                 self._warnings.add(
                     f"the cache {step.cache.key} omits files that keep changing: {abbreviate_names(changing)}"
                 )
@@ -233,32 +241,35 @@ class StepCaches:
             )
         )
 
-    async def _note_reports(self, step: Step, restored: Sequence[BundleEntry]) -> None:
+    async def _record_restored_reports(self, step: Step, restored: Sequence[BundleEntry]) -> None:
+        """Journal which of the task's report files came from the cache, for `restored_among`."""
         if (wanted := self._report_paths()) is None:
             return
         stamps = await run_in_thread(lambda: [_stamp_of(one) for one in restored if wanted.takes(one.path)])
         if stamps:
-            self._entry.write(_REPORTS + step.id, stamps)
+            self._entry.write(_REPORTS_KEY + step.id, stamps)
 
     def _report_paths(self) -> Selection | None:
         if (asked := self._entry.assign.task.reports) is None:
             return None
         return Selection(posixpath.normpath(f"{WORKSPACE}/{one}")[1:] for one in (*asked.junit, *asked.coverage))
 
-    def _note(self, step: Step, before: _Before) -> None:
+    def _record_before(self, step: Step, before: _Before) -> None:
+        """Journal `before` as a flat list, which `_before_in` reads. A miss has an empty bundle and fingerprint."""
         stored = before.stored or StoredBundle("", 0, 0)
         about = [before.files_hash, stored.name, stored.files, stored.size, before.is_exact, before.seen]
-        self._entry.write(_NOTE + step.id, about)
+        self._entry.write(_BEFORE_KEY + step.id, about)
 
 
 def _before_in(entry: JournalEntry, step: Step) -> _Before | None:
-    if (known := entry.read(_NOTE + step.id)) is None:
+    if (known := entry.read(_BEFORE_KEY + step.id)) is None:
         return None
     files_hash, *stored, is_exact, seen = known
     return _Before(files_hash, StoredBundle(*stored) if seen else None, is_exact, seen)
 
 
 def _stamp_of(file: BundleEntry) -> str:
+    """Identify one version of a file by its size, modification time and base name."""
     return f"{file.size} {file.mtime_ns} {posixpath.basename(file.path)!a}"
 
 
@@ -285,17 +296,18 @@ class _Places(LinkedTree):
         self._mounts = mounts
         left_out = self._mounts.left_out(Selection(map(self._absolute, paths)).starts)
         self.selection = Selection(map(self._absolute, paths), left_out)
-        self.is_in_workspace = all(map(_ALL.takes, self.selection.starts))
-        self.reaches_workspace = any(map(_ALL.takes, self.selection.starts))
+        self.is_in_workspace = all(map(_WHOLE_WORKSPACE.takes, self.selection.starts))
+        self.reaches_workspace = any(map(_WHOLE_WORKSPACE.takes, self.selection.starts))
         self._at_home = Selection(self._absolute(path) for path in paths if path.startswith(f"{_HOME}/"))
-        meant = sorted(
+        # The digest covers the cached paths, with `~/` unexpanded, the omitted mounts, and whether hits must be exact.
+        identity = sorted(
             {posixpath.normpath(path if path.startswith(f"{_HOME}/") else self._absolute(path)) for path in paths}
         )
-        meant += [f"!{pattern}" for pattern in left_out]
+        identity += [f"!{pattern}" for pattern in left_out]
         if step.cache.is_exact_only:  # any other cache may have grown from a partial hit
-            meant.append("\0exact")
+            identity.append("\0exact")
         #: Distinguishes caches that have the same key but different paths.
-        self.digest = hashlib.sha256(pack_value([_bytes(path) for path in meant])).hexdigest()[:_PATHS_DIGEST_CHARS]
+        self.digest = hashlib.sha256(pack_value([_bytes(path) for path in identity])).hexdigest()[:_PATHS_DIGEST_CHARS]
 
     @classmethod
     async def of(cls, assign: Assign, step: Step, tree: FileTree, home: str) -> _Places:
@@ -334,30 +346,32 @@ class _Places(LinkedTree):
 
         Raises _OtherPathsError, before writing anything, if one of them is outside the paths that the step caches.
         """
-        await run_concurrently(self.follow(named_by(self.selection)), run_in_thread(self._check, entries))
+        await run_concurrently(self.follow(named_by(self.selection)), run_in_thread(self._refuse_other_paths, entries))
         if self._mounts.targets:
             await run_in_thread(self._refuse_to_replace_mounts, entries)
         self.is_writing = True
         await super().write(entries, contents)
         self.is_writing = False
         self.restored = entries
-        # Only a listing has the change times. Files that earlier steps have added count as changes, except on the host.
+        # The fingerprint needs change times, which `entries` lack, so list the files again. Files that were there
+        # before the restore are left out, so that they count as changes later. The host is the exception.
         paths = {entry.path for entry in entries}
         listed = [entry for entry in await self.all() if self.keeps_files or entry.path in paths]
         # A sandbox has no mount points until the step starts, so a search misses the files in its volumes.
         listed += await self.look_at(sorted(paths - {entry.path for entry in listed}))
         self.written = await run_in_thread(fingerprint_of, listed)
 
-    def _check(self, entries: Sequence[BundleEntry]) -> None:
+    def _refuse_other_paths(self, entries: Sequence[BundleEntry]) -> None:
         if not all(self.selection.takes(entry.path) for entry in entries):
             raise _OtherPathsError
 
     def _refuse_to_replace_mounts(self, entries: Sequence[BundleEntry]) -> None:
         """Raise ExecutionError if a cache that was saved without a mount would overwrite or delete its files."""
         left_out = self._left_out()
-        ways = {part for target in self._mounts.targets for part in way_to(target)}
+        mounts_and_parents = {part for target in self._mounts.targets for part in way_to(target)}
         for entry in self._as_they_are(entries):
-            if (entry.path in ways and entry.kind is not FileKind.DIRECTORY) or left_out.takes(entry.path):
+            hides_mount = entry.path in mounts_and_parents and entry.kind is not FileKind.DIRECTORY
+            if hides_mount or left_out.takes(entry.path):
                 raise ExecutionError(FailureClass.FAILURE, f"/{display_path(entry.path)} would replace a mount")
 
     def named(self, path: str) -> str:

@@ -94,7 +94,8 @@ class StopController:
         self._cleanup_until = min(self._cleanup_until, asyncio.get_running_loop().time() + cleanup_s)
         for scope, cases in self._scopes.items():
             if not scope.expired():  # an expired scope ends anyway, and cannot be rescheduled
-                scope.reschedule(min(self._end_of(cases), math.inf if (when := scope.when()) is None else when))
+                deadline = scope.when()
+                scope.reschedule(min(self._end_of(cases), math.inf if deadline is None else deadline))
 
     @property
     def cleanup_left_s(self) -> float:
@@ -130,8 +131,8 @@ class StopController:
         self._check_lease()
         if self.is_over(cases):
             raise StoppedError(self.stop)
-        own = math.inf if deadline is None else deadline
-        end = min(own, self._end_of(cases))
+        own_deadline = math.inf if deadline is None else deadline
+        end = min(own_deadline, self._end_of(cases))
         timeout = asyncio.timeout_at(None if end == math.inf else end)
         try:
             async with timeout:
@@ -143,4 +144,4 @@ class StopController:
         except TimeoutError:
             if not timeout.expired():
                 raise
-            raise StoppedError(None if timeout.when() == own else self.stop) from None
+            raise StoppedError(None if timeout.when() == own_deadline else self.stop) from None

@@ -14,7 +14,7 @@ from pistage.wire.bundles import BundleEntry
 
 _TRIES: Final = 4
 _CHANGES_MAX: Final = 1  # one change is normal: the file may just have been completed
-_AGAIN_S: Final = 0.5
+_RETRY_DELAY_S: Final = 0.5
 
 #: Decides what to store of a file that keeps changing, given its earlier sizes. Returning None omits the file.
 Settle = Callable[[BundleEntry, Sequence[int]], BundleEntry | None]
@@ -37,12 +37,13 @@ async def store_when_stable(
     for _ in range(_TRIES - 1):
         with suppress(FileChangedError):
             return await _store_settled(entries, sizes, store, settle)
-        await asyncio.sleep(_AGAIN_S)
+        await asyncio.sleep(_RETRY_DELAY_S)
         before = {entry.path: entry for entry in entries}
         entries = await find()
         for entry in entries:
-            if entry.size and (known := before.get(entry.path)) != entry:
-                sizes[entry.path].append(0 if known is None else known.size)
+            previous = before.get(entry.path)
+            if entry.size and entry != previous:
+                sizes[entry.path].append(0 if previous is None else previous.size)
     return await _store_settled(entries, sizes, store, settle)
 
 
@@ -52,6 +53,7 @@ async def _store_settled(
     store: Callable[[Sequence[BundleEntry]], Awaitable[None]],
     settle: Settle,
 ) -> list[str]:
+    """Store the files, letting `settle` decide on those that changed too often. Return the omitted paths."""
     settled = {
         entry.path: settle(entry, sizes[entry.path]) if len(sizes.get(entry.path, ())) > _CHANGES_MAX else entry
         for entry in entries

@@ -34,7 +34,7 @@ _EDITS: Final = "checkout-edits:"
 _INPUTS: Final = "checkout-inputs"  # journal key: the digest of a working tree's files, for `reuse`
 _SHORT_CHARS: Final = 7
 _REMOVED_AT_ONCE: Final = 100
-_NO_UTF8: Final = re.compile("[\udc80-\udcff]")
+_NO_UTF8: Final = re.compile("[\udc80-\udcff]")  # how Python represents a byte of a file name that is not UTF-8
 
 
 def note_of(entry: JournalEntry) -> str:
@@ -62,7 +62,7 @@ def inputs_digest_in(entry: JournalEntry) -> str:
 
 def has_edits(entry: JournalEntry) -> bool:
     """Return whether edits from the working tree were applied to the workspace after the first step started."""
-    return any(line for _, (_, line) in entry.notes(_EDITS))
+    return any(summary for _key, (_script, summary) in entry.notes(_EDITS))
 
 
 class AttemptCheckout:
@@ -99,7 +99,7 @@ class AttemptCheckout:
             return
         if assign.git is None or self._checkouts is None:
             raise ExecutionError(FailureClass.REFUSED, "the task needs a checkout, but its run has no commit")
-        if "" in mounted_directories(assign.task):
+        if "" in mounted_directories(assign.task):  # "" is the workspace itself
             self._warnings.add("there is no checkout: the task mounts something at /workspace")
             return
         tree = await self._executor.workspace()
@@ -136,16 +136,25 @@ class AttemptCheckout:
         async with self._editing:
             if self._entry.read(_DIGESTS) is None:
                 return ""
-            if (known := self._entry.read(f"{_EDITS}{hold}")) is None:
-                # A checkout has the time at the start of its second, and edits must be newer than build results.
+            recorded = self._entry.read(f"{_EDITS}{hold}")
+            if recorded is None:
+                # Checked-out files are dated at the start of the current second. Wait for the next second, so that the
+                # edits are newer than all build results.
                 await asyncio.sleep(1 - time.time() % 1)
-                known = await self._bring_edits(run)
-                self._entry.write(f"{_EDITS}{hold}", known)
-            elif known[0]:
-                await run(known[0])
-            return str(known[1] or "no file of the working tree has changed")
+                script, summary = await self._bring_edits(run)
+                self._entry.write(f"{_EDITS}{hold}", (script, summary))
+            else:
+                script, summary = recorded
+                if script:
+                    await run(script)
+            return str(summary or "no file of the working tree has changed")
 
     async def _bring_edits(self, run: Callable[[str], Awaitable[None]]) -> tuple[str, str]:
+        """Apply the edits, and return the script that removed deleted files and a summary. Either may be "".
+
+        Edits are found by comparing two maps from path to digest: `old` for the files that were last copied, and `new`
+        for the current working tree. A directory has `DIRECTORY_DIGEST`.
+        """
         assign = self._entry.assign
         tree = await self._executor.workspace()
         old = json.loads(self._entry.read(_DIGESTS))
@@ -155,16 +164,20 @@ class AttemptCheckout:
         gone = list[str]()
 
         async def make_room(new: Mapping[str, str]) -> set[str]:
+            """Remove the paths that the user has deleted, and return the paths that the checkout must write."""
             nonlocal script
             written.extend(path for path in new if new[path] != old.get(path))
             gone.extend(path for path in old if path not in new or _has_changed_kind(old[path], new[path]))
-            unsure = {path: "" for path in (*written, *gone) if DIRECTORY_DIGEST not in {old.get(path), new.get(path)}}
-            self._entry.write(_DIGESTS, json.dumps(old | unsure))  # if this fails halfway, the next resume repairs it
-            kinds = {path: old[path] == DIRECTORY_DIGEST for path in gone}
+            # Blank the digests of the files about to change. If the update fails halfway, the next resume redoes them.
+            blanked = {path: "" for path in (*written, *gone) if DIRECTORY_DIGEST not in {old.get(path), new.get(path)}}
+            self._entry.write(_DIGESTS, json.dumps(old | blanked))
+            was_directory = {path: old[path] == DIRECTORY_DIGEST for path in gone}
             plain = [path for path in gone if not _NO_UTF8.search(path)]  # Docker's API cannot query non-UTF-8 paths
-            found = {one.path: one.kind is FileKind.DIRECTORY for one in await tree.look_at(plain)}
-            remade = {path for path in plain if found.get(path) != kinds[path]}  # replaced or removed by a step
-            if script := _removal({path: kinds[path] for path in kinds.keys() - remade}):
+            is_directory = {one.path: one.kind is FileKind.DIRECTORY for one in await tree.look_at(plain)}
+            # Skip a path that a step has already removed, or has replaced by one of the other kind.
+            skipped = {path for path in plain if is_directory.get(path) != was_directory[path]}
+            script = _removal({path: was_directory[path] for path in was_directory.keys() - skipped})
+            if script:
                 await run(script)
             return set(written)
 
@@ -188,11 +201,14 @@ class AttemptCheckout:
 def _removal(is_directory: Mapping[str, bool]) -> str:
     """Build a shell script that removes these files, and these directories if they are empty."""
     lines = []
-    for command, wanted in (("rm -f {}", False), ("rmdir {} 2>/dev/null || :", True)):
-        words = [shlex.quote(f"./{one}") for one in sorted(is_directory) if is_directory[one] == wanted]
-        for end in range(len(words), 0, -_REMOVED_AT_ONCE):  # children before their directory
-            lines.append("command -p " + command.format(" ".join(words[max(0, end - _REMOVED_AT_ONCE) : end][::-1])))
-    # The script must be valid UTF-8, so printf generates the invalid bytes in file names.
+    paths = sorted(is_directory, reverse=True)  # children before their directory
+    for command, for_directories in (("rm -f {}", False), ("rmdir {} 2>/dev/null || :", True)):
+        words = [shlex.quote(f"./{path}") for path in paths if is_directory[path] == for_directories]
+        for start in range(0, len(words), _REMOVED_AT_ONCE):
+            batch = words[start : start + _REMOVED_AT_ONCE]
+            lines.append("command -p " + command.format(" ".join(batch)))
+    # The script must be valid UTF-8, so printf generates the invalid bytes in file names. For example, the byte 0xFF
+    # becomes '"$(printf '\377')"', which closes the name's single quotes, prints the byte, and opens them again.
     return _NO_UTF8.sub(lambda found: f"'\"$(printf '\\{ord(found[0]) & 0xFF:o}')\"'", "\n".join(lines))
 
 

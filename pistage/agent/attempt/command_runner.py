@@ -66,14 +66,19 @@ class CommandRunner:
 
     def count_of(self, step: Step) -> int:
         """Return how many commands this or an earlier agent process has started for the step."""
-        return int(self._entry.read(_COMMANDS + step.id) or step.id in self._progress.started)
+        recorded = self._entry.read(_COMMANDS + step.id)
+        if recorded:
+            return int(recorded)
+        return 1 if step.id in self._progress.started else 0
 
     async def _run(self, active: ActiveStep, command: StepCommand, bounds: StopConditions) -> Exit:
+        """Start or reattach to a command, and copy its output to the log until it exits or has been terminated."""
         step = active.step
         output = active.output
         output.begin_part()
         active.may_have_summary = True
-        # Reattach to a command of an earlier agent process even after a stop, to signal it and read its log.
+        # `output.commands` counts the step's commands that this agent process has reached. If more were started, an
+        # earlier process started this one. Reattach to it even after a stop, to signal it and read its log.
         is_running = step.id in self._progress.resumed and output.commands < self.count_of(step)
         began = asyncio.get_running_loop().time()
         loop = asyncio.get_running_loop()
@@ -161,11 +166,12 @@ class CommandRunner:
         self, running: RunningCommand, ended: asyncio.Task[Exit | ExecutionError | OutputRefusedError]
     ) -> None:
         """Send SIGTERM, then SIGKILL after the grace period. The command's log is still read meanwhile."""
-        signals = iter(["TERM"])
+        signal = "TERM"
         wait_s = self._grace_s
         while not ended.done():
-            await running.signal(next(signals, "KILL"))
+            await running.signal(signal)
             await asyncio.wait([ended], timeout=wait_s)
+            signal = "KILL"
             wait_s = _KILL_AGAIN_S
 
     async def _terminate_discarding_output(self, running: RunningCommand) -> None:
@@ -212,7 +218,7 @@ class _DiscardingSink:
     is_discarding = True
 
     def __init__(self) -> None:
-        self._lengths = {1: 0, 2: 0}
+        self._lengths = {1: 0, 2: 0}  # of stdout and stderr
 
     async def write(self, stream: int, offset: int, chunk: bytes) -> None:
         self._lengths[stream] = max(self._lengths[stream], offset + len(chunk))

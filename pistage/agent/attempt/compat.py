@@ -14,7 +14,8 @@ pistage_files=$(mktemp -d)
 trap 'rm -rf "$pistage_files"' EXIT
 trap : INT TERM
 """
-# Replaces the script's file with a link to the file in memory from which the wrapper has been read.
+# The wrapper itself is read from a file in memory, which is open as descriptor 9. If that file is reachable through
+# /proc, this makes "script" a link to it, so that writing the step's script there does not touch the disk.
 _IN_MEMORY: Final = '[ ! /proc/$$/fd/9 -ef /proc/self/fd/9 ] || ln -s /proc/$$/fd/9 "$pistage_files/script"\n'
 _BEFORE_GITHUB: Final = load_shell_program("attempt/github_before.sh")
 _AFTER_GITHUB: Final = load_shell_program("attempt/github_after.sh")
@@ -40,13 +41,18 @@ def script_of(step: Step, *, is_in_memory: bool = False) -> str | None:
     script += f"printf '%s\\n' {shlex.quote(step.script)} >\"$pistage_files/script\"\n"
     shell = shlex.join(step.shell)
     if step.compat is not None:
-        # The `host` runtime has its workspace at another path.
+        # The `host` runtime has its workspace at another path, so derive that path from $PWD. For the workdir
+        # /workspace/app, the workspace is $PWD without the suffix /app.
         below = step.workdir.rstrip("/").removeprefix("/workspace")
         is_inside = f"{step.workdir}/".startswith("/workspace/")
         script += (
             f"pistage_workspace=${{PWD%{shlex.quote(below)}}}\n" if is_inside else "pistage_workspace=/workspace\n"
         )
         script += _BEFORE[step.compat]
-        shell = shell or f"$(command -v bash >/dev/null && echo bash {_OPTIONS_OF_BASH[step.compat]} || echo sh -e)"
+        if not shell:
+            shell = f"$(command -v bash >/dev/null && echo bash {_OPTIONS_OF_BASH[step.compat]} || echo sh -e)"
+    # `9<&-` closes the wrapper's descriptor 9 for the inner shell.
     script += f'pistage_code=0\n(exec {shell} "$pistage_files/script" 9<&-) || pistage_code=$?\n'
-    return f'{script}{_AFTER_GITHUB if step.compat is Compat.GITHUB else ""}exit "$pistage_code"\n'
+    if step.compat is Compat.GITHUB:
+        script += _AFTER_GITHUB
+    return f'{script}exit "$pistage_code"\n'

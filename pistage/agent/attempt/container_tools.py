@@ -1,4 +1,13 @@
-"""Puts all tools into one container: learns which belong together, and restores or installs each environment."""
+"""Puts all tools into one container: learns which belong together, and restores or installs each environment.
+
+A tool is a conda package and its version, and a set is the tools of one step. An environment is a conda environment,
+which is cached as one bundle under a `files_hash`. Most tools get an environment of their own, but a Python library,
+for example, must join that of Python.
+
+A tool's facts (`ToolFacts`) decide this. They are learned by installing the tool alone, and are then cached. They are
+"plain" if they have their default values. Plain facts usually need no cache entry: the `files_hash` of a lone tool
+records whether they are plain, so finding that environment in the cache implies them.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +49,7 @@ class ContainerTools:
         self._directory = directory
         self._has_secrets = has_secrets
         self._ca_bundle = executor.provisions.ca_bundle
+        # A file written through the container. Mounting a cache uses it to check the overlay and to learn the owner.
         self._witness = f"{tools_directory(tools.step.tools)}/ca.pem"
         self._facts: dict[Tool, ToolFacts] = {}
         self._bundles: dict[ToolEnvironment, str] = {}  # "" if there is no cache
@@ -55,21 +65,22 @@ class ContainerTools:
         await all_of((self._write_ca_bundle(sets), *map(self._look_up, every)))  # the container may have to start
         outcomes: dict[ToolSet, ProvidedTools | ExecutionError] = {}
         await self._learn_facts(every)
-        errors = {one: self._error_among(map(ToolEnvironment.of, one)) for one in sets}
-        failed = {one: error for one, error in errors.items() if error}
-        layout = lay_out([one for one in sets if one not in failed], self._facts)
+        errors = {tools: self._error_among(map(ToolEnvironment.of, tools)) for tools in sets}
+        failed = {tools: error for tools, error in errors.items() if error}
+        layout = lay_out([tools for tools in sets if tools not in failed], self._facts)
         links = links_of(layout, self._facts)
         environments = list(dict.fromkeys(one for places in layout.values() for one in places.values()))
         await self._keep_only(environments)
         await self._tools.write({}, links)
         for tools, error in failed.items():
-            outcomes[tools] = await self._restore_former(tools, error) or error
+            former = await self._restore_former(tools, error)
+            outcomes[tools] = error if former is None else former
         await self._provide_environments(environments)
         complete = [places for places in layout.values() if not self._error_among(places.values())]
         await self._tools.link_libraries([one for places in complete for one in libraries_to_link(places, self._facts)])
         for tools, places in layout.items():
             bundles = {self._hash_of(one): self._bundles.get(one, "") for one in places.values()}
-            is_new = not self._installed.isdisjoint(places.values())
+            is_new = any(environment in self._installed for environment in places.values())
             provided = ProvidedTools(bundles=bundles, paths=tuple(paths_of(places, links)), is_new=is_new)
             outcomes[tools] = self._error_among(places.values()) or provided
         return outcomes
@@ -89,6 +100,7 @@ class ContainerTools:
                 self._facts[tool] = packages.facts_of(tool[0])
 
     async def _look_up(self, tool: Tool) -> None:
+        """Learn a tool's facts from the caches: first look for its environment with plain facts, then for its facts."""
         alone = ToolEnvironment.of(tool)
         self._bundles[alone] = await self._caches.find(self._hash_of(alone))
         if self._bundles[alone]:
@@ -152,8 +164,11 @@ class ContainerTools:
         if not await self._caches.restore(self._tools, whole, bundle, self._witness):
             return None
         versions = (await self._tools.read(f"{whole.prefix}/.versions")).decode(errors="replace")
-        unnamed = {one.rsplit("-", 2)[0] for one in versions.split()} - {name for name, _ in tools}
-        if not LANGUAGES.isdisjoint(unnamed):  # all of this environment precedes the image's programs
+        packages = {one.rsplit("-", 2)[0] for one in versions.split()}  # each word is NAME-VERSION-BUILD
+        unnamed = packages - {name for name, _ in tools}
+        # All programs of such an environment precede the image's, so a language that came only as a dependency would
+        # replace that of the image.
+        if LANGUAGES & unnamed:
             return None
         if self._executor.provisions.ca_bundle:
             await self._tools.trust_in_java([whole], self._ca_bundle)

@@ -18,7 +18,9 @@ from pistage.core.plans.env_files import ENV, variables_in
 from pistage.core.plans.env_vars import bytes_of
 from pistage.core.plans.plan import FailureClass, Step
 
-_NOTE = "variables:"  # journal key prefix, plus a step id: the variables that the step set
+# Journal key prefix, plus a step id: the variables that the step set. A value with a masked secret is not journaled as
+# a string, but as a list that refers to a file; see `AddedMasks.concealed`.
+_VARIABLES_KEY = "variables:"
 
 
 class ExportedVariables:
@@ -47,9 +49,9 @@ class ExportedVariables:
         exporting step and `step`. This lets a step override a variable that all steps inherit from the task.
         """
         received = {}
-        for key, variables in self._entry.notes(_NOTE):
+        for key, variables in self._entry.notes(_VARIABLES_KEY):
             for name, value in self._added.revealed(variables).items():
-                exporter = self._steps[key.removeprefix(_NOTE)]
+                exporter = self._steps[key.removeprefix(_VARIABLES_KEY)]
                 if step.env.get(name) in (None, exporter.env.get(name)):
                     received[name] = value
         return received
@@ -57,7 +59,8 @@ class ExportedVariables:
     @property
     def has_secrets(self) -> bool:
         """Return whether an exported variable contains a value of `::add-mask::`."""
-        return any(not isinstance(one, str) for _, some in self._entry.notes(_NOTE) for one in some.values())
+        values = (value for _, exported in self._entry.notes(_VARIABLES_KEY) for value in exported.values())
+        return any(not isinstance(value, str) for value in values)
 
     async def collect(self, step: Step, masks: Masks, published: Mapping[str, bytes] | None = None) -> None:
         """Read the variables that `step` has set. Call this before its container is removed.
@@ -79,15 +82,15 @@ class ExportedVariables:
             self._refuse_too_much(variables)
         except ValueError as refusal:
             raise ExecutionError(FailureClass.FAILURE, str(refusal)) from None
-        for name in sorted(self._task.login_variables & variables.keys()):
+        for name in sorted(self._task.login_variables & variables.keys()):  # mask the passwords of registry logins
             self._added.add_value(variables[name].strip(), {})
         if self._added.has_overflowed:  # the attempt is failing, and a password must not reach the journal
             return
-        self._entry.write(_NOTE + step.id, await self._added.concealed(variables))
+        self._entry.write(_VARIABLES_KEY + step.id, await self._added.concealed(variables))
 
     def _refuse_too_much(self, variables: Mapping[str, str]) -> None:
         earlier = self._added.revealed(
-            {name: one for _, some in self._entry.notes(_NOTE) for name, one in some.items()}
+            {name: value for _, exported in self._entry.notes(_VARIABLES_KEY) for name, value in exported.items()}
         )
         size = sum(len(name) + bytes_of(value) for name, value in {**earlier, **variables}.items())
         if size > limits.OUTPUTS_BYTES_MAX:
@@ -101,5 +104,7 @@ class ExportedVariables:
         """
         for name, value in variables.items():
             if (secret := masks.secret_in(name) or masks.secret_in(value)) is not None:
-                has = f"the variable '{name}' in ${ENV} contains a secret ({self._title_of(secret)}, or a part of it)"
-                raise ValueError(f"{has}: list it in 'secrets' of the steps that need it")
+                problem = (
+                    f"the variable '{name}' in ${ENV} contains a secret ({self._title_of(secret)}, or a part of it)"
+                )
+                raise ValueError(f"{problem}: list it in 'secrets' of the steps that need it")

@@ -20,8 +20,8 @@ from pistage.value import replace
 from pistage.wire import Assign
 from pistage.wire.trace_ids import traceparent_of
 
-_RESERVED = "PISTAGE_"
-_NOTED_MAX = 10
+_RESERVED_PREFIX = "PISTAGE_"
+_NOTES_MAX = 10
 
 
 def notes_of(task: Task) -> tuple[str, ...]:
@@ -29,7 +29,7 @@ def notes_of(task: Task) -> tuple[str, ...]:
     names = dict.fromkeys(parameter.name for step in task.steps() for parameter in omitted_parameters(step))
     return tuple(
         f"the parameter {name!r} is too long for the environment of steps, so {variable_of(name)} is not set there"
-        for name in list(names)[:_NOTED_MAX]
+        for name in list(names)[:_NOTES_MAX]
     )
 
 
@@ -47,54 +47,64 @@ def step_environment(
 
     PISTAGE_* names are reserved, and are ignored in the pipeline file's `env`. `has_failed` is whether an earlier step
     has failed. `handed` contains the variables that earlier steps set in $PISTAGE_ENV.
+
+    The variables are collected in two groups. `own` starts as the step's `env`, and gains defaults that `env` may
+    override: those for plugins, for tracing and for `compat`. `built_in` is set by Pistage, and wins over `own`.
     """
-    own = {name: value for name, value in step.env.items() if not name.startswith(_RESERVED)}
-    facts = _of_plugin(assign, step, now_ms, has_failed=has_failed) if step.is_plugin else {}
+    own = {name: value for name, value in step.env.items() if not name.startswith(_RESERVED_PREFIX)}
+    of_plugin = _of_plugin(assign, step, now_ms, has_failed=has_failed) if step.is_plugin else {}
     if handed:
-        own |= {name: value for name, value in handed.items() if name not in facts}
+        own |= {name: value for name, value in handed.items() if name not in of_plugin}
     is_reusable = assign.task.reuse is not None  # such a task gets only variables that its reuse key covers
     if step.is_plugin and assign.git is not None and not is_reusable:
+        # A pipeline file cannot override what a plugin is told about the commit.
         own = {name: value for name, value in own.items() if name not in OF_COMMITS}
-    own = facts | own
+    own = of_plugin | own
     if assign.is_traced and not is_reusable:
         own.setdefault("TRACEPARENT", traceparent_of(assign.run_id, assign.attempt_id, step.id))
-    known = {"PISTAGE_TASK": assign.task.name, "PISTAGE_STEP": step.name}
-    known |= {matrix_variable_of(name): value for name, value in assign.matrix.items()}
+    built_in = {"PISTAGE_TASK": assign.task.name, "PISTAGE_STEP": step.name}
+    built_in |= {matrix_variable_of(name): value for name, value in assign.matrix.items()}
     if assign.git is not None:
-        known["CI"] = "true"
+        built_in["CI"] = "true"
     if not is_reusable:
-        known |= _of_run(assign, agent, own, has_several_users=has_several_users)
-    known |= _of_date(assign)
+        built_in |= _of_run(assign, agent, own, has_several_users=has_several_users)
+    built_in |= _of_date(assign)
     if step.compat is not None:
-        theirs = compat_variables(step.compat, assign.git and assign.git.as_seen, known)
+        git = None if assign.git is None else assign.git.as_seen
+        of_other_tool = compat_variables(step.compat, git, built_in)
         if is_reusable:
-            theirs = {name: text for name, text in theirs.items() if not is_fact_of_run(step.compat, name)}
-        own = theirs | own
-        known.pop("CI", None)  # GitHub Actions and GitLab CI let a pipeline override CI
-    return environment_of(replace(step, env=own)) | known
+            of_other_tool = {
+                name: text for name, text in of_other_tool.items() if not is_fact_of_run(step.compat, name)
+            }
+        own = of_other_tool | own
+        built_in.pop("CI", None)  # GitHub Actions and GitLab CI let a pipeline override CI
+    return environment_of(replace(step, env=own)) | built_in
 
 
 def _of_run(assign: Assign, agent: str, own: Mapping[str, str], *, has_several_users: bool) -> dict[str, str]:
     """Return the variables that describe the run, its commit and the attempt."""
-    known = {
+    run_name = assign.run_name
+    if assign.git and assign.git.tree:  # a run of a working tree is named TREE/NAME
+        run_name = run_name.partition("/")[2]
+    built_in = {
         "PISTAGE_RUN_ID": assign.run_id,
         "PISTAGE_RUN_NUMBER": str(assign.run_number),
-        "PISTAGE_RUN_NAME": assign.run_name.partition("/")[2] if assign.git and assign.git.tree else assign.run_name,
+        "PISTAGE_RUN_NAME": run_name,
         "PISTAGE_ATTEMPT": str(assign.number),
         "PISTAGE_FENCE": str(assign.fence),
         "PISTAGE_AGENT": agent,
     }
     if assign.run_url:
-        known["PISTAGE_RUN_URL"] = assign.run_url
+        built_in["PISTAGE_RUN_URL"] = assign.run_url
     if assign.git is not None:
-        known |= git_variables(assign.git.as_seen)
+        built_in |= git_variables(assign.git.as_seen)
     if assign.task.checkout is not None:
         # The working tree of a local run already has the LFS contents.
         git = assign.git
         is_local = git is not None and git.event is GitEvent.LOCAL and git.remote is None
         has_lfs = assign.task.checkout.has_lfs or is_local
-        known |= git_environment(own, has_lfs=has_lfs, has_several_users=has_several_users)
-    return known
+        built_in |= git_environment(own, has_lfs=has_lfs, has_several_users=has_several_users)
+    return built_in
 
 
 def _of_date(assign: Assign) -> dict[str, str]:
@@ -103,13 +113,13 @@ def _of_date(assign: Assign) -> dict[str, str]:
     A task with `reuse` receives only the date variables that decide whether a later run can reuse the task's result.
     """
     if assign.task.reuse is not None:
-        known = date_variables(assign.task, assign.scheduled, assign.git)
+        built_in = date_variables(assign.task, assign.scheduled, assign.git)
     else:
-        known = {} if assign.scheduled is None else assign.scheduled.variables
+        built_in = {} if assign.scheduled is None else assign.scheduled.variables
     if assign.scheduled_at is not None:
         moment = datetime.fromtimestamp(assign.scheduled_at / 1000, UTC)
-        known["PISTAGE_SCHEDULED_AT"] = moment.isoformat(timespec="seconds").replace("+00:00", "Z")
-    return known
+        built_in["PISTAGE_SCHEDULED_AT"] = moment.isoformat(timespec="seconds").replace("+00:00", "Z")
+    return built_in
 
 
 def _of_plugin(assign: Assign, step: Step, now_ms: int, *, has_failed: bool) -> dict[str, str]:
@@ -126,7 +136,7 @@ def _of_plugin(assign: Assign, step: Step, now_ms: int, *, has_failed: bool) -> 
         is_scheduled=assign.scheduled_at is not None,
         has_failed=has_failed or assign.task.when is When.FAILURE,
         run_url=assign.run_url,
-        git=assign.git and assign.git.as_seen,
+        git=None if assign.git is None else assign.git.as_seen,
     )
     variables = plugin_variables(facts, {parameter.name: parameter.value for parameter in step.parameters})
     if assign.task.reuse is None:

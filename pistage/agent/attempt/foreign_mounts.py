@@ -15,7 +15,10 @@ from pistage.wire import Assign
 
 
 class StepMounts:
-    """The volumes and binds of a step's container that are below `top`, by their paths relative to it."""
+    """The volumes and binds of a step's container that are below `top`, by their paths relative to it.
+
+    The path "" is `top` itself. A mount is foreign if it is a bind, an external volume or a read-only volume.
+    """
 
     def __init__(self, assign: Assign, step: Step, top: str = "/") -> None:
         context = assign.task.context_of(step)
@@ -33,13 +36,17 @@ class StepMounts:
     def left_out(self, starts: Sequence[str]) -> list[str]:
         """Return patterns for the mounts below the paths `starts` that must not be stored.
 
-        These are binds, external volumes and read-only volumes, unless one of the paths leads into them. Their files
-        may be credentials, or newer than a cache.
+        These are the foreign mounts, whose files may be credentials, or newer than a cache. A mount is stored after all
+        if one of `starts` is that mount or lies inside it. For example, a bind at `root/.ssh` is left out for the start
+        `root`, but not for `root/.ssh/config`.
         """
         named = {part for start in starts for part in way_to(start)}
-        return sorted(
-            glob.escape(target) for target in self._foreign - named if not {"", *way_to(target)}.isdisjoint(starts)
-        )
+        return sorted(glob.escape(target) for target in self._foreign - named if _is_within(target, starts))
+
+
+def _is_within(path: str, directories: Sequence[str]) -> bool:
+    """Return whether `path` is one of `directories` or lies inside one. The directory "" contains every path."""
+    return "" in directories or any(prefix in directories for prefix in way_to(path))
 
 
 def _below(top: str, targets: Iterable[str]) -> set[str]:

@@ -40,6 +40,7 @@ def describe_agent(
 
 
 def _has(feature: Feature, settings: AgentConfig) -> bool:
+    """Return whether the agent offers a feature. Some need the operator's permission, or an installed program."""
     if feature in PERMISSIONS:
         return bool(getattr(settings, PERMISSIONS[feature]))
     return feature not in PROGRAMS or shutil.which(PROGRAMS[feature]) is not None

@@ -23,6 +23,7 @@ from pistage.wire.clock import boot_id
 from pistage.wire.git import GitRemote
 
 _POINTER_BYTES_MAX: Final = 1024
+#: Matches a Git LFS pointer file, and captures the SHA-256 and the size of the object that it stands for.
 _POINTER: Final = re.compile(
     rb"version https://git-lfs\.github\.com/spec/v1\s+oid sha256:([0-9a-f]{64})\s+size (\d+)\s*"
 )
@@ -54,18 +55,20 @@ class LastCheckout:
 
     async def _write_history(self, history: History) -> None:
         stamp = _stamp_of(history)
-        if not await run_in_thread(_begin, self.history, stamp):
+        is_reusable = await run_in_thread(_begin_update, self.history, stamp)
+        if not is_reusable:
             await write_history(self._mirror.git, history, self.history)
         (self.history / _STAMP).write_bytes(stamp)
 
     async def _write_tree(self, commit: str, entries: Sequence[TreeEntry]) -> None:
         # Git does not rewrite a file when only its attributes, such as line endings, change, so the stamp covers them.
         stamp = _stamp_of([entry for entry in entries if entry.path.endswith(".gitattributes")])
-        await run_in_thread(_begin, self._tree, stamp)
+        await run_in_thread(_begin_update, self._tree, stamp)
         self._files.mkdir(exist_ok=True)
         await self._mirror.git("read-tree", "--reset", "-u", commit, variables=self._variables)
-        if same := await run_in_thread(colliding_paths, self._files, [entry.path for entry in entries]):
-            names = ", ".join(map(display_path, same[:2]))
+        colliding = await run_in_thread(colliding_paths, self._files, [entry.path for entry in entries])
+        if colliding:
+            names = ", ".join(map(display_path, colliding[:2]))
             raise refusal(f"the agent's file system cannot tell {names} apart: put data_dir on a case-sensitive volume")
         (self._tree / _STAMP).write_bytes(stamp)
 
@@ -77,12 +80,14 @@ class LastCheckout:
         files.refuse_unless_room(0, sum(size for _, size in pointers.values()))
         if missing := await run_in_thread(_missing, pointers):
             file, size = pointers[missing[0]]
+            # This fetches all objects of the commit. The first missing one is only named in the error, if there is one.
             await self._mirror.fetch_lfs(remote, commit, (file.name, size))
         if missing := await run_in_thread(_missing, pointers):
             raise refusal(f"the server has no LFS object for {display_path(missing[0])}")
         return {path: file for path, (file, _) in pointers.items()}
 
     def _pointers(self, paths: Sequence[str]) -> dict[str, tuple[Path, int]]:
+        """Return the object file and its size for each of `paths` that is a pointer to a non-empty LFS object."""
         pointers = {}
         for path in paths:
             file = self._files / path
@@ -110,11 +115,11 @@ class LastCheckout:
                 files.add_file(prefix + entry.path, source, is_executable=entry.mode == listing.EXECUTABLE)
 
 
-def _stamp_of(made_for: object) -> bytes:
-    return hashlib.sha256(ascii((boot_id(), made_for)).encode()).digest()
+def _stamp_of(inputs: object) -> bytes:
+    return hashlib.sha256(ascii((boot_id(), inputs)).encode()).digest()
 
 
-def _begin(directory: Path, stamp: bytes) -> bool:
+def _begin_update(directory: Path, stamp: bytes) -> bool:
     """Prepare a directory of the cached checkout for an update. Return whether its contents are reusable.
 
     `stamp` identifies the inputs from which the directory will be built. The contents are reusable if the directory's

@@ -30,11 +30,20 @@ from pistage.wire.git import GitRemote
 _OUTPUT_BYTES_MAX: Final = 256 * limits.MIB  # enough to list a million files
 _MEASURE_EVERY_S: Final = 1.0
 _REFS_WAIT_S: Final = 20.0  # the mirror already has the commit, so the refs are optional
+#: Finds the Location header in Git's HTTP trace, and captures the repository's new URL.
 _LOCATION: Final = re.compile(r"<= Recv header: location: *(\S*)/info/refs\?service=git-upload-pack", re.IGNORECASE)
 _NEEDS_LOGIN: Final = "the server requires credentials, but none were given or they were rejected"
+#: A Git credential helper that answers from two environment variables.
 _LOGIN_HELPER: Final = """!f() { printf 'username=%s\\npassword=%s\\n' "$LFS_USERNAME" "$LFS_PASSWORD"; }; f"""
-_EVERYTHING: Final = (f"+{BRANCHES}*:{REMOTE_BRANCHES}*", f"+{TAGS}*:{TAGS}*")
-_PLAIN: Final = ("--quiet", "--prune", "--no-tags", "--no-write-fetch-head", "--no-auto-gc", "--no-recurse-submodules")
+_ALL_BRANCHES_AND_TAGS: Final = (f"+{BRANCHES}*:{REMOTE_BRANCHES}*", f"+{TAGS}*:{TAGS}*")
+_FETCH_FLAGS: Final = (
+    "--quiet",
+    "--prune",
+    "--no-tags",
+    "--no-write-fetch-head",
+    "--no-auto-gc",
+    "--no-recurse-submodules",
+)
 _LEFTOVERS: Final = ("*.lock", "gc.pid", "trace", "refs/**/*.lock", "objects/pack/*tmp*", "objects/pack/*.keep")
 _SETTINGS: Final = {
     "checkout.workers": "0",  # one worker per core
@@ -169,20 +178,20 @@ class Mirror:
             await self.git("init", "--quiet", "--bare", "--template=", f"--object-format={object_format(commit)}")
         await run_in_thread(self._remove_leftovers)
         known = await self.known(commit, depth)
-        if known is not None and depth:
+        if known is not None and depth:  # a full history is always fetched, because its branches may have moved
             return known
         # A ref advertises the commit to the server in later fetches and protects it from garbage collection. Commits
         # share 256 ref names, so old ones are eventually dropped.
         kept = f"refs/kept/{commit[:2]}"
+        refspecs = [] if known else [f"+{commit}:{kept}"]
+        if not depth:
+            refspecs += _ALL_BRANCHES_AND_TAGS
         try:
-            await self._fetch(
-                remote, depth, *(() if known else (f"+{commit}:{kept}",)), *(() if depth else _EVERYTHING)
-            )
+            await self._fetch(remote, depth, *refspecs)
         except GitError:
             await self._refuse_unless_reachable(remote)
-            await self._fetch(
-                remote, 0, *_EVERYTHING, *_refs_of(pull_request)
-            )  # some servers only serve commits that a ref points to
+            # Some servers only serve commits that a ref points to, so fetch all refs that may lead to the commit.
+            await self._fetch(remote, 0, *_ALL_BRANCHES_AND_TAGS, *_refs_of(pull_request))
         if (known := await self.known(commit, depth)) is None:
             reason = "the server does not have this commit with its history: a force push may have removed it"
             raise GitError(Code.NOT_FOUND, reason)
@@ -193,19 +202,21 @@ class Mirror:
 
         Return None if any of it is missing.
         """
-        cut = read_shallow_commits(self.repository / "shallow")
+        shallow_commits = read_shallow_commits(self.repository / "shallow")
         try:
-            found = await history_of(self.git, commit, depth, cut, (REMOTE_BRANCHES, TAGS))
+            found = await history_of(self.git, commit, depth, shallow_commits, (REMOTE_BRANCHES, TAGS))
         except GitError:
             return None
         return None if found.is_short else found
 
     async def _fetch(self, remote: GitRemote, depth: int, *refs: str) -> None:
         if (self.repository / "shallow").exists():
-            how = [f"--depth={depth}" if depth else "--unshallow"]
+            depth_flags = [f"--depth={depth}" if depth else "--unshallow"]
+        elif depth and not any(self.repository.glob("objects/pack/*.idx")):  # the mirror is still empty
+            depth_flags = [f"--depth={depth}"]
         else:  # a mirror with the full history is never made shallow
-            how = [f"--depth={depth}"] if depth and not any(self.repository.glob("objects/pack/*.idx")) else []
-        await self._download("fetch", *_PLAIN, *how, "--", remote.url, *refs, remote=remote)
+            depth_flags = []
+        await self._download("fetch", *_FETCH_FLAGS, *depth_flags, "--", remote.url, *refs, remote=remote)
 
     async def _refuse_unless_reachable(self, remote: GitRemote) -> None:
         """Check that the Git server responds for this repository.
@@ -220,7 +231,7 @@ class Mirror:
         try:
             await self._list("--", remote.url, "HEAD", remote=remote, variables=variables)
         except UnreachableError as error:
-            is_redirect = "returned error: 30" in error.message and trace.exists()
+            is_redirect = "returned error: 30" in error.message and trace.exists()  # an HTTP status 30x
             if is_redirect and (found := _LOCATION.search(trace.read_text(errors="replace"))):
                 raise RedirectError(found[1]) from None
             raise
@@ -228,9 +239,10 @@ class Mirror:
             trace.unlink(missing_ok=True)
 
     async def _list(self, *words: str, remote: GitRemote, variables: Mapping[str, str] | None = None) -> bytes:
+        """Run `git ls-remote` without the mirror, so that a failure can only be the server's."""
         try:
-            every = {"GIT_DIR": os.devnull, **(variables or {})}
-            return await self.git("ls-remote", *words, remote=remote, variables=every)
+            all_variables = {"GIT_DIR": os.devnull, **(variables or {})}
+            return await self.git("ls-remote", *words, remote=remote, variables=all_variables)
         except GitError as error:
             raise UnreachableError(Code.UNAVAILABLE, _in_plain_words(error.message)) from None
 
@@ -239,10 +251,10 @@ class Mirror:
 
         Asking for the default branch is optional because it makes the server send the list of all its refs.
         """
-        how, patterns = ("--symref", ("HEAD", f"{TAGS}*")) if with_default_branch else ("--tags", ())
+        flag, patterns = ("--symref", ("HEAD", f"{TAGS}*")) if with_default_branch else ("--tags", ())
         try:
             async with asyncio.timeout(_REFS_WAIT_S):
-                listed = await self._list(how, "--", remote.url, *patterns, remote=remote)
+                listed = await self._list(flag, "--", remote.url, *patterns, remote=remote)
         except TimeoutError:
             raise UnreachableError(Code.UNAVAILABLE, f"the server did not answer in {_REFS_WAIT_S:g} s") from None
         return await self.keep_refs(listed)
@@ -265,12 +277,12 @@ class Mirror:
         Any annotated tag objects that this cached repository lacks are fetched from `remote`.
         """
         reached = refs.within(history.commits)
-        annotated = "".join(f"{one}\n" for name, one in reached.items() if name in refs.peeled)
+        annotated = "".join(f"{object_id}\n" for name, object_id in reached.items() if name in refs.peeled)
         if annotated:
             lines = (await self.git("cat-file", "--batch-check", stdin=annotated.encode())).splitlines()
             missing = b"".join(line.split()[0] + b"\n" for line in lines if line.endswith(b" missing"))
             if missing:
-                await self._download("fetch", *_PLAIN, "--stdin", "--", remote.url, remote=remote, stdin=missing)
+                await self._download("fetch", *_FETCH_FLAGS, "--stdin", "--", remote.url, remote=remote, stdin=missing)
         return replace(history, refs={**history.refs, **reached})
 
     async def fetch_lfs(self, remote: GitRemote, commit: str, needed: tuple[str, int] | None = None) -> None:
@@ -283,7 +295,8 @@ class Mirror:
         # A download may have its own Authorization header, and proxies reject duplicates. A credential helper therefore
         # supplies the credentials only on request.
         if remote.password:
-            settings[f"credential.{'/'.join(url.split('/')[:3])}.helper"] = _LOGIN_HELPER
+            server = "/".join(url.split("/")[:3])  # such as "https://example.com"
+            settings[f"credential.{server}.helper"] = _LOGIN_HELPER
         login = {"LFS_USERNAME": remote.username, "LFS_PASSWORD": remote.password}
         try:
             words = ("lfs", "fetch", "--include=", "--exclude=", "origin", commit)
@@ -296,10 +309,11 @@ class Mirror:
         """Return the path of the LFS object with this SHA-256."""
         return self.repository / "lfs" / "objects" / name[:2] / name[2:4] / name
 
-    async def _download(self, *words: str, remote: GitRemote, **given: Any) -> None:
+    async def _download(self, *words: str, remote: GitRemote, **options: Any) -> None:
+        """Run a Git command that downloads from `remote`, and stop it if the mirror exceeds its size limit."""
         try:
             async with running(self._watch_size()):
-                await self.git(*words, remote=remote, **given)
+                await self.git(*words, remote=remote, **options)
         except PistageError as error:
             if error.code is Code.TOO_LARGE:
                 await self.empty()  # objects from earlier checkouts may be the cause

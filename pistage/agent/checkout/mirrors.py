@@ -156,6 +156,7 @@ class Mirrors:
             self._sizes.pop(name, None)
 
     async def _size_of(self, name: str) -> int:
+        """Return a mirror's size. If it has been used since it was last measured, compact it first."""
         if name in self._sizes:
             return self._sizes[name]
         if not (self._directory / name).exists():  # evicted meanwhile
@@ -168,5 +169,6 @@ class Mirrors:
 
 
 def _name_of(access: CheckoutAccess, stranger: str) -> str:
+    """Return a mirror's directory name. `stranger` is the external contributor, or "" for trusted runs."""
     digest = hashlib.sha256(ascii((access.repository_id, access.remote.url, stranger)).encode()).hexdigest()
     return (_UNTRUSTED if stranger else "") + digest[:32]

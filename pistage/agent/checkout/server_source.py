@@ -1,6 +1,7 @@
 """Fetches the files of a checkout from a Git server, using the agent's cached repositories (mirrors).
 
-The masters issue the Git credentials for each attempt.
+The masters issue the Git credentials for each attempt. In the `CheckoutAccess` that they grant, `stranger` identifies
+the external contributor of an untrusted run, and is empty for a trusted run. A depth of 0 means the full history.
 """
 
 from __future__ import annotations
@@ -66,6 +67,10 @@ class _Part(Frozen):
     default_branch: str = ""
     redirects: tuple[str, ...] = ()
 
+    @property
+    def is_submodule(self) -> bool:
+        return bool(self.url)
+
 
 class _Collection(Mutable, kw_only=False):
     """Tracks the repositories and files of one checkout while they are being fetched from Git servers.
@@ -85,8 +90,12 @@ class _Collection(Mutable, kw_only=False):
     with_history: bool = True  # a task with `reuse` gets no `.git`
 
     def needs_refs(self, part: _Part) -> bool:
-        """Return whether `part` needs a list of refs. The full history has the tags, but no default branch."""
-        return self.with_history and bool(part.depth or part.url)
+        """Return whether the server's list of refs is needed for the `.git` of `part`.
+
+        A shallow checkout needs it for the tags, which a full history already includes. A submodule always needs it,
+        to learn its default branch.
+        """
+        return self.with_history and (part.depth != 0 or part.is_submodule)
 
 
 class ServerSource:
@@ -122,13 +131,15 @@ class ServerSource:
                 await self._collect_part(assign, work, part)
 
     async def _collect_part(self, assign: Assign, work: _Collection, part: _Part) -> None:
-        access = await self._fetch_access(assign, (part.url, *part.redirects)[-1])
+        """Fetch one repository and add it to the checkout. After a redirect, start again with the new URL."""
+        url = part.redirects[-1] if part.redirects else part.url
+        access = await self._fetch_access(assign, url)
         work.url = work.url or access.remote.url
         try:
             try:
                 async with (
                     running(_prefetch_tag_list(work, part, access)),
-                    self._mirrors.held(access, is_submodule=bool(part.url)) as mirror,
+                    self._mirrors.held(access, is_submodule=part.is_submodule) as mirror,
                 ):
                     return await _add(work, part, mirror, access)
             except RedirectError as redirect:
@@ -146,7 +157,7 @@ def _redirected(work: _Collection, part: _Part, access: CheckoutAccess, redirect
     `part` describes the repository being fetched. Raises an error if the new URL would not be allowed in `.gitmodules`,
     or if there are too many redirects. A redirect of the main repository is always an error.
     """
-    if not part.url or len(part.redirects) == _REDIRECTS_MAX:
+    if not part.is_submodule or len(part.redirects) == _REDIRECTS_MAX:
         raise redirect
     if (url := redirected_url(access.remote.url, redirect.location)) is None:
         raise redirect
@@ -156,6 +167,7 @@ def _redirected(work: _Collection, part: _Part, access: CheckoutAccess, redirect
 
 
 async def _add(work: _Collection, part: _Part, mirror: Mirror, access: CheckoutAccess) -> None:
+    """Add one repository's files and `.git` to the checkout, and queue its submodules. Replace a corrupt mirror."""
     was_there = mirror.repository.exists()
     try:
         history, refs, entries = await _check_out(work, part, mirror, access)
@@ -187,6 +199,7 @@ async def _add(work: _Collection, part: _Part, mirror: Mirror, access: CheckoutA
 async def _check_out(
     work: _Collection, part: _Part, mirror: Mirror, access: CheckoutAccess
 ) -> tuple[History, NamedRefs, list[TreeEntry]]:
+    """Bring the mirror and its `LastCheckout` to the commit of `part`. Return its history, refs and files."""
     history = await _fetch_history(work, part, mirror, access)
     refs = await _fetch_refs(work, part, mirror, access) if work.needs_refs(part) else NamedRefs.of(b"")
     try:
@@ -214,16 +227,18 @@ async def _fetch_history(work: _Collection, part: _Part, mirror: Mirror, access:
     fetch = partial(mirror.history, access.remote, part.commit, part.depth, part.pull_request)
     try:
         if not part.depth:
-            shared = await work.answers.fetch(GitQuestion.FULL_HISTORY, access, fetch, is_submodule=bool(part.url))
+            shared = await work.answers.fetch(GitQuestion.FULL_HISTORY, access, fetch, is_submodule=part.is_submodule)
             # The shared fetch may have been for another commit, and the mirror may have been emptied since.
             known = await mirror.known(part.commit, 0)
             if known is not None and known.refs == shared.refs:
                 return known
         return await fetch()
     except UnreachableError as error:
-        may_be_old = work.checkout.depth and not isinstance(error, RedirectError)
-        if may_be_old and (known := await mirror.known(part.commit, part.depth)) is not None:
-            return known
+        may_use_cache = work.checkout.depth and not isinstance(error, RedirectError)
+        if may_use_cache:
+            known = await mirror.known(part.commit, part.depth)
+            if known is not None:
+                return known
         raise
 
 
@@ -234,7 +249,8 @@ async def _prefetch_tag_list(work: _Collection, part: _Part, access: CheckoutAcc
 
 
 async def _fetch_tag_list(work: _Collection, part: _Part, access: CheckoutAccess) -> bytes | None:
-    is_submodule = bool(part.url)
+    """Request the list of tags without running Git. None means that the caller has to ask Git instead."""
+    is_submodule = part.is_submodule
     ask = partial(fetch_tag_list, access.remote, part.commit, with_default_branch=is_submodule, pool=work.connections)
     return await work.answers.fetch(GitQuestion.TAG_LIST, access, ask, is_submodule=is_submodule)
 
@@ -247,9 +263,9 @@ async def _fetch_refs(work: _Collection, part: _Part, mirror: Mirror, access: Ch
     """
     if (listed := await _fetch_tag_list(work, part, access)) is not None:
         return await mirror.keep_refs(listed)
-    ask_git = partial(mirror.fetch_refs, access.remote, with_default_branch=bool(part.url))
+    ask_git = partial(mirror.fetch_refs, access.remote, with_default_branch=part.is_submodule)
     try:
-        return await work.answers.fetch(GitQuestion.TAGS_BY_GIT, access, ask_git, is_submodule=bool(part.url))
+        return await work.answers.fetch(GitQuestion.TAGS_BY_GIT, access, ask_git, is_submodule=part.is_submodule)
     except UnreachableError as error:
         known = await run_in_thread(mirror.last_refs)
         if part.tag and TAGS + part.tag not in known.objects:
@@ -264,7 +280,7 @@ async def _fetch_changed_refs(part: _Part, mirror: Mirror, access: CheckoutAcces
     `refs` may date from before the wait for the mirror, and a server need not serve a tag that was replaced since.
     """
     try:
-        newer = await mirror.fetch_refs(access.remote, with_default_branch=bool(part.url))
+        newer = await mirror.fetch_refs(access.remote, with_default_branch=part.is_submodule)
     except UnreachableError:
         return None
     return None if newer == refs else newer
@@ -283,13 +299,15 @@ async def _follow_submodules(
         return {}
     parent = part.url or access.remote.url
     forge = access.forge_url
-    if access.stranger and not part.url:
+    if access.stranger and not part.is_submodule:
+        # The contributor controls this commit's `.gitmodules`, so only the default branch's decides what is allowed.
         named = await mirror.submodules_of_default_branch(access.remote)
         work.allowed = [parent, *filter(None, (submodule_url(one.url, parent, forge) for one in named))]
     urls = {}
     for submodule in await mirror.submodules(part.commit):
         if (commit := commits.pop(submodule.path, None)) is not None:
-            url = urls[submodule.name] = _url_of(submodule, parent, forge, work.allowed if access.stranger else None)
+            url = _url_of(submodule, parent, forge, work.allowed if access.stranger else None)
+            urls[submodule.name] = url
             depth = work.checkout.depth if submodule.is_shallow else 0
             work.parts.append(_Part(commit=commit, depth=depth, prefix=f"{part.prefix}{submodule.path}/", url=url))
     if len(work.parts) > 1 + SUBMODULES_MAX:
@@ -298,6 +316,7 @@ async def _follow_submodules(
 
 
 def _url_of(submodule: Submodule, parent: str, forge: str, allowed: Sequence[str] | None) -> str:
+    """Return a submodule's URL, which must be on a server of the URLs `allowed`. None allows every server."""
     what = f"the submodule {display_path(submodule.path)}"
     if (url := submodule_url(submodule.url, parent, forge)) is None:
         raise refusal(f"{what} has no HTTP or HTTPS address: set such a URL, or a relative URL, in .gitmodules")
@@ -325,10 +344,10 @@ def _failure_of(error: ExecutionError | PistageError, part: _Part, access: Check
     else:
         failure, reason = FailureClass.PULL, error.message
     needs_login = isinstance(error, UnreachableError) and error.needs_login
-    if needs_login and part.url and not access.remote.password:
+    if needs_login and part.is_submodule and not access.remote.password:
         remedy = "untrusted runs get none for submodules" if access.stranger else "add it with `pistage repo add`"
         reason = f"the server requires credentials for {access.remote.url}: {remedy}"
-    where = f"submodule {display_path(part.prefix.rstrip('/'))}: " if part.url else ""
+    where = f"submodule {display_path(part.prefix.rstrip('/'))}: " if part.is_submodule else ""
     return ExecutionError(failure, where + _masked(reason, access.remote))
 
 

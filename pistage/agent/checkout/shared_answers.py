@@ -21,8 +21,8 @@ T = TypeVar("T")
 class GitQuestion(Enum):
     """What a checkout asks a Git server."""
 
-    TAG_LIST = auto()  # in a request of the agent itself
-    TAGS_BY_GIT = auto()
+    TAG_LIST = auto()  # the tags, in an HTTP request that the agent sends itself
+    TAGS_BY_GIT = auto()  # the tags, with `git ls-remote`
     FULL_HISTORY = auto()
 
 
@@ -34,6 +34,7 @@ class SharedAnswers:
 
     def __init__(self) -> None:
         self.checkouts: set[CheckoutAnswers] = set()
+        #: Only the checkout that holds a question's lock asks it. The others wait, and may then have the answer.
         self.turns: WeakValueDictionary[_Key, asyncio.Lock] = WeakValueDictionary()
 
     @contextmanager

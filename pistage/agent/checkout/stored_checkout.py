@@ -87,7 +87,9 @@ class _Reader(Frozen, kw_only=False):
 
 
 def _add_all(files: CheckoutFiles, directory: Path, entries: Sequence[BundleEntry]) -> None:
-    files.raise_limit(sum(one.size for one in entries if "/.git/lfs/" in f"/{one.path}"))  # as in `add_lfs_objects`
+    """Add the `entries` that were downloaded to `directory`, and record each repository's hash algorithm."""
+    # The copies of LFS files in `.git` do not count towards the size limit, just as in `add_lfs_objects`.
+    files.raise_limit(sum(one.size for one in entries if "/.git/lfs/" in f"/{one.path}"))
     for one in entries:
         if one.kind is FileKind.DIRECTORY:
             files.add_directory(one.path)

@@ -1,6 +1,10 @@
 """Builds the `.git` directory of one repository of an uploaded tree.
 
 The upload is untrusted. Git sees only its packs, as in a fetch, under names and in a directory that the agent chose.
+
+`pistage.wire.uploaded_tree` describes the uploaded files. Repository 0 is the main one, and the others are submodules.
+A listing maps each path to its mode and object id. The uploaded packs omit the blobs and trees that follow from the
+working files and the listings, so the agent rebuilds those in a pack of its own.
 """
 
 from __future__ import annotations
@@ -33,6 +37,9 @@ from pistage.wire.uploaded_tree import (
 
 class RepositoryBuilder:
     """Builds `.git` for the repository `number` of a manifest, with the shortest history that `checkout` allows.
+
+    The upload offers histories of increasing depth, where 0 means the full history. Each one's pack only adds to those
+    before it, so the builder uses all of them up to the first that is deep enough. If none is, `is_short` is true.
 
     The methods raise PistageError if the upload is malformed, ExecutionError and OSError.
     """
@@ -70,26 +77,29 @@ class RepositoryBuilder:
         for number, path in enumerate(one for one in self._packs if one in parts):
             name = f"pack-uploaded-{number}.pack"
             await run_in_thread(_copy, parts[path], directory / name)
-            outside = {"GIT_CEILING_DIRECTORIES": str(files.scratch)}  # of any repository around the agent's data
+            # Git must not find a repository that happens to contain the agent's data directory.
+            variables = {"GIT_CEILING_DIRECTORIES": str(files.scratch)}
             words = ("index-pack", f"--object-format={self._algorithm}", name)
-            await run_git(directory, *words, variables=outside, timeout_s=timeout_s)
+            await run_git(directory, *words, variables=variables, timeout_s=timeout_s)
         await run_in_thread(self._add_to, files, parts, git, directory)
 
     def _add_to(self, files: CheckoutFiles, parts: Mapping[str, FilePart], git: GitFacts, directory: Path) -> None:
+        """Write the rebuilt pack and the index to `directory`, and add its contents to `files` as `.git`."""
         described = self._described
         listing = self._listing(parts)
         with (directory / "pack-rebuilt.pack").open("w+b") as file:
             pack = GitPackWriter(file, self._algorithm)
             self._add_blobs(pack, files, parts, listing)
             staged = self._add_trees(pack, listing)
-            if changes := parse_listing(self._read(parts, "committed")):
-                self._add_trees(pack, self._checked(with_difference(listing, changes)))
+            head_difference = parse_listing(self._read(parts, "committed"))
+            if head_difference:  # then HEAD has other trees than the index
+                self._add_trees(pack, self._checked(with_difference(listing, head_difference)))
             (directory / "pack-rebuilt.idx").write_bytes(pack.finish())
         write_index(directory / "index", listing, self._algorithm)
         boundary = self._histories[-1].boundary
         history = History(commit=described.commit, refs=self._refs(parts), boundary=boundary, staged=staged)
         place = CheckoutRepository(prefix=self._prefix, url=os.fsdecode(described.url))
-        if not self._number:
+        if self._number == 0:
             place = replace(place, branch=git.branch, default_branch=git.default_branch)
         submodules = described.submodules if self._has_submodules else ()
         urls = {os.fsdecode(name): os.fsdecode(url) for name, url in submodules}
@@ -115,7 +125,10 @@ class RepositoryBuilder:
     def _add_blobs(
         self, pack: GitPackWriter, files: CheckoutFiles, parts: Mapping[str, FilePart], listing: Listing
     ) -> None:
-        """Add the blobs that equal their files. The others, as with CRLF in the file, are in the uploaded packs."""
+        """Add a blob for each working file whose content is the same as in Git.
+
+        A file can differ from its blob, for example if Git converts its line endings. The uploaded packs have those.
+        """
         for name, row in listing.items():
             if (entry := files.entry_at(self._prefix + os.fsdecode(name))) is None:
                 raise damaged_tree("a listing has a path without a file")
@@ -133,8 +146,9 @@ class RepositoryBuilder:
         return next(reversed(trees)).decode()
 
     def _refs(self, parts: Mapping[str, FilePart]) -> dict[str, str]:
+        """Return the object id of each ref, from uploaded lines of the form "ID NAME"."""
         lines = os.fsdecode(self._read(parts, f"refs-{self._histories[-1].depth}")).split("\n")[:-1]
-        refs = {ref: name for name, _, ref in (line.partition(" ") for line in lines)}
+        refs = {ref: object_id for object_id, _, ref in (line.partition(" ") for line in lines)}
         if not all(map(is_commit_name, refs.values())):
             raise damaged_tree("a ref is malformed")
         return refs

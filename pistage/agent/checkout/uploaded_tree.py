@@ -54,6 +54,7 @@ class UploadedTreeSource:
     async def _collect(
         self, git: GitFacts, checkout: Checkout, patterns: Sequence[str] | None, files: CheckoutFiles
     ) -> None:
+        """Download the tree into `files`. With the `patterns` of `reuse`, take only matching files and no `.git`."""
         assert git.remote is not None
         with _downloading():
             bundle = await BundleFiles.open(self._transfers, git.remote.bundle)
@@ -99,7 +100,8 @@ def _downloading() -> Iterator[None]:
 def _chosen_entries(bundle: BundleFiles, checkout: Checkout, patterns: Sequence[str] | None) -> list[BundleEntry]:
     """Return the working files that a task gets. Only a submodule has a directory entry."""
     chosen = [one for one in bundle.entries.values() if one.path.startswith(FILES)]
-    directories_of(os.fsencode(one.path.removeprefix(FILES)) for one in chosen)  # limits the work on their parents
+    # Called only for its check: it raises if the paths have too many or too deeply nested directories.
+    directories_of(os.fsencode(one.path.removeprefix(FILES)) for one in chosen)
     submodules = {one.path for one in chosen if one.kind is FileKind.DIRECTORY}
     if submodules and not checkout.has_submodules:
         chosen = [one for one in chosen if not _is_below(one.path, submodules)]

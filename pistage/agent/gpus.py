@@ -15,9 +15,11 @@ from typing import Any, Literal
 from pistage.value import Frozen, Mutable, replace
 
 Vendor = Literal["nvidia", "amd"]
+# A line of NVIDIA's `information` file, such as "GPU UUID: GPU-5f3c1a2b-...".
 _UUID = re.compile(r"^GPU UUID:\s*(GPU-[0-9a-fA-F-]{8,64})\s*$", re.MULTILINE)
+# A line of AMD's `properties` file, such as "drm_render_minor 128". A CPU has minor 0, which does not match.
 _RENDER_NODE = re.compile(r"^drm_render_minor\s+([1-9]\d*)\s*$", re.MULTILINE)
-KFD = "/dev/kfd"
+KFD = "/dev/kfd"  # the device through which programs compute on AMD GPUs
 #: The prefix of NVIDIA GPU names in CDI (Container Device Interface).
 CDI_GPU_PREFIX = "nvidia.com/gpu="
 
@@ -50,8 +52,9 @@ def _of_nvidia(root: Path) -> tuple[Gpu, ...]:
             Gpu(vendor="nvidia", id=uuid[1] if uuid else str(index), index=index) for index, uuid in enumerate(uuids)
         )
     # Inside a container, the device nodes may be visible while /proc/driver/nvidia is not.
-    nodes = sorted(int(node.name[6:]) for node in (root / "dev").glob("nvidia*") if node.name[6:].isdigit())
-    return tuple(Gpu(vendor="nvidia", id=str(index), index=index) for index in nodes)
+    suffixes = (node.name.removeprefix("nvidia") for node in (root / "dev").glob("nvidia*"))
+    indexes = sorted(int(suffix) for suffix in suffixes if suffix.isdigit())
+    return tuple(Gpu(vendor="nvidia", id=str(index), index=index) for index in indexes)
 
 
 def _of_amd(root: Path) -> tuple[Gpu, ...]:
@@ -60,7 +63,7 @@ def _of_amd(root: Path) -> tuple[Gpu, ...]:
     texts = [_text(node) for node in (root / "sys/class/kfd/kfd/topology/nodes").glob("*/properties")]
     if texts:
         matches = map(_RENDER_NODE.search, texts)
-        minors = sorted(int(match[1]) for match in matches if match)  # a CPU has minor 0
+        minors = sorted(int(match[1]) for match in matches if match)
     else:
         suffixes = (node.name.removeprefix("renderD") for node in (root / "dev/dri").glob("renderD*"))
         minors = sorted(int(suffix) for suffix in suffixes if suffix.isdigit())
@@ -120,6 +123,7 @@ def environment_of(gpus: Sequence[Gpu], has_any: Vendor | None) -> Mapping[str, 
             ids = ",".join(gpu.id for gpu in gpus)
             return {"CUDA_VISIBLE_DEVICES": ids, "NVIDIA_VISIBLE_DEVICES": ids or "void"}
         case "amd":
+            # HIP numbers only the GPUs that ROCR leaves visible, so its list always starts at 0.
             indexes = ",".join(str(gpu.index) for gpu in gpus)
             return {"ROCR_VISIBLE_DEVICES": indexes, "HIP_VISIBLE_DEVICES": ",".join(map(str, range(len(gpus))))}
         case None:

@@ -30,7 +30,7 @@ AGENT_METRICS: Final = {
     "pistage_agent_data_free_bytes": Metric("Free space in the agent's `data_dir`.", "A value near `disk_free_min`"),
 }
 _CLOSING_S: Final = 1.0
-_LOGIN_IN_URL: Final = re.compile(r"(?<=://)\S*@")
+_LOGIN_IN_URL: Final = re.compile(r"(?<=://)\S*@")  # the `user:password@` in `https://user:password@host`
 
 
 class HealthPort:

@@ -42,7 +42,8 @@ class Idleness:
 
         The timer starts at the first call, so that an agent that starts slowly still has time to receive work.
         """
-        self._since_s = self._since_s or time.monotonic()
+        if not self._since_s:
+            self._since_s = time.monotonic()
         is_due = self._limit_s is not None and time.monotonic() - self._since_s >= self._limit_s
         return is_due and not self._has_work()
 

@@ -1,4 +1,9 @@
-"""Uploads and downloads bundles (the file sets of artifacts and caches), many blocks at a time."""
+"""Uploads and downloads bundles (the file sets of artifacts and caches), many blocks at a time.
+
+A bundle is stored as blocks, each named by its digest. The "contents" are the blocks with the data of all files,
+concatenated. The "index" is the blocks that list the files, or "entries". The "root" is one block that lists the blocks
+of both, and its digest is the bundle's name. An "outer link" is a symbolic link that points outside the bundle.
+"""
 
 from __future__ import annotations
 
@@ -40,11 +45,13 @@ from pistage.wire.bundles import (
 )
 from pistage.wire.stored_files import CacheRequest, FoundCache, UploadRequest
 
-_NAME: Final = re.compile(r"[0-9a-f]{64}")  # the name of a bundle
+_BUNDLE_NAME: Final = re.compile(r"[0-9a-f]{64}")  # the name of a bundle
 _SENT_BYTES_MAX: Final = 12 * limits.BLOCK_BYTES_MAX  # data in memory, across all of the agent's uploads
 _FETCHED_BYTES_MAX: Final = 8 * limits.BLOCK_BYTES_MAX  # data that one download has requested and not yet passed on
-_REQUEST_BYTES_MIN: Final = _FETCHED_BYTES_MAX // 48  # a smaller block counts as this much, for its connection
-_PREFETCHED_BYTES_MAX: Final = limits.BLOCK_BYTES_MAX  # a larger bundle may be mounted, without its blocks
+# A smaller block counts as this much, so that one download has at most 48 requests open.
+_REQUEST_BYTES_MIN: Final = _FETCHED_BYTES_MAX // 48
+# The contents of a larger bundle are not prefetched. It may be mounted from an unpacked copy, which needs no download.
+_PREFETCHED_BYTES_MAX: Final = limits.BLOCK_BYTES_MAX
 
 #: Maps a path to another path.
 PathMapper = Callable[[str], str]
@@ -133,7 +140,7 @@ class FileTransfers:
                 upload,
                 contents,
                 packed_entries,
-                files=_count(entries),
+                files=_count_files(entries),
                 top=top,
                 outer_links=links,
                 keeps_times=keeps_times,
@@ -193,16 +200,16 @@ class FileTransfers:
         try:
             await run_concurrently(*map(add_blocks_of, set(bundles)))
             if blocks and self._block_cache.could_spare(sum(block.length for block in blocks)):
-                await self._has_fetched(blocks)
+                await self._fetch_into_cache(blocks)
         except ExecutionError as error:
             if error.failure is FailureClass.LOST:
                 raise
 
     async def read_root(self, bundle: str, is_kept: bool = False) -> BundleRoot:
-        if _NAME.fullmatch(bundle) is None:  # the name comes from another agent and is used in local paths
+        if _BUNDLE_NAME.fullmatch(bundle) is None:  # the name comes from another agent and is used in local paths
             raise _damaged()
         try:
-            return unpack_root(await self._piece(bundle, is_kept))
+            return unpack_root(await self._fetch_block(bundle, is_kept))
         except PistageError as error:
             raise ExecutionError(FailureClass.FAILURE, error.message) from None
 
@@ -214,8 +221,8 @@ class FileTransfers:
         root = await self.read_root(bundle, is_kept)
         try:
             if is_kept:
-                await self._has_fetched(root.entries)
-                packed = [data async for data in self._each_kept(root.entries)]
+                await self._fetch_into_cache(root.entries)
+                packed = [data async for data in self._read_cached(root.entries)]
             else:
                 async with self._download(root.entries, is_kept=False) as pieces:
                     packed = [data async for data in pieces]
@@ -230,8 +237,10 @@ class FileTransfers:
         root, entries = await self.read_index(bundle, is_kept)
         if sum(block.length for block in root.contents) != sum(entry.size for entry in entries):
             raise _damaged()
-        above = root.top if directory is None else directory
-        return root, await run_in_thread(_renamed, entries, (lambda path: f"{above}/{path}") if above else placed)
+        parent = root.top if directory is None else directory
+        if parent:
+            return root, await run_in_thread(_renamed, entries, lambda path: f"{parent}/{path}")
+        return root, await run_in_thread(_renamed, entries, placed)
 
     async def put(
         self,
@@ -263,7 +272,8 @@ class FileTransfers:
         artifacts are removed from there if this one replaces them.
         """
         root, entries = await self.read_placed(bundle, directory=directory, placed=placed, is_kept=is_kept)
-        if only is not None:  # the other files stay in the list, because their contents are in the same blocks
+        if only is not None:
+            # Unwanted files that have contents stay in the list, so that `write_only` can skip their bytes.
             entries = [entry for entry in entries if entry.path in only or entry.size]
         if mtime_ns is not None and not root.keeps_times:
             entries = await run_in_thread(touched, entries, mtime_ns, offsets_ns or {})
@@ -293,8 +303,8 @@ class FileTransfers:
     ) -> None:
         is_kept = is_kept and self.could_keep(root)
         # A partial cache is worse than none, and a master may fail at any time, so download everything before writing.
-        if is_kept and await self._has_fetched(root.contents):
-            await write(self._each_kept(root.contents))
+        if is_kept and await self._fetch_into_cache(root.contents):
+            await write(self._read_cached(root.contents))
             return
         async with self._download(root.contents, is_kept) as pieces:
             await write(pieces)
@@ -309,52 +319,57 @@ class FileTransfers:
 
     @asynccontextmanager
     async def _download(self, blocks: Sequence[FileBlock], is_kept: bool) -> AsyncIterator[AsyncIterator[bytes]]:
+        """Yield an iterator over the data of `blocks`, in order. Later blocks are downloaded ahead of the reader."""
         window = TransferWindow(_FETCHED_BYTES_MAX)
         pieces: asyncio.Queue[asyncio.Task[bytes]] = asyncio.Queue()  # the window limits it
 
         async def arriving() -> AsyncIterator[bytes]:
             for block in blocks:
-                data = await (await pieces.get())
-                window.release(_share_of(block))
+                request = await pieces.get()
+                data = await request
+                window.release(_window_bytes_of(block))
                 yield data
 
         async with raising_first(), asyncio.TaskGroup() as group:
 
             async def fetch() -> None:
                 for block in blocks:
-                    await window.take(_share_of(block))
-                    pieces.put_nowait(group.create_task(self._piece(block.name, is_kept)))
+                    await window.take(_window_bytes_of(block))
+                    pieces.put_nowait(group.create_task(self._fetch_block(block.name, is_kept)))
 
             group.create_task(fetch())
             yield arriving()
 
-    async def _has_fetched(self, blocks: Sequence[FileBlock]) -> bool:
+    async def _fetch_into_cache(self, blocks: Sequence[FileBlock]) -> bool:
         """Download any of the file data `blocks` that are missing from the agent's disk cache.
 
         Return whether all the blocks are in the cache afterwards. The result can be False if disk space is low.
         """
         by_name = {block.name: block for block in blocks}
-        here = await run_in_thread(self._block_cache.find_all, by_name)
-        missing = [name for name in by_name if name not in here]
+        cached = await run_in_thread(self._block_cache.find_all, by_name)
+        missing = [name for name in by_name if name not in cached]
         window = TransferWindow(_FETCHED_BYTES_MAX)
 
         async def fetch(block: FileBlock) -> None:
-            async with window.holding(_share_of(block)):
-                await self._piece(block.name, is_kept=True)
+            async with window.holding(_window_bytes_of(block)):
+                await self._fetch_block(block.name, is_kept=True)
 
         await run_concurrently(*(fetch(by_name[name]) for name in missing))
-        here |= await run_in_thread(self._block_cache.find_all, missing) if missing else {}
-        return len(here) == len(by_name)
+        if missing:
+            cached |= await run_in_thread(self._block_cache.find_all, missing)
+        return len(cached) == len(by_name)
 
-    async def _each_kept(self, blocks: Sequence[FileBlock]) -> AsyncIterator[bytes]:
+    async def _read_cached(self, blocks: Sequence[FileBlock]) -> AsyncIterator[bytes]:
+        """Yield the data of `blocks` from the disk cache. Several small blocks are read in one call to a thread."""
         names = (block.name for block in blocks)
         for span in spans_of(block.length for block in blocks):
-            some = [next(names) for _ in span]
-            found: list[bytes | None] = await run_in_thread(list, map(self._block_cache.read, some))
-            for name, data in zip(some, found, strict=True):
-                yield data or await self._piece(name, is_kept=True)  # another cache may have evicted the block
+            span_names = [next(names) for _ in span]
+            # `map` is lazy, so the reads happen in the thread.
+            found: list[bytes | None] = await run_in_thread(list, map(self._block_cache.read, span_names))
+            for name, data in zip(span_names, found, strict=True):
+                yield data or await self._fetch_block(name, is_kept=True)  # another cache may have evicted the block
 
-    async def _piece(self, name: str, is_kept: bool) -> bytes:
+    async def _fetch_block(self, name: str, is_kept: bool) -> bytes:
         """Return the block of artifact or cache data with the hex digest `name`, by downloading it from a master.
 
         With `is_kept`, the agent's disk cache is tried first, and a downloaded block is added to it.
@@ -389,7 +404,7 @@ async def _complete(
     return StoredBundle(name=block.name, files=files, size=size)
 
 
-def _share_of(block: FileBlock) -> int:
+def _window_bytes_of(block: FileBlock) -> int:
     """Return how many bytes of a download's window a block takes."""
     return max(block.length, _REQUEST_BYTES_MIN)
 
@@ -426,5 +441,5 @@ def _cut(entries: Sequence[BundleEntry], name: PathMapper | None, is_by_path: bo
     return list(block_lengths(entry.size for entry in entries)), list(pack_entries(entries))
 
 
-def _count(entries: Iterable[BundleEntry]) -> int:
+def _count_files(entries: Iterable[BundleEntry]) -> int:
     return sum(entry.kind is not FileKind.DIRECTORY for entry in entries)

@@ -80,7 +80,9 @@ class UnpackedTree(DirectoryTree):
         await run_in_thread(self._set_owners, entries)
 
     def _with_parents(self, entries: Sequence[BundleEntry]) -> list[BundleEntry]:
+        """Check that `entries` can be mounted. Return them with their missing parent directories added."""
         paths = {one.path.removeprefix(self.prefix) for one in entries if one.path.startswith(self.prefix)}
+        # The paths are joined so that one call checks the components of them all.
         if len(paths) < len(entries) or not is_clean("/".join(paths)):
             raise UnmountableError("not all of them are below the workspace's directory")
         if any(len(os.fsencode(path)) > _PATH_BYTES_MAX for path in paths):
@@ -108,7 +110,12 @@ UnpackTree = Callable[[UnpackedTree], Awaitable[object]]
 
 
 class UnpackedTrees:
-    """Keeps up to `bytes_max` of trees in `lower`, and each attempt's changes to them in `attempts`."""
+    """Keeps up to `bytes_max` of trees in `lower`, and each attempt's changes to them in `attempts`.
+
+    A tree's "holders" are the attempts that use it. Only a tree without holders may be evicted. "Leftovers" are the
+    trees of earlier agent processes. They are keyed by their directory, so `hold` never finds them, and they stay only
+    as long as an attempt from before the restart uses them.
+    """
 
     def __init__(self, directory: Path, *, bytes_max: int, is_enabled: bool = True) -> None:
         self.directory = directory
@@ -118,31 +125,33 @@ class UnpackedTrees:
         self.is_enabled = is_enabled
         self._trees: dict[Hashable, UnpackedTree] = {}
         self._leftovers: list[Path] = []
-        self._inherited: set[str] = set()
-        self._turns: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
-        self._seen: BoundedCache[bool] = BoundedCache(limits.MIB)
-        self._unmountable: BoundedCache[str] = BoundedCache(limits.MIB)  # the reasons
+        self._earlier_attempts: set[str] = set()
+        self._unpack_locks: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
+        self._used_cache_keys: BoundedCache[bool] = BoundedCache(limits.MIB)
+        self._unmountable: BoundedCache[str] = BoundedCache(limits.MIB)  # by key, why a tree cannot be mounted
 
     def note_use(self, name: str) -> None:
-        self._seen.keep(name, True, len(name))
+        """Remember that an attempt has used the cache with the key `name`."""
+        self._used_cache_keys.keep(name, True, len(name))
 
     def was_used(self, name: str) -> bool:
-        return bool(self._seen.get(name))
+        return bool(self._used_cache_keys.get(name))
 
     async def hold(
         self, attempt_id: str, key: Hashable, unpack: UnpackTree, *, top: str, owner: tuple[int, int], size: int
     ) -> UnpackedTree:
         """Return a tree that stays until `release`, and unpack it if it is new. May raise UnmountableError."""
         key = (key, top, owner)
-        turn = self._turns.setdefault(key, asyncio.Lock())
-        is_waiting = turn.locked()
-        async with turn:
+        lock = self._unpack_locks.setdefault(key, asyncio.Lock())
+        had_to_wait = lock.locked()
+        async with lock:
             if (tree := self._trees.get(key)) is not None:
                 tree.holders.add(attempt_id)
                 return tree
             if reason := self._unmountable.get(key):
                 raise UnmountableError(reason)
-            if is_waiting:  # or else the timeouts of all waiting attempts would add up
+            # The attempt that held the lock left no tree. If each waiter tried in turn, their timeouts would add up.
+            if had_to_wait:
                 raise UnmountableError("another attempt could not unpack them")
             if not await self._make_room(size):
                 raise UnmountableError("cache_max or the free disk space is too small")
@@ -180,21 +189,23 @@ class UnpackedTrees:
     def find_leftovers(self) -> None:
         """Record the trees of earlier agent processes, and the attempts that use them."""
         self._leftovers = list(self.lower.glob("*"))
-        self._inherited = {one.name for one in self.attempts.glob("*")}
-        overlays = [(one, self.attempts / one) for one in self._inherited]
+        self._earlier_attempts = {one.name for one in self.attempts.glob("*")}
+        # Pairs of an attempt id and an overlay's scratch directory: first those of workspaces, then those of tools.
+        overlays = [(one, self.attempts / one) for one in self._earlier_attempts]
         overlays += [(one.parent.name, one) for one in self.attempts.glob(f"*/{TOOLS_SCRATCH}*")]
         for _, scratch in overlays:  # the agent may have been killed while it mounted
             mounts.release(scratch / "merged")
         for directory in self._leftovers:
             self._trees[directory] = UnpackedTree(directory)
-            # A rename out of a tree creates the tree's directory in the upper layer.
+            # An attempt takes files from a tree by renaming them within its overlay. That creates the tree's directory
+            # in the overlay's upper layer, which therefore shows who holds the tree.
             self._trees[directory].holders = {
-                one for one, scratch in overlays if (scratch / "upper" / directory.name).exists()
+                attempt_id for attempt_id, scratch in overlays if (scratch / "upper" / directory.name).exists()
             }
 
     async def sweep(self, attempts: Collection[str]) -> None:
         """Remove what earlier agent processes left, unless one of their unfinished `attempts` may use it."""
-        for attempt_id in self._inherited.difference(attempts):
+        for attempt_id in self._earlier_attempts.difference(attempts):
             await self.release(attempt_id)
         await self._remove_leftovers()
 

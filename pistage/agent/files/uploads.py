@@ -59,12 +59,12 @@ class BlockUpload:
         self._keep = keep
         self._group = asyncio.TaskGroup()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._is_allowed = asyncio.Event()
+        self._is_allowed = asyncio.Event()  # set once the masters have accepted the announcement, if there is one
         self._held_bytes = 0
         self._batch: list[_Span] = []  # the masters have not been asked about these
-        self._asked: set[bytes] = set()
+        self._asked: set[bytes] = set()  # digests of the blocks that the masters have been asked about
         self._missing: set[bytes] = set()  # digests of the blocks that are yet to be sent
-        self._root: list[tuple[FileBlock, bytes]] = []
+        self._root: list[tuple[FileBlock, bytes]] = []  # empty until `add_root`, then the root block with its data
 
     @asynccontextmanager
     async def under_way(self, announce: Callable[[], Awaitable[None]] | None = None) -> AsyncIterator[BlockUpload]:
@@ -117,7 +117,9 @@ class BlockUpload:
         self._is_allowed.set()
 
     async def _reserve(self, size: int) -> _Span:
-        if self._batch and not self._memory.has_room(size):  # otherwise uploads could wait for each other forever
+        """Wait until `size` bytes of the shared memory are free, and return an empty span that holds them."""
+        # An unsent batch holds memory. If every upload kept its batch while it waited for more, none could continue.
+        if self._batch and not self._memory.has_room(size):
             self._send_batch()
         await self._memory.take(size)
         self._held_bytes += size
@@ -132,6 +134,7 @@ class BlockUpload:
         self._batch = []
 
     async def _send(self, spans: Sequence[_Span], root: Sequence[FileBlock]) -> None:
+        """Ask which blocks of `spans` and `root` are missing. Upload those of `spans`; `under_way` uploads the root."""
         blocks = list(root)
         for span in spans:
             await span.is_hashed.wait()
@@ -170,7 +173,8 @@ async def raising_first() -> AsyncIterator[None]:
 
 
 async def _hash(span: _Span, data: bytes | bytearray, lengths: Sequence[int]) -> None:
-    await run_in_thread(span.contents.extend, ((block_of(piece), piece) for piece in _split(data, lengths)))
+    hashed_pieces = ((block_of(piece), piece) for piece in _split(data, lengths))  # lazy, so it runs in the thread
+    await run_in_thread(span.contents.extend, hashed_pieces)
     span.blocks = [block for block, _ in span.contents]
     span.is_hashed.set()
 

@@ -9,7 +9,10 @@ from contextlib import asynccontextmanager
 
 
 class TransferWindow:
-    """A semaphore of `size` units, of which a caller takes any number. Callers are served in order."""
+    """A semaphore of `size` units, of which a caller takes any number. Callers are served in order.
+
+    A caller who needs more than `size` units is served when no others are taken.
+    """
 
     def __init__(self, size: int) -> None:
         self._size = size
@@ -30,6 +33,7 @@ class TransferWindow:
         try:
             await turn
         except asyncio.CancelledError:
+            # The units may have been granted just before the cancellation. Even if not, the next caller may fit now.
             self.release(0 if turn.cancelled() else amount)
             raise
 

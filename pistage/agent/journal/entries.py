@@ -12,6 +12,14 @@ An attempt's records become obsolete once the master has acknowledged its result
 records are obsolete, the file is truncated. If the file grows too large or a write fails, the live records are copied
 to a new file.
 
+A record is a list that starts with an attempt id and a type:
+
+    [id, "whole", assignment, boot id, events, notes]   the attempt's complete state
+    [id, "event", event]                                an event to report to the masters
+    [id, "note", key, value]                            a value saved with `JournalEntry.write`
+    [id, "dropped"]                                     the attempt is obsolete
+    ["", "room", padding]                               a test for free space, which a replay ignores
+
 The journal may contain registry credentials, so only the agent's user can read it.
 """
 
@@ -49,7 +57,7 @@ def journal_error_in(error: Exception) -> JournalError | None:
 
 
 @contextmanager
-def _translated() -> Iterator[None]:
+def _as_journal_error() -> Iterator[None]:
     try:
         yield
     except OSError as error:
@@ -62,7 +70,7 @@ class JournalEntry:
     def __init__(self, journal: Journal, assign: Assign, *, boot: str) -> None:
         self.assign = assign
         self.events: list[AttemptEvent] = []
-        self.is_inherited = False
+        self.is_inherited = False  # an earlier agent process began the attempt
         self._has_finished = False
         self._notes: dict[str, Any] = {}
         self._journal: Journal | None = journal
@@ -185,7 +193,7 @@ class Journal:
         self._directory = directory
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._entries: dict[str, JournalEntry] = {}
-        self._old: list[Segment] = []
+        self._old: list[Segment] = []  # replaced files, which stay until the current one is flushed
         for draft in directory.glob(f"*{_DRAFT_SUFFIX}"):
             draft.unlink()
         numbers = sorted(int(file.stem) for file in directory.glob(f"*{_SUFFIX}") if file.stem.isdigit())
@@ -209,9 +217,9 @@ class Journal:
         """
         assert ids.is_id(assign.attempt_id), "the attempt id must be valid"
         entry = JournalEntry(self, assign, boot=boot_id())
-        with _translated():
+        with _as_journal_error():
             if self._segment.size > _SEGMENT_BYTES_MAX:
-                self._move()
+                self._switch_segment()
         self.append(entry.whole())
         self._entries[assign.attempt_id] = entry
         try:
@@ -226,18 +234,18 @@ class Journal:
 
         If the fsync fails, the records are copied to a new file and flushed once more.
         """
-        with _translated():
+        with _as_journal_error():
             try:
                 await self._flush_segment()
             except OSError:
-                await self._flush_segment()
+                await self._flush_segment()  # the segment is now marked as failed, so this switches to a new one
 
     async def _flush_segment(self) -> None:
         segment = self._healthy_segment()
         old = list(self._old)
         await segment.flush()
         for earlier in old:  # their live records were copied to the new segment
-            if earlier in self._old:
+            if earlier in self._old:  # a concurrent flush may have removed it
                 self._old.remove(earlier)
                 earlier.supersede()
 
@@ -246,7 +254,7 @@ class Journal:
 
         Raises JournalError on failure.
         """
-        with _translated():
+        with _as_journal_error():
             self._healthy_segment().append(record)
 
     async def probe(self) -> None:
@@ -277,11 +285,11 @@ class Journal:
         If an earlier I/O error made the current file unusable, switch to a new one first.
         """
         if (failure := self._segment.failure) is not None:
-            self._move()
+            self._switch_segment()
             log.warning("journal=%s replaces one that could not be written: %s", self._segment.file, failure)
         return self._segment
 
-    def _move(self) -> None:
+    def _switch_segment(self) -> None:
         """Start a new write-ahead log file that contains only the attempts that are still tracked.
 
         The old file is removed once the new one is safely on disk.

@@ -31,7 +31,7 @@ class PendingAssignments:
 
     def __init__(self) -> None:
         self._pending: dict[str, PendingAssignment] = {}
-        self._settled: dict[str, None] = {}
+        self._settled: dict[str, None] = {}  # an ordered set: the ids of recently finished attempts, oldest first
 
     def __len__(self) -> int:
         return len(self._pending)

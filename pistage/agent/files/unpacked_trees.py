@@ -127,15 +127,15 @@ class UnpackedTrees:
         self._leftovers: list[Path] = []
         self._earlier_attempts: set[str] = set()
         self._unpack_locks: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
-        self._used_cache_keys: BoundedCache[bool] = BoundedCache(limits.MIB)
+        self._used_names: BoundedCache[bool] = BoundedCache(limits.MIB)
         self._unmountable: BoundedCache[str] = BoundedCache(limits.MIB)  # by key, why a tree cannot be mounted
 
     def note_use(self, name: str) -> None:
-        """Remember that an attempt has used the cache with the key `name`."""
-        self._used_cache_keys.keep(name, True, len(name))
+        """Remember that a bundle or a cache key was used, so that its next use can be mounted."""
+        self._used_names.keep(name, True, len(name))
 
     def was_used(self, name: str) -> bool:
-        return bool(self._used_cache_keys.get(name))
+        return bool(self._used_names.get(name))
 
     async def hold(
         self, attempt_id: str, key: Hashable, unpack: UnpackTree, *, top: str, owner: tuple[int, int], size: int

@@ -74,11 +74,11 @@ def replace_file(file: Path, text: str, *, mode: int) -> None:
 
 def fsync_directory(directory: Path) -> None:
     """Fsync a directory, so that files created or renamed in it survive a crash."""
-    names = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        platforms.sync_file(names)
+        platforms.sync_file(descriptor)
     finally:
-        os.close(names)
+        os.close(descriptor)
 
 
 def try_lock(descriptor: int) -> bool:

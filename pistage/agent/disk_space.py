@@ -2,13 +2,15 @@
 
 When space runs low, the least recently used items of all caches are evicted. If that is not enough, the agent stops
 accepting tasks.
+
+Each disk has two thresholds of free space. Eviction starts below the "goal". The agent stops accepting tasks below the
+"minimum", which is lower. A "pass" is one round of measuring the disks and evicting items.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import os
 import time
 from collections import deque
@@ -62,15 +64,16 @@ class DiskSpace(Frozen):
         if directory is None:
             return None
         try:
-            about = os.statvfs(directory)
+            stats = os.statvfs(directory)
         except FileNotFoundError:
             return cls.measure(directory.parent)
         except OSError:
             return None
-        size = about.f_blocks * about.f_frsize
-        free = about.f_bavail * about.f_frsize
-        counts_inodes = about.f_files > 0 and about.f_favail >= 0  # Btrfs reports no total, and CephFS -1 free
-        usable = min(free, size * about.f_favail // about.f_files) if counts_inodes else free
+        size = stats.f_blocks * stats.f_frsize
+        free = stats.f_bavail * stats.f_frsize
+        counts_inodes = stats.f_files > 0 and stats.f_favail >= 0  # Btrfs reports no total, and CephFS -1 free
+        # Scale the share of free inodes to bytes, so that the scarcer of the two resources counts.
+        usable = min(free, size * stats.f_favail // stats.f_files) if counts_inodes else free
         return cls(directory=directory, size=size, free=usable, lacks_inodes=usable < free) if size else None
 
 
@@ -90,9 +93,9 @@ class Housekeeper:
         self._caches: Sequence[DiskCache] = ()
         self._wake_up = asyncio.Event()
         self._next_pass_is_over = asyncio.Event()
-        self._was_full = False
+        self._was_full = False  # an attempt has failed on a full disk, so the next pass evicts more
         self._closed_until_s = 0.0
-        self._low_ns = 0  # when a disk last had less than ample space
+        self._last_low_ns = 0  # when a disk last had less than ample space
         self._evictions: deque[tuple[int, int]] = deque(maxlen=_EVICTIONS_KEPT)  # (last use, eviction) timestamps
 
     async def free_at_start(self, caches: Sequence[DiskCache]) -> None:
@@ -108,15 +111,16 @@ class Housekeeper:
         self._caches = caches
         while True:
             self._wake_up.clear()
-            is_over, self._next_pass_is_over = self._next_pass_is_over, asyncio.Event()
+            # A caller that starts waiting during this pass must wait for the next one, so it gets a new event.
+            this_pass_is_over, self._next_pass_is_over = self._next_pass_is_over, asyncio.Event()
             was_full, self._was_full = self._was_full, False
             wait_s = _POLL_BUSY_S if self._is_busy() else _POLL_IDLE_S
             self._note_if_low()
-            if was_full or self._is_any_tight():
+            if was_full or self._is_any_disk_below_goal():
                 await self._evict(was_full=was_full)
-                wait_s = _LIST_AGAIN_S if self._is_any_tight() else wait_s
+                wait_s = _LIST_AGAIN_S if self._is_any_disk_below_goal() else wait_s
             self._update_admission()
-            is_over.set()
+            this_pass_is_over.set()
             await wait_at_most(self._wake_up, wait_s)
 
     def wake(self) -> None:
@@ -126,7 +130,7 @@ class Housekeeper:
     async def make_room(self) -> str:
         """Free space for an attempt that is about to start. Return why the disk is still too full, or ""."""
         self.wake()
-        if not self._is_any_tight():
+        if not self._is_any_disk_below_goal():
             return ""
         await self._wait_for_pass()
         return self._update_admission()
@@ -142,16 +146,17 @@ class Housekeeper:
         space during the attempt.
         """
         self._note_if_low()
-        is_believed = not is_said_by_step or self._low_ns >= began_ns
-        if not is_believed and all(one.directory for one in self._caches):
+        was_agent_disk = not is_said_by_step or self._last_low_ns >= began_ns
+        # A cache without a directory is on a disk that cannot be measured and may be full, so evict in that case too.
+        if not was_agent_disk and all(one.directory for one in self._caches):
             return False
         self._was_full = True
         await self._wait_for_pass()
-        return is_believed and any(used_ns < began_ns < evicted_ns for used_ns, evicted_ns in self._evictions)
+        return was_agent_disk and any(used_ns < began_ns < evicted_ns for used_ns, evicted_ns in self._evictions)
 
     def _note_if_low(self) -> None:
         if any(disk.free < _AMPLE_BYTES for disk in self._disks()):
-            self._low_ns = time.time_ns()
+            self._last_low_ns = time.time_ns()
 
     async def _wait_for_pass(self) -> None:
         self.wake()
@@ -165,14 +170,17 @@ class Housekeeper:
         """
 
         def must_shrink(cache: DiskCache, used_ns: int = 0) -> bool:
-            if (disk := DiskSpace.measure(cache.directory)) is None:
+            """Return whether to evict an item last used at `used_ns`. The default stands for a very old item."""
+            disk = DiskSpace.measure(cache.directory)
+            if disk is None:
                 return was_full
             if was_full:
                 return disk.free < 2 * self._goal_of(disk)
             # Spare recently used items if possible. Otherwise each task would download again what the previous task
             # used.
             is_recent = time.time_ns() - used_ns < _RECENT_NS
-            is_spared = is_recent and disk.free >= max(_AMPLE_BYTES, self._minimum_of(disk) + _AMPLE_BYTES // 4)
+            safely_above_minimum = self._minimum_of(disk) + _AMPLE_BYTES // 4
+            is_spared = is_recent and disk.free >= max(_AMPLE_BYTES, safely_above_minimum)
             return disk.free < self._goal_of(disk) and not is_spared
 
         unused: list[tuple[CachedItem, DiskCache]] = []
@@ -187,12 +195,13 @@ class Housekeeper:
                     log.info("%s was evicted to free disk space", item.name)
 
     def _update_admission(self) -> str:
+        """Stop or resume accepting tasks. Return why a disk is below its minimum, or "" if none is."""
         short = (one for one in self._disks() if one.free < self._minimum_of(one))
         reason = next(map(self._shortage_of, short), "")
         if reason:
             self._closed_until_s = time.monotonic() + _CLOSED_MIN_S
         if reason or time.monotonic() >= self._closed_until_s:
-            self._admission.note_trouble(reason, of="disk")
+            self._admission.note_trouble(reason, of="disk")  # an empty reason reopens admission
         return reason
 
     def _shortage_of(self, disk: DiskSpace) -> str:
@@ -202,7 +211,7 @@ class Housekeeper:
     def _disks(self) -> Iterator[DiskSpace]:
         return filter(None, map(DiskSpace.measure, (self._directory, *(one.directory for one in self._caches))))
 
-    def _is_any_tight(self) -> bool:
+    def _is_any_disk_below_goal(self) -> bool:
         return any(disk.free < self._goal_of(disk) for disk in self._disks())
 
     def _minimum_of(self, disk: DiskSpace) -> int:
@@ -215,7 +224,10 @@ class Housekeeper:
         because the next task may need the cached items.
         """
         minimum = self._minimum_of(disk)
-        return minimum + min(_HEADROOM_BYTES, disk.size // 2, math.inf if self._is_busy() else minimum // 2)
+        headroom = min(_HEADROOM_BYTES, disk.size // 2)
+        if not self._is_busy():
+            headroom = min(headroom, minimum // 2)
+        return minimum + headroom
 
 
 @contextmanager

@@ -1,4 +1,9 @@
-"""Finds the files in a task's artifacts that differ only in their contents, and therefore need different times."""
+"""Finds the files in a task's artifacts that differ only in their contents, and therefore need different times.
+
+"Lookalikes" are files with the same base name and size, such as `a/VERSION` and `b/VERSION`. BuildKit confuses them if
+their times are equal too: see `file_times`. A bundle stores the concatenated contents of its files in blocks, so a file
+may span several blocks, and a block may hold several files.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +80,7 @@ async def _fetch_digests(
                 digests[piece] = piece.block.digest
             else:
                 shared[piece.block].append(piece)
-    in_order = iter(shared.values())
+    in_order = iter(shared.values())  # `copy_blocks` calls `hash_block` once for each key of `shared`, in this order
 
     async def hash_block(content: bytes) -> None:
         digests.update(await run_in_thread(_hash_pieces, content, next(in_order)))
@@ -88,21 +93,21 @@ def _pieces_of(
     root: BundleRoot, entries: Sequence[BundleEntry], paths: Container[str]
 ) -> Iterator[tuple[str, list[_Piece]]]:
     """Yield where the contents of the files at `paths` are, in a bundle that has these `entries`."""
-    number = 0
-    start = 0
+    block_index = 0
+    start = 0  # the offset in that block at which the next file begins
     for entry in entries:
         is_wanted = entry.path in paths
         pieces = []
         left = entry.size
         while left:
-            block = root.contents[number]
+            block = root.contents[block_index]
             end = min(start + left, block.length)
             if is_wanted:
                 pieces.append(_Piece(block, start, end))
             left -= end - start
             start = end
             if end == block.length:
-                number += 1
+                block_index += 1
                 start = 0
         if is_wanted:
             yield entry.path, pieces

@@ -30,9 +30,9 @@ log = logging.getLogger(__name__)
 
 # With less free disk space than this, no blocks are cached, so that tasks can use the rest.
 _FREE_BYTES_MIN: Final = 1 * limits.GIB
-_LEFT: Final = 0.9  # trim to this fraction of the limit, so that not every new block causes a trim
-_DRAFT: Final = ".new"
-_SPARE_AGE_S: Final = 10 * 365 * 86_400.0
+_TRIM_FRACTION: Final = 0.9  # trim to this fraction of the limit, so that not every new block causes a trim
+_DRAFT: Final = ".new"  # the suffix of a file that is still being written
+_SPARE_AGE_S: Final = 10 * 365 * 86_400.0  # a spare block is backdated by this much, so that it is evicted first
 
 
 class LocalBlockCache:
@@ -46,18 +46,18 @@ class LocalBlockCache:
         self._directory = directory
         self._bytes_max = bytes_max
         self._size: int | None = None  # measured when the first block is stored
-        self._sound: set[str] = set()  # blocks that this process wrote or verified
+        self._verified: set[str] = set()  # blocks that this process wrote or verified
         self._pins = Counter[str]()
-        self._numbers = count()
+        self._draft_numbers = count()
         self._lock = threading.Lock()
 
     def could_hold(self, size: int) -> bool:
         """Return whether the cache can hold `size` bytes at once."""
-        return size <= _LEFT * self._bytes_max
+        return size <= _TRIM_FRACTION * self._bytes_max
 
     def could_spare(self, size: int) -> bool:
         """Return whether `size` bytes fit into the space that a trim frees."""
-        return size <= (1 - _LEFT) * self._bytes_max
+        return size <= (1 - _TRIM_FRACTION) * self._bytes_max
 
     def find(self, name: str) -> Path | None:
         """Return the path of a cached block of artifact or cache data, or None if it is missing or corrupt.
@@ -66,11 +66,11 @@ class LocalBlockCache:
         """
         path = self._directory / name
         try:
-            if name not in self._sound:  # a power failure may have corrupted it
+            if name not in self._verified:  # a power failure may have corrupted it
                 if sha256(path.read_bytes()).hexdigest() != name:
                     path.unlink()
                     return None
-                self._sound.add(name)
+                self._verified.add(name)
             os.utime(path)
         except OSError:
             return None
@@ -105,9 +105,9 @@ class LocalBlockCache:
             return
         if is_spare and path.exists():
             return
-        if block.name in self._sound and self.find(block.name) is not None:
+        if block.name in self._verified and self.find(block.name) is not None:
             return
-        draft = self._directory / f"{next(self._numbers)}{_DRAFT}"
+        draft = self._directory / f"{next(self._draft_numbers)}{_DRAFT}"
         try:
             self._directory.mkdir(mode=0o700, exist_ok=True)
             filesystem = os.statvfs(self._directory)
@@ -122,11 +122,11 @@ class LocalBlockCache:
             log.warning("block=%s could not be cached locally: %s", block.name, error.strerror or error)
             draft.unlink(missing_ok=True)
             return
-        self._sound.add(block.name)
+        self._verified.add(block.name)
         with self._lock:
-            self._size = self._measured() if self._size is None else self._size + block.length
+            self._size = self._measure() if self._size is None else self._size + block.length
             if self._size > self._bytes_max:
-                self._size = self._trimmed()
+                self._size = self._trim()
 
     @contextmanager
     def pinned(self, names: Iterable[str]) -> Iterator[None]:
@@ -150,37 +150,39 @@ class LocalBlockCache:
             return []
         return [
             CachedItem(name=f"block={path.name}", used_ns=int(used_s * 1e9), evict=partial(self._evict, path.name))
-            for used_s, _, path in self._known()
+            for used_s, _, path in self._list_files()
             if path.suffix != _DRAFT
         ]
 
     async def _evict(self, name: str) -> bool:
-        if is_free := name not in self._pins:
-            (self._directory / name).unlink(missing_ok=True)
-            self._sound.discard(name)
-        return is_free
+        if name in self._pins:
+            return False
+        (self._directory / name).unlink(missing_ok=True)
+        self._verified.discard(name)
+        return True
 
-    def _measured(self) -> int:
-        return sum(size for _, size, _ in self._known())
+    def _measure(self) -> int:
+        return sum(size for _, size, _ in self._list_files())
 
-    def _known(self) -> list[tuple[float, int, Path]]:
-        known = []
+    def _list_files(self) -> list[tuple[float, int, Path]]:
+        """Return the time of last use in seconds, the size and the path of each file in the cache."""
+        files = []
         for path in self._directory.iterdir():
             try:
-                about = path.stat()
+                status = path.stat()
             except FileNotFoundError:
                 continue
-            known.append((about.st_mtime, about.st_size, path))
-        return known
+            files.append((status.st_mtime, status.st_size, path))
+        return files
 
-    def _trimmed(self) -> int:
+    def _trim(self) -> int:
         """Shrink the disk cache by deleting its least recently used data. Return the remaining size in bytes."""
-        known = sorted(self._known())
-        size = sum(length for _, length, _ in known)
-        for _, length, path in known:
-            if size <= _LEFT * self._bytes_max:
+        files = sorted(self._list_files())
+        size = sum(length for _, length, _ in files)
+        for _, length, path in files:
+            if size <= _TRIM_FRACTION * self._bytes_max:
                 break
             path.unlink(missing_ok=True)
-            self._sound.discard(path.name)
+            self._verified.discard(path.name)
             size -= length
         return size

@@ -49,12 +49,16 @@ def block_lengths(sizes: Iterable[int], *, most: int = BLOCK_BYTES_MAX) -> Itera
 def lengths_by_path(entries: Sequence[BundleEntry], averages: Sequence[int] = _AVERAGES) -> list[int]:
     """Return block lengths like `block_lengths`, but let the paths of the files decide where a block ends.
 
-    A block that has half the average length ends after a file with a probability that is proportional to the file's
-    size, drawn from its path. Adding or removing files therefore changes only the blocks around them.
+    Once a block has reached half the average length, it ends after each further file with the probability
+    `file size / half the average`. A hash of the file's path takes the place of a random number, so the same files end
+    blocks every time. Adding or removing files therefore changes only the blocks around them.
+
+    The average length is the first of `averages` that needs at most `_BLOCKS_MAX` blocks, or else the last.
     """
     total = sum(entry.size for entry in entries)
-    half = next((one for one in averages if total <= one * _BLOCKS_MAX), averages[-1]) // 2
-    groups: list[list[int]] = [[]]
+    average = next((one for one in averages if total <= one * _BLOCKS_MAX), averages[-1])
+    half = average // 2
+    groups: list[list[int]] = [[]]  # the file sizes between two block boundaries; the last group is still growing
     length = 0
     for entry in entries:
         if entry.size >= half:  # a large file often changes alone
@@ -62,17 +66,23 @@ def lengths_by_path(entries: Sequence[BundleEntry], averages: Sequence[int] = _A
             length = 0
         elif entry.size:
             groups[-1].append(entry.size)
-            if (length := length + entry.size) >= half and _draw(entry.path, half) < entry.size:
+            length += entry.size
+            if length >= half and _hash_below(entry.path, half) < entry.size:
                 groups.append([])
                 length = 0
     return [length for sizes in groups for length in block_lengths(sizes)]
 
 
 def index_by_path(entries: Sequence[BundleEntry]) -> Iterator[bytes]:
-    """Pack the file list like `pack_entries`, but let the paths decide where a block ends."""
+    """Pack the file list like `pack_entries`, but let the paths decide where a block ends.
+
+    Once a block has half the average number of entries, it ends after the next entry whose path hashes to 0.
+    """
+    half = _INDEX_ENTRIES // 2
     begin = 0
     for end, entry in enumerate(entries, 1):
-        if end == len(entries) or (end - begin >= _INDEX_ENTRIES // 2 and not _draw(entry.path, _INDEX_ENTRIES // 2)):
+        is_last = end == len(entries)
+        if is_last or (end - begin >= half and _hash_below(entry.path, half) == 0):
             yield from pack_entries(entries[begin:end])
             begin = end
 
@@ -98,6 +108,6 @@ async def regrouped(pieces: AsyncGenerator[bytes | bytearray], lengths: Sequence
             del rest[:length]
 
 
-def _draw(path: str, count: int) -> int:
+def _hash_below(path: str, count: int) -> int:
     """Return a number below `count` that looks random, but depends only on `path`."""
     return int.from_bytes(blake2s(path.encode("utf-8", "surrogateescape"), digest_size=4).digest()) % count

@@ -1,4 +1,7 @@
-"""The files that all jobs of a matrix have stored, which are all that a job with other matrix values may get."""
+"""Finds and writes the files that the artifacts of all jobs of a matrix have in common.
+
+A job gets only these files if no job that stored the artifact has its matrix values.
+"""
 
 from __future__ import annotations
 
@@ -25,8 +28,9 @@ async def write_only(
 async def _contents_at(
     paths: Collection[str], entries: Sequence[BundleEntry], contents: AsyncIterator[bytes]
 ) -> AsyncIterator[bytes]:
+    """Filter `contents`, the concatenated bytes of all `entries`, down to the bytes of the files at `paths`."""
     files = (entry for entry in entries if entry.size)
-    left = 0
+    left = 0  # bytes of the current file that are still to come
     is_wanted = False
     async for chunk in contents:
         kept = []

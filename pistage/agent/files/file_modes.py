@@ -23,7 +23,7 @@ def opened(entries: Sequence[BundleEntry]) -> list[BundleEntry]:
     private = {one.path for one in entries if one.kind is FileKind.DIRECTORY and not one.mode & stat.S_IXOTH}
     changed = []
     for entry in entries:
-        is_hidden = bool(private) and not private.isdisjoint(way_to(entry.path))
+        is_hidden = bool(private) and any(prefix in private for prefix in way_to(entry.path))
         is_public = entry.mode & stat.S_IROTH and not is_hidden
         changed.append(replace(entry, mode=entry.mode | _WRITABLE) if is_public else entry)
     return changed
@@ -47,9 +47,9 @@ async def open_parents(tree: FileTree, entries: Sequence[BundleEntry]) -> list[B
     """Return the directories that writing `entries` would add to `tree`, as entries that all users can write."""
     implied = sorted(await run_in_thread(implied_directories, {entry.path for entry in entries}))
     found = {one.path: one.kind for one in await tree.look_at(implied)}
-    leaves = {path for path, kind in found.items() if kind is not FileKind.DIRECTORY}
+    non_directories = {path for path, kind in found.items() if kind is not FileKind.DIRECTORY}
     return [
         BundleEntry(path=path, kind=FileKind.DIRECTORY, mode=OPEN_DIRECTORY_MODE, mtime_ns=time.time_ns())
         for path in implied
-        if path not in found and leaves.isdisjoint(way_to(path))
+        if path not in found and non_directories.isdisjoint(way_to(path))  # missing, and not below a file or a link
     ]

@@ -16,14 +16,17 @@ from pistage.value import replace
 from pistage.wire.bundles import BundleEntry, FileKind
 
 SECOND_NS: Final = 1_000_000_000
-_OFFSET_MAX_NS: Final = 1_000_000  # a checkout has fewer directories
+#: An upper bound for `time_offsets`, which moves a time by 1 ns per directory. No checkout has this many directories.
+_OFFSET_MAX_NS: Final = 1_000_000
 
 
 def checkout_time_ns(now_ns: int) -> int:
     """Return the time for the files of a checkout, which is near the start of the current second.
 
     The clock of a file system can lag behind the agent's, and what a step writes must not seem older than its sources.
-    The fraction keeps apart the checkouts of two commits that start in the same second.
+    The current fraction of a second is divided by 1,000 and not dropped, so that two checkouts in the same second get
+    different times. Adding `_OFFSET_MAX_NS` keeps the files with negative `time_offsets` in that second too.
+    For example, 12.5 s becomes 12.0015 s.
     """
     fraction_ns = now_ns % SECOND_NS
     return now_ns - fraction_ns + _OFFSET_MAX_NS + fraction_ns // 1_000
@@ -34,7 +37,8 @@ def lookalikes(entries: Iterable[BundleEntry]) -> list[list[BundleEntry]]:
     groups: defaultdict[tuple[str, int], list[BundleEntry]] = defaultdict(list)
     for entry in entries:
         if entry.kind is FileKind.FILE and entry.size:
-            groups[entry.path.rpartition("/")[2], entry.size].append(entry)
+            name = entry.path.rpartition("/")[2]
+            groups[name, entry.size].append(entry)
     return [group for group in groups.values() if len(group) > 1]
 
 
@@ -42,7 +46,8 @@ def time_offsets(groups: Iterable[Sequence[BundleEntry]], digests: Mapping[str, 
     """Return the nanoseconds to add to the times of some `lookalikes`, by path, so that different files get different
     times. `digests` identifies the contents of each.
 
-    The first file of a group and its copies keep their time. The others become newer by one offset for each directory.
+    The first file of a group and its copies keep their time. The directories of the other files are numbered from 1,
+    and each such file becomes newer by its directory's number of nanoseconds.
     The sources of Autotools become older instead, or `make` would regenerate the committed files that depend on them.
     """
     moved: list[str] = []
@@ -64,9 +69,10 @@ def backdated(entries: Sequence[BundleEntry], before_s: int) -> list[BundleEntry
     """Return `entries` with times before the second `before_s`, in the same order of age.
 
     Times move by whole seconds, and no further than necessary. Tools that compare only seconds therefore see the same
-    order too, and one file from the distant future does not move the others.
+    order too, and one file from the distant future does not move the others. For example, if `before_s` is 10, the
+    seconds 5, 9, 10 and 99 become 5, 7, 8 and 9.
     """
-    moved_s: dict[int, int] = {}
+    moved_s: dict[int, int] = {}  # by how many seconds each original second moves back
     limit_s = before_s
     for second in sorted({entry.mtime_ns // SECOND_NS for entry in entries}, reverse=True):
         if second < limit_s:

@@ -2,6 +2,8 @@
 
 Their bundles have a file for each blob, which is named by its digest and has blocks of its own. A blob is therefore
 downloaded only when it is needed, and a new bundle can include a stored blob without a transfer.
+
+A bundle's labels are stored as symbolic links: the link's path is the label's name, and its target is the value.
 """
 
 from __future__ import annotations
@@ -40,6 +42,7 @@ class ImageBlobs:
         root, entries = await self._transfers.read_index(bundle)
         blocks = iter(root.contents)
         for entry in (one for one in entries if one.kind is FileKind.FILE):
+            # Take this blob's blocks off the shared iterator. `block_lengths` only tells how many there are.
             own = tuple(block for _, block in zip(block_lengths([entry.size]), blocks, strict=False))
             self.sizes.setdefault(entry.path, entry.size)
             self._blocks.setdefault(entry.path, own)

@@ -1,4 +1,8 @@
-"""Links such as `.NET8 -> %2ENET8`, which give the directory of a matrix job the name that it had up to 0.5.0."""
+"""Links such as `.NET8 -> %2ENET8`, which give the directory of a matrix job the name that it had up to 0.5.0.
+
+`StoredFiles.directory` is the current, escaped path of a job's artifact, and `StoredFiles.alias` is the former path.
+The links keep pipelines working that use the former path.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,8 @@ async def add_job_links(links: dict[str, BundleEntry], received: Iterable[Stored
     wanted = {link.path: link for files in aliased for link in _links_to(files)}
     if not wanted:
         return
-    taken = {entry.path for entry in await tree.look_at(sorted(filter(str.isprintable, wanted)))}
+    printable = sorted(filter(str.isprintable, wanted))  # Docker's API cannot query non-UTF-8 paths
+    taken = {entry.path for entry in await tree.look_at(printable)}
     for path in sorted(wanted.keys() - taken):
         links.setdefault(path, wanted[path])
 

@@ -1,6 +1,9 @@
 """Symbolic links that point outside their artifact, such as those of an npm workspace or a virtual environment.
 
 They are created after all artifacts of a task are unpacked, so that no file is written through them.
+
+If steps run on the host, a link must provably stay inside the workspace (`inner_target`). In a container, it may also
+have any absolute target, such as `/usr/bin/python3` (`outer_target`).
 """
 
 from __future__ import annotations
@@ -27,16 +30,22 @@ def inner_target(link: BundleEntry, top: str, names: Sequence[str]) -> str | Non
     path = link.path[len(top) :].strip("/")
     if not link.target.startswith("/"):
         return link.target if stays_inside(path, link.target) else None
-    for name in (posixpath.join(name, top).rstrip("/") for name in names):
-        if f"{link.target}/".startswith(f"{name}/") and ".." not in link.target.split("/"):
-            return posixpath.relpath(f"/{link.target[len(name) :].strip('/')}", f"/{posixpath.dirname(path)}")
+    for workspace in names:
+        absolute_top = posixpath.join(workspace, top).rstrip("/")
+        if f"{link.target}/".startswith(f"{absolute_top}/") and ".." not in link.target.split("/"):
+            target_in_top = link.target[len(absolute_top) :].strip("/")
+            return posixpath.relpath(f"/{target_in_top}", f"/{posixpath.dirname(path)}")
     return None
 
 
 def outer_target(link: BundleEntry, names: Sequence[str]) -> str | None:
     """Return a link's target as a container needs it, or None if it is relative and leaves the workspace.
 
-    Where `..` follows a name, only a container can tell where it leads, because that name may be a link too.
+    `names` lists the absolute paths at which the workspace is visible. An absolute target below one of them is
+    rewritten to start at `WORKSPACE`.
+
+    A target such as `a/../b` is accepted, although `a` may be a link that leads elsewhere. That is harmless in a
+    container, but not on the host, where `inner_target` rejects it.
     """
     if not link.target.startswith("/"):
         reached = posixpath.normpath(posixpath.join(posixpath.dirname(link.path), link.target))
@@ -51,12 +60,14 @@ async def restore_links(tree: FileTree, links: Collection[BundleEntry], *, is_on
     with_parents = {part for path in paths for part in way_to(path)}
     found = {one.path: one for one in await tree.look_at(sorted(with_parents))}
     directories = {path: one.mode for path, one in found.items() if one.kind is FileKind.DIRECTORY}
-    files = (paths | found.keys()) - directories.keys()
+    non_directories = (paths | found.keys()) - directories.keys()  # including the links that are about to be created
     kept = []
     omitted = dict[str, list[str]]()
     for link in links:
         parent = posixpath.dirname(link.path)
         target = inner_target(link, "", (WORKSPACE,)) if is_on_host else outer_target(link, ())
+        is_below_non_directory = any(prefix in non_directories for prefix in way_to(parent))
+        is_parent_read_only = parent in directories and not directories[parent] & S_IWUSR
         if target is None and _has_inner_dots(link):
             reason = "have .. after a name"
         elif target is None:
@@ -65,7 +76,7 @@ async def restore_links(tree: FileTree, links: Collection[BundleEntry], *, is_on
             reason = "have unprintable names"
         elif link.path in directories:
             reason = "would replace a directory"
-        elif not files.isdisjoint(way_to(parent)) or not directories.get(parent, S_IWUSR) & S_IWUSR:
+        elif is_below_non_directory or is_parent_read_only:
             reason = "are below a link, a file or a read-only directory"
         else:
             kept.append(replace(link, target=target))
@@ -77,7 +88,7 @@ async def restore_links(tree: FileTree, links: Collection[BundleEntry], *, is_on
 
 
 def _has_inner_dots(link: BundleEntry) -> bool:
-    """Return whether a relative link seems to stay in the workspace, although the host cannot be sure of that."""
+    """Return whether a rejected link is relative and seems to stay in the workspace, as `a/../b` does."""
     return not link.target.startswith("/") and outer_target(link, ()) is not None
 
 

@@ -21,6 +21,7 @@ from pistage.agent.runtimes.process.open_directories import DIRECTORY, MappedDir
 from pistage.value import Frozen, field
 from pistage.wire.bundles import Inode
 
+# `redirect_dir` lets a lower directory be renamed, and `metacopy` changes a file's metadata without copying its data.
 # Without `volatile`, unmounting would sync the whole underlying file system.
 _OPTIONS: Final = "redirect_dir=on,metacopy=on,index=off,volatile"
 _WORKSPACE: Final = "workspace"
@@ -37,10 +38,12 @@ class TreeMoves(Frozen):
 
 def may_mount() -> bool:
     """Return whether this process may try a mount that survives its restart, and needs no SELinux label."""
-    if not platforms.IS_LINUX or os.geteuid() or Path("/sys/fs/selinux/enforce").exists():
+    if not platforms.IS_LINUX or os.geteuid() != 0 or Path("/sys/fs/selinux/enforce").exists():
         return False
     try:
-        return not _mount_ids("self").isdisjoint(_mount_ids(str(os.getppid())))
+        # A mount outlives this process if the parent process is in the same mount namespace.
+        common_mounts = _mount_ids("self") & _mount_ids(str(os.getppid()))
+        return bool(common_mounts)
     except OSError:
         return False
 
@@ -52,19 +55,19 @@ class WorkspaceOverlay:
     """
 
     def __init__(self, lower: Path, scratch: Path, target: Path) -> None:
-        known = target.lstat()
+        status = target.lstat()
         lower.parent.mkdir(mode=0o700, exist_ok=True)
         lower.mkdir(exist_ok=True)
-        if known.st_dev != lower.stat().st_dev:  # the workspace might have less space there
+        if status.st_dev != lower.stat().st_dev:  # the workspace might have less space there
             raise UnmountableError("data_dir is on another file system than the workspace")
-        if known.st_uid or not stat.S_ISDIR(known.st_mode) or any(target.iterdir()):
+        if status.st_uid != 0 or not stat.S_ISDIR(status.st_mode) or any(target.iterdir()):
             raise UnmountableError("the workspace is not an empty directory of root")
         if set(",:\\") & set(str(lower)):
             raise UnmountableError("data_dir has a comma, a colon or a backslash")
         for name in (f"upper/{_WORKSPACE}", "work", "merged"):
             (scratch / name).mkdir(parents=True)
-        os.chown(scratch / "upper" / _WORKSPACE, known.st_uid, known.st_gid)
-        (scratch / "upper" / _WORKSPACE).chmod(stat.S_IMODE(known.st_mode))
+        os.chown(scratch / "upper" / _WORKSPACE, status.st_uid, status.st_gid)
+        (scratch / "upper" / _WORKSPACE).chmod(stat.S_IMODE(status.st_mode))
         self._descriptor = _mount(lower, scratch, target)
         self._root = Path(f"/proc/self/fd/{self._descriptor}")
         self._places = [MappedDirectory(directory=self._root / _WORKSPACE)]
@@ -77,34 +80,34 @@ class WorkspaceOverlay:
 
     def remove_marker(self, name: str) -> tuple[int, int]:
         """Remove an empty directory from the workspace, and return its user and group."""
-        known = (self._root / _WORKSPACE / name).lstat()
+        status = (self._root / _WORKSPACE / name).lstat()
         (self._root / _WORKSPACE / name).rmdir()
-        return known.st_uid, known.st_gid
+        return status.st_uid, status.st_gid
 
     def owner_of(self, path: str) -> tuple[int, int]:
         """Return the user and group of a path in the workspace."""
         with OpenDirectories(self._places) as directories:
-            above, name = directories.above(path)
-            known = os.lstat(name, dir_fd=above)
-        return known.st_uid, known.st_gid
+            parent_fd, name = directories.above(path)
+            status = os.lstat(name, dir_fd=parent_fd)
+        return status.st_uid, status.st_gid
 
     def move_directory(self, tree: UnpackedTree, path: str) -> None:
         """Rename a tree's directory with the base name of `path` to that path in the workspace, at most once."""
         with OpenDirectories(self._places) as directories:
-            above, name = directories.above(path)
-            os.rename(self._root / tree.directory.name / name, name, dst_dir_fd=above)
+            parent_fd, name = directories.above(path)
+            os.rename(self._root / tree.directory.name / name, name, dst_dir_fd=parent_fd)
 
     def plan(self, tree: UnpackedTree) -> TreeMoves:
         """Compare a tree with the workspace. Raises UnmountableError if only copying can combine them."""
         moves = TreeMoves()
-        waiting = [one.name for one in tree.directory.iterdir()]
+        queue = [one.name for one in tree.directory.iterdir()]
         with OpenDirectories(self._places) as directories:
-            for path in waiting:
-                if len(waiting) > _MOVES_MAX:
+            for path in queue:  # breadth first: the loop appends the children of merged directories
+                if len(queue) > _MOVES_MAX:
                     raise UnmountableError("too many of them belong in existing directories")
-                above, name = directories.above(path)
+                parent_fd, name = directories.above(path)
                 try:
-                    old = os.lstat(name, dir_fd=above)
+                    old = os.lstat(name, dir_fd=parent_fd)
                 except FileNotFoundError:
                     moves.renamed.append(path)
                     continue
@@ -114,7 +117,7 @@ class WorkspaceOverlay:
                     moves.renamed.append(path)
                 elif stat.S_ISDIR(mode) and _is_plain_directory(old, tree.owner):
                     moves.merged.append(path)
-                    waiting += (f"{path}/{one.name}" for one in (tree.directory / path).iterdir())
+                    queue += (f"{path}/{one.name}" for one in (tree.directory / path).iterdir())
                 else:
                     raise UnmountableError("one would replace a link, or a path of another type or owner")
         return moves
@@ -134,15 +137,15 @@ class WorkspaceOverlay:
                     _touch(source, posixpath.join(parent, name), mtime_ns, offsets_ns or {})
         for path in tree.implied:
             os.utime(source / path, ns=(now_ns, now_ns))
-        wanted = {path: (source / path).lstat() for path in moves.merged if path not in tree.implied}
+        merged_statuses = {path: (source / path).lstat() for path in moves.merged if path not in tree.implied}
         with OpenDirectories(self._places) as directories:
             for path in moves.renamed:
-                above, name = directories.above(path)
-                os.rename(source / path, name, dst_dir_fd=above)
-            for path, known in wanted.items():
-                directory, _ = directories.above(f"{path}/.")
-                os.fchmod(directory, stat.S_IMODE(known.st_mode))
-                os.utime(directory, ns=(known.st_mtime_ns, known.st_mtime_ns))
+                parent_fd, name = directories.above(path)
+                os.rename(source / path, name, dst_dir_fd=parent_fd)
+            for path, status in merged_statuses.items():
+                directory, _ = directories.above(f"{path}/.")  # opens `path` itself
+                os.fchmod(directory, stat.S_IMODE(status.st_mode))
+                os.utime(directory, ns=(status.st_mtime_ns, status.st_mtime_ns))
 
 
 def _touch(source: Path, file: str, mtime_ns: int, offsets_ns: Mapping[str, int]) -> None:
@@ -155,9 +158,10 @@ def _mount_ids(process: str) -> set[bytes]:
     return {line.partition(b" ")[0] for line in Path(f"/proc/{process}/mountinfo").read_bytes().splitlines()}
 
 
-def _is_plain_directory(known: os.stat_result, owner: tuple[int, int]) -> bool:
-    is_open = known.st_mode & (stat.S_IRWXU | stat.S_ISGID) == stat.S_IRWXU
-    return stat.S_ISDIR(known.st_mode) and is_open and (known.st_uid, known.st_gid) == owner
+def _is_plain_directory(status: os.stat_result, owner: tuple[int, int]) -> bool:
+    """Return whether `status` describes a directory of `owner` that has all owner permissions and no setgid bit."""
+    is_open = status.st_mode & (stat.S_IRWXU | stat.S_ISGID) == stat.S_IRWXU
+    return stat.S_ISDIR(status.st_mode) and is_open and (status.st_uid, status.st_gid) == owner
 
 
 def _mount(lower: Path, scratch: Path, target: Path) -> int:

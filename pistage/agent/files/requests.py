@@ -39,7 +39,8 @@ log = logging.getLogger(__name__)
 #: The response timeout allows for the slowest upload rate that the masters accept, so a slow link causes no retry.
 _ANSWER_S: Final = 60.0 + limits.BLOCK_BYTES_MAX / limits.BLOCK_RATE_MIN_BYTES_S
 _PLAIN_S: Final = 600.0  # how long blocks are sent plain after a master has rejected a compressed one
-#: A link is filled by one request for each millisecond of its round trip. More would only wait in the master's memory.
+#: One concurrent request per millisecond of round-trip time saturates the network. More would only wait in the master's
+#: memory. The number of concurrent downloads (GET) and uploads (PUT) stays between the following bounds.
 _REQUESTS_PER_S: Final = 1_000
 _GETS_MIN: Final = 8
 _PUTS_MIN: Final = 12
@@ -100,9 +101,11 @@ class FileRequests:
             self._puts.resize(self._requests_to_fill_link(_PUTS_MIN, _PUTS_MAX) if is_fast else _PUTS_MIN)
 
     async def _put(self, path: str, data: bytes) -> None:
-        if time.monotonic() >= self._plain_until and (shorter := await run_in_thread(compress_block, data)) is not data:
+        may_compress = time.monotonic() >= self._plain_until
+        compressed = await run_in_thread(compress_block, data) if may_compress else data
+        if compressed is not data:  # `compress_block` returns `data` itself if compression does not pay
             try:
-                await self._ask("PUT", path, shorter)
+                await self._ask("PUT", path, compressed)
                 return
             except RefusedFilesError as refusal:
                 if refusal.code is not Code.INVALID:

@@ -34,13 +34,16 @@ class Segment:
         self.size = 0
         self.records: list[Any] = []
         #: Whether the file's directory entry is durable.
-        self._is_named = file.exists()
-        self._is_durable = self._is_named  # whether at least part of the file is durable
+        self._is_entry_durable = file.exists()
+        self._is_durable = self._is_entry_durable  # whether at least part of the file is durable
         self._descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
-        for self.size, record in _records(file.read_bytes()):
+        for end_offset, record in _records(file.read_bytes()):
+            self.size = end_offset
             self.records.append(record)
         os.ftruncate(self._descriptor, self.size)
-        self._appended = self._flushed = 0
+        # The bytes appended since the file was opened, and how many of them are durable. `clear` does not reset them.
+        self._appended = 0
+        self._flushed = 0
         self._flushing: asyncio.Future[None] | None = None
         self._failure: OSError | None = None
 
@@ -73,12 +76,12 @@ class Segment:
             while written < len(framed):
                 written += os.write(self._descriptor, framed[written:])
         except OSError:
-            self._cut()
+            self._truncate_partial_record()
             raise
         self.size += written
         self._appended += written
 
-    def _cut(self) -> None:
+    def _truncate_partial_record(self) -> None:
         """Truncate a partially written record, which would make all later records unreadable."""
         try:
             os.ftruncate(self._descriptor, self.size)
@@ -97,7 +100,7 @@ class Segment:
             if self._descriptor < 0:
                 return
             if self._flushing is None:
-                directory = None if self._is_named else self.file.parent
+                directory = None if self._is_entry_durable else self.file.parent
                 self._flushing = asyncio.get_running_loop().run_in_executor(None, _flush, self._descriptor, directory)
                 self._flushing.add_done_callback(partial(self._on_flushed, self._appended))
             # There is no timeout. Cancelling one caller does not cancel the flush that others are waiting for.
@@ -107,11 +110,12 @@ class Segment:
         self._flushing = None
         if done.cancelled():
             return
-        if isinstance(error := done.exception(), OSError):
+        error = done.exception()
+        if isinstance(error, OSError):
             self._failure = error
         else:
             self._flushed = max(self._flushed, covered)
-            self._is_named = self._is_durable = True
+            self._is_entry_durable = self._is_durable = True
 
     def rename(self, file: Path) -> None:
         """Rename this write-ahead log file to `file`. This is only allowed before the file is first flushed to disk."""

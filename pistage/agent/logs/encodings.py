@@ -24,7 +24,7 @@ _HTML_IN_JSON = str.maketrans({"<": "\\u003c", ">": "\\u003e", "&": "\\u0026"})
 _TO_URL_SAFE = str.maketrans("+/", "-_")
 #: The number of leading base64 characters to skip if 0, 1 or 2 bytes precede the secret in a 3-byte group. These
 #: characters also depend on those preceding bytes.
-_FOREIGN_CHARS = (0, 2, 3)
+_SKIPPED_CHARS = (0, 2, 3)
 _BASE64_WIDTHS = (64, 76)  # line lengths: PEM (RFC 7468) and openssl, MIME (RFC 2045) and coreutils
 
 
@@ -49,8 +49,8 @@ def _encodings(value: str) -> Iterator[str]:
     yield from _in_shells(value)
     yield from _in_markup(value)
     yield from _in_workflow_commands(value)
-    yield repr(value)[1:-1]
-    yield repr(raw)[2:-1]
+    yield repr(value)[1:-1]  # as Python prints it, without the quotes
+    yield repr(raw)[2:-1]  # as Python prints bytes, without the b'' around them
     yield " ".join(value.split())  # as in a one-line message or an XML attribute
 
 
@@ -61,25 +61,28 @@ def _in_base64(raw: bytes) -> Iterator[str]:
     characters at the edges also depend on the neighboring bytes, and are left out. Additional forms cover data that
     ends with the secret, and include the final characters and the padding.
     """
-    for before, foreign in enumerate(_FOREIGN_CHARS):
-        padded = base64.b64encode(bytes(before) + raw).decode()[foreign:]
-        whole = padded.rstrip("=")
-        own = whole[:-1] if padded != whole else whole
-        for text in {own, whole, padded}:
+    for preceding_bytes, skipped_chars in enumerate(_SKIPPED_CHARS):
+        filler = bytes(preceding_bytes)
+        padded = base64.b64encode(filler + raw).decode()[skipped_chars:]
+        unpadded = padded.rstrip("=")
+        # Padding means that the last group is incomplete, so its last character would depend on a following byte.
+        inner = unpadded[:-1] if padded != unpadded else unpadded
+        for text in {inner, unpadded, padded}:
             yield text
             yield text.translate(_TO_URL_SAFE)
-        for text in {own, padded}:
-            yield from _in_lines(text, foreign)
+        for text in {inner, padded}:
+            yield from _in_lines(text, skipped_chars)
 
 
-def _in_lines(text: str, foreign: int) -> Iterator[str]:
+def _in_lines(text: str, skipped_chars: int) -> Iterator[str]:
     """Yield the ways in which a base64-encoded secret can be split across lines when it is part of longer, wrapped
     base64 data.
 
     Every usual line width and every possible starting column is covered, so that the secret is masked in all of them.
+    Base64 comes in groups of 4 characters, and `text` starts `skipped_chars` characters into a group.
     """
     for width in _BASE64_WIDTHS:
-        for column in range(foreign, width, 4):
+        for column in range(skipped_chars, width, 4):
             first = text[: width - column]
             rest = text[width - column :]
             if rest:

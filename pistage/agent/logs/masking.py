@@ -30,10 +30,13 @@ _AUTOMATON_BYTES_MAX = 256 * limits.MIB
 _CUT = re.compile(" ?… ?".encode())
 _PIECE_BYTES_MIN = 4  # shorter fragments reveal almost nothing and match ordinary text
 #: ANSI color sequences. Tools such as grep and diff insert them in the middle of a word, where readers do not see them.
+#: The pattern captures a run of one or more sequences, each like `ESC[1;31m`, `ESC[K` or `ESC(B`.
 _COLOURS = re.compile(rb"(\x1b(?:\[[0-9;:]{0,40}[mK]|\(B)(?:\x1b(?:\[[0-9;:]{0,40}[mK]|\(B))*)")
 _COLOURS_BYTES_MAX = 256  # a longer run of sequences ends a match, which bounds the withheld bytes
+#: An incomplete color sequence at the end of a chunk, such as `ESC[1;3`.
 _BEGUN_COLOUR = re.compile(rb"\x1b(?:\[[0-9;:]{0,40}|\()?\Z")
-#: Line breaks with their indentation, and backslashes. Rendered Markdown shows neither.
+#: Line breaks with their indentation, and backslashes. Rendered Markdown shows neither. The lookbehind starts a match
+#: only at the first of several blanks, so that a long run of blanks is not rescanned from each position.
 _WRAPPING = re.compile(rb"((?:(?<![ \t])[ \t]*[\r\n][ \t\r\n]*|\\)+)")
 
 _Span = tuple[int, int]
@@ -43,6 +46,12 @@ class Masks:
     """A set of secrets, compiled for searching. Any number of streams can share one instance.
 
     `added` are values from `::add-mask::`. They may be shorter than secrets, and may contain surrogate escapes.
+
+    An "encoding" is a byte string that must be masked: a secret or a part of it, as it is or, for example, in base64.
+    Its "key" is its first `_key_bytes` bytes. A search has two stages. An RE2 expression finds where an encoding may
+    start, and the encodings that have the key at that position are then compared in full, longest first.
+
+    `is_last` means that no more text follows, so nothing needs to be withheld as the possible start of a secret.
     """
 
     def __init__(self, secrets: Iterable[str], added: Iterable[str] = ()) -> None:
@@ -50,7 +59,7 @@ class Masks:
         self._added = tuple(added)
         exact = [value.encode(errors="surrogateescape") for value in self._added]
         values = (*(raw.decode(errors="replace") for raw in exact), *self._given)
-        self._secrets = dict(zip(exact, self._added, strict=True))
+        self._secrets = dict(zip(exact, self._added, strict=True))  # maps each encoding to its secret
         self._secrets |= {encoding: secret for secret in values for encoding in encodings_of(secret)}
         encodings = set(self._secrets)
         self._key_bytes = min([limits.MASK_CHARS_MIN, *map(len, exact)])  # no encoding is shorter
@@ -59,7 +68,7 @@ class Masks:
         for encoding in sorted(encodings, key=lambda one: (-len(one), one)):
             by_key[encoding[: self._key_bytes]].append(encoding)
         self._by_key = {key: tuple(longest_first) for key, longest_first in by_key.items()}
-        #: The short prefixes of all encodings, indexed by length.
+        #: `_beginnings[n]` holds the first n bytes of every encoding, for each n that is less than the length of a key.
         self._beginnings = tuple(frozenset(key[:length] for key in by_key) for length in range(self._key_bytes))
         if encodings:
             self._sought = _any_of(_sought_of(encodings, self._key_bytes))
@@ -81,9 +90,11 @@ class Masks:
         """
         if not self:
             return text
-        masked = self._in_sentence(text, is_cut=is_cut)
+        masked = self._mask_with_fragments(text, is_cut=is_cut)
         plain = to_plain_text(masked)
-        return self._in_sentence(plain, is_cut=False) if plain != masked and self.secret_in(plain) else masked
+        if plain != masked and self.secret_in(plain):  # control sequences have hidden a secret
+            return self._mask_with_fragments(plain, is_cut=False)
+        return masked
 
     def across_lines(self, text: str) -> str:
         """Mask the secrets in `text` that are interrupted by line breaks or backslashes."""
@@ -103,7 +114,9 @@ class Masks:
             return None
         for shown in (text, to_plain_text(text)):
             data = shown.encode(errors="replace")
-            for start, stop in self._find(data, is_last=True)[0]:
+            spans, _ = self._find(data, is_last=True)
+            if spans:
+                start, stop = spans[0]
                 return self._secrets[data[start:stop]]
         return None
 
@@ -126,20 +139,26 @@ class Masks:
         whole = text[: begun.start()] if begun else text
         pieces = _COLOURS.split(whole)  # alternating text and color sequences
         if max(map(len, pieces[1::2]), default=0) > _COLOURS_BYTES_MAX:
-            pieces = _with_long_rows_as_text(pieces)
+            pieces = _with_long_colour_runs_as_text(pieces)
         spans, end = self._find_across(pieces, is_last=is_last)
         return _replaced(text[:end], spans, keeps_colours=True), text[end:]
 
     def _find_across(self, pieces: list[bytes], *, is_last: bool) -> tuple[list[_Span], int]:
-        """Like `_find` for the joined `pieces`, but ignore every second piece when matching."""
+        """Like `_find` for the joined `pieces`, but ignore every second piece when matching.
+
+        The pieces `[b"sec", colour, b"ret"]` are searched as the plain text `b"secret"`. The returned offsets refer to
+        all pieces joined, so the span of that match includes the color sequence.
+        """
         plain_ends = list(accumulate(map(len, pieces[::2])))
         ignored_bytes = [0, *accumulate(map(len, pieces[1::2]))]
 
-        def place(plain_at: int) -> int:
-            return plain_at + ignored_bytes[min(bisect_right(plain_ends, plain_at), len(ignored_bytes) - 1)]
+        def full_offset(plain_offset: int) -> int:
+            ignored_pieces_before = min(bisect_right(plain_ends, plain_offset), len(ignored_bytes) - 1)
+            return plain_offset + ignored_bytes[ignored_pieces_before]
 
         spans, end = self._find(b"".join(pieces[::2]), is_last=is_last)
-        return [(place(start), place(stop - 1) + 1) for start, stop in spans], place(end)
+        # A span ends right after its last byte, which leaves out an ignored piece that follows it.
+        return [(full_offset(start), full_offset(stop - 1) + 1) for start, stop in spans], full_offset(end)
 
     def _find(self, text: bytes, *, is_last: bool) -> tuple[list[_Span], int]:
         """Find the secrets in a chunk of output.
@@ -150,7 +169,7 @@ class Masks:
         """
         spans: list[_Span] = []
         at = 0
-        end = len(text) if is_last else self._unfinished(text, 0)
+        end = len(text) if is_last else self._unfinished_start(text, 0)
         while (found := self._sought.search(text, at)) is not None:
             start = found.start()
             if start >= end:
@@ -162,11 +181,12 @@ class Masks:
                 continue
             at = start + len(encoding)
             spans.append((start, at))
-            if end < at:
-                end = self._unfinished(text, at)
+            if end < at:  # the match extends into the bytes that were to be withheld
+                end = self._unfinished_start(text, at)
         return spans, end
 
-    def _in_sentence(self, text: str, *, is_cut: bool) -> str:
+    def _mask_with_fragments(self, text: str, *, is_cut: bool) -> str:
+        """Mask whole secrets and the fragments next to a `…`. With `is_cut`, drop a secret's start at the very end."""
         data = text.encode(errors="replace")
         spans, end = self._find(data, is_last=not is_cut)
         return _replaced(data[:end], sorted([*spans, *self._beside_cuts(data[:end])])).decode(errors="replace")
@@ -177,15 +197,17 @@ class Masks:
         A partial secret is the start of a secret just before the `…`, or the end of a secret just after the `…`. The
         caller masks these ranges.
         """
+        # Each pair of borders encloses one piece of text between the markers.
         borders = [0, *(border for cut in _CUT.finditer(text) for border in cut.span()), len(text)]
         for start, stop in zip(borders[::2], borders[1::2], strict=True):
             piece = text[start:stop]
-            if stop < len(text):
-                at = self._unfinished(piece, 0)
+            if stop < len(text):  # a marker follows, so the piece may end with the start of a secret
+                at = self._unfinished_start(piece, 0)
                 if len(piece) - at >= _PIECE_BYTES_MIN:
                     yield start + at, stop
             if not start:
                 continue
+            # A marker precedes the piece. Find the piece's longest prefix that is the end of a secret.
             for length in range(min(len(piece), self._longest), _PIECE_BYTES_MIN - 1, -1):
                 known = self._by_end.get(piece[length - _PIECE_BYTES_MIN : length], ())
                 if any(one.endswith(piece[:length]) for one in known):
@@ -194,12 +216,13 @@ class Masks:
 
     @cached_property
     def _by_end(self) -> dict[bytes, list[bytes]]:
+        """Return the encodings, grouped by their last `_PIECE_BYTES_MIN` bytes."""
         by_end: defaultdict[bytes, list[bytes]] = defaultdict(list)
         for encoding in self._secrets:
             by_end[encoding[-_PIECE_BYTES_MIN:]].append(encoding)
         return by_end
 
-    def _unfinished(self, text: bytes, start: int) -> int:
+    def _unfinished_start(self, text: bytes, start: int) -> int:
         """Find a suffix of `text` that may be the start of a secret that continues in the next log chunk.
 
         Return the offset of the longest such suffix at or after `start`, or `len(text)` if there is none. All encodings
@@ -212,6 +235,7 @@ class Masks:
             if any(len(one) > len(rest) and one.startswith(rest) for one in self._by_key[rest[: self._key_bytes]]):
                 return int(at)
             at += 1
+        # The search above cannot find a suffix that is shorter than a key.
         for length in range(min(self._key_bytes - 1, len(text) - start), 0, -1):
             if text[-length:] in self._beginnings[length]:
                 return len(text) - length
@@ -258,7 +282,8 @@ def _replaced(text: bytes, spans: list[_Span], *, keeps_colours: bool = False) -
     return b"".join([*pieces, text[done:]]) if pieces else text
 
 
-def _with_long_rows_as_text(pieces: list[bytes]) -> list[bytes]:
+def _with_long_colour_runs_as_text(pieces: list[bytes]) -> list[bytes]:
+    """Return alternating text and color `pieces`, with each overlong run of colors moved into the text after it."""
     joined = pieces[:1]
     for colours, text in zip(pieces[1::2], pieces[2::2], strict=True):
         joined += (b"", colours + text) if len(colours) > _COLOURS_BYTES_MAX else (colours, text)

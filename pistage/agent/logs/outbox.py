@@ -71,8 +71,8 @@ class Outbox:
         # Streams that are ready to send, served round-robin.
         self._ready: OrderedDict[StreamKey, OutputStream] = OrderedDict()
         self._alarms: list[tuple[float, int, OutputStream]] = []  # heap of the times at which streams become ready
-        self._alarm_of: dict[StreamKey, float] = {}
-        self._numbers = count()
+        self._alarm_of: dict[StreamKey, float] = {}  # the time of each stream's earliest alarm
+        self._tie_breakers = count()  # orders alarms with equal times, since streams cannot be compared
         self._has_work = asyncio.Event()  # wakes the pump
 
     @property
@@ -120,7 +120,7 @@ class Outbox:
         stream = self._checked(key)
         reserved = 0
         if not stream.takes_all and (self._waiting_puts or not self._has_room(len(data))):
-            reserved = await self._enter(stream, len(data))
+            reserved = await self._reserve(stream, len(data))
         held = stream.held + reserved
         may_be_due_earlier = stream.add(offset, data, at=at or now_ms(), now=time.monotonic())
         if may_be_due_earlier or stream.is_full or reserved:
@@ -151,7 +151,7 @@ class Outbox:
         """
         self.end(key)
         while not (stream := self._checked(key)).is_settled:
-            await self._change_of(stream)
+            await self._wait_for_change(stream)
 
     def kept_of(self, key: StreamKey) -> tuple[int, int]:
         """Return how far the master has stored the log stream `key`: the acknowledged length in bytes, and how many of
@@ -161,17 +161,18 @@ class Outbox:
         return (stream.acked, stream.missing) if stream else (0, 0)
 
     def _checked(self, key: StreamKey) -> OutputStream:
+        """Return the stream. Raise OutputRefusedError if it was dropped, or rejected permanently or for too long."""
         stream = self._streams.get(key)
         if stream is None:
             raise OutputRefusedError("the attempt was abandoned")
-        if stream.is_hopeless or (stream.refusal and self._left_s(stream) <= 0):
+        if stream.is_hopeless or (stream.refusal and self._refusal_wait_left_s(stream) <= 0):
             raise OutputRefusedError(stream.refusal)
         return stream
 
-    def _left_s(self, stream: OutputStream) -> float:
+    def _refusal_wait_left_s(self, stream: OutputStream) -> float:
         return stream.refused_since + self._wait_s - time.monotonic()
 
-    async def _enter(self, stream: OutputStream, length: int) -> int:
+    async def _reserve(self, stream: OutputStream, length: int) -> int:
         """Wait until the log send buffer has space for `length` bytes, and reserve it.
 
         Waiting writers are served in order of arrival.
@@ -182,7 +183,7 @@ class Outbox:
         self._waiting_puts.append(waiting)
         try:
             while not waiting.is_in and not stream.takes_all:
-                await self._change_of(stream)
+                await self._wait_for_change(stream)
             self._checked(stream.key)
         except BaseException:
             self._held -= length if waiting.is_in else 0
@@ -193,13 +194,14 @@ class Outbox:
             self._admit_waiting()
         return length if waiting.is_in else 0
 
-    async def _change_of(self, stream: OutputStream) -> None:
+    async def _wait_for_change(self, stream: OutputStream) -> None:
+        """Wait until `_wake` is called for the stream. Raise OutputRefusedError if a refusal lasts too long."""
         self._checked(stream.key)
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         waiters = self._waiters[stream.key]
         waiters.append(waiter)
         try:
-            async with asyncio.timeout(max(0.0, self._left_s(stream)) if stream.refusal else None):
+            async with asyncio.timeout(max(0.0, self._refusal_wait_left_s(stream)) if stream.refusal else None):
                 await waiter
         except TimeoutError:
             raise OutputRefusedError(stream.refusal) from None
@@ -216,6 +218,7 @@ class Outbox:
                 waiter.set_result(None)
 
     def _has_room(self, length: int) -> bool:
+        # An empty outbox accepts any length. Otherwise data that exceeds the limit would wait forever.
         return not self._held or self._held + length <= self._bytes_max
 
     def _admit_waiting(self) -> None:
@@ -241,6 +244,7 @@ class Outbox:
             self._admit_waiting()
 
     def _bound_tail(self, stream: OutputStream) -> None:
+        """Trim the stream's tail to an equal share of the tails' budget. A new tail shrinks the share of all others."""
         is_new = stream.key not in self._full
         self._full[stream.key] = stream
         bytes_max = min(limits.LOG_TAIL_BYTES_MAX, self._tails_bytes_max // len(self._full))
@@ -294,13 +298,16 @@ class Outbox:
         """Schedule a log stream's next message to the master: queue it if it is due, or set a timer for when it will
         be.
         """
-        if stream.key in self._ready or (due := stream.due()) is None:
+        if stream.key in self._ready:
+            return
+        due = stream.due()
+        if due is None:
             return
         if due <= now:
             self._ready[stream.key] = stream
         elif due < self._alarm_of.get(stream.key, math.inf):
             self._alarm_of[stream.key] = due
-            heapq.heappush(self._alarms, (due, next(self._numbers), stream))
+            heapq.heappush(self._alarms, (due, next(self._tie_breakers), stream))
         else:
             return
         self._has_work.set()
@@ -312,13 +319,13 @@ class Outbox:
             return
         held = stream.held
         acked = stream.acked
-        was_free = stream.takes_all
+        took_all = stream.takes_all
         stream.on_ack(ack, at=now_ms())
         if stream.acked < acked:
             log.warning(
                 "attempt=%s step=%s the masters lost %d bytes of the log", *stream.key[:2], acked - stream.acked
             )
-        if stream.takes_all and not was_free:
+        if stream.takes_all and not took_all:
             log.info(
                 "attempt=%s step=%s the log exceeds its limit: of the rest, only the end is stored",
                 *stream.key[:2],

@@ -1,8 +1,11 @@
 """Delays a command's output, so that a value in one stream does not overtake its `::add-mask::` line in the other.
 
 No runtime preserves the order between stdout and stderr. A chunk therefore waits until whatever was printed before it
-has had time to arrive. That time is counted in ticks during which the agent was keeping up with the output. Unread
-output piles up under back-pressure and during a flood, so only the bytes that arrive count then.
+has had time to arrive.
+
+That wait is measured in ticks. While the agent keeps up with the output, one tick passes every `_TICK_S` seconds. Under
+back-pressure or during a flood, elapsed time proves nothing, because the line may sit in a backlog of unread output.
+One tick then passes for every `_TICK_BYTES` that the agent reads.
 """
 
 from __future__ import annotations
@@ -20,8 +23,8 @@ from pistage.value import Frozen
 _TICK_S: Final = 0.05
 _FLOOD_BYTES: Final = 32 * limits.KIB  # if this much arrives in one tick, more may be waiting
 _TICK_BYTES: Final = 2 * limits.MIB  # counts as one tick; it is about as much as a runtime buffers for a stream
-# Docker pauses a stream whenever its log driver is 1 MB behind. After that much output, a stream's silence proves less,
-# so the other stream waits at least this many ticks.
+# Docker pauses a stream whenever its log driver is 1 MB behind. A stream that has printed that much may therefore be
+# paused with a line still to come, so the chunks of the other stream wait at least `_BACKLOG_TICKS`.
 _BACKLOG_BYTES: Final = 1_000_000
 _BACKLOG_TICKS: Final = 40
 # If a stream exceeds one of these limits, its oldest chunks are sent early, and its writer waits for that.
@@ -40,7 +43,8 @@ class OutputDelay:
         self._delay_ticks = math.ceil(delay_s / _TICK_S) + 1  # the current tick has already begun
         self._tick = 0.0
         self._received = 0  # bytes in the current tick
-        self._added = self._flushed = 0  # the number of chunks so far, and of those that must not wait
+        self._added = 0  # the number of chunks so far, which is also the next chunk's number
+        self._flushed = 0  # chunks with a lower number are sent without delay
         self._held: defaultdict[int, deque[_Chunk]] = defaultdict(deque)  # by stream
         self._held_bytes: defaultdict[int, int] = defaultdict(int)
         self._total_bytes: defaultdict[int, int] = defaultdict(int)
@@ -75,7 +79,7 @@ class OutputDelay:
 
     async def _count_ticks(self) -> None:
         while True:
-            await self._until(self._heads)
+            await self._until(self._heads)  # ticks pass only while a chunk is withheld
             await asyncio.sleep(_TICK_S)  # a blocked event loop makes the tick longer
             is_behind = self._received >= _FLOOD_BYTES or any(map(self._is_full, self._held))
             self._tick += self._received / _TICK_BYTES if is_behind else 1

@@ -4,6 +4,10 @@ Examples are the lines and fields of a configuration file, and the password in a
 name and its form show that it is harmless, like `kind: Config` or a server address. The value of a `password` field is
 masked whatever its form, and so is a random-looking value under any name. Parts that are shorter than
 `limits.MASK_CHARS_MIN` are never masked.
+
+The `_of_*` functions return the parts of a secret, a document, a line, a field or a URL. They call each other for
+nested values, and `depth` is the number of levels that may still be unpacked. A "key" is the name of a field, and an
+"ordinary" value is one that looks harmless.
 """
 
 from __future__ import annotations
@@ -21,49 +25,65 @@ from pistage.core import limits
 
 _DEPTH_MAX: Final = 4  # enough for a URL in JSON in a field of a base64-encoded file
 
+# The next three patterns are searched in a field's name as lowercase words: `apiKey` and `API_KEY` become "api key".
+#: Names that mention a secret. The short words on the second line count only as whole words.
 _SECRET_KEY: Final = re.compile(
     r"pass|pwd|secret|token|key|auth(?!ors?\b)|cred|private|sign|salt|seed|cookie|session|phrase|mnemonic|hook|bearer"
     r"|\b(?:pw|pin|sig|sas|otp|codes?|data)\b"
 )
 #: Name endings that mark a field as descriptive, even if the name mentions a secret, as in `token_uri`.
-_ABOUT: Final = re.compile(
+_DESCRIPTIVE_KEY: Final = re.compile(
     r"(?:\b(?:type|kind|version|mode|method|driver|provider|store|format|file|path|dir|ur[il]|endpoint|host|domain"
     r"|region|realm|bucket|source|enabled|lifetime|ttl)|name)s?$"
 )
 #: Name endings that mark a field as an ordinary setting, provided that the name does not mention a secret.
-_SETTING: Final = re.compile(
+_SETTING_KEY: Final = re.compile(
     r"\b(?:user|login|email|account|client|tenant|subscription|project|profile|host|server|address|domain|port|region"
     r"|zone|location|namespace|context|cluster|database|db|bucket|registry|repository|image|env|environment|level"
     r"|policy|output|command|arg|scope|arn|description|sslmode|tz|timezone|lang|locale)s?(?: id)?$"
 )
+#: One word of a field's name in any casing: `AWSAccess_key` has "AWS", "Access" and "key".
 _KEY_WORD: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
 
+#: Values without content: the empty string, a boolean, null, the start of a YAML block such as `|-`, or only brackets.
 _NO_VALUE: Final = re.compile(r"|true|false|yes|no|on|off|null|none|~|[|>][-+]?|[\[\]{}]+", re.IGNORECASE)
-_SMALL: Final = re.compile(r"v?\d[\d.]{0,6}[A-Za-z]{0,2}|[A-Za-z]{1,7}")
+#: A short number, version or quantity (`8080`, `v1.2.3`, `512Mi`), or a word of at most 7 letters.
+_SHORT_VALUE: Final = re.compile(r"v?\d[\d.]{0,6}[A-Za-z]{0,2}|[A-Za-z]{1,7}")
+#: At most 15 characters that form an uppercase word or up to three words: `DEBUG`, `IfNotPresent`, `--dry-run`.
 _WORDS: Final = re.compile(r"(?=.{1,15}$)-{0,2}(?:[A-Z]+|[A-Za-z][a-z]*+(?:[-_ ]?[A-Za-z][a-z]++){0,2}(?:-\d)?)")
-_NAME_SIGNS: Final = re.compile(r"[-_.@:/~ ]")
+_NAME_SEPARATOR: Final = re.compile(r"[-_.@:/~ ]")
+#: What a name may have between separators: at most 15 letters of one case and digits (`central`, `EC2`), or at most 30
+#: characters of camel case (`IfNotPresent`). Random tokens are usually longer, or mix the cases irregularly.
 _NAME_PIECE: Final = re.compile(
     r"[a-z0-9]{0,15}|[A-Z0-9]{,15}|(?=.{,30}$)[A-Za-z][a-z]*+(?:[A-Z]++[a-z]{2,}+|Id)*[A-Z]*+\d{,4}"
 )
-_PLACE: Final = re.compile(r"[.~]{0,2}/.*|[\w.@-]+\.[a-z]{2,10}(?::\d+)?(?:/.*)?|(?:\d+\.){3}\d+(?::\d+)?")
+#: A path (`~/.ssh/config`), a domain with an optional port and path (`example.com:443/v1`), or an IPv4 address.
+_PATH_OR_ADDRESS: Final = re.compile(r"[.~]{0,2}/.*|[\w.@-]+\.[a-z]{2,10}(?::\d+)?(?:/.*)?|(?:\d+\.){3}\d+(?::\d+)?")
 _UUID: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 
 #: Purely structural lines: brackets, XML tags and PEM armor.
-_FORM: Final = re.compile(r"[-\[\]{},\s]*|</?[a-z][A-Za-z:-]*/?>|<\?xml [^>]*>|-----(?:BEGIN|END) [A-Z0-9 ]+-----")
-_SECTION: Final = re.compile(r"\[+(.+?)\]+")
-_COMMENT: Final = re.compile(r"[#;]+ ([A-Za-z ,.]+)")
+_STRUCTURAL_LINE: Final = re.compile(
+    r"[-\[\]{},\s]*|</?[a-z][A-Za-z:-]*/?>|<\?xml [^>]*>|-----(?:BEGIN|END) [A-Z0-9 ]+-----"
+)
+_SECTION: Final = re.compile(r"\[+(.+?)\]+")  # the header of an INI or TOML section: `[default]`
+_COMMENT: Final = re.compile(r"[#;]+ ([A-Za-z ,.]+)")  # a comment that has only words
 _PADDED: Final = re.compile(r"(?=.*[a-z])[A-Za-z0-9+/]+={1,2}")  # base64 padding, not a `name=` without a value
-_ITEM: Final = re.compile(r"- +(.*)|(\".*\"),?")
+_ITEM: Final = re.compile(r"- +(.*)|(\".*\"),?")  # a list item in YAML (`- one`) or JSON (`"one",`)
+#: A line with one field, in three forms: `"key": value,` with a quoted key, `key: value` or `export KEY=value`, and
+#: `<key>value</key>`.
 _FIELDS: Final = (
     re.compile(r"""(?:- +)?(["'])(?P<key>[^"']*)\1\s*[:=]\s*(?P<value>.*?),?"""),
     re.compile(r"(?:- +|export +)?(?P<key>[^\s=]+?)(?::(?: +|$)| *= *)(?P<value>.*)"),
     re.compile(r"<(?P<key>[\w:-]+)>(?P<value>.*)</(?P=key)>"),
 )
+#: A quoted value, optionally followed by a comment. Group 2 is the text between the quotes.
 _QUOTED: Final = re.compile(r"""(["'])(.*?)\1(?:\s+[#;].*)?""")
 #: Fields that share a line with others, as in a connection string, a query string, a netrc file or a header.
+#: The groups are the name in `name=value`, or else the word in a form such as `Bearer value`, and then the value.
 _INLINE: Final = re.compile(
     r"""(?<![\w.-])(?:([\w.-]++)=|(password|bearer|basic) ++)("[^"]*"|'[^']*'|[^\s;&]+)""", re.IGNORECASE
 )
+#: Matches `scheme://user:password@host/path?query`. Digits and a slash after the colon are a port, not a password.
 _URL: Final = re.compile(
     r"""(?<![\w+.:-])[\w+.:-]+://(?:(?P<user>[^\s:/@]*+)(?::(?!\d+/)(?P<password>\S*))?@)?"""
     r"""[^\s/?#"']*+(?P<path>[^\s?#"']*+)(?P<query>[^\s"']*+)"""
@@ -108,7 +128,7 @@ def _of_secret(text: str, depth: int) -> set[str]:
 
 def _of_document(text: str, key: _Key, depth: int) -> set[str] | None:
     """Return the sensitive parts of a JSON or YAML mapping or list, or None if `text` is neither."""
-    if not re.search(r"^\s*[\[{-]|:\s", text):
+    if not re.search(r"^\s*[\[{-]|:\s", text):  # a document starts with `[`, `{` or `-`, or contains `key: value`
         return None
     import yaml  # noqa: PLC0415 - most secrets are not documents
 
@@ -137,9 +157,11 @@ def _fields_of(node: object, key: _Key, seen: set[tuple[int, _Key]]) -> Iterator
                 yield from _fields_of(item, key, seen)
         elif isinstance(node, dict):
             for name, item in node.items():
-                own = _key_of(name)
-                yield from _fields_of(name, _Key.SETTING, seen)
-                yield from _fields_of(item, key if own is _Key.NOTHING and key is _Key.SECRET else own, seen)
+                item_key = _key_of(name)
+                if item_key is _Key.NOTHING and key is _Key.SECRET:
+                    item_key = _Key.SECRET
+                yield from _fields_of(name, _Key.SETTING, seen)  # the name itself may be a token
+                yield from _fields_of(item, item_key, seen)
 
 
 def _of_line(line: str, depth: int) -> set[str]:
@@ -148,14 +170,14 @@ def _of_line(line: str, depth: int) -> set[str]:
 
     Return an empty set for a harmless line, such as `kind: Config`.
     """
-    if _FORM.fullmatch(line):
+    if _STRUCTURAL_LINE.fullmatch(line):
         return set()
     title = _SECTION.fullmatch(line) or _COMMENT.fullmatch(line)
     if title and _is_name(title[1]):
         return set()
     if _PADDED.fullmatch(line):
         return {line}
-    parts = _inside(line, depth)
+    parts = _embedded_secrets(line, depth)
     if field := _field_in(line):
         key = _key_of(field["key"])
         value = _unquoted(field["value"])
@@ -165,7 +187,8 @@ def _of_line(line: str, depth: int) -> set[str]:
                 parts |= _of_field(key, json.loads(f'"{value}"').encode().decode(), depth)
         # A password such as `ada=swordfish` cannot be distinguished from a setting such as `tier=frontend`. The whole
         # line is therefore masked. Its value is not masked on its own, because the word may occur in unrelated output.
-        is_ordinary = key is not _Key.NOTHING or len(value) < limits.MASK_CHARS_MIN or not _WORDS.fullmatch(value)
+        may_be_password = key is _Key.NOTHING and len(value) >= limits.MASK_CHARS_MIN and bool(_WORDS.fullmatch(value))
+        is_ordinary = not may_be_password
     elif item := _ITEM.fullmatch(line):
         is_ordinary = _WORDS.fullmatch(_unquoted(item[1] or item[2] or "")) is not None
     else:
@@ -196,15 +219,18 @@ def _of_field(key: _Key, value: str, depth: int) -> set[str]:
     if key is _Key.SECRET:
         is_ordinary = False
     elif url := _URL.fullmatch(value):
-        is_ordinary = not (_of_url(url) or (url["query"] and _inside(url["query"], min(depth, 1))))
-    elif key is _Key.SETTING or _PLACE.fullmatch(value):
+        url_secrets = _of_url(url)
+        if not url_secrets and url["query"]:
+            url_secrets = _embedded_secrets(url["query"], min(depth, 1))
+        is_ordinary = not url_secrets
+    elif key is _Key.SETTING or _PATH_OR_ADDRESS.fullmatch(value):
         is_ordinary = _is_name(value)
     else:
-        is_ordinary = bool(_SMALL.fullmatch(value) or _WORDS.fullmatch(value))
+        is_ordinary = bool(_SHORT_VALUE.fullmatch(value) or _WORDS.fullmatch(value))
     return set() if is_ordinary else _of_secret(value, depth)
 
 
-def _inside(line: str, depth: int) -> set[str]:
+def _embedded_secrets(line: str, depth: int) -> set[str]:
     """Return the secrets embedded in a line: in URLs, `name=value` pairs and `user:password` logins."""
     parts = {part for url in _URL.finditer(line) for part in _of_url(url)}
     if depth:
@@ -229,16 +255,16 @@ def _of_url(url: re.Match[str]) -> set[str]:
 
 def _key_of(name: str) -> _Key:
     words = " ".join(_KEY_WORD.findall(name)).lower()
-    if _ABOUT.search(words):
+    if _DESCRIPTIVE_KEY.search(words):
         return _Key.SETTING
     if _SECRET_KEY.search(words):
         return _Key.SECRET
-    return _Key.SETTING if _SETTING.search(words) else _Key.NOTHING
+    return _Key.SETTING if _SETTING_KEY.search(words) else _Key.NOTHING
 
 
 def _is_name(text: str) -> bool:
     """Return whether `text` resembles an ordinary name, such as `eu-central-1`, `IfNotPresent` or `/etc/app.conf`."""
-    return all(_NAME_PIECE.fullmatch(piece) for piece in _NAME_SIGNS.split(text))
+    return all(_NAME_PIECE.fullmatch(piece) for piece in _NAME_SEPARATOR.split(text))
 
 
 def _unquoted(value: str) -> str:

@@ -38,11 +38,11 @@ class LocalRuns:
         self._run_in_background = run_in_background
         self._calls = calls
         self._cluster_id = ""  # set by the most recent session
-        self._is_swept = False
-        self._is_tidying = False
+        self._is_swept = False  # whether the sweep for this cluster's leftovers has been started
+        self._is_tidying = False  # whether `_tidy` is still waiting until removal is safe
         self._live: set[str] = set()  # active runs: from the last welcome and later assignments
-        self._bare: set[str] = set()  # runs known to have no volumes here
-        self._runs: set[str] = set()
+        self._without_volumes: set[str] = set()  # runs known to have no volumes here
+        self._runs: set[str] = set()  # runs, active or finished, whose resources have not been removed yet
         self._ended: set[str] = set()  # finished runs that still have attempts here
         self._released = asyncio.Event()
 
@@ -55,17 +55,19 @@ class LocalRuns:
 
         Those volumes and networks are freed only when the run finishes.
         """
-        return run_id in self._live and run_id not in self._bare
+        return run_id in self._live and run_id not in self._without_volumes
 
     def note_assigned(self, run_id: str) -> None:
+        """Record an assignment. A run that is new here has no volumes until one of its attempts begins."""
         if run_id not in self._live:
-            self._bare.add(run_id)
+            self._without_volumes.add(run_id)
         self.add((run_id,))
 
     def note_begun(self, assign: Assign) -> None:
+        """Record that an attempt has begun. If it has volumes or is in a gang, its run is bound (see `is_bound`)."""
         has_volumes = any(mount.kind == "volume" for one in assign.task.containers for mount in one.mounts)
         if has_volumes or assign.task.gang is not None:
-            self._bare.discard(assign.run_id)
+            self._without_volumes.discard(assign.run_id)
 
     def add(self, run_ids: Iterable[str]) -> None:
         """Record that these runs are in progress and may have networks or volumes on this machine, which must be
@@ -103,16 +105,19 @@ class LocalRuns:
             self._is_swept = False
             # If the agent reconnects to the previous cluster, a sweep finds that cluster's runs again.
             self._runs = set(self._live)
-        if not self._is_tidying and (not self._is_swept or self._runs - self._live):
+        finished_runs = self._runs - self._live
+        needs_tidying = not self._is_swept or bool(finished_runs)
+        if needs_tidying and not self._is_tidying:
             self._is_tidying = True
             self._run_in_background(self._tidy(attempts))
 
     async def _tidy(self, attempts: Collection[str]) -> None:
+        """Wait until the cluster has no unconfirmed restore, then remove the resources of finished runs."""
         while True:
-            live = self._live  # each welcome replaces the set
-            if await self._is_restored():
+            live = self._live
+            if await self._may_have_unconfirmed_restore():
                 await asyncio.sleep(_ASK_AGAIN_S)
-            elif live is self._live:
+            elif live is self._live:  # otherwise a new welcome has replaced the set, and the answer may be outdated
                 break
         self._is_tidying = False
         self.end_others(self._live)
@@ -121,7 +126,8 @@ class LocalRuns:
             self._runs |= self._live
             await self.sweep(self._cluster_id, attempts)
 
-    async def _is_restored(self) -> bool:
+    async def _may_have_unconfirmed_restore(self) -> bool:
+        """Ask the masters whether a restore from a backup awaits confirmation. A failed request counts as yes."""
         try:
             return self._calls is not None and bool(await self._calls.ask("GET", RESTORE_PATH))
         except PistageError as refusal:
@@ -174,5 +180,5 @@ class LocalRuns:
         await retry_until_done(lambda: self._runtime.release(run_id), f"run={run_id} release")
         self._runs.discard(run_id)
         self._live.discard(run_id)
-        self._bare.discard(run_id)
+        self._without_volumes.discard(run_id)
         self._released.set()

@@ -7,6 +7,10 @@ A message is either log data (a frame) or a marker for missing output (a gap). T
 exactly once and in order, so responses are matched to messages by counting. A gap is sent only after all earlier
 messages are acknowledged, and later data waits for the gap's response. A response to a gap can therefore never be
 confused with a response to a frame.
+
+Output moves from the queue `_waiting` to the queue `_under_way` when it is sent, and is dropped when it is
+acknowledged. To resend it, `_rewind` moves it back. After the master has reported its size limit, output goes to a
+third queue, `tail`, of which only the end is kept. Every `offset` is a byte position in the whole stream.
 """
 
 from __future__ import annotations
@@ -79,11 +83,11 @@ class QueuedChunk(Mutable, kw_only=False):
         """Remove the first `count` bytes from this buffered log output. At least one byte must remain."""
         self.offset += count
         self.length -= count
-        whole = 0
-        while count >= len(self.pieces[whole]):
-            count -= len(self.pieces[whole])
-            whole += 1
-        del self.pieces[:whole]
+        first_kept = 0
+        while count >= len(self.pieces[first_kept]):
+            count -= len(self.pieces[first_kept])
+            first_kept += 1
+        del self.pieces[:first_kept]
         if count:
             self.pieces[0] = self.pieces[0][count:]
 
@@ -125,12 +129,11 @@ class OutputStream:
         self.held_back = 0  # bytes in the tail
         self.tail: deque[QueuedChunk | QueuedGap] | None = None
         self.is_ended = False  # nothing more is printed, so everything is due
-        self.refusal = ""
+        self.refusal = ""  # the master's reason for rejecting messages, or "" while it accepts them
         self.refused_since = 0.0
         self._is_new = is_new
-        self._standing = (
-            StreamSendState.KNOWN if is_new else StreamSendState.UNASKED
-        )  # no master has data of a new stream
+        # No master has data of a new stream, so there is no need to ask for its length.
+        self._state = StreamSendState.KNOWN if is_new else StreamSendState.UNASKED
         self._waiting: deque[QueuedChunk | QueuedGap] = deque()
         self._under_way: deque[QueuedChunk | QueuedGap] = deque()
         self._sent = self._answered = 0  # messages in this session
@@ -143,12 +146,12 @@ class OutputStream:
         """Return whether the master accepts nothing more for this log stream, not even markers for missing output
         (gaps).
         """
-        return self._standing is StreamSendState.CLOSED
+        return self._state is StreamSendState.CLOSED
 
     @property
     def is_hopeless(self) -> bool:
         """Return whether the master has rejected the stream permanently."""
-        return self._standing is StreamSendState.REFUSED
+        return self._state is StreamSendState.REFUSED
 
     @property
     def is_full(self) -> bool:
@@ -174,7 +177,7 @@ class OutputStream:
             return True
         if self._waiting or self._under_way or self.tail is not None or self.acked < self.end:
             return False
-        is_known = self._standing is StreamSendState.KNOWN
+        is_known = self._state is StreamSendState.KNOWN
         # Wait for a new master to report its length, since it may lack data that the previous one had.
         return is_known or (self._is_new and not self.end)
 
@@ -188,9 +191,10 @@ class OutputStream:
         Return whether the next message may now be due earlier, in which case the caller must reschedule it.
         """
         self.end = offset + len(data)
-        if (known := self.acked - offset) > 0:
-            data = data[known:]
-            offset = offset + known
+        already_stored = self.acked - offset
+        if already_stored > 0:
+            data = data[already_stored:]
+            offset = offset + already_stored
         if not data or self.is_over:
             return False
         queue = self._waiting if self.tail is None else self.tail
@@ -219,7 +223,8 @@ class OutputStream:
         current end.
         """
         if self.acked <= offset and not self.is_over:
-            (self._waiting if self.tail is None else self.tail).append(QueuedGap(offset, at, 0, reason))
+            queue = self._waiting if self.tail is None else self.tail
+            queue.append(QueuedGap(offset, at, 0, reason))
 
     # --- the tail -----------------------------------------------------------------------------------------------
 
@@ -244,21 +249,26 @@ class OutputStream:
         for the omitted bytes.
         """
         assert self.tail is not None, "the stream is not full"
-        base = self._waiting[-1].end if self._waiting else self.acked
-        if self.end - self.held_back == base:
-            self.trim_tail(self.held_back - 1)  # the master accepts a tail only after a gap
+        gap_start = self._waiting[-1].end if self._waiting else self.acked
+        if self.end - self.held_back == gap_start:
+            # Nothing was omitted, but the master accepts a tail only after a gap, so omit one byte.
+            self.trim_tail(self.held_back - 1)
         at = self.tail[0].at if self.tail else at
-        self._waiting.append(QueuedGap(base, at, self.end - self.held_back - base, GapReason.LIMIT))
+        tail_start = self.end - self.held_back
+        self._waiting.append(QueuedGap(gap_start, at, tail_start - gap_start, GapReason.LIMIT))
         self._waiting.extend(self.tail)
         self.held += self.held_back
         self.held_back = 0
         self.tail = None
 
-    def _fill(self) -> None:
+    def _begin_tail(self) -> None:
+        """Move all unacknowledged output to the tail, and queue only a gap that marks where the log hit its limit."""
         self._rewind()
         at = self._waiting[0].at if self._waiting else 0
-        self.tail, self._waiting = self._waiting, deque([QueuedGap(self.acked, at, 0, GapReason.LIMIT)])
-        self.held_back, self.held = self.held, 0
+        self.tail = self._waiting
+        self._waiting = deque([QueuedGap(self.acked, at, 0, GapReason.LIMIT)])
+        self.held_back = self.held
+        self.held = 0
 
     # --- sending ------------------------------------------------------------------------------------------------
 
@@ -267,7 +277,7 @@ class OutputStream:
 
         Return None if nothing can be sent until something changes, such as new output or a response from the master.
         """
-        match self._standing:
+        match self._state:
             case StreamSendState.UNASKED:
                 has_question = bool(self._waiting) or (self.is_ended and not self.is_settled)
                 return self._retry_at if has_question else None
@@ -281,8 +291,8 @@ class OutputStream:
 
         Return None if the queue is empty, or if the message must wait for the master to acknowledge earlier ones.
         """
-        is_alone = bool(self._under_way) and isinstance(self._under_way[0], QueuedGap)
-        if not self._waiting or is_alone or len(self._under_way) >= _UNDER_WAY_MAX:
+        awaits_gap_response = bool(self._under_way) and isinstance(self._under_way[0], QueuedGap)
+        if not self._waiting or awaits_gap_response or len(self._under_way) >= _UNDER_WAY_MAX:
             return None
         first = self._waiting[0]
         if isinstance(first, QueuedGap):
@@ -301,8 +311,8 @@ class OutputStream:
         """
         self._sent += 1
         self._sent_at = now
-        if self._standing is StreamSendState.UNASKED:
-            self._standing = StreamSendState.ASKED
+        if self._state is StreamSendState.UNASKED:
+            self._state = StreamSendState.ASKED
             return self._frame(0, at, b"")
         item = self._waiting.popleft()
         self._under_way.append(item)
@@ -341,8 +351,8 @@ class OutputStream:
         """
         self._rewind()
         self._sent = self._answered = self._stale = 0
-        if self._standing not in {StreamSendState.REFUSED, StreamSendState.CLOSED}:  # these states apply to all masters
-            self._standing = StreamSendState.UNASKED
+        if self._state not in {StreamSendState.REFUSED, StreamSendState.CLOSED}:  # these states apply to all masters
+            self._state = StreamSendState.UNASKED
         self._retry_at = 0.0
 
     def on_ack(self, ack: OutputAck, *, at: int) -> None:
@@ -357,22 +367,22 @@ class OutputStream:
             self.refusal = ""
         if self._answered <= self._stale:  # the message was resent, and the later response counts
             if ack.length > self.acked:
-                self._forget(ack)
+                self._drop_acknowledged(ack)
             return
-        if self._standing in {StreamSendState.UNASKED, StreamSendState.ASKED}:
-            self._standing = StreamSendState.KNOWN
+        if self._state in {StreamSendState.UNASKED, StreamSendState.ASKED}:
+            self._state = StreamSendState.KNOWN
         elif ack.is_gap:
             self._rewind()
         answered = self._under_way[0] if self._under_way else None
         if ack.length < self.acked:
-            self._lose(ack, at)
+            self._mark_lost(ack, at)
         elif isinstance(answered, QueuedGap):
             self._on_gap_ack(answered, ack)
         else:
-            self._forget(ack)
+            self._drop_acknowledged(ack)
             if ack.is_full:
                 self.refusal = ""
-                self._fill()
+                self._begin_tail()
 
     def _on_gap_ack(self, gap: QueuedGap, ack: OutputAck) -> None:
         """Handle the master's acknowledgement of `gap`, a marker for output that is missing from the log.
@@ -384,9 +394,9 @@ class OutputStream:
         if gap.length and ack.is_full:
             self._give_up(ack)
             return
-        if not gap.length:
+        if not gap.length:  # it covers no bytes, so `_drop_acknowledged` would leave it in the queue
             self._under_way.popleft()
-        self._forget(ack)
+        self._drop_acknowledged(ack)
 
     def on_refused(self, reason: str, *, is_final: bool, now: float, retry_s: float) -> None:
         """Handle the master's rejection of a message of this log stream: prepare to send the unacknowledged data again
@@ -399,10 +409,10 @@ class OutputStream:
         if not self.refusal:
             self.refused_since = now
         self.refusal = reason
-        self._standing = StreamSendState.REFUSED if is_final else StreamSendState.UNASKED
+        self._state = StreamSendState.REFUSED if is_final else StreamSendState.UNASKED
         self._retry_at = now + retry_s
 
-    def _forget(self, ack: OutputAck) -> None:
+    def _drop_acknowledged(self, ack: OutputAck) -> None:
         """Remove from the send queues the log output that the master has acknowledged in `ack`.
 
         A queued marker for missing output may have an unknown length. Such a marker is removed once the data that
@@ -421,7 +431,7 @@ class OutputStream:
                     return
                 queue.popleft()
 
-    def _lose(self, ack: OutputAck, at: int) -> None:
+    def _mark_lost(self, ack: OutputAck, at: int) -> None:
         """Mark part of the log as missing, because the master has lost bytes that it had acknowledged.
 
         The loss is detected when `ack` reports a shorter log than an earlier acknowledgement did. This happens if the
@@ -430,7 +440,7 @@ class OutputStream:
         self._rewind()
         first = self._waiting[0] if self._waiting else None
         if isinstance(first, QueuedGap) and first.reason is GapReason.LOST and first.offset == self.acked:
-            first.cut(ack.length - self.acked)
+            first.cut(ack.length - self.acked)  # a negative count, which extends the gap back to `ack.length`
         else:
             self._waiting.appendleft(QueuedGap(ack.length, at, self.acked - ack.length, GapReason.LOST))
         self.acked = ack.length
@@ -447,8 +457,9 @@ class OutputStream:
         self._under_way.clear()
         self.held = self.held_back = 0
         self.tail = None
-        self._standing = StreamSendState.CLOSED
+        self._state = StreamSendState.CLOSED
 
 
 def _is_large(length: int) -> bool:
+    """Return whether `length` bytes fill more than three quarters of a frame, which is then sent without delay."""
     return length * 4 > limits.FRAME_BYTES_MAX * 3

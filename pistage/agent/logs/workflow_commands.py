@@ -18,12 +18,14 @@ from pistage.value import Frozen
 ADD_MASK: Final = "add-mask"
 SEVERITIES: Final = ("error", "warning", "notice")
 _STOP: Final = "stop-commands"
+# Matches the start of a command that Pistage handles, such as "::error " or "::Add-Mask:".
 # RE2 searches ordinary output several times faster than `re`.
 _KNOWN: Final = re2.compile(f"::(?i:{'|'.join((*SEVERITIES, ADD_MASK, _STOP))})[ :]".encode())
 re2.purge()  # the cache of compiled expressions stays empty throughout the program
 _ANY: Final = re.compile(b"::")
 _INDENT: Final = re.compile(rb"[ \t]*")
 _MASK_STARTS: Final = (b"::add-mask:", b"::add-mask ")
+# Percent escapes: CR, LF and "%" in a message, and also ":" and "," in the value of a property.
 _IN_MESSAGE: Final = re.compile("%(0D|0A|25)")
 _IN_PROPERTY: Final = re.compile("%(0D|0A|25|3A|2C)")
 
@@ -60,7 +62,7 @@ class CommandScanner:
     """Splits one stream into output and commands.
 
     The output is the stream without its `add-mask` lines. `stop-commands` suspends only annotations, so that text which
-    a step merely prints cannot turn masking off.
+    a step merely prints cannot turn masking off. After `::stop-commands::TOKEN`, the line `::TOKEN::` resumes them.
     """
 
     def __init__(self) -> None:
@@ -70,29 +72,35 @@ class CommandScanner:
     def feed(self, data: bytes) -> Iterator[bytes | CommandLine]:
         """Yield the output and commands in the next chunk. A line is withheld while it may be an `add-mask` line."""
         text = data.replace(b"\r", b"\n")
-        at = passed = 0
+        at = 0  # the scanning position
+        output_start = 0  # the start of the output that has not been yielded yet
         while at < len(data):
             if self._line is None:
-                if (at := self._next_candidate(text, at)) < 0:
+                at = self._next_candidate(text, at)
+                if at < 0:
                     break
                 self._line = bytearray()
             line = self._line
             if not line and (indent := _INDENT.match(text, at)):
                 at = indent.end()
-            end = found if (found := text.find(b"\n", at)) >= 0 else len(data)
+            newline = text.find(b"\n", at)
+            end = newline if newline >= 0 else len(data)
+            # An earlier chunk may have ended with a prefix such as "::add", which was withheld. It is output after all
+            # if the line now turns out to be something else.
             withheld = bytes(line) if _may_add_mask(line) and len(line) < len(_MASK_STARTS[0]) else b""
-            line += data[at : min(end, at + limits.COMMAND_LINE_BYTES_MAX + 1 - len(line))]
+            room = limits.COMMAND_LINE_BYTES_MAX + 1 - len(line)  # the extra byte reveals an overlong line
+            line += data[at : min(end, at + room)]
             if _may_add_mask(line):
-                yield data[passed:at]
-                passed = end + 1
+                yield data[output_start:at]
+                output_start = end + 1  # leave the line out of the output
             elif withheld:
                 yield withheld
-            if found >= 0:
+            if newline >= 0:
                 yield from self._end_line(data[end : end + 1])
-            elif not b"::".startswith(line[:2]):
+            elif not b"::".startswith(line[:2]):  # the unfinished line can no longer become a command
                 self._line = None
             at = end
-        yield data[passed:]
+        yield data[output_start:]
 
     def finish(self) -> Iterator[bytes | CommandLine]:
         """Yield what remains of a last line that has no line ending."""
@@ -102,10 +110,13 @@ class CommandScanner:
         """Return the start of the first line after the current one that is unfinished or may be a command, or -1."""
         if (end := text.find(b"\n", at)) < 0:
             return -1
+        # While commands are stopped, any "::" may start the line that resumes them.
         found = (_KNOWN if self._resume_token is None else _ANY).search(text, end)
-        return text.rfind(b"\n", end, found.start() if found else len(text)) + 1
+        position = found.start() if found else len(text)
+        return text.rfind(b"\n", end, position) + 1  # the start of the line that contains `position`
 
     def _end_line(self, end: bytes) -> Iterator[bytes | CommandLine]:
+        """Finish the current line, and yield it if it is a command to report, or output that was withheld."""
         line = self._line or bytearray()
         self._line = None
         if not line.startswith(b":"):
@@ -119,7 +130,8 @@ class CommandScanner:
         elif command is None:
             return
         elif self._resume_token is not None:
-            self._resume_token = None if command.name == self._resume_token else self._resume_token
+            if command.name == self._resume_token:
+                self._resume_token = None
         elif command.name == _STOP:
             self._resume_token = command.message.lower() or None
         elif command.name in SEVERITIES:
@@ -127,6 +139,7 @@ class CommandScanner:
 
 
 def _may_add_mask(line: bytearray) -> bool:
+    """Return whether `line` starts like an `add-mask` command, or is a prefix of such a start, like "::add"."""
     start = line[: len(_MASK_STARTS[0])].lower()
     return bool(line) and any(one.startswith(start) for one in _MASK_STARTS)
 

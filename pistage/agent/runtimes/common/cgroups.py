@@ -13,10 +13,10 @@ from pistage.core.usage import StepUsage
 
 _ROOT: Final = "/sys/fs/cgroup"
 #: A command that exits before this first sample is not measured, as in the supervisor.
-_FIRST_LOOK_S: Final = 0.2
-_BETWEEN_S_MIN = 0.05
-_BETWEEN_S_MAX = 2.0
-_BETWEEN_SHARE: Final = 0.03  # sampling interval as a fraction of the elapsed time; bounds the error
+_FIRST_SAMPLE_S: Final = 0.2
+_INTERVAL_S_MIN = 0.05
+_INTERVAL_S_MAX = 2.0
+_INTERVAL_SHARE: Final = 0.03  # sampling interval as a fraction of the elapsed time; bounds the error
 
 
 class Cgroup:
@@ -30,11 +30,15 @@ class Cgroup:
 
         `of_version_1` and `of_version_2` are the file's names in cgroup v1 and v2.
         """
+        # Each line is ID:CONTROLLERS:PATH, such as "4:cpu,cpuacct:/docker/ab12". The line of v2 has no controllers.
         groups = [line.split(":", 2) for line in self.paths.splitlines()]
         for _, controllers, path in groups:
             if controller in controllers.split(","):
                 return Path(f"{_ROOT}/{controller}{path}/{of_version_1}")
-        return next((Path(f"{_ROOT}{path}/{of_version_2}") for _, name, path in groups if not name), None)
+        for _, controllers, path in groups:
+            if not controllers:
+                return Path(f"{_ROOT}{path}/{of_version_2}")
+        return None
 
     def usage(self) -> StepUsage | None:
         """Return the total CPU time and current memory usage, or None if the cgroup is gone or lacks the counters."""
@@ -59,13 +63,14 @@ def has_killed_for_memory(events: Path | None) -> bool:
 
 def resident_bytes(counters: Mapping[str, int]) -> int:
     """Compute the resident memory from the counters of `memory.stat`, excluding unmapped page cache."""
+    # The first two keys exist only in v2, and the last two are their counterparts in v1.
     return sum(counters.get(key, 0) for key in ("anon", "file_mapped", "total_rss", "total_mapped_file"))
 
 
 class UsageMeter:
     """Samples a container's resource usage periodically, because its counters disappear when it exits.
 
-    `usage` is None before the first sample.
+    `usage` has the highest values sampled so far, and is None before the first sample.
     """
 
     def __init__(self, read: Callable[[], Awaitable[StepUsage | None]]) -> None:
@@ -75,15 +80,16 @@ class UsageMeter:
     async def watch(self) -> None:
         """Take samples until cancelled."""
         began = time.monotonic()
-        await asyncio.sleep(_FIRST_LOOK_S)
+        await asyncio.sleep(_FIRST_SAMPLE_S)
         while True:
-            if (now := await self._read()) is not None:
-                before = self.usage or now
+            sample = await self._read()
+            if sample is not None:
+                peak = self.usage or sample
                 self.usage = StepUsage(
-                    cpu_ms=max(now.cpu_ms, before.cpu_ms), memory_bytes=max(now.memory_bytes, before.memory_bytes)
+                    cpu_ms=max(sample.cpu_ms, peak.cpu_ms), memory_bytes=max(sample.memory_bytes, peak.memory_bytes)
                 )
-            between_s = _BETWEEN_SHARE * (time.monotonic() - began)
-            await asyncio.sleep(min(max(between_s, _BETWEEN_S_MIN), _BETWEEN_S_MAX))
+            interval_s = _INTERVAL_SHARE * (time.monotonic() - began)
+            await asyncio.sleep(min(max(interval_s, _INTERVAL_S_MIN), _INTERVAL_S_MAX))
 
 
 def _counters_in(file: Path) -> dict[str, int]:

@@ -21,7 +21,8 @@ SECRETS: Final = "/dev/shm"
 SERVICE_WORKSPACE: Final = "/.workspace"
 #: How much of a failed service's log is quoted in the error.
 LOG_EXCERPT_CHARS: Final = 1_200
-_CHECK_WORDS_CHARS: Final = 500
+#: How much of the output of its health check is quoted.
+_CHECK_EXCERPT_CHARS: Final = 500
 _CHECK_VARIABLE: Final = "PISTAGE_CHECK"
 #: An image's own health check runs at least this often, since a task is waiting for it.
 _CHECK_EVERY_S: Final = 2.0
@@ -70,7 +71,7 @@ def owner_of(users: Iterable[str | None]) -> str:
 
     If all steps run as one user, return that user, or "" for root. Otherwise return `DirectoryOwner.SEVERAL`.
     """
-    owners = {"" if is_root(user) else user or "" for user in users}
+    owners = {"" if user is None or is_root(user) else user for user in users}
     return owners.pop() if len(owners) == 1 else DirectoryOwner.SEVERAL
 
 
@@ -130,10 +131,11 @@ def service_failure(service: Service, what: str, printed: bytes, of_check: bytes
     """Build a service's failure message, quoting the end of its log (`printed`) and its last health check output."""
     if service.secrets:  # an excerpt may start in the middle of a secret, which would escape masking
         return f"service {service.name} {what}; see its log"
-    own, check = (one.decode(errors="replace").strip() for one in (printed, of_check))
-    quotes = [end_of(own, LOG_EXCERPT_CHARS)] if own else []
-    if check:
-        label = "its health check printed: " if own else ""
-        quotes.append(label + truncate_end(check, _CHECK_WORDS_CHARS))
+    service_log = printed.decode(errors="replace").strip()
+    check_output = of_check.decode(errors="replace").strip()
+    quotes = [end_of(service_log, LOG_EXCERPT_CHARS)] if service_log else []
+    if check_output:
+        label = "its health check printed: " if service_log else ""
+        quotes.append(label + truncate_end(check_output, _CHECK_EXCERPT_CHARS))
     failure = f"service {service.name} {what}"
     return f"{failure}: {'; '.join(quotes)}" if quotes else failure

@@ -120,8 +120,8 @@ class StepCommand(Frozen, not_compared="launch"):
     lists pairs of a directory and a read-only mount point.
 
     `env` is the complete environment, and `input` is the path of the file that becomes stdin. `is_resumed` means that
-    the command was reported as started before the agent restarted, or for a service, that a step was. The runtime must
-    call `launch.begin` when starting the command.
+    the command was reported as started before the agent restarted. For a service's command, it means that one of the
+    task's steps was reported as started. The runtime must call `launch.begin` when starting the command.
     """
 
     key: str
@@ -144,7 +144,8 @@ class StepCommand(Frozen, not_compared="launch"):
     variables: Path | None = None  # sandbox only: the directory mounted as PISTAGE_ENV
     summary_of: str = ""  # id of the step whose file is PISTAGE_SUMMARY, or ""
     wrapper: tuple[str, ...] = ()  # supervised containers only: the words that precede the command line
-    reuses_script_file: bool = False  # the script finds its file in memory still open, as descriptor 9
+    # The shell reads the script from a file in memory, as descriptor 9. If set, it stays open for the script.
+    reuses_script_file: bool = False
     launch: LaunchGate = field(default_factory=LaunchGate)
 
 
@@ -416,7 +417,10 @@ class EngineContainer(Protocol):
         """
 
     async def check(self, key: str, words: Sequence[str], said: Sink) -> int:
-        """Run a command as root in the engine's container, and return its exit code. `key` must be unique."""
+        """Run a command as root in the engine's container, and return its exit code.
+
+        `words` is the command line, and `said` receives its output. `key` must be unique.
+        """
 
     async def complaint(self) -> str | None:
         """Return a message with the end of the engine's log if it has exited, or None."""

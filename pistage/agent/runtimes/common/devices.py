@@ -13,7 +13,7 @@ from pistage.agent.gpus import Gpu, GpuPool
 from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError
 from pistage.core.plans.plan import Context, FailureClass
 
-_NOTE = "gpus:"
+_NOTE = "gpus:"  # journal key prefix, followed by a context id; the value lists the ids of its GPUs
 #: The variables with which a vendor's container runtime selects devices. A step that could set them could use any GPU.
 _CHOOSES_DEVICES = frozenset({"NVIDIA_VISIBLE_DEVICES", "AMD_VISIBLE_DEVICES"})
 
@@ -28,14 +28,14 @@ class AttemptGpus:
         self._pool = pool
         self._attempt_id = attempt_id
         self._notes = notebook
-        self._turns: dict[str, asyncio.Lock] = {}
+        self._locks: dict[str, asyncio.Lock] = {}
 
     async def of(self, context: Context) -> tuple[Gpu, ...]:
         """Return the GPUs assigned to a container (`context`).
 
         The first call waits until as many GPUs as the container requests are free, and then assigns them.
         """
-        async with self._turns.setdefault(context.id, asyncio.Lock()):  # parallel steps share one allocation
+        async with self._locks.setdefault(context.id, asyncio.Lock()):  # parallel steps share one allocation
             return await self._held_or_taken(context)
 
     async def _held_or_taken(self, context: Context) -> tuple[Gpu, ...]:
@@ -64,7 +64,7 @@ class AttemptGpus:
         if self._pool.vendor != "nvidia":
             return own
         names = ",".join(gpu.id for gpu in taken)
-        return own | {"NVIDIA_VISIBLE_DEVICES": names or "void"}
+        return own | {"NVIDIA_VISIBLE_DEVICES": names or "void"}  # "void" is NVIDIA's value for no GPUs
 
     def release(self, context: Context) -> None:
         """Return the GPUs of a finished container (`context`) to the agent's pool, so that other steps can use them."""
@@ -72,7 +72,8 @@ class AttemptGpus:
 
     def release_all(self) -> None:
         """Release all GPUs of the attempt."""
-        for holder in self._pool.holders(self._holder("")):
+        attempt_prefix = self._holder("")  # all holders of this attempt start with it
+        for holder in self._pool.holders(attempt_prefix):
             self._pool.release(holder)
 
     def _holder(self, context_id: str) -> str:
@@ -95,5 +96,6 @@ def claim(pool: GpuPool, attempt_id: str, notebook: AttemptNotes, contexts: set[
     whose reservations are restored.
     """
     for key, ids in notebook.notes(_NOTE):
-        if (context_id := key.removeprefix(_NOTE)) in contexts:
+        context_id = key.removeprefix(_NOTE)
+        if context_id in contexts:
             pool.claim(f"{attempt_id}/{context_id}", ids)

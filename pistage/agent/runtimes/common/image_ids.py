@@ -49,7 +49,8 @@ class ImageQueryResponder:
 
         async def answer() -> None:
             while True:
-                await send(await self._resolve(await self._asked.get()))
+                query = await self._asked.get()
+                await send(await self._resolve(query))
 
         await run_concurrently(*(answer() for _ in range(_AT_ONCE)))
 
@@ -57,6 +58,7 @@ class ImageQueryResponder:
         """Answer the leader's query `asked`: which exact image would a task get now for each image name?
 
         The answer has an immutable reference (a digest or an image id) for each name that could be resolved.
+        If the runtime is unavailable or too slow, the answer's `ids` is None.
         """
         found: dict[str, ResolvedTag] = {}
         answer = ImageIds(question=asked.question, runtime=self._runtime.name, ids=None)
@@ -72,6 +74,11 @@ class ImageQueryResponder:
 
 
 async def _add_tag(found: dict[str, ResolvedTag], resolver: TagResolver, asked: AskImages, name: str) -> None:
+    """Resolve the image `name`, and store the result in `found`.
+
+    `asked.tags` lists the names that are known to be in a registry. Only those are looked up if the agent lacks them.
+    """
+
     async def find_auth() -> RegistryAuth | None:
         login = asked.logins.get(name)
         return None if login is None else auth_of(registry_of(name), login)

@@ -42,8 +42,11 @@ class LayerCaches:
     Each cache owner has separate caches. An engine cannot share its data root, so concurrent attempts of one owner get
     different ones. The `remove` callback deletes the cache with a given name, and returns False if it is still in use.
 
+    `assign.layer_cache` is a digest of the owner, or "" if the attempt gets no cache. A cache's name is that digest and
+    a random suffix, such as `9f2c...-1a2b3c4d`.
+
     Each cache has a marker file in `root` that names the task that used it last. The marker is empty during an attempt,
-    and stays empty after a debug shell or a reboot. Such a cache is never used again.
+    and stays empty after a debug shell or a reboot. A released cache with an empty marker is never used again.
     """
 
     def __init__(self, root: Path, remove: Callable[[str], Awaitable[bool]]) -> None:
@@ -63,7 +66,8 @@ class LayerCaches:
 
         The caller creates the cache's volume or directory if it is missing.
         """
-        if not assign.layer_cache.isalnum() or assign.attempt_id in self._uses:
+        has_owner = assign.layer_cache.isalnum()  # also keeps path separators out of the marker's name
+        if not has_owner or assign.attempt_id in self._uses:
             return str(notebook.read(_NOTE) or "")
         for attempt_id, use in list(self._uses.items()):
             if use.name.startswith(assign.layer_cache) and attempt_id in self._releases:
@@ -82,16 +86,20 @@ class LayerCaches:
 
     async def _prune(self) -> None:
         """Evict the caches that must not be used again, and the least recently used ones above the limit."""
-        unused = sorted(((one, one.stat()) for one in self._unused()), key=lambda one: -one[1].st_mtime_ns)
-        for rank, (marker, about) in enumerate(unused):
-            if rank >= limits.LAYER_CACHES_MAX or not about.st_size:
+        stats = {marker: marker.stat() for marker in self._unused()}
+        newest_first = sorted(stats, key=lambda marker: -stats[marker].st_mtime_ns)
+        for rank, marker in enumerate(newest_first):
+            if rank >= limits.LAYER_CACHES_MAX or stats[marker].st_size == 0:
                 await self._evict(marker.name)
 
     def _choose(self, assign: Assign) -> str:
         """Return the free cache that the same task used last, or else any of the owner's, or else a new one."""
         tasks = {one.name: one.read_text() for one in self._unused() if one.name.startswith(f"{assign.layer_cache}-")}
-        usable = sorted((task != assign.task.name, name) for name, task in tasks.items() if task)
-        return usable[0][1] if usable else f"{assign.layer_cache}-{os.urandom(4).hex()}"
+        usable = [name for name, task in tasks.items() if task]
+        if not usable:
+            return f"{assign.layer_cache}-{os.urandom(4).hex()}"
+        of_same_task = [name for name in usable if tasks[name] == assign.task.name]
+        return min(of_same_task) if of_same_task else min(usable)
 
     def expect_release(self, attempt_id: str) -> None:
         """Record that an attempt is being removed. The owner's next attempt then waits for its cache."""
@@ -121,12 +129,14 @@ class LayerCaches:
         return [marker for marker in self._root.glob("*") if marker.name not in taken]
 
     async def _evict(self, name: str) -> bool:
-        if (marker := self._root / name) not in self._unused():
+        marker = self._root / name
+        if marker not in self._unused():
             return False
         self._evicting.add(name)
         try:
-            marker.write_text("")  # it may be removed only in part
-            if is_removed := await self._remove(name):
+            marker.write_text("")  # if the removal stops halfway, the cache must not be used again
+            is_removed = await self._remove(name)
+            if is_removed:
                 marker.unlink()
         finally:
             self._evicting.remove(name)

@@ -56,6 +56,7 @@ class LinkedTree:
 
         Subsequent reads and writes under those paths then go to the links' targets.
         """
+        # Maps each unresolved path to where its links have led so far. Each round follows one more link of each path.
         waiting = {path: path for path in paths if path}
         self._targets = {}
         for _ in range(_LINKS_IN_A_ROW_MAX):
@@ -67,8 +68,11 @@ class LinkedTree:
             for path, reached in waiting.items():
                 link = next((links[part] for part in way_to(reached) if part in links), None)
                 if link is None:
-                    self._targets |= {} if reached == path else {path: reached}
-                elif (target := self._target_of(link)) is not None:
+                    if reached != path:
+                        self._targets[path] = reached
+                    continue
+                target = self._target_of(link)
+                if target is not None:  # a path that leads out of the tree stays as it is
                     further[path] = (target + reached.removeprefix(link.path)).strip("/")
             waiting = further
         if waiting:
@@ -80,7 +84,7 @@ class LinkedTree:
         return path if root is None else _moved(path, root, self._targets[root])
 
     def _target_of(self, link: BundleEntry) -> str | None:
-        """Return the path that a link points to, or None if it is outside the tree."""
+        """Return the path that a link points to: "" for the tree's root, or None if it is outside the tree."""
         if link.target.startswith("/"):
             inner = [posixpath.relpath(link.target, name) for name in self.names]
         else:
@@ -91,6 +95,10 @@ class LinkedTree:
         return None
 
     async def find(self, selection: Selection) -> FoundFiles:
+        """List the matching entries. What is behind a followed link is listed under the link's path.
+
+        For example, if `dist` links to `build/out`, the pattern `dist` finds `build/out/app` as `dist/app`.
+        """
         found = await self._tree.find(selection)
         await self.follow(await run_in_thread(_possible_links, selection, found.entries))
         if not self._targets:
@@ -104,12 +112,12 @@ class LinkedTree:
         return FoundFiles(entries=sorted(entries, key=lambda entry: path_sort_key(entry.path)), others=found.others)
 
     def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Contents:
-        return self._tree.read(self._as_they_are(files), lengths)
+        return self._tree.read(self._with_real_paths(files), lengths)
 
     async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]) -> None:
-        await self._tree.write([entry for entry in self._as_they_are(entries) if entry.path], contents)
+        await self._tree.write([entry for entry in self._with_real_paths(entries) if entry.path], contents)
 
-    def _as_they_are(self, entries: Sequence[BundleEntry]) -> Sequence[BundleEntry]:
+    def _with_real_paths(self, entries: Sequence[BundleEntry]) -> Sequence[BundleEntry]:
         return [replace(entry, path=self.real_path(entry.path)) for entry in entries] if self._targets else entries
 
     def _followed(self, path: str) -> str | None:
@@ -151,4 +159,6 @@ def way_to(path: str) -> Iterator[str]:
 
 
 def _moved(path: str, old: str, new: str) -> str:
-    return f"{new}/{path[len(old) :].lstrip('/')}".strip("/")
+    """Return `path` with its leading directory `old` replaced by `new`. Either can be "", the tree's root."""
+    rest = path[len(old) :].lstrip("/")
+    return f"{new}/{rest}".strip("/")

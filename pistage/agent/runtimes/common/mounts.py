@@ -17,14 +17,16 @@ from pistage import platforms
 
 T = TypeVar("T")
 
-_BIND: Final = 4096
-_RECURSIVE: Final = 16384
-_PRIVATE: Final = 1 << 18
-_REMOUNT: Final = 32
-_READ_ONLY: Final = 1
-_DETACH: Final = 2
+# Flags of mount(2), umount2(2), unshare(2) and setns(2).
+_BIND: Final = 4096  # MS_BIND
+_RECURSIVE: Final = 16384  # MS_REC
+_PRIVATE: Final = 1 << 18  # MS_PRIVATE
+_REMOUNT: Final = 32  # MS_REMOUNT
+_READ_ONLY: Final = 1  # MS_RDONLY
+_DETACH: Final = 2  # MNT_DETACH
 _SHARED_ROOT: Final = 0x200  # CLONE_FS: the root and working directory that threads share
-_MOUNTS: Final = 0x20000
+_MOUNTS: Final = 0x20000  # CLONE_NEWNS: the mount namespace
+#: mountinfo writes some characters of a path in octal, such as `\040` for a space.
 _ESCAPED: Final = re.compile(r"\\([0-7]{3})")
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -77,10 +79,11 @@ def is_mounted_at_host_path(directory: Path) -> bool:
     The check compares the mount point with the mount's root within its file system, as the kernel reports it. A root of
     `/`, as for a separate disk, is accepted too.
     """
-    nearest = max(
-        (one for one in _mount_points() if directory.is_relative_to(one[1])), key=lambda one: len(one[1].parts)
-    )
-    return nearest[1] != Path("/") and nearest[0] in {Path("/"), nearest[1]}
+    enclosing = [(source, point) for source, point in _mount_points() if directory.is_relative_to(point)]
+    source, point = max(enclosing, key=lambda mount: len(mount[1].parts))  # the deepest mount point
+    if point == Path("/"):  # the directory is in the container's own file system
+        return False
+    return source in {Path("/"), point}
 
 
 def _mount_points() -> Iterator[tuple[Path, Path]]:
@@ -89,8 +92,12 @@ def _mount_points() -> Iterator[tuple[Path, Path]]:
     """
     text = Path("/proc/thread-self/mountinfo").read_text(encoding="utf-8", errors="surrogateescape")
     for line in text.splitlines():
-        begin, point = (_ESCAPED.sub(lambda octal: chr(int(octal[1], 8)), field) for field in line.split()[3:5])
-        yield Path(begin), Path(point)
+        source, point = line.split()[3:5]  # as in `36 35 98:0 /source /point rw ...`
+        yield Path(_unescaped(source)), Path(_unescaped(point))
+
+
+def _unescaped(field: str) -> str:
+    return _ESCAPED.sub(lambda octal: chr(int(octal[1], 8)), field)
 
 
 def call_in_engine_namespace(socket_path: str | None, call: Callable[[], T]) -> T:
@@ -108,7 +115,8 @@ def call_in_engine_namespace(socket_path: str | None, call: Callable[[], T]) -> 
 
     def enter() -> None:
         try:
-            # This affects only the current thread, which exits after the call.
+            # `setns` refuses a thread that shares its root directory with others, so unshare that first. Both calls
+            # affect only the current thread, which exits afterwards.
             _check_errno(_libc.unshare(_SHARED_ROOT))
             _check_errno(_libc.setns(namespace, _MOUNTS))
             outcome.append(call())

@@ -30,7 +30,7 @@ FILE_BYTES_MAX: Final = limits.INPUT_VALUE_BYTES_MAX + 2  # the limit, a newline
 FILES_MAX: Final = 1_000
 #: The size limit for the tar archive of a task's files, which an engine always sends in full.
 TAR_BYTES_MAX: Final = 16 * limits.MIB
-_HERE: Final = os.O_NOFOLLOW | os.O_CLOEXEC
+_OPEN_FLAGS: Final = os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 def variables_directory(step_id: str) -> str:
@@ -56,7 +56,8 @@ def with_directories(task: Task, command: StepCommand) -> StepCommand:
     variable is set only if that feature is used.
     """
     named = {VARIABLE: DIRECTORY} if task.outputs else {}
-    named |= {ENV: variables_directory(command.variables_of)} if command.variables_of else {}
+    if command.variables_of:  # the id of the step that may export variables
+        named[ENV] = variables_directory(command.variables_of)
     return with_summary(replace(command, env={**command.env, **named}), SUMMARIES)
 
 
@@ -67,7 +68,8 @@ def directories_of(task: Task, context: Context) -> list[str]:
     omitted.
     """
     steps = task.steps_in(context) if task.hands_on_variables else ()
-    return [*([DIRECTORY] if task.outputs else []), *(variables_directory(step.id) for step in steps)]
+    outputs = [DIRECTORY] if task.outputs else []
+    return outputs + [variables_directory(step.id) for step in steps]
 
 
 def files_in(directory: Path, variable: str = VARIABLE) -> dict[str, bytes]:
@@ -76,7 +78,7 @@ def files_in(directory: Path, variable: str = VARIABLE) -> dict[str, bytes]:
     Raises ExecutionError if there are too many.
     """
     try:
-        top = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | _HERE)
+        top = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | _OPEN_FLAGS)
     except OSError:
         return {}  # no step has started, or a step removed the directory
     try:
@@ -90,7 +92,7 @@ def files_in(directory: Path, variable: str = VARIABLE) -> dict[str, bytes]:
 def start_of_file(directory: Path, name: str, bytes_max: int) -> bytes:
     """Read up to `bytes_max` bytes of a file in a local directory. Return b"" if it is not a regular file."""
     try:
-        top = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | _HERE)
+        top = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | _OPEN_FLAGS)
     except OSError:
         return b""
     try:
@@ -101,7 +103,7 @@ def start_of_file(directory: Path, name: str, bytes_max: int) -> bytes:
 
 def _file_in(top: int, name: str, bytes_max: int = FILE_BYTES_MAX) -> bytes | None:
     try:
-        file = os.open(name, os.O_RDONLY | os.O_NONBLOCK | _HERE, dir_fd=top)  # do not block on a pipe
+        file = os.open(name, os.O_RDONLY | os.O_NONBLOCK | _OPEN_FLAGS, dir_fd=top)  # do not block on a pipe
     except OSError:
         return None
     try:
@@ -127,7 +129,7 @@ def files_of_tar(archive: bytes, variable: str = VARIABLE) -> Mapping[str, bytes
     try:
         with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
             for member in tar:
-                _, _, name = member.name.strip("/").partition("/")
+                _, _, name = member.name.strip("/").partition("/")  # names start with the directory: `outputs/version`
                 is_at_top = name and "/" not in name
                 file = tar.extractfile(member) if member.isreg() and is_at_top else None
                 if file is not None:
@@ -161,10 +163,11 @@ def empty_directory(paths: Sequence[str] = (DIRECTORY,)) -> bytes:
 
     The archive must be unpacked at a container's root.
     """
-    above = {str(parent): 0o755 for path in paths for parent in PurePosixPath(path).parents[:-1]}
+    parent_modes = {str(parent): 0o755 for path in paths for parent in PurePosixPath(path).parents[:-1]}  # without "/"
+    modes = parent_modes | dict.fromkeys(paths, 0o1777)
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w", format=tarfile.PAX_FORMAT) as tar:
-        for name, mode in sorted((above | dict.fromkeys(paths, 0o1777)).items()):
+        for name, mode in sorted(modes.items()):
             member = tarfile.TarInfo(name.lstrip("/"))
             member.type = tarfile.DIRTYPE
             member.mode = mode

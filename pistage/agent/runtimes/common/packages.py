@@ -80,6 +80,7 @@ class Packages:
         if key not in self._holders and not lock.locked():
             async with lock:  # concurrent requests wait, and then reinstall the set
                 is_removed = await self._forget(key)
+        # Check again before the lock is discarded, because an attempt may have requested the set during the removal.
         if key not in self._holders and not lock.locked():
             self._locks.pop(key, None)
         return is_removed

@@ -7,7 +7,8 @@
 - the layer cache or, without one, a scratch volume at `DATA`; this must not be on an overlay file system
 
 Containers for which `reaches_engine` is true mount `SHARED` read-only, and join the engine's network namespace.
-If a task has builds but no engine, they mount `SHARED` of a warm builder instead, and have no network.
+If a task has builds but no engine, they mount `SHARED` of a warm builder instead, and have no network. A warm builder
+is an engine that keeps running between attempts.
 """
 
 from __future__ import annotations
@@ -45,7 +46,9 @@ _STEP_VARIABLES: Final = {
     "TESTCONTAINERS_HOST_OVERRIDE": "localhost",
     "TESTCONTAINERS_CONNECTION_MODE": "docker_host",
 }
-_RESOLVER: Final = "169.254.53.53"  # an unused address, which is redirected
+#: The name server of the engine's containers. `private_engine.sh` redirects this unused address to Docker's resolver,
+#: which they cannot reach on loopback.
+_RESOLVER: Final = "169.254.53.53"
 _CACHE_BOUND: Final = {"all": True, "reservedSpace": limits.LAYER_CACHE_SIZE, "maxUsedSpace": limits.LAYER_CACHE_SIZE}
 _CONFIGURATION: Final = {
     "hosts": [DOCKER_HOST, "unix:///var/run/docker.sock"],  # containers often mount the second one
@@ -90,7 +93,8 @@ def missing_permission(assign: Assign, settings: AgentConfig) -> str:
 def with_engine(assign: Assign, image: str) -> Assign:
     """Add the engine's container to a task that needs it, and give the containers of `build` steps its `image`.
 
-    Those containers lose all mounts but the workspace, because a mount could replace the client.
+    Those containers lose all mounts but the workspace, because a mount could replace the Docker client. The engine
+    gets the largest CPU and memory limits of the containers that use it.
     """
     task = assign.task
     if not task.needs_engine:
@@ -107,10 +111,13 @@ def with_engine(assign: Assign, image: str) -> Assign:
     memory = _largest([one.memory_bytes for one in served])
     engine = Context(id=ENGINE, image=image, resources=Resources(cpus_milli=cpus, memory_bytes=memory))
     if task.has_docker:  # the steps use the engine's networks, and mount their files into its containers
+        # In reverse order, so that the first container's mount wins if several have the same target.
         mounts = {one.target: one for context in reversed(task.contexts) for one in context.mounts}
-        aliases: dict[str, tuple[str, ...]] = {}
-        for one in (one for context in task.contexts for one in context.networks):
-            aliases[one.network] = tuple(dict.fromkeys((*aliases.get(one.network, ()), *one.aliases)))
+        aliases: dict[str, tuple[str, ...]] = {}  # the aliases of all containers, by network
+        for context in task.contexts:
+            for attachment in context.networks:
+                combined = (*aliases.get(attachment.network, ()), *attachment.aliases)
+                aliases[attachment.network] = tuple(dict.fromkeys(combined))  # without duplicates
         engine = replace(
             engine,
             mounts=tuple(one for at, one in mounts.items() if f"{at}/".startswith(f"{WORKSPACE}/")),
@@ -147,6 +154,7 @@ def as_service(engine: Context) -> Service:
 
 def engine_command(task: Task, env: Mapping[str, str]) -> StepCommand:
     """Return the command that runs the engine. Words that a runtime appends to its `command` are flags of `dockerd`."""
+    # The script's $0 is ENGINE, and its $1 is not empty if steps need a Docker client.
     entrypoint = ("/bin/sh", "-ec", _SCRIPT, ENGINE, "yes" if task.has_docker else "")
     return StepCommand(key=ENGINE, script=None, entrypoint=entrypoint, command=(), env=env, workdir="/", user="0")
 
@@ -155,15 +163,20 @@ def with_client(task: Task, command: StepCommand) -> StepCommand:
     """Give a step of a task with `docker: true` the engine's address, and a client at the end of a script's PATH."""
     if not task.has_docker:
         return command
-    script = command.script and f'export PATH="$PATH:{SHARED}/bin"; {command.script}'
+    script = command.script
+    if script:
+        script = f'export PATH="$PATH:{SHARED}/bin"; {script}'
     return replace(command, script=script, env={**_STEP_VARIABLES, **command.env})
 
 
 def _builds_in(task: Task, context: Context) -> bool:
+    """Return whether the container `context` has steps, and all of them are `build` steps."""
     steps = task.steps_in(context)
     return bool(steps) and all(step.build is not None for step in steps)
 
 
 def _largest(amounts: Sequence[int | None]) -> int | None:
     """Return the largest limit, or None if any is unlimited."""
-    return max(filter(None, amounts), default=None) if all(amounts) else None
+    if not all(amounts):
+        return None
+    return max((amount for amount in amounts if amount is not None), default=None)

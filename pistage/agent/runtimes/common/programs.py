@@ -34,6 +34,7 @@ INDEX = f"{ROOT}/index"
 _STDIN = "stdin"
 _TAIL_LINES = 6
 _TAIL_CHARS = 1_200
+#: The name of a file from `npm pack`, such as `left-pad-1.3.0.tgz`. `@scope/name` becomes `scope-name` there.
 _TARBALL = re.compile(r"(?P<name>.+?)-(?P<version>\d[0-9A-Za-z.+-]*)\.tgz")
 
 
@@ -202,7 +203,7 @@ def tarball_of(directory: Path, requirement: str) -> str:
 
     npm itself would need a registry to resolve this. Raises ExecutionError if there is no match.
     """
-    at = requirement.find("@", 1)
+    at = requirement.find("@", 1)  # an `@` at the start belongs to a scope, as in `@scope/name@1.0.0`
     name, wanted = (requirement, "") if at < 0 else (requirement[:at], requirement[at + 1 :])
     flat = name.removeprefix("@").replace("/", "-")
     try:
@@ -216,12 +217,15 @@ def tarball_of(directory: Path, requirement: str) -> str:
             f"its requirements could not be installed: the agent's package directory has no {flat}-"
             f"{wanted or '<version>'}.tgz, and only names and exact versions are supported there",
         )
-    return max(fitting, key=lambda match: _release(match["version"])).string
+    newest = max(fitting, key=lambda match: _version_sort_key(match["version"]))
+    return newest.string  # the whole file name
 
 
-def _release(version: str) -> tuple[tuple[int, ...], bool, str]:
-    number, dash, rest = version.partition("-")
-    return tuple(int(part) for part in re.findall(r"\d+", number)), not dash, rest
+def _version_sort_key(version: str) -> tuple[tuple[int, ...], bool, str]:
+    """Order versions by their numbers, with a prerelease such as `1.2.0-rc.1` before its release `1.2.0`."""
+    number, dash, prerelease = version.partition("-")
+    is_release = not dash
+    return tuple(int(part) for part in re.findall(r"\d+", number)), is_release, prerelease
 
 
 def unreadable(directory: Path, error: OSError) -> ExecutionError:

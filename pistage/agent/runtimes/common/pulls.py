@@ -47,11 +47,13 @@ class PullProgress:
 class AttemptPulls:
     """Tracks the image pulls of one attempt, and reports their progress and results.
 
-    The reports go to optional callbacks, which the caller sets as attributes. `tell` periodically receives a
-    progress message, and "" when pulling ends. `remark` receives warnings to display with the run. `record` receives a
-    resolved image's name, the digest, and whether all jobs of a matrix must use the same image. `record` returns the
-    digest that the attempt must use. `time_pull_or_start` measures a block as a phase: the wait for an image, or the
-    start of a container from it.
+    The reports go to optional callbacks, which the caller sets as attributes:
+
+    - `tell` periodically receives a progress message, and "" when pulling ends.
+    - `remark` receives warnings to display with the run.
+    - `record` receives a resolved image's name, its digest, and whether all jobs of a matrix must use the same image.
+      It returns the digest that the attempt must use.
+    - `time_pull_or_start` measures a block as a phase: the wait for an image, or the start of a container from it.
     """
 
     def __init__(self) -> None:
@@ -60,6 +62,7 @@ class AttemptPulls:
         self.record: Callable[[str, str, bool], Awaitable[str]] = _unrecorded
         self.time_pull_or_start: Callable[[Phase], AbstractContextManager[object]] = nullcontext
         self._awaited: list[tuple[str, PullProgress]] = []
+        # Pending messages. To avoid duplicates, a pull's summary is keyed by its image, and any other by its own text.
         self._notes: dict[str, str] = {}
 
     @property
@@ -89,7 +92,8 @@ class AttemptPulls:
         Every operation that may pull the image must run inside such a block.
         """
         began = time.monotonic()
-        progress.has_begun &= progress.waiters > 0  # reset a flag left by an earlier pull
+        if progress.waiters == 0:
+            progress.has_begun = False  # an earlier pull may have left it set
         progress.waiters += 1
         self._awaited.append((name, progress))
         try:

@@ -33,8 +33,8 @@ from pistage.core import limits
 from pistage.validation import Model
 from pistage.value import field
 
-_SAVED = "manifest.json"
-_INDEX = "index.json"
+_SAVED = "manifest.json"  # lists the images of a `docker save` archive
+_INDEX = "index.json"  # lists the images of an OCI layout
 _DOCUMENT_BYTES_MAX: Final = 4 * limits.MIB
 _MEMBERS_MAX: Final = 200_000  # further files of a tar archive are ignored
 _PIECE_BYTES: Final = limits.MIB
@@ -46,7 +46,7 @@ class ImageArchives:
     def __init__(self, paths: Sequence[Path], platform: ImagePlatform) -> None:
         self._paths = paths
         self._platform = platform
-        self._read: dict[Path, tuple[tuple[int, ...], ImageArchive]] = {}
+        self._read: dict[Path, tuple[tuple[int, ...], ImageArchive]] = {}  # each archive with its `_stamp_of`
         self._lock = asyncio.Lock()
 
     async def find(self, reference: ImageReference) -> tuple[ImageContents, ImageArchive] | None:
@@ -73,9 +73,13 @@ class ImageArchives:
 
 
 class ImageArchive:
-    """One image archive, usable as a `LayerSource`. The constructor reads its table of contents."""
+    """One image archive, usable as a `LayerSource`. The constructor reads its table of contents.
 
-    origin = ""
+    A member is a file in the archive. An entry is an item in the table of contents: a `_Saved` in a `docker save`
+    archive, or a `BlobDescriptor` in an OCI layout. Entries are kept by image name, and the first also under None.
+    """
+
+    origin = ""  # marks a trusted source, as opposed to a registry
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -86,10 +90,10 @@ class ImageArchive:
         self._entries: dict[ImageReference | None, list[_Saved | BlobDescriptor]] = {}
         if self._members is not None and _SAVED in self._members:
             for saved in read_document(list[_Saved], _SAVED, self._read(_SAVED)):
-                self._enter(saved, saved.RepoTags or ())
+                self._add_entry(saved, saved.RepoTags or ())
         else:
             for listed in read_document(ImageManifest, _INDEX, self._read(_INDEX)).manifests or ():
-                self._enter(listed, _names_of(listed, path))
+                self._add_entry(listed, _names_of(listed, path))
 
     async def contents(self, reference: ImageReference | None, platform: ImagePlatform) -> ImageContents | None:
         """Return the configuration and layer list of an image in the archive, or None if there is no such image.
@@ -101,16 +105,16 @@ class ImageArchive:
             if isinstance(entry, _Saved):
                 members = entry.Layers or []
                 configuration = await run_in_thread(self._read, entry.configuration)
-                blobs = [("", self._place(member)[2]) for member in members]
+                blobs = [("", self._size_of(member)) for member in members]  # this format lists no layer digests
                 contents = read_contents(configuration, digest_of(configuration), blobs)
             else:
                 listed = {one.digest: one for one in self._entries[reference] if isinstance(one, BlobDescriptor)}
-                # The archive lists one manifest per platform.
+                # Several entries under one name are the image's platforms. Combine them into an index to choose from.
                 index = ImageManifest(manifests=[*listed.values()]).model_dump_json().encode()
                 top = await self.read_blob(entry.digest) if len(listed) == 1 else index
                 manifest = await resolve_manifest(top, platform, self.read_blob)
                 sizes = [(layer.digest, layer.size) for layer in manifest.layers or ()]
-                blobs = [(digest, size or self._place(_member_of(digest))[2]) for digest, size in sizes]
+                blobs = [(digest, size or self._size_of(_member_of(digest))) for digest, size in sizes]
                 members = [_member_of(digest) for digest, _ in blobs]
                 digest = entry.digest if len(listed) == 1 else digest_of(index)
                 configuration = await self.read_blob(manifest.configuration().digest)
@@ -132,13 +136,13 @@ class ImageArchive:
 
     async def _send(self, member: str, write: WriteChunk) -> None:
         try:
-            file, start, size = self._place(member)
+            file, start, size = self._locate(member)
             for done in range(0, size, _PIECE_BYTES):
                 await write(await run_in_thread(_piece_of, file, start + done, min(_PIECE_BYTES, size - done)))
         except OSError as error:
             raise RegistryError(f"{self._path} cannot be read: {error.strerror}") from None
 
-    def _enter(self, entry: _Saved | BlobDescriptor, names: Sequence[str]) -> None:
+    def _add_entry(self, entry: _Saved | BlobDescriptor, names: Sequence[str]) -> None:
         self._entries.setdefault(None, [entry])
         for name in names:
             with suppress(ExecutionError):  # skip invalid names, which can never be requested
@@ -149,12 +153,16 @@ class ImageArchive:
         return verified(await run_in_thread(self._read, _member_of(digest)), digest)
 
     def _read(self, member: str) -> bytes:
-        file, start, size = self._place(member)
+        file, start, size = self._locate(member)
         if size > _DOCUMENT_BYTES_MAX:
             raise RegistryError(f"its {member[:100]!r} is larger than {_DOCUMENT_BYTES_MAX // limits.MIB} MiB")
         return _piece_of(file, start, size)
 
-    def _place(self, member: str) -> tuple[Path, int, int]:
+    def _size_of(self, member: str) -> int:
+        _file, _start, size = self._locate(member)
+        return size
+
+    def _locate(self, member: str) -> tuple[Path, int, int]:
         """Locate the data of a member of an image archive, and return the file path, offset and size.
 
         The archive is a tar file or a directory. For a directory, `member` is used directly as a path. That is safe,
@@ -168,6 +176,7 @@ class ImageArchive:
 
 
 def _stamp_of(path: Path) -> tuple[int, ...]:
+    """Return a value that changes when the archive is modified or replaced."""
     found = (path / _INDEX if path.is_dir() else path).stat()
     return found.st_ino, found.st_size, found.st_ctime_ns
 
@@ -184,7 +193,9 @@ def _members_of(path: Path) -> dict[str, tuple[int, int]]:
         raise RegistryError("it is not a complete tar archive; if it is compressed, decompress it") from None
     places = {name: (member.offset_data, member.size) for name, member in members.items() if member.isreg()}
     for name, member in members.items():
-        target = posixpath.normpath(posixpath.join(posixpath.dirname(name) if member.issym() else "", member.linkname))
+        # A symbolic link is relative to its directory, and a hard link to the root of the archive.
+        base = posixpath.dirname(name) if member.issym() else ""
+        target = posixpath.normpath(posixpath.join(base, member.linkname))
         if member.linkname and target in places:
             places[name] = places[target]
     return places
@@ -209,10 +220,14 @@ def _names_of(listed: BlobDescriptor, path: Path) -> list[str]:
     if "/" not in name and ":" not in name:
         name = f"{path.name.removesuffix('.tar')}:{name}"
     repository, colon, tag = name.rpartition(":")
-    return [name, f"{name}@{listed.digest}", f"{repository if colon and '/' not in tag else name}@{listed.digest}"]
+    has_tag = bool(colon) and "/" not in tag  # in `host:5000/app`, the colon precedes a port
+    untagged = repository if has_tag else name
+    return [name, f"{name}@{listed.digest}", f"{untagged}@{listed.digest}"]
 
 
 class _Saved(Model):
+    """One image in the manifest.json of `docker save`. `configuration` and `Layers` are the names of members."""
+
     configuration: str = field(name="Config")
     RepoTags: list[str] | None = None
     Layers: list[str] | None = None

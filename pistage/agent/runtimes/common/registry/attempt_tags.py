@@ -31,7 +31,10 @@ PIN: Final = "image:"
 class AttemptTags:
     """Chooses one exact image version for each image name in an attempt, in case a tag moves.
 
-    The choices ("pins") are stored in the journal, so that a restarted agent uses the same images.
+    The choices ("pins") are stored in the journal, so that a restarted agent uses the same images. A pin is a
+    reference with a digest, such as `alpine@sha256:…`, or the id of a local image that has no such reference.
+
+    `policies` has each image's pull policy, or None if neither the task nor the agent sets one.
     """
 
     def __init__(self, resolver: TagResolver, assign: Assign, notebook: AttemptNotes, fetch_login: FetchLogin) -> None:
@@ -64,7 +67,9 @@ class AttemptTags:
         """
         async with self._locks[name]:
             if name not in self._pins:
-                pin = await self._resolve(name, auth) or (await self._pull(name, pull) if pull else "")
+                pin = await self._resolve(name, auth)
+                if not pin and pull:
+                    pin = await self._pull(name, pull)
                 if pin or self._resolver.source.is_remote:
                     self._store(name, await self._record(name, pin))
         return self.pin_of(name)
@@ -83,6 +88,9 @@ class AttemptTags:
         self._pins[name] = pin
 
     async def _resolve(self, name: str, auth: RegistryAuth | None) -> str:
+        """Return the pin for `name` according to its pull policy, without pulling it, or "" if none is found."""
+        # An image that was built but not pushed has its owner in its name, and only that owner may use it. `STORED`
+        # follows the owner if the masters store the image. Any other image has the owner None.
         if built_owner(name) not in {None, self._assign.image_owner, self._assign.image_owner + STORED}:
             reason = f"image {name} was built without a push by another project, or by a run with other trust"
             raise ExecutionError(FailureClass.PULL, f"{reason}: set `push: true`")
@@ -120,7 +128,8 @@ class AttemptTags:
         a different digest, the result has that job's digest, so that all jobs use the same image.
         """
         is_local = bool(pin) and not digest_in(pin)
-        follows_registry = self.policies[name] in {None, PullPolicy.ALWAYS} and not (is_local or digest_in(name))
+        is_registry_tag = not is_local and not digest_in(name)
+        follows_registry = self.policies[name] in {None, PullPolicy.ALWAYS} and is_registry_tag
         digest = await self.pulls.record(name, digest_in(pin), follows_registry and bool(self._assign.matrix))
         if digest != digest_in(pin):
             pin = with_digest(name, digest)
@@ -139,4 +148,4 @@ def used_images(task: Task) -> dict[str, RegistryAuth | None]:
     """Return the images of all services and non-skipped steps, each with its credentials from the task."""
     used = {step.context for step in task.steps() if step.skip_reason is None}
     containers = [one for one in task.containers if isinstance(one, Service) or one.id in used]
-    return {one.image: one.auth for one in reversed(containers) if one.image}
+    return {one.image: one.auth for one in reversed(containers) if one.image}  # the first container of an image wins

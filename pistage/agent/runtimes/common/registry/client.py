@@ -44,12 +44,12 @@ T = TypeVar("T")
 _HEADER_BYTES_MAX: Final = 65_536  # a signed URL in a redirect can exceed the default of 8 KiB
 _REQUESTS_AT_ONCE: Final = 100  # further requests wait for a connection, within their timeout
 _TRANSFER_IDLE_S: Final = 15.0  # short, because a transfer on a connection that was dropped waits for its timeout
-_KNOWN_MAX: Final = 256  # cache size; the oldest entry is evicted first
+_CACHED_MAX: Final = 256  # cache size; the oldest entry is evicted first
 #: Cache lifetimes for tags, digests and failures. They are finite because a tag may move and credentials may be
 #: revoked. A failure is cached only briefly, so that callers that waited for the same request share it.
-_TAG_KNOWN_S = 30.0
-_DIGEST_KNOWN_S = 600.0
-_FAILURE_KNOWN_S = 0.5
+_TAG_CACHED_S = 30.0
+_DIGEST_CACHED_S = 600.0
+_FAILURE_CACHED_S = 0.5
 
 
 class RegistryClient:
@@ -91,15 +91,16 @@ class RegistryClient:
         machine may emulate the image's CPU architecture.
         """
         reference = parse_reference(image)
-        login = hashlib.sha256(repr(auth and (auth.username, auth.password)).encode()).digest()
+        credentials = None if auth is None else (auth.username, auth.password)
+        login = hashlib.sha256(repr(credentials).encode()).digest()
         known = self._known.setdefault((reference, platform, login), _Known())
-        if len(self._known) > _KNOWN_MAX:
+        if len(self._known) > _CACHED_MAX:
             del self._known[next(iter(self._known))]
         async with known.lock:
             if time.monotonic() >= known.until_s:
                 known.outcome = await self._find(reference, platform, auth)
-                kept_s = _DIGEST_KNOWN_S if reference.digest else _TAG_KNOWN_S
-                known.until_s = time.monotonic() + (_FAILURE_KNOWN_S if isinstance(known.outcome, str) else kept_s)
+                kept_s = _DIGEST_CACHED_S if reference.digest else _TAG_CACHED_S
+                known.until_s = time.monotonic() + (_FAILURE_CACHED_S if isinstance(known.outcome, str) else kept_s)
         if isinstance(known.outcome, str):
             raise ExecutionError(
                 FailureClass.PULL, f"image {image} could not be read from its registry: {known.outcome}"
@@ -144,7 +145,10 @@ class RegistryClient:
         return ImageRepository(self._client(), base, reference.repository, auth, memory=self._checks)
 
     def own_url_of(self, registry: str) -> URL:
-        """Return the base URL of `registry`. A mirror applies only if it is that registry, for example without TLS."""
+        """Return the base URL of `registry` itself, not of a mirror.
+
+        An entry of `mirrors` still applies if its URL has the registry's own host, as in `http://registry.lan`.
+        """
         own = {host: url for host, url in self._mirrors.items() if URL(url).raw_authority == host}
         return registry_url(registry, own)
 
@@ -231,6 +235,8 @@ async def _fetch_documents(
 
 
 class _Known(Mutable, kw_only=False):
+    """A cached lookup. `outcome` is a configuration or an error message, valid until the monotonic time `until_s`."""
+
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     outcome: ImageConfiguration | str = ""
     until_s: float = float("-inf")

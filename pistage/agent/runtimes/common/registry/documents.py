@@ -32,7 +32,7 @@ _ALIASES.update({"armhf": "arm/v7", "armel": "arm/v6"})
 _OLDER: Final = {"amd64/v1": ("386/",), "arm64/v8": ("arm/v8", "arm/v7", "arm/v6", "arm/v5")}
 _OLDER.update({"arm/v7": ("arm/v6", "arm/v5"), "arm/v6": ("arm/v5",)})
 #: The default variant of each architecture.
-_PLAIN_VARIANTS: Final = {"amd64": "v1", "arm64": "v8", "arm": "v7"}
+_DEFAULT_VARIANTS: Final = {"amd64": "v1", "arm64": "v8", "arm": "v7"}
 _MANIFESTS_MAX: Final = 16  # the most manifests fetched to find one image
 
 Document = TypeVar("Document")
@@ -226,16 +226,17 @@ async def resolve_manifest(
     and defaults to `fetch`.
     """
     manifest = read_document(ImageManifest, "its manifest", content)
-    is_unsaid = False
-    waiting: list[BlobDescriptor] = []
-    others: list[ImagePlatform] = []
+    must_check_platform = False  # true if the index entry of `manifest` declares no platform
+    waiting: list[BlobDescriptor] = []  # the entries still to try, depth first
+    others: list[ImagePlatform] = []  # the platforms seen so far, for the error message
     for _ in range(1 + _MANIFESTS_MAX):
         if manifest.manifests and manifest.layers:  # engines would interpret this differently
             raise RegistryError("its manifest is both an image and a list of images")
-        if manifest.manifests or (manifest.manifests is not None and manifest.config is None):
-            others += [one.platform for one in manifest.manifests if one.platform]
-            waiting[:0] = manifest.candidates_for(platform)
-        elif not is_unsaid:
+        is_empty_index = manifest.manifests is not None and not manifest.manifests and manifest.config is None
+        if manifest.manifests or is_empty_index:
+            others += [one.platform for one in manifest.manifests or () if one.platform]
+            waiting = manifest.candidates_for(platform) + waiting
+        elif not must_check_platform:
             return manifest
         elif manifest.config is not None and manifest.config.media_type in _CONFIGURATION_TYPES:
             content = await (fetch_blob or fetch)(manifest.config.digest)
@@ -246,7 +247,7 @@ async def resolve_manifest(
             raise _not_built(platform, others)
         entry = waiting.pop(0)
         manifest = read_document(ImageManifest, "its manifest", await fetch(entry.digest))
-        is_unsaid = entry.platform is None or not entry.platform.architecture
+        must_check_platform = entry.platform is None or not entry.platform.architecture
     raise RegistryError(f"none of its first {_MANIFESTS_MAX} manifests is an image for {platform}")
 
 
@@ -280,22 +281,22 @@ def _rank_of(has: ImagePlatform | None, wanted: ImagePlatform) -> tuple[int, str
     """
     if has is not None and has.os.lower() not in {"", wanted.os}:
         return None
-    best = _processor_of(wanted)
-    suiting = [best, *_OLDER.get(best, ())]
+    best = _cpu_of(wanted)
+    runnable = [best, *_OLDER.get(best, ())]
     if has is None or not has.architecture:
-        return len(suiting), ""
-    if (processor := _processor_of(has)) in suiting:
-        return suiting.index(processor), ""
-    is_same_family = processor.partition("/")[0] == best.partition("/")[0]
+        return len(runnable), ""
+    if (cpu := _cpu_of(has)) in runnable:
+        return runnable.index(cpu), ""
+    is_same_family = cpu.partition("/")[0] == best.partition("/")[0]
     # The oldest variant needs the fewest CPU features.
-    return (0, processor) if is_same_family and not wanted.variant else None
+    return (0, cpu) if is_same_family and not wanted.variant else None
 
 
-def _processor_of(platform: ImagePlatform) -> str:
+def _cpu_of(platform: ImagePlatform) -> str:
     """Return the platform's canonical `ARCHITECTURE/VARIANT` string."""
     name = platform.architecture.lower()
     name, _, implied = _ALIASES.get(name, name).partition("/")
-    variant = implied or platform.variant.lower() or _PLAIN_VARIANTS.get(name, "")
+    variant = implied or platform.variant.lower() or _DEFAULT_VARIANTS.get(name, "")
     number = variant.removeprefix("v").removesuffix(".0")
     return f"{name}/v{number}" if number else f"{name}/"
 
@@ -306,6 +307,7 @@ def _not_built(wanted: ImagePlatform, others: Sequence[ImagePlatform]) -> Regist
     return RegistryError(f"the image is not built for {wanted}, only for {truncate_end(names, 300) or 'nothing'}")
 
 
+# The models below are the parts of an image's configuration blob that the agent reads, with its JSON field names.
 class _Check(Model):
     Test: tuple[str, ...] | None = None
     Interval: _Count = 0  # nanoseconds, like the next two fields

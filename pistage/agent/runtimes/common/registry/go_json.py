@@ -30,12 +30,12 @@ def decode_for(kind: object, content: bytes) -> object:
     Types are not checked here, so pass the result to `validated`. Raises InvalidValueError for invalid JSON.
     """
     try:
-        return _shaped(kind, [json.loads(content.decode(errors="replace"), object_pairs_hook=tuple)])
+        return _decode_field(kind, [json.loads(content.decode(errors="replace"), object_pairs_hook=tuple)])
     except (ValueError, RecursionError):
         raise InvalidValueError("expected JSON") from None
 
 
-def _shaped(hint: Any, values: Sequence[object]) -> object:
+def _decode_field(hint: Any, values: Sequence[object]) -> object:
     """Decode one JSON field as Go's decoder would, for a field of the Python type `hint`.
 
     A JSON object may repeat a key, so `values` lists every value given for the field's key. As in Go, each value is
@@ -48,38 +48,42 @@ def _shaped(hint: Any, values: Sequence[object]) -> object:
             values = [0 if one == -1 else one for one in values]
         if OR_ONE in parts:
             values = [[one] if isinstance(one, str) else one for one in values]
-        return _shaped(parts[0], values)
-    if NoneType in parts:
+        return _decode_field(parts[0], values)
+    if NoneType in parts:  # the hint is `X | None`, and `parts[0]` is X
         if parts[0] is not str:  # a null discards the earlier values, except those of a string
             last_null = max((at for at, one in enumerate(values) if one is None), default=-1)
             values = values[last_null + 1 :]
-        return _shaped(parts[0], values) if values else None
-    given = [one for one in values if one is not None]
-    objects = [one for one in given if isinstance(one, tuple)]
-    if len(objects) == len(given):
+        return _decode_field(parts[0], values) if values else None
+    non_null = [one for one in values if one is not None]
+    objects = [one for one in non_null if isinstance(one, tuple)]
+    if len(objects) == len(non_null):  # all are JSON objects, or there are none: merge them
         pairs = [pair for one in objects for pair in one]
         if isinstance(hint, type) and issubclass(hint, Frozen):
             return _struct(hint, pairs)
         if origin is dict:
-            return {_text(key): _shaped(parts[1], [value]) for key, value in pairs}
-    last = given[-1] if given else _ZERO.get(hint)
+            return {_text(key): _decode_field(parts[1], [value]) for key, value in pairs}
+    last = non_null[-1] if non_null else _ZERO.get(hint)
     if origin in (list, tuple) and isinstance(last, list):
-        return [_shaped(parts[0], [one]) for one in last]
+        return [_decode_field(parts[0], [one]) for one in last]
     return _scalar(last)
 
 
 def _scalar(value: object) -> object:
+    """Return a value that needs no further decoding. A JSON object becomes `{}`, so that it is not taken for a list."""
     if isinstance(value, str):
         return _text(value)
     return {} if isinstance(value, tuple) else value
 
 
 def _struct(kind: Any, pairs: Sequence[tuple[str, object]]) -> dict[str, object]:
-    given: defaultdict[str, list[object]] = defaultdict(list)
+    """Decode the (key, value) pairs of a JSON object into the fields of the class `kind`, ignoring case."""
+    values_by_key: defaultdict[str, list[object]] = defaultdict(list)
     for key, value in pairs:
-        given[key.replace("\N{LATIN SMALL LETTER LONG S}", "s").lower()].append(value)
-    return {one.encode_name: _shaped(one.type, given[one.encode_name.lower()]) for one in fields(kind)}
+        # Go's case folding also matches the long s with "s", which `lower` does not.
+        values_by_key[key.replace("\N{LATIN SMALL LETTER LONG S}", "s").lower()].append(value)
+    return {one.encode_name: _decode_field(one.type, values_by_key[one.encode_name.lower()]) for one in fields(kind)}
 
 
 def _text(text: str) -> str:
+    """Replace unpaired surrogates, as Go does."""
     return _SURROGATE.sub("\N{REPLACEMENT CHARACTER}", text)

@@ -68,8 +68,9 @@ class ImageFiles:
     def draft(self) -> Iterator[Path]:
         """Yield the path of a temporary file. One that is left by a crash is evicted like any other file."""
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        path = self.directory / new_id()
         try:
-            yield (path := self.directory / new_id())
+            yield path
         finally:
             path.unlink(missing_ok=True)
 
@@ -97,9 +98,10 @@ class ImageFiles:
         """Evict files until the limits on size, count and age are met."""
         kept_bytes = 0
         oldest = time.time() - self._keep_s
-        for count, (path, facts) in enumerate(sorted(self._listed(), key=lambda one: -one[1].st_mtime_ns)):
-            kept_bytes += facts.st_size
-            if kept_bytes > self._bytes_max or count >= _FILES_MAX or facts.st_mtime < oldest:
+        newest_first = sorted(self._listed(), key=lambda one: -one[1].st_mtime_ns)
+        for count, (path, stat) in enumerate(newest_first):
+            kept_bytes += stat.st_size
+            if kept_bytes > self._bytes_max or count >= _FILES_MAX or stat.st_mtime < oldest:
                 path.unlink(missing_ok=True)
 
     def disk_cache(self, needed: NeededImages) -> DiskCache:
@@ -109,7 +111,7 @@ class ImageFiles:
             started_ns = time.time_ns()
             for name in filter(built_digest, needed()):
                 await self.built_by(built_owner(name)).find_image(built_digest(name))  # marks its files as used
-            times = {path: facts.st_mtime_ns for path, facts in await run_in_thread(self._listed)}
+            times = {path: stat.st_mtime_ns for path, stat in await run_in_thread(self._listed)}
             return [
                 CachedItem(name=f"blob={path.name[:12]}", used_ns=ns, evict=partial(run_in_thread, _evict, path, ns))
                 for path, ns in times.items()
@@ -139,9 +141,12 @@ class ScopedBlobs:
             path = self._path_of(digest)
             os.utime(path, ns=(time.time_ns(),) * 2)
             algorithm, _, expected = digest.partition(":")
-            if (size := path.stat().st_size) or hashlib.new(algorithm).hexdigest() == expected:
+            size = path.stat().st_size
+            if size > 0 or hashlib.new(algorithm).hexdigest() == expected:
                 return size
-            path.unlink()  # a crash has emptied the file, and a response of length 0 has no chunk to withhold
+            # The file is empty, but the blob is not, so a crash has emptied it. `chunks` guards against other damage
+            # by withholding the last chunk, but an empty file has none.
+            path.unlink()
         return None
 
     async def store(self, send: SendBlob, expected: str = "") -> str:
@@ -176,7 +181,9 @@ class ScopedBlobs:
                 try:
                     await write(chunk)
                 except Exception:
-                    async for _ in chunks:  # the receiver may have given up because the file is damaged
+                    # The receiver may have given up because the file is damaged. Read the rest, so that `chunks`
+                    # verifies the digest and removes such a file.
+                    async for _ in chunks:
                         pass
                     raise
 
@@ -223,6 +230,7 @@ class ScopedBlobs:
 
 
 def _evict(path: Path, used_ns: int) -> bool:
+    """Remove a file unless it has been used again since `used_ns`, and return whether it was removed."""
     with suppress(FileNotFoundError):
         if path.stat().st_mtime_ns == used_ns:
             path.unlink()

@@ -22,7 +22,8 @@ async def read_documents(read: FetchBlob, digest: str) -> dict[str, bytes]:
     listed = read_document(ImageManifest, "its manifest", documents[digest]).manifests or ()
     if len(listed) > _PLATFORMS_MAX:
         raise RegistryError(f"it has more than {_PLATFORMS_MAX} platforms")
-    for one in [entry.digest for entry in listed] or [digest]:
+    manifest_digests = [entry.digest for entry in listed] if listed else [digest]  # an image may have no index
+    for one in manifest_digests:
         documents[one] = await read(one)
         configuration = read_document(ImageManifest, "its manifest", documents[one]).configuration().digest
         documents[configuration] = await read(configuration)
@@ -32,15 +33,18 @@ async def read_documents(read: FetchBlob, digest: str) -> dict[str, bytes]:
 def is_same_image(one: dict[str, bytes], other: dict[str, bytes]) -> bool:
     """Return whether two results of `read_documents` differ at most in what BuildKit's cache loses."""
     try:
-        return [*map(_essence, one.values())] == [*map(_essence, other.values())]
+        return [*map(_comparable, one.values())] == [*map(_comparable, other.values())]
     except (ValueError, TypeError, AttributeError, RecursionError):  # the engine is not trusted
         return False
 
 
-def _essence(content: bytes) -> Any:
+def _comparable(content: bytes) -> Any:
+    """Parse an index, manifest or configuration, and blank the fields that may differ between equal images."""
     document = json.loads(content)
     for descriptor in (document.get("config", {}), *document.get("manifests", ())):
-        descriptor.update(digest="", size=0)  # what they refer to is compared itself
+        descriptor.update(digest="", size=0)  # the document that it refers to is compared separately
     for entry in (document, *document.get("history", ())):
-        entry.update({"created": ""} | ({"created_by": ""} if entry.get("comment") == _INVENTED else {}))
+        entry.update(created="")
+        if entry.get("comment") == _INVENTED:
+            entry.update(created_by="")
     return document

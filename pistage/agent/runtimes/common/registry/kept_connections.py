@@ -55,17 +55,19 @@ class KeptConnections:
             return await self._use_new(origin, ask)
 
         async def on_kept() -> T | None:
+            """Ask on the most recently used session. Return None if a new connection should be tried."""
             if not (idle := self._idle_for(origin)):  # a concurrent check has taken it
                 return await self._use_new(origin, ask)
             try:
                 return await self._use(idle[-1], self._idle.pop(idle[-1]), ask)
             except RegistryError as error:
-                if not _may_be_of_connection(error):
+                if not _may_be_connection_fault(error):
                     raise
                 return None
 
         async def on_new() -> T:
-            await self._close(*(one for one in candidates if one in self._idle))  # they were idle for even longer
+            # The other kept sessions have been idle for longer than the one that failed or is slow, so drop them too.
+            await self._close(*(one for one in candidates if one in self._idle))
             return await self._use_new(origin, ask)
 
         return await hedged(on_kept, on_new)
@@ -90,13 +92,14 @@ class KeptConnections:
             answer = await ask(session)
             has_answered = True
         except RegistryError as error:
-            has_answered = not _may_be_of_connection(error)
+            has_answered = not _may_be_connection_fault(error)
             raise
         finally:
             self._busy.discard(session)
             if has_answered and not session.closed:
                 self._idle[session] = label
-                await self._close(*list(self._idle)[:-_IDLE_SESSIONS_MAX])
+                surplus = list(self._idle)[:-_IDLE_SESSIONS_MAX]
+                await self._close(*surplus)
             else:
                 await session.close()
         return answer
@@ -139,7 +142,7 @@ async def hedged(quick: Callable[[], Awaitable[T | None]], sure: Callable[[], Aw
         return await outcome
 
 
-def _may_be_of_connection(error: RegistryError) -> bool:
+def _may_be_connection_fault(error: RegistryError) -> bool:
     """Return whether a new connection may avoid `error`."""
     return not error.status or error.status in _CONNECTION_STATUSES
 

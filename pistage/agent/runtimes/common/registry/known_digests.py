@@ -36,7 +36,8 @@ class KnownDigests:
         if digest == self.get(name):
             return
         self._digests.pop(name, None)
-        self._digests = dict([*self._digests.items(), (name, digest)][-_NAMES_MAX:])
+        oldest_first = [*self._digests.items(), (name, digest)]
+        self._digests = dict(oldest_first[-_NAMES_MAX:])
         if self._file is not None:
             try:
                 draft = self._file.with_suffix(".new")

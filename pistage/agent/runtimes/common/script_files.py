@@ -1,6 +1,12 @@
 """Passes a script to its shell without process arguments, in which `pgrep -f` and `pkill -f` would find it.
 
-The shell gets a file in memory as descriptor 9. See docs/internals/decisions/0015-step-supervisor.md.
+The script is wrapped in a short shell program, the script file, which only assigns it to $1. For the script `make`:
+
+    unset PISTAGE_FD9; exec 9<&-; set -- 'set --; make'
+
+The agent puts that text in the variable PISTAGE_FD9. The supervisor, if there is one, moves it to a file in memory,
+which the shell gets as descriptor 9. The shell evaluates the variable if it is still set, or else the file, and then
+evaluates $1. See docs/internals/decisions/0015-step-supervisor.md.
 """
 
 from __future__ import annotations
@@ -17,7 +23,8 @@ from pistage.value import replace
 _VARIABLE: Final = "PISTAGE_FD9"
 #: The file only stores the script in $1. A script that ran inside `.` would see $BASH_SOURCE and the file's descriptor.
 SCRIPT_ARGV: Final = ("/bin/sh", "-ec", f'eval "${{{_VARIABLE}-. /proc/self/fd/9}}"; eval "$1"')
-#: These words precede a command whose exit would kill its output filters. They need `FILTER_WAIT_VARIABLES`.
+#: A container ends with its main process, which would kill output filters such as `tee` before they have finished.
+#: These words wrap such a command in a shell that waits for the filters. They need `FILTER_WAIT_VARIABLES`.
 FILTER_WAIT_ARGV: Final = ("/bin/sh", "-c", 'eval "$PISTAGE_WAIT"', "/bin/sh")
 FILTER_WAIT_VARIABLES: Final = {"PISTAGE_WAIT": load_shell_program("runtimes/common/filter_wait.sh")}
 _ERR: Final = re.compile(r"\bERR\b")
@@ -29,7 +36,8 @@ def script_file_of(command: StepCommand) -> str:
     if command.script is None:
         return ""
     # The script starts on the first line, so that the shell reports its line numbers.
-    # BusyBox would run a trap on ERR once more for `eval`, so a script that may set one exits from within.
+    # If a script with a trap on ERR fails, BusyBox runs the trap a second time for the failed `eval`. A final `exit`
+    # prevents that, because `eval` then never returns.
     ending = "\n\nexit" if _ERR.search(command.script) else ""
     quoted = f"set --; {command.script}{ending}".replace("'", "'\\''")
     closing = "" if command.reuses_script_file else "exec 9<&-; "

@@ -8,6 +8,7 @@ from enum import StrEnum
 from pistage.core.plans.plan import Context, Step, Task
 from pistage.core.plans.users import is_root
 
+_ROOT = "0"  # root's user id
 #: See `Executor.known_user`.
 KnownUser = Callable[[Step], Awaitable[str | None]]
 
@@ -42,11 +43,11 @@ async def users_of(task: Task, known_user: KnownUser) -> StepUsers:
     kinds = kinds_of_steps(task)
     if len(kinds) <= 1:
         return StepUsers.NOBODY
-    first, *later = [
-        "0" if step.build else _identity(await known_user(step), image) for (_, image), step in kinds.items()
+    owner, *later = [
+        _ROOT if step.build else _identity(await known_user(step), image) for (_, image), step in kinds.items()
     ]
-    others = set(later) - {first}
-    if others - {"0"}:
+    others = set(later) - {owner}
+    if others - {_ROOT}:
         return StepUsers.OTHERS
     return StepUsers.ROOT if others else StepUsers.NOBODY
 
@@ -67,7 +68,8 @@ async def marked_if_private(
 
 
 def _identity(user: str | None, image: str) -> str:
+    """Return a key for comparing users: a numeric user id, or else the name together with the image that defines it."""
     if user is not None and is_root(user):
-        return "0"
+        return _ROOT
     name = (user or "").partition(":")[0]
     return name if name.isdigit() else f"{name} in {image}"

@@ -33,7 +33,8 @@ class MissingVolumeError(ExecutionError):
 
 def check_workspace_mount(notebook: AttemptNotes) -> None:
     """Raise ExecutionError if a new container would get an empty directory instead of a mounted one."""
-    if (directory := notebook.read(WORKSPACE_MOUNT)) and not os.path.ismount(directory):
+    workspace = notebook.read(WORKSPACE_MOUNT)
+    if workspace and not os.path.ismount(workspace):
         raise ExecutionError(FailureClass.LOST, "its workspace was unmounted, as by a restart of the machine or engine")
     if not all(os.path.ismount(directory) for _, directory in notebook.notes(TOOLS_MOUNT)):
         raise ExecutionError(FailureClass.LOST, "its tools were unmounted, as by a restart of the machine or engine")

@@ -28,6 +28,7 @@ from pistage.core.plans.plan import FailureClass
 T = TypeVar("T")
 
 _DELAYS_S: Final = (0.05, 0.1, 0.2, 0.4, 0.8)
+_END_OF_ARCHIVE: Final = bytes(2 * tarfile.BLOCKSIZE)  # two blocks of zeros; alone, they are an empty archive
 # Sizes of 8 GiB or more are in a POSIX pax extended header.
 _LARGE_SIZE = re.compile(rb"^\d+ size=(\d+)$", re.MULTILINE)
 
@@ -47,7 +48,9 @@ def can_redirect_downloads(known: Mapping[str, Any] | None) -> bool:
     """
     if known is None or known["State"]["Status"] != "running":
         return False
-    words = [known["Path"], *known["Args"]]  # any other kind of container stops with its only step
+    # Only a container with the supervisor's `init` keeps running after a step. The argument of `init` is the owner of
+    # the steps' directories, which tells whether all steps run as root.
+    words = [known["Path"], *known["Args"]]
     return words[:2] == [supervisor.PATH, "init"] and words[2] != DirectoryOwner.ROOT
 
 
@@ -85,7 +88,7 @@ async def fetch_directory(engine: Engine, container: str, path: str, *, bytes_ma
             raise removed_externally() from None
         if error.status != HTTPStatus.NOT_FOUND:
             raise
-        return bytes(2 * tarfile.BLOCKSIZE)
+        return _END_OF_ARCHIVE
 
 
 async def fetch_start_of_file(engine: Engine, container: str, path: str, bytes_max: int) -> bytes:
@@ -111,7 +114,8 @@ async def read_header(tar: StreamReader) -> tarfile.TarInfo:
     header = tarfile.TarInfo.frombuf(await tar.readexactly(tarfile.BLOCKSIZE), "utf-8", "replace")
     if header.type != tarfile.XHDTYPE:
         return header
-    large = _LARGE_SIZE.search(await tar.readexactly(header.size + -header.size % tarfile.BLOCKSIZE))
+    padding = -header.size % tarfile.BLOCKSIZE  # up to the next block boundary
+    large = _LARGE_SIZE.search(await tar.readexactly(header.size + padding))
     header = await read_header(tar)
     header.size = int(large[1]) if large else header.size
     return header
@@ -121,11 +125,11 @@ def writable_file(path: str) -> bytes:
     """Build a tar archive that creates an empty file that every user can write. Unpack it at a container's root."""
     member = tarfile.TarInfo(path.lstrip("/"))
     member.mode = 0o666
-    return member.tobuf() + bytes(2 * tarfile.BLOCKSIZE)
+    return member.tobuf() + _END_OF_ARCHIVE
 
 
 def _is_complete(archive: bytes) -> bool:
     """Return whether an archive has an entry, as that of an empty directory does, and the end-of-archive marker."""
     with suppress(tarfile.TarError), tarfile.open(fileobj=io.BytesIO(archive), mode="r:") as tar:
-        return bool(tar.getmembers()) and archive.startswith(bytes(2 * tarfile.BLOCKSIZE), tar.offset)
+        return bool(tar.getmembers()) and archive.startswith(_END_OF_ARCHIVE, tar.offset)
     return False

@@ -38,6 +38,7 @@ class AttemptAttachments:
         """Create the networks and volumes that the task uses, unless they exist."""
         contexts = self._assign.task.contexts
         networks = {attachment.network for context in contexts for attachment in context.networks}
+        # `used_volumes` hold the files of earlier tasks, so they are only checked and never created again.
         volumes = mounted_volumes(self._assign.task.containers) - set(self._assign.used_volumes or ())
         await self.check_volumes()
         for index, network in self._assign.numbered_networks:

@@ -73,16 +73,17 @@ class BindPolicy:
         if self._engine_socket is None:
             raise refused("the engine is on another machine, whose directories this agent cannot check")
         request = _BindRequest(attempt_id=attempt_id, source=source, root=root, path=path, is_read_only=is_read_only)
-        home = self._home()
+        agent_staging = self._staging_identity()
         try:
-            return mounts.call_in_engine_namespace(self._engine_socket, lambda: self._pinned(request, home))
+            return mounts.call_in_engine_namespace(self._engine_socket, lambda: self._pinned(request, agent_staging))
         except OSError as error:
+            # An allowed directory itself needs no pin, so it can be used without entering the engine's namespace.
             if path == root and mounts.is_mounted_at_host_path(Path(path)):
                 return path
             cause = f"the engine is in another mount namespace, which this agent cannot enter ({error.strerror})"
             raise refused(f"{source} cannot be mounted: {cause}") from None
 
-    def _home(self) -> tuple[int, int] | None:
+    def _staging_identity(self) -> tuple[int, int] | None:
         """Return the device and inode of the agent's staging directory for bind mounts.
 
         Return None if the directory is inaccessible. Comparing the results from two mount namespaces shows whether the
@@ -94,24 +95,24 @@ class BindPolicy:
             return None
         return known.st_dev, known.st_ino
 
-    def _pinned(self, request: _BindRequest, home: tuple[int, int] | None) -> str:
+    def _pinned(self, request: _BindRequest, agent_staging: tuple[int, int] | None) -> str:
         """Check a requested bind mount, and return a source path that no task can replace with a symlink.
 
         If necessary, the requested path is mounted again under a staging directory that the agent owns. Call this
-        method in the container engine's mount namespace. `home` is the staging directory's device and inode in the
-        agent's own namespace, which are used to verify that the engine sees the same directory.
+        method in the container engine's mount namespace. `agent_staging` is the staging directory's device and inode
+        in the agent's own namespace, which are used to verify that the engine sees the same directory.
         """
         descriptor = open_bind(request.root, request.path, request.source)
         try:
             refuse_engine_socket(descriptor, request.source, self._engine_socket or "")
             if not platforms.IS_LINUX:
                 return _for_virtual_machine(request)
-            is_open_below = (
+            has_writable_submounts = (
                 request.is_read_only and not self.engine_closes_below and any(mounts.below(Path(request.path)))
             )
-            if request.path == request.root and not is_open_below:
+            if request.path == request.root and not has_writable_submounts:
                 return mounts.path_of(descriptor)
-            if self._home() != home:
+            if self._staging_identity() != agent_staging:
                 where = self._pins.parent
                 raise refused(
                     f"{request.source} cannot be mounted safely: the engine cannot see {where}; check data_dir"
@@ -121,6 +122,7 @@ class BindPolicy:
             os.close(descriptor)
 
     def _mount(self, descriptor: int, request: _BindRequest) -> str:
+        """Mount the opened file or directory at a new, numbered path in the attempt's staging directory."""
         assert ids.is_id(request.attempt_id), "the attempt id must be safe as a directory name"
         directory = self._pins / request.attempt_id
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -145,14 +147,17 @@ class BindPolicy:
         """
         if (self._pins / attempt_id).is_dir():
             with contextlib.suppress(OSError):  # the engine is gone; the next sweep removes them
-                mounts.call_in_engine_namespace(self._engine_socket, lambda: self._let_go(self._pins / attempt_id))
+                mounts.call_in_engine_namespace(self._engine_socket, lambda: self._remove_pins(self._pins / attempt_id))
 
-    def _let_go(self, directory: Path) -> None:
+    def _remove_pins(self, directory: Path) -> None:
         for target in directory.iterdir():
             mounts.release(target)
             # Remove only empty targets: if one is still mounted, its contents must not be touched.
             with contextlib.suppress(OSError):
-                target.rmdir() if target.is_dir() else _remove_empty(target)
+                if target.is_dir():
+                    target.rmdir()
+                else:
+                    _remove_empty(target)
         with contextlib.suppress(OSError):
             directory.rmdir()
 

@@ -45,6 +45,6 @@ def parse_reference(name: str) -> ImageReference:
     repository, tag, digest = found.groups("")
     if registry == DOCKER_HUB and "/" not in repository:
         repository = f"library/{repository}"
-    return ImageReference(
-        registry=registry, repository=repository, tag=tag if tag or digest else "latest", digest=digest
-    )
+    if not tag and not digest:
+        tag = "latest"
+    return ImageReference(registry=registry, repository=repository, tag=tag, digest=digest)

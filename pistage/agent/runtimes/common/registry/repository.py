@@ -1,4 +1,10 @@
-"""Pulls from and pushes to one repository of a registry: authentication, redirects, limits and digest checks."""
+"""Pulls from and pushes to one repository of a registry: authentication, redirects, limits and digest checks.
+
+A request is first sent with the credentials at hand, if any. The registry may reject it with a challenge: a 401
+response whose WWW-Authenticate header asks for Basic credentials or names a token service. The client then obtains an
+Authorization header and repeats the request. A tag check is a HEAD request that asks which digest a tag has. A digest
+contains a colon, as in "sha256:…", and a tag never does.
+"""
 
 from __future__ import annotations
 
@@ -70,6 +76,7 @@ class TagCheckMemory:
 
     def __init__(self, connections: KeptConnections) -> None:
         self.connections = connections
+        #: How a request was last authorized, by `ImageRepository._access_key`. None replaces a forgotten entry.
         self.accesses = BoundedCache[_Access | None](limits.MIB)
 
 
@@ -103,7 +110,7 @@ class ImageRepository:
         self._authorizations: dict[str, str] = {}  # Authorization headers, keyed by the origin that requested them
         self._access_key = (str(base), name, bool(self._basic))
         self._cache = files.scope(f"{base} {name} {'private' if self._basic else 'public'}") if files else None
-        self._is_authorized = not self._basic
+        self._is_authorized = not self._basic  # whether the cache may be read; with a login, only after a success
         self._is_pushing = False
 
     @property
@@ -223,9 +230,12 @@ class ImageRepository:
 
     async def _cached_size(self, kind: str, digest: str) -> int:
         """Return the size of a cached blob or manifest, or 0. Raises RegistryError if the credentials are refused."""
-        if self._cache is None or not (size := self._cache.size_of(digest)):
+        if self._cache is None:
             return 0
-        if not self._is_authorized:
+        size = self._cache.size_of(digest)
+        if not size:
+            return 0
+        if not self._is_authorized:  # this request only proves that the registry accepts the credentials
             await self._fetch_length(f"{kind}/{digest}")
         return size
 
@@ -300,6 +310,7 @@ class ImageRepository:
         return head is not None and head.headers.get("Docker-Content-Digest") == digest
 
     async def _push_manifest(self, source: ScopedBlobs | ImageRepository, digest: str, name: str, depth: int) -> None:
+        """Push everything that the manifest or index `digest` refers to, and then the document itself as `name`."""
         if depth > _NESTING_MAX:
             raise RegistryError(f"its indexes are nested more than {_NESTING_MAX} levels deep")
         read = source.read if isinstance(source, ScopedBlobs) else source.fetch_manifest
@@ -310,7 +321,10 @@ class ImageRepository:
         for blob in filter(None, (manifest.config, *(manifest.layers or ()))):
             layer = ImageLayer(digest=blob.digest, size=blob.size, diff_id="")
             await with_retries(partial(self.push_blob, layer, partial(source.send, layer)))
-        kind = manifest.media_type or MANIFEST_TYPES[manifest.manifests is None]  # optional in the two OCI types
+        # Only OCI documents may omit their media type.
+        oci_index_type, oci_manifest_type = MANIFEST_TYPES[:2]
+        default_type = oci_manifest_type if manifest.manifests is None else oci_index_type
+        kind = manifest.media_type or default_type
 
         async def put() -> None:
             if not await self.has_manifest(name, digest):
@@ -329,11 +343,12 @@ class ImageRepository:
         self._is_pushing = True
         if await self._find(f"blobs/{blob.digest}") is None:
             session = await self._fetch("blobs/uploads/", _Request(method="POST"))
-            url = self._next(session.url, session.headers.get("Location", ""))
+            url = self._safe_url(session.url, session.headers.get("Location", ""))
             url = URL(f"{url}{'&' if url.query_string else '?'}digest={quote(blob.digest)}", encoded=True)
             await self._fetch(url, _Request(method="PUT", upload=_Upload(send, blob.size, "application/octet-stream")))
 
     async def _find(self, path: str) -> _Answer | None:
+        """Send a HEAD request. Return None if the registry lacks `path` or rejects the request."""
         try:
             return await self._fetch(path, _Request(method="HEAD", accepted=f"{_MANIFESTS}, */*"))
         except RegistryError as error:
@@ -342,17 +357,22 @@ class ImageRepository:
             return None
 
     async def _fetch(self, path: str | URL, request: _Request) -> _Answer:
+        """Send a request and return its successful response. Answer at most one challenge from each origin."""
         url = path if isinstance(path, URL) else self._base / "v2" / self._name / path
         answer = await self._follow(url, request, self._authorizations)
         answered = set[str]()
         while answer.status not in request.successes:  # there may be no token yet, or it has expired
             challenge = await self._challenge_behind(answer, request.session)
-            if challenge is None or (origin := _origin_of(challenge.url)) in answered:
+            if challenge is None:
+                raise self._refusal(answer)
+            origin = _origin_of(challenge.url)
+            if origin in answered:
                 raise self._refusal(answer)
             answered.add(origin)
             if len(answered) > _CHALLENGES_MAX:
                 raise self._refusal(answer)
-            if not (authorization := await self._authorize(challenge, request.session)):
+            authorization = await self._authorize(challenge, request.session)
+            if not authorization:
                 raise self._refusal(answer)
             if origin == _origin_of(self._base):
                 self._challenge = replace(challenge, headers={}, body=b"")
@@ -383,22 +403,25 @@ class ImageRepository:
         """Return the Authorization header for a challenge: a bearer token, or else Basic credentials, or ""."""
         is_own = _origin_of(challenge.url) == _origin_of(self._base)
         basic = f"Basic {self._basic}" if self._basic and is_own else ""
-        named = challenge.challenges.get("bearer", {})
-        if "realm" not in named:
+        bearer = challenge.challenges.get("bearer", {})
+        if "realm" not in bearer:  # the realm is the URL of the token service
             return basic if "basic" in challenge.challenges else ""
-        moved = _REPOSITORY_IN_PATH.search(challenge.url.path)  # a redirect may lead to another repository
+        in_path = _REPOSITORY_IN_PATH.search(challenge.url.path)  # a redirect may lead to another repository
+        repository = in_path[1] if in_path else self._name
         actions = "pull,push" if self._is_pushing else "pull"
-        scopes = dict.fromkeys([f"repository:{moved[1] if moved else self._name}:{actions}"])
-        scopes |= dict.fromkeys(named.get("scope", "").split() if moved else ())
-        asked = {"scope": list(scopes), "service": named.get("service", "")}
-        url = self._next(challenge.url, named["realm"]).update_query({key: text for key, text in asked.items() if text})
+        scopes = [f"repository:{repository}:{actions}"]
+        if in_path:
+            scopes += bearer.get("scope", "").split()
+        query = {"scope": list(dict.fromkeys(scopes)), "service": bearer.get("service", "")}
+        token_service = self._safe_url(challenge.url, bearer["realm"])
+        url = token_service.update_query({key: text for key, text in query.items() if text})
         answer = await self._follow(
             url, _Request(accepted="application/json", session=session), {_origin_of(url): basic}
         )
         if not 200 <= answer.status < 300:
             raise self._refusal(answer)
-        given = read_document(_Token, f"the token of {url.host}", answer.body)
-        return f"Bearer {given.access_token or given.token}"
+        issued = read_document(_Token, f"the token of {url.host}", answer.body)
+        return f"Bearer {issued.access_token or issued.token}"
 
     async def _follow(self, first: URL, request: _Request, authorizations: Mapping[str, str]) -> _Answer:
         """Send a request to the URL `first`, follow any redirects, and return the final response.
@@ -409,13 +432,13 @@ class ImageRepository:
         url = first
         for _ in range(1 + _REDIRECTS_MAX):
             authorization = authorizations.get(_origin_of(url))
-            answer = await self._ask(url, request, {"Authorization": authorization} if authorization else {})
+            answer = await self._send_once(url, request, {"Authorization": authorization} if authorization else {})
             if answer.status not in {301, 302, 303, 307, 308}:
                 return answer
-            url = self._next(url, answer.headers.get("Location", ""))
+            url = self._safe_url(url, answer.headers.get("Location", ""))
         raise RegistryError(f"{first.host} redirects more than {_REDIRECTS_MAX} times")
 
-    def _next(self, source: URL, text: str) -> URL:
+    def _safe_url(self, source: URL, text: str) -> URL:
         """Convert `text`, a URL in a registry's response such as a redirect, into a safe absolute URL.
 
         A relative URL is resolved against `source`. Raises RegistryError if the URL is not allowed. Plain HTTP is
@@ -434,14 +457,16 @@ class ImageRepository:
         shown = truncate_end(text.partition("?")[0], 200)
         raise RegistryError(f"{source.host} refers to {shown!r}, which is not an https:// URL")
 
-    async def _ask(self, url: URL, request: _Request, headers: dict[str, str]) -> _Answer:
+    async def _send_once(self, url: URL, request: _Request, headers: dict[str, str]) -> _Answer:
+        """Send one HTTP request, without following redirects or answering challenges."""
         body = bytearray()
         download = request.download
         timeout = self._session.timeout
         headers["Accept"] = request.accepted
         if download is not None:
             timeout = aiohttp.ClientTimeout(connect=_SILENCE_MAX_S, sock_read=_SILENCE_MAX_S)
-            headers |= {"Range": f"bytes={download.received}-"} if download.received else {}
+            if download.received:
+                headers["Range"] = f"bytes={download.received}-"
         if request.upload is not None:
             timeout = aiohttp.ClientTimeout(connect=_SILENCE_MAX_S, sock_read=_COMMIT_MAX_S)
         try:
@@ -453,20 +478,22 @@ class ImageRepository:
                 if request.skips_body and response.status in request.successes:
                     return _Answer(url, response.status, response.headers, {}, b"")
                 # Object stores send a file as it was uploaded, regardless of Accept-Encoding.
-                is_packed = response.headers.get("Content-Encoding") == "gzip"
-                gzip = zlib.decompressobj(wbits=31)
+                is_gzipped = response.headers.get("Content-Encoding") == "gzip"
+                gzip = zlib.decompressobj(wbits=31)  # 31 selects the gzip format
                 async for piece in response.content.iter_any():
-                    body += gzip.decompress(piece, _ANSWER_BYTES_MAX + 1) if is_packed else piece
+                    body += gzip.decompress(piece, _ANSWER_BYTES_MAX + 1) if is_gzipped else piece
                     if len(body) + len(gzip.unused_data) > _ANSWER_BYTES_MAX:
                         raise RegistryError(f"{url.host} sent more than {_ANSWER_BYTES_MAX // limits.MIB} MiB")
                 challenges = _challenges_in(response.headers.getall("WWW-Authenticate", ()))
                 return _Answer(url, response.status, response.headers, challenges, bytes(body))
         except (aiohttp.ClientError, OSError, TimeoutError, ValueError, zlib.error) as error:
-            raise (request.upload and request.upload.source_error) or _silence(url, error) from None
+            source_error = request.upload.source_error if request.upload else None
+            raise source_error or _connection_error(url, error) from None
         except PistageError as error:  # a proxy error
             raise RegistryError(str(error)) from None
 
     def _refusal(self, answer: _Answer) -> RegistryError:
+        """Build the error for a rejected request, with advice, and with a pause if a retry may succeed."""
         reason = f"{answer.url.host} answered {answer.status}"
         # Other bodies are not shown, since a pipeline file can name any server (SSRF).
         with suppress(InvalidValueError):
@@ -507,20 +534,23 @@ def _origin_of(url: URL) -> str:
 
 
 def _challenges_in(headers: Iterable[str]) -> dict[str, dict[str, str]]:
-    """Parse the first Bearer and Basic challenges. Each header may list several challenges (RFC 9110 §11.6.1)."""
+    """Parse the first Bearer and Basic challenges. Each header may list several challenges (RFC 9110 §11.6.1).
+
+    For example, `Bearer realm="R",scope="S"` becomes `{"bearer": {"realm": "R", "scope": "S"}}`.
+    """
     challenges: dict[str, dict[str, str]] = {}
     for header in headers:
-        named: dict[str, str] = {}
+        parameters: dict[str, str] = {}
         for name, assignment, quoted, bare in _CHALLENGE_PART.findall(header):
             if assignment:
-                named[name.lower()] = re.sub(r"\\(.)", r"\1", quoted) or bare
+                parameters[name.lower()] = re.sub(r"\\(.)", r"\1", quoted) or bare
             else:
-                named = {}
-                challenges.setdefault(name.lower(), named)
-    return {scheme: named for scheme, named in challenges.items() if scheme in {"bearer", "basic"}}
+                parameters = {}
+                challenges.setdefault(name.lower(), parameters)
+    return {scheme: parameters for scheme, parameters in challenges.items() if scheme in {"bearer", "basic"}}
 
 
-def _silence(url: URL, error: Exception) -> RegistryError:
+def _connection_error(url: URL, error: Exception) -> RegistryError:
     """Build a RegistryError for a failed connection to `url`, without the original error's text.
 
     aiohttp's own message is omitted, because that message may name a proxy or quote the response.
@@ -548,6 +578,7 @@ class _Download:
         self.received = 0
 
     async def take(self, response: aiohttp.ClientResponse) -> None:
+        """Write the part of the response's body that has not been received before."""
         host = response.url.host
         size = self._layer.size
         is_partial = response.status == 206
@@ -588,12 +619,14 @@ class _Upload(aiohttp.Payload):
 
         async def forward(chunk: bytes) -> None:
             nonlocal left
-            if (left := left - len(chunk)) >= 0:
+            left -= len(chunk)
+            if left >= 0:  # excess bytes are not sent, and are reported below
                 try:
                     async with asyncio.timeout(_SILENCE_MAX_S):
                         await writer.write(chunk)
                 except OSError:
-                    raise EOFError from None  # the source would take an OSError for its own, and resume
+                    # If the source is a download, it would treat an OSError as its own broken connection, and resume.
+                    raise EOFError from None
 
         try:
             await self._send(forward)

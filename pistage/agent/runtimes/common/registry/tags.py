@@ -90,6 +90,10 @@ class TagResolver:
     ) -> ResolvedTag:
         """Decide which exact image a task gets for the image `name`, according to the pull `policy`.
 
+        `missing` and `never` use the local copy without a lookup. `always` requires the registry's answer, unless other
+        machines pull the images. Without a policy, the registry is asked if the name can move, and the local copy is
+        the fallback. An image without a local copy is looked up only if `looks_up_missing` is true.
+
         Raises ExecutionError if the policy is `always` and the registry lookup fails.
         """
         if built_digest(name):
@@ -115,12 +119,15 @@ class TagResolver:
             raise ExecutionError(FailureClass.PULL, reason) from None
 
     async def _look_up(self, name: str, find_auth: FindAuth, local: str, *, fallback: str) -> ResolvedTag:
+        """Ask the registry for a pin. Return `fallback` with the problem if it fails, is slow, or has an outage."""
         registry = registry_of(name)
         outdated, newer = self._slow_answers.get(name, ("", ""))
-        fallback = newer if fallback and fallback == outdated else fallback
+        if fallback and fallback == outdated:  # an answer that came too late for an earlier task has superseded it
+            fallback = newer
         self._outages = {host: outage for host, outage in self._outages.items() if outage[0] > time.monotonic()}
         if registry in self._outages:
-            return ResolvedTag(pin=fallback, problem=self._outages[registry][1])
+            _, outage_reason = self._outages[registry]
+            return ResolvedTag(pin=fallback, problem=outage_reason)
         auth = await find_auth()
         answered = asyncio.Event()
         started = time.monotonic()

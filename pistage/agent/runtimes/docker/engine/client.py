@@ -44,7 +44,7 @@ from pistage.value import replace
 
 _API_VERSION_MAX = (1, 51)  # the newest tested version, that of Docker 28.5
 _OUTPUT = frozenset({1, 2})  # stdout and stderr; other streams carry the engine's own messages
-_HEADER = struct.Struct(">BxxxL")
+_HEADER = struct.Struct(">BxxxL")  # precedes each log message: stream number, three unused bytes, message length
 _NO_CONNECTION = 900  # aiodocker's status for a failed connection
 _PATH_STAT = "X-Docker-Container-Path-Stat"
 _MODE_SYMLINK = 1 << 27  # in Go's fs.FileMode
@@ -65,15 +65,19 @@ class Engine:
     """
 
     def __init__(self, address: str) -> None:
-        self._given = address
+        self._configured_address = address
         self._endpoint = find_engine(address)
         self.on_described: Callable[[EngineFacts], None] = lambda _: None
         self.on_warning: Callable[[Mapping[str, str], str], None] = lambda _labels, _text: None
-        self._doubts = self._doubts_settled = 0  # count the signs that the engine may have restarted
+        # Outages and some failed calls are signs that the engine may have restarted. While these two counts differ,
+        # the engine's description is stale.
+        self._restart_signs = 0
+        self._restart_signs_handled = 0  # the count when the last successful `describe` began
         self._describing = asyncio.Lock()
         self.api_version = (0, 0)
         self.architecture = ""  # as the engine names it, such as "amd64"
         self.absence_count = 0  # number of engine outages so far
+        # For each outage: its number, and its start in UTC nanoseconds and in monotonic seconds.
         self._absences: deque[tuple[int, int, float]] = deque(maxlen=_ABSENCES_MAX)
         self.urgent = UrgentReads()
         self.channels = OpenChannels(ChannelError, asyncio.create_task)  # noqa: TID251 - `close` ends them
@@ -92,13 +96,15 @@ class Engine:
     async def connect(self) -> dict[str, Any]:
         """Find the engine, connect to it and return its version information."""
         await self.close()
-        self._endpoint = endpoint = find_engine(self._given)  # a socket may have appeared since the last try
+        self._endpoint = endpoint = find_engine(
+            self._configured_address
+        )  # a socket may have appeared since the last try
         # A connector allows 100 connections by default, and each wait for a container takes one.
         if self.socket_path is not None:
             self._connector = aiohttp.UnixConnector(self.socket_path, limit=0)
             url = "unix://localhost"
         else:
-            tls = endpoint.certificates and _tls_of(endpoint.certificates, endpoint.certificates_origin)
+            tls = _tls_of(endpoint.certificates, endpoint.certificates_origin) if endpoint.certificates else None
             self._connector = aiohttp.TCPConnector(limit=0, ssl=tls or False)
             url = f"{'https' if tls else 'http'}://{self.address.partition('://')[2]}"
         self._docker = aiodocker.Docker(url, connector=self._connector)
@@ -113,7 +119,7 @@ class Engine:
 
         Directly after `connect`, pass its result as `version` to save a request.
         """
-        doubts = self._doubts
+        restart_signs = self._restart_signs
         try:
             facts = EngineFacts(version=version or await self._negotiate(), info=await self._fetch("info"))
         except EngineError as error:
@@ -124,7 +130,7 @@ class Engine:
                 facts = replace(facts, registries=about.get("registries"))
                 if facts.has_cgroup_v2:
                     facts = replace(facts, controllers=tuple(about["host"]["cgroupControllers"] or ()))
-        self._doubts_settled = doubts
+        self._restart_signs_handled = restart_signs
         self.on_described(facts)
         return facts
 
@@ -140,11 +146,13 @@ class Engine:
         """Select the newest tested API version that the engine supports, or else the engine's oldest."""
         version = await self._fetch("version", versioned=False)
         try:
-            oldest = _numbers(version.get("MinAPIVersion") or "0.0")
-            newest = _numbers(version["ApiVersion"])
+            oldest = _parse_api_version(version.get("MinAPIVersion") or "0.0")
+            newest = _parse_api_version(version["ApiVersion"])
         except (KeyError, ValueError):
             raise EngineGoneError("it reports no valid API version") from None
-        self.api_version = major, minor = min(newest, max(oldest, _API_VERSION_MAX))
+        preferred = max(oldest, _API_VERSION_MAX)
+        major, minor = min(newest, preferred)
+        self.api_version = (major, minor)
         self.architecture = str(version.get("Arch") or "amd64")
         if self._docker is not None:
             self._docker.api_version = f"v{major}.{minor}"
@@ -192,7 +200,7 @@ class Engine:
         """Record the start of an engine outage, unless one is already in progress."""
         if not self.is_away:
             self.is_away = True
-            self._doubts += 1
+            self._restart_signs += 1
             self.absence_count += 1
             self._absences.append((self.absence_count, time.time_ns(), time.monotonic()))
 
@@ -233,8 +241,10 @@ class Engine:
         With `timeout_s=None`, the call may wait forever.
         """
         data = None if body is None else json.dumps(body)
-        async with self._request(method, path, query=query, data=data, versioned=versioned, timeout_s=timeout_s) as got:
-            text = await got.text()
+        async with self._request(
+            method, path, query=query, data=data, versioned=versioned, timeout_s=timeout_s
+        ) as response:
+            text = await response.text()
         return json.loads(text) if text.strip() else None
 
     @asynccontextmanager
@@ -259,28 +269,33 @@ class Engine:
 
     @asynccontextmanager
     async def _calling(self, call: str, timeout_s: float | None = _CALL_TIMEOUT_S) -> AsyncIterator[aiodocker.Docker]:
-        """Yield the aiodocker client as `_translating` does, with an API version that the engine accepts."""
+        """Yield the aiodocker client as `_translating` does, with an API version that the engine accepts.
+
+        A 400 makes this negotiate the version again. If the version changes, the engine was replaced during the call,
+        which is reported as an outage.
+        """
         version = self.api_version
         try:
             async with self._translating(call, timeout_s) as docker:
-                await self._settle_doubts()
+                await self._describe_if_stale()
                 version = self.api_version
                 yield docker
         except EngineGoneError:
-            self._doubts += 1
+            self._restart_signs += 1
             raise
         except EngineError as error:
             if error.status == HTTPStatus.BAD_REQUEST:  # also the answer to an unsupported API version
-                self._doubts += 1
-                await self._settle_doubts()
+                self._restart_signs += 1
+                await self._describe_if_stale()
                 if self.api_version != version:
                     raise EngineGoneError(f"it was replaced by another version: {error.message}") from None
             raise
 
-    async def _settle_doubts(self) -> None:
-        if self._doubts_settled != self._doubts:
+    async def _describe_if_stale(self) -> None:
+        """Repeat `describe` if the engine may have restarted. Concurrent callers share one repetition."""
+        if self._restart_signs_handled != self._restart_signs:
             async with self._describing:
-                if self._doubts_settled != self._doubts:
+                if self._restart_signs_handled != self._restart_signs:
                     await self.describe()
 
     @asynccontextmanager
@@ -301,14 +316,17 @@ class Engine:
         except (aiohttp.ClientError, OSError) as error:
             raise EngineGoneError(str(error) or type(error).__name__) from None
 
-    async def _or_none(
-        self, call: str, describe: Callable[[aiodocker.Docker], Awaitable[dict[str, Any]]]
+    async def _inspect_or_none(
+        self, call: str, inspect: Callable[[aiodocker.Docker], Awaitable[dict[str, Any]]]
     ) -> dict[str, Any] | None:
-        """Inspect an object. Ask again after a refusal, because Podman answers 500 if it is removed meanwhile."""
+        """Return an object's inspect data, or None if the object does not exist.
+
+        Retry once after an error other than 404, because Podman answers 500 if the object is removed during the call.
+        """
         for is_last_try in (False, True):
             try:
                 async with self._calling(call) as docker:
-                    return await describe(docker)
+                    return await inspect(docker)
             except EngineError as error:
                 if error.status == 404:
                     break
@@ -346,8 +364,10 @@ class Engine:
         `EngineGoneError` if the connection breaks.
         """
         query = {"stdout": "1", "stderr": "1", "timestamps": "1", "follow": "1" if is_following else "0"}
-        query |= {} if tail is None else {"tail": str(tail)}
-        query |= {} if since_s is None else {"since": f"{since_s:.9f}"}
+        if tail is not None:
+            query["tail"] = str(tail)
+        if since_s is not None:
+            query["since"] = f"{since_s:.9f}"
         async with self._request("GET", f"containers/{container}/logs", query=query) as response:
             rest = b""
             async for chunk in response.content.iter_any():
@@ -358,11 +378,10 @@ class Engine:
                     if len(rest) - position - _HEADER.size < length:
                         break
                     position += _HEADER.size
+                    message = rest[position : position + length]
                     if stream not in _OUTPUT:
-                        raise EngineGoneError(
-                            f"it reported: {rest[position : position + length].decode('utf-8', 'replace')}"
-                        )
-                    yield stream, rest[position : position + length]
+                        raise EngineGoneError(f"it reported: {message.decode('utf-8', 'replace')}")
+                    yield stream, message
                     position += length
                 rest = rest[position:]
             if rest:
@@ -427,20 +446,21 @@ class Engine:
             if code >= 0:
                 return code
             # Podman answers -1 if the wait failed or the container is being removed.
-            state = (await self.inspect(container) or {}).get("State") or {}
+            inspected = await self.inspect(container) or {}
+            state = inspected.get("State") or {}
             if state.get("Status") in {"exited", "created"}:
-                # A container that ran during a power failure has the exit code 0, but no end time.
+                # A container that ran during a power failure has the exit code 0, but no end time (the year 1).
                 return -1 if state["FinishedAt"].startswith("0001-") else int(state["ExitCode"])
             await asyncio.sleep(_WATCH_AGAIN_S)
 
     async def status(self, container: str) -> str | None:
         """Return a container's status, such as "running" or "exited", or None if the container does not exist."""
-        known = await self.inspect(container)
-        return None if known is None else str(known["State"]["Status"])
+        inspected = await self.inspect(container)
+        return None if inspected is None else str(inspected["State"]["Status"])
 
     async def inspect(self, container: str) -> dict[str, Any] | None:
         """Return a container's inspect data, or None if the container does not exist."""
-        return await self._or_none("inspect", lambda docker: docker.containers.container(container).show())
+        return await self._inspect_or_none("inspect", lambda docker: docker.containers.container(container).show())
 
     async def kill(self, container: str, signal: str) -> None:
         """Send a signal to a container. Do nothing if it is not running."""
@@ -459,7 +479,10 @@ class Engine:
                     await docker.containers.container(container).delete(force=True, v=True)
                 return
             except EngineError as error:
-                if error.status == 404 or (status := await self.status(container)) is None:
+                if error.status == 404:
+                    return
+                status = await self.status(container)
+                if status is None:
                     return
                 # An earlier removal may be in progress. Docker answers 409, but reports "running" until the kill.
                 if status != "removing" and error.status != 409:
@@ -469,6 +492,7 @@ class Engine:
 
     async def processes(self, container: str) -> list[str] | None:
         """Return the command lines in a container without starting a process there, or None if the engine cannot."""
+        # Try Podman's own API, then Docker's with two sets of `ps` options. The command line is always the last column.
         for api, arguments in (("libpod/", "args"), ("", "-eww -o pid,args"), ("", "-o pid,args")):
             with suppress(EngineError):
                 table = await self.json("GET", f"{api}containers/{container}/top", query={"ps_args": arguments})
@@ -482,13 +506,13 @@ class Engine:
 
     async def exec_state(self, exec_id: str) -> dict[str, Any] | None:
         """Return an exec's inspect data, or None if the engine has discarded it."""
-        return await self._or_none("exec inspect", lambda docker: docker.containers.exec(exec_id).inspect())
+        return await self._inspect_or_none("exec inspect", lambda docker: docker.containers.exec(exec_id).inspect())
 
     # --- images ---------------------------------------------------------------------------------------------
 
     async def image(self, name: str) -> dict[str, Any] | None:
         """Return an image's inspect data, or None if the engine does not have the image."""
-        return await self._or_none("image inspect", lambda docker: docker.images.inspect(name))
+        return await self._inspect_or_none("image inspect", lambda docker: docker.images.inspect(name))
 
     async def image_ids(self) -> set[str]:
         """Return the ids of all images in the engine."""
@@ -512,7 +536,8 @@ class Engine:
     async def tag_image(self, name: str, tag: str) -> None:
         """Give the image `name` the additional name `tag`."""
         repository, colon, version = tag.rpartition(":")
-        query = {"repo": repository, "tag": version} if colon and "/" not in version else {"repo": tag, "tag": "latest"}
+        has_version = bool(colon) and "/" not in version  # in "host:5000/app", the colon precedes a port
+        query = {"repo": repository, "tag": version} if has_version else {"repo": tag, "tag": "latest"}
         await self.json("POST", f"images/{name}/tag", query=query)
 
     async def save_image(self, name: str, write: Callable[[bytes], Awaitable[None]]) -> None:
@@ -524,9 +549,11 @@ class Engine:
     async def load_image(self, archive: AsyncIterator[bytes]) -> None:
         """Load the images in an archive, without a timeout."""
         headers = {"Content-Type": "application/x-tar"}
-        async with self._request("POST", "images/load", query={"quiet": "1"}, data=archive, headers=headers) as got:
-            async for line in got.content:
-                _progress_in(line)
+        async with self._request(
+            "POST", "images/load", query={"quiet": "1"}, data=archive, headers=headers
+        ) as response:
+            async for line in response.content:
+                _parse_progress(line)  # raises if the line reports an error
 
     async def ask_registry(self, name: str) -> None:
         """Raise `EngineError` unless the engine can access the image in its registry anonymously. Nothing is pulled."""
@@ -539,8 +566,10 @@ class Engine:
         The request counts against the registry's rate limit.
         """
         headers = {"X-Registry-Auth": _registry_header(auth)} if auth and auth.username else {}
-        async with self._request("GET", f"distribution/{name}/json", headers=headers, timeout_s=_CALL_TIMEOUT_S) as got:
-            return str((await got.json())["Descriptor"]["digest"])
+        async with self._request(
+            "GET", f"distribution/{name}/json", headers=headers, timeout_s=_CALL_TIMEOUT_S
+        ) as response:
+            return str((await response.json())["Descriptor"]["digest"])
 
     async def pull(
         self, name: str, auth: RegistryAuth | None, *, timeout_s: float, on_line: Callable[[Any], None] = lambda _: None
@@ -551,14 +580,16 @@ class Engine:
         """
         headers = {"X-Registry-Auth": _registry_header(auth)} if auth and auth.username else {}
         has_tag = "@" in name or ":" in name.rpartition("/")[2]
-        query = {"fromImage": name} | ({} if has_tag else {"tag": "latest"})
+        query = {"fromImage": name}
+        if not has_tag:
+            query["tag"] = "latest"  # otherwise the engine pulls every tag
         try:
             async with (
                 asyncio.timeout(timeout_s),
                 self._request("POST", "images/create", query=query, headers=headers) as response,
             ):
                 async for line in response.content:
-                    on_line(_progress_in(line))
+                    on_line(_parse_progress(line))
         except TimeoutError:
             raise EngineError(504, f"it took longer than {timeout_s:g} s") from None
 
@@ -566,7 +597,7 @@ class Engine:
 
     async def volume(self, name: str) -> dict[str, Any] | None:
         """Return a volume's inspect data, or None if the volume does not exist."""
-        return await self._or_none("volume inspect", lambda docker: DockerVolume(docker, name).show())
+        return await self._inspect_or_none("volume inspect", lambda docker: DockerVolume(docker, name).show())
 
     async def create_volume(self, body: Mapping[str, Any]) -> None:
         """Create a volume. Do nothing if one with that name exists."""
@@ -603,7 +634,7 @@ class Engine:
             return list((await docker.volumes.list(filters=filters)).get("Volumes") or [])
 
 
-def _progress_in(line: bytes) -> Any:
+def _parse_progress(line: bytes) -> Any:
     """Parse a line of a progress stream. Raise `EngineError` if it reports an error."""
     progress = json.loads(line) if line.strip() else {}
     detail = progress.get("errorDetail") or {}
@@ -612,7 +643,7 @@ def _progress_in(line: bytes) -> Any:
     return progress
 
 
-def _numbers(version: object) -> tuple[int, int]:
+def _parse_api_version(version: object) -> tuple[int, int]:
     major, _, minor = str(version).partition(".")
     return int(major), int(minor)
 

@@ -36,10 +36,12 @@ class EngineFacts(Frozen):
     def unenforced(self) -> tuple[str, ...]:
         """Return the limits that the engine does not enforce, out of `cpu`, `memory`, `swap` and `pids`."""
         is_rootless = "name=rootless" in (self.info.get("SecurityOptions") or ())
-        if is_rootless and not (self.has_cgroup_v2 and self.info.get("CgroupDriver") == "systemd"):
+        has_systemd_cgroup_v2 = self.has_cgroup_v2 and self.info.get("CgroupDriver") == "systemd"
+        if is_rootless and not has_systemd_cgroup_v2:
             return tuple(_FIELDS)  # its containers get no cgroup, whatever the kernel supports
-        if self.is_podman and self.has_cgroup_v2:  # Podman fills the fields from the mounts of cgroup v1
-            if self.controllers is None:
+        if self.is_podman and self.has_cgroup_v2:
+            # Podman derives the `/info` fields from the mounts of cgroup v1, so only its controllers are reliable here.
+            if self.controllers is None:  # Podman did not report them
                 return ()
             return tuple(name for name in ("cpu", "memory", "pids") if name not in self.controllers)
         return tuple(name for name, key in _FIELDS.items() if self.info.get(key) is False)
@@ -47,10 +49,13 @@ class EngineFacts(Frozen):
     @property
     def can_limit(self) -> bool:
         """Return whether the engine enforces both `cpus` and `memory`."""
-        return {"cpu", "memory"}.isdisjoint(self.unenforced)
+        unenforced = self.unenforced
+        return "cpu" not in unenforced and "memory" not in unenforced
 
     @property
     def lacks(self) -> tuple[str, ...]:
         """Return a message about the limits that are not enforced, if there are any."""
+        if not self.unenforced:
+            return ()
         effect = "" if self.can_limit else ", so tasks with `cpus` or `memory` do not run here"
-        return (f"the engine cannot limit {', '.join(self.unenforced)}{effect}: {_REMEDY}",) if self.unenforced else ()
+        return (f"the engine cannot limit {', '.join(self.unenforced)}{effect}: {_REMEDY}",)

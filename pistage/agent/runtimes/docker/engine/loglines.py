@@ -15,6 +15,7 @@ _CUT_BYTES = 16 * 1024
 def time_of(message: bytes) -> int:
     """Return the time at which the engine read a log message, in UTC nanoseconds on the engine's clock."""
     written = message[: message.index(b" ")].decode()  # RFC 3339 with nine digits, in the engine's own time zone
+    # In "2024-05-01T12:00:00.123456789+02:00", the fraction is at 20 to 28. `datetime` would keep only six digits.
     seconds = written[:19]
     nanoseconds = written[20:29]
     zone = written[29:]
@@ -35,26 +36,28 @@ class LineReassembler:
     def __init__(self, *, loses_newlines: bool) -> None:
         self.is_last_line_split = False  # if so, the last message has the timestamp of the line's start
         self._loses_newlines = loses_newlines
+        # The timestamp and the size so far of the line that has no newline yet. None and 0 after a complete line.
         self._open_since: bytes | None = None
         self._open_bytes = 0
 
     def feed(self, message: bytes) -> bytes:
         """Return the output bytes that a timestamped log message adds to the stream."""
         space = message.index(b" ")
-        at = message[:space]
+        timestamp = message[:space]
         text = message[space + 1 :]
-        self.is_last_line_split = at == self._open_since or len(text) >= _CUT_BYTES
-        lost = b""
-        if self._loses_newlines and self._open_since not in {None, at}:
-            lost = b"\n"
+        continues_line = timestamp == self._open_since
+        self.is_last_line_split = continues_line or len(text) >= _CUT_BYTES
+        restored_newline = b""
+        if self._loses_newlines and self._open_since is not None and not continues_line:
+            restored_newline = b"\n"
             self._open_bytes = 0
         if text.endswith(b"\n"):
             self._open_since = None
             self._open_bytes = 0
         else:
-            self._open_since = at
+            self._open_since = timestamp
             self._open_bytes += len(text)
-        return lost + text
+        return restored_newline + text
 
     def finish(self) -> bytes:
         """Return the final newline if the container engine is assumed to have dropped it, and otherwise empty bytes.

@@ -47,30 +47,31 @@ _PHRASES: Final = (
     "iptables failed",  # Docker's chains are missing, for example during a firewall reload
     "could not find bridge",  # Docker can miss an existing bridge while other interfaces come and go
 )
-#: The engine lacks the driver for an existing GPU. Waiting does not fix this.
-_LACKING: Final = "could not select device driver"
+#: The engine lacks the driver for an existing GPU. This counts as a shortage because it is specific to one machine, but
+#: it is not retried here, because waiting does not fix it.
+_MISSING_DRIVER: Final = "could not select device driver"
 
 
 def is_shortage(error: EngineError | int) -> bool:
     """Return whether an engine error or an errno value indicates resource exhaustion."""
     if isinstance(error, int):
         return error in SHORTAGE_ERRNOS
-    return any(phrase in error.message.lower() for phrase in (*_PHRASES, _LACKING))
+    return any(phrase in error.message.lower() for phrase in (*_PHRASES, _MISSING_DRIVER))
 
 
 async def retry_during_shortage(call: Callable[[], Awaitable[T]]) -> T:
     """Retry `call` while the engine is out of resources. Raise `ExecutionError` (`lost`) after `SHORTAGE_TIMEOUT_S`."""
     deadline = time.monotonic() + SHORTAGE_TIMEOUT_S
-    has_said = False
+    has_warned = False
     while True:
         try:
             return await call()
         except EngineError as error:
-            if not is_shortage(error) or _LACKING in error.message:
+            if not is_shortage(error) or _MISSING_DRIVER in error.message:
                 raise
-            if not has_said:
+            if not has_warned:
                 log.warning("the engine is out of resources; retrying for up to %g s: %s", SHORTAGE_TIMEOUT_S, error)
-            has_said = True
+            has_warned = True
             if time.monotonic() >= deadline:
                 raise ExecutionError(FailureClass.LOST, f"the engine is out of resources: {error.message}") from None
         await asyncio.sleep(_AGAIN_S)

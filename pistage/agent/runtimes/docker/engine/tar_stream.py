@@ -7,6 +7,7 @@ import tarfile
 from typing import Final
 
 _BLOCK: Final = 512
+_END_MARKER: Final = bytes(2 * _BLOCK)
 
 
 def without_padding(*archives: bytes) -> bytes:
@@ -14,10 +15,11 @@ def without_padding(*archives: bytes) -> bytes:
 
     Podman stops reading at the marker, and then sometimes fails the upload with a broken pipe.
     """
-    return b"".join(map(_members_of, archives)) + bytes(2 * _BLOCK)
+    return b"".join(map(_members_of, archives)) + _END_MARKER
 
 
 def _members_of(archive: bytes) -> bytes:
+    """Return an archive without its end marker and padding."""
     with tarfile.open(fileobj=io.BytesIO(archive), mode="r:") as tar:
-        tar.getmembers()
+        tar.getmembers()  # advances `tar.offset` to the end of the last member
         return archive[: tar.offset]

@@ -1,4 +1,15 @@
-"""Runs an attempt on a Docker or Podman engine, and manages the attempt's containers, networks and volumes."""
+"""Runs an attempt on a Docker or Podman engine, and manages the attempt's containers, networks and volumes.
+
+A `Context` is the plan's description of a step container. Such a container runs in one of two ways:
+
+- A supervised container (`SharedContainer`) has Pistage's step supervisor as its main process, which starts commands.
+- A single-command container has the step's command as its main process. The supervisor's `feed` subcommand may still
+  launch that command, but then replaces itself with it.
+
+An attempt is "inherited" if it began before the agent restarted, so its containers may exist already. The `_create`
+methods return a container's id, or None if that container had already been started. Their parameter `vetted` lists the
+host paths that passed the agent's checks for bind mounts.
+"""
 
 from __future__ import annotations
 
@@ -120,15 +131,17 @@ class DockerExecutor:
         self.pulls = self._images.pulls
         self._attachments = AttemptAttachments(resources, assign, self._prefix, self._labels)
         self._gpus = AttemptGpus(pool, assign.attempt_id, notebook)
-        self._made: set[str] = set()
+        self._created: set[str] = set()
         self._removals: dict[str, asyncio.Task[bool]] = {}
         self._shared: dict[str, SharedContainer] = {}
         self._trees: dict[str, FileTree] = {}  # by step id
-        # single-command containers into which the supervisor was copied for a debug shell.
+        # The single-command containers into which the supervisor was copied for a debug shell.
         self._supervised: set[str] = set()
         self._supervisor_lock = asyncio.Lock()
         self._ports_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
-        self._programs = DockerPrograms(self._engine, self._images, resources.packages, assign, create=self._create_as)
+        self._programs = DockerPrograms(
+            self._engine, self._images, resources.packages, assign, create=self._create_pinned
+        )
         self._services = Services(
             self._engine,
             self._images,
@@ -139,9 +152,10 @@ class DockerExecutor:
         )
         engine_context = engine_of(assign.task)
         self._private = self._engine_container(engine_context) if engine_context else None
-        is_own = can_serve_workspace(assign.task) and not notebook.is_inherited
-        own = self._shared_container(assign.task.contexts[0]) if is_own else None
-        self._workspace = WorkspaceAccess(self._engine, own, self._start_workspace_helper)
+        # The agent reaches the workspace through the task's only step container if it can, or else through a helper.
+        needs_no_helper = can_serve_workspace(assign.task) and not notebook.is_inherited
+        step_container = self._shared_container(assign.task.contexts[0]) if needs_no_helper else None
+        self._workspace = WorkspaceAccess(self._engine, step_container, self._start_workspace_helper)
 
     def _engine_container(self, context: Context) -> DockerEngineContainer:
         shared = self._shared[ENGINE] = SharedContainer(
@@ -175,6 +189,7 @@ class DockerExecutor:
                     return await ShellExec.start(self._engine, f"{self._prefix}-{ENGINE}", "0", words=words)
                 return await start_subcommand(self._engine, await self._shared[ENGINE].opened(), *words)
 
+        # A flag looks like `--insecure-registry=HOST`. A value with a slash is a CIDR range, and is left out.
         flags = (flag.partition("=") for flag in self._resources.registry_flags)
         return AttemptGateway(
             self._resources.gateway,
@@ -212,10 +227,11 @@ class DockerExecutor:
             image = await self._services.fetch_image(service)
             refuse_links_over_volumes(service, image)
             if service.secrets == (AGENT_PASSWORD,) and brings_init(command, image, among=SYSTEM_INITS):
-                # It works only as PID 1, whose variables the engine stores, so it gets no password.
+                # An init such as systemd must be PID 1. The engine stores that process's variables, so omit the secret.
                 service = replace(service, secrets=())
                 command = replace(service_command(service, index), is_resumed=command.is_resumed)
-            is_supervised = was_supervised = await self._was_supervised(name)
+            was_supervised = await self._was_supervised(name)  # None if the container has never started
+            is_supervised = was_supervised
             if was_supervised is None:
                 is_supervised = needs_supervisor(service, image) or self._needs_wrapper(service, command, image)
             if is_supervised:
@@ -266,11 +282,11 @@ class DockerExecutor:
         with translated_errors():
             if command.program is not None:
                 command = await self._programs.prepared(context, command, command.program)
-            if self._has_keeper(context) or await self._needs_keeper(context, command):
+            if self._is_always_supervised(context) or await self._needs_supervisor(context, command):
                 await self._forward_ports(context)
                 return await self._shared_container(context).start(command)
             with self.pulls.time_pull_or_start(Phase.CONTAINER):
-                return await self._start_own(context, command)
+                return await self._start_as_main_process(context, command)
 
     async def shell(self, context: Context, command: StepCommand) -> ShellLauncher:
         self._workspace.note_step()
@@ -278,7 +294,7 @@ class DockerExecutor:
         with translated_errors():
             if command.program is not None:  # the shell needs the program's environment variables
                 command = await self._programs.prepared(context, command, command.program)
-            if self._has_keeper(context) or await self._needs_keeper(context, command):
+            if self._is_always_supervised(context) or await self._needs_supervisor(context, command):
                 return await self._shared_container(context).shell(command)
             name = f"{self._prefix}-{context.id}"
             async with self._supervisor_lock:
@@ -288,7 +304,7 @@ class DockerExecutor:
             pipes = await ShellExec.start(self._engine, name, "")
         return ShellLauncher(pipes=pipes, env=command.env, workdir=command.workdir)
 
-    def _has_keeper(self, context: Context) -> bool:
+    def _is_always_supervised(self, context: Context) -> bool:
         """Return whether a container must run Pistage's step supervisor as its main process, instead of a step's
         command.
 
@@ -301,14 +317,15 @@ class DockerExecutor:
         with translated_errors():
             await self._shared_container(context).forget_secrets(command)
 
-    async def _needs_keeper(self, context: Context, command: StepCommand) -> bool:
+    async def _needs_supervisor(self, context: Context, command: StepCommand) -> bool:
         """Return whether a single-command container needs the step supervisor as its main process.
 
         The supervisor is needed if the container engine provides no init process. The supervisor is also needed if the
         command runs as a non-root user, because the engine creates directories and volumes owned by root. In both
         cases, the result is still False if the command is itself an init program. See also `_needs_wrapper`.
         """
-        if (was_supervised := await self._was_supervised(f"{self._prefix}-{context.id}")) is not None:
+        was_supervised = await self._was_supervised(f"{self._prefix}-{context.id}")
+        if was_supervised is not None:
             return was_supervised
         if command.is_resumed:  # its container is gone, and a new one must not run the command again
             return False
@@ -318,7 +335,9 @@ class DockerExecutor:
         if is_too_long_for_variable(command):
             return True
         runs_as_root = is_root(command.user or (image.get("Config") or {}).get("User"))
-        return not (runs_as_root and self._resources.has_init) and not brings_init(command, image)
+        if runs_as_root and self._resources.has_init:
+            return False
+        return not brings_init(command, image)
 
     def _needs_wrapper(self, container: Context | Service, command: StepCommand, image: dict[str, Any]) -> bool:
         """Return whether a command needs the supervisor to receive secrets or to detect out-of-memory kills.
@@ -333,8 +352,10 @@ class DockerExecutor:
 
         Return None if it was not started. Otherwise the earlier decision holds, even if another version made it.
         """
-        known = await self._engine.inspect(name) if self._notes.is_inherited else None
-        return None if known is None or known["State"]["Status"] == "created" else is_supervised_container(known)
+        inspected = await self._engine.inspect(name) if self._notes.is_inherited else None
+        if inspected is None or inspected["State"]["Status"] == "created":
+            return None
+        return is_supervised_container(inspected)
 
     def _shared_container(self, context: Context) -> SharedContainer:
         if context.id not in self._shared:
@@ -355,7 +376,9 @@ class DockerExecutor:
                 archives=self._output_archives(context),
                 timed=lambda: self.pulls.time_pull_or_start(Phase.CONTAINER),
                 starts_early=can_serve_workspace(self._assign.task),
-                main_key=steps[0].id if is_lone_script(self._assign.task) and not self._has_keeper(context) else "",
+                main_key=steps[0].id
+                if is_lone_script(self._assign.task) and not self._is_always_supervised(context)
+                else "",
             )
         return self._shared[context.id]
 
@@ -378,7 +401,10 @@ class DockerExecutor:
             return str((await self._images.ensure(context.image, context.auth))["Id"])
 
     async def known_user(self, step: Step) -> str | None:
-        if step.user or not (name := self._assign.task.context_of(step).image):
+        if step.user:
+            return step.user
+        name = self._assign.task.context_of(step).image
+        if not name:
             return step.user
         # Image errors are reported when the step starts.
         with translated_errors(), suppress(EngineError, ExecutionError):
@@ -426,17 +452,17 @@ class DockerExecutor:
         check_workspace_mount(self._notes)
         return name
 
-    async def _start_own(self, context: Context, command: StepCommand) -> RunningCommand:
+    async def _start_as_main_process(self, context: Context, command: StepCommand) -> RunningCommand:
         """Start the command as the container's main process."""
         name = f"{self._prefix}-{context.id}"
         if command.is_resumed:
-            self._made.add(name)
+            self._created.add(name)
             return await self._found(name, command)
         image = await self._images.ensure(context.image, context.auth)
         has_init = not brings_init(command, image)
         config = image.get("Config") or {}
         main = as_main_process(command, prelude=RAISE_IN_SHELL)
-        is_shell = main is not command
+        is_shell = main is not command  # `as_main_process` returns any other command unchanged
         if not self._resources.is_podman:  # as in Docker's API, an empty list selects the image's value
             main = replace(main, entrypoint=main.entrypoint or None, command=main.command or None)
         entrypoint = main.entrypoint
@@ -457,19 +483,21 @@ class DockerExecutor:
             has_init=has_init,
         )
         try:
-            return await self._start_as(
+            return await self._create_and_start(
                 spec, context, command, runs_as_root=is_root(command.user or config.get("User"))
             )
         except EngineError as error:
             if not spec.has_init or not is_missing(error):
                 raise
+        # The engine has no init binary, so use the supervisor from now on.
         self._resources.has_init = False
         await self._engine.remove(name)
         return await self._shared_container(context).start(command)
 
-    async def _start_as(
+    async def _create_and_start(
         self, spec: policy.ContainerSpec, context: Context, command: StepCommand, *, runs_as_root: bool
     ) -> RunningCommand:
+        """Create and start a single-command container, or reattach to it if it has started before."""
         container = await self._create_step(context, spec)
         if container is None:
             return await self._found(f"{self._prefix}-{context.id}", command)
@@ -497,10 +525,10 @@ class DockerExecutor:
 
     async def _found(self, name: str, command: StepCommand) -> RunningCommand:
         """Reattach to a container that was created before the agent restarted."""
-        known = await self._engine.inspect(name)
-        if known is None:
+        inspected = await self._engine.inspect(name)
+        if inspected is None:
             raise removed_externally()
-        return MainProcess(self._engine, self._log_of(known["Id"], command), None)
+        return MainProcess(self._engine, self._log_of(inspected["Id"], command), None)
 
     async def _create_step(self, context: Context, spec: policy.ContainerSpec) -> str | None:
         """Create the container in which the steps of `context` run, with its mounts, networks and GPUs, and return its
@@ -512,14 +540,15 @@ class DockerExecutor:
         if self._notes.read(TOOLS_MOUNT + context.id):
             mounts.append(policy.VolumeMount(source=self._attachments.tools_volume(context), target=programs.ROOT))
         mounts += await self._programs.mounts(context, self.provisions.installer_env)
-        mounts += [] if self._private is None else self._private.mounts_of(context)
-        of_builder = socket_mounts(self._assign, context, self._notes.read(BUILDER))
-        mounts += of_builder
+        if self._private is not None:
+            mounts += self._private.mounts_of(context)
+        builder_mounts = socket_mounts(self._assign, context, self._notes.read(BUILDER))
+        mounts += builder_mounts
         devices = await self._gpus.of(context)
         spec = replace(
             spec,
             gpus=devices,
-            has_network=not of_builder,
+            has_network=not builder_mounts,
             image=context.image,
             labels={"pistage.context": context.id},
             networks=() if reaches_engine(self._assign.task, context) else self._attachments.networks_of(context),
@@ -537,7 +566,10 @@ class DockerExecutor:
         return [output_files.empty_directory(directories)] if directories else []
 
     async def _create_main_service(self, suffix: str, spec: policy.ContainerSpec) -> str | None:
-        """Create the container of a service that is its main process, and starts through the supervisor's `feed`."""
+        """Create a container whose main process is the service, launched through the supervisor's `feed`.
+
+        `suffix` is "s" plus the service's index in the task, such as "s0".
+        """
         index = int(suffix.removeprefix("s"))
         service = self._assign.task.services[index]
         config = (await self._images.ensure(service.image, service.auth)).get("Config") or {}
@@ -570,14 +602,15 @@ class DockerExecutor:
     async def _create(
         self, name: str, spec: policy.ContainerSpec, auth: RegistryAuth | None, vetted: Sequence[str]
     ) -> str | None:
-        if not platforms.IS_LINUX:
+        """Create a container that `close` will remove."""
+        if not platforms.IS_LINUX:  # the engine runs in a virtual machine, which may not see every host path
             for source in vetted:
-                create = partial(self._create_as, auth=auth, vetted=(source,))
+                create = partial(self._create_pinned, auth=auth, vetted=(source,))
                 await self._resources.shared_paths.require(source, spec.image, create)
-        self._made.add(name)
-        return await self._create_as(name, spec, auth, vetted)
+        self._created.add(name)
+        return await self._create_pinned(name, spec, auth, vetted)
 
-    async def _create_as(
+    async def _create_pinned(
         self, name: str, spec: policy.ContainerSpec, auth: RegistryAuth | None, vetted: Sequence[str]
     ) -> str | None:
         """Create a container from the exact image version that the attempt chose for `spec.image`.
@@ -589,7 +622,7 @@ class DockerExecutor:
         # Prefer the tag, which is more useful than an id in `docker ps`, but check that it has not moved.
         if not digest_in(pin):
             container = await self._create_from(spec.image, name, spec, auth, vetted)
-            created = container and await self._engine.inspect(container)
+            created = await self._engine.inspect(container) if container else None
             if not created or created.get("Image") in {None, image["Id"]}:
                 return container
             await self._engine.remove(name)
@@ -598,6 +631,7 @@ class DockerExecutor:
     async def _create_from(
         self, reference: str, name: str, spec: policy.ContainerSpec, auth: RegistryAuth | None, vetted: Sequence[str]
     ) -> str | None:
+        """Create a container from the image `reference`. After an error, ensure the image again and retry once."""
         image = spec.image
         spec = replace(
             spec,
@@ -640,8 +674,8 @@ class DockerExecutor:
         return await self._resources.complete_call(self._engine.create(name, body))
 
     async def _was_started(self, name: str) -> bool:
-        known = await self._engine.inspect(name)
-        return known is not None and known["State"]["Status"] != "created"
+        inspected = await self._engine.inspect(name)
+        return inspected is not None and inspected["State"]["Status"] != "created"
 
     async def outputs(self, context: Context) -> Mapping[str, bytes]:
         return await (await self._step_files(context)).small_files(output_files.DIRECTORY, output_files.VARIABLE)
@@ -670,16 +704,16 @@ class DockerExecutor:
 
     def retire(self, context: Context) -> None:
         name = f"{self._prefix}-{context.id}"
-        if self._workspace.take_over():
+        if self._workspace.take_over():  # the container must stay, because the agent reaches the workspace through it
             self._resources.in_background(self._workspace.kill_leftovers())
-        elif name not in self._made and not self._notes.is_inherited:
+        elif name not in self._created and not self._notes.is_inherited:  # there is no container to remove
             self._gpus.release(context)
         elif name not in self._removals:
             self._removals[name] = removal = self._resources.remove_in_background(name, self._notes)
-            removal.add_done_callback(lambda gone: self._retired(context, gone))
+            removal.add_done_callback(lambda done: self._retired(context, done))
 
-    def _retired(self, context: Context, gone: asyncio.Task[bool]) -> None:
-        if not gone.cancelled() and gone.result():
+    def _retired(self, context: Context, removal: asyncio.Task[bool]) -> None:
+        if not removal.cancelled() and removal.result():
             self._gpus.release(context)
 
     async def kill(self) -> None:
@@ -690,7 +724,7 @@ class DockerExecutor:
 
     async def _names(self) -> set[str]:
         """Return the names or ids of all the attempt's containers, including those created before an agent restart."""
-        names = set(self._made)
+        names = set(self._created)
         if self._notes.is_inherited:
             found = await self._engine.listed("containers", [f"pistage.attempt={self._assign.attempt_id}"])
             names |= {f"{self._prefix}-{ENGINE}" if is_engine(one) else str(one["Id"]) for one in found}

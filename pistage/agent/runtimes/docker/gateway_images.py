@@ -57,7 +57,8 @@ class GatewayImages:
     async def _archive(self, name: str, image: ImageContents) -> AsyncIterator[bytes]:
         """Yield an archive for `docker load` that can give the image no name but `name`."""
         blobs = self._files.built_by(built_owner(name))
-        members = {one: one.partition(":")[2] for one in (image.id, *(layer.digest for layer in image.layers))}
+        digests = (image.id, *(layer.digest for layer in image.layers))  # the id is the digest of the configuration
+        members = {one: one.partition(":")[2] for one in digests}  # a blob's file name is its digest without "sha256:"
         layers = [members[layer.digest] for layer in image.layers]
         manifest = json.dumps([{"Config": members[image.id], "RepoTags": [name], "Layers": layers}]).encode()
         yield _header("manifest.json", len(manifest)) + manifest + _padding(len(manifest))
@@ -67,7 +68,7 @@ class GatewayImages:
             async for chunk in blobs.chunks(digest):
                 yield chunk
             yield _padding(size)
-        yield bytes(2 * tarfile.BLOCKSIZE)
+        yield bytes(2 * tarfile.BLOCKSIZE)  # two empty blocks end a tar archive
 
 
 def _header(name: str, size: int) -> bytes:
@@ -77,4 +78,5 @@ def _header(name: str, size: int) -> bytes:
 
 
 def _padding(size: int) -> bytes:
+    """Return the zeros that fill up the last tar block of a file with `size` bytes."""
     return bytes(-size % tarfile.BLOCKSIZE)

@@ -59,7 +59,8 @@ class ConfiguredImages(AttemptImages[dict[str, Any]]):
         try:
             return await self._fetch_from_container(image_id, None)
         except EngineError:
-            # Engines reject a container without a command. If the image has an entrypoint, the cause was another one.
+            # Engines reject a container if its image has neither an entrypoint nor a command, so retry with a dummy
+            # command. If the image turns out to have an entrypoint, the first error had another cause: re-raise it.
             config = await self._fetch_from_container(image_id, ("none",))
             if config.get("Entrypoint"):
                 raise

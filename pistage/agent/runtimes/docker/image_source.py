@@ -1,6 +1,12 @@
 """Resolves image tags through the engine, so that its mirrors, certificates, proxies and insecure registries apply.
 
 Only the answer "unchanged" may come from the agent's own request, which `direct_checks` sends.
+
+A "pin" is an immutable reference to an image. It is `NAME@DIGEST` for an image from a registry, and the image id for
+one that was built on this machine. `local` is the pin of the engine's current copy, or "" if it has none.
+
+A copy is "untraced" if it has a digest, but nothing proves that it came from a registry. It is treated as built
+locally until `_is_from_registry` has found that digest in the registry.
 """
 
 from __future__ import annotations
@@ -35,7 +41,8 @@ from pistage.core.plans.registries import digest_in, with_digest
 #: Engines report a registry's HTTP status only in the error message.
 _RATE_LIMITED: Final = re.compile(r"too ?many ?requests|\b(?:status|HTTP|code):? 429\b", re.IGNORECASE)
 _REFUSED: Final = re.compile(r"not found|unknown|denied|unauthorized|forbidden|auth credentials", re.IGNORECASE)
-_OF_NEW_IMAGE: Final = frozenset({"Pulling fs layer", "Already exists"})
+#: The statuses with which a pull reports the layers of an image. They usually mean that the image is new.
+_LAYER_STATUSES: Final = frozenset({"Pulling fs layer", "Already exists"})
 #: The status with which an engine announces a download. Any other one may also appear for an unchanged image.
 _DOWNLOAD: Final = "Pulling fs layer"
 _CONFIRMATION_S: Final = 5.0  # how long to wait for a digest after a failed pull
@@ -83,11 +90,14 @@ class EngineSource:
         self._untraced.pop(name, None)
         if image is not None and _is_alias_of_built(image, name):
             raise failed_pull(name, "it was built without a push, so only the output `image` can name it", None)
-        if image is None or digest_in(name):
-            return "" if image is None else name
+        if image is None:
+            return ""
+        if digest_in(name):
+            return name
         digests = _digests_of(image, name)
         if digests and self._known.get(name) not in digests:
-            if not (is_pulled or self.digests_prove_origin or self._own.has_pulled(name, image["Id"])):
+            is_from_registry = is_pulled or self.digests_prove_origin or self._own.has_pulled(name, image["Id"])
+            if not is_from_registry:
                 self._untraced[name] = digests[0]
                 return str(image["Id"])
             self._known.put(name, digests[0])
@@ -103,7 +113,7 @@ class EngineSource:
             update = partial(self._update_and_compare, name, auth, local, on_answer)
             return await hedged(partial(self._confirm, name, auth, local, on_answer), update)
         if local and (digest := self._untraced.get(name)):
-            if not await self._trace(name, auth, digest, on_answer):
+            if not await self._is_from_registry(name, auth, digest, on_answer):
                 return local
             return await self._update_and_compare(name, auth, with_digest(name, digest), on_answer)
         return await self._fetch_pin(name, auth, "", on_answer)
@@ -132,7 +142,10 @@ class EngineSource:
             image = await self._images.engine.image(name)
         except (EngineError, EngineGoneError):
             return None
-        if image is None or digest not in (digests := _digests_of(image, name)):
+        if image is None:
+            return None
+        digests = _digests_of(image, name)
+        if digest not in digests:
             return None
         # In the containerd image store, all platforms of an index have the same id.
         identity = " ".join(image.get(key) or "" for key in ("Id", "Architecture", "Variant"))
@@ -142,6 +155,7 @@ class EngineSource:
     async def _update_and_compare(
         self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]
     ) -> str:
+        """Pull `name` and return its pin. The result also tests whether direct checks agree with the engine."""
         pin = await self._update(name, auth, local, on_answer)
         await self.note_pulled(name, auth)
         return pin
@@ -153,43 +167,51 @@ class EngineSource:
         with translated_errors(), _as_registry_error():
             return with_digest(name, await self._images.engine.fetch_digest(name, auth))
 
-    async def _trace(self, name: str, auth: RegistryAuth | None, digest: str, on_answer: Callable[[], None]) -> bool:
+    async def _is_from_registry(
+        self, name: str, auth: RegistryAuth | None, digest: str, on_answer: Callable[[], None]
+    ) -> bool:
         """Return whether the local copy of an image came from the registry, and was not built locally.
 
         The test is to pull the copy's `digest`. The outcome is stored, so the test runs only once per image and
         registry user. If the registry lacks the digest, the first call raises RegistryError, and later calls return
         False.
         """
-        refused = f"{name} refused to {auth.username if auth else ''}"
-        if self._known.get(refused) == digest:
+        # A negative outcome is stored among the known digests, under a key that cannot be an image name.
+        refusal_key = f"{name} refused to {auth.username if auth else ''}"
+        if self._known.get(refusal_key) == digest:
             return False
         try:
             with translated_errors(), _as_registry_error():
-                take = partial(_report_download, on_answer)
-                await self._images.engine.pull(with_digest(name, digest), auth, timeout_s=self._timeout_s, on_line=take)
+                on_line = partial(_report_download, on_answer)
+                await self._images.engine.pull(
+                    with_digest(name, digest), auth, timeout_s=self._timeout_s, on_line=on_line
+                )
         except RegistryError as error:
             if error.status != HTTPStatus.NOT_FOUND:
                 raise
-            self._known.put(refused, digest)
+            self._known.put(refusal_key, digest)
             reason = "its registry does not have it, so the copy is treated as built locally"
             raise RegistryError(reason, status=error.status) from None
         self._known.put(name, digest)
         return True
 
     async def _update(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
+        """Pull `name` and return its pin. If the pull fails although the tag has not moved, return `local`."""
         progress = self._images.progress_of(name)
         statuses = set[str]()
 
-        def take(line: Mapping[str, Any]) -> None:
+        def on_line(line: Mapping[str, Any]) -> None:
             _report_download(on_answer, line)
-            if (status := str(line.get("status"))) in _OF_NEW_IMAGE and statuses.isdisjoint(_OF_NEW_IMAGE):
+            status = str(line.get("status"))
+            is_first_layer = status in _LAYER_STATUSES and statuses.isdisjoint(_LAYER_STATUSES)
+            if is_first_layer:
                 progress.begin()
             statuses.add(status)
             note_pull_line(progress, line)
 
         with translated_errors(), _as_registry_error():
             try:
-                await self._images.engine.pull(name, auth, timeout_s=self._timeout_s, on_line=take)
+                await self._images.engine.pull(name, auth, timeout_s=self._timeout_s, on_line=on_line)
             except EngineError as error:
                 if not statuses:
                     raise
@@ -202,7 +224,9 @@ class EngineSource:
                 if is_current is None and _DOWNLOAD not in statuses:
                     raise
                 raise failed_pull(name, error.message, auth, is_shortage=is_shortage(error)) from None
-            if not statuses.isdisjoint(_OF_NEW_IMAGE) and (image := await self._images.engine.image(name)) is not None:
+            has_reported_layers = bool(statuses & _LAYER_STATUSES)
+            image = await self._images.engine.image(name) if has_reported_layers else None
+            if image is not None:
                 if digest_in(local) in _digests_of(image, name):  # Podman reports layers for an unchanged image, too
                     progress.is_from_registry = False
                 else:
@@ -242,7 +266,8 @@ def _report_download(on_download: Callable[[], None], line: Mapping[str, Any]) -
 
 def _is_alias_of_built(image: Mapping[str, Any], name: str) -> bool:
     """Return whether `name`, such as an image id, leads to an unpushed image without naming its owner."""
-    if built_digest(name) or not (tags := image.get("RepoTags")):
+    tags = image.get("RepoTags")
+    if built_digest(name) or not tags:
         return False
     is_pulled = BUILT_REPOSITORY not in name and bool(_digests_of(image, name))
     return not is_pulled and all(built_digest(tag.rpartition("/")[2]) for tag in tags)

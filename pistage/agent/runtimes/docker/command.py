@@ -1,4 +1,10 @@
-"""Starts commands in a Docker container, and finds their results if the container stops or runs out of memory."""
+"""Starts commands in a Docker container, and finds their results if the container stops or runs out of memory.
+
+Each command runs under a "wrapper", the supervisor's subcommand `obey` or `run`. The agent reads the wrapper's output
+through the container's "channel" (see `subcommands`). If the channel breaks or the container stops, it reads the rest
+from the "spool" files in which the wrapper saves output. A container is "starved" if its memory is so full that no
+further process can start in it.
+"""
 
 from __future__ import annotations
 
@@ -31,9 +37,11 @@ from pistage.agent.runtimes.supervisor.frames import SupervisorAnswer, Superviso
 from pistage.agent.runtimes.supervisor.trailer import TrailerReader, exit_of
 from pistage.core.plans.plan import FailureClass
 
-_UNREACHABLE_S, _UNREACHABLE_TRIES = 120.0, 3  # after both, a container without a working channel is given up
-_STOPPING_S = 30.0
-_NOTHING_RUNS = 3
+# A container is given up once its channel has failed this many times in a row, over at least this many seconds.
+_UNREACHABLE_TRIES = 3
+_UNREACHABLE_S = 120.0
+_STOPPING_S = 30.0  # how long to wait for the engine to report that a container has stopped
+_NOTHING_RUNS = 3  # the exit code of the supervisor's `drain` for a command that has not started
 _KILLED = frozenset({137, 143})  # exit codes for SIGKILL and SIGTERM
 
 
@@ -68,7 +76,7 @@ class DockerContainer(SupervisedContainer):
                     yield SupervisorFrame(SupervisorAnswer(str(stream)), data)
         elif await self._has_detached(key):
             link = await DockerContainer(self._engine, self.id).connect()
-            await link.kept_after(link.carry_out())
+            await link.kept_after(link.carry_out())  # without orders, this only checks that the supervisor answers
             self._failures = []
             async with contextlib.aclosing(super().follow(key, link, reader)) as frames:
                 async for found in frames:
@@ -93,15 +101,15 @@ class DockerContainer(SupervisedContainer):
             await self._engine.detach_exec(await self._engine.create_exec(self.id, body))
 
     async def diagnose(self, command: SupervisedCommand, last: SupervisorFrame, sink: Sink) -> Exit:
-        known = await self._engine.inspect(self.id) or {"State": {"Status": "gone"}}
-        if await self._has_killed_for_memory(command.key, known):
+        inspected = await self._engine.inspect(self.id) or {"State": {"Status": "gone"}}
+        if await self._has_killed_for_memory(command.key, inspected):
             return OOM_EXIT
-        if known["State"]["Status"] != "running":
+        if inspected["State"]["Status"] != "running":
             return await self._read_stopped(command, sink)
         if last.kind is SupervisorAnswer.UNKNOWN:
             reason = "the command could not be started in its container; see its log"
             raise ExecutionError(FailureClass.FAILURE, reason, exit_code=NOT_STARTED)
-        return Exit(code=137)
+        return Exit(code=137)  # the wrapper ended without an exit status, which is reported like SIGKILL
 
     async def finish(self, command: SupervisedCommand, sink: Sink) -> Exit:
         while True:
@@ -114,14 +122,23 @@ class DockerContainer(SupervisedContainer):
                 raise ExecutionError(FailureClass.LOST, reason, is_cut_off=True) from None
 
     async def _read(self, command: SupervisedCommand, sink: Sink) -> Exit:
+        """Read the command's output and exit status. If that fails, fall back to downloading its spool files.
+
+        The error is raised instead if the container may still be running and has not been given up.
+        """
         try:
             return await command.read(sink)
         except (EngineError, EngineGoneError) as error:
             if await self._is_starved(command.key):
                 return await self._read_starved(command, sink)
-            if self._is_unreachable(error):
-                known = await self._engine.inspect(self.id)
-                if known and has_seen_kill(self._engine, known) and await self._engine.processes(self.id) is None:
+            self._count_failure(error)
+            if self._is_unreachable():
+                inspected = await self._engine.inspect(self.id)
+                if (
+                    inspected
+                    and has_seen_kill(self._engine, inspected)
+                    and await self._engine.processes(self.id) is None
+                ):
                     return await self._read_starved(command, sink)
                 await self._engine.kill(self.id, "SIGKILL")
                 await self._engine.wait(self.id)
@@ -129,8 +146,15 @@ class DockerContainer(SupervisedContainer):
                 raise
         return await self._read_stopped(command, sink)
 
-    def _is_unreachable(self, error: Exception) -> bool:
-        times = self._failures = [*self._failures, time.monotonic()] if isinstance(error, ChannelError) else []
+    def _count_failure(self, error: Exception) -> None:
+        """Add to the series of channel failures. Any other kind of error ends the series."""
+        if isinstance(error, ChannelError):
+            self._failures.append(time.monotonic())
+        else:
+            self._failures = []
+
+    def _is_unreachable(self) -> bool:
+        times = self._failures
         return len(times) >= _UNREACHABLE_TRIES and times[-1] - times[0] >= _UNREACHABLE_S
 
     async def _is_starved(self, key: str) -> bool:
@@ -138,8 +162,8 @@ class DockerContainer(SupervisedContainer):
 
         If files in memory fill the container, a kill frees nothing, and no helper can start.
         """
-        known = await self._engine.inspect(self.id)
-        if known is None or known["State"]["Status"] != "running" or not has_seen_kill(self._engine, known):
+        inspected = await self._engine.inspect(self.id)
+        if inspected is None or inspected["State"]["Status"] != "running" or not has_seen_kill(self._engine, inspected):
             return False
         wrappers = [f"{supervisor.PATH} {verb} {key} " for verb in ("obey", "run")]
         lines = await self._engine.processes(self.id)
@@ -150,7 +174,8 @@ class DockerContainer(SupervisedContainer):
     async def _read_starved(self, command: SupervisedCommand, sink: Sink) -> Exit:
         """Download the saved output of a command whose container is too full for an exec, and return the exit status.
 
-        If the download could contain another file, only its exit status is used, and unread output becomes a gap.
+        A step may be able to redirect the download to a file that it may not read. In that case, only the exit status
+        is used, and the unread output becomes a gap in the log.
         """
         target = OutputTail() if can_redirect_downloads(await self._engine.inspect(self.id)) else sink
         scanners = await spool.read_stopped(self._engine, self.id, command.key, command.nonce, target)
@@ -178,20 +203,23 @@ class DockerContainer(SupervisedContainer):
         killed the container for its memory usage.
         """
         ended = exit_of(await spool.read_stopped(self._engine, self.id, command.key, command.nonce, sink))
+        # A kill by a signal is not the command's own result, unless it was for memory: the container's stop sends one.
         if ended is not None and (ended.code not in _KILLED or ended.is_oom):
             return ended
-        state = (await self._engine.inspect(self.id) or {}).get("State") or {}
+        inspected = await self._engine.inspect(self.id) or {}
+        state = inspected.get("State") or {}
         if state.get("OOMKilled") and state.get("ExitCode") == OOM_EXIT.code:
             return OOM_EXIT
         raise ExecutionError(FailureClass.LOST, "its container stopped while the command was running")
 
-    async def _has_killed_for_memory(self, key: str, known: Mapping[str, Any]) -> bool:
+    async def _has_killed_for_memory(self, key: str, inspected: Mapping[str, Any]) -> bool:
         """Return whether the kernel has OOM-killed a process in the container since the command started.
 
         Evidence from outside counts only if the supervisor cannot tell, because it may be missing or concern an earlier
         command.
         """
         with contextlib.suppress(EngineError, ChannelError):
-            if (code := await run_subcommand(self._engine, self.id, "oom", key)) in {HAS_KILLED, HAS_NOT_KILLED}:
+            code = await run_subcommand(self._engine, self.id, "oom", key)
+            if code in {HAS_KILLED, HAS_NOT_KILLED}:
                 return code == HAS_KILLED
-        return has_seen_kill(self._engine, known)
+        return has_seen_kill(self._engine, inspected)

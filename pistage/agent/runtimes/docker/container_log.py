@@ -87,18 +87,19 @@ class ContainerLog(Mutable, kw_only=False):
     _absences: list[_Absence] = field(default_factory=list)
     _outages_reported: int = 0  # number of outages reported to the sink
     # For each stream, the offset up to which the sink's output came from the log.
-    _brought: dict[int, int] = field(default_factory=dict)
+    _copied_from_log: dict[int, int] = field(default_factory=dict)
     _walks: dict[int, _Walk] = field(default_factory=dict)
     _last: tuple[int, bytes] | None = None  # last stream and message read
     _unconfirmed: tuple[int, bytes] | None = None  # the last message of the previous poll
 
     def __post_init__(self) -> None:
-        for at_ns, *heard in self.notebook.read(self._note) or ():
+        # The journal has one list for each outage: [at_ns, [length, tail] of stdout, [length, tail] of stderr].
+        for at_ns, *heard in self.notebook.read(self._journal_key) or ():
             both = {number: ReceivedOutput(*one) for number, one in zip((STDOUT, STDERR), heard, strict=True)}
             self._absences.append(_Absence(at_ns, both))
 
     @property
-    def _note(self) -> str:
+    def _journal_key(self) -> str:
         return f"absences:{self.key}"
 
     @property
@@ -116,11 +117,12 @@ class ContainerLog(Mutable, kw_only=False):
         self._absences.append(
             _Absence(at_ns, {number: heard.get(number, ReceivedOutput()) for number in (STDOUT, STDERR)})
         )
-        notes = [
-            [absence.at_ns, *([one.length, one.tail] for one in absence.heard.values())] for absence in self._absences
-        ]
+        notes = []
+        for absence in self._absences:
+            streams = [[received.length, received.tail] for received in absence.heard.values()]
+            notes.append([absence.at_ns, *streams])
         with contextlib.suppress(JournalError):  # the record is only needed after an agent restart
-            self.notebook.write(self._note, notes)
+            self.notebook.write(self._journal_key, notes)
 
     async def tell(self, sink: Sink) -> None:
         """Stream the container's log to `sink`, skipping the output that the sink already has.
@@ -143,7 +145,7 @@ class ContainerLog(Mutable, kw_only=False):
         for walk in self._walks.values():
             # Output received by attaching to the container is exact. Only output that was read from the engine's log
             # can be missing its final newline.
-            is_from_log = self._brought.get(walk.stream) == walk.offset
+            is_from_log = self._copied_from_log.get(walk.stream) == walk.offset
             if is_from_log and (newline := walk.mender.finish()):
                 await sink.write(walk.stream, walk.offset, newline)
 
@@ -153,7 +155,7 @@ class ContainerLog(Mutable, kw_only=False):
         `could_block` means that there was enough output to fill the log driver's buffer, and that the engine does not
         wait for blocked pipes.
         """
-        if not self._shows_delays:
+        if not self._timestamps_show_lag:
             return False
         if await self._ends_after(finished_s + _LOG_GRACE_S):
             return True
@@ -167,15 +169,16 @@ class ContainerLog(Mutable, kw_only=False):
         A split line has no such timestamp. Call this after `complete`.
         """
         is_unknown = any(one.offset > BLOCKING_BYTES and one.mender.is_last_line_split for one in self._walks.values())
-        return self._shows_delays and (is_unknown or await self._ends_after(finished_s + OUTPUT_GRACE_S))
+        return self._timestamps_show_lag and (is_unknown or await self._ends_after(finished_s + OUTPUT_GRACE_S))
 
     @property
-    def _shows_delays(self) -> bool:
+    def _timestamps_show_lag(self) -> bool:
+        """Return whether a late timestamp in the log means that the log driver fell behind."""
         # An outage explains late messages, and has its own gap. Podman logs without a buffer, and without a time limit.
         return not (self.has_absences or self.tears_lines)
 
     async def _ends_after(self, at_s: float) -> bool:
-        # The very last message can be the other stream's unfinished line, with an old timestamp.
+        # Check two messages, because the very last can be the other stream's unfinished line, with an old timestamp.
         return any(time_of(message) / 1e9 > at_s for _, message in await self._tail(2))
 
     async def _had_full_buffer(self, at_s: float) -> bool:
@@ -186,7 +189,9 @@ class ContainerLog(Mutable, kw_only=False):
         return max(backlog.values()) > BLOCKING_BYTES - _TAIL_BYTES
 
     async def _has_more(self) -> bool:
-        return (await self._tail())[-1:] != [self._last]
+        """Return False only if the log ends with the message that was read last."""
+        newest = await self._tail()
+        return not newest or newest[-1] != self._last
 
     async def _tail(self, count: int = 1) -> list[tuple[int, bytes]]:
         return [message async for message in self.engine.logs(self.container, is_following=False, tail=count)]
@@ -200,6 +205,7 @@ class ContainerLog(Mutable, kw_only=False):
             await self._read(sink, is_following=False, is_polling=True)
 
     async def _confirmed(self, messages: AsyncIterator[tuple[int, bytes]]) -> AsyncIterator[tuple[int, bytes]]:
+        """Yield `messages`. The last may be incomplete, so yield it only if the previous poll ended with it too."""
         earlier = self._unconfirmed
         held = None
         async for message in messages:
@@ -211,33 +217,36 @@ class ContainerLog(Mutable, kw_only=False):
             yield held
 
     async def _read(self, sink: Sink, *, is_following: bool, is_polling: bool = False) -> None:
+        """Copy the log from its start to `sink`, which skips what it already has. Mark a gap at each outage."""
+        # Outages are timed by the agent's clock, but messages by the engine's.
         ahead_ns = await self.engine.clock_ahead_ns() if self._absences else 0
-        bounds = [absence.at_ns + ahead_ns for absence in self._absences]
-        self._walks = walks = {number: _Walk(number, self._mender()) for number in (STDOUT, STDERR)}
+        outage_times_ns = [absence.at_ns + ahead_ns for absence in self._absences]
+        self._walks = walks = {number: _Walk(number, self._new_reassembler()) for number in (STDOUT, STDERR)}
         messages = self.engine.logs(self.container, is_following=is_following)
         async for stream, message in self._confirmed(messages) if is_polling else messages:
             walk = walks[stream]
             self._last = (stream, message)
-            while walk.crossed < len(bounds) and time_of(message) > bounds[walk.crossed]:
-                await self._cross(walk, sink)
+            while walk.crossed < len(outage_times_ns) and time_of(message) > outage_times_ns[walk.crossed]:
+                await self._pass_outage(walk, sink)
             if text := walk.mender.feed(message):
                 offset = walk.offset
                 walk.offset += len(text)
                 if walk.offset > sink.length_of(stream):
-                    self._brought[stream] = walk.offset
+                    self._copied_from_log[stream] = walk.offset
                 await sink.write(stream, offset, text)
         for walk in walks.values():
-            while walk.crossed < len(bounds):
-                await self._cross(walk, sink)
+            while walk.crossed < len(outage_times_ns):
+                await self._pass_outage(walk, sink)
 
-    async def _cross(self, walk: _Walk, sink: Sink) -> None:
+    async def _pass_outage(self, walk: _Walk, sink: Sink) -> None:
         """Mark a gap in a command's output, at the point where the container engine had an outage.
 
         `walk` is the read position in the log of stdout or stderr. Before the gap, write to `sink` any output that the
         agent received live but that the engine's log lost. An incomplete line is not continued after the gap.
         """
         heard = self._absences[walk.crossed].heard[walk.stream]
-        if (lacking := heard.length - walk.offset) > 0:
+        lacking = heard.length - walk.offset
+        if lacking > 0:
             # Write the bytes that the agent received but the engine's log lost. A restarted agent gets them from the
             # journal. If more bytes are missing than were recorded, the sink detects that.
             tail = heard.tail
@@ -245,8 +254,8 @@ class ContainerLog(Mutable, kw_only=False):
                 await sink.write(walk.stream, walk.offset, tail[-lacking:])
             walk.offset += lacking
         await sink.note_gap(walk.stream, walk.offset)
-        walk.mender = self._mender()
+        walk.mender = self._new_reassembler()
         walk.crossed += 1
 
-    def _mender(self) -> LineReassembler:
+    def _new_reassembler(self) -> LineReassembler:
         return LineReassembler(loses_newlines=self.loses_newlines)

@@ -1,8 +1,9 @@
-"""Confirms that a tag is unchanged by asking its registry directly, which takes the engine nine round trips.
+"""Confirms that a tag is unchanged by asking its registry directly, because the engine needs nine round trips for it.
 
-The engine answers first for every image. The agent then repeats the question in the background, and answers later
-checks itself only if both agreed. So a registry that the agent cannot reach costs no timeout, and the agent contacts
-no registry that the engine refuses to use.
+The first check of an image always goes through the engine. The agent then asks the registry itself in the background,
+which is called a "trial". It makes later checks directly only if the trial got the same digest as the engine. So a
+registry that the agent cannot reach costs no timeout, and the agent contacts no registry that the engine refuses to
+use.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from pistage.value import Frozen
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 
-_TRIAL_S: Final = 10.0
+_TRIAL_S: Final = 10.0  # the timeout of a trial
 _AWAITED_S: Final = 1.0  # a check waits for a trial that is younger than this, which beats asking the engine
 _RETRY_S: Final = 600.0  # the pause after a failed trial
 _IMAGES_MAX: Final = 2_000  # beyond this, the oldest entry is dropped, and the engine answers for it again
@@ -76,7 +77,7 @@ class DirectChecks:
         After any other outcome, including cancellation, the engine answers until `compare` succeeds again.
         """
         key = _key_of(name, auth)
-        digest = ""
+        digest = ""  # stays empty if the registry is not asked or does not answer
         try:
             if self._shares_route(name) and self._agreed.get(key) == copy.identity:
                 with suppress(RegistryError):
@@ -96,6 +97,7 @@ class DirectChecks:
     def compare(self, name: str, auth: RegistryAuth | None, copy: LocalCopy) -> None:
         """Start a trial of whether the agent gets the answer that the engine has just got, which is `copy`."""
         if self.wants_trial(name, auth):
+            # Pause in advance, so that no second trial starts. A successful trial lifts the pause.
             _put(self._paused, _key_of(name, auth), time.monotonic() + _RETRY_S)
             start_in_group(self.background, self._try(name, auth, copy))
 
@@ -126,7 +128,8 @@ class DirectChecks:
     def _shares_route(self, name: str) -> bool:
         """Return whether the agent is known to reach the registry that the engine would ask."""
         if self.routes is not None:
-            with suppress(ExecutionError, RegistryError, PistageError):  # the engine may understand the name or proxy
+            # If the agent cannot parse the name or the proxy, it leaves the check to the engine, which may be able to.
+            with suppress(ExecutionError, RegistryError, PistageError):
                 return self.routes.is_shared(name, self._registries.own_url_of(parse_reference(name).registry))
         return False
 

@@ -29,12 +29,15 @@ class EngineEndpoint(Frozen):
 
 
 def find_engine(given: str = "") -> EngineEndpoint:
-    """Return the engine that the first explicit setting names, or else the first usual socket that is in service.
+    """Return the engine that the first explicit setting names, or else the first well-known socket that is in service.
 
-    A setting is never replaced by another engine. Raise PistageError `usage` if it cannot be used.
+    `given` is the agent's `engine` setting, or "". If a setting names an engine that cannot be used, raise PistageError
+    `usage` instead of falling back to another engine.
     """
-    if address := given or os.environ.get("DOCKER_HOST"):
-        return _named(address, "`engine`" if given else "DOCKER_HOST")
+    if given:
+        return _named(given, "`engine`")
+    if address := os.environ.get("DOCKER_HOST"):
+        return _named(address, "DOCKER_HOST")
     if context := os.environ.get("DOCKER_CONTEXT"):
         return _of_context(context)
     if address := os.environ.get("CONTAINER_HOST"):
@@ -42,7 +45,7 @@ def find_engine(given: str = "") -> EngineEndpoint:
     context = _read_json(_docker_config() / "config.json").get("currentContext")
     if context and context != "default":
         return _of_context(str(context))
-    found = _usual_sockets()
+    found = _well_known_sockets()
     if len(found) > 1:  # an engine that has stopped may have left its socket behind
         listening = [path for path in found if _is_listening(path)]
         found = listening or found
@@ -56,9 +59,10 @@ def engine_address(given: str) -> str:
 
 def engine_sockets(given: str) -> list[str]:
     """Return the sockets of all known engines on this machine, whether or not they are selected."""
-    found = _usual_sockets()
+    found = _well_known_sockets()
     with suppress(PistageError):
-        if (selected := socket_path(engine_address(given))) and os.path.lexists(selected):
+        selected = socket_path(engine_address(given))
+        if selected and os.path.lexists(selected):
             found.append(selected)
     return found
 
@@ -75,7 +79,7 @@ def permission_error(address: str) -> PistageError | None:
     remedy = "run as a user who may open it"
     try:
         group = Path(path).group()
-    except (PermissionError, KeyError):  # a directory above it is closed, or its group has no name
+    except (PermissionError, KeyError):  # a parent directory is inaccessible, or its group has no name
         pass
     except OSError:
         return None
@@ -126,8 +130,8 @@ def _refuse_unsupported(address: str, origin: str) -> None:
         raise PistageError(Code.USAGE, f"{origin} has the unsupported engine address {address!r}", hint=hint)
 
 
-def _usual_sockets() -> list[str]:
-    """Return the usual sockets that exist, those of Docker first."""
+def _well_known_sockets() -> list[str]:
+    """Return the well-known sockets that exist, those of Docker first."""
     home = _home()
     runtime = Path(os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{os.getuid()}")
     machines = (runtime / "podman", Path(os.environ.get("TMPDIR") or "/tmp") / "podman")
@@ -143,6 +147,7 @@ def _usual_sockets() -> list[str]:
 
 
 def _machine_sockets(directory: Path) -> list[Path]:
+    """Return the API sockets of Podman's virtual machines in `directory`, that of the default machine first."""
     try:
         return sorted(directory.glob("*-api.sock"), key=lambda path: ("-default-" not in path.name, path))
     except OSError:

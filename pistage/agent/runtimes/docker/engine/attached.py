@@ -30,9 +30,9 @@ from pistage.core import limits
 OUTPUT_GRACE_S: Final = 1.9
 #: From this API version on (Docker 24.0), the engine waits until the pipes are empty, without a time limit.
 DRAINS_PIPES: Final = (1, 43)
-_HANG_UP_S: Final = 1.5
+_HANG_UP_S: Final = 1.5  # after the exit, disconnect if buffering takes this long; less than `OUTPUT_GRACE_S`
 _LOOK_EVERY_S: Final = 0.25
-_BEHIND_S: Final = 1.0
+_BEHIND_S: Final = 1.0  # a reader that has not caught up with the output for this long is "behind"
 #: The engine buffers up to this many bytes for a client before it stops reading the container's output. A client that
 #: lags by less loses nothing.
 BLOCKING_BYTES: Final = 1_000_000
@@ -49,8 +49,8 @@ class UrgentReads:
 
     def __init__(self) -> None:
         self._count = 0
-        self._none = asyncio.Event()
-        self._none.set()
+        self._no_claims = asyncio.Event()
+        self._no_claims.set()
 
     @contextlib.contextmanager
     def claim(self) -> Iterator[None]:
@@ -58,20 +58,20 @@ class UrgentReads:
         has priority.
         """
         self._count += 1
-        self._none.clear()
+        self._no_claims.clear()
         try:
             yield
         finally:
             self._count -= 1
             if not self._count:
-                self._none.set()
+                self._no_claims.set()
 
     async def give_way(self) -> None:
         """Wait while the output of an exited container is being read, since that output would otherwise be lost.
 
         Such reads are brief.
         """
-        await self._none.wait()
+        await self._no_claims.wait()
 
 
 class AttachedOutput:
@@ -84,25 +84,25 @@ class AttachedOutput:
     def __init__(self, stream: Stream, urgent: UrgentReads) -> None:
         self.has_hung_up = False
         self.has_process_ended = False
-        self.safe_ns = 0  # when no more output could be lost (UTC nanoseconds on the agent's clock)
+        self.safe_ns = 0  # when no more output could be lost (UTC nanoseconds on the agent's clock); 0 until then
         self.was_behind = False  # whether, at `safe_ns`, this client may have been blocking the engine for a second
         self._stream = stream
         self._urgent = urgent
         # The last time with no pending data, and the bytes read by then.
-        self._calm_at = time.monotonic()
-        self._calm_bytes = 0
+        self._caught_up_at = time.monotonic()
+        self._caught_up_bytes = 0
         self._reading = asyncio.Lock()
-        self._held: deque[Message | None] = deque()
-        self._is_end_told = True  # whether the exit can be detected; assumed until `watch` finds out
-        self._taken_bytes = 0
-        self._takings = deque([(self._calm_at, 0)])  # (time, bytes read) samples over the last second
+        self._held: deque[Message | None] = deque()  # messages buffered after the exit; None ends the stream
+        self._can_detect_exit = True  # whether the exit can be detected; assumed until `watch` finds out
+        self._read_bytes = 0
+        self._samples = deque([(self._caught_up_at, 0)])  # (time, bytes read) samples over the last second
 
     async def read_out(self) -> Message | None:
         """Return the next message, or None at the end of the stream. Raise `OSError` if the connection broke."""
         if not self._held:
             await self._urgent.give_way()
             async with self._reading:
-                if not self._held:
+                if not self._held:  # `_hold` may have buffered messages during the wait
                     return await self._read()
         return self._held.popleft()
 
@@ -114,10 +114,10 @@ class AttachedOutput:
         disconnection or cancellation.
         """
         while True:
-            if self._is_calm():
-                self._calm_at = time.monotonic()
-                self._calm_bytes = self._taken_bytes
-            if not self._is_end_told and self._is_too_slow():
+            if self._is_caught_up():
+                self._caught_up_at = time.monotonic()
+                self._caught_up_bytes = self._read_bytes
+            if not self._can_detect_exit and self._is_too_slow():
                 self._hang_up()
                 return
             await asyncio.sleep(_LOOK_EVERY_S)
@@ -128,30 +128,31 @@ class AttachedOutput:
         The callback `process_end` does the waiting. The callback returns False if the exit cannot be detected, and then
         nothing is buffered.
         """
-        self.has_process_ended = self._is_end_told = await process_end()
+        self.has_process_ended = self._can_detect_exit = await process_end()
         if self.has_process_ended:
             with contextlib.suppress(OSError), self._urgent.claim():  # `read_out` will get the same error
                 await self._hold()
 
     async def close(self) -> None:
         """Disconnect. A connected client that does not read would block the container and its removal."""
-        self._be_safe()
+        self._record_safe_time()
         await close(self._stream)
 
     async def _read(self) -> Message | None:
         message = await self._stream.read_out()
         if message is None:
-            self._be_safe()
+            self._record_safe_time()
         elif message.stream not in {STDOUT, STDERR}:
             raise OSError(f"the engine reported: {message.data[:200].decode('utf-8', 'replace')}")
         else:
-            self._taken_bytes += len(message.data)
+            self._read_bytes += len(message.data)
         return message
 
     async def _hold(self) -> None:
+        """Buffer `_ENOUGH_BYTES` of output, or all that is left. Disconnect if that takes longer than `_HANG_UP_S`."""
         until = time.monotonic() + _HANG_UP_S
-        enough = self._taken_bytes + _ENOUGH_BYTES
-        while self._taken_bytes < enough:
+        enough = self._read_bytes + _ENOUGH_BYTES
+        while self._read_bytes < enough:
             async with self._reading:
                 try:
                     async with asyncio.timeout(_LOOK_EVERY_S):
@@ -164,12 +165,13 @@ class AttachedOutput:
             if time.monotonic() > until:
                 self._hang_up()
                 return
-        self._be_safe()
+        self._record_safe_time()
 
-    def _be_safe(self) -> None:
+    def _record_safe_time(self) -> None:
+        """Record that this client cannot block the engine from now on. Only the first call counts."""
         if not self.safe_ns:
             self.safe_ns = time.time_ns()
-            self.was_behind = self._is_behind() and self._taken_bytes - self._calm_bytes >= BLOCKING_BYTES
+            self.was_behind = self._is_behind() and self._read_bytes - self._caught_up_bytes >= BLOCKING_BYTES
 
     def _hang_up(self) -> None:
         self.safe_ns = self.safe_ns or time.time_ns()
@@ -178,16 +180,19 @@ class AttachedOutput:
         hang_up(self._stream)
 
     def _is_too_slow(self) -> bool:
+        """Take a sample. Return whether the reader is behind and has read under `_ENOUGH_BYTES` in the last second."""
         now = time.monotonic()
-        self._takings.append((now, self._taken_bytes))
-        while now - self._takings[0][0] > _BEHIND_S and len(self._takings) > 1:
-            self._takings.popleft()
-        return self._is_behind() and self._taken_bytes - self._takings[0][1] < _ENOUGH_BYTES
+        self._samples.append((now, self._read_bytes))
+        while now - self._samples[0][0] > _BEHIND_S and len(self._samples) > 1:
+            self._samples.popleft()
+        _, earlier_bytes = self._samples[0]
+        return self._is_behind() and self._read_bytes - earlier_bytes < _ENOUGH_BYTES
 
     def _is_behind(self) -> bool:
-        return time.monotonic() - self._calm_at > _BEHIND_S
+        return time.monotonic() - self._caught_up_at > _BEHIND_S
 
-    def _is_calm(self) -> bool:
+    def _is_caught_up(self) -> bool:
+        """Return whether a read is waiting for output, and none is pending in the stream's queue or the socket."""
         transport = transport_of(self._stream)
         if transport is None or not self._reading.locked() or has_messages(self._stream):
             return False

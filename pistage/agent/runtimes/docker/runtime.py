@@ -43,7 +43,7 @@ _CONNECT_RETRY_S = 2.0
 #: First API version whose `local` log driver keeps the newline of lines longer than 16 KiB.
 _KEEPS_NEWLINES = (1, 42)
 #: First API version whose read-only binds are read-only recursively, if the kernel supports that.
-_CLOSES_BELOW = (1, 44)
+_RECURSIVE_READ_ONLY = (1, 44)
 
 
 class DockerRuntime(DockerResources):
@@ -75,16 +75,16 @@ class DockerRuntime(DockerResources):
         """Connect to the engine. If it is unavailable, log one warning and keep retrying."""
         self._background = self.tags.background = background
         self.image_source.direct.background = background
-        has_said = False
+        has_warned = False
         while True:
             try:
                 await self.engine.describe(await self.engine.connect())
                 break
             except (EngineGoneError, EngineError) as error:
                 self.engine.note_absence()  # containers from before an agent restart may have lost output
-                if not has_said:
+                if not has_warned:
                     log.warning("%s", missing_engine(self.engine.address, error))
-                has_said = True
+                has_warned = True
                 await asyncio.sleep(_CONNECT_RETRY_S)
         background.create_task(self.engine.watch())
         background.create_task(self.engine.keep_described())
@@ -93,7 +93,9 @@ class DockerRuntime(DockerResources):
         """Derive everything that depends on the engine from its latest description."""
         engine = self.engine
         before = self._facts
-        if (facts.version, facts.lacks, engine.absence_count) != (before.version, before.lacks, self._absences_seen):
+        has_changed = facts.version != before.version or facts.lacks != before.lacks
+        was_unreachable = engine.absence_count != self._absences_seen
+        if has_changed or was_unreachable:  # what was learned about the engine may no longer be true
             self.has_init = True
             self.images.forget_all()
             log.info("engine=%s version=%s", engine.address, facts.version.get("Version"))
@@ -112,7 +114,9 @@ class DockerRuntime(DockerResources):
         self.image_source.digests_prove_origin = not (facts.is_podman or has_containerd_store(facts.info))
         self.loses_newlines = self.log_driver == "local" and engine.api_version < _KEEPS_NEWLINES
         self.binds.use_engine_socket(engine.socket_path)
-        self.binds.engine_closes_below = engine.api_version >= _CLOSES_BELOW and mounts.supports_recursive_read_only()
+        self.binds.engine_closes_below = (
+            engine.api_version >= _RECURSIVE_READ_ONLY and mounts.supports_recursive_read_only()
+        )
         _name_gpus(self._gpus, facts.info)
         labels = {"os": str(facts.version.get("Os") or "linux"), "arch": engine.architecture}
         self.offer = RuntimeOffer(
@@ -122,7 +126,9 @@ class DockerRuntime(DockerResources):
         )
 
     def _show_warning(self, labels: Mapping[str, str], text: str) -> None:
-        if (pulls := self._pulls.get(labels.get("pistage.attempt", ""))) is not None:
+        """Pass an engine's warning to the attempt that `labels` name, if it is still running."""
+        pulls = self._pulls.get(labels.get("pistage.attempt", ""))
+        if pulls is not None:
             pulls.remark(f"the engine warns: {text}")
 
     async def close(self) -> None:
@@ -186,12 +192,15 @@ class DockerRuntime(DockerResources):
             return Path(directory) if self.engine.socket_path is not None and os.access(directory, os.F_OK) else None
 
         root = visible(self._about.get("DockerRootDir") or "")
-        layers = root and visible(images_directory(self._about))
+        image_store = None if root is None else visible(images_directory(self._about))
         images = partial(self.own_images.list_unused, needed, self.images.forget_all)
         # Watch both directories: an engine with its own containerd stores images in its data root, even if the machine
         # has another containerd.
+        image_directories = [root]
+        if image_store is not None and image_store != root:
+            image_directories.append(image_store)
         return [
-            *(DiskCache(directory=one, list_unused=images) for one in dict.fromkeys((root, layers or root))),
+            *(DiskCache(directory=one, list_unused=images) for one in image_directories),
             DiskCache(directory=root, list_unused=self.packages.shelf.list_unused),
             DiskCache(directory=root, list_unused=self.layers.list_unused, has_layer_caches=True),
             self.gateway.files.disk_cache(needed),
@@ -250,6 +259,7 @@ def _machine_of(info: Mapping[str, Any]) -> MachineSize | None:
 
 
 def _name_gpus(found: Sequence[Gpu], info: Mapping[str, Any]) -> None:
+    """Set the name by which each GPU is requested from the engine, given the engine's `/info`."""
     # An engine without an "nvidia" runtime may still support GPUs through NVIDIA's hook, but it does not report
     # that. It does report CDI (Container Device Interface) devices and accepts them by name, so use those names.
     has_runtime = "nvidia" in (info.get("Runtimes") or {})

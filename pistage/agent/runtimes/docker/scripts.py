@@ -98,9 +98,9 @@ class DockerPrograms:
 
         The packages that the script requires are not in the archive. The method `mounts` provides them.
         """
-        seen = programs.directory_of(command, program)
+        directory = programs.directory_of(command, program)
         packages = f"{programs.PACKAGES}/{await self._key(context, program)}" if program.requirements else ""
-        archive = programs.archive_of(program, seen, packages)
+        archive = programs.archive_of(program, directory, packages)
         return replace(programs.in_container(command, program, packages), archive=archive)
 
     async def mounts(self, context: Context, env: Mapping[str, str]) -> list[policy.VolumeMount]:
@@ -126,6 +126,7 @@ class DockerPrograms:
         self._packages.shelf.let_go(self._assign.attempt_id)
 
     async def _key(self, context: Context, program: Program) -> str:
+        """Return the cache key of a script's packages, which also depends on the image and the interpreter."""
         image = await self._images.ensure(context.image, context.auth)
         source = programs.source_of(self._packages.settings, program)
         return programs.packages_key(program, [str(image.get("Id")), *program.command], source)

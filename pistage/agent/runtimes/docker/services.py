@@ -88,9 +88,13 @@ class Services:
         """Return every service port, paired with the IP address of its service."""
         routes = []
         for name, service in self._services.items():
-            known = (await self._engine.inspect(name) if service.ports else None) or {}
-            joined = (known.get("NetworkSettings") or {}).get("Networks") or {}
-            routes += [(port, joined.get(self._network, {}).get("IPAddress", "")) for port in service.ports]
+            if not service.ports:
+                continue
+            inspected = await self._engine.inspect(name) or {}
+            network_settings = inspected.get("NetworkSettings") or {}
+            networks = network_settings.get("Networks") or {}
+            address = networks.get(self._network, {}).get("IPAddress", "")
+            routes += [(port, address) for port in service.ports]
         return routes
 
     async def fetch_image(self, service: Service) -> dict[str, Any]:
@@ -145,7 +149,10 @@ class Services:
 
     async def _trigger_checks(self, name: str) -> None:
         """Ask Podman to run a service's health check at each interval. Without systemd, it runs none by itself."""
-        while self._is_podman and (check := self._checks.get(name)) is not None:
+        while self._is_podman:
+            check = self._checks.get(name)
+            if check is None:
+                return
             await asyncio.sleep(check.interval_s)
             with suppress(EngineError, EngineGoneError):  # the container's state has the result
                 await self._engine.json("GET", f"libpod/containers/{name}/healthcheck")
@@ -229,7 +236,11 @@ def archive_of_links(service: Service) -> bytes:
 
 def _health_check_output(state: Mapping[str, Any]) -> bytes:
     """Return the output of the last health check."""
-    return str(((state.get("Health") or {}).get("Log") or [{}])[-1].get("Output", "")).encode(errors="replace")
+    health = state.get("Health") or {}
+    checks = health.get("Log")
+    if not checks:
+        return b""
+    return str(checks[-1].get("Output", "")).encode(errors="replace")
 
 
 def _image_check(image: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -237,10 +248,13 @@ def _image_check(image: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def _check_of(image: Mapping[str, Any]) -> HealthCheck | None:
+    """Return the timing for an image's own HEALTHCHECK, or None if it has none or says `HEALTHCHECK NONE`."""
     check = _image_check(image)
-    if (check.get("Test") or ["NONE"])[0] == "NONE":
+    test = check.get("Test")
+    if not test or test[0] == "NONE":
         return None
-    return own_check((check.get("Interval") or 0) / 1e9, check.get("Retries") or 0)
+    interval_ns = check.get("Interval") or 0
+    return own_check(interval_ns / 1e9, check.get("Retries") or 0)
 
 
 def _needs_nothing(service: Service) -> bool:

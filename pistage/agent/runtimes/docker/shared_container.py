@@ -47,6 +47,12 @@ class SharedContainer:
     The container is created when it is first needed: `image` returns the engine's description of its image, and
     `create` creates it. The supervisor then creates `workdirs`, and makes them and the existing directories `own`
     writable for the steps' `users`.
+
+    A container that `starts_early` gets its directories only after the checkout. `started` therefore promises only
+    that the container runs, and `opened` that it also has its directories.
+
+    Each command gets a random nonce, which is journaled before it starts. A restarted agent uses the nonce to reattach
+    to the command. It must never run a command twice, or continue in a replacement of a container that has run one.
     """
 
     def __init__(
@@ -146,7 +152,8 @@ class SharedContainer:
         self._notes.write(_EXEC + command.key, nonce)
         await self._notes.flush()  # otherwise a command could start twice in a container that survives a reboot
         running = self._command(self.container, command, nonce)
-        with contextlib.suppress(ChannelError):  # the spool shows whether the command has arrived
+        # If the channel breaks here, `running` finds out later whether the command arrived, and relaunches it if not.
+        with contextlib.suppress(ChannelError):
             await self._launch(running, command)
             running.relaunch = None
         return running
@@ -169,6 +176,7 @@ class SharedContainer:
         workdirs = await self._with_marks(self._workdirs)
         owned = await self._with_marks(self._owned_directories)
         owner = owner_of(user or self._image_config.get("User") for user in self._users)
+        # The supervisor's syntax is: init [--main KEY] OWNER DIRECTORY... -- OWN...
         arguments = [owner, *workdirs, "--", *owned]
         if self._starts_early and not self._has_run_commands():  # `opened` creates the directories
             self._directories_request = order(SupervisorOrder.DIRECTORIES, *arguments)
@@ -179,7 +187,7 @@ class SharedContainer:
             image="", entrypoint=(supervisor.PATH, "init"), command=arguments, user="0", workdir="/"
         )
         container = await self._create(spec)
-        if container is None or self._notes.is_inherited:
+        if container is None or self._notes.is_inherited:  # None means that a container with this name exists
             container = await self._reattach_container(container)
         else:
             await self._start_container(container)
@@ -192,6 +200,7 @@ class SharedContainer:
         """Return whether the journal shows a command of this container, or its port forwarder."""
         if self._notes.read(f"{_EXEC}ports-{self._context_id}") is not None:
             return True
+        # The prefix of a command's key is the same for all of its retries: "3" for "3-retry1".
         prefixes = (key.removeprefix(_EXEC).partition("-")[0] for key, _ in self._notes.notes(_EXEC))
         return any(self._keys is None or prefix in self._keys for prefix in prefixes)
 
@@ -211,18 +220,19 @@ class SharedContainer:
         If the original container was gone, `fresh` is the id of a replacement that has just been created. The
         replacement is used only if no command had run in the original. Otherwise `ExecutionError` (`lost`) is raised.
         """
-        known = await self._engine.inspect(fresh or self._name)
-        if known is None:
+        inspected = await self._engine.inspect(fresh or self._name)
+        if inspected is None:
             raise _removed_error()
-        status = known["State"]["Status"]
+        status = inspected["State"]["Status"]
         if status in {"running", "paused"}:
             if self._notes.read(_SUPERVISOR + self._name) != supervisor.version():
-                # Another version created the container. The first one ran commands through a shell.
-                await self._install_supervisor(known["Id"], is_ready=known["Path"] != supervisor.PATH)
-            return str(known["Id"])
+                # Another version of Pistage created the container, so replace its supervisor. Old versions had a shell
+                # as the main process, which does not write the marker file for "ready", so install that too.
+                await self._install_supervisor(inspected["Id"], is_ready=inspected["Path"] != supervisor.PATH)
+            return str(inspected["Id"])
         if self._may_start(status, is_replacement=bool(fresh)):
-            await self._start_container(known["Id"])
-            return str(known["Id"])
+            await self._start_container(inspected["Id"])
+            return str(inspected["Id"])
         if fresh:
             raise _removed_error()
         raise _ContainerStoppedError(FailureClass.LOST, f"the container of context {self._context_id} is {status}")

@@ -25,7 +25,7 @@ from pistage.agent.runtimes.docker.engine.resource_exhaustion import retry_durin
 from pistage.wire import new_id
 
 _TARGET: Final = "/pistage-shared"
-_PATIENCE_S: Final = 60.0
+_DOWNLOAD_TIMEOUT_S: Final = 60.0
 
 
 class SharedPaths:
@@ -73,11 +73,15 @@ class SharedPaths:
             self._verified.add(source)
 
     async def _compare(self, container: str, sample: Path, inside: Path) -> str:
-        """Return how the file `inside` the container differs from `sample`, or "" if it does not."""
+        """Return how the file `inside` the container differs from `sample`, or "" if it does not.
+
+        Only modification times are compared. The sample may change meanwhile, and tar has only whole seconds, so any
+        time between the sample's times before and after the download matches, with a second of tolerance.
+        """
         await self._engine.unpack(container, supervisor.archive(self._engine.architecture))
         await retry_during_shortage(lambda: self._engine.start(container))
         before = await asyncio.to_thread(sample.stat)
-        async with self._engine.packed(container, str(inside), timeout_s=_PATIENCE_S) as archive:
+        async with self._engine.packed(container, str(inside), timeout_s=_DOWNLOAD_TIMEOUT_S) as archive:
             seen_s = await _first_mtime(archive)
         after = await asyncio.to_thread(sample.stat)
         return "" if before.st_mtime - 1 < seen_s < after.st_mtime + 1 else f"it has a different {sample.name}"
@@ -89,7 +93,9 @@ async def _first_mtime(archive: StreamReader) -> float:
         header = tarfile.TarInfo.frombuf(await archive.readexactly(tarfile.BLOCKSIZE), "utf-8", "replace")
         if header.type not in {tarfile.XHDTYPE, tarfile.GNUTYPE_LONGNAME, tarfile.GNUTYPE_LONGLINK}:
             return header.mtime
-        await archive.readexactly(header.size + -header.size % tarfile.BLOCKSIZE)
+        # This header only extends the next one. Skip its content, which is padded to whole blocks.
+        padding = -header.size % tarfile.BLOCKSIZE
+        await archive.readexactly(header.size + padding)
 
 
 @contextmanager
@@ -98,13 +104,15 @@ def _sample_of(source: Path) -> Iterator[Path]:
     if not source.is_dir():
         yield source
     elif oldest := min(_candidates_in(source), default=None):
-        yield oldest[-1]
+        _, _, path = oldest
+        yield path
     else:
         with tempfile.NamedTemporaryFile(dir=source, prefix=".pistage-") as marker:
             yield Path(marker.name)
 
 
 def _candidates_in(directory: Path) -> Iterator[tuple[bool, float, Path]]:
+    """Yield (is a directory, modification time, path), so that files sort before directories, and older ones first."""
     for entry in directory.iterdir():
         with suppress(FileNotFoundError):
             if not entry.is_symlink() and (entry.is_file() or entry.is_dir()):

@@ -34,9 +34,9 @@ class ShellExec:
         """
         streams = {"AttachStdin": True, "AttachStdout": True, "AttachStderr": True}
         body = {"Cmd": [supervisor.PATH, *words], "User": user, "WorkingDir": "/", **streams}
-        return cls(
-            await engine.start_exec(await engine.create_exec(container, body)), skips_errors=words[0] == "channel"
-        )
+        exec_id = await engine.create_exec(container, body)
+        stream = await engine.start_exec(exec_id)
+        return cls(stream, skips_errors=words[0] == "channel")  # text on stderr would corrupt the channel's frames
 
     async def write(self, data: bytes) -> None:
         if (transport := transport_of(self.stream)) is not None and not transport.is_closing():

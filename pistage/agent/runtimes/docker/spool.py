@@ -34,7 +34,8 @@ async def read_stopped(engine: Engine, container: str, key: str, nonce: str, sin
 async def _download(engine: Engine, container: str, key: str, nonce: str, sink: Sink) -> dict[int, TrailerScanner]:
     reader = TrailerReader(nonce, sink, is_from_start=True)  # the sink skips what it already has
     directory = PurePosixPath(supervisor.PATH).with_name(key)
-    # The step owns this directory, and engines follow a link in a file's parents as root. `packed` rejects a link.
+    # The step owns this directory, and could have replaced it with a symbolic link, which the engine would follow as
+    # root. `packed` rejects a link, so opening the directory once is the check.
     async with engine.packed(container, str(directory)):
         pass
     for number, name in _FILES.items():

@@ -72,9 +72,15 @@ class StepFiles:
                     await asyncio.sleep(delay_s)
 
     async def _fetch_once(self, download: Callable[[], Awaitable[T]], read: Callable[[], Awaitable[T]]) -> T:
-        if known := await self._engine.inspect(self._container):
-            self._container = known["Id"]
-        must_read = can_redirect_downloads(known)
+        """Call `read`, which uses the channel, or `download`, which uses the engine's archive API.
+
+        If a step could redirect a download to a file that it may not read, only `read` is safe. Otherwise `read` is
+        tried only if the channel is already open, and `download` is the fallback.
+        """
+        inspected = await self._engine.inspect(self._container)
+        if inspected:
+            self._container = inspected["Id"]
+        must_read = can_redirect_downloads(inspected)
         if must_read or self._engine.channels.find(self._container):
             try:
                 async with asyncio.timeout(_READ_S):

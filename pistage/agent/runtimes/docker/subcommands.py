@@ -53,7 +53,7 @@ async def run_subcommand(engine: Engine, container: str, *words: str, user: str 
 
 
 def complete_user(user: str) -> str:
-    """Return USER[:GROUP] without an empty part, which engines allow."""
+    """Return USER[:GROUP] without an empty part, which engines allow: ":staff" is "0:staff", and "ann:" is "ann"."""
     name, _, group = user.partition(":")
     return f"{name or 0}:{group}".removesuffix(":")
 
@@ -94,7 +94,11 @@ async def _is_paused(engine: Engine, container: str) -> bool:
 
 
 async def _connect(engine: Engine, container: str) -> ShellExec:
-    refusals = 0
+    """Start the exec that carries the channel, and wait for as long as the container is paused.
+
+    An error of a container that is not paused is retried once, because a pause may have ended just after the error.
+    """
+    refusals = 0  # consecutive errors while the container was not paused
     while True:
         try:
             async with asyncio.timeout(_CONNECT_S):
@@ -103,16 +107,18 @@ async def _connect(engine: Engine, container: str) -> ShellExec:
             raise ChannelError("the engine did not start an exec in time") from None
         except EngineError:
             refusals = 0 if await _is_paused(engine, container) else refusals + 1
-            if refusals > 1:  # a pause may have ended just after the first
+            if refusals > 1:
                 raise
         await asyncio.sleep(0 if refusals else _PAUSED_POLL_S)
 
 
 async def _start(channel: SupervisorChannel, words: Sequence[str], user: str) -> ChannelProcess:
-    process = channel.start((supervisor.PATH, *words), "" if user in {"", "0", "root"} else complete_user(user))
+    is_root = user in {"", "0", "root"}
+    process = channel.start((supervisor.PATH, *words), "" if is_root else complete_user(user))
     async with AsyncExitStack() as on_failure:
         on_failure.push_async_callback(process.close)
-        if not (error := await process.started()):
+        error = await process.started()
+        if not error:
             on_failure.pop_all()
             return process
     if error == errno.ENOENT:

@@ -44,8 +44,8 @@ def can_serve_workspace(task: Task) -> bool:
         return False
     if task.is_shared(context) or is_lone_script(task):
         return True
-    # The task has one step. It stays the main process unless it needs the supervisor: it has no files, or may be an
-    # init.
+    # The task has one step, which either needs no files, or is a command that may expect to be process 1. Such a step
+    # runs as the container's main process, so the container cannot outlive it, unless it needs the supervisor anyway.
     return any(step_needs_supervisor(step) for step in task.steps())
 
 
@@ -129,7 +129,11 @@ class WorkspaceAccess:
 
 
 class WorkspaceTree(ContainerTree):
-    """The workspace. Only the helper reads below a link, which might lead to other files of the steps' container."""
+    """The files of the workspace.
+
+    A path below a symbolic link is read only through the helper container. In the task's own container, the link could
+    lead out of the workspace, to other files of that container.
+    """
 
     def __init__(self, access: WorkspaceAccess, user: str) -> None:
         super().__init__(access.engine, access.opened, top=WORKSPACE, user=user)

@@ -60,8 +60,11 @@ _KILLED = frozenset({137, 143, 255})  # exit codes of containers that were runni
 class MainProcess:
     """Streams the output and reports the exit of a command that is a Docker container's main process.
 
-    `absences` is the number of container engine outages that were recorded before the container started. Those earlier
-    outages are ignored.
+    The output comes from the attached `stream` while that works. If there is no stream, or it may have missed output,
+    the engine's `log` of the container supplies the rest.
+
+    An "absence" is an outage of the container engine. `absences` is the number of outages that were recorded before the
+    container started. Those earlier outages are ignored.
     """
 
     def __init__(self, engine: Engine, log: ContainerLog, stream: Stream | None, *, absences: int = 0) -> None:
@@ -69,13 +72,14 @@ class MainProcess:
         self.container = log.container
         self._log = log
         self._stream = stream
-        self._heard: dict[int, ReceivedOutput] = {}
+        self._received: dict[int, ReceivedOutput] = {}  # what arrived while attached, for stdout and stderr
         self._has_process_ended = False  # whether the process had exited when the stream ended
         self._is_oom = False  # whether the kernel reported an OOM kill
         self._is_inherited = stream is None  # an earlier agent process was attached, at the latest until now
-        self._safe_ns = time.time_ns()  # see `AttachedOutput`
-        self._was_behind = False
-        self._before = self._seen = absences
+        self._safe_ns = time.time_ns()  # from this time on, no slow agent process could make the engine lose output
+        self._was_behind = False  # whether slow reading may have been blocking the engine at `_safe_ns`
+        self._absences_at_start = absences
+        self._absences_handled = absences  # how many outages have been ignored, dismissed or passed to the log
 
     @classmethod
     async def start(
@@ -104,51 +108,54 @@ class MainProcess:
         return replace(ended, usage=meter.usage)
 
     async def _follow(self, sink: Sink) -> Exit:
+        """Copy all output to `sink`, from the attached stream or else from the log, until the container exits."""
         was_attached = self._stream is not None
-        is_exact = await self._listen(sink)
-        if was_attached and not is_exact:
+        is_stream_complete = await self._read_attached(sink)
+        if was_attached and not is_stream_complete:
             await asyncio.sleep(_NOTICE_S)
-        backoff = BackoffDelay(
-            _END_DELAY_MAX_S if is_exact and self._has_process_ended else _END_DELAY_S, _END_DELAY_MAX_S
-        )
+        # If only the engine's report of the exit is missing, wait long for it instead of reading the log needlessly.
+        is_exit_expected = is_stream_complete and self._has_process_ended
+        backoff = BackoffDelay(_END_DELAY_MAX_S if is_exit_expected else _END_DELAY_S, _END_DELAY_MAX_S)
         while True:
             try:
-                if is_exact and (code := await self._end_with_stream(backoff.delay_s)) is not None:
+                code = await self._end_with_stream(backoff.delay_s) if is_stream_complete else None
+                if code is not None:
                     await self._mark_possible_loss(sink, is_from_log=False)
                     return await self._exit(code)
                 # The log contains all output from the start, and the sink skips what it already has.
-                is_exact = False
+                is_stream_complete = False
                 self._note_absences()
                 if not sink.is_discarding:
                     await self._log.tell(sink)
-                if (code := await self._end_soon(backoff.delay_s)) is not None:
+                code = await self._exit_code_within(backoff.delay_s)
+                if code is not None:
                     if not sink.is_discarding:
                         await self._log.complete(sink)
                     await self._mark_possible_loss(sink, is_from_log=True)
                     return await self._exit(code)
                 backoff.increase()
             except EngineGoneError as gone:
-                is_exact = False
+                is_stream_complete = False
                 await asyncio.sleep(_NOTICE_S)
                 self._note_absences()  # record the outage before waiting, in case the agent restarts
                 await wait_for_engine(self._engine, gone)
             except EngineError as error:
                 raise ExecutionError(FailureClass.LOST, f"its container is gone: {error.message}") from None
 
-    async def _listen(self, sink: Sink) -> bool:
+    async def _read_attached(self, sink: Sink) -> bool:
         """Copy the container's live output from `docker attach` to `sink`, and return whether all of it is known to
         have arrived.
         """
         stream, self._stream = self._stream, None
         if stream is None:
             return False
-        self._heard = {STDOUT: ReceivedOutput(), STDERR: ReceivedOutput()}
+        self._received = {STDOUT: ReceivedOutput(), STDERR: ReceivedOutput()}
         attached = AttachedOutput(stream, self._engine.urgent)
-        watched = attached.watch(partial(process_end, self._engine, self.container, self._note_kill))
+        watched = attached.watch(partial(process_end, self._engine, self.container, self._note_oom_kill))
         is_whole = True
         try:
             async with running(attached.look(), watched):
-                await self._take(attached, sink)
+                await self._copy_messages(attached, sink)
         except (OSError, EngineGoneError):
             is_whole = False
         finally:
@@ -158,13 +165,13 @@ class MainProcess:
         self._was_behind = attached.was_behind
         return is_whole and not attached.has_hung_up
 
-    async def _take(self, attached: AttachedOutput, sink: Sink) -> None:
+    async def _copy_messages(self, attached: AttachedOutput, sink: Sink) -> None:
         while (message := await attached.read_out()) is not None:
-            heard = self._heard[message.stream]
+            received = self._received[message.stream]
             if not attached.has_hung_up:
-                self._outlive(time.monotonic())
-            await sink.write(message.stream, heard.length, message.data)
-            heard.add(message.data)
+                self._dismiss_false_absences(time.monotonic())
+            await sink.write(message.stream, received.length, message.data)
+            received.add(message.data)
 
     async def _mark_possible_loss(self, sink: Sink, *, is_from_log: bool) -> None:
         """Mark a gap at the end of the step's log if the engine may have discarded the last output.
@@ -181,21 +188,28 @@ class MainProcess:
                 await sink.note_gap(number, sink.length_of(number))
 
     async def _may_have_lost_output(self, *, could_block: bool, is_from_log: bool) -> bool:
+        """Return whether the engine may have discarded the container's last output.
+
+        `could_block` means that there was enough output to block the pipes, on an engine that closes blocked pipes.
+        Output was "read late" if reading was not safe from loss by the end of the engine's grace period after the exit.
+        """
         finished_s = await self._finished_s()
         was_read_late = await self._safe_s() - finished_s > OUTPUT_GRACE_S
         if was_read_late and could_block and self._was_behind:
             return True  # this agent process blocked the pipes
-        if finished_s <= 0 or not (was_read_late or is_from_log):
-            return False
+        if finished_s <= 0:
+            return False  # the remaining checks need the time of the exit
+        if not was_read_late and not is_from_log:
+            return False  # the attached stream delivered everything in time
         if was_read_late and could_block and self._is_inherited:
             return await self._log.may_have_been_blocked(finished_s)  # by an earlier process, or by the log driver
         return await self._log.may_be_truncated(finished_s, could_block=could_block)
 
     async def _finished_s(self) -> float:
         """Return when the container exited, on the engine's clock. The result is not positive if that is unknown."""
-        known = await self._engine.inspect(self.container) or {}
+        inspected = await self._engine.inspect(self.container) or {}
         try:
-            return datetime.fromisoformat(known["State"]["FinishedAt"]).timestamp()
+            return datetime.fromisoformat(inspected["State"]["FinishedAt"]).timestamp()
         except (KeyError, ValueError):
             return 0.0
 
@@ -203,38 +217,42 @@ class MainProcess:
         """Return since when no agent process has been blocking the container's pipes, on the engine's clock."""
         return (self._safe_ns + await self._engine.clock_ahead_ns()) / 1e9
 
-    def _note_kill(self) -> None:
+    def _note_oom_kill(self) -> None:
         self._is_oom = True
 
-    def _outlive(self, now: float) -> None:
+    def _dismiss_false_absences(self, now: float) -> None:
         """Dismiss suspected outages of the container engine that the arrival of new output disproves.
 
         Call this when output arrives from the container. An outage is dismissed if it seemed to start at least
         `_OUTLIVED_S` seconds before `now`. Output after such a long time proves that the engine never stopped, and that
         only one connection broke.
         """
-        while absences := self._engine.absences_after(self._seen):
-            if now - absences[0][1] < _OUTLIVED_S:
+        while absences := self._engine.absences_after(self._absences_handled):
+            _, began_s = absences[0]
+            if now - began_s < _OUTLIVED_S:
                 return
-            self._seen += 1
+            self._absences_handled += 1
 
     def _note_absences(self) -> None:
-        for at_ns, _ in self._engine.absences_after(self._seen):
-            self._log.note_absence(at_ns, self._heard)
-            self._heard = {}  # no client was attached when later outages started
-        self._seen = self._engine.absence_count
+        for at_ns, _ in self._engine.absences_after(self._absences_handled):
+            self._log.note_absence(at_ns, self._received)
+            self._received = {}  # no client was attached when later outages started
+        self._absences_handled = self._engine.absence_count
 
     async def _end_with_stream(self, wait_s: float) -> int | None:
         """Return the exit code if the attached stream ended because the container exited, and otherwise None.
 
         Docker reports an exit only after its log driver has caught up, which can take ten seconds.
         """
-        code = await self._end_soon(wait_s)
-        if code is None and 0 < await self._finished_s() <= await self._safe_s():
+        code = await self._exit_code_within(wait_s)
+        if code is not None:
+            return code
+        finished_s = await self._finished_s()
+        if finished_s > 0 and finished_s <= await self._safe_s():  # it exited while the stream was still being read
             return await self._engine.wait(self.container)
-        return code
+        return None
 
-    async def _end_soon(self, wait_s: float) -> int | None:
+    async def _exit_code_within(self, wait_s: float) -> int | None:
         try:
             async with asyncio.timeout(wait_s):
                 return await self._engine.wait(self.container)
@@ -242,7 +260,7 @@ class MainProcess:
             return None
 
     async def _exit(self, code: int) -> Exit:
-        if code in _KILLED and (self._log.has_absences or self._engine.absence_count != self._before):
+        if code in _KILLED and (self._log.has_absences or self._engine.absence_count != self._absences_at_start):
             raise ExecutionError(FailureClass.LOST, "the container was killed when the engine stopped")
         if code < 0:
             raise ExecutionError(FailureClass.LOST, "its container stopped, and the engine did not record an exit code")
@@ -269,9 +287,9 @@ class MainProcess:
         Return False if the signal was not sent, for example because the image's own init program is responsible for
         forwarding signals.
         """
-        known = await self._engine.inspect(self.container) or {"HostConfig": {}, "Path": ""}
-        has_init = bool(known["HostConfig"].get("Init"))
-        if not has_init and is_init(main_program(known)):
+        inspected = await self._engine.inspect(self.container) or {"HostConfig": {}, "Path": ""}
+        has_init = bool(inspected["HostConfig"].get("Init"))
+        if not has_init and is_init(main_program(inspected)):
             return False
         words = [supervisor.PATH, "tell", name, "init" if has_init else ""]
         try:
@@ -303,23 +321,24 @@ class ContainerUsage:
     def __init__(self, engine: Engine, container: str) -> None:
         self._engine = engine
         self._container = container
-        self._is_sought = False
+        self._has_looked_for_cgroup = False
         self._cgroup: Cgroup | None = None
 
     async def read(self) -> StepUsage | None:
         """Return the container's total CPU time and current memory usage, or None if they are unavailable."""
         with suppress(OSError, KeyError, TypeError, ValueError, EngineError, EngineGoneError):
-            if not self._is_sought:
-                self._is_sought = True
+            if not self._has_looked_for_cgroup:
+                self._has_looked_for_cgroup = True
                 self._cgroup = await self._visible_cgroup()
             return self._cgroup.usage() if self._cgroup is not None else await self._fetch()
         return None
 
     async def _visible_cgroup(self) -> Cgroup | None:
+        """Return the container's cgroup, or None if the agent cannot read it, as with an engine on another machine."""
         if self._engine.socket_path is None:
             return None
-        known = await self._engine.inspect(self._container) or {}
-        cgroup = Cgroup(int(known["State"]["Pid"]))
+        inspected = await self._engine.inspect(self._container) or {}
+        cgroup = Cgroup(int(inspected["State"]["Pid"]))
         return cgroup if self._container in cgroup.paths and cgroup.usage() is not None else None
 
     async def _fetch(self) -> StepUsage:

@@ -32,7 +32,7 @@ class NetworksAndVolumes:
 
     def __init__(self, engine: Engine, whole: Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]]) -> None:
         self._engine = engine
-        self._whole = whole
+        self._run_to_completion = whole
         self._locks: dict[str, asyncio.Lock] = {}
 
     async def make_network(self, name: str, driver: str, labels: Mapping[str, str]) -> None:
@@ -51,9 +51,9 @@ class NetworksAndVolumes:
 
     async def _fetch_custom_mtu(self) -> str | None:
         """Return the MTU of the engine's default bridge, or None if it is the usual 1500."""
-        for known in await self._engine.listed("networks", ()):
-            if known["Name"] == "bridge":
-                mtu: str = (known.get("Options") or {}).get(_MTU, "1500")
+        for listed in await self._engine.listed("networks", ()):
+            if listed["Name"] == "bridge":
+                mtu: str = (listed.get("Options") or {}).get(_MTU, "1500")
                 if mtu != "1500":
                     return mtu
         return None
@@ -72,13 +72,13 @@ class NetworksAndVolumes:
     ) -> None:
         """Create a network or volume. A refusal is ignored if a concurrent request has created the same one."""
         try:
-            await retry_during_shortage(lambda: self._whole(create(body)))
+            await retry_during_shortage(lambda: self._run_to_completion(create(body)))
         except EngineError:
             if not await self._exists(kind, body["Name"], body["Labels"]):
                 raise
 
     async def _exists(self, kind: str, name: str, labels: Mapping[str, str]) -> bool:
-        return any(known["Name"] == name for known in await self._engine.listed(kind, _filters(labels)))
+        return any(listed["Name"] == name for listed in await self._engine.listed(kind, _filters(labels)))
 
     async def join(self, network: str, container: str, aliases: Sequence[str]) -> None:
         """Connect a container to an additional network before it starts."""
@@ -101,7 +101,7 @@ class NetworksAndVolumes:
             if container["Labels"].get("pistage.attempt") not in attempts:
                 await self._engine.remove(container["Id"])
         for kind in ("networks", "volumes"):
-            await self._remove(kind, labels, lambda has: not _is_live(has, attempts, runs))
+            await self._remove(kind, labels, lambda own_labels: not _is_live(own_labels, attempts, runs))
 
     async def fetch_owners(self, cluster_id: str) -> set[WorkOwner]:
         """Return which agents, runs and attempts own the cluster's containers, networks and volumes, according to their
@@ -109,11 +109,11 @@ class NetworksAndVolumes:
         """
         owners = set()
         for kind in ("containers", "networks", "volumes"):
-            for known in await self._engine.listed(kind, [f"pistage.cluster={cluster_id}"]):
-                owner = _owner_in(known["Labels"])
+            for listed in await self._engine.listed(kind, [f"pistage.cluster={cluster_id}"]):
+                owner = _owner_in(listed["Labels"])
                 if not (ids.is_id(owner.agent_id) and ids.is_id(owner.run_id)):
                     continue
-                if kind != "containers" or _has_our_name(known):
+                if kind != "containers" or _has_our_name(listed):
                     owners.add(owner)
         return owners
 
@@ -124,26 +124,27 @@ class NetworksAndVolumes:
             if _owner_in(container["Labels"]) == owner and _has_our_name(container):
                 await self._engine.remove(container["Id"])
         for kind in ("networks", "volumes"):
-            await self._remove(kind, labels, lambda has: _owner_in(has) == owner)
+            await self._remove(kind, labels, lambda own_labels: _owner_in(own_labels) == owner)
 
     async def _remove(
-        self, kind: str, labels: Mapping[str, str], is_wanted: Callable[[Mapping[str, str]], bool]
+        self, kind: str, labels: Mapping[str, str], should_remove: Callable[[Mapping[str, str]], bool]
     ) -> None:
+        """Remove the networks or volumes that have all `labels`, and whose full labels `should_remove` accepts."""
         refusal: EngineError | None = None
-        for known in await self._engine.listed(kind, _filters(labels)):
-            has = known.get("Labels") or {}
+        for listed in await self._engine.listed(kind, _filters(labels)):
+            own_labels = listed.get("Labels") or {}
             # Some versions of Podman list the volumes that match any one of the labels.
-            if not (labels.items() <= has.items() and is_wanted(has)):
+            if not (labels.items() <= own_labels.items() and should_remove(own_labels)):
                 continue
             try:
                 if kind == "networks":
-                    await self._engine.remove_network(known["Id"])
+                    await self._engine.remove_network(listed["Id"])
                 else:
-                    if directory := local_directory(known):
+                    if directory := local_directory(listed):
                         mounts.release(directory)
-                    await self._engine.remove_volume(known["Name"])
+                    await self._engine.remove_volume(listed["Name"])
             except EngineError as error:
-                if await self._exists(kind, known["Name"], labels):
+                if await self._exists(kind, listed["Name"], labels):
                     refusal = error  # in use; the others can still be removed
         if refusal is not None:
             raise refusal
@@ -166,6 +167,7 @@ def local_directory(volume: Mapping[str, Any]) -> Path | None:
     """Return the directory of an attempt's volume for the workspace or for tools, if this machine has it."""
     path = Path(volume.get("Mountpoint") or "")
     attempt_id = (volume.get("Labels") or {}).get("pistage.attempt")
+    # The path is like `…/volumes/NAME/_data`, where NAME is `pistage-ATTEMPT` or `pistage-ATTEMPT-tools-CONTAINER`.
     is_own = path.parent.name.partition(TOOLS_VOLUME)[0] == f"pistage-{attempt_id}"
     return path if is_own and os.access(path, os.F_OK) else None
 

@@ -23,8 +23,8 @@ from pistage.core import limits
 RAISE_IN_SHELL: Final = with_shell_variables(
     load_shell_program("runtimes/docker/open_files.sh"), pistage_files_max=limits.OPEN_FILES_MAX
 )
-_NOT_STARTED: Final = frozenset({126, 127})
-_PATIENCE_S: Final = 20.0
+_NOT_STARTED: Final = frozenset({126, 127})  # the exit codes for "cannot execute" and "not found"
+_START_WAIT_S: Final = 20.0
 
 
 def feed_words(argv: Sequence[str], stdin: str = "") -> tuple[str, ...]:
@@ -35,19 +35,24 @@ def feed_words(argv: Sequence[str], stdin: str = "") -> tuple[str, ...]:
 def main_program(known: Mapping[str, Any]) -> str:
     """Return the program that a container runs, without any `feed` before it, given its inspect data."""
     words = [known["Path"], *(known.get("Args") or ())]
+    # With `feed`, the words are: supervisor, "feed", the input file, the program, its arguments.
     return str(words[3] if words[:2] == [supervisor.PATH, "feed"] else words[0])
 
 
 async def has_failed_to_start(engine: Engine, container: str) -> bool:
     """Return whether `feed` could not run the command of a started container. The engine notices that only later."""
     with suppress(TimeoutError):
-        async with asyncio.timeout(_PATIENCE_S):
-            if not await _is_fed(engine, container):
+        async with asyncio.timeout(_START_WAIT_S):
+            if not await _has_feed_run_command(engine, container):
                 return await engine.wait(container) in _NOT_STARTED
     return False
 
 
-async def _is_fed(engine: Engine, container: str) -> bool:
+async def _has_feed_run_command(engine: Engine, container: str) -> bool:
+    """Wait until `feed` has replaced itself with the command, which the supervisor's `fed` confirms by printing "+".
+
+    Return False if the container stops first.
+    """
     try:
         pipes = await ShellExec.start(engine, container, "0", words=("fed",))
     except EngineError:  # the container has stopped

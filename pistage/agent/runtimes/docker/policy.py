@@ -69,8 +69,10 @@ _HOST_CONFIG = frozenset(
 )
 _MOUNT = frozenset({"Type", "Source", "Target", "ReadOnly"})
 _RENDER_NODE = re.compile(r"/dev/dri/renderD\d{1,4}")
+#: A GPU's index (`0`) or UUID (`GPU-…`), optionally after the prefix of a Container Device Interface (CDI) name.
 _GPU_ID = re.compile(rf"(?:{re.escape(CDI_GPU_PREFIX)})?(?:[0-9]{{1,3}}|GPU-[0-9a-fA-F-]{{8,64}})")
 _SHM_OPTIONS = "rw,nosuid,nodev,noexec,mode=1777,size="
+#: The only allowed value of `Volumes`: an anonymous volume at the supervisor's directory.
 _SUPERVISOR_VOLUME: dict[str, Any] = {supervisor.PATH.rpartition("/")[0]: {}}
 _LOG_DRIVERS = frozenset({"local", "json-file"})
 
@@ -195,13 +197,14 @@ def refuse_unless_allowed(body: Mapping[str, Any], *, vetted_binds: Sequence[str
     Raise `ExecutionError` (`refused`) if it contains anything else.
     """
     host = body.get("HostConfig", {})
-    stray = [key for key in body if key not in _TOP_LEVEL]
-    stray += [key for key in host if key not in _HOST_CONFIG]
+    forbidden = [key for key in body if key not in _TOP_LEVEL]
+    forbidden += [key for key in host if key not in _HOST_CONFIG]
     if body.get("Volumes", _SUPERVISOR_VOLUME) != _SUPERVISOR_VOLUME:
-        stray.append("Volumes")
-    if stray:
-        raise refused(f"a container may not be given {', '.join(sorted(stray))}")
+        forbidden.append("Volumes")
+    if forbidden:
+        raise refused(f"a container may not be given {', '.join(sorted(forbidden))}")
     names = list(body.get("NetworkingConfig", {}).get("EndpointsConfig", {}))
+    # The mode "none" is allowed for a container without networks. Any other mode must be an allowed network's name.
     if names or host.get("NetworkMode", _NO_NETWORK) != _NO_NETWORK:
         names.append(host["NetworkMode"])
     for name in names:
@@ -212,9 +215,7 @@ def refuse_unless_allowed(body: Mapping[str, Any], *, vetted_binds: Sequence[str
         if path != SECRETS or not re.fullmatch(rf"{_SHM_OPTIONS}[0-9]+", options):
             raise refused(f"a container may not be given Tmpfs other than {SECRETS}")
     for request in host.get("DeviceRequests", ()):
-        is_gpu = set(request) - {"Driver"} == {"DeviceIDs", "Capabilities"} and request["Capabilities"] == [["gpu"]]
-        is_gpu = is_gpu and request.get("Driver", "cdi") == "cdi"
-        if not is_gpu or not all(_GPU_ID.fullmatch(gpu_id) for gpu_id in request["DeviceIDs"]):
+        if not _is_gpu_request(request):
             raise refused("devices other than GPUs cannot be requested")
     for device in host.get("Devices", ()):
         path = str(device.get("PathOnHost"))
@@ -222,6 +223,16 @@ def refuse_unless_allowed(body: Mapping[str, Any], *, vetted_binds: Sequence[str
             raise refused("devices other than GPUs cannot be requested")
     if host.get("LogConfig", {}).get("Type", "local") not in _LOG_DRIVERS:
         raise refused("only the log drivers local and json-file are allowed")
+
+
+def _is_gpu_request(request: Mapping[str, Any]) -> bool:
+    """Return whether an entry of `DeviceRequests` has the form that `device_request` builds."""
+    keys_besides_driver = set(request) - {"Driver"}
+    if keys_besides_driver != {"DeviceIDs", "Capabilities"}:
+        return False
+    if request["Capabilities"] != [["gpu"]] or request.get("Driver", "cdi") != "cdi":
+        return False
+    return all(_GPU_ID.fullmatch(gpu_id) for gpu_id in request["DeviceIDs"])
 
 
 def _check_network_name(name: str) -> None:
@@ -234,7 +245,10 @@ def _check_mount(mount: Mapping[str, Any], vetted_binds: Sequence[str]) -> None:
         raise refused("a mount has options that no task may set")
     if not str(mount["Target"]).startswith("/"):
         raise refused(f"a mount needs an absolute path in the container, not {mount['Target']!r}")
-    for path in (mount["Target"], *([mount["Source"]] if mount["Type"] == "bind" else ())):
+    paths = [mount["Target"]]
+    if mount["Type"] == "bind":
+        paths.append(mount["Source"])
+    for path in paths:
         if not Alphabet.MOUNT_PATH.allows(path):  # Podman would parse the text after a comma as options
             raise refused(f"{path!r} cannot be mounted: expected {Alphabet.MOUNT_PATH.expected}")
     match mount["Type"]:

@@ -1,4 +1,8 @@
-"""The private engine in the docker runtime: its container, its volumes, and the only exceptions from `policy`."""
+"""The private engine in the docker runtime: its container, its volumes, and the only exceptions from `policy`.
+
+A private engine is a Docker daemon that one attempt gets for itself (Docker-in-Docker). It runs in a privileged
+container of the agent's own engine. Containers that may use it mount the volume with its socket and share its network.
+"""
 
 from __future__ import annotations
 
@@ -104,6 +108,7 @@ class DockerEngineContainer:
             await self._service.start(command, follow)
 
     async def check(self, key: str, words: Sequence[str], said: Sink) -> int:
+        """Run the command `words` in the engine's container, write its output to `said`, and return its exit code."""
         if self._service is None:  # the container could not be created
             return 1
         with translated_errors():

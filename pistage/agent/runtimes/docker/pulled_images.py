@@ -46,11 +46,11 @@ class OwnImages:
         The agent must never remove those images. Call this before a pull. A pull sometimes only adds a new name to one
         of those images, and the image must not then be recorded as pulled by the agent.
         """
-        known = set(self._pulled)
-        there = await self._engine.image_ids()
-        for gone in known - there:
+        recorded_ids = set(self._pulled)  # a copy, since another pull may be recorded during the request
+        engine_ids = await self._engine.image_ids()
+        for gone in recorded_ids - engine_ids:
             self._pulled.pop(gone, None)
-        return there - set(self._pulled)
+        return engine_ids - set(self._pulled)
 
     def note_pull(self, name: str, image_id: str) -> None:
         names, _ = self._pulled.get(image_id, (set(), 0))
@@ -105,11 +105,12 @@ class OwnImages:
                 if await self._fetch_id(name) == image_id and not await self._engine.remove_image(name):
                     return False
                 on_removed()
-            left = await self._engine.image(image_id)
-            pinned_in = _repositories_of((left or {}).get("RepoDigests") or ()) - _repositories_of(names)
-            is_named = bool(pinned_in or (left and left.get("RepoTags")))
+            remaining = await self._engine.image(image_id) or {}
+            # A digest in a repository that the agent did not pull from is someone else's name for the image.
+            other_repositories = _repositories_of(remaining.get("RepoDigests") or ()) - _repositories_of(names)
+            is_named = bool(other_repositories) or bool(remaining.get("RepoTags"))
             # If the image is left without a name, because its tag has moved to a newer image, remove it by id.
-            if left and not is_named and not await self._engine.remove_image(image_id):
+            if remaining and not is_named and not await self._engine.remove_image(image_id):
                 return False
         self._pulled.pop(image_id, None)
         self._save()

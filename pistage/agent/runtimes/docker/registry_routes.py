@@ -1,4 +1,8 @@
-"""Decides from an engine's description whether the agent reaches a registry in the same way as the engine."""
+"""Decides from an engine's description whether the agent reaches a registry in the same way as the engine.
+
+Only then is the registry's answer to the agent also the answer that the engine would get. The routes can differ because
+of a mirror, a proxy, or a loopback address on another machine. If the facts are incomplete, they count as different.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,8 @@ class RegistryRoutes(Frozen):
         if self.facts.is_podman:
             is_short = not name.startswith(f"{registry}/")  # aliases and search registries resolve such a name
             return is_short or self._may_be_remapped(registry)
-        if not (config := self.facts.info.get("RegistryConfig")):
+        config = self.facts.info.get("RegistryConfig")
+        if not config:
             return True
         if registry == DOCKER_HUB and config.get("Mirrors"):
             return True
@@ -81,13 +86,15 @@ class RegistryRoutes(Frozen):
         return self._is_here() and not has_own_network
 
     def _shares_proxy(self, url: URL) -> bool:
-        if not (of_engine := self.facts.info.get("HttpsProxy")):
+        engine_proxy = self.facts.info.get("HttpsProxy")
+        if not engine_proxy:
             return proxy_for(str(url)) is None
         own = urllib.request.getproxies()
         has_same_exceptions = _entries_of(own.get("no", "")) == _entries_of(self.facts.info.get("NoProxy") or "")
-        return has_same_exceptions and _address_of(own.get("https", "")) == _address_of(of_engine)
+        return has_same_exceptions and _address_of(own.get("https", "")) == _address_of(engine_proxy)
 
     def _is_here(self) -> bool:
+        """Return whether the engine runs on the agent's machine."""
         return self.has_socket and self.facts.info.get("Name") == platform.node()
 
     def _is_rootless(self) -> bool:

@@ -40,7 +40,8 @@ from pistage.value import replace
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 _IMAGE_ID = re.compile(r"sha256:[0-9a-f]{64}")
-# The cache saves a request for the next task. A removed image is detected when a container is created.
+# How long an image's description is cached, which saves a request for the next task. If the image is removed in that
+# time, the creation of a container detects it.
 _KNOWN_FOR_S = 30.0
 
 
@@ -71,7 +72,7 @@ class DockerResources:
         self.registry_flags: tuple[str, ...] = ()  # pass the engine's registry settings on to private engines
         self.has_all_capabilities = True  # until the engine fails to start a privileged container
         self.log_driver = "local"
-        self.loses_newlines = False
+        self.loses_newlines = False  # whether the log driver may drop newlines, as `local` does in older engines
         self.has_init = True  # until the engine reports that it has no init to add
         self.has_cgroup_v2 = False
         self.cores = 0  # cores of the engine's machine, or 0 if unknown
@@ -136,6 +137,7 @@ class DockerResources:
 
 
 async def _outcome(call: Coroutine[Any, Any, T]) -> T | Exception:
+    """Return the result of `call` or its exception, which would otherwise cancel the whole background task group."""
     try:
         return await call
     except Exception as error:
@@ -149,10 +151,11 @@ class EngineImages:
         self._engine = engine
         self._own = own
         self._timeout_s = timeout_s
+        #: Called after each successful pull, with the image's name.
         self.on_pulled: Callable[[str], Awaitable[object]] | None = None
         #: Called after `on_pulled`, with the image's name and the login of the pull.
         self.after_pull: Callable[[str, RegistryAuth | None], Awaitable[None]] | None = None
-        self._known: dict[str, tuple[float, dict[str, Any]]] = {}
+        self._known: dict[str, tuple[float, dict[str, Any]]] = {}  # name -> (monotonic time of lookup, description)
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._pulls: WeakValueDictionary[str, PullProgress] = WeakValueDictionary()
 

@@ -46,8 +46,8 @@ class AttemptContainers:
         self._attempt_id = attempt_id
         self._notes = notebook
         self._setup = setup
-        self._known: dict[str, OciContainer] = {}
-        self._turns: dict[str, asyncio.Lock] = {}
+        self._handles: dict[str, OciContainer] = {}
+        self._start_locks: dict[str, asyncio.Lock] = {}
         self._open: set[str] = set()
         self._removals: dict[str, asyncio.Task[None]] = {}
         self.network = f"pistage-{attempt_id}"  # the network for the attempt's services
@@ -55,9 +55,9 @@ class AttemptContainers:
     def named(self, name: str) -> OciContainer:
         """Return the handle for the named container, which need not exist."""
         assert name.replace("-", "").isalnum(), "container names come only from the agent and the planner"
-        if name not in self._known:
-            self._known[name] = OciContainer(self._machine, self._attempt_id, name, self._setup)
-        return self._known[name]
+        if name not in self._handles:
+            self._handles[name] = OciContainer(self._machine, self._attempt_id, name, self._setup)
+        return self._handles[name]
 
     async def opened(self, name: str, make: Callable[[OciContainer], Awaitable[None]]) -> OciContainer:
         """Return the named container, calling `make` to start it if it is not running.
@@ -65,8 +65,11 @@ class AttemptContainers:
         Raise `ExecutionError` (`lost`) if it stopped after commands had run in it.
         """
         container = self.named(name)
-        async with self._turns.setdefault(name, asyncio.Lock()):
-            if name not in self._open and not (self._notes.is_inherited and await container.answers()):
+        async with self._start_locks.setdefault(name, asyncio.Lock()):
+            is_running = name in self._open
+            if not is_running and self._notes.is_inherited:  # it may have survived the agent's restart
+                is_running = await container.answers()
+            if not is_running:
                 if self._notes.is_inherited and not self._notes.is_of_this_boot:
                     raise ExecutionError(FailureClass.LOST, "the machine was restarted, which ended its containers")
                 if self.is_used(name):

@@ -1,4 +1,8 @@
-"""Runs an attempt in runc containers, and manages their lifecycle."""
+"""Runs an attempt in runc containers, and manages their lifecycle.
+
+Each container runs Pistage's step supervisor. The agent sends it "orders": encoded requests, for example to create
+directories, to switch to a user or to start a command. A `Context` is the plan's description of a step container.
+"""
 
 from __future__ import annotations
 
@@ -146,7 +150,7 @@ class OciExecutor:
         if self._notes.is_inherited and (
             self._notes.read(_STARTED + command.key) or self._containers.named(context.id).has_spool(command.key)
         ):
-            return running
+            return running  # the command was started before the agent restarted
         command, before = await self._prepared(context, command)
         await self._forward_ports(context)
         image = await self._image(context)
@@ -212,14 +216,16 @@ class OciExecutor:
             owner = owner_of(step.user or image.user for step in self._assign.task.steps_in(context))
             own = [*own_volumes(self._assign, context), *empty_volumes(self._machine, self._assign, context)]
             workdirs = [step.workdir for step in self._assign.task.steps_in(context)]
-            *workdirs, workspace = await self._marked(context, [*workdirs, WORKSPACE])
+            # The workspace is marked in the same call as the working directories, and then split off again.
+            *workdirs, workspace = await self._marked_if_private(context, [*workdirs, WORKSPACE])
             workdirs += tools_directories(step.tools for step in self._assign.task.steps_in(context))
             orders = directory_orders(self._assign.task, context, owner, [*own, workspace], workdirs)
-            of_image = order(SupervisorOrder.DIRECTORIES, DirectoryOwner.ROOT, *image.volumes)
-            await container.carry_out(*orders, of_image)
+            image_volumes_order = order(SupervisorOrder.DIRECTORIES, DirectoryOwner.ROOT, *image.volumes)
+            await container.carry_out(*orders, image_volumes_order)
         return container
 
     async def _make(self, context: Context, container: OciContainer) -> None:
+        """Start a step container, with its script packages and tools mounted."""
         image = await self._image(context)
         holder = self._assign.attempt_id
         packages = [
@@ -233,7 +239,9 @@ class OciExecutor:
             resources = possible_resources(context.resources, self._machine)
             options = OciContainerOptions(mounts=[*mounts, *packages], resources=resources, shm_bytes=context.shm_bytes)
             if reaches_engine(self._assign.task, context) and engine_of(self._assign.task) is None:
-                builder = self._notes.read(BUILDER) or self._assign.attempt_id  # none after an early cancellation
+                # The task has no engine of its own, so it uses a warm builder's. The journal names no builder if the
+                # attempt was cancelled early.
+                builder = self._notes.read(BUILDER) or self._assign.attempt_id
                 await container.start(image, with_socket(options, self._machine, builder), None)
             elif reaches_engine(self._assign.task, context):
                 await self.private_engine().start_client(container, image, options)
@@ -241,6 +249,7 @@ class OciExecutor:
                 await container.start(image, options, self._networks(context))
 
     def _networks(self, context: Context) -> JoinedNetworks:
+        """Return the name and aliases of each network that a container joins. Raises ExecutionError if unsupported."""
         plans = {network.name: network for network in self._assign.networks}
         names = {
             one.name: f"{RUN_RESOURCE_PREFIX}{self._assign.run_id}-{index}"
@@ -290,7 +299,7 @@ class OciExecutor:
                 await container.start(await self._image(context), OciContainerOptions(mounts=below), None)
             own = [one for one in own_volumes(self._assign, context) if f"{one}/".startswith(f"{WORKSPACE}/")]
             owner = owner_of(one.user or user for one in self._assign.task.steps_in(context))
-            own += await self._marked(context, [WORKSPACE])
+            own += await self._marked_if_private(context, [WORKSPACE])
             await container.carry_out(order(SupervisorOrder.DIRECTORIES, owner, "--", *own))
 
         helper = self._containers.named(_FILES)
@@ -315,7 +324,8 @@ class OciExecutor:
                 return (await self._image(context)).configuration.user
         return None
 
-    async def _marked(self, context: Context, directories: Sequence[str]) -> list[str]:
+    async def _marked_if_private(self, context: Context, directories: Sequence[str]) -> list[str]:
+        """Return `directories`, with the supervisor's prefix `=` on those that only one user needs to write to."""
         return await marked_if_private(self._assign.task, context, self.known_user, directories)
 
     async def files_of(self, step: Step) -> FileTree:

@@ -39,7 +39,9 @@ _SOURCES_MAX: Final = 16
 class LayerRecord(Model):
     """The metadata of a fully unpacked layer.
 
-    `sources` lists the registries that have sent the whole layer, each as `ORIGIN DIGEST`.
+    `sources` lists the registries that have sent the whole layer, each as `ORIGIN DIGEST`. `hides_all` means that the
+    layer is opaque: it hides all layers below it. `unsynced_boot` is the id of the boot in which the layer was
+    unpacked, or "" once it has been synced to disk.
     """
 
     diff_id: str
@@ -58,6 +60,8 @@ class NameRecord(Model):
 
 
 class _Hold(Model):
+    """One line of an attempt's holds file. With `is_given`, the attempt is also authorized to use the image."""
+
     name: str
     contents: ImageContents
     is_given: bool
@@ -130,8 +134,8 @@ class ImageDirectory:
             files.rename(self.layers / key)
             record = record.model_copy(update={"unsynced_boot": self._boot, "made_at": time.time()})
         elif known.diff_id == layer.diff_id:
-            sources = tuple(dict.fromkeys(known.sources + record.sources))[-_SOURCES_MAX:]
-            record = known.model_copy(update={"sources": sources})
+            distinct_sources = tuple(dict.fromkeys(known.sources + record.sources))
+            record = known.model_copy(update={"sources": distinct_sources[-_SOURCES_MAX:]})
         else:
             raise FileExistsError(0, f"another layer has the key {key}")
         self._save(self.layers / f"{key}.json", record)
@@ -157,7 +161,8 @@ class ImageDirectory:
         """Protect an image's layers from eviction while the attempt with the id `holder` needs them.
 
         Layers that have not been pulled yet are protected too. The time of last use is updated for each cached layer.
-        The caller must hold the lock from `locked`.
+        `is_given` also records that the attempt is authorized to use the image. The caller must hold the lock from
+        `locked`.
         """
         # Start with a newline, since a full disk may have truncated the last line.
         with (self._holds / holder).open("a", encoding="utf-8") as file:
@@ -187,17 +192,19 @@ class ImageDirectory:
         most `bytes_max`. The store must be `locked`. This works on a full disk.
         """
         held = self._held_keys()
-        free = []
+        evictable = []
         for key in {entry.name.removesuffix(".json") for entry in _listed(self.layers)} - held:
             if (record := self._record(key)) is None:
                 self._discard(key)
             else:
-                free.append(((self.layers / f"{key}.json").stat().st_mtime_ns, key, record.disk_bytes))
+                used_ns = (self.layers / f"{key}.json").stat().st_mtime_ns
+                evictable.append((used_ns, key, record.disk_bytes))
         kept_bytes = 0
-        for used_ns, key, disk_bytes in sorted(free, reverse=True):
+        for used_ns, key, disk_bytes in sorted(evictable, reverse=True):  # most recently used first
             kept_bytes += disk_bytes
             if kept_bytes > bytes_max or used_ns < used_since * 1e9:
                 self._discard(key)
+        # Forget the names of images that have lost a layer.
         keys = {entry.name for entry in _listed(self.layers)}
         for file in _listed(self._names):
             named = _load(NameRecord, file)
@@ -291,7 +298,8 @@ def key_of(layer: ImageLayer) -> str:
 
     It is short, because the names of all an image's layers must share 4,096 bytes of mount options.
     """
-    return layer.diff_id.partition(":")[2][:20]
+    hex_digest = layer.diff_id.partition(":")[2]
+    return hex_digest[:20]
 
 
 def overlay_layer_keys(layers: Sequence[ImageLayer], hiding: Collection[str]) -> tuple[str, ...]:
@@ -302,7 +310,10 @@ def overlay_layer_keys(layers: Sequence[ImageLayer], hiding: Collection[str]) ->
     lower one completely.
     """
     keys = tuple(dict.fromkeys(key_of(layer) for layer in reversed(layers)))
-    return next((keys[: index + 1] for index, key in enumerate(keys) if key in hiding), keys)
+    for index, key in enumerate(keys):
+        if key in hiding:
+            return keys[: index + 1]
+    return keys
 
 
 def _hashed(text: str) -> str:

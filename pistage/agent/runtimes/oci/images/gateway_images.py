@@ -23,11 +23,16 @@ class ArchivedImages:
         self.tags = tags
 
     async def find_exportable(self, name: str) -> str:
-        return "" if (found := await self._archives.find(parse_reference(name))) is None else found[0].id
+        found = await self._archives.find(parse_reference(name))
+        if found is None:
+            return ""
+        image, _ = found
+        return image.id
 
     @asynccontextmanager
     async def export(self, name: str, image_id: str) -> AsyncIterator[tuple[ImageContents, ImageArchive]]:
-        if (found := await self._archives.find(parse_reference(name))) is None or found[0].id != image_id:
+        found = await self._archives.find(parse_reference(name))  # the image and its archive
+        if found is None or found[0].id != image_id:
             raise RegistryError("its archive has changed")
         yield found
 

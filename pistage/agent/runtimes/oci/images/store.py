@@ -99,6 +99,7 @@ class ImageStore:
     assign the new `Privileges` object to that attribute.
     """
 
+    # These two belong to the `ImageSource` protocol. The images are on this machine, and each one's origin is known.
     is_remote = False
     untraced: Container[str] = ()
 
@@ -116,7 +117,7 @@ class ImageStore:
         self._registries = RegistryClient(settings.registry_mirrors, files=self._files if has_engines else None)
         self._locks: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
         self._pulls: WeakValueDictionary[ImageReference, PullProgress] = WeakValueDictionary()
-        self._grants: dict[bytes, None] = {}
+        self._grants: dict[bytes, None] = {}  # the results of `_grant_of`, as a set that keeps the oldest first
         self._has_changed = asyncio.Event()
         self._known_digests = KnownDigests()
         self.tags = TagResolver(self, settings.pull)
@@ -134,7 +135,7 @@ class ImageStore:
             raise PistageError(Code.USAGE, reason, hint="set images_dir") from None
         if background is not None:
             self.tags.background = background
-            background.create_task(self._keep_tidy())
+            background.create_task(self._tidy_periodically())
 
     async def close(self) -> None:
         """Close the registry connections. Images that attempts are using stay protected from eviction."""
@@ -177,7 +178,8 @@ class ImageStore:
         try:
             async with asyncio.timeout(self._settings.pull_timeout) as deadline:
                 if (image := await self._without_registry(holder, reference)) is None:
-                    auth = auth if find_login is None else auth or await find_login()
+                    if not auth and find_login is not None:
+                        auth = await find_login()
                     async with self._lock_of(reference):
                         image = await self._pulled(holder, reference, auth if auth and auth.username else None)
                 await self._move_tag(reference)
@@ -230,7 +232,8 @@ class ImageStore:
 
         A reference with a digest also finds an image that was pulled by tag, if that image has the same digest.
         """
-        if (record := self._directory.image(reference)) is not None or not reference.digest:
+        record = self._directory.image(reference)
+        if record is not None or not reference.digest:
             return record
         record = self._directory.image(_tag_of(reference))
         return record if record is not None and record.contents.configuration.digest == reference.digest else None
@@ -287,7 +290,8 @@ class ImageStore:
 
         The image is not unpacked, and is not protected from eviction.
         """
-        return None if (contents := await self._contents_of(name)) is None else contents.id
+        contents = await self._contents_of(name)
+        return None if contents is None else contents.id
 
     async def _contents_of(self, name: str) -> ImageContents | None:
         try:
@@ -344,7 +348,8 @@ class ImageStore:
     async def _evict(self, key: str, needed: NeededImages) -> bool:
         for name in needed():  # an attempt that is waiting for disk space has not protected its images yet
             with suppress(ExecutionError):
-                if (contents := await self._contents_of(name)) is not None and key in map(key_of, contents.layers):
+                contents = await self._contents_of(name)
+                if contents is not None and key in map(key_of, contents.layers):
                     return False
         async with self._directory.locked():
             rubbish = await run_in_thread(self._directory.evict_layer, key)
@@ -358,7 +363,7 @@ class ImageStore:
         for first in range(0, len(rubbish), 100):
             await self.privileges.remove(*rubbish[first : first + 100])
 
-    async def _keep_tidy(self) -> None:
+    async def _tidy_periodically(self) -> None:
         while True:
             self._has_changed.clear()
             await self.tidy()
@@ -370,21 +375,26 @@ class ImageStore:
         There are three such cases: the attempt with the id `holder` already uses the image, a local image archive
         contains the image, or the image is cached from a pull without credentials.
         """
-        given = self._directory.given_to(holder).get(str(reference))
-        if given is not None and (image := self._assembled(given)) is not None:
+        in_use = self._directory.given_to(holder).get(str(reference))
+        image = None if in_use is None else self._assembled(in_use)
+        if image is not None:
             return image
-        if (archived := await self._find_packed(reference)) is not None:
-            # Only an image from the agent's settings gets a cached layer just by referring to it.
-            image = None if archived[1].origin else await self._give(holder, reference, archived[0])
-            return image or await self._fetch(holder, reference, *archived)
+        packed = await self._find_packed(reference)
+        if packed is not None:
+            contents, source = packed
+            # Only an archive from the agent's settings, whose origin is "", is trusted to use cached layers unchecked.
+            if not source.origin:
+                image = await self._grant_and_hold(holder, reference, contents)
+            return image or await self._fetch(holder, reference, contents, source)
         record = self._record_of(reference)
-        return await self._give(holder, reference, record.contents) if record and record.is_public else None
+        return await self._grant_and_hold(holder, reference, record.contents) if record and record.is_public else None
 
     async def _pulled(self, holder: str, reference: ImageReference, auth: RegistryAuth | None) -> StoredImage:
+        """Return the cached image if it is public or `auth` has pulled it before. Otherwise pull it."""
         record = self._record_of(reference)
         is_allowed = record and (record.is_public or _grant_of(reference, record.contents, auth) in self._grants)
         if record and is_allowed:
-            image = await self._give(holder, reference, record.contents)
+            image = await self._grant_and_hold(holder, reference, record.contents)
             if image is not None:
                 return image
         log.info("image=%s pull", reference)
@@ -398,7 +408,9 @@ class ImageStore:
             del self._grants[next(iter(self._grants))]
         return image
 
-    async def _give(self, holder: str, reference: ImageReference, contents: ImageContents) -> StoredImage | None:
+    async def _grant_and_hold(
+        self, holder: str, reference: ImageReference, contents: ImageContents
+    ) -> StoredImage | None:
         """Record that the attempt `holder` may use an image, and return the image.
 
         Return None if one of its layers is missing.
@@ -411,6 +423,7 @@ class ImageStore:
             return image
 
     def _assembled(self, contents: ImageContents) -> StoredImage | None:
+        """Return the image, ready to mount, or None if a layer is missing or the number of layers is not allowed."""
         records = {layer: self._directory.layer(layer) for layer in contents.layers}
         if not 0 < len(contents.layers) <= LAYERS_MAX or None in records.values():
             return None
@@ -430,9 +443,10 @@ class ImageStore:
         """
         if not 0 < len(contents.layers) <= LAYERS_MAX:
             raise RegistryError(f"it has {len(contents.layers)} layers; an image may have 1 to {LAYERS_MAX}")
-        layers = sorted({layer.diff_id: layer for layer in contents.layers}.values(), key=lambda layer: -layer.size)
+        distinct_layers = {layer.diff_id: layer for layer in contents.layers}.values()
+        layers = sorted(distinct_layers, key=lambda layer: -layer.size)
         left_bytes = self._settings.images_max
-        turn = asyncio.Semaphore(_LAYERS_AT_ONCE)
+        download_slots = asyncio.Semaphore(_LAYERS_AT_ONCE)
         too_large = RegistryError("it is larger than the agent's images_max")
         if sum(layer.size for layer in layers) > left_bytes:
             raise too_large
@@ -442,7 +456,7 @@ class ImageStore:
 
         async def fetch(layer: ImageLayer) -> None:
             nonlocal left_bytes
-            async with turn, self._lock_of((source.origin, layer)):
+            async with download_slots, self._lock_of((source.origin, layer)):
                 disk_bytes = await self._fetch_layer(source, layer, left_bytes, progress)
             left_bytes -= disk_bytes
             if left_bytes < 0:
@@ -454,7 +468,7 @@ class ImageStore:
             await run_concurrently(*map(fetch, layers))
         finally:
             self._has_changed.set()
-        if (image := await self._give(holder, reference, contents)) is None:
+        if (image := await self._grant_and_hold(holder, reference, contents)) is None:
             raise RegistryError("a layer was removed while it was pulled")
         return image
 

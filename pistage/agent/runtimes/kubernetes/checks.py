@@ -76,7 +76,7 @@ async def _rights(api: KubernetesApi) -> ClusterFinding:
 
     needed = [(group, path, verb) for group, path, verbs in RIGHTS for verb in verbs]
     allowed = await asyncio.gather(*(is_allowed(*one) for one in needed))
-    missing = [f"{verb} {path}" for (_, path, verb), is_so in zip(needed, allowed, strict=True) if not is_so]
+    missing = [f"{verb} {path}" for (_, path, verb), has_right in zip(needed, allowed, strict=True) if not has_right]
     if missing == ["list limitranges"]:
         return ClusterFinding("rights", "the agent may not list limitranges, which it needs only under a LimitRange")
     if missing:
@@ -109,14 +109,15 @@ async def _admissions(
     create = partial(PodAdmission(api, settings).create, owner=owner, is_dry=True)
     plain = await _admission("a pod", create(assign, template.pod))
     yield plain
-    if not plain.hint:
-        served = replace(task, services=(Service(name="db", image="alpine:3"),))
-        yield await _admission("a pod with a service", create(replace(assign, task=served), template.pod))
+    is_admitted = not plain.hint
+    if is_admitted:
+        with_service = replace(task, services=(Service(name="db", image="alpine:3"),))
+        yield await _admission("a pod with a service", create(replace(assign, task=with_service), template.pod))
     if not (settings.allow_build or settings.allow_docker):
         yield ClusterFinding("private engine", f"not tried without allow_build or allow_docker; {specs.ALLOW_ENGINES}")
     elif Trait.PRIVATE_ENGINE in specs.unsupported_traits(settings):
         yield ClusterFinding("private engine", "kubernetes_security is restricted", specs.ALLOW_ENGINES)
-    elif not plain.hint:
+    elif is_admitted:
         with_docker = with_engine(replace(assign, task=replace(task, has_docker=True)), settings.engine_image)
         yield await _admission("a pod with a private engine", create(with_docker, template.pod))
     for (key, _), part in template.parts.items():
@@ -124,6 +125,7 @@ async def _admissions(
 
 
 async def _admission(name: str, dry_run: Awaitable[Manifest | None]) -> ClusterFinding:
+    """Await a dry run, and report whether the object was admitted, and what admission webhooks changed in a pod."""
     try:
         admitted = await dry_run or {}
     except KubernetesError as error:

@@ -68,6 +68,11 @@ class PodSupervisor(SupervisedContainer):
         return await self.persist(connect)
 
     async def diagnose(self, command: SupervisedCommand, last: SupervisorFrame, sink: Sink) -> Exit:
+        """Return `OOM_EXIT` if a command without a result ran out of memory. Otherwise raise `ExecutionError`.
+
+        `last` is the supervisor's final answer. UNKNOWN means that it has no record of the command, and GONE that the
+        command's runner has exited. The frame's data, if any, says why the container runs no more commands.
+        """
         kind = last.kind
         why = last.data.decode(errors="replace")
         has_begun = last.kind is not SupervisorAnswer.UNKNOWN
@@ -89,9 +94,10 @@ class PodSupervisor(SupervisedContainer):
     async def _has_met_oom_kill(self, command: SupervisedCommand) -> bool:
         """Return whether the kernel has killed a process or the whole container since the command started.
 
-        A restarted container may answer before it knows of its restart. It does know when it gets the next command.
+        This runs a probe command in the container. The supervisor of a restarted container may have answered before it
+        noticed the restart, but it has noticed by the time that it gets another command.
         """
-        if command.key.startswith(_PROBE):
+        if command.key.startswith(_PROBE):  # a failed probe is not probed in turn
             return False
         probe = self.command(_PROBE + command.nonce)
         try:

@@ -1,6 +1,13 @@
 """Kubernetes execs, and the connections to a supervisor that they carry ("link" in identifiers).
 
 The connection may break at any time, and that implies nothing about the state of a step.
+
+An exec runs a program in a container over a WebSocket. The first byte of each message is the number of its stream:
+stdin, stdout, stderr or the exit status. The program is either `attend`, the supervisor's request loop, or a channel,
+which multiplexes many such programs over one exec, each in a slot.
+
+A link exchanges requests and framed responses with `attend`. `turn_into` switches it for good to a "verb", which is a
+subcommand such as `list` or `shell`, with unframed output.
 """
 
 from __future__ import annotations
@@ -29,7 +36,7 @@ SILENCE_S: Final = 20.0  # response timeout; an exec to an unreachable node hang
 _VERB_SILENCE_S: Final = 120.0
 _MESSAGE_BYTES: Final = 256 * limits.KIB
 _STDIN: Final = b"\0"
-_STATUS: Final = 3  # the channel that carries the exec's exit status
+_STATUS: Final = 3  # the stream that carries the exec's exit status
 _STDERR_BYTES: Final = 4_096
 _SMALL_WRITE_BYTES: Final = 4_096  # a larger write to standard input gets the long timeout
 
@@ -56,15 +63,20 @@ class PodExec:
     write = write_in
 
     async def read_out(self) -> SupervisorCommandOutput:
-        while (message := await self.socket.receive()).type is aiohttp.WSMsgType.BINARY:
-            if (data := message.data[1:]) and message.data[0] == _STATUS:
+        while True:
+            message = await self.socket.receive()
+            if message.type is not aiohttp.WSMsgType.BINARY:
+                raise KubernetesGoneError(f"the exec connection broke{self._stderr}")
+            data = message.data[1:]
+            if not data:
+                continue
+            stream = message.data[0]
+            if stream == _STATUS:
                 # The supervisor never exits on its own. Even `Success` proves nothing: a dying node sends it too.
                 raise KubernetesGoneError(f"the exec has ended: {_status_in(data)}{self._stderr}")
-            if data and message.data[0] == STDERR:
+            if stream == STDERR:
                 self._stderr = f"{self._stderr}: {data.decode(errors='replace').strip()}"[-_STDERR_BYTES:]
-            if data:
-                return SupervisorCommandOutput(message.data[0], data)
-        raise KubernetesGoneError(f"the exec connection broke{self._stderr}")
+            return SupervisorCommandOutput(stream, data)
 
     async def read(self) -> bytes:
         while (output := await self.read_out()).stream != STDOUT:
@@ -101,11 +113,12 @@ class PodLink(SupervisorLink):
         self._lease = lease
         self._on_over = on_over
         self._on_drop = on_drop
-        self._asked: deque[float] = deque()  # send times of unanswered pings
-        self._asked_at = 0.0
+        self._pending_pings: deque[float] = deque()  # send times of unanswered pings
+        self._last_ping_at = 0.0
         self._is_verb = False
         self._stderr = b""  # stderr that has overtaken a response
-        self.is_channel_silent = self._has_ended = False
+        self.is_channel_silent = False  # a wait has timed out, and the whole channel received nothing meanwhile
+        self._has_ended = False
 
     def drop(self) -> None:
         self._on_drop(self)
@@ -122,8 +135,9 @@ class PodLink(SupervisorLink):
 
     @asynccontextmanager
     async def _within(self, most_s: float) -> AsyncIterator[None]:
+        """Limit a wait to `most_s`. If it times out, record whether the channel has been silent too."""
         channel = self.streams.channel if isinstance(self.streams, ChannelProcess) else None
-        before = channel and channel.received_bytes
+        before = None if channel is None else channel.received_bytes
         try:
             async with self._lease.patience(most_s) as wait:
                 yield
@@ -132,12 +146,12 @@ class PodLink(SupervisorLink):
 
     async def carry_out(self, *orders: bytes) -> None:
         await self._ping(*orders)
-        while self._asked:
+        while self._pending_pings:
             await self.next()
 
     async def _ping(self, *before: bytes) -> None:
-        self._asked_at = asyncio.get_running_loop().time()
-        self._asked.append(self._asked_at)
+        self._last_ping_at = asyncio.get_running_loop().time()
+        self._pending_pings.append(self._last_ping_at)
         await self.write_in(b"".join([*before, order(SupervisorOrder.PING)]))
 
     async def next(self) -> SupervisorFrame:
@@ -148,23 +162,27 @@ class PodLink(SupervisorLink):
         """
         found = await super().next()
         match found.kind:
-            case SupervisorAnswer.CLOCK if self._asked and found.data.isdigit() and len(found.data) <= 10:
-                asked_at = self._asked.popleft()
-                if not self._is_verb and (until := self._lease.renew(int(found.data), asked_at=asked_at)) is not None:
-                    await self.write_in(order(SupervisorOrder.LEASE, until))
+            # CLOCK answers a ping with the node's uptime. Anything but a short number is ignored.
+            case SupervisorAnswer.CLOCK if self._pending_pings and found.data.isdigit() and len(found.data) <= 10:
+                asked_at = self._pending_pings.popleft()
+                if not self._is_verb:
+                    until = self._lease.renew(int(found.data), asked_at=asked_at)
+                    if until is not None:
+                        await self.write_in(order(SupervisorOrder.LEASE, until))
             case SupervisorAnswer.OVER:
                 self._on_over(found.data.decode(errors="replace"))
         return found
 
     async def _fill(self) -> None:
-        is_due = bool(self._asked) or self._is_verb
-        left_s = self._asked_at + self._lease.interval_s - asyncio.get_running_loop().time()
-        if not is_due and left_s <= 0:
+        """Receive more output. If no reply is expected, wait only until the next ping is due, or send that ping."""
+        expects_reply = bool(self._pending_pings) or self._is_verb
+        left_s = self._last_ping_at + self._lease.interval_s - asyncio.get_running_loop().time()
+        if not expects_reply and left_s <= 0:
             await self._ping()
             return
         with suppress(TimeoutError):
-            async with asyncio.timeout(None if is_due else left_s):
-                stream, data = await self.receive(SILENCE_S if is_due else _VERB_SILENCE_S)
+            async with asyncio.timeout(None if expects_reply else left_s):
+                stream, data = await self.receive(SILENCE_S if expects_reply else _VERB_SILENCE_S)
             if stream == STDOUT:
                 self._frames.feed(data)
             else:
@@ -195,6 +213,6 @@ class PodLink(SupervisorLink):
 def _status_in(text: bytes) -> str:
     with suppress(ValueError):
         match json.loads(text):
-            case {"message": str(said)} | {"status": str(said)}:
-                return said[:300]
+            case {"message": str(reason)} | {"status": str(reason)}:
+                return reason[:300]
     return "no reason given"

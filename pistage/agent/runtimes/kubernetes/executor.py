@@ -103,7 +103,8 @@ class KubernetesExecutor:
         noted = notebook.read(_POD)
         settings = site.settings
         if noted is not None:  # an existing pod retains the security level with which it was created
-            settings = settings.model_copy(update={"kubernetes_security": noted[2]})
+            _uid, _lease_s, security = noted
+            settings = settings.model_copy(update={"kubernetes_security": security})
         self._containers = {one.name: one for one in specs.containers_of(assign.task, settings)}
         logins = PodLogins(assign, fetch_login, settings)
         self._placement = PodPlacement(site, assign, notebook, logins, template)
@@ -114,9 +115,10 @@ class KubernetesExecutor:
         self._is_closed = False
         self._running: RunningPod | None = None
         if noted is not None:
-            self._hold(used=list(self._containers))
+            self._attach_to_pod(used=list(self._containers))
 
-    def _hold(self, *, used: Sequence[str] = ()) -> None:
+    def _attach_to_pod(self, *, used: Sequence[str] = ()) -> None:
+        """Take up the pod that the journal records. `used` names the containers that may already have run commands."""
         uid, lease_s, _ = self._notes.read(_POD)
         self._running = RunningPod(
             self._namespace,
@@ -158,7 +160,7 @@ class KubernetesExecutor:
         settings = self._namespace.settings
         self._notes.write(_POD, [state.uid, settings.kubernetes_lease, settings.kubernetes_security])
         await self._notes.flush()  # otherwise a restarted agent could run the steps again in a new pod
-        self._hold()
+        self._attach_to_pod()
         return True
 
     def _pinned_task(self) -> Task:
@@ -180,7 +182,8 @@ class KubernetesExecutor:
         await self.wait_for_place(None)
 
     async def start_service(self, index: int, command: StepCommand, follow: FollowService) -> None:
-        await self._write_bundle([one.name for one in self._containers.values() if one.context is None][index])
+        service_containers = [one.name for one in self._containers.values() if one.context is None]
+        await self._write_bundle(service_containers[index])
         await self._services()[index].start(command, follow)
 
     def private_engine(self) -> PodEngine:
@@ -219,6 +222,7 @@ class KubernetesExecutor:
             self._with_directories.add(container.name)
             return running
         command, before = await self._prepared(container, context, command)
+        # A script or an explicit entrypoint needs no defaults from the image, which saves a request to its registry.
         is_complete = command.script is not None or command.entrypoint is not None
         image = ImageConfiguration(digest="") if is_complete else await self._image(container)
         await running.start(
@@ -342,8 +346,9 @@ class KubernetesExecutor:
         The container itself stays, because Kubernetes cannot remove one container from a pod.
         """
         task = self._assign.task
-        # With a single container and no artifacts this is unnecessary, because the pod is about to be deleted.
+        # A container gets its directories with its first command. After an agent restart, any may have run one.
         is_used = context.id in self._with_directories or self._notes.is_inherited
+        # With a single container and no artifacts this is unnecessary, because the pod is about to be deleted.
         if is_used and (len(task.contexts) > 1 or task.artifacts):
             self._kills.append(self._namespace.begin(self._kill_leftovers(context.id)))
 

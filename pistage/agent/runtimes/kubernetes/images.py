@@ -24,6 +24,7 @@ from pistage.core.plans.registries import digest_in, with_digest
 from pistage.value import replace
 from pistage.wire import Assign
 
+#: A node's image id, such as `docker-pullable://ghcr.io/acme/app@sha256:…`. The groups are the repository and digest.
 _PULLED: Final = re.compile(rf"(?:[a-z-]+://)?([^@]+)@({DIGEST})")
 
 
@@ -46,7 +47,7 @@ class NodeSource:
         if self._settings and built_digest(name):
             return f"{scratch_repository(self._settings, name)}@{built_digest(name)}"
         digest = digest_in(name) or self._known.get(name)
-        return digest and with_digest(name, digest)
+        return with_digest(name, digest) if digest else ""
 
     async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
         digest = await self._registries.fetch_digest(parse_reference(name), auth, digest_in(local), on_answer)

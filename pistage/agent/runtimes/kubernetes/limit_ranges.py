@@ -11,14 +11,16 @@ from pistage.agent.runtimes.kubernetes.api.client import Manifest
 from pistage.agent.runtimes.kubernetes.quotas import parse_quantity
 from pistage.value import Frozen
 
-#: Amounts are integers, in millicores and bytes.
+#: Amounts are integers, in millicores and bytes. Each resource has the factor from a Kubernetes quantity to an amount,
+#: and the suffix with which an amount is written.
 _UNITS: Final = {"cpu": (1000, "m"), "memory": (1, "")}
 
 
 class ResourceRange(Frozen):
     """The bounds and defaults that a Kubernetes namespace's LimitRanges set for CPU or for memory.
 
-    A field is 0 if no LimitRange sets that bound or default.
+    `least` and `most` bound one container, and `pod_least` the sum over a pod. `ratio` is the highest allowed ratio of
+    a limit to its request. A field is 0 if no LimitRange sets that bound or default.
     """
 
     name: str
@@ -34,34 +36,47 @@ class ResourceRange(Frozen):
         ratio.
 
         `containers` holds each container's `resources`. Values that are too large are left for Kubernetes to reject.
+        `is_reserved` means that the task or the pod template chose the requests, so they are not raised to the default.
         """
         for one in containers:
-            share = self._read(one, "requests")
-            default = min(self.default_request, self._read(one, "limits") or self.default_limit or self.default_request)
-            self._request(one, max(share, self.least, 0 if is_reserved and share else default))
+            request = self._read(one, "requests")
+            limit = self._read(one, "limits") or self.default_limit
+            default = min(self.default_request, limit) if limit else self.default_request
+            keeps_request = is_reserved and request != 0
+            self._request(one, max(request, self.least, 0 if keeps_request else default))
         # The pod minimum also applies to the sum of the limits, in which containers without a limit count as 0.
-        for some in ([one for one in containers if self._read(one, "limits")], containers):
-            for one in some:
-                if (missing := self.pod_least - sum(self._read(other, "requests") for other in some)) > 0:
+        limited = [one for one in containers if self._read(one, "limits")]
+        for group in (limited, containers):
+            for one in group:
+                missing = self.pod_least - sum(self._read(other, "requests") for other in group)
+                if missing > 0:
                     self._request(one, self._read(one, "requests") + missing)
 
     def _request(self, resources: Manifest, request: int) -> None:
-        request = min(request, self.most or request)
+        """Set a container's request, capped at `most`. Raise the limit to cover it, and the request to meet `ratio`."""
+        if self.most:
+            request = min(request, self.most)
         if limit := self._read(resources, "limits") or self.default_limit:
             limit = max(limit, request)
             self._write(resources, "limits", limit)
         if limit and self.ratio:
             # Add 1 for a fractional ratio. Kubernetes divides in floating point, so it could compute an exact ratio of
             # 1.1 as slightly more than 1.1.
-            request = max(request, min(limit, math.ceil(limit / self.ratio) + (self.ratio.denominator > 1)))
+            margin = 1 if self.ratio.denominator > 1 else 0
+            least_for_ratio = math.ceil(limit / self.ratio) + margin
+            request = max(request, min(limit, least_for_ratio))
         self._write(resources, "requests", request)
 
     def _read(self, resources: Manifest, part: str) -> int:
-        return math.ceil((parse_quantity(resources[part].get(self.name)) or 0) * _UNITS[self.name][0])
+        """Return the amount in a container's `requests` or `limits`, or 0 if it is not set."""
+        factor, _ = _UNITS[self.name]
+        quantity = parse_quantity(resources[part].get(self.name)) or 0
+        return math.ceil(quantity * factor)
 
     def _write(self, resources: Manifest, part: str, amount: int) -> None:
         if amount != self._read(resources, part):
-            resources[part][self.name] = f"{amount}{_UNITS[self.name][1]}"
+            _, suffix = _UNITS[self.name]
+            resources[part][self.name] = f"{amount}{suffix}"
 
 
 def range_in(ranges: Sequence[Manifest], name: str) -> ResourceRange:
@@ -70,22 +85,23 @@ def range_in(ranges: Sequence[Manifest], name: str) -> ResourceRange:
     for limit_range in ranges:
         items += (limit_range.get("spec") or {}).get("limits") or ()
 
-    def exact(key: str, *kinds: str) -> list[Fraction]:
+    def fractions_of(key: str, *kinds: str) -> list[Fraction]:
         bounds = (item.get(key) or {} for item in items if item["type"] in kinds)
         found = (parse_quantity(bound.get(name)) for bound in bounds)
         return [one for one in found if one]
 
-    def whole(key: str, kind: str = "Container") -> list[int]:
-        return [math.ceil(one * _UNITS[name][0]) for one in exact(key, kind)]
+    def amounts_of(key: str, kind: str = "Container") -> list[int]:
+        factor, _ = _UNITS[name]
+        return [math.ceil(one * factor) for one in fractions_of(key, kind)]
 
     return ResourceRange(
         name=name,
-        least=max(whole("min"), default=0),
-        pod_least=max(whole("min", "Pod"), default=0),
-        most=min(whole("max"), default=0),
-        ratio=min(exact("maxLimitRequestRatio", "Container", "Pod"), default=Fraction(0)),
-        default_limit=min(whole("default"), default=0),
+        least=max(amounts_of("min"), default=0),
+        pod_least=max(amounts_of("min", "Pod"), default=0),
+        most=min(amounts_of("max"), default=0),
+        ratio=min(fractions_of("maxLimitRequestRatio", "Container", "Pod"), default=Fraction(0)),
+        default_limit=min(amounts_of("default"), default=0),
         # The API server copies `max` into missing defaults. Ignore those, because small tasks should not reserve the
         # maximum.
-        default_request=min(set(whole("defaultRequest")) - set(whole("max")), default=0),
+        default_request=min(set(amounts_of("defaultRequest")) - set(amounts_of("max")), default=0),
     )

@@ -22,9 +22,9 @@ from pistage.files import load_key_pair, read_text, tls_trusting
 from pistage.value import Frozen, Hidden
 
 _FILES_READ_EVERY_S: Final = 60.0
-_PLUGIN_S: Final = 60.0
+_PLUGIN_TIMEOUT_S: Final = 60.0
 _EARLY_S: Final = 10.0  # refresh a plugin's credential this long before it expires
-_SAID_CHARS: Final = 300
+_STDERR_EXCERPT_CHARS: Final = 300
 
 
 class RequestCredentials(Frozen):
@@ -42,7 +42,7 @@ class ApiCredentials:
         self._lock = asyncio.Lock()
         self._known: RequestCredentials | None = None
         self._until = 0.0  # expiry of the cached credentials, in Unix time
-        self._tls_of: tuple[bytes, ...] = ()
+        self._tls_inputs: tuple[bytes, ...] = ()  # the CA, certificate and key of the cached TLS context
 
     async def current(self) -> RequestCredentials:
         """Return the current credentials. Raise `KubernetesGoneError` if they cannot be loaded."""
@@ -65,10 +65,11 @@ class ApiCredentials:
         authority = _content(server.certificate_authority_data, server.certificate_authority)
         certificate = _content(user.client_certificate_data, user.client_certificate)
         key = _content(user.client_key_data, user.client_key)
-        token = (user.token_file and strip_invisible(read_text(user.token_file))) or user.token
+        token_in_file = strip_invisible(read_text(user.token_file)) if user.token_file else None
+        token = token_in_file or user.token
         until = time.time() + _FILES_READ_EVERY_S
         if user.plugin is not None and not (token or certificate):
-            status = await _ask(user.plugin, server, authority)
+            status = await _run_plugin(user.plugin, server, authority)
             token = status.get("token")
             certificate, key = (status.get(name, "").encode() for name in ("clientCertificateData", "clientKeyData"))
             ends = status.get("expirationTimestamp")
@@ -76,15 +77,20 @@ class ApiCredentials:
         if token and not (token.isascii() and token.isprintable()):
             raise ValueError("the token is not one line of ASCII")
         # Reuse the TLS context for as long as possible, because pooled connections are tied to it.
-        is_same = self._known is not None and self._tls_of == (authority, certificate, key)
-        tls = self._known.tls if self._known and is_same else _tls(server, authority, certificate, key)
-        self._tls_of = (authority, certificate, key)
+        if self._known is not None and self._tls_inputs == (authority, certificate, key):
+            tls = self._known.tls
+        else:
+            tls = _tls(server, authority, certificate, key)
+        self._tls_inputs = (authority, certificate, key)
         self._until = until
         return RequestCredentials(tls=tls, headers={"Authorization": f"Bearer {token}"} if token else {})
 
 
 def _content(data: bytes | None, file: Path | None) -> bytes:
-    return data or (b"" if file is None else file.read_bytes())
+    """Return a value that a kubeconfig gives either inline or as a file, or b"" if it gives neither."""
+    if data:
+        return data
+    return b"" if file is None else file.read_bytes()
 
 
 def _tls(server: ServerEntry, authority: bytes, certificate: bytes, key: bytes) -> ssl.SSLContext:
@@ -98,7 +104,7 @@ def _tls(server: ServerEntry, authority: bytes, certificate: bytes, key: bytes) 
     return context
 
 
-async def _ask(plugin: CredentialPlugin, server: ServerEntry, authority: bytes) -> dict[str, str]:
+async def _run_plugin(plugin: CredentialPlugin, server: ServerEntry, authority: bytes) -> dict[str, str]:
     """Run a credential plugin, and return the `status` of its ExecCredential. Raise `ValueError` on failure."""
     cluster = {"server": server.server, "certificate-authority-data": base64.b64encode(authority).decode()}
     spec = {"interactive": False} | ({"cluster": cluster} if plugin.provides_cluster else {})
@@ -113,15 +119,15 @@ async def _ask(plugin: CredentialPlugin, server: ServerEntry, authority: bytes) 
         stderr=asyncio.subprocess.PIPE,
     )
     try:
-        async with asyncio.timeout(_PLUGIN_S):
+        async with asyncio.timeout(_PLUGIN_TIMEOUT_S):
             out, err = await process.communicate()
     except TimeoutError:
-        raise ValueError(f"{plugin.command} did not end within {_PLUGIN_S:g} s") from None
+        raise ValueError(f"{plugin.command} did not end within {_PLUGIN_TIMEOUT_S:g} s") from None
     finally:
         with suppress(ProcessLookupError):
             process.kill()
     if process.returncode:
-        excerpt = end_of(err.decode(errors="replace").strip(), _SAID_CHARS)
+        excerpt = end_of(err.decode(errors="replace").strip(), _STDERR_EXCERPT_CHARS)
         raise ValueError(f"{plugin.command} ended with exit code {process.returncode}: {excerpt}")
     with suppress(ValueError):
         match json.loads(out):

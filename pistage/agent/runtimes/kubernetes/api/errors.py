@@ -5,6 +5,7 @@ from __future__ import annotations
 from http import HTTPStatus
 from typing import Final
 
+#: Parts of the messages of temporary errors: a quota is full or not yet computed, or a service account is missing.
 _PASSING: Final = ("exceeded quota", "status unknown for quota", "error looking up service account")
 
 

@@ -64,8 +64,8 @@ class UserEntry(_Entry):
 
 
 #: Unsupported keys of a kubeconfig user. They are rejected, because ignoring them would change the agent's identity.
-_UNKNOWN_WAYS: Final = ("auth-provider", "username", "as", "as-uid", "as-groups")
-_PATHS: Final = ("certificate-authority", "client-certificate", "client-key", "tokenFile")
+_UNSUPPORTED_KEYS: Final = ("auth-provider", "username", "as", "as-uid", "as-groups")
+_PATH_KEYS: Final = ("certificate-authority", "client-certificate", "client-key", "tokenFile")
 Entry = TypeVar("Entry", ServerEntry, UserEntry)
 
 
@@ -91,7 +91,7 @@ def find_access(
         named = [Path(name) for name in listed.split(":") if name]
         files = [file for file in named if file.exists()]
         if not files:
-            raise _wrong(f"KUBECONFIG names no file that exists: {listed}")
+            raise _usage_error(f"KUBECONFIG names no file that exists: {listed}")
         return _of_files(files, settings)
     host = environ.get("KUBERNETES_SERVICE_HOST")
     if host and (account / "token").exists():
@@ -114,7 +114,8 @@ def read_yaml(file: Path, what: str, *, only_first: bool = False) -> dict[str, A
     """
     content = read_bytes(file, what=what, code=Code.USAGE, bytes_max=_FILE_BYTES_MAX)
     try:
-        found, *others = [*islice(_documents(decoded(content, file, what=what)), 1 if only_first else 2)] or [{}]
+        documents_max = 1 if only_first else 2  # a second document is enough to refuse the file
+        documents = list(islice(_documents(decoded(content, file, what=what)), documents_max))
     except PistageError as error:
         raise PistageError(Code.USAGE, error.message, hint=error.hint) from None
     except (yaml.YAMLError, ValueError, RecursionError) as error:
@@ -122,8 +123,9 @@ def read_yaml(file: Path, what: str, *, only_first: bool = False) -> dict[str, A
         raise PistageError(
             Code.USAGE, f"{what} {file} is not valid YAML{(f', line {mark.line + 1}' if mark else '')}"
         ) from None
-    if others:
+    if len(documents) > 1:
         raise PistageError(Code.USAGE, f"{what} {file} has several documents", hint="keep one")
+    found = documents[0] if documents else {}
     if not isinstance(found, dict):
         raise PistageError(Code.USAGE, f"{what} {file} is not a mapping")
     return found
@@ -150,10 +152,10 @@ def _of_files(files: Sequence[Path], settings: AgentConfig) -> ApiAccess:
     current = next((one["current-context"] for _, one in documents if one.get("current-context")), "")
     name = settings.kubernetes_context or current
     if not name:
-        raise _wrong(f"the kubeconfig {files[0]} has no current-context")
+        raise _usage_error(f"the kubeconfig {files[0]} has no current-context")
     context = _named(documents, "context", name)
     user = _named(documents, "user", context["user"]) if context.get("user") else {}
-    method = next((key for key in _UNKNOWN_WAYS if user.get(key)), None)
+    method = next((key for key in _UNSUPPORTED_KEYS if user.get(key)), None)
     if method:
         hint = "use a certificate, a token or a credential plugin (exec)"
         raise PistageError(
@@ -179,13 +181,13 @@ def _named(documents: Sequence[tuple[Path, dict[str, Any]]], kind: str, name: ob
                 entry = one.get(kind) or {}
                 if isinstance(entry, dict):
                     return _resolved(entry, file.absolute().parent)
-    raise _wrong(f"the kubeconfig {documents[0][0]} has no {kind} {name!r}")
+    raise _usage_error(f"the kubeconfig {documents[0][0]} has no {kind} {name!r}")
 
 
 def _resolved(entry: dict[str, Any], directory: Path) -> dict[str, Any]:
     """Return a kubeconfig entry without its empty values, and with its paths resolved against `directory`."""
     entry = {key: value for key, value in entry.items() if value not in ("", None)}
-    entry |= {key: directory / str(entry[key]) for key in _PATHS if key in entry}
+    entry |= {key: directory / str(entry[key]) for key in _PATH_KEYS if key in entry}
     plugin = entry.get("exec")
     if isinstance(plugin, dict) and "/" in str(plugin.get("command")):
         entry["exec"] = plugin | {"command": str(directory / str(plugin["command"]))}
@@ -196,10 +198,10 @@ def _checked(kind: type[Entry], entry: Mapping[str, Any]) -> Entry:
     try:
         return kind.model_validate(entry)
     except InvalidValueError as error:
-        raise _wrong(f"{error.where} of the kubeconfig: {error.problem}") from None
+        raise _usage_error(f"{error.where} of the kubeconfig: {error.problem}") from None
 
 
-def _wrong(message: str) -> PistageError:
+def _usage_error(message: str) -> PistageError:
     return PistageError(
         Code.USAGE, message, hint="set kubeconfig and kubernetes_context to values that work with kubectl"
     )

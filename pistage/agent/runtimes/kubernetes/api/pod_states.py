@@ -109,15 +109,28 @@ def _blocker(pod: Manifest, status: Manifest) -> tuple[str, ContainerState] | No
     statuses = {one["name"]: one for one in status.get("initContainerStatuses") or ()}
     for spec in reversed((pod.get("spec") or {}).get("initContainers") or ()):
         reported = statuses.get(spec["name"])
-        if reported is not None and (state := _container(reported, pod)).waits != _NOT_REACHED:
-            has_succeeded = ((reported.get("state") or {}).get("terminated") or {}).get("exitCode") == 0
-            is_done = reported.get("started") if spec.get("restartPolicy") == "Always" else has_succeeded
-            return None if is_done else (spec["name"], state)
+        if reported is None:
+            continue
+        state = _container(reported, pod)
+        if state.waits == _NOT_REACHED:
+            continue
+        terminated = (reported.get("state") or {}).get("terminated") or {}
+        has_succeeded = terminated.get("exitCode") == 0
+        is_sidecar = spec.get("restartPolicy") == "Always"
+        is_done = reported.get("started") if is_sidecar else has_succeeded
+        return None if is_done else (spec["name"], state)
     return None
 
 
 def _over_disk_limit(pod: Manifest, status: Manifest) -> tuple[str, ...]:
-    if status.get("reason") != "Evicted" or not (found := _DISK_LIMIT.search(status.get("message", ""))):
+    """Return the containers whose disk limit caused the pod's eviction, or () if it was not evicted for that.
+
+    The kubelet's message names a container, an EmptyDir volume, or neither if the limit is that of the whole pod.
+    """
+    if status.get("reason") != "Evicted":
+        return ()
+    found = _DISK_LIMIT.search(status.get("message", ""))
+    if found is None:
         return ()
     if found["container"]:
         return (found["container"],)

@@ -54,10 +54,10 @@ class PodWatch:
     def __init__(self, api: KubernetesApi, selector: str) -> None:
         self._api = api
         self._query = {"labelSelector": selector}
-        self._version = ""
+        self._version = ""  # the resourceVersion from which to watch, or "" if the pods must be listed first
         self._watched: dict[str, WatchedPod] = {}
         self.pods: dict[str, PodState] = {}  # existing pods, by name
-        self.trouble = ""
+        self.trouble = ""  # why the watch is failing, or ""
 
     def follow(self, name: str) -> WatchedPod:
         """Start tracking the status of the pod `name`, and return the object that receives the updates.
@@ -80,7 +80,7 @@ class PodWatch:
         Do nothing if the watch has already reported the pod, because the watch's data is newer.
         """
         if self.follow(pod["metadata"]["name"]).state is None:
-            self._take(pod)
+            self._store_state(pod)
 
     async def relist(self) -> None:
         """List all pods, and mark previously known pods that are missing from the list as deleted."""
@@ -88,7 +88,7 @@ class PodWatch:
         async for page in self._api.pages("pods", self._query):
             for pod in page["items"] or ():
                 missing.discard(pod["metadata"]["name"])
-                self._take(pod)
+                self._store_state(pod)
         for name in missing:
             last = self.pods.pop(name)
             if name in self._watched:
@@ -107,9 +107,12 @@ class PodWatch:
                 backoff.reset()
             except (KubernetesError, KubernetesGoneError) as error:
                 self._version = ""  # list again, because only a list shows at once that the server is back
-                if not (isinstance(error, KubernetesError) and error.status == HTTPStatus.GONE):
+                # 410 is routine: it means that the resourceVersion is too old.
+                is_version_expired = isinstance(error, KubernetesError) and error.status == HTTPStatus.GONE
+                if not is_version_expired:
                     self.trouble = f"cannot watch pods on Kubernetes at {self._api.address}: {error}"
-                    log.log(logging.WARNING if backoff.delay_s == _RETRY_MIN_S else logging.DEBUG, "%s", self.trouble)
+                    is_first_failure = backoff.delay_s == _RETRY_MIN_S
+                    log.log(logging.WARNING if is_first_failure else logging.DEBUG, "%s", self.trouble)
                 backoff.increase()
             await asyncio.sleep(backoff.delay_s)
 
@@ -118,9 +121,9 @@ class PodWatch:
             async for kind, pod in changes:
                 self._version = pod["metadata"]["resourceVersion"]
                 if kind != "BOOKMARK":
-                    self._take(pod, is_gone=kind == "DELETED")
+                    self._store_state(pod, is_gone=kind == "DELETED")
 
-    def _take(self, pod: Manifest, *, is_gone: bool = False) -> None:
+    def _store_state(self, pod: Manifest, *, is_gone: bool = False) -> None:
         name = pod["metadata"]["name"]
         state = state_of(pod, is_gone=is_gone)
         self.pods[name] = state

@@ -1,4 +1,9 @@
-"""The image gateway of one attempt."""
+"""The image gateway of one attempt: the registry endpoints through which its private engine pulls and pushes images.
+
+The gateway runs in the agent, and a tunnel connects it to ports on the engine's loopback. `hosts.toml` files tell the
+engine to try the gateway first. If the gateway answers a pull with 404 or a push with 307, the engine contacts the
+real registry itself.
+"""
 
 from __future__ import annotations
 
@@ -30,8 +35,9 @@ from pistage.wire import Assign
 MIRROR_PORT: Final = 1009
 _CONFIGURATION: Final = "/etc/docker/certs.d"
 _ADDRESS: Final = f"http://127.0.0.1:{MIRROR_PORT}"
-#: Docker 29 asks the registry itself unless a host has the capability `referrers`, and Docker 28 rejects that word. A
-#: host without `capabilities` would get every push too, and Docker 28 does not tell it for which registry.
+#: Sets the shell variable `$mirror` to the gateway's entry for `hosts.toml`. Its capabilities depend on the version:
+#: without `referrers`, Docker 29 sends those requests to the real registry, but Docker 28 rejects that word. The list
+#: cannot be omitted, because the gateway would then get every push, and Docker 28 does not say for which registry.
 _SET_MIRROR: Final = f"""
 [ -s .version ] || dockerd --version >.version
 case $(cat .version) in "Docker version 28."*) more= ;; *) more=', "referrers"' ;; esac
@@ -120,7 +126,7 @@ class AttemptGateway:
         if not all([await tunnel.listen(port) for port in self._servers]):
             raise ExecutionError(FailureClass.LOST, "the tunnel of the previous agent process is still ending")
         self._is_connected.set()
-        while True:  # proxies close idle connections
+        while True:  # repeat the request as a keepalive, because proxies close idle connections
             await asyncio.sleep(_PING_S)
             await tunnel.listen(MIRROR_PORT)
 
@@ -130,7 +136,8 @@ class AttemptGateway:
         is_served = False
         try:
             response = await (self._pushes if is_push else self._mirror).handle(request)
-            is_served = response.status != (307 if is_push else 404)
+            fallback_status = 307 if is_push else 404  # sends the engine to the real registry
+            is_served = response.status != fallback_status
             return response
         finally:
             if not is_served and any(build and build.logins for build in self._steps.values()):
@@ -138,7 +145,8 @@ class AttemptGateway:
 
     async def connect(self) -> None:
         """Make the engine use the gateway, and wait until that works. Raises ExecutionError on failure."""
-        if (script := self._configuration()) == self._configured:
+        script = self._configuration()
+        if script == self._configured:
             return
         try:
             async with asyncio.timeout(_ANSWER_S):
@@ -148,7 +156,12 @@ class AttemptGateway:
         self._configured = script
 
     def _configuration(self) -> str:
-        """Return the script that writes the engine's `hosts.toml` files. The engine tries each host before `server`."""
+        """Return the script that writes the engine's `hosts.toml` files.
+
+        Each registry has a directory, and `_default` applies to those without one. In a file, `server` is the real
+        registry, and the engine tries each `[host."URL"]` entry before it. A directory without a file makes the
+        engine contact that registry directly.
+        """
         mirrors = self._store.settings.registry_mirrors.items()
         servers = {host: url for host, url in mirrors if URL(url).raw_authority == host}
         self._hosts |= {*servers, *self._pushes.registries}
@@ -157,11 +170,12 @@ class AttemptGateway:
         for host in sorted(self._hosts):
             text = f'server = "{servers.get(host, "")}"'
             file = shlex.quote(f"{host}/hosts.toml")
-            if self._mirror.policy is PullPolicy.NEVER:
+            if self._mirror.policy is PullPolicy.NEVER:  # the engine must not pull from `server`
                 text += '\ncapabilities = ["push"]'
             if host in self._pushes.registries:
                 text += f'\n[host."{_ADDRESS}{PUSH_PATH}/{host}"]\ncapabilities = ["push"]'
             script += f" && mkdir -p {shlex.quote(host)}"
+            # `$$` names a temporary file, so that the engine never reads a partial one.
             script += f""" && printf '%s\\n' {shlex.quote(text)} "$mirror" >$$ && mv $$ {file}"""
         return script
 
@@ -205,9 +219,11 @@ class AttemptGateway:
         self._mirror.use_logins(logins)
 
     def explain(self, options: BuildOptions | None) -> str:
-        """Return the registry outage during a step that has just failed, or "". Other refusals become warnings.
+        """Describe a registry outage during a step that has just failed, or return "" if there was none.
 
-        A script may expect a pull to fail, so only a registry's own report of an outage counts for it.
+        For a build, which has `options`, any outage counts, and rejected pulls and failed pushes become warnings. A
+        script may expect a pull to fail, so there an outage counts only if the registry has answered with an HTTP
+        status. Failures of the layer cache's image are ignored.
         """
         cache = parse_reference(options.cache_image) if options and options.cache_image else None
         for verb, failures in (("pulled", self._mirror.final_failures()), ("pushed", self._pushes.failures)):
@@ -238,8 +254,10 @@ class AttemptGateway:
 
     async def _is_nested(self, registry: str) -> bool:
         """Return whether `registry` is on loopback, and a service or container of the attempt listens on its port."""
-        if not (port := loopback_port(registry)) or port in self._servers:
+        port = loopback_port(registry)
+        if not port or port in self._servers:
             return False
+        # A listening socket's line has its port in hexadecimal, a remote address of zeros, and the state 0A.
         return await self.succeeds(f"cat /proc/net/tcp /proc/net/tcp6 | grep -q ':{port:04X} 0*:0000 0A'")
 
     async def _require(self, script: str) -> None:
@@ -247,7 +265,11 @@ class AttemptGateway:
             raise _unreachable()
 
     async def succeeds(self, script: str) -> bool:
-        """Run a script that prints nothing in the engine's container. Raises ExecutionError if it cannot start."""
+        """Run a script in the engine's container, and return whether it succeeded.
+
+        The script must print nothing, because success is detected by the output of an `echo` after it. Raises
+        ExecutionError if it cannot start.
+        """
         pipes = await self.start(["feed", "/dev/null", "/bin/sh", "-c", f"exec 2>/dev/null; {script} && echo"])
         try:
             return bool(await pipes.read())

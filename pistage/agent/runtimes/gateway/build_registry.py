@@ -15,6 +15,8 @@ from pistage.agent.runtimes.common.registry.image_files import ScopedBlobs, Send
 from pistage.agent.runtimes.common.registry.references import DIGEST
 from pistage.core.plans.builds import BUILT_REPOSITORY, built_digest
 
+#: Matches `/v2/REPOSITORY/KIND/WANTED`, such as `/v2/layers/blobs/sha256:...`. WANTED is a digest, a tag, or `uploads/`
+#: for an upload.
 _ROUTE: Final = re.compile(
     rf"/v2/(image|layers|library/{BUILT_REPOSITORY})/(manifests|blobs)/(uploads/|{DIGEST}|[0-9a-z]{{1,128}})"
 )
@@ -43,7 +45,7 @@ class BuildRegistry:
         self._open_image = open_image
         #: The digest of each tag. A push can move only a tag that is listed, and "" stands for no image.
         self.tags: dict[str, str] = {}
-        #: The last error for each repository, and for whether it was an upload.
+        #: The last error, keyed by the repository and by whether the request was an upload.
         self.errors: dict[tuple[str, bool], Exception] = {}
 
     async def handle(
@@ -55,8 +57,10 @@ class BuildRegistry:
         repository, kind, wanted = route.groups() if route else ("", "", "")
         response.force_close()  # an idle connection would occupy the tunnel
         try:
-            if mirror is not None and not (wanted := await self._stored_digest(repository, wanted)):
-                return await mirror(request)
+            if mirror is not None:
+                wanted = await self._stored_digest(repository, wanted)
+                if not wanted:
+                    return await mirror(request)
             if request.method in {"GET", "HEAD"}:
                 await self._send(request, response, kind, self.tags.get(wanted, wanted))
             elif request.method == "POST" and wanted == "uploads/":
@@ -72,6 +76,7 @@ class BuildRegistry:
         return response
 
     async def _stored_digest(self, repository: str, wanted: str) -> str:
+        """Return the digest of the tag or digest `wanted` if it belongs to a stored built image, or else ""."""
         if repository != f"library/{BUILT_REPOSITORY}":
             return ""
         if wanted in self._blobs.sizes:
@@ -80,11 +85,14 @@ class BuildRegistry:
         return built_digest(name) if await self._open_image(name) else ""
 
     async def _send(self, request: web.BaseRequest, response: web.StreamResponse, kind: str, digest: str) -> None:
+        """Send a manifest or blob. If there is none with this digest, leave `response` at its status 404."""
         if digest not in self._blobs.sizes:
             return
         if kind == "manifests":
             manifest = read_document(ImageManifest, "its manifest", await self._blobs.read(digest))
-            response.content_type = manifest.media_type or MANIFEST_TYPES[manifest.manifests is None]
+            index_type, image_type = MANIFEST_TYPES[:2]
+            default_type = image_type if manifest.manifests is None else index_type
+            response.content_type = manifest.media_type or default_type
         elif request.method == "HEAD" and not await self._blobs.has(digest):
             return
         response.set_status(200)

@@ -43,7 +43,7 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_ROUTE: Final = re.compile(r"/v2/(.+)/(manifests|blobs|referrers)/([^/]+)")
+_ROUTE: Final = re.compile(r"/v2/(.+)/(manifests|blobs|referrers)/([^/]+)")  # repository, kind, and tag or digest
 _FAILURES: Final = (ExecutionError, RegistryError, OSError)
 _REFUSALS: Final = frozenset({401, 403, 404})
 _ANSWER_S: Final = 20.0  # engines wait 30 s for the headers of a response
@@ -110,7 +110,9 @@ class RegistryMirror:
             if route is None or request.method not in {"GET", "HEAD"}:
                 raise RegistryError("the mirror is read-only")
             repository, kind, wanted = route.groups()
-            name = f"{request.query.get('ns', DOCKER_HUB)}/{repository}{'@' if ':' in wanted else ':'}{wanted}"
+            registry = request.query.get("ns", DOCKER_HUB)  # the registry that the engine wants to pull from
+            separator = "@" if ":" in wanted else ":"  # only a digest contains a colon
+            name = f"{registry}/{repository}{separator}{wanted}"
             if kind == "referrers":  # Docker 29 looks for signatures; after a 404, it would ask the registry itself
                 index = {"schemaVersion": 2, "mediaType": INDEX_TYPE, "manifests": []}
                 return web.json_response(index, content_type=INDEX_TYPE, headers={"Connection": "close"})
@@ -139,7 +141,8 @@ class RegistryMirror:
         try:
             yield
         except (RegistryError, ExecutionError) as raised:
-            error = raised if isinstance(raised, RegistryError) else raised.__context__  # as for `pull: always`
+            # With `pull: always`, for example, an ExecutionError wraps the registry's error.
+            error = raised if isinstance(raised, RegistryError) else raised.__context__
             if isinstance(error, RegistryError) and len(self.failures) < _FAILURES_MAX:
                 reason = reduce(mask_password, self._auths, str(error))
                 self.failures[reference] = RegistryError(reason, pause_s=error.pause_s, status=error.status)
@@ -148,13 +151,16 @@ class RegistryMirror:
     async def _answer_blob(
         self, reference: ImageReference, request: web.BaseRequest, response: web.StreamResponse
     ) -> SendBlob:
+        """Set the response's headers for a blob, and return the function that sends its body."""
         local = self._local_blobs(reference)
-        if (size := local.size_of(reference.digest)) is not None:
+        size = local.size_of(reference.digest)
+        if size is not None:
             response.content_length = size
             return partial(local.copy, reference.digest)
-        # An engine that has a manifest from an earlier attempt asks only for its layers.
-        if reference.digest and not (size := self._sizes.get(reference)):
-            size = await self._ask(reference, ImageRepository.fetch_size, reference.digest)
+        if reference.digest:
+            size = self._sizes.get(reference)
+            if not size:  # an engine that has the manifest from an earlier attempt asks only for its layers
+                size = await self._ask(reference, ImageRepository.fetch_size, reference.digest)
         if not size:
             raise RegistryError("its size is unknown")
         repository = await self._repository(reference, reference.digest)
@@ -191,7 +197,7 @@ class RegistryMirror:
                 async with asyncio.timeout(_ANSWER_S) as deadline:
                     await repository.send(layer, note_chunk)
             except TimeoutError:
-                raise _silence_of(reference) from None
+                raise _timeout_error(reference) from None
 
     def _note_sizes(self, reference: ImageReference, manifest: ImageManifest) -> None:
         """Remember the sizes of a manifest's blobs, which the engine requests next."""
@@ -201,6 +207,7 @@ class RegistryMirror:
             self._sizes[replace(reference, tag="", digest=blob.digest)] = blob.size
 
     async def _answer_manifest(self, reference: ImageReference, response: web.StreamResponse) -> SendBlob:
+        """Set the response's headers for a manifest, and return the function that sends its body."""
         name = _familiar(reference)
         local = self._local_blobs(reference)
         if await self._is_nested(reference.registry):
@@ -212,12 +219,10 @@ class RegistryMirror:
             content = await local.read(digest)
         elif reference.digest:
             content = await self._fetch_manifest(reference, reference.digest)
-        elif not (content := await self._resolve(reference)):
-            if not (image_id := await self._own.find_exportable(name)):
-                raise RegistryError("the agent does not have it")
-            # An export may take longer than the engine waits for headers. Without a digest, it reads the body instead.
-            response.content_type = INDEX_TYPE
-            return partial(self._send_export, name, image_id, local)
+        else:
+            content = await self._resolve(reference)
+            if not content:
+                return await self._answer_with_export(name, local, response)
         manifest = read_document(ImageManifest, "its manifest", content)
         if manifest.manifests is None and manifest.config is None:
             raise RegistryError("it is not a manifest")
@@ -227,6 +232,16 @@ class RegistryMirror:
         response.content_length = len(content)
         response.headers["Docker-Content-Digest"] = reference.digest or digest_of(content)
         return lambda write: write(content)
+
+    async def _answer_with_export(self, name: str, blobs: ScopedBlobs, response: web.StreamResponse) -> SendBlob:
+        """Answer a request for a manifest with the runtime's own copy of the image."""
+        image_id = await self._own.find_exportable(name)
+        if not image_id:
+            raise RegistryError("the agent does not have it")
+        # An export may take longer than the engine waits for headers, so they go first and lack the digest. The
+        # engine then reads the body to compute it.
+        response.content_type = INDEX_TYPE
+        return partial(self._send_export, name, image_id, blobs)
 
     async def _send_export(self, name: str, image_id: str, blobs: ScopedBlobs, write: WriteChunk) -> None:
         try:
@@ -238,15 +253,21 @@ class RegistryMirror:
         await write(index)
 
     async def _resolve(self, reference: ImageReference) -> bytes:
-        """Return the manifest that a tag has under the pull policy, or b"" if the runtime's own copy must be used."""
+        """Return the manifest that a tag has under the pull policy, or b"" if the runtime's own copy must be used.
+
+        A pin is an immutable reference to an image: `name@digest`, or a bare image id if no registry is known to have
+        the image. The registry's manifest is preferred. The runtime's copy is used if it has no digest. If the tag
+        resolves to that copy and it can be exported, it is also used when the registry fails, and with `pull: never`.
+        """
         name = _familiar(reference)
         find_auth = partial(self._logins.login_for, name, None)
-        if (own := await self._own.tags.source.find_local(name)) and not digest_in(own):
-            own = (await self._own.tags.resolve(name, self.policy, find_auth, looks_up_missing=False)).pin
-            if not digest_in(own):
+        own_pin = await self._own.tags.source.find_local(name)
+        if own_pin and not digest_in(own_pin):
+            own_pin = (await self._own.tags.resolve(name, self.policy, find_auth, looks_up_missing=False)).pin
+            if not digest_in(own_pin):
                 return b""
         found = await self._tags.resolve(name, self.policy, find_auth, looks_up_missing=False)
-        is_exportable = bool(own) and found.pin == own and bool(await self._own.find_exportable(name))
+        is_exportable = bool(own_pin) and found.pin == own_pin and bool(await self._own.find_exportable(name))
         if found.problem:
             if is_exportable:  # the runtime may have another route to the registry
                 found = await self._own.tags.resolve(name, self.policy, find_auth, looks_up_missing=False)
@@ -257,19 +278,24 @@ class RegistryMirror:
         if self.policy is PullPolicy.NEVER and is_exportable:
             return b""
         may_export = is_exportable and self.policy is not PullPolicy.ALWAYS
-        with suppress(*_FAILURES if may_export else ()):
+        tolerated_errors = _FAILURES if may_export else ()
+        with suppress(*tolerated_errors):
             content = await self._fetch_manifest(reference, digest_in(found.pin) or reference.tag)
             # Podman may know a multi-platform image only by the digest of one platform.
             is_single = read_document(ImageManifest, "its manifest", content).manifests is None
-            if not (may_export and is_single and self.policy is PullPolicy.MISSING):
+            prefers_export = may_export and is_single and self.policy is PullPolicy.MISSING
+            if not prefers_export:
                 self._store.digests.put(name, digest_of(content))
                 return content
         return b""
 
     async def find_local(self, name: str) -> str:
+        """Return `name@digest` for the runtime's copy, or else for the manifest that was last served, or else ""."""
         own = await self._own.tags.source.find_local(name)
         known = self._store.digests.get(name)
-        return own if digest_in(own) else known and with_digest(name, known)
+        if digest_in(own):
+            return own
+        return with_digest(name, known) if known else known
 
     async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
         """Look up a tag. Return "" if the registry refuses, because the engine may have a login that works."""
@@ -299,13 +325,14 @@ class RegistryMirror:
                 except RegistryError as error:
                     auth = self._build_logins.get(reference.registry)
                     own = registries.repository(reference, auth)
-                    is_mirror = own.origin != registries.destination(reference, auth).origin  # the login may push
+                    # A build's login may have push rights, so it is never sent to a configured registry mirror.
+                    is_mirror = own.origin != registries.destination(reference, auth).origin
                     if error.status not in _REFUSALS or auth is None or is_mirror:
                         raise
                 self._auths.add(auth)
                 found = await with_retries(partial(fetch, own, wanted))
         except TimeoutError:
-            raise _silence_of(reference) from None
+            raise _timeout_error(reference) from None
         self._repositories[_repository_of(reference)] = own
         return found
 
@@ -335,6 +362,8 @@ def _repository_of(reference: ImageReference) -> str:
 
 def _familiar(reference: ImageReference) -> str:
     """Return the short name that users write, under which Podman also finds images that it has built."""
+    # `docker.io/library/alpine` becomes `alpine`, and `docker.io/acme/app` becomes `acme/app`. The prefix stays if the
+    # next part would look like a registry: it has a dot or a colon, or is `localhost`.
     return re.sub(r"^docker\.io/(library/(?=[^/]+$)|(?![^/]*[.:][^/]*/|localhost/))", "", str(reference))
 
 
@@ -352,7 +381,7 @@ async def _send_headers(request: web.BaseRequest, response: web.StreamResponse) 
         raise _ClientGoneError from None
 
 
-def _silence_of(reference: ImageReference) -> RegistryError:
+def _timeout_error(reference: ImageReference) -> RegistryError:
     return RegistryError(f"{reference.registry} did not answer in time", pause_s=0)
 
 

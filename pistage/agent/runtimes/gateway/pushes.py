@@ -30,8 +30,9 @@ from pistage.wire import Assign
 
 #: The engine sends pushes to this path, followed by the registry.
 PUSH_PATH: Final = "/push"
+#: The groups are the repository, then a manifest's tag or digest, then a blob's digest. An upload has only the first.
 _ROUTE: Final = re.compile(rf"/v2/(.+)/(?:manifests/([^/]+)|blobs/({DIGEST})|blobs/uploads/)")
-_RECEIVED: Final = "push:"  # journal key prefix of the digest that a tag has yet to get
+_RECEIVED: Final = "push:"  # journal key prefix; the value is the digest that awaits upload under a tag, or ""
 _ANSWER_S: Final = 10.0
 
 
@@ -84,7 +85,11 @@ class RegistryPushes:
             self._expected.pop(parse_reference(name), None)
 
     async def substitute(self, options: BuildOptions, documents: Mapping[str, bytes]) -> bool:
-        """Upload another image with the same layers for a build's tags. Return False if the engine has pushed one."""
+        """Make `upload` push another image with the same layers under a build's tags.
+
+        `documents` are that image's documents by digest, starting with the image's own. Return False, and change
+        nothing, if the gateway has not received one of the tags because the engine pushed it directly.
+        """
         keys = [_key_of(parse_reference(tag)) for tag in options.tags]
         if not all(map(self._notes.read, keys)):
             return False
@@ -117,10 +122,17 @@ class RegistryPushes:
         return response
 
     async def _answer(self, request: web.BaseRequest) -> web.Response:
+        """Answer one request of a push, or redirect it if no running build expects its repository.
+
+        HEAD asks whether the registry has a blob already, POST starts an upload, and PUT sends a blob or a manifest.
+        """
         if request.method == "GET":  # BuildKit's cache import tries this host too, and then the mirror
             return web.Response(status=404)
         found = re.fullmatch(rf"{PUSH_PATH}/([^/]+)(/.*)", request.rel_url.raw_path)
-        registry, path = (unquote(found[1]), found[2]) if found else (self._redirected, request.rel_url.raw_path)
+        if found:  # `/push/REGISTRY/v2/...`
+            registry, path = unquote(found[1]), found[2]
+        else:  # after a redirect, the engine resolves the registry's relative upload URL against the gateway
+            registry, path = self._redirected, request.rel_url.raw_path
         route = _ROUTE.fullmatch(path)
         name, manifest, blob = route.groups("") if route else ("unknown", "", "")
         place = replace(parse_reference(f"{registry}/{name}"), tag="")
@@ -136,7 +148,8 @@ class RegistryPushes:
                     if blob and await repository.offers(ImageLayer(digest=blob, size=0, diff_id="")):
                         return web.Response()
             return web.Response(status=404)
-        if manifest and ":" not in manifest and tagged not in self._expected:
+        is_tag = manifest != "" and ":" not in manifest  # a digest contains a colon
+        if is_tag and tagged not in self._expected:
             raise RegistryError(f"a `build` step is pushing to {place}: push {tagged} after that step")
         digest = await self.blobs.store(partial(copy_body, request))
         if tagged in self._expected:
@@ -150,6 +163,7 @@ class RegistryPushes:
             self.failures[replace(reference, tag="")] = error
         origin = self._registries.destination(reference, None).origin.rstrip("/")
         self._redirected = reference.registry
+        # The engine adds `ns=REGISTRY` only for a mirror.
         query = "&".join(one for one in query.split("&") if not one.startswith("ns="))
         location = f"{origin}{path}?{query}" if query else f"{origin}{path}"
         return web.Response(status=307, headers={"Location": location})
@@ -159,7 +173,7 @@ class RegistryPushes:
         self._unreachable.pop(registry, None)
         try:
             async with asyncio.timeout(_ANSWER_S):
-                await repository.fetch_size(digest_of(b""))
+                await repository.fetch_size(digest_of(b""))  # any HTTP status counts as an answer
         except TimeoutError:
             self._unreachable[registry] = RegistryError(f"{registry} did not answer in time", pause_s=0)
         except RegistryError as error:

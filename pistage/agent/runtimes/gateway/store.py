@@ -104,6 +104,7 @@ async def _convert(image: ImageContents, archive: ImageArchive, blobs: ScopedBlo
 
 
 async def _store_layer(send: SendBlob, blobs: ScopedBlobs) -> dict[str, Any]:
+    """Store the layer that `send` writes, and return its descriptor. The first three bytes reveal its compression."""
     start = bytearray()
 
     async def watch(write: WriteChunk, chunk: bytes) -> None:

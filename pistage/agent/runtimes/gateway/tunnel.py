@@ -1,4 +1,8 @@
-"""Carries connections from a container's loopback ports to servers in the agent, with the supervisor's `tunnel`."""
+"""Carries connections from a container's loopback ports to servers in the agent, with the supervisor's `tunnel`.
+
+All connections share the supervisor's stdin and stdout as a stream of frames, and each has a number. In each direction,
+a connection may have only one chunk that is not yet acknowledged, so that a slow connection does not block the others.
+"""
 
 from __future__ import annotations
 
@@ -69,9 +73,10 @@ class PortTunnel:
             elif kind == _LISTEN and value in self._listening and not self._listening[value].done():
                 self._listening[value].set_result(bool(number))
             else:
-                raise EOFError
+                raise EOFError  # a protocol violation ends the tunnel
 
     async def _relay(self, number: int, serve: ServeConnection) -> None:
+        """Connect one connection to its server through a socket pair, and send the server's responses as frames."""
         loop = asyncio.get_running_loop()
         link = self._links[number]
         with suppress(OSError):

@@ -49,7 +49,7 @@ class PodAdmission:
         self._settings = settings
         self._known: dict[str, tuple[float, _NamespaceRules]] = {}  # template -> (expiry time, rules)
         self._learning = asyncio.Lock()
-        self._gone: KubernetesGoneError | None = None
+        self._gone: KubernetesGoneError | None = None  # the last failure to reach the API server for the rules
 
     async def create(
         self,
@@ -78,7 +78,9 @@ class PodAdmission:
             except KubernetesError as error:
                 if error.is_passing:
                     raise
-                if is_fresh or (fresh := await learn()) == rules:
+                # The rules may be outdated. Learn them again, once, and retry if they have changed.
+                fresh = rules if is_fresh else await learn()
+                if is_fresh or fresh == rules:
                     raise _explained(error, rules, has_engine=assign.task.needs_engine) from None
                 rules = fresh
                 is_fresh = True
@@ -109,14 +111,16 @@ class PodAdmission:
         self, template: Manifest, learn: Callable[[], Awaitable[_NamespaceRules]]
     ) -> _NamespaceRules:
         key = json.dumps(template)
-        now = asyncio.get_running_loop().time
+        clock = asyncio.get_running_loop().time
         gone_before = self._gone
         async with self._learning:
-            if self._gone is not gone_before:  # fail fast, or every waiting caller would time out in turn
+            # Fail at once if the server was unreachable for the caller ahead. Otherwise each would time out in turn.
+            if self._gone is not gone_before:
                 raise KubernetesGoneError(str(self._gone))
-            self._known = {one: known for one, known in self._known.items() if known[0] > now()}
+            self._known = {one: (expiry, kept) for one, (expiry, kept) in self._known.items() if expiry > clock()}
             if key in self._known:
-                return self._known[key][1]
+                _, cached = self._known[key]
+                return cached
             try:
                 rules = await learn()
             except KubernetesGoneError as gone:
@@ -132,6 +136,10 @@ class PodAdmission:
     async def _learn(
         self, assign: Assign, template: Manifest, owner: specs.ObjectOwner, secrets: list[Manifest]
     ) -> _NamespaceRules:
+        """Fetch the namespace's LimitRanges, and find out by a dry run which user and group ids it assigns.
+
+        The dry run is skipped if the agent's settings choose the user.
+        """
         try:
             rules = _NamespaceRules(ranges=await self._api.listed("limitranges"))
         except KubernetesError as error:
@@ -140,6 +148,7 @@ class PodAdmission:
             rules = _NamespaceRules(ranges=None)
         if "kubernetes_user" in self._settings.model_fields_set:
             return rules
+        # Build a pod without ids. The zeros are placeholders, and are removed from the containers at once.
         pod = copy.deepcopy(self._pod(assign, template, owner, replace(rules, assigned=dict.fromkeys(specs.IDS, 0))))
         for container in pod["spec"]["containers"]:
             for name in specs.IDS:
@@ -160,21 +169,23 @@ class PodAdmission:
 
     def _pod(self, assign: Assign, template: Manifest, owner: specs.ObjectOwner, rules: _NamespaceRules) -> Manifest:
         pod = specs.pod_of(assign, self._settings, template, owner, assigned=rules.assigned)
-        (model,) = template.get("spec", {}).get("containers") or [{}]
-        chosen = (model.get("resources") or {}).get("requests") or {}
+        (template_container,) = template.get("spec", {}).get("containers") or [{}]
+        template_resources = template_container.get("resources") or {}
+        template_requests = template_resources.get("requests") or {}
         reserved = assign.task.resources
         sizes = [one["resources"] for one in pod["spec"]["containers"]]
         for name, amount in (("cpu", reserved.cpus_milli), ("memory", reserved.memory_bytes)):
-            range_in(rules.ranges or (), name).fit(sizes, is_reserved=bool(amount) or name in chosen)
+            range_in(rules.ranges or (), name).fit(sizes, is_reserved=bool(amount) or name in template_requests)
         return pod
 
 
 def _explained(error: KubernetesError, rules: _NamespaceRules, *, has_engine: bool) -> KubernetesError:
+    """Return the rejection of a pod with hints about its likely cause."""
     message = error.message
     # The agent fell back to `kubernetes_user` after an earlier rejection, which may be the real cause.
     if rules.refusal not in message:
         message += f"; and without a user id: {rules.refusal}"
-    if " per Container " in message or " per Pod " in message:
+    if " per Container " in message or " per Pod " in message:  # the wording of a LimitRange violation
         message += (
             "; let the agent's Role list limitranges, so that it can adjust pods to them"
             if rules.ranges is None

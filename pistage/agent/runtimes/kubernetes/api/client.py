@@ -30,11 +30,11 @@ _REQUEST_S: Final = 30.0
 _TRIES: Final = 4
 _RETRY_MIN_S: Final = 0.25
 _RETRY_MAX_S: Final = 30.0
-_CLOSING_LOOKS: Final = 100
+_CLOSE_POLLS_MAX: Final = 100  # how often `close` checks, 10 ms apart, whether all sockets are closed
 _PAGE_ITEMS: Final = 250
 _WATCH_S: Final = 60  # a dead connection is detected after about this long
 _EVENT_BYTES_MAX: Final = 16 * limits.MIB
-_SAID_CHARS: Final = 1_000
+_MESSAGE_CHARS_MAX: Final = 1_000
 _GROUPS: Final = {"jobs": "apis/batch/v1"}
 _EXEC_PROTOCOLS: Final = ("v5.channel.k8s.io", "v4.channel.k8s.io")
 
@@ -50,11 +50,11 @@ class KubernetesApi:
         self.namespace = access.namespace
         self._server = access.server
         self._credentials = ApiCredentials(access)
-        self._turns = asyncio.Semaphore(REQUESTS_MAX)
+        self._request_slots = asyncio.Semaphore(REQUESTS_MAX)
         self._session: aiohttp.ClientSession | None = None
         self._sockets: WeakSet[socket.socket] = WeakSet()
         self._execs: set[aiohttp.ClientWebSocketResponse] = set()
-        self._ahead_s = 0.0
+        self._ahead_s = 0.0  # how far the API server's clock is ahead of the agent's
 
     async def close(self) -> None:
         """Close all connections."""
@@ -65,7 +65,7 @@ class KubernetesApi:
                 one.shutdown(socket.SHUT_RDWR)
         await asyncio.gather(*map(self.hang_up, list(self._execs)))
         await self._session.close()
-        for _ in range(_CLOSING_LOOKS):
+        for _ in range(_CLOSE_POLLS_MAX):
             if all(one.fileno() < 0 for one in self._sockets):
                 break
             await asyncio.sleep(0.01)
@@ -88,7 +88,7 @@ class KubernetesApi:
 
     async def fetch(self, kind: str, name: str) -> Manifest | None:
         """Return an object, or None if it does not exist."""
-        with _unless(HTTPStatus.NOT_FOUND):
+        with _ignoring_status(HTTPStatus.NOT_FOUND):
             return await self.call("GET", self.path_of(kind, name))
         return None
 
@@ -105,17 +105,18 @@ class KubernetesApi:
     async def delete(self, kind: str, name: str, *, grace_s: int | None = None) -> None:
         """Delete an object and its dependents. Do nothing if it does not exist."""
         options: Manifest = {"propagationPolicy": "Background", "gracePeriodSeconds": grace_s}
-        with _unless(HTTPStatus.NOT_FOUND):
+        with _ignoring_status(HTTPStatus.NOT_FOUND):
             await self.call("DELETE", self.path_of(kind, name), options)
 
     async def pages(self, kind: str, query: Mapping[str, str]) -> AsyncGenerator[Manifest, None]:
         """Yield the pages of a list request, each with its `items`."""
-        rest = ""
+        token = ""
         while True:
-            more = {"limit": str(_PAGE_ITEMS)} | ({"continue": rest} if rest else {})
+            more = {"limit": str(_PAGE_ITEMS)} | ({"continue": token} if token else {})
             page = await self.call("GET", self.path_of(kind), None, {**query, **more})
             yield page
-            if not (rest := page["metadata"].get("continue")):
+            token = page["metadata"].get("continue")
+            if not token:
                 return
 
     async def listed(self, kind: str, **query: str) -> list[Manifest]:
@@ -132,7 +133,7 @@ class KubernetesApi:
 
         The request holds its concurrency slot between retries, so that a 429 response slows down all requests.
         """
-        async with self._turns:
+        async with self._request_slots:
             for number in range(_TRIES):
                 wait_s = _RETRY_MIN_S * 2**number * random.uniform(0.5, 1.5)
                 try:
@@ -149,9 +150,9 @@ class KubernetesApi:
     async def _call_once(
         self, method: str, path: str, body: Manifest | None, query: Mapping[str, str] | None
     ) -> Manifest:
-        presented = await self._credentials.current()
+        credentials = await self._credentials.current()
         kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
-        with _connected():
+        with _translating_network_errors():
             async with self._http().request(
                 method,
                 self.address + path,
@@ -159,9 +160,9 @@ class KubernetesApi:
                 data=None if body is None else json.dumps(body),
                 timeout=aiohttp.ClientTimeout(total=_REQUEST_S),
                 allow_redirects=False,
-                **self._options(presented, {"Content-Type": kind}),
+                **self._options(credentials, {"Content-Type": kind}),
             ) as response:
-                await self._check(response, presented)
+                await self._check(response, credentials)
                 return _manifest_in(await response.read())
 
     async def watch(self, kind: str, query: Mapping[str, str]) -> AsyncGenerator[tuple[str, Manifest], None]:
@@ -169,17 +170,17 @@ class KubernetesApi:
 
         Raise `KubernetesError` (410) if the query's resource version is too old.
         """
-        presented = await self._credentials.current()
+        credentials = await self._credentials.current()
         more = {"watch": "true", "allowWatchBookmarks": "true", "timeoutSeconds": str(_WATCH_S)}
         timeout = aiohttp.ClientTimeout(connect=_REQUEST_S, sock_read=_WATCH_S + _REQUEST_S / 2)
         url = self.address + self.path_of(kind)
-        options = self._options(presented, {})
-        with _connected():
+        options = self._options(credentials, {})
+        with _translating_network_errors():
             async with self._http().get(
                 url, params={**query, **more}, timeout=timeout, allow_redirects=False, **options
             ) as response:
                 try:
-                    await self._check(response, presented)
+                    await self._check(response, credentials)
                 except _RetryError as retry:
                     await asyncio.sleep(min(retry.after_s, _RETRY_MAX_S))
                     raise retry.failure from None
@@ -198,22 +199,22 @@ class KubernetesApi:
 
         The arguments in `words` are sent in the URL. The caller must set a timeout and call `hang_up`.
         """
-        presented = await self._credentials.current()
+        credentials = await self._credentials.current()
         streams = [(name, "true") for name in ("stdin", "stdout", "stderr")]
-        with _connected():
+        with _translating_network_errors():
             try:
                 connection: aiohttp.ClientWebSocketResponse = await self._http().ws_connect(
                     f"{self.address}{self.path_of('pods', pod)}/exec",
                     params=[("container", container), *streams, *(("command", word) for word in words)],
                     protocols=_EXEC_PROTOCOLS,
                     timeout=aiohttp.ClientWSTimeout(ws_close=1.0),
-                    **self._options(presented, {}),
+                    **self._options(credentials, {}),
                 )
             except aiohttp.WSServerHandshakeError as error:
                 if error.status == HTTPStatus.FORBIDDEN:
                     raise KubernetesError(error.status, "the agent may not use pods/exec") from None
                 if error.status == HTTPStatus.UNAUTHORIZED:
-                    self._credentials.note_refused(presented)
+                    self._credentials.note_refused(credentials)
                 await asyncio.sleep(min(_retry_after_s(error.headers or {}), _RETRY_MAX_S))
                 raise KubernetesGoneError(f"an exec request failed with HTTP {error.status}") from None
         self._execs.add(connection)
@@ -237,15 +238,16 @@ class KubernetesApi:
             raise KubernetesGoneError("the agent is stopping")
         return self._session
 
-    def _options(self, presented: RequestCredentials, headers: Mapping[str, str]) -> dict[str, Any]:
+    def _options(self, credentials: RequestCredentials, headers: Mapping[str, str]) -> dict[str, Any]:
         return {
-            "headers": {**presented.headers, **headers},
-            "ssl": presented.tls,
+            "headers": {**credentials.headers, **headers},
+            "ssl": credentials.tls,
             "server_hostname": self._server.tls_server_name,
             "proxy": self._server.proxy_url,
         }
 
-    async def _check(self, response: aiohttp.ClientResponse, presented: RequestCredentials) -> None:
+    async def _check(self, response: aiohttp.ClientResponse, credentials: RequestCredentials) -> None:
+        """Note the server's clock, and raise if the response is an error: `_RetryError` if another try may succeed."""
         with suppress(ValueError):
             self._ahead_s = parsedate_to_datetime(response.headers.get("Date", "")).timestamp() - time.time()
         status = response.status
@@ -255,9 +257,9 @@ class KubernetesApi:
         try:
             refusal = _refusal(status, _manifest_in(answer))
         except KubernetesGoneError:
-            refusal = _refusal(status, {"message": answer[:_SAID_CHARS].decode(errors="replace").strip()})
+            refusal = _refusal(status, {"message": answer[:_MESSAGE_CHARS_MAX].decode(errors="replace").strip()})
         if status == HTTPStatus.UNAUTHORIZED:
-            self._credentials.note_refused(presented)
+            self._credentials.note_refused(credentials)
             raise _RetryError(refusal, 0.0)
         is_busy = status == HTTPStatus.TOO_MANY_REQUESTS or status >= HTTPStatus.INTERNAL_SERVER_ERROR
         if is_busy or refusal.reason == "Conflict":  # for example, when two pods update a quota at once
@@ -273,7 +275,7 @@ class _RetryError(Exception):
 
 
 @contextmanager
-def _unless(status: int) -> Iterator[None]:
+def _ignoring_status(status: int) -> Iterator[None]:
     try:
         yield
     except KubernetesError as error:
@@ -282,7 +284,7 @@ def _unless(status: int) -> Iterator[None]:
 
 
 @contextmanager
-def _connected() -> Iterator[None]:
+def _translating_network_errors() -> Iterator[None]:
     try:
         yield
     except (aiohttp.ClientError, OSError) as error:
@@ -297,7 +299,7 @@ def _manifest_in(text: bytes) -> Manifest:
 
 
 def _refusal(status: int, answer: Manifest) -> KubernetesError:
-    message = str(answer.get("message") or f"HTTP {status}")[:_SAID_CHARS]
+    message = str(answer.get("message") or f"HTTP {status}")[:_MESSAGE_CHARS_MAX]
     return KubernetesError(status, message, str(answer.get("reason", "")))
 
 

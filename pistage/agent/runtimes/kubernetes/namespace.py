@@ -43,9 +43,10 @@ class AgentNamespace:
         self.lease_left_s = lease_left_s
         self.selector = f"{LABEL}agent={agent_id}"
         self.watch = PodWatch(api, self.selector)
+        #: The Job that owns all of the agent's objects.
         self.anchor = OwnerJob(api, agent_id, keep_s=settings.kubernetes_abandon_after)
         self.admission = PodAdmission(api, settings)
-        self.pending = asyncio.Semaphore(settings.kubernetes_pending_max)
+        self.pending = asyncio.Semaphore(settings.kubernetes_pending_max)  # held until a new pod is running
         self.claims: dict[str, dict[str, bool]] = {}  # run id -> claim name -> whether its creation is confirmed
         self._background = background
         self._execs: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()

@@ -51,6 +51,7 @@ class OwnerJob:
             if job is None:
                 raise KubernetesGoneError(f"the Job {self.name} is still being removed")
         else:
+            # A Job's deadline counts from its start, so the new deadline is its age plus `keep_s`.
             began = (job.get("status") or {}).get("startTime") or job["metadata"]["creationTimestamp"]
             age_s = max(0.0, self._api.now_s() - datetime.fromisoformat(began).timestamp())
             later = {"spec": {"activeDeadlineSeconds": math.ceil(age_s + self._keep_s)}}
@@ -66,16 +67,17 @@ class OwnerJob:
         name and uid are stored in an annotation on the Job.
         """
         version = supervisor.version()[:8]
-        note = f"{LABEL}supervisor-{version}"
-        name, _, uid = (job.get("annotations") or {}).get(note, "").partition("/")
+        annotation = f"{LABEL}supervisor-{version}"  # its value is "NAME/UID"
+        name, _, uid = (job.get("annotations") or {}).get(annotation, "").partition("/")
         name = name or f"pistage-supervisor-{os.urandom(6).hex()}-{version}"
         owner = specs.ObjectOwner(agent_id=self._agent_id, job=self.name, uid=job["uid"], program=name)
         programs = {arch: base64.b64encode(content).decode() for arch, content in supervisor.programs().items()}
         body = {"metadata": owner.metadata(name), "immutable": True, "binaryData": programs}
-        if made := await self._api.create("configmaps", body):
+        made = await self._api.create("configmaps", body)
+        if made:  # otherwise it exists already, and the annotation has supplied its uid
             uid = made["metadata"]["uid"]
-            noted = {"metadata": {"annotations": {note: f"{name}/{uid}"}}}
-            await self._api.call("PATCH", self._api.path_of("jobs", self.name), noted)
+            patch = {"metadata": {"annotations": {annotation: f"{name}/{uid}"}}}
+            await self._api.call("PATCH", self._api.path_of("jobs", self.name), patch)
         if not uid:
             raise KubernetesGoneError(f"the response to creating the ConfigMap {name} was lost")
         return replace(owner, program_uid=uid)

@@ -43,7 +43,7 @@ _NODE_IS_SLOW: Final = ("deadline exceeded", "reserve container name", "name is 
 # Pod events that are reported as progress. "Started" is included because a container's postStart hook delays the
 # containers after it.
 _PROGRESS: Final = frozenset({"Pulling", "Pulled", "Started"})
-_LEAVING: Final = "is still being removed"
+_BEING_REMOVED: Final = "is still being removed"
 _NOT_PROCESS_1: Final = 2  # exit code of the supervisor's `hold` command (pod.c) if it is not PID 1
 _NO_USER: Final = "container has runAsNonRoot"
 _INIT_RESTARTS_MAX: Final = 2  # the kubelet waits 10 s before the second restart, then doubles the delay
@@ -72,7 +72,9 @@ class PodPlacement:
         self._tell: ReportWaiting | None = None
         self._tell_progress: ReportWaiting | None = None
         self._is_stuck = False  # whether the last reported reason was a fault
-        self._last_report = ("", 0, 0.0)  # last reported reason, number of reports, time of the last report
+        self._last_reason = ""
+        self._last_reported_at = 0.0
+        self._report_count = 0
 
     async def place(
         self,
@@ -90,7 +92,10 @@ class PodPlacement:
         """
         self._assign = replace(self._assign, task=task or self._assign.task)
         self._tell = tell
-        self._tell_progress = (tell_progress or tell) if tell else None
+        if tell:
+            self._tell_progress = tell_progress or tell
+        else:
+            self._tell_progress = None
         specs.refuse_unless_possible(self._assign, self._namespace.settings)
         watched = self._namespace.watch.follow(self._name)
         if self._namespace.pending.locked():
@@ -105,12 +110,15 @@ class PodPlacement:
         return state
 
     async def _report_waiting(self, reason: str, *, is_stuck: bool = True) -> None:
-        last, count, at = self._last_report
+        """Report a new reason for the wait, at a limited rate. `is_stuck` marks a problem, as opposed to progress."""
         now = asyncio.get_running_loop().time()
-        is_due = count < _REASONS_OFTEN or now - at > _EVENTS_MAX_S or is_stuck != self._is_stuck
+        is_within_rate = self._report_count < _REASONS_OFTEN or now - self._last_reported_at > _EVENTS_MAX_S
+        is_due = is_within_rate or is_stuck != self._is_stuck
         tell = self._tell if is_stuck else self._tell_progress
-        if tell is not None and reason != last and is_due:
-            self._last_report = (reason, count + 1, now)
+        if tell is not None and reason != self._last_reason and is_due:
+            self._last_reason = reason
+            self._last_reported_at = now
+            self._report_count += 1
             self._is_stuck = is_stuck
             await tell(reason)
 
@@ -122,14 +130,15 @@ class PodPlacement:
             scope = registry_of(container.image)
             if built_digest(container.image):  # the kubelet uses a login only for the images below its path
                 scope = scratch_repository(self._namespace.settings, container.image)
-            if auth is not None and (login := (scope, auth)) not in self._auths:
-                self._auths.append(login)
+            if auth is not None and (scope, auth) not in self._auths:
+                self._auths.append((scope, auth))
         self._notes.write(CREATED, True)
         if self._auths:
             self._notes.write(_LOGINS, len(self._auths))
-        await self._until_taken(self._create_all)
+        await self._retry_until_accepted(self._create_all)
 
-    async def _until_taken(self, job: Callable[[], Awaitable[None]]) -> None:
+    async def _retry_until_accepted(self, job: Callable[[], Awaitable[None]]) -> None:
+        """Repeat `job` after temporary errors, until Kubernetes accepts its requests or rejects one for good."""
         backoff = BackoffDelay(_RETRY_MIN_S, _RETRY_MAX_S)
         while True:
             try:
@@ -138,7 +147,7 @@ class PodPlacement:
             except KubernetesGoneError as gone:
                 await self._report_waiting(f"Kubernetes does not answer: {gone}")
             except KubernetesError as error:
-                if not error.is_passing and _LEAVING not in error.message:
+                if not error.is_passing and _BEING_REMOVED not in error.message:
                     reason = f"Kubernetes rejected its pod: {error.message}"
                     if " per PersistentVolumeClaim " in reason:
                         reason += "; set kubernetes_volume_size within the namespace's LimitRange"
@@ -148,6 +157,7 @@ class PodPlacement:
             await asyncio.sleep(backoff.take())
 
     async def _create_all(self) -> None:
+        """Create the volume claims, the image pull Secrets and the pod. This is safe to repeat after a failure."""
         namespace = self._namespace
         assign = self._assign
         if (owner := namespace.anchor.owner) is None:
@@ -182,11 +192,13 @@ class PodPlacement:
         was_made = known.setdefault(name, False)
         found = await self._api.listed(specs.CLAIMS, fieldSelector=f"metadata.name={name}")
         if not found or "deletionTimestamp" in found[0]["metadata"]:
-            if was_made and self._assign.used_volumes is None:  # the task might wrongly succeed on an empty volume
+            # An older master does not send `used_volumes`, so only the agent's own record shows that a claim was lost.
+            # The task might wrongly succeed on a new, empty volume.
+            if was_made and self._assign.used_volumes is None:
                 reason = f"the claim {name} was deleted, with the files of earlier tasks: start the run again"
                 raise ExecutionError(FailureClass.FAILURE, reason)
             if found:
-                raise KubernetesError(HTTPStatus.CONFLICT, f"an earlier claim {name} {_LEAVING}")
+                raise KubernetesError(HTTPStatus.CONFLICT, f"an earlier claim {name} {_BEING_REMOVED}")
             await self._api.create(specs.CLAIMS, specs.claim_of(name, self._assign, owner, self._namespace.settings))
         known[name] = True
 
@@ -201,9 +213,8 @@ class PodPlacement:
             self._notes.write(_LOGINS, 0)
 
     async def _forget_logins_if_possible(self) -> None:
-        with suppress(
-            KubernetesError, KubernetesGoneError, OSError
-        ):  # retried when the attempt finishes, which also reports the error
+        # A failure is retried when the attempt finishes, which also reports the error.
+        with suppress(KubernetesError, KubernetesGoneError, OSError):
             await self.forget_logins()
 
     # --- from pending to running ----------------------------------------------------------------------------
@@ -211,6 +222,10 @@ class PodPlacement:
     async def _wait_until_running(
         self, pull: ExitStack, timed: Callable[[Phase], AbstractContextManager[object]]
     ) -> PodState:
+        """Wait until all containers run, and report the reason for a delay at growing intervals.
+
+        The timeouts count from when the pod gets a node. `pull` holds a timer while the latest event is an image pull.
+        """
         watched = self._namespace.watch.follow(self._name)
         now = asyncio.get_running_loop().time
         most_s = self._namespace.settings.pull_timeout
@@ -229,7 +244,7 @@ class PodPlacement:
             elif not state.containers and now() - since > self._namespace.settings.kubernetes_lease:
                 raise ExecutionError(FailureClass.LOST, f"the node {state.node} has not started its pod")
             elif now() - since > most_s:
-                reason = f"its pod did not start within the pull_timeout of {most_s:g} s: {self._last_report[0]}"
+                reason = f"its pod did not start within the pull_timeout of {most_s:g} s: {self._last_reason}"
                 raise ExecutionError(FailureClass.PULL, reason)
             elif now() - looked_at >= backoff.delay_s:
                 reason, phase = await self._reason_in_events(state)
@@ -240,16 +255,21 @@ class PodPlacement:
                 looked_at = now()
                 backoff.increase()
             if state is watched.state:
-                await watched.wait(max(_RETRY_MIN_S, min(looked_at + backoff.delay_s, since + most_s) - now()))
+                wake_at = min(looked_at + backoff.delay_s, since + most_s)
+                await watched.wait(max(_RETRY_MIN_S, wake_at - now()))
 
     def _raise_failure(self, state: PodState) -> None:
+        """Raise `ExecutionError` if the pod's state shows that its containers will never all run."""
         if state.end:
             raise ExecutionError(FailureClass.LOST, state.end)
         states = dict(state.containers)
-        if state.blocker is not None and state.blocker[0].startswith(specs.SEEDER):
-            states[state.blocker[0].removeprefix(specs.SEEDER)] = state.blocker[1]
-        elif state.blocker is not None:
-            self._raise_if_blocked(*state.blocker)
+        if state.blocker is not None:
+            blocker_name, blocker_state = state.blocker
+            if blocker_name.startswith(specs.SEEDER):
+                # This init container fills the volumes of a task's container, so its failure counts as that one's.
+                states[blocker_name.removeprefix(specs.SEEDER)] = blocker_state
+            else:
+                self._raise_if_blocked(blocker_name, blocker_state)
         for container in self._containers:
             known = states.get(container.name, ContainerState())
             if message := self._pull_error(container.name, known):
@@ -278,8 +298,10 @@ class PodPlacement:
             raise ExecutionError(FailureClass.PULL, f"{blocked}: image {known.image} could not be pulled: {message}")
         if _cannot_start(known) or _lacks_user(known):
             raise ExecutionError(FailureClass.LOST, f"{blocked}, which could not be started: {known.message}")
-        # A sidecar that its startup probe keeps killing may appear as running in every status update.
-        if known.restarts - known.is_running >= _INIT_RESTARTS_MAX:
+        # A restart that is still running may succeed, so it does not count yet. Running does not excuse the earlier
+        # ones, because a sidecar that its startup probe keeps killing may appear as running in every status update.
+        failed_restarts = known.restarts - 1 if known.is_running else known.restarts
+        if failed_restarts >= _INIT_RESTARTS_MAX:
             raise ExecutionError(FailureClass.LOST, f"{blocked}, which keeps exiting: {known.ending}")
 
     def _pull_error(self, name: str, known: ContainerState) -> str:
@@ -312,15 +334,17 @@ class PodPlacement:
         if state.blocker is not None:
             starting += f", and waits for the init container {state.blocker[0]}"
             awaited = dict([state.blocker])
-        if put_off := next(filter(_is_put_off, awaited.values()), None):
-            return f"{starting}: {put_off.message}", Phase.CAPACITY
+        if delayed := next(filter(_is_delayed, awaited.values()), None):
+            return f"{starting}: {delayed.message}", Phase.CAPACITY
         try:
             events = await self._api.listed("events", fieldSelector=f"involvedObject.uid={state.uid}")
         except (KubernetesError, KubernetesGoneError):
             return starting, Phase.CONTAINER
-        last = max(reversed([one for one in events if _explains_delay(one)]), key=_time_of, default={})
-        if last.get("reason", "Pulled") == "Pulled":
+        relevant = [one for one in events if _explains_delay(one)]
+        last = max(reversed(relevant), key=_time_of, default={})  # of events with equal times, the one listed last
+        if last.get("reason", "Pulled") == "Pulled":  # neither a finished pull nor a lack of events explains anything
             return starting, Phase.CONTAINER
+        # An event names its container in a path such as "spec.containers{NAME}".
         name = last["involvedObject"].get("fieldPath", "").partition("{")[2].removesuffix("}")
         about = f"container {name}: " if name and name not in awaited else ""
         reason = f"{starting}: {about}{last.get('message', '')}"
@@ -329,14 +353,15 @@ class PodPlacement:
 
 
 def _cannot_start(container: ContainerState) -> bool:
-    return container.waits in _NOT_STARTED and not _is_put_off(container)
+    return container.waits in _NOT_STARTED and not _is_delayed(container)
 
 
 def _lacks_user(container: ContainerState) -> bool:
     return container.waits == _NOT_CONFIGURED and _NO_USER in container.message
 
 
-def _is_put_off(container: ContainerState) -> bool:
+def _is_delayed(container: ContainerState) -> bool:
+    """Return whether a container is only delayed, by an error that the kubelet retries."""
     is_slow = container.waits == "CreateContainerError" and any(part in container.message for part in _NODE_IS_SLOW)
     return is_slow or container.waits == _NOT_CONFIGURED
 

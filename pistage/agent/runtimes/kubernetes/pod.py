@@ -3,6 +3,10 @@
 An attempt is reported as lost only once none of its processes can be running. There are three proofs of that: a report
 from the supervisor, a report from the kubelet that the container has terminated, and the expiry of the lease. A pod's
 phase or its deletion proves nothing.
+
+A pod passes through three states. It is healthy until `_end` records a reason to stop it, which also ends the renewals
+of its lease. It is then stopping, until each container in `_busy` has one of those proofs. After that it is stopped.
+A link is one connection to the supervisor in a container. A channel is an exec that carries several links.
 """
 
 from __future__ import annotations
@@ -25,6 +29,7 @@ from pistage.agent.runtimes.supervisor.channel import ChannelProcess, OpenChanne
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.core.plans.plan import FailureClass
 
+#: The supervisor's reason code for a container that has restarted. Unlike those in `ENDS`, it does not end the pod.
 RESTARTED: Final = "restarted"
 #: Messages for the supervisor's reason codes for stopping a pod.
 ENDS: Final = {
@@ -62,25 +67,24 @@ class RunningPod:
         self._namespace = site
         self._loop = asyncio.get_running_loop()
         self._containers = containers
-        self._lease = PodLease(
-            lease_s, (lambda: math.inf) if outlasts_agents_lease else site.lease_left_s, self._loop.time
-        )
+        agent_lease_left_s = (lambda: math.inf) if outlasts_agents_lease else site.lease_left_s
+        self._lease = PodLease(lease_s, agent_lease_left_s, self._loop.time)
         self._watched = site.watch.follow(name)
         self._busy = set(used)  # containers in which commands may be running
         self._links: dict[PodLink, str] = {}  # with their containers
         self._channels = OpenChannels(KubernetesGoneError, site.begin)
         self._has_channel = has_channel
-        self._trouble = ""  # why the pod is being stopped; empty while it is healthy
+        self._stop_reason = ""  # why the pod is being stopped; empty while it is healthy
         self._expects_reason = False  # Kubernetes may have stopped the pod without reporting why yet
         self._last_error = ""
-        self._is_to_kill = False
+        self._is_to_kill = False  # whether to kill the commands, instead of only waiting for them to end
         self._is_deleted = False  # whether this agent deleted the pod
         self._stopped = asyncio.Event()
-        self._keeper = site.begin(self._keep_lease())
-        self._watched.on_change = self._judge
+        self._heartbeats = site.begin(self._keep_lease())
+        self._watched.on_change = self._on_state_change
         self.name = name
         self.uid = uid
-        self._judge()
+        self._on_state_change()
 
     @property
     def is_unreachable(self) -> bool:
@@ -94,13 +98,13 @@ class RunningPod:
 
     def note_use(self, container: str) -> None:
         """Record that commands may be running in `container`. Call this before starting one."""
-        if not self._trouble:
+        if not self._stop_reason:
             self._busy.add(container)
 
     async def refuse_if_ending(self) -> None:
         """Raise `ExecutionError` (`lost`) if the pod is stopping, so that no new command starts."""
-        if self._trouble:
-            raise await self.lose(self._trouble)
+        if self._stop_reason:
+            raise await self.lose(self._stop_reason)
 
     # --- links ----------------------------------------------------------------------------------------------
 
@@ -142,7 +146,7 @@ class RunningPod:
     async def recover(self, gone: Exception, wait_s: float = _RETRY_MAX_S) -> None:
         """Wait before retrying after a broken connection. Raise `ExecutionError` (`lost`) if the pod has stopped."""
         if self._stopped.is_set():
-            raise await self.lose(self._trouble, is_cut_off=True)
+            raise await self.lose(self._stop_reason, is_cut_off=True)
         self._last_error = str(gone)
         await asyncio.sleep(wait_s)
 
@@ -166,7 +170,8 @@ class RunningPod:
         lease = self._lease
         tries = 0
         while (now := self._loop.time()) < lease.over_at:
-            if (left_s := lease.renewed_at + _LATE * lease.interval_s - now) > 0:
+            left_s = lease.renewed_at + _LATE * lease.interval_s - now
+            if left_s > 0:
                 await asyncio.sleep(min(left_s, lease.interval_s))
                 continue
             try:
@@ -183,7 +188,8 @@ class RunningPod:
 
     # --- shutdown -------------------------------------------------------------------------------------------
 
-    def _judge(self) -> None:
+    def _on_state_change(self) -> None:
+        """Begin to stop the pod if Kubernetes reports that it is gone or ending, or that a container has exited."""
         state = self._watched.state
         if state is None or state.uid != self.uid:
             self._end("its pod was removed by something other than Pistage")
@@ -200,13 +206,15 @@ class RunningPod:
         self._check_stopped()
 
     def _note_over(self, container: str, why: str) -> None:
+        """Handle a supervisor's report that its container's commands have ended, with the reason code `why`."""
         self._busy.discard(container)
         if why != RESTARTED:
             self._end(ENDS.get(why, "its pod was ended"), expects_reason=why == "stopped")
         self._check_stopped()
 
     def _check_stopped(self) -> None:
-        if not self._trouble:
+        """If the pod is stopping, close its unused channels, and mark it as stopped once no container is busy."""
+        if not self._stop_reason:
             return
         for container in set(self._containers) - set(self._links.values()):
             self._channels.end(container)  # a container does not exit while an exec runs in it
@@ -214,17 +222,19 @@ class RunningPod:
             self._stopped.set()
 
     def _end(self, reason: str, *, expects_reason: bool = False) -> None:
-        if self._trouble:
+        """Begin to stop the pod. Only the first reason counts."""
+        if self._stop_reason:
             return
-        self._trouble = reason
+        self._stop_reason = reason
         self._lease.is_withheld = True
         self._expects_reason = expects_reason
-        if self._keeper is not None:
-            self._keeper.cancel()
-        self._namespace.begin(self._see_stopped())
+        if self._heartbeats is not None:
+            self._heartbeats.cancel()
+        self._namespace.begin(self._confirm_stopped())
         self._check_stopped()
 
-    async def _see_stopped(self) -> None:
+    async def _confirm_stopped(self) -> None:
+        """Obtain the proof that every busy container has stopped. The expiry of the lease is the last resort."""
         try:
             async with asyncio.timeout_at(self._lease.over_at), asyncio.TaskGroup() as group:
                 asking = [group.create_task(self._ask_for_end(name)) for name in self._busy]
@@ -238,6 +248,7 @@ class RunningPod:
             self._lease.give_up()
 
     async def _ask_for_end(self, container: str) -> None:
+        """Poll a container's supervisor until its commands have ended. Order their kill if `_is_to_kill` is set."""
         while container in self._busy:
             # After a plain deletion the kubelet reports the exit, so no exec is needed.
             if self._is_to_kill or not self._is_deleted:
@@ -253,7 +264,8 @@ class RunningPod:
         The call waits until none of the pod's processes run. The error's message is `reason`. If the pod was already
         stopping for an earlier reason, the earlier reason is used instead.
         """
-        self._is_to_kill |= not self._trouble
+        if not self._stop_reason:
+            self._is_to_kill = True
         self._end(reason)
         await self._stopped.wait()
         with suppress(TimeoutError):
@@ -262,12 +274,12 @@ class RunningPod:
                     await self._watched.wait(_REASON_S)
         state = await self._last_state()
         if state and state.end and self._expects_reason and not self._is_deleted:
-            self._trouble = state.end
+            self._stop_reason = state.end
         self._expects_reason = False
         if state and any(name in self._containers for name in state.over_disk_limit):
             reason = f"the task exceeded a disk limit: {state.end}; write less, or raise it in kubernetes_template"
             return ExecutionError(FailureClass.FAILURE, reason, is_cut_off=is_cut_off)
-        reason = self._trouble
+        reason = self._stop_reason
         if state and state.over_disk_limit:  # a sidecar's limit applies to the whole pod if no other container has one
             reason += (
                 f"; the limit belongs to {', '.join(state.over_disk_limit)} (from kubernetes_template or a webhook)"
@@ -311,7 +323,7 @@ class RunningPod:
         """
         with suppress(TimeoutError):
             async with asyncio.timeout(max(SILENCE_S, self._lease.over_at - self._loop.time())):
-                while not self.container(container).ended and not self._trouble:
+                while not self.container(container).ended and not self._stop_reason:
                     await self._watched.wait(_RETRY_MAX_S)
         return self.container(container).is_oom
 

@@ -18,8 +18,8 @@ from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
 _RENEWALS: Final = 6  # renewals per lease duration
 _RENEW_MIN_S: Final = 0.5
 _RENEW_MAX_S: Final = 30.0  # proxies close idle connections
-_DRIFT: Final = 1.1
-_KILL_S: Final = 1.0
+_DRIFT: Final = 1.1  # allows for a pod's clock that runs 10% slower than the agent's
+_KILL_S: Final = 1.0  # the time that a pod gets to kill its commands after the expiry
 
 
 class PodLease:
@@ -27,6 +27,9 @@ class PodLease:
 
     Each renewal grants `length_s` seconds, but never more than `left_s` returns, which is the time left on the agent's
     own lease from the masters. All times are on the event loop's clock.
+
+    `heard_at` is when the pod last reported its clock, and `renewed_at` is when the agent asked for the report that
+    led to the last renewal. By `over_at`, the pod's commands have certainly stopped, unless the lease is renewed.
     """
 
     def __init__(self, length_s: float, left_s: Callable[[], float], now: Callable[[], float]) -> None:

@@ -19,7 +19,9 @@ from pistage.agent.runtimes.kubernetes.specs import PROGRAM, PodContainer
 from pistage.agent.runtimes.supervisor.requests import bundle_orders
 from pistage.core.plans.plan import FailureClass
 
-#: A node may never notice that the connection of an earlier tunnel broke, so that one could still hold the ports.
+# In both scripts, $0 is the supervisor, and $@ is its subcommand.
+#: Kills the tunnel whose process id is in /run/tunnel, and starts a new one. A node may never notice that the earlier
+#: tunnel's connection broke, so that tunnel could still hold the ports.
 _TUNNEL: Final = """read -r old </run/tunnel && grep -q tunnel /proc/$old/cmdline && kill -9 $old
 echo $$ >/run/tunnel; exec "$0" tunnel"""
 #: Kubernetes may drop the last output of a process that exits, and a silent connection counts as broken. So the byte 1
@@ -67,7 +69,8 @@ class EngineLink:
         """Start the tunnel, or a subcommand that prints text. Raises ExecutionError if the pod has stopped."""
         is_tunnel = words[0] == "tunnel"
         script = _TUNNEL if is_tunnel else _COMMAND
-        script = f"exec 3>&2 2>/dev/null; {script}"  # containerd closes the input once the error stream is closed
+        # Discard errors, but keep the original stderr open as descriptor 3. containerd would otherwise close the input.
+        script = f"exec 3>&2 2>/dev/null; {script}"
 
         async def connect() -> EngineLink:
             link = await pod.open(ENGINE)
@@ -89,7 +92,7 @@ class EngineLink:
                     break
                 if not self._is_tunnel:
                     self._has_ended = b"\2" in data
-                    data = data.translate(None, b"\1\2")
+                    data = data.translate(None, b"\1\2")  # remove the heartbeats and the end mark of `_COMMAND`
                 if data:
                     return data
         if self._is_tunnel or self._has_ended:

@@ -17,18 +17,25 @@ SLOTS_DEFAULT: Final = 100
 _CPUS_MILLI_ANY: Final = 10**9
 _MEMORY_BYTES_ANY: Final = 1 << 50
 _GPUS_MAX: Final = 100_000
+#: Matches a number, followed by either an exponent ("1.5e3") or an optional unit ("2Gi"). Each of the three is a group.
 _QUANTITY: Final = re.compile(r"\+?([0-9]{1,30}\.?[0-9]{0,30}|\.[0-9]{1,30})(?:[eE]([-+]?[0-9]{1,2})|([A-Za-z]{0,2}))")
-_UNITS: Final = {unit: Fraction(1000) ** (power - 3) for power, unit in enumerate(("n", "u", "m", "", *"kMGTPE"))} | {
-    f"{unit}i": Fraction(1024) ** (power + 1) for power, unit in enumerate("KMGTPE")
-}
+_DECIMAL_PREFIXES: Final = ("n", "u", "m", "", "k", "M", "G", "T", "P", "E")
+_DECIMAL_UNITS: Final = {unit: Fraction(1000) ** power for power, unit in enumerate(_DECIMAL_PREFIXES, start=-3)}
+_BINARY_UNITS: Final = {f"{unit}i": Fraction(1024) ** power for power, unit in enumerate("KMGTPE", start=1)}
+_UNITS: Final = _DECIMAL_UNITS | _BINARY_UNITS
 
 
 def parse_quantity(quantity: object) -> Fraction | None:
     """Parse a Kubernetes quantity such as 500m or 2Gi. Return None if it is invalid."""
     found = _QUANTITY.fullmatch(str(quantity))
-    if found is None or (found[2] is None and found[3] not in _UNITS):
+    if found is None:
         return None
-    return Fraction(found[1]) * (_UNITS[found[3]] if found[2] is None else Fraction(10) ** int(found[2]))
+    number, exponent, unit = found.groups()
+    if exponent is not None:
+        return Fraction(number) * Fraction(10) ** int(exponent)
+    if unit not in _UNITS:
+        return None
+    return Fraction(number) * _UNITS[unit]
 
 
 def capacity_in(settings: AgentConfig, quotas: Sequence[Manifest]) -> Capacity:
@@ -42,8 +49,10 @@ def capacity_in(settings: AgentConfig, quotas: Sequence[Manifest]) -> Capacity:
     bounds = [spec.get("hard") or {} for spec in unscoped]
 
     def least(*names: str, times: int = 1, otherwise: int, most: int) -> int:
+        """Return the smallest quota for any of `names`, multiplied by `times`, or `otherwise`. Cap it at `most`."""
         amounts = [parse_quantity(hard.get(name)) for hard in bounds for name in names]
-        return min(most, min((math.floor(times * one) for one in amounts if one is not None), default=otherwise))
+        scaled = [math.floor(times * one) for one in amounts if one is not None]
+        return min(most, min(scaled, default=otherwise))
 
     cpus = least("cpu", "requests.cpu", "limits.cpu", times=1000, otherwise=_CPUS_MILLI_ANY, most=_CPUS_MILLI_ANY)
     memory = least("memory", "requests.memory", "limits.memory", otherwise=_MEMORY_BYTES_ANY, most=_MEMORY_BYTES_ANY)

@@ -68,7 +68,7 @@ class KubernetesRuntime:
         self._namespace: AgentNamespace | None = None
         self._services: list[asyncio.Task[None]] = []
         self._trouble = ""
-        self._is_swept = False
+        self._is_swept = False  # whether `sweep` has run; until then, no pod is treated as an orphan
         self._strays: set[str] = set()  # pods that belonged to no attempt at the last check
 
     @property
@@ -91,7 +91,7 @@ class KubernetesRuntime:
         while True:
             try:
                 await namespace.watch.relist()
-                await self._tend(namespace)
+                await self._maintain(namespace)
                 break
             except (KubernetesError, KubernetesGoneError) as error:
                 self._note_trouble(error)
@@ -100,10 +100,11 @@ class KubernetesRuntime:
         log.info("kubernetes=%s namespace=%s", self._api.address, self._api.namespace)
 
     def _serve(self, namespace: AgentNamespace) -> None:
+        """Make `namespace` the current one, and start its pod watch and its periodic maintenance."""
         self._namespace = namespace
-        self._services += filter(
-            None, (namespace.begin(namespace.watch.serve()), namespace.begin(self._keep_tending(namespace)))
-        )
+        watching = namespace.begin(namespace.watch.serve())
+        maintaining = namespace.begin(self._keep_maintaining(namespace))
+        self._services += [task for task in (watching, maintaining) if task is not None]
 
     def _current_namespace(self) -> AgentNamespace:
         """Return the `AgentNamespace`, which manages this agent's Kubernetes resources.
@@ -124,17 +125,18 @@ class KubernetesRuntime:
             log.warning("%s; will retry. Run `pistage doctor --kubernetes` for details.", trouble)
         self._trouble = trouble
 
-    async def _keep_tending(self, namespace: AgentNamespace) -> None:
+    async def _keep_maintaining(self, namespace: AgentNamespace) -> None:
         every_s = min(_TEND_EVERY_S, self._settings.kubernetes_abandon_after / 5)
         while namespace is self._namespace:
             await asyncio.sleep(_RETRY_S if self._trouble or namespace.anchor.owner is None else every_s)
             try:
-                await self._tend(namespace)
+                await self._maintain(namespace)
                 await self._remove_strays(namespace)
             except (KubernetesError, KubernetesGoneError) as error:
                 self._note_trouble(error)
 
-    async def _tend(self, namespace: AgentNamespace) -> None:
+    async def _maintain(self, namespace: AgentNamespace) -> None:
+        """Extend the owner Job's deadline, and recompute the capacity from the current quotas."""
         await namespace.anchor.renew()
         self._capacity = capacity_in(self._settings, await self._api.listed("resourcequotas"))
         self._trouble = ""
@@ -240,9 +242,8 @@ class KubernetesRuntime:
                 name = claim["metadata"]["name"]
                 run_id = claim["metadata"]["labels"].get(f"{LABEL}run", "")
                 if run_id in runs:
-                    namespace.claims.setdefault(run_id, {}).setdefault(
-                        name, "deletionTimestamp" not in claim["metadata"]
-                    )
+                    claims_of_run = namespace.claims.setdefault(run_id, {})
+                    claims_of_run.setdefault(name, "deletionTimestamp" not in claim["metadata"])
                 else:
                     namespace.claims.pop(run_id, None)
                     await self._api.delete(specs.CLAIMS, name)

@@ -50,12 +50,16 @@ class ScratchImages:
         raise RegistryError("it is on a node")
 
     async def adopt(self, name: str, image: ImageContents, tags: Sequence[str]) -> None:
-        """Push a built image. It gets a tag, because some registries soon delete a manifest without one."""
+        """Push a built image. It gets a tag, because some registries soon delete a manifest without one.
+
+        Raises ExecutionError if the registry can be read without a login. That is tested before and after the push.
+        """
         reference = parse_reference(scratch_repository(self._settings, name))
         auth = scratch_login(self._settings)
         blobs = self._files.built_by(built_owner(name))
         digest = built_digest(name)
-        own, public = (self._registries.destination(reference, login) for login in (auth, None))
+        own = self._registries.destination(reference, auth)
+        public = self._registries.destination(reference, None)
         probe = ImageLayer(digest=digest_of(_PROBE), size=len(_PROBE), diff_id="")
         try:  # the image may hold secrets, so a harmless blob goes first
             await with_retries(partial(own.push_blob, probe, lambda write: write(_PROBE)))
@@ -64,7 +68,8 @@ class ScratchImages:
             await own.push(blobs, digest, [digest.partition(":")[2]])
         except RegistryError as error:
             raise RegistryError(f"the scratch registry did not take it: {mask_password(str(error), auth)}") from None
-        with suppress(RegistryError):  # a registry may serve only the blobs that a manifest names
+        # A public registry may have hidden the probe because no manifest names it. So this anonymous fetch must fail.
+        with suppress(RegistryError):
             await public.fetch_manifest(digest)
             raise refused(_IS_PUBLIC)
 

@@ -40,7 +40,8 @@ from pistage.agent.runtimes.supervisor.trailer import TrailerReader
 from pistage.core.plans.plan import FailureClass, Service
 from pistage.core.plans.users import numbers_of
 
-_ASKING_S: Final = 30.0
+_USER_HINT_TIMEOUT_S: Final = 30.0
+#: Matches failure messages that suggest a wrong user, such as "Operation not permitted".
 _ABOUT_USERS: Final = re.compile(r"permi(ssion|tted)|denied|owner|root|user", re.IGNORECASE)
 #: A shell test for whether PostgreSQL needs a new data directory, because it rejects one that its user does not own.
 #: The test fails if the directory already holds a database, so that existing data is never ignored.
@@ -48,7 +49,7 @@ _NEEDS_OWN_PGDATA: Final = 'cd "$PGDATA" && test -w . && test ! -O . && test ! -
 #: A shell test for whether `PGUSER` must be set. PostgreSQL clients use the system user's name as their role. If the
 #: user has no name, even `pg_isready` does not try to connect.
 _LACKS_ROLE: Final = 'test -z "$PGUSER" && ! id -un'
-_IS_EMPTY_AND_CLOSED: Final = 'test ! -w . && names=$(ls -A) && test -z "$names"'
+_IS_EMPTY_AND_UNWRITABLE: Final = 'test ! -w . && names=$(ls -A) && test -z "$names"'
 
 
 class PodService(SupervisedService):
@@ -72,7 +73,10 @@ class PodService(SupervisedService):
 
         Return None if the service's user comes from the pipeline file or from the image.
         """
-        return None if self._service.user else self._pod.container(self._container.name).user or None
+        if self._service.user:
+            return None
+        uid = self._pod.container(self._container.name).user
+        return None if uid == 0 else uid
 
     async def start(self, command: StepCommand | None = None, follow: FollowService | None = None) -> None:
         """Start the service. If it fails and its image may expect another user, add a hint to the error."""
@@ -82,16 +86,18 @@ class PodService(SupervisedService):
             if failure.failure is not FailureClass.FAILURE or self._imposed_user is None:
                 raise
             image = await self.image()
-            if not (image.user or image.volumes or _ABOUT_USERS.search(failure.reason)):
+            may_need_other_user = image.user or image.volumes or _ABOUT_USERS.search(failure.reason)
+            if not may_need_other_user:
                 raise
             raise ExecutionError(failure.failure, f"{failure.reason}; {await self._user_hint()}") from None
 
     async def _user_hint(self) -> str:
         ran = f"it ran as user {self._imposed_user}"
         with suppress(ExecutionError, TimeoutError):
-            async with asyncio.timeout(_ASKING_S):
+            async with asyncio.timeout(_USER_HINT_TIMEOUT_S):
                 user = await self._expected_user()
-                if (ids := numbers_of(user)) and ids[0] not in {0, self._imposed_user}:
+                uid_and_gid = numbers_of(user)
+                if uid_and_gid and uid_and_gid[0] not in {0, self._imposed_user}:
                     return f'{ran}, but its image expects another user: give the service `user: "{user}"`'
         return f"{ran}: if its image needs another user, set the service's `user` to that id"
 
@@ -101,12 +107,17 @@ class PodService(SupervisedService):
         That is the image's user if it sets one, and otherwise the owner of its first volume.
         """
         image = await self.image()
-        if numbers_of(image.user) or not (image.user or image.volumes):
+        if numbers_of(image.user):
             return image.user
-        words = ["id", "-u", image.user.partition(":")[0]] if image.user else ["stat", "-c%u", image.volumes[0]]
-        return await self._answer_of(*words) or ""
+        if image.user:
+            words = ["id", "-u", image.user.partition(":")[0]]
+        elif image.volumes:
+            words = ["stat", "-c%u", image.volumes[0]]
+        else:
+            return ""
+        return await self._output_of(*words) or ""
 
-    async def _answer_of(self, *words: str) -> str | None:
+    async def _output_of(self, *words: str) -> str | None:
         """Run a command in the service's container and return its output, or None if it fails."""
         with suppress(ExecutionError):
             output = OutputTail()
@@ -123,9 +134,9 @@ class PodService(SupervisedService):
         directory = {**(await self.image()).env, **self.command.env}.get("PGDATA")
         if not directory or not self._pod.container(self._container.name).user:
             return
-        if await self._holds(_NEEDS_OWN_PGDATA):
+        if await self._passes_shell_test(_NEEDS_OWN_PGDATA):
             self._adapted["PGDATA"] = f"{directory.rstrip('/')}/pgdata"
-        if await self._holds(_LACKS_ROLE):
+        if await self._passes_shell_test(_LACKS_ROLE):
             self._adapted["PGUSER"] = "postgres"
 
     async def _move_workdir(self) -> None:
@@ -135,11 +146,11 @@ class PodService(SupervisedService):
         """
         image = await self.image()
         is_for_data = image.workdir in {*image.volumes, "/data"}  # newer Redis images declare no volume
-        if self._imposed_user and is_for_data and await self._holds(_IS_EMPTY_AND_CLOSED):
+        if self._imposed_user and is_for_data and await self._passes_shell_test(_IS_EMPTY_AND_UNWRITABLE):
             self._workdir = HOME
 
-    async def _holds(self, condition: str) -> bool:
-        return await self._answer_of("/bin/sh", "-c", condition) is not None
+    async def _passes_shell_test(self, condition: str) -> bool:
+        return await self._output_of("/bin/sh", "-c", condition) is not None
 
     async def image(self) -> ImageConfiguration:
         return await self._images.of(self._container, self._pod.container(self._container.name).image_id)
@@ -147,13 +158,14 @@ class PodService(SupervisedService):
     async def launch(self, words: Sequence[str]) -> None:
         # The containers of a pod share localhost, so a port only needs forwarding if it is mapped to another number.
         routes = ((port, "127.0.0.1") for port in self._service.ports if port.local != port.target)
-        if forward := forward_argv(PROGRAM, routes):
+        forward = forward_argv(PROGRAM, routes)
+        if forward:
             forwarder = self._supervisor.command("ports")
             await forwarder.start(forward, {}, workdir="/")
             await wait_until_forwarding(forwarder)
         await self._adapt_postgres()
         await self._move_workdir()
-        before = [*link_orders(self._service), await self._become(), *secret_orders(self.command)]
+        before = [*link_orders(self._service), await self._user_order(), *secret_orders(self.command)]
         await self._command.start(words, self._environment(), workdir=self._workdir, before=before)
         self._command.let_go()
 
@@ -162,17 +174,21 @@ class PodService(SupervisedService):
 
     async def check(self, key: str, words: Sequence[str], said: Sink) -> int:
         command = self._supervisor.command(key)
-        await command.start(words, self._environment(), workdir=self._workdir, before=[await self._become()])
+        await command.start(words, self._environment(), workdir=self._workdir, before=[await self._user_order()])
         return (await command.ended(said)).code
 
-    async def _become(self) -> bytes:
-        user = self._container.switches and (self._service.user or (await self.image()).user)
+    async def _user_order(self) -> bytes:
+        """Return the supervisor order that switches to the service's user, or no bytes if no switch is needed."""
+        if not self._container.switches:
+            return b""
+        user = self._service.user or (await self.image()).user
         return order(SupervisorOrder.USER, user) if user else b""
 
     def _environment(self) -> dict[str, str]:
         return {**self.command.env, **self._adapted, **secret_paths(self.command)}
 
     async def look(self) -> tuple[Exit | None, bytes]:
+        """Return the service's exit status (None while it is running) and the end of its log."""
         spools = EndpointTree(self._supervisor, top=f"{SPOOLS}/{KEY}")
         found = {entry.path: entry.size for entry in await spools.look_at(["out", "err"])}
         sizes = {STDOUT: found.get("out", 0), STDERR: found.get("err", 0)}
@@ -180,10 +196,15 @@ class PodService(SupervisedService):
         ended = reader.scanners[STDOUT].exit
         if self._pod.container(self._container.name).is_oom:
             await reader.flush()
+            # 137 is the exit code of a process that SIGKILL ended.
             ended = Exit(code=137 if ended is None else ended.code, is_oom=True)
         return ended, output.text
 
     async def _read_ends(self, sizes: dict[int, int]) -> tuple[TrailerReader, OutputTail]:
+        """Read the last `LOG_EXCERPT_CHARS` bytes of each stream's file, given the file sizes by stream number.
+
+        Return the reader, which has the exit status if the files end with it, and the output.
+        """
         offsets = {number: max(0, size - LOG_EXCERPT_CHARS) for number, size in sizes.items()}
         output = OutputTail()
         reader = TrailerReader(self._command.nonce, output)

@@ -2,6 +2,13 @@
 
 A pipeline file controls only images, resource limits, host names and claim mounts. Its commands, variables and secrets
 appear in no pod spec, and it cannot set any other field. Only the container of a private engine is privileged.
+
+A pod has up to three layers of settings, and later ones win: Pistage's defaults, the administrator's pod template, and
+the fields that Pistage needs. The template's only container, the "model", is the base of every container.
+
+Volumes are named `KIND-OWNER`. For example, `workspace-all` is shared, `output-s0` belongs to the first service's
+container, and `claim-0` is the first claim that the task mounts. A task's "own" claims are those that the agent creates
+for its run. Their names start with `pistage-`, which the names of external claims may not.
 """
 
 from __future__ import annotations
@@ -63,8 +70,9 @@ ALLOW_ENGINES: Final = (
 )
 #: The fields of a security context that admission may assign.
 IDS: Final = ("runAsUser", "runAsGroup", "fsGroup")
-_OURS: Final = "pistage-"
+_NAME_PREFIX: Final = "pistage-"
 _ARCH: Final = "kubernetes.io/arch"
+#: A valid claim name, such as `build-cache`: at most 253 characters, with a letter or digit at both ends.
 _CLAIM: Final = re.compile(r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?")
 #: Minimum requests for a task that reserves nothing, so that the Kubernetes scheduler does not treat it as free.
 _CPUS_MILLI_LEAST: Final = 10
@@ -142,7 +150,7 @@ def labels_of_agent(agent_id: str) -> dict[str, str]:
 
 def pod_name(assign: Assign) -> str:
     """Return the name of an attempt's pod."""
-    return _OURS + assign.attempt_id.lower()
+    return _NAME_PREFIX + assign.attempt_id.lower()
 
 
 def architecture_of(settings: AgentConfig, template: Manifest) -> str:
@@ -199,7 +207,8 @@ def containers_of(task: Task, settings: AgentConfig) -> list[PodContainer]:
         steps = list(task.steps())[:1]
     is_restricted = settings.kubernetes_security == "restricted"
     found = []
-    for context in {step.context: task.context_of(step) for step in steps}.values():
+    contexts_by_id = {step.context: task.context_of(step) for step in steps}
+    for context in contexts_by_id.values():
         users = [step.user for step in steps if step.context == context.id]
         user = next((one for one in users if one), None)
         switches = user is not None and not is_restricted
@@ -219,7 +228,8 @@ def containers_of(task: Task, settings: AgentConfig) -> list[PodContainer]:
         found.append(
             PodContainer(name=f"s{at}", image=one.image, auth=one.auth, user=user, switches=switches, service=one)
         )
-    if (engine := engine_of(task)) is not None:
+    engine = engine_of(task)
+    if engine is not None:
         found.append(PodContainer(name=ENGINE, image=engine.image, auth=None, context=engine))
     return found
 
@@ -230,19 +240,20 @@ def claims_of(assign: Assign, agent_id: str) -> dict[str, str]:
     Claim names include part of the agent's id, because agents may share a namespace and each deletes its own claims.
     Raise `ExecutionError` (`refused`) for a volume that tasks may not use.
     """
-    own = f"{_OURS}{assign.run_id}-{agent_id[-8:]}".lower()
+    own = f"{_NAME_PREFIX}{assign.run_id}-{agent_id[-8:]}".lower()
     mounts = (mount for container in assign.task.containers for mount in container.mounts)
     mounted = {mount.source for mount in mounts if mount.kind == "volume"}
     claims = {}
     for at, volume in assign.numbered_volumes:
         if volume.name not in mounted:
             continue
-        if volume.is_external and volume.name.startswith(_OURS):
+        if volume.is_external and volume.name.startswith(_NAME_PREFIX):
             raise refused(f"the volume {volume.name} belongs to another run")
         if volume.is_external and not _CLAIM.fullmatch(volume.name):
             raise refused(f"{volume.name!r} is not a valid claim name")
         claims[volume.name] = volume.name if volume.is_external else f"{own}-{at}"
-    if undeclared := mounted - claims.keys():
+    undeclared = mounted - claims.keys()
+    if undeclared:
         raise refused(f"the plan declares no volume {min(undeclared)!r}")
     return claims
 
@@ -252,7 +263,7 @@ def own_claims(assign: Assign, agent_id: str) -> list[str]:
 
     Volumes that the pipeline declares as external are omitted.
     """
-    return [claim for claim in claims_of(assign, agent_id).values() if claim.startswith(_OURS)]
+    return [claim for claim in claims_of(assign, agent_id).values() if claim.startswith(_NAME_PREFIX)]
 
 
 def claim_of(name: str, assign: Assign, owner: ObjectOwner, settings: AgentConfig) -> Manifest:
@@ -304,7 +315,8 @@ def pod_of(
     sources = {one["name"]: one for one in spec.pop("volumes", ())}
     containers = containers_of(task, settings)
     mounts = {one.name: list(_mounts(one, task, list(claims))) for one in containers}
-    volumes = _volumes({one["name"] for some in mounts.values() for one in some}, sources, containers)
+    mounted_names = {mount["name"] for of_container in mounts.values() for mount in of_container}
+    volumes = _volumes(mounted_names, sources, containers)
     volumes += _claim_volumes(claims.values())
     volumes.append(_program(owner.program, architecture))
     resources = _resources(containers, task.resources, model.get("resources") or {}, settings)
@@ -365,7 +377,7 @@ def _container_manifest(
     resources: Manifest,
 ) -> Manifest:
     base = _model(container, settings, model)
-    ours = _container(container, settings, ids) | {"volumeMounts": mounts}
+    ours = _required_fields(container, settings, ids) | {"volumeMounts": mounts}
     manifest: Manifest = merged(base, ours) | {"resources": resources}
     return manifest | _ENGINE if container.name == ENGINE else manifest
 
@@ -373,13 +385,15 @@ def _container_manifest(
 def _seeders(
     task: Task, containers: Sequence[Manifest], claims: Sequence[str], assigned: Mapping[str, int]
 ) -> Manifest:
-    own = {f"claim-{at}" for at, claim in enumerate(claims) if claim.startswith(_OURS)}
-    # The first image fills a volume, and on the other runtimes services start before steps.
+    """Return the pod's `initContainers` field, which fills the run's new volumes from the images, or `{}` if none."""
+    own = {f"claim-{at}" for at, claim in enumerate(claims) if claim.startswith(_NAME_PREFIX)}
+    # Only the first seeder finds a shared volume empty and fills it. Services go first, as on the other runtimes.
     of_steps = {context.id for context in task.contexts}
     in_order = sorted(containers, key=lambda one: one["name"] in of_steps)
     seeders = (_seeder(one, own) for one in in_order)
     found = [seeder for seeder in seeders if seeder]
-    if user := assigned.get("runAsUser"):  # an admission policy may overlook init containers
+    user = assigned.get("runAsUser")
+    if user:  # an admission policy may overlook init containers
         found = [merged({"securityContext": {"runAsUser": user}}, one) for one in found]
     return {"initContainers": found} if found else {}
 
@@ -390,7 +404,8 @@ def _seeder(container: Manifest, claims: set[str]) -> Manifest | None:
     Both share their `resources` and `securityContext` objects, so that adapting one to a namespace adapts the other.
     """
     mounted = (one for one in container["volumeMounts"] if one["name"] in claims)
-    targets = [(one["name"], one["mountPath"].replace("$", "$$")) for one in mounted]  # commands expand $(NAME)
+    # Escape `$`, because Kubernetes expands $(NAME) in a container's command.
+    targets = [(one["name"], one["mountPath"].replace("$", "$$")) for one in mounted]
     if not targets or container["name"] == ENGINE:
         return None
     mounts = [one for one in container["volumeMounts"] if one["name"] == "pistage-program"]
@@ -406,6 +421,10 @@ def _seeder(container: Manifest, claims: set[str]) -> Manifest | None:
 
 
 def _default_ids(settings: AgentConfig, assigned: Mapping[str, int]) -> dict[str, int]:
+    """Return the ids that the manifest sets itself, which exclude those that admission control assigns.
+
+    All default to `kubernetes_user`. If admission assigns the user, only `fsGroup` is set, to that user's id.
+    """
     user = assigned.get("runAsUser")
     ids = {"fsGroup": user} if user else dict.fromkeys(IDS, settings.kubernetes_user)
     return {name: one for name, one in ids.items() if name not in assigned}
@@ -450,12 +469,19 @@ def _model(container: PodContainer, settings: AgentConfig, model: Manifest) -> M
     return found
 
 
-def _container(container: PodContainer, settings: AgentConfig, ids: Mapping[str, int]) -> Manifest:
+def _required_fields(container: PodContainer, settings: AgentConfig, ids: Mapping[str, int]) -> Manifest:
+    """Return the container fields that override the template: name, image, command and security context."""
     security: Manifest = {"runAsUser": 0, "runAsGroup": 0} if container.switches else {}
     if settings.kubernetes_security == "restricted":
-        user, group = numbers_of(container.user or "") or (ids.get("runAsUser"), ids.get("runAsGroup"))
+        requested_ids = numbers_of(container.user or "")
+        default_ids = (ids.get("runAsUser"), ids.get("runAsGroup"))
+        user, group = requested_ids or default_ids
+        # `_model` sets the seccomp profile, so that the template can override it.
         security = {key: value for key, value in RESTRICTED.items() if key != "seccompProfile"}
-        security |= {name: one for name, one in (("runAsUser", user), ("runAsGroup", group)) if one is not None}
+        if user is not None:
+            security["runAsUser"] = user
+        if group is not None:
+            security["runAsGroup"] = group
     return {"name": container.name, "image": container.image, "command": [PROGRAM, "hold"], "securityContext": security}
 
 
@@ -501,9 +527,10 @@ def _volumes(mounted: set[str], sources: dict[str, Manifest], containers: Sequen
     volumes.append({"name": "pistage-lease", "emptyDir": {"medium": "Memory", "sizeLimit": "1Mi"}})
     sizes = {f"shm-{one.name}": one.asked.shm_bytes for one in containers}
     for name in sorted(mounted):
+        kind = name.partition("-")[0]
         if sizes.get(name):
             volumes.append({"name": name, "emptyDir": {"medium": "Memory", "sizeLimit": str(sizes[name])}})
-        elif (kind := name.partition("-")[0]) in kinds:
+        elif kind in kinds:
             volumes.append(sources.get(kind, kinds[kind]) | {"name": name})
     return volumes
 
@@ -539,6 +566,7 @@ def _resources(
         bounds |= {name: str(amount) for name, amount in asked.items() if amount}
         requests = dict(model.get("requests") or {})
         for name, rest in left.items():
+            # Request all that is left of the reservation, but at least the template's request and at most the limit.
             share = max(rest, parse_quantity(requests.get(name)) or Fraction(0))
             share = min(share, parse_quantity(bounds.get(name)) or share)
             left[name] = max(Fraction(0), rest - share)

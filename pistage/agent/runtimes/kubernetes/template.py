@@ -125,6 +125,7 @@ def _identity(item: Any) -> Any:
 
 
 def _checked(part: Any, where: str) -> Manifest:
+    """Return a validated copy of `pod` or of an entry of `labels`. `where` is its path, for error messages."""
     try:
         part = json.loads(json.dumps(part or {}))
     except (TypeError, ValueError):
@@ -133,7 +134,8 @@ def _checked(part: Any, where: str) -> Manifest:
         raise ValueError(f"{where} is not a mapping")
     for path, kind in _SHAPES.items():
         above, _, key = path.rpartition(".")
-        if not isinstance((part.get(above, {}) if above else part).get(key, kind()), kind):
+        parent = part.get(above, {}) if above else part  # a mapping, because `_SHAPES` lists parents first
+        if key in parent and not isinstance(parent[key], kind):
             raise ValueError(f"{where}.{path} is not a {('mapping' if kind is dict else 'list')}")
     spec = part.get("spec", {})
     _refuse_others(part, f"{where}.", {"metadata", "spec"})

@@ -24,12 +24,14 @@ def best_effort_notes(assign: Assign, machine: OciMachine) -> tuple[str, ...]:
 
     For example, the `oci_best_effort` setting lets a task run on a machine that cannot enforce resource limits.
     """
-    lacks = {
-        _NO_LIMITS: any(possible_resources(one.resources, machine) != one.resources for one in assign.task.containers),
-        _ONLY_ROOT: machine.settings.oci_best_effort and machine.privileges.has_only_root,
-        _NO_DRIVERS: with_possible_drivers(assign, machine) != assign,
-    }
-    return tuple(note for note, is_lacking in lacks.items() if is_lacking)
+    notes: list[str] = []
+    if any(possible_resources(one.resources, machine) != one.resources for one in assign.task.containers):
+        notes.append(_NO_LIMITS)
+    if machine.settings.oci_best_effort and machine.privileges.has_only_root:
+        notes.append(_ONLY_ROOT)
+    if with_possible_drivers(assign, machine) != assign:
+        notes.append(_NO_DRIVERS)
+    return tuple(notes)
 
 
 def possible_resources(wanted: Resources, machine: OciMachine) -> Resources:

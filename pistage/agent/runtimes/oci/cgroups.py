@@ -20,7 +20,7 @@ NO_CGROUPS: Final = (
 )
 _TOP: Final = "sys/fs/cgroup"
 _OURS: Final = "pistage"
-_MOVED: Final = "init"
+_MOVED: Final = "init"  # the child cgroup into which `_vacate` moves processes
 _MOVES_MAX: Final = 5  # several rounds, because processes may fork during the move
 _NEEDED: Final = frozenset({"cpu", "memory", "pids"})
 
@@ -83,7 +83,7 @@ def would_move_processes(root: Path = Path("/")) -> bool:
     `ContainerCgroups.find` does that setup. The move is a permanent side effect, so this function lets a caller check
     first.
     """
-    return bool(_in_the_way(root / _TOP)) and os.access(root / _TOP, os.W_OK)
+    return bool(_blocking_processes(root / _TOP)) and os.access(root / _TOP, os.W_OK)
 
 
 def _delegated(root: Path) -> PurePosixPath | None:
@@ -92,8 +92,10 @@ def _delegated(root: Path) -> PurePosixPath | None:
     The result is the highest ancestor of the agent's own cgroup that the agent's user may subdivide.
     """
     lines = _text_in(root / "proc/self/cgroup").splitlines()
-    own = next((PurePosixPath(line[3:]) for line in lines if line.startswith("0::/")), PurePosixPath("/"))
-    if ".." in own.parts:
+    # The line for cgroup v2 looks like "0::/user.slice/user-1000.slice/session-1.scope".
+    paths = (PurePosixPath(line.removeprefix("0::")) for line in lines if line.startswith("0::/"))
+    own = next(paths, PurePosixPath("/"))
+    if ".." in own.parts:  # the agent's cgroup is outside the root of its cgroup namespace
         return None
     for group in reversed(own.parents):
         directory = root / _TOP / group.relative_to("/")
@@ -104,10 +106,12 @@ def _delegated(root: Path) -> PurePosixPath | None:
 
 
 def _can_divide(group: Path) -> bool:
-    return set(_text_in(group / "cgroup.controllers").split()) >= _NEEDED and not _in_the_way(group)
+    """Return whether a cgroup can enable the needed controllers for its children."""
+    controllers = set(_text_in(group / "cgroup.controllers").split())
+    return controllers >= _NEEDED and not _blocking_processes(group)
 
 
-def _in_the_way(group: Path) -> list[str]:
+def _blocking_processes(group: Path) -> list[str]:
     """Return the processes that prevent a cgroup from enabling controllers for its children.
 
     In cgroup v2, a cgroup that contains processes cannot enable controllers. The machine's root cgroup is exempt, and
@@ -124,7 +128,7 @@ def _vacate(top: Path) -> None:
     processes remain subject to the same limits as before.
     """
     for _ in range(_MOVES_MAX):
-        for process in _in_the_way(top):
+        for process in _blocking_processes(top):
             with suppress(OSError):
                 (top / _MOVED).mkdir(exist_ok=True)
                 (top / _MOVED / "cgroup.procs").write_text(process, encoding="ascii")

@@ -3,6 +3,9 @@
 The step supervisor (run.c) saves the output to files, and ends each with a marker that carries the exit status. The
 files are in the container's directory on the host, so they outlive both the agent and the container. The connection to
 the supervisor carries no output: it only signals new output and applies backpressure to the command.
+
+These files are called spools, the marker is the trailer, and the connection is a link. A command's `key` names the
+directory of its spools.
 """
 
 from __future__ import annotations
@@ -88,13 +91,20 @@ class OciSupervisor(SupervisedContainer):
         return await link.kept_after(link.ask(SupervisorAnswer.BEGUN, *orders))
 
     async def follow(self, key: str, link: SupervisorLink | None, reader: TrailerReader) -> CommandFrames:
+        """Yield a command's output from the offsets of `reader`, until the link has closed and the spools are read.
+
+        The last frame is `GONE`, or `UNKNOWN` if a spool is missing.
+        """
         while link is None and self.is_there:
             try:
                 link = await self._watch(order(SupervisorOrder.WATCH, key))
             except LinkBrokenError:
                 await asyncio.sleep(_AGAIN_S)  # the container is at its process limit
         with link or nullcontext(), ExitStack() as stack:
-            spools = [stack.enter_context(closing(_Spool(self.home / key, *one))) for one in reader.offsets.items()]
+            spools = [
+                stack.enter_context(closing(_Spool(self.home / key, stream, offset)))
+                for stream, offset in reader.offsets.items()
+            ]
             while True:
                 next_frames = (spool.next(reader) for spool in spools)
                 frames = [frame for frame in next_frames if frame]
@@ -102,26 +112,29 @@ class OciSupervisor(SupervisedContainer):
                     break
                 for found in frames:
                     yield found
-                    await asyncio.sleep(0)  # the sink may never block
-                if link and not frames and not await link.read():
-                    link = None  # the wrapper has exited
+                    await asyncio.sleep(0)  # let other tasks run, in case the sink never blocks
+                if link and not frames:
+                    wakeup = await link.read()  # waits for new output
+                    if not wakeup:
+                        link = None  # the supervisor's process for this command has exited; read the spools once more
             has_spools = all(spool.is_open for spool in spools)
         yield SupervisorFrame(SupervisorAnswer.GONE if has_spools else SupervisorAnswer.UNKNOWN, b"")
 
     async def diagnose(self, command: SupervisedCommand, last: SupervisorFrame, sink: Sink) -> Exit:
+        """Explain why a command's output ended without an exit status: return a status, or raise `ExecutionError`."""
         is_oom = self.has_killed_for_memory
-        runs = await self.answers()
+        is_running = await self.answers()
         has_spools = last.kind is SupervisorAnswer.GONE
         if is_oom and has_spools:
             return OOM_EXIT
         if not has_spools:
-            if runs:
+            if is_running:
                 raise ExecutionError(
                     FailureClass.FAILURE, f"a step has removed the contents of {HOME}", is_cut_off=True
                 )
             reason = "its container was removed by something other than Pistage"
             raise ExecutionError(FailureClass.LOST, reason, is_cut_off=True)
-        if not runs:
+        if not is_running:
             raise ExecutionError(FailureClass.LOST, "its container stopped while the command was running")
         if is_full(self.home):
             reason = "the agent's disk has no space for its log: free space in data_dir, or let the step print less"
@@ -147,11 +160,11 @@ class OciSupervisor(SupervisedContainer):
             async with asyncio.timeout(_SIGNAL_S):
                 await self.carry_out(order(SupervisorOrder.SIGNAL, name, key))
         except (ExecutionError, TimeoutError):
-            is_told = False
+            is_delivered = False
         else:
-            is_told = True
+            is_delivered = True
         if name == "KILL":
-            if key in self._killed or not is_told:  # a second KILL means that the first did not stop the command
+            if key in self._killed or not is_delivered:  # a second KILL means that the first did not stop the command
                 with suppress(ExecutionError):
                     await self.stop()
             self._killed.add(key)
@@ -175,7 +188,10 @@ class _Spool:
 
     def next(self, reader: TrailerReader) -> SupervisorFrame | None:
         """Return the next chunk for `reader`, if there is new output."""
-        if reader.scanners[self._stream].exit is not None or (file := self._opened()) is None:
+        if reader.scanners[self._stream].exit is not None:
+            return None
+        file = self._opened()
+        if file is None:
             return None
         if reader.sink.is_discarding:  # only the trailer matters
             self._read = max(self._read, os.fstat(file).st_size - _TAIL_BYTES)
@@ -185,11 +201,17 @@ class _Spool:
 
     def end(self, count: int) -> bytes:
         """Return the last `count` bytes of the file in which this output stream is saved."""
-        if (file := self._opened()) is None:
+        file = self._opened()
+        if file is None:
             return b""
         return os.pread(file, count, max(0, os.fstat(file).st_size - count))
 
     def _opened(self) -> int | None:
+        """Return the spool's descriptor, opening it if necessary, or None if it is missing or not a regular file.
+
+        `O_PATH` pins the file without opening a device or FIFO. Reopening it through /proc gives the checked file, even
+        if a step has replaced it since.
+        """
         if self._file is None:
             with suppress(OSError), ExitStack() as stack:
                 flags = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC

@@ -39,7 +39,7 @@ from pistage.value import replace
 
 #: The networks that a container joins, as pairs of a network name and the container's aliases in it.
 JoinedNetworks = Sequence[tuple[str, Sequence[str]]]
-_GONE_S: Final = 60.0
+_STOP_TIMEOUT_S: Final = 60.0
 _AGAIN_S: Final = 0.05
 
 
@@ -47,7 +47,7 @@ class OciContainer(OciSupervisor):
     """Starts, stops and connects to one container of an attempt.
 
     Creating this object does not create the container. The container may not exist yet, or may have been started before
-    the agent restarted.
+    the agent restarted. `setup` returns the orders to send to the supervisor after each start, by default none.
     """
 
     def __init__(
@@ -57,7 +57,7 @@ class OciContainer(OciSupervisor):
         self._setup = setup
         self._attempt_id = attempt_id
         self._child: int | None = None  # pid of runc, if this agent process started it
-        self._turn = asyncio.Lock()
+        self._stop_lock = asyncio.Lock()
         self.name = name
         self.id = f"{attempt_id}-{name}"
 
@@ -98,7 +98,8 @@ class OciContainer(OciSupervisor):
         if not await self.answers():
             await self.stop()
             raise runc.failed_start(self.bundle)
-        if orders := self._setup():
+        orders = self._setup()
+        if orders:
             await self.carry_out(*orders)
 
     async def _seed_volumes(self, image: StoredImage, mounts: Sequence[DirectoryMount]) -> None:
@@ -106,11 +107,14 @@ class OciContainer(OciSupervisor):
         volumes = [one for one in mounts if one.is_volume and _may_have(image, one.target)]
         if not volumes:
             return
-        aside = [DirectoryMount(source=one.source, target=f"{SEEDED}/{at}") for at, one in enumerate(volumes)]
+        helper_mounts = [DirectoryMount(source=one.source, target=f"{SEEDED}/{at}") for at, one in enumerate(volumes)]
         helper = OciContainer(self._machine, self._attempt_id, f"{self.name}-seed")
-        await helper.start(image, OciContainerOptions(mounts=aside), None)
+        await helper.start(image, OciContainerOptions(mounts=helper_mounts), None)
         async with helper.linked() as link:
-            await link.turn_into("seed", *(one.target for pair in zip(volumes, aside, strict=True) for one in pair))
+            paths: list[str] = []  # for each volume: the directory in the image, then the helper's mount of the volume
+            for volume, helper_mount in zip(volumes, helper_mounts, strict=True):
+                paths += [volume.target, helper_mount.target]
+            await link.turn_into("seed", *paths)
             message = b""
             while more := await link.read():
                 message += more
@@ -124,9 +128,14 @@ class OciContainer(OciSupervisor):
         program = make_directory(self.home, 0o1777) / os.path.basename(supervisor.PATH)  # noqa: PTH119 - a plain string
         program.write_bytes(supervisor.of_this_machine().read_bytes())
         program.chmod(0o755)
-        for number, descriptor in enumerate(one.descriptor for one in options.mounts if one.descriptor is not None):
+        # The specification expects a mount point `binds/N` for each mount that has an open file descriptor.
+        descriptors = (one.descriptor for one in options.mounts if one.descriptor is not None)
+        for number, descriptor in enumerate(descriptors):
             target = make_directory(self.bundle / "binds") / str(number)
-            target.mkdir() if stat.S_ISDIR(os.fstat(descriptor).st_mode) else target.touch()
+            if stat.S_ISDIR(os.fstat(descriptor).st_mode):
+                target.mkdir()
+            else:
+                target.touch()
         (self.bundle / "config.json").write_text(specification, encoding="ascii")
 
     def become(self, user: str) -> bytes:
@@ -150,7 +159,7 @@ class OciContainer(OciSupervisor):
         """
         message = "it did not exit in time"
         try:
-            async with asyncio.timeout(_GONE_S), self._turn:
+            async with asyncio.timeout(_STOP_TIMEOUT_S), self._stop_lock:
                 if self.name == ENGINE and self._machine.host.groups is not None:
                     self._machine.host.groups.thaw(self.id)
                 if self._child is not None:
@@ -174,12 +183,18 @@ class OciContainer(OciSupervisor):
 
 
 def _may_have(image: StoredImage, path: str) -> bool:
-    """Return whether any layer has `path`, or a link or closed directory on the way to it."""
+    """Return whether the image may contain `path`.
+
+    It may if a layer has the path, or if a symbolic link or an unsearchable directory on the way prevents a check.
+    """
     for layer in image.layers:
         place = image.directory / layer
         with suppress(FileNotFoundError, NotADirectoryError):
             for part in PurePosixPath(os.path.normpath(path)).parts[1:]:
-                if not os.access(place, os.X_OK) or stat.S_ISLNK((place := place / part).lstat().st_mode):
+                if not os.access(place, os.X_OK):
+                    break
+                place = place / part
+                if stat.S_ISLNK(place.lstat().st_mode):  # `lstat` raises if this layer lacks the path
                     break
             return True
     return False
@@ -198,7 +213,8 @@ def _lay_out(upper: Path, image: StoredImage, files_of_etc: Iterable[str]) -> No
     # topmost layer, and the agent can only create it as the container's root.
     places = (image.directory / layer / "etc" for layer in image.layers)
     etc = next((place.lstat() for place in places if os.path.lexists(place)), None)
-    if etc is None or (stat.S_ISDIR(etc.st_mode) and (etc.st_uid, etc.st_gid) == (os.geteuid(), os.getegid())):
+    container_root = (os.geteuid(), os.getegid())
+    if etc is None or (stat.S_ISDIR(etc.st_mode) and (etc.st_uid, etc.st_gid) == container_root):
         (make_directory(upper / "etc") / "mtab").symlink_to("/proc/mounts")
         for file in files_of_etc:
             (upper / file.lstrip("/")).touch()

@@ -30,7 +30,7 @@ _WIDE_PIPE_BYTES = limits.FRAME_BYTES_MAX  # capacity after a pipe was found hal
 #: A background process left by a command may hold the pipe open forever. Once the command has exited, this much silence
 #: counts as the end of its output.
 _DRAIN_S = 0.25
-_CAUGHT_UP_S = 1.0
+_CAUGHT_UP_S = 1.0  # after the exit, reading also stops once the sink has kept up with the output for this long
 _LEFT_IN_PIPE_MAX = 4 * limits.MIB  # well above a pipe of the maximum size, and data read ahead
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
@@ -59,7 +59,7 @@ class ChildProcess:
         self._pipes = pipes
         self._offsets = dict.fromkeys(pipes, 0)
         self._flooded: set[int] = set()  # pipes whose further output can only come from a leftover process
-        self._is_writing: set[int] = set()
+        self._being_written: set[int] = set()  # pipes whose latest chunk is still being written to the sink
         self._transports: dict[int, asyncio.BaseTransport] = {}
 
     @classmethod
@@ -83,13 +83,14 @@ class ChildProcess:
         finally:
             for _, write_end in pipes.values():
                 os.close(write_end)
-        child = cls(process, {number: asyncio.StreamReader(limit=_PIPE_BYTES) for number in pipes})
-        ends = {number: read_end for number, (read_end, _) in pipes.items()}
+        child = cls(process, {stream: asyncio.StreamReader(limit=_PIPE_BYTES) for stream in pipes})
+        ends = {stream: read_end for stream, (read_end, _) in pipes.items()}
         try:
-            for number in pipes:
-                await child._connect(number, ends.pop(number))
-            if cause := await process.started():
-                raise _not_started(launch, cause)
+            for stream in pipes:
+                await child._connect(stream, ends.pop(stream))
+            start_errno = await process.started()
+            if start_errno:
+                raise _not_started(launch, start_errno)
         except BaseException:  # no caller has a handle to stop it yet
             await child.kill()
             child.close()
@@ -98,18 +99,18 @@ class ChildProcess:
             raise
         return child
 
-    async def _connect(self, number: int, read_end: int) -> None:
+    async def _connect(self, stream: int, read_end: int) -> None:
         loop = asyncio.get_running_loop()
-        reader = self._pipes[number]
+        reader = self._pipes[stream]
         transport, _ = await loop.connect_read_pipe(
             lambda: asyncio.StreamReaderProtocol(reader), os.fdopen(read_end, "rb", buffering=0)
         )
-        self._transports[number] = transport
+        self._transports[stream] = transport
 
     async def ended(self, sink: Sink) -> Exit:
         try:
             async with asyncio.TaskGroup() as group:
-                pumps = [group.create_task(self._pump(number, sink)) for number in self._pipes]
+                pumps = [group.create_task(self._pump(stream, sink)) for stream in self._pipes]
                 code = await self._process.wait()
                 await self._drain(pumps)
         except BaseExceptionGroup as errors:  # the sink rejected output, which the caller handles
@@ -132,9 +133,9 @@ class ChildProcess:
         while pending := [pump for pump in pumps if not pump.done()]:
             before = self._bytes_read()
             await asyncio.wait(pending, timeout=_DRAIN_S)
-            is_silent = self._bytes_read() == before and not self._is_writing
-            caught_up_s = 0.0 if self._is_writing else caught_up_s + _DRAIN_S
-            self._flooded = {number for number, at in at_exit.items() if self._offsets[number] - at > _LEFT_IN_PIPE_MAX}
+            is_silent = self._bytes_read() == before and not self._being_written
+            caught_up_s = 0.0 if self._being_written else caught_up_s + _DRAIN_S
+            self._flooded = {stream for stream, at in at_exit.items() if self._offsets[stream] - at > _LEFT_IN_PIPE_MAX}
             if is_silent or caught_up_s >= _CAUGHT_UP_S:
                 for pump in pending:
                     pump.cancel()
@@ -143,25 +144,28 @@ class ChildProcess:
     def _bytes_read(self) -> int:
         return sum(self._offsets.values())
 
-    async def _pump(self, number: int, sink: Sink) -> None:
+    async def _pump(self, stream: int, sink: Sink) -> None:
         is_wide = False
-        while number not in self._flooded and (chunk := await self._pipes[number].read(_WIDE_PIPE_BYTES)):
+        while stream not in self._flooded:
+            chunk = await self._pipes[stream].read(_WIDE_PIPE_BYTES)
+            if not chunk:
+                break
             if not is_wide and len(chunk) >= _PIPE_BYTES // 2:
                 is_wide = True
-                self._widen(number)
-            self._is_writing.add(number)
-            await sink.write(number, self._offsets[number], chunk)
-            self._is_writing.discard(number)
-            self._offsets[number] += len(chunk)
+                self._widen(stream)
+            self._being_written.add(stream)
+            await sink.write(stream, self._offsets[stream], chunk)
+            self._being_written.discard(stream)
+            self._offsets[stream] += len(chunk)
 
-    def _widen(self, number: int) -> None:
+    def _widen(self, stream: int) -> None:
         """Enlarge the kernel buffer of a stdout or stderr pipe, so that the command and the agent wake each other less
         often.
         """
-        if self._transports[number].is_closing():  # the pipe was already read to its end
+        if self._transports[stream].is_closing():  # the pipe was already read to its end
             return
         with suppress(OSError):  # the user's total pipe limit may be reached
-            fcntl.fcntl(self._transports[number].get_extra_info("pipe"), fcntl.F_SETPIPE_SZ, _WIDE_PIPE_BYTES)
+            fcntl.fcntl(self._transports[stream].get_extra_info("pipe"), fcntl.F_SETPIPE_SZ, _WIDE_PIPE_BYTES)
 
     async def signal(self, name: str) -> None:
         if name == "KILL":
@@ -183,7 +187,7 @@ class ChildProcess:
 
 
 def _not_started(launch: ProcessSpec, cause: int) -> ExecutionError:
-    code = 127 if cause == errno.ENOENT else 126
+    code = 127 if cause == errno.ENOENT else 126  # a shell's codes for "not found" and "cannot execute"
     reason = f"{launch.argv[0]!r} could not be started: {os.strerror(cause)}"
     return ExecutionError(
         FailureClass.LOST if cause in SHORTAGE_ERRNOS else FailureClass.FAILURE, reason, exit_code=code
@@ -208,4 +212,6 @@ def started_at(pid: int) -> int:
         text = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
     except OSError:
         return 0
-    return int(text.rpartition(")")[2].split()[19])
+    # The command name, field 2, is in parentheses and may contain anything. `starttime` is field 22; see proc(5).
+    fields_after_name = text.rpartition(")")[2].split()
+    return int(fields_after_name[19])

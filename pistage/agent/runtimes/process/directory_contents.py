@@ -31,12 +31,12 @@ class _OpenFile:
 
     def __init__(self, directories: OpenDirectories) -> None:
         self._directories = directories
-        self._opened = -1
+        self._descriptor = -1  # of the open file, or -1 if none is open
 
     def _close_file(self) -> None:
-        if self._opened >= 0:
-            os.close(self._opened)
-            self._opened = -1
+        if self._descriptor >= 0:
+            os.close(self._descriptor)
+            self._descriptor = -1
 
     def close(self) -> None:
         """Close the file that is being read or written, and the descriptors of its parent directories."""
@@ -51,7 +51,7 @@ class ContentReader(_OpenFile):
         super().__init__(OpenDirectories(places))
         self._files = (file for file in files if file.size)
         self._file: BundleEntry | None = None
-        self._left = 0
+        self._bytes_left = 0
 
     def next(self, length: int) -> bytearray:
         """Read the next `length` bytes. Raises FileChangedError if a file changed after it was listed."""
@@ -61,15 +61,15 @@ class ContentReader(_OpenFile):
             while at < length:
                 if self._file is None:
                     self._open(next(self._files))
-                at += self._take(view[at : at + self._left])
+                at += self._take(view[at : at + self._bytes_left])
         return data
 
     def _open(self, file: BundleEntry) -> None:
         self._file = file
-        self._left = file.size
+        self._bytes_left = file.size
         try:
-            above, name = self._directories.above(file.path)
-            self._opened = os.open(name, os.O_RDONLY | os.O_NONBLOCK | _FILE, dir_fd=above)
+            parent_fd, name = self._directories.above(file.path)
+            self._descriptor = os.open(name, os.O_RDONLY | os.O_NONBLOCK | _FILE, dir_fd=parent_fd)
         except FileNotFoundError:
             raise FileChangedError(file.path) from None
         except OSError as error:
@@ -79,23 +79,23 @@ class ContentReader(_OpenFile):
     def _take(self, buffer: memoryview) -> int:
         assert self._file is not None
         try:
-            count = os.readv(self._opened, [buffer])
+            count = os.readv(self._descriptor, [buffer])
         except OSError as error:
             raise failure_of(self._file.path, "read", error) from None
         if not count:
             raise FileChangedError(self._file.path)
-        self._left -= count
-        if not self._left:
+        self._bytes_left -= count
+        if not self._bytes_left:
             self._check(self._file)
             self._file = None
             self._close_file()
         return count
 
     def _check(self, file: BundleEntry) -> None:
-        known = os.fstat(self._opened)
-        is_same = (known.st_size, known.st_mtime_ns) == (file.size, file.mtime_ns)
-        has_grown = file.is_growing and known.st_size >= file.size
-        if not (is_same or has_grown) or not stat.S_ISREG(known.st_mode):
+        status = os.fstat(self._descriptor)
+        is_same = (status.st_size, status.st_mtime_ns) == (file.size, file.mtime_ns)
+        has_grown = file.is_growing and status.st_size >= file.size
+        if not (is_same or has_grown) or not stat.S_ISREG(status.st_mode):
             raise FileChangedError(file.path)
 
 
@@ -105,14 +105,15 @@ class ContentWriter(_OpenFile):
     def __init__(self, places: Sequence[MappedDirectory], entries: Sequence[BundleEntry]) -> None:
         super().__init__(OpenDirectories(places, makes=True))
         self._entries = iter(entries)
-        self._made: list[BundleEntry] = []  # directories, whose modes and times are set last
+        self._created_directories: list[BundleEntry] = []  # directories, whose modes and times are set last
         self._file: BundleEntry | None = None
-        self._left = 0
+        self._bytes_left = 0
 
     def take(self, piece: ContentChunk) -> None:
         """Write the next chunk of data to the files that are being created.
 
-        The data is the contents of all the files, concatenated in order, so one chunk may span several files.
+        The data is the contents of all the files, concatenated in order, so one chunk may span several files. A
+        chunk is either the bytes themselves or the path of a cached block that holds them.
         """
         if isinstance(piece, Path):
             try:
@@ -120,26 +121,26 @@ class ContentWriter(_OpenFile):
             except OSError as error:  # the cached block was evicted meanwhile
                 raise failure_of(str(piece), "read", error) from None
             try:
-                self._take(os.fstat(source).st_size, lambda at, count: _copied(source, self._opened, at, count))
+                self._take(os.fstat(source).st_size, lambda at, count: _copy_range(source, self._descriptor, at, count))
             finally:
                 os.close(source)
             return
         with memoryview(piece) as view:
-            self._take(len(piece), lambda at, count: os.write(self._opened, view[at : at + count]))
+            self._take(len(piece), lambda at, count: os.write(self._descriptor, view[at : at + count]))
 
     def _take(self, length: int, write: _Write) -> None:
         at = 0
         while at < length:
-            if not self._left:
+            if not self._bytes_left:
                 self._open_next()
             assert self._file is not None, "there are more contents than files"
             try:
-                count = write(at, min(self._left, length - at))
+                count = write(at, min(self._bytes_left, length - at))
             except OSError as error:
                 raise failure_of(self._file.path, "written", error) from None
             at += count
-            self._left -= count
-            if not self._left:
+            self._bytes_left -= count
+            if not self._bytes_left:
                 self._end_file(self._file)
 
     def finish(self) -> None:
@@ -148,9 +149,9 @@ class ContentWriter(_OpenFile):
         """
         self._open_next()
         assert self._file is None, "a file has no contents"
-        for entry in reversed(self._made):
-            with self._writing(entry) as (above, name):
-                self._opened = os.open(name, DIRECTORY | os.O_NOFOLLOW, dir_fd=above)
+        for entry in reversed(self._created_directories):
+            with self._writing(entry) as (parent_fd, name):
+                self._descriptor = os.open(name, DIRECTORY | os.O_NOFOLLOW, dir_fd=parent_fd)
                 self._end_file(entry)
 
     def _open_next(self) -> None:
@@ -160,19 +161,20 @@ class ContentWriter(_OpenFile):
         """
         self._file = None
         for entry in self._entries:
-            with self._writing(entry) as (above, name):
+            with self._writing(entry) as (parent_fd, name):
                 replaces = not self._directories.are_shared
                 match entry.kind:
                     case FileKind.DIRECTORY:
-                        if _has_made(name, above, replaces=replaces) or replaces:
-                            self._made.append(entry)
+                        is_new = _ensure_directory(name, parent_fd, replaces=replaces)
+                        if is_new or replaces:
+                            self._created_directories.append(entry)
                     case FileKind.LINK:
-                        _link(entry, name, above, replaces=replaces)
+                        _link(entry, name, parent_fd, replaces=replaces)
                     case FileKind.FILE:
-                        self._opened = _made(name, above, replaces=replaces)
+                        self._descriptor = _create_file(name, parent_fd, replaces=replaces)
                         if entry.size:
                             self._file = entry
-                            self._left = entry.size
+                            self._bytes_left = entry.size
                             return
                         self._end_file(entry)
 
@@ -184,58 +186,63 @@ class ContentWriter(_OpenFile):
             raise failure_of(entry.path, "written", error) from None
 
     def _end_file(self, entry: BundleEntry) -> None:
-        if not (self._directories.are_shared and stat.S_ISCHR(os.fstat(self._opened).st_mode)):
-            os.fchmod(self._opened, entry.mode & 0o777)
-            os.utime(self._opened, ns=(entry.mtime_ns, entry.mtime_ns))
+        # For an existing file in a shared directory, `_create_file` has opened /dev/null, which must not be changed.
+        is_null_device = self._directories.are_shared and stat.S_ISCHR(os.fstat(self._descriptor).st_mode)
+        if not is_null_device:
+            os.fchmod(self._descriptor, entry.mode & 0o777)
+            os.utime(self._descriptor, ns=(entry.mtime_ns, entry.mtime_ns))
         self._close_file()
 
 
-def _has_made(name: str, above: int, *, replaces: bool) -> bool:
-    """Create a directory unless one exists, and return whether it was created."""
+def _ensure_directory(name: str, parent_fd: int, *, replaces: bool) -> bool:
+    """Create a directory unless one exists, and return whether it was created.
+
+    A file or link of that name is replaced if `replaces` is set, and left alone otherwise.
+    """
     try:
-        os.mkdir(name, 0o700, dir_fd=above)
+        os.mkdir(name, 0o700, dir_fd=parent_fd)
     except FileExistsError:
-        if not replaces or stat.S_ISDIR(os.stat(name, dir_fd=above, follow_symlinks=False).st_mode):
+        if not replaces or stat.S_ISDIR(os.stat(name, dir_fd=parent_fd, follow_symlinks=False).st_mode):
             return False
-        _replace(name, above)
-        os.mkdir(name, 0o700, dir_fd=above)
+        _unlink_if_present(name, parent_fd)
+        os.mkdir(name, 0o700, dir_fd=parent_fd)
     return True
 
 
-def _link(link: BundleEntry, name: str, above: int, *, replaces: bool) -> None:
+def _link(link: BundleEntry, name: str, parent_fd: int, *, replaces: bool) -> None:
     try:
-        os.symlink(link.target, name, dir_fd=above)
+        os.symlink(link.target, name, dir_fd=parent_fd)
     except FileExistsError:
         if not replaces:
             return
-        _replace(name, above)
-        os.symlink(link.target, name, dir_fd=above)
-    os.utime(name, ns=(link.mtime_ns, link.mtime_ns), dir_fd=above, follow_symlinks=False)
+        _unlink_if_present(name, parent_fd)
+        os.symlink(link.target, name, dir_fd=parent_fd)
+    os.utime(name, ns=(link.mtime_ns, link.mtime_ns), dir_fd=parent_fd, follow_symlinks=False)
 
 
-def _made(name: str, above: int, *, replaces: bool) -> int:
-    """Create the file `name` in the open directory `above`, and return a descriptor for writing.
+def _create_file(name: str, parent_fd: int, *, replaces: bool) -> int:
+    """Create the file `name` in the open directory `parent_fd`, and return a descriptor for writing.
 
     If the file exists and `replaces` is True, the old file is unlinked instead of overwritten, so its open handles and
     hard links are unaffected. If the file exists and `replaces` is False, /dev/null is opened instead, so that the new
     content is discarded.
     """
     try:
-        return os.open(name, _NEW, 0o600, dir_fd=above)
+        return os.open(name, _NEW, 0o600, dir_fd=parent_fd)
     except FileExistsError:
         if not replaces:
             return os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
-        _replace(name, above)
-        return os.open(name, _NEW, 0o600, dir_fd=above)
+        _unlink_if_present(name, parent_fd)
+        return os.open(name, _NEW, 0o600, dir_fd=parent_fd)
 
 
-def _replace(name: str, above: int) -> None:
-    """Delete the file `name` from the open directory `above`, if present, to make way for a new file."""
+def _unlink_if_present(name: str, parent_fd: int) -> None:
+    """Delete the file `name` from the open directory `parent_fd`, if present, to make way for a new file."""
     with suppress(FileNotFoundError):
-        os.unlink(name, dir_fd=above)
+        os.unlink(name, dir_fd=parent_fd)
 
 
-def _copied(source: int, target: int, at: int, count: int) -> int:
+def _copy_range(source: int, target: int, at: int, count: int) -> int:
     """Copy bytes between files. Large ranges are copied in the kernel, which may share disk blocks."""
     if count < _COPIED_BYTES_MIN:
         return os.write(target, os.pread(source, count, at))

@@ -40,15 +40,17 @@ class DirectoryTree:
 
     def _find(self, selection: Selection) -> FoundFiles:
         entries: list[BundleEntry] = []
-        others: list[str] = []
+        special_paths: list[str] = []
         with OpenDirectories(self._places) as directories:
-            for found in _found(directories, selection):
+            for found in _walk(directories, selection):
                 if isinstance(found, str):
-                    others.append(found)
+                    special_paths.append(found)
                 else:
                     entries.append(found)
                 refuse_too_many(len(entries))
-        return FoundFiles(entries=sorted(entries, key=lambda entry: path_sort_key(entry.path)), others=sorted(others))
+        return FoundFiles(
+            entries=sorted(entries, key=lambda entry: path_sort_key(entry.path)), others=sorted(special_paths)
+        )
 
     async def fingerprint(self, selection: Selection) -> str:
         return await run_in_thread(fingerprint_of, (await self.find(selection)).entries)
@@ -79,7 +81,7 @@ class DirectoryTree:
             writer.close()
 
 
-def _found(directories: OpenDirectories, selection: Selection) -> Iterator[BundleEntry | str]:
+def _walk(directories: OpenDirectories, selection: Selection) -> Iterator[BundleEntry | str]:
     """Walk the local directories, and yield an entry for each file, directory or link that matches `selection`.
 
     For a special file that cannot be stored, such as a socket, yield its path as a string instead.
@@ -87,13 +89,15 @@ def _found(directories: OpenDirectories, selection: Selection) -> Iterator[Bundl
     waiting = []
     for root in selection.roots:
         found = _entry_at(directories, root)
-        if found is not None and root and selection.takes(root):
+        is_top_directory = root == ""  # it is searched, but has no entry of its own
+        if found is not None and not is_top_directory and selection.takes(root):
             yield found
         if isinstance(found, BundleEntry) and found.kind is FileKind.DIRECTORY and selection.enters(root):
             waiting.append(root)
     while waiting:
         directory = waiting.pop()
         with suppress(FileNotFoundError, NotADirectoryError), translate_read_errors(directory):
+            # `above` opens a path's parent, and the parent of `directory/.` is the directory itself.
             opened, _ = directories.above(f"{directory}/." if directory else ".")
             with os.scandir(opened) as names:
                 for one in names:
@@ -106,23 +110,26 @@ def _found(directories: OpenDirectories, selection: Selection) -> Iterator[Bundl
 
 
 def _entry_at(directories: OpenDirectories, path: str) -> BundleEntry | str | None:
+    """Return the entry for `path`, or the path itself for a special file, or None if nothing is there."""
     with suppress(FileNotFoundError, NotADirectoryError), translate_read_errors(path):
-        above, name = directories.above(path)
-        known = os.stat(name, dir_fd=above, follow_symlinks=directories.are_shared)  # a home directory may be a link
-        return _entry(path, above, name, known)
+        parent_fd, name = directories.above(path)
+        status = os.stat(
+            name, dir_fd=parent_fd, follow_symlinks=directories.are_shared
+        )  # a home directory may be a link
+        return _entry(path, parent_fd, name, status)
     return None
 
 
-def _entry(path: str, above: int, name: str, known: os.stat_result) -> BundleEntry | str:
-    kind = _KINDS.get(stat.S_IFMT(known.st_mode))
+def _entry(path: str, parent_fd: int, name: str, status: os.stat_result) -> BundleEntry | str:
+    kind = _KINDS.get(stat.S_IFMT(status.st_mode))
     if kind is None:
         return path
     return BundleEntry(
         path=path,
         kind=kind,
-        mode=stat.S_IMODE(known.st_mode),
-        mtime_ns=known.st_mtime_ns,
-        size=known.st_size if kind is FileKind.FILE else 0,
-        target=os.readlink(name, dir_fd=above) if kind is FileKind.LINK else "",
-        inode=Inode(known.st_ino, known.st_uid, known.st_gid, *divmod(known.st_ctime_ns, 10**9)),
+        mode=stat.S_IMODE(status.st_mode),
+        mtime_ns=status.st_mtime_ns,
+        size=status.st_size if kind is FileKind.FILE else 0,
+        target=os.readlink(name, dir_fd=parent_fd) if kind is FileKind.LINK else "",
+        inode=Inode(status.st_ino, status.st_uid, status.st_gid, *divmod(status.st_ctime_ns, 10**9)),
     )

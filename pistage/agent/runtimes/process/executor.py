@@ -213,7 +213,10 @@ class ProcessExecutor(ABC):
             raise ExecutionError(FailureClass.REFUSED, reason)
 
     def _needs_user(self) -> bool:
-        """Return whether a step must run as its `user`. That of an imported GitHub job is ignored with its image."""
+        """Return whether any step must run as the `user` that it names.
+
+        If the agent ignores images, it also ignores `user` in the steps of imported GitHub jobs.
+        """
         named = [step for step in self._assign.task.steps() if step.user]
         if self._resources.ignores_images:
             return any(step.compat is not Compat.GITHUB for step in named)
@@ -232,6 +235,7 @@ class ProcessExecutor(ABC):
     async def start(self, context: Context, command: StepCommand) -> RunningCommand:
         note = f"process:{command.key}"
         is_from_earlier_boot = self._notes.is_inherited and not self._notes.is_of_this_boot
+        # A command that may have been started before cannot be continued, and must not run a second time.
         if command.is_resumed or is_from_earlier_boot or self._notes.read(note):
             raise ExecutionError(
                 FailureClass.LOST, "the agent was restarted, which ended its processes", is_cut_off=True
@@ -243,7 +247,9 @@ class ProcessExecutor(ABC):
         with _workspace_errors():
             directory, command = await self._prepare_command(context, command)
             await self._gpus.of(context)  # may take long, so it precedes recording the start
-            self._notes.write(note, [0, 0])  # prevents the command from ever starting twice
+            # The record prevents the command from ever starting twice. Older agents stored a pid and a start time here;
+            # the zeros tell the `host` runtime that there is no leftover process to kill.
+            self._notes.write(note, [0, 0])
             command.launch.begin()
             child = await self.launch(directory, context, command)
         self._children.append(child)
@@ -261,7 +267,7 @@ class ProcessExecutor(ABC):
         """
         assert context.id.isalnum(), "contexts are named by the planner"
         directory = self._root / context.id
-        self._make_room(directory)
+        self._make_directories(directory)
         if self.provisions.ca_bundle and not self._ca_bundle.exists():
             self._ca_bundle.write_bytes(self.provisions.ca_bundle)
         command = output_files.with_summary(command, self.summaries_path(directory))
@@ -281,7 +287,7 @@ class ProcessExecutor(ABC):
             command = self.with_secrets(command, secret_dir)
         return directory, command
 
-    def _make_room(self, directory: Path) -> None:
+    def _make_directories(self, directory: Path) -> None:
         for path in (self._root, directory, directory / "tmp", directory / SUMMARIES):
             path.mkdir(exist_ok=True)
         self._make_workspace(directory / "workspace")
@@ -308,7 +314,7 @@ class ProcessExecutor(ABC):
     async def files_of(self, step: Step) -> FileTree:
         directory = self._root / step.context
         with _workspace_errors():
-            self._make_room(directory)
+            self._make_directories(directory)
         shared = self._root if self._assign.task.shares_workspace else directory
         workspace = MappedDirectory(path=WORKSPACE.strip("/"), directory=shared / "workspace")
         return DirectoryTree([workspace, *self.places(directory, step)], names=("/",), home=self.home_of(step))
@@ -359,13 +365,13 @@ class ProcessExecutor(ABC):
         await self.kill()
         for child in self._children:
             child.close()
-        if not self._is_removed_as_empty():
+        if not self._try_remove_empty_directories():
             await asyncio.to_thread(remove_tree, self._root)
         self._gpus.release_all()
         self._resources.programs.let_go(self._assign.attempt_id)
         self._resources.executors.discard(self)
 
-    def _is_removed_as_empty(self) -> bool:
+    def _try_remove_empty_directories(self) -> bool:
         """Try to remove the attempt's directories with `rmdir`, and return whether they are gone.
 
         This fast path works only for empty directories, and avoids a recursive removal in a thread.

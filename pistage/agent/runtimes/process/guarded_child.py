@@ -2,6 +2,9 @@
 
 The guard is the command's parent process and communicates with the agent over a socket. If the agent is killed, the
 kernel closes the agent's end of the socket, and the guard kills all its descendants.
+
+The agent sends one byte per order: `T` to terminate and `K` to kill. The guard sends two lines: first the errno of the
+start (0 for success), and later the exit code with the resource usage.
 """
 
 from __future__ import annotations
@@ -58,7 +61,7 @@ class GuardedProcess:
         self._started: asyncio.Future[int] = self._loop.create_future()
         self._ended: asyncio.Future[int] = self._loop.create_future()
         self._gone: asyncio.Future[None] = self._loop.create_future()
-        self._loop.add_reader(self._socket, self._hear)
+        self._loop.add_reader(self._socket, self._read_reports)
 
     @property
     def returncode(self) -> int | None:
@@ -91,22 +94,23 @@ class GuardedProcess:
         with contextlib.suppress(OSError):  # the guard is gone
             self._socket.send(order)
 
-    def _hear(self) -> None:
+    def _read_reports(self) -> None:
         with contextlib.suppress(BlockingIOError, InterruptedError):
             try:
                 received = self._socket.recv(64)
             except ConnectionError:
                 received = b""
             self._received += received
-            for future, value in zip((self._started, self._ended), self._received.split(b"\n")[:-1], strict=False):
+            complete_lines = self._received.split(b"\n")[:-1]
+            for future, line in zip((self._started, self._ended), complete_lines, strict=False):
                 if not future.done():
-                    ended = exit_in(value)
-                    self.usage = ended.usage
-                    future.set_result(ended.code)
+                    report = exit_in(line)  # for the first line, `code` is the errno
+                    self.usage = report.usage
+                    future.set_result(report.code)
             if not received:
-                self._let_go()
+                self._on_guard_exit()
 
-    def _let_go(self) -> None:
+    def _on_guard_exit(self) -> None:
         """Close the socket and wake all waiters once the guard, the parent process that monitors the command, has
         exited.
 
@@ -116,9 +120,10 @@ class GuardedProcess:
         self._loop.remove_reader(self._socket)
         self._socket.close()
         self._popen.wait()
-        for future in (self._started, self._ended):
-            if not future.done():
-                future.set_result(0 if future is self._started else 137)
+        if not self._started.done():
+            self._started.set_result(0)
+        if not self._ended.done():
+            self._ended.set_result(137)
         self._gone.set_result(None)
 
 

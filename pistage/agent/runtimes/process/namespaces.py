@@ -42,7 +42,7 @@ class SandboxMounts(Frozen):
 
     directory: Path
     volumes: Sequence[tuple[Path, str, bool]] = ()  # (host directory, mount point, read-only)
-    has_terminals: bool = False  # bubblewrap always provides terminals
+    has_terminals: bool = False  # whether `unshared` provides pseudo-terminals; bubblewrap always does
 
 
 #: Wraps a command so that it runs in a sandbox.

@@ -38,13 +38,18 @@ class MappedDirectory(Frozen):
 
 
 class OpenDirectories:
-    """Caches open descriptors for the ancestors of the last accessed file, since the next one is usually nearby."""
+    """Caches open descriptors for the ancestors of the last accessed file, since the next one is usually nearby.
+
+    A path belongs to the first of `places` that contains it. With `makes`, missing parent directories are created.
+    """
 
     def __init__(self, places: Sequence[MappedDirectory], *, makes: bool = False) -> None:
         self._places = places
         self._makes = makes
         self._place: MappedDirectory | None = None
-        self._way: list[tuple[str, int]] = []
+        # The (name, descriptor) of each open directory, from the top of `_place` down. After accessing `a/b/file`, the
+        # names are "" (the top), "a" and "b".
+        self._ancestors: list[tuple[str, int]] = []
 
     def __enter__(self) -> OpenDirectories:
         return self
@@ -59,7 +64,7 @@ class OpenDirectories:
 
     def close(self) -> None:
         """Close all open directories."""
-        self._leave(0)
+        self._close_all_but(0)
         self._place = None
 
     def above(self, path: str) -> tuple[int, str]:
@@ -71,23 +76,25 @@ class OpenDirectories:
         if place is None:
             raise FileNotFoundError(f"steps have no /{path} here")
         if place is not self._place:
-            self._leave(0)
-            self._way = [("", os.open(place.directory, DIRECTORY))]
+            self._close_all_but(0)
+            self._ancestors = [("", os.open(place.directory, DIRECTORY))]
             self._place = place
         *parts, name = path[len(place.path) :].strip("/").split("/")
         if len(parts) > _DEPTH_MAX:
             raise ExecutionError(FailureClass.FAILURE, f"directories are nested more than {_DEPTH_MAX} deep")
-        same = 0
-        while same < min(len(parts), len(self._way) - 1) and parts[same] == self._way[same + 1][0]:
-            same += 1
-        self._leave(same + 1)
-        for part in parts[same:]:
-            self._way.append((part, self._opened(part, place)))
-        return self._way[-1][1], name or "."
+        already_open = 0
+        for part, (open_name, _) in zip(parts, self._ancestors[1:], strict=False):
+            if part != open_name:
+                break
+            already_open += 1
+        self._close_all_but(already_open + 1)  # the top directory stays open too
+        for part in parts[already_open:]:
+            self._ancestors.append((part, self._open_child(part, place)))
+        return self._ancestors[-1][1], name or "."
 
-    def _opened(self, name: str, place: MappedDirectory) -> int:
+    def _open_child(self, name: str, place: MappedDirectory) -> int:
         flags = DIRECTORY | (0 if place.is_shared else os.O_NOFOLLOW)
-        above = self._way[-1][1]
+        above = self._ancestors[-1][1]
         try:
             return os.open(name, flags, dir_fd=above)
         except FileNotFoundError:
@@ -96,9 +103,9 @@ class OpenDirectories:
             os.mkdir(name, dir_fd=above)
             return os.open(name, flags, dir_fd=above)
 
-    def _leave(self, count: int) -> None:
-        while len(self._way) > count:
-            os.close(self._way.pop()[1])
+    def _close_all_but(self, count: int) -> None:
+        while len(self._ancestors) > count:
+            os.close(self._ancestors.pop()[1])
 
 
 @contextmanager
@@ -116,5 +123,9 @@ def translate_read_errors(path: str) -> Iterator[None]:
 
 
 def failure_of(path: str, what: str, error: OSError) -> ExecutionError:
+    """Return the error for a file that cannot be accessed. `what` is "read" or "written".
+
+    A write that fails because the machine is short of resources makes the attempt `lost`, so that it can be retried.
+    """
     failure = FailureClass.LOST if what == "written" and error.errno in SHORTAGE_ERRNOS else FailureClass.FAILURE
     return ExecutionError(failure, f"{display_path(path)} cannot be {what}: {error.strerror or error}")

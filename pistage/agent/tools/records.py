@@ -1,4 +1,9 @@
-"""What conda records about the packages of one environment, and which of their files a named tool adds to a step."""
+"""What conda records about the packages of one environment, and which of their files a named tool adds to a step.
+
+A package is named if the pipeline lists it in `tools`. All others are dependencies, whose programs a step does not get.
+A package extends another if it has to be in the same environment, as a Python module does with Python. The path
+patterns below match files relative to the environment's root.
+"""
 
 from __future__ import annotations
 
@@ -26,9 +31,13 @@ _OWN_DIRECTORY: Final = re.compile(
     r"|info|licenses|locale|man|node_modules|pkgconfig|zsh)/)[^/]+)/.+"
 )
 _HEADER: Final = re.compile(r"include/.+\.h(?:pp)?")
+#: A compiler or pkg-config, with or without a prefix such as `x86_64-conda-linux-gnu-`.
 _C_TOOL: Final = re.compile(r"bin/(?:\w+-conda-linux-gnu-)?(?:gcc|g\+\+|gfortran|clang|clang\+\+|pkg-config)")
 _NODE_MANIFEST: Final = re.compile(r"lib/node_modules/(?:@[^/]+/)?[^/]+/package\.json")
+#: The package name at the start of a match specification: `nodejs` in `nodejs >=18`.
 _PACKAGE: Final = re.compile(r"[^\s<>=!~\[]*")
+#: Captures the major and minor version of a lower bound, such as `>=18.2`, `^20` or `v22`. The lookbehind skips `<23`,
+#: `<=23` and `!=19`, and keeps a match from starting in the middle of a version.
 _LOWER_BOUND: Final = re.compile(r"(?<![<!\w.=])(?:[>=^~]{1,2} ?)?v?(\d{1,4})(?:\.(\d{1,3}))?")
 
 
@@ -72,6 +81,7 @@ class InstalledPackages:
         return package in self._records
 
     def facts_of(self, package: str) -> ToolFacts:
+        """Classify a package by its files: as a language, a Python module, another library, or a tool with programs."""
         if package in LANGUAGES:
             return ToolFacts()
         record = self._records[package]
@@ -104,6 +114,10 @@ class InstalledPackages:
     def arrangement(self, named: Collection[str], engines: Mapping[str, str]) -> Iterator[str]:
         """Yield the instructions for arrange.sh, each a verb and a value.
 
+        The verbs after `package` describe that package. pip and npm add programs to the environment's `bin`, so for
+        their packages no single programs are listed. Instead, `installers` and `dependency` move the programs of
+        dependencies out of `bin`.
+
         `engines` has the versions of Node.js that the package.json of a named package accepts.
         """
         for package in named:
@@ -115,7 +129,7 @@ class InstalledPackages:
             if package not in _WITH_INSTALLERS:
                 for program in self.programs_of(package):
                     yield from ("program", program)
-        if not _WITH_INSTALLERS.isdisjoint(named):
+        if any(package in _WITH_INSTALLERS for package in named):
             yield from ("installers", "")
             own = {program for package in named for program in self.programs_of(package)}
             every = {program for package in self._records for program in self.programs_of(package)}
@@ -133,6 +147,7 @@ class InstalledPackages:
         return {found[1] for found in self._files_of(package, _OWN_DIRECTORY)}
 
     def _files_of(self, package: str, pattern: re.Pattern[str]) -> Iterator[re.Match[str]]:
+        """Yield the match for each file of a package, or of one of its parts, whose whole path matches `pattern`."""
         for part in self._parts_of(package):
             yield from filter(None, map(pattern.fullmatch, part.files))
 
@@ -143,13 +158,14 @@ class InstalledPackages:
         """
         record = self._records[package]
         parts = [record]
-        for part in parts:
+        for part in parts:  # further parts are appended during the loop
             for name in part.needs:
                 needed = self._records.get(name)
                 if needed is None or needed in parts:
                     continue
-                stands_for_it = not part.files and name not in LANGUAGES
-                if stands_for_it or needed.version == record.version or (package, name) == (PYTHON, "pip"):
+                is_in_metapackage = not part.files and name not in LANGUAGES
+                is_pip_of_python = package == PYTHON and name == "pip"  # it has its own version numbers
+                if is_in_metapackage or needed.version == record.version or is_pip_of_python:
                     parts.append(needed)
         return parts
 

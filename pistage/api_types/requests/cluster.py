@@ -21,14 +21,14 @@ _LABELS_MAX: Final = 100
 _TARGET: Final = r"(/([A-Za-z0-9_.~!$+&'()*,;=:@%?-][A-Za-z0-9_.~!$+&'()*,;=:@%?/-]*)?)?"
 
 
-def _can_be_asked_for(labels: dict[str, str]) -> dict[str, str]:
+def _valid_labels(labels: dict[str, str]) -> dict[str, str]:
     for key, value in labels.items():
         if not (is_label(key) and is_label_value(value)):
             raise ValueError(f"invalid label {f'{key}={value}'[:200]!r}; expected a label such as zone=prod")
     return labels
 
 
-AgentLabels = Annotated[dict[str, str], Meta(max_length=_LABELS_MAX), AfterValidator(_can_be_asked_for)]
+AgentLabels = Annotated[dict[str, str], Meta(max_length=_LABELS_MAX), AfterValidator(_valid_labels)]
 
 
 class MasterBody(Body):

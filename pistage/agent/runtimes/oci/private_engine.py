@@ -23,6 +23,7 @@ from pistage.core.plans.plan import Context
 from pistage.value import replace
 from pistage.wire import Assign
 
+#: A wrapper for the engine's runc, which empties `cgroupsPath` in the config.json of the bundle that `--bundle` names.
 #: An ordinary user may be unable to create cgroups, which runc tolerates only for a container without `cgroupsPath`.
 #: `dockerd --rootless` omits that field too, but needs RootlessKit, which the image lacks.
 _ROOTLESS_RUNC: Final = b"""#!/bin/sh

@@ -24,6 +24,8 @@ from pistage.value import Frozen
 #: The number of ids that images expect, since `nobody` is 65,534.
 IDS_OF_IMAGES: Final = 65_536
 _RANGES_MAX: Final = 32
+#: The number of ids that are mapped outside any user namespace.
+_ALL_IDS: Final = 2**32 - 1
 _UNSHARE: Final = ("unshare", "--user", "--mount", "--propagation", "slave")
 _SUBORDINATE_HINT: Final = (
     "install newuidmap (the package uidmap), give the user ranges with `usermod --add-subuids 200000-265535 "
@@ -39,8 +41,8 @@ class Privileges(Frozen):
     """
 
     holder: NamespaceHolder | None = None
-    uids: int = 2**32 - 1
-    gids: int = 2**32 - 1
+    uids: int = _ALL_IDS
+    gids: int = _ALL_IDS
     lacks: tuple[str, ...] = ()
 
     @classmethod
@@ -64,8 +66,8 @@ class Privileges(Frozen):
         gids = _mapped(str(holder.pid), "gid_map")
         lacks: tuple[str, ...] = ()
         if min(uids, gids) < IDS_OF_IMAGES:
-            has = "no user but root" if uids == 1 else f"only the users and groups below {min(uids, gids):,}"
-            lacks = (f"containers have {has}, since {why or _why_few_ids()}: {_SUBORDINATE_HINT}",)
+            usable = "no user but root" if uids == 1 else f"only the users and groups below {min(uids, gids):,}"
+            lacks = (f"containers have {usable}, since {why or _why_few_ids()}: {_SUBORDINATE_HINT}",)
         return cls(holder=holder, uids=uids, gids=gids, lacks=lacks)
 
     @property
@@ -74,7 +76,7 @@ class Privileges(Frozen):
 
         Devices cannot be created in that case, and overlay mounts need `userxattr`.
         """
-        return self.holder is not None or self.uids < 2**32 - 1
+        return self.holder is not None or self.uids < _ALL_IDS  # the agent itself may run in a user namespace
 
     @property
     def has_only_root(self) -> bool:
@@ -102,7 +104,8 @@ class Privileges(Frozen):
     def read_bounding_set(self) -> int:
         """Return the capabilities that root can have, as a bit mask."""
         status = Path("/proc", str(self.holder.pid) if self.holder else "self", "status").read_bytes()
-        return int(status.partition(b"\nCapBnd:")[2].split()[0], 16)
+        _, _, after_label = status.partition(b"\nCapBnd:")  # the line is like "CapBnd: 000001ffffffffff"
+        return int(after_label.split()[0], 16)
 
     def seen(self, path: Path) -> Path:
         """Return a path through which the agent can open a file in the containers' parent mount namespace.
@@ -143,6 +146,7 @@ def subordinate_ranges(text: str, names: Sequence[str]) -> list[tuple[int, int]]
     for line in text.splitlines():
         match line.strip().split(":"):
             case [name, first, count] if name in names and all(n.isascii() and n.isdigit() for n in (first, count)):
+                # `int` rejects a very long number, and 20 digits are far more than any valid id has.
                 begin = int(first[:20])
                 length = int(count[:20])
                 overlaps = any(begin < other + size and other < begin + length for other, size in ranges)
@@ -177,9 +181,8 @@ async def _new_namespace(file: Path) -> tuple[NamespaceHolder, str]:
                 why = f"its subordinate ids cannot be used ({error})"
             else:
                 return holder, ""
-        return await run_in_thread(
-            NamespaceHolder.start, file, [*_UNSHARE, "--map-root-user", *holder_command(file)]
-        ), why
+        only_root = [*_UNSHARE, "--map-root-user", *holder_command(file)]
+        holder = await run_in_thread(NamespaceHolder.start, file, only_root)
     except ToolError as error:
         raise PistageError(
             Code.USAGE,
@@ -187,6 +190,7 @@ async def _new_namespace(file: Path) -> tuple[NamespaceHolder, str]:
             hint=apparmor.restriction_hint()
             or "allow it (the sysctl user.max_user_namespaces), or run the agent as root",
         ) from None
+    return holder, why
 
 
 def _ranges_in(name: str) -> list[tuple[int, int]]:
@@ -213,6 +217,7 @@ def _mapped(process: str, name: str) -> int:
     """Return how many consecutive ids, starting at 0, are mapped in a process's user namespace."""
     lines = Path("/proc", process, name).read_text(encoding="ascii").splitlines()
     count = 0
+    # Each line has the first inner id, the first outer id and the length of a range.
     for inside, _, length in sorted(tuple(map(int, line.split())) for line in lines):
         if inside == count:
             count += length
@@ -222,6 +227,8 @@ def _mapped(process: str, name: str) -> int:
 def _why_few_ids() -> str:
     if not find_tool("newuidmap"):
         return "newuidmap is not installed"
-    if min(sum(count for _, count in _ranges_in(name)) for name in ("subuid", "subgid")) < IDS_OF_IMAGES - 1:
+    uids = sum(count for _, count in _ranges_in("subuid"))
+    gids = sum(count for _, count in _ranges_in("subgid"))
+    if min(uids, gids) < IDS_OF_IMAGES - 1:  # root needs no subordinate id
         return f"/etc/subuid and /etc/subgid do not give the agent's user {IDS_OF_IMAGES:,} ids"
     return "the agent's namespace was made without subordinate ids"

@@ -31,7 +31,8 @@ _ERRORS: Final = "errors"
 #: Each program records its containers under its own file name, which therefore tells who created one.
 _MAKERS: Final = {"state.json": "runc", "status": "crun"}
 _STOP_S: Final = 5.0
-_LOOK_S: Final = 0.01
+_FIRST_POLL_S: Final = 0.01
+#: Matches a line of runc's log, such as `time="..." level=error msg="no such file"`, and captures the message.
 _MESSAGE: Final = re.compile(rb'^time=\S+ level=\w+ msg="((?:[^"\\\n]|\\.)*)".*$', re.MULTILINE)
 _SHORTAGES: Final = ("no space left", "quota exceeded", "cannot allocate memory", "too many open", "temporarily")
 #: Signals to reset for runc, because Python or the agent's parent may have set them to be ignored.
@@ -60,7 +61,10 @@ class Runc(Frozen):
         `listener` is the descriptor of a listening socket. The step supervisor in the container inherits it, to accept
         the agent's connections.
         """
-        options = f"lowerdir={':'.join(image.layers)}{',userxattr' if self.privileges.is_rootless else ''}"
+        options = f"lowerdir={':'.join(image.layers)}"
+        if self.privileges.is_rootless:
+            options += ",userxattr"
+        # The supervisor's `launch` mounts the image's overlay and the binds, and then executes what follows "--".
         argv = [*self.privileges.prefix, str(supervisor.of_this_machine()), "launch", str(bundle)]
         argv += [str(image.directory), options, *(word for mount in mounts for word in _words_of(mount)), "--"]
         argv += [*self.words, "run", "--preserve-fds", "1", "--bundle", str(bundle), name]
@@ -90,9 +94,13 @@ class Runc(Frozen):
         """
         state = self.state / name
         maker = next((program for file, program in _MAKERS.items() if (state / file).exists()), None)
-        if path := find_tool(self.path if maker in {None, Path(self.path).name} else str(maker)):
+        is_own = maker in {None, Path(self.path).name}
+        path = find_tool(self.path if is_own else str(maker))
+        if path:
             await self.privileges.call(path, *self.words[1:], "delete", "--force", name)
-        elif pids := await run_in_thread(_foreground_pids, self.state, name):
+            return
+        pids = await run_in_thread(_foreground_pids, self.state, name)
+        if pids:
             for pid in pids:
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGTERM)
@@ -109,7 +117,7 @@ async def end_child(pid: int) -> None:
     """
     clock = asyncio.get_running_loop().time
     began = clock()
-    wait_s = _LOOK_S
+    wait_s = _FIRST_POLL_S
     with suppress(ChildProcessError):
         while not os.waitpid(pid, os.WNOHANG)[0]:  # noqa: ASYNC222 - it does not wait
             # Repeat the signal, because a container that is still starting misses it.
@@ -136,12 +144,14 @@ def failed_start(bundle: Path) -> ExecutionError:
 
 def _foreground_pids(state: Path, name: str) -> list[int]:
     """Return the pids of the processes that `Runc.run` started for a container, also in an earlier agent process."""
+    # Their command line is `PROGRAM --root STATE run ... NAME`. In /proc, each argument ends with a NUL byte.
     middle = os.fsencode(f"\0--root\0{state}\0run\0")
     end = os.fsencode(f"\0{name}\0")
     pids = []
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
-            if middle in (words := (process / "cmdline").read_bytes()) and words.endswith(end):
+            command_line = (process / "cmdline").read_bytes()
+            if middle in command_line and command_line.endswith(end):
                 pids.append(int(process.name))
     return pids
 

@@ -111,8 +111,12 @@ class OciRuntime:
     def lacks(self) -> tuple[str, ...]:
         """Return messages about the features that this machine lacks. The runtime must be open."""
         machine = self._machine
-        missing = {_NO_ENGINE: machine.privileges.has_only_root, NO_CGROUPS: not machine.host.can_limit}
-        return (*machine.privileges.lacks, *filter(missing.get, missing), *machine.networks.lacks)
+        messages = list(machine.privileges.lacks)
+        if machine.privileges.has_only_root:
+            messages.append(_NO_ENGINE)
+        if not machine.host.can_limit:
+            messages.append(NO_CGROUPS)
+        return (*messages, *machine.networks.lacks)
 
     async def open(self, background: asyncio.TaskGroup) -> None:
         """Prepare the runtime, and verify it by starting an empty container.
@@ -122,7 +126,8 @@ class OciRuntime:
         try:
             await self._open(background)
         except PistageError as error:
-            if error.code is not Code.USAGE or not self._root.exists() or not is_full(self._root):
+            is_due_to_full_disk = error.code is Code.USAGE and self._root.exists() and is_full(self._root)
+            if not is_due_to_full_disk:
                 raise
             hint = "free space there, or choose another data directory"
             raise PistageError(Code.STORAGE, f"the disk of {self._root} is full: {error.message}", hint=hint) from None
@@ -169,7 +174,7 @@ class OciRuntime:
         """Remove a layer cache, unless the engine of an attempt from before the agent's restart mounts it."""
         for specification in self._machine.attempts.glob(f"*/{ENGINE}/config.json"):
             with suppress(FileNotFoundError):
-                if f'/{name}"' in specification.read_text(encoding="ascii"):
+                if f'/{name}"' in specification.read_text(encoding="ascii"):  # the end of a mount's source, in JSON
                     return False
         await self._machine.remove(self._machine.layers / name)
         return True
@@ -191,6 +196,7 @@ class OciRuntime:
         await self._closing.aclose()
 
     async def _release(self, privileges: Privileges) -> None:
+        """Destroy the user namespace, unless an attempt remains that the next agent process will continue."""
         if not any((self._root / "attempts").glob("*")):
             await privileges.release()
 
@@ -256,7 +262,8 @@ class OciRuntime:
         machine.networks.sweep(attempts)
         machine.images.sweep(attempts)
         for volume in list(machine.volumes.glob(f"{RUN_RESOURCE_PREFIX}*")):
-            if volume.name.removeprefix(RUN_RESOURCE_PREFIX).rpartition("-")[0] not in runs:
+            run_id, _, _ = volume.name.removeprefix(RUN_RESOURCE_PREFIX).rpartition("-")
+            if run_id not in runs:
                 await machine.remove(volume)
 
     async def release(self, run_id: str) -> None:
@@ -281,7 +288,8 @@ async def _with_working_program(machine: OciMachine, programs: Sequence[str]) ->
         try:
             await container.start(image, OciContainerOptions(), None)
         except ExecutionError as error:
-            reasons.append(f"{path}: {error.reason.partition(': ')[2] or error.reason}")
+            _, _, cause = error.reason.partition(": ")  # without "its container could not be started"
+            reasons.append(f"{path}: {cause or error.reason}")
         else:
             return tried
         finally:

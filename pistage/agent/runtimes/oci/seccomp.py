@@ -86,15 +86,16 @@ _EPERM: Final = {"action": "SCMP_ACT_ERRNO", "errnoRet": errno.EPERM}
 @functools.cache
 def seccomp_profile(architecture: str) -> dict[str, Any]:
     """Return `linux.seccomp` for a container's specification. The result is cached and must not be modified."""
-    programs, own = _ARCHITECTURES[architecture]
-    flags_at = 1 if architecture == "s390x" else 0
-    namespaces = [1 << bit for bit in range(32) if _NEW_NAMESPACES >> bit & 1]
+    abis, specific_calls = _ARCHITECTURES[architecture]
+    flags_at = 1 if architecture == "s390x" else 0  # which argument of `clone` has the flags
+    # `clone` is allowed if it has none of these flags. A rule has one comparison, so each flag gets its own EPERM rule.
+    namespaces = [1 << bit for bit in range(32) if _NEW_NAMESPACES & (1 << bit)]
     return {
         "defaultAction": "SCMP_ACT_ERRNO",
         "defaultErrnoRet": errno.ENOSYS,
-        "architectures": [f"SCMP_ARCH_{name}" for name in programs.split()],
+        "architectures": [f"SCMP_ARCH_{name}" for name in abis.split()],
         "syscalls": [
-            {"names": " ".join([*_ALLOWED.values(), own]).split(), "action": "SCMP_ACT_ALLOW"},
+            {"names": " ".join([*_ALLOWED.values(), specific_calls]).split(), "action": "SCMP_ACT_ALLOW"},
             _call_if("clone", "MASKED_EQ", _NEW_NAMESPACES, index=flags_at) | _ALLOW,
             *(_call_if("personality", "EQ", one) | _ALLOW for one in _PERSONALITIES),
             _call_if("socket", "LT", _AF_ALG) | _ALLOW,
@@ -106,5 +107,9 @@ def seccomp_profile(architecture: str) -> dict[str, Any]:
 
 
 def _call_if(name: str, comparison: str, value: int, *, index: int = 0, masked: int = 0) -> dict[str, Any]:
+    """Return a rule, without its action, that matches a system call by comparing its argument `index` with `value`.
+
+    For "MASKED_EQ", `value` is a mask, and the rule matches if `argument & value == masked`.
+    """
     argument = {"index": index, "op": f"SCMP_CMP_{comparison}", "value": value, "valueTwo": masked}
     return {"names": [name], "args": [argument]}

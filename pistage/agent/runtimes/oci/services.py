@@ -23,7 +23,7 @@ from pistage.agent.runtimes.supervisor.services import KEY, SupervisedService
 from pistage.core.plans.plan import Service, ServicePort
 from pistage.wire import Assign
 
-_KILLED = 137
+_KILLED = 137  # the exit code after SIGKILL
 
 
 class OciService(SupervisedService):
@@ -57,16 +57,18 @@ class OciService(SupervisedService):
 
     async def launch(self, words: Sequence[str]) -> None:
         container = await self._containers.opened(self._name, self._make)
-        if not container.has_spool(KEY):
+        if not container.has_spool(KEY):  # a spool, which holds the command's output, shows that it was started before
             service = self._service
             image = await self.image()
             own = (*own_volumes(self._assign, service), *empty_volumes(self._machine, self._assign, service))
+            # Paths before "--" are created if they are missing. Those after it are given to the service's user.
             await container.carry_out(
                 order(SupervisorOrder.DIRECTORIES, DirectoryOwner.ROOT, image.workdir or "/", *image.volumes),
                 order(SupervisorOrder.DIRECTORIES, owner_of([service.user or image.user]), "--", *own),
                 *link_orders(service),
             )
-            (await self._started(KEY, words, *secret_orders(self.command))).let_go()
+            command = await self._started(KEY, words, *secret_orders(self.command))
+            command.let_go()
 
     async def found(self) -> RunningCommand:
         return self._containers.command(self._name, KEY)
@@ -79,7 +81,9 @@ class OciService(SupervisedService):
             await container.start(image, options, [(self._containers.network, (self._service.name,))])
 
     async def check(self, key: str, words: Sequence[str], said: Sink) -> int:
-        return (await (await self._started(key, words)).ended(said)).code
+        command = await self._started(key, words)
+        ended = await command.ended(said)
+        return ended.code
 
     async def _started(self, key: str, words: Sequence[str], *orders: bytes) -> SupervisedCommand:
         image = await self.image()

@@ -48,6 +48,7 @@ _MASKED: Final = (
 )
 _READ_ONLY: Final = tuple(f"/proc/{name}" for name in ("bus", "fs", "irq", "sys", "sysrq-trigger"))
 _RESTRICTIONS: Final = ("maskedPaths", "readonlyPaths", "seccomp")
+#: Mount options that disable setuid programs, devices and execution.
 _INERT: Final = ("nosuid", "nodev", "noexec")
 _TERMINALS_GROUP: Final = 5
 _MEMORY_MIN: Final = 6 * limits.MIB  # the same minimum as in Docker, because runc itself starts within the limit
@@ -103,8 +104,12 @@ def specification_of(wish: OciContainerOptions, host: ContainerHost, *, name: st
     The config refers to directories that the caller must create next to it: `root`, `home`, and `binds/N` for each
     mount that has an open file descriptor.
     """
-    network = {"type": "network"} | ({"path": wish.endpoint.namespace} if wish.endpoint else {})
-    kinds = ["pid", "mount", "ipc", "uts", *(["cgroup"] if host.groups is None or host.groups.is_unified else [])]
+    network: dict[str, Any] = {"type": "network"}
+    if wish.endpoint:
+        network["path"] = wish.endpoint.namespace
+    kinds = ["pid", "mount", "ipc", "uts"]
+    if host.groups is None or host.groups.is_unified:  # as in Docker, there is no cgroup namespace under cgroup v1
+        kinds.append("cgroup")
     return {
         "ociVersion": "1.0.2",
         "root": {"path": "root"},
@@ -149,22 +154,23 @@ def throttle_counters(root: Path = Path("/")) -> tuple[str, ...]:
 
 
 def _process(env: Mapping[str, str], host: ContainerHost) -> dict[str, Any]:
-    # Without a cgroup, only the NPROC limit stops a fork bomb.
-    most = {"NOFILE": limits.OPEN_FILES_MAX} | ({} if host.groups else {"NPROC": limits.PIDS_MAX})
+    rlimits = {"NOFILE": limits.OPEN_FILES_MAX}
+    if not host.groups:  # without a cgroup, only the NPROC limit stops a fork bomb
+        rlimits["NPROC"] = limits.PIDS_MAX
     return {
         "args": [supervisor.PATH, "keep"],
         "cwd": "/",
         "env": [f"{name}={value}" for name, value in env.items() if name],
         "user": {"uid": 0, "gid": 0},
         "capabilities": dict.fromkeys(("bounding", "effective", "permitted"), _CAPABILITIES),
-        "rlimits": [_rlimit(f"RLIMIT_{kind}", wanted) for kind, wanted in most.items()],
+        "rlimits": [_rlimit(f"RLIMIT_{kind}", wanted) for kind, wanted in rlimits.items()],
     }
 
 
 def _rlimit(kind: str, wanted: int) -> dict[str, Any]:
     _, hard = resource.getrlimit(getattr(resource, kind))
-    most = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
-    return {"type": kind, "soft": most, "hard": most}
+    limit = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+    return {"type": kind, "soft": limit, "hard": limit}
 
 
 def _limits(wanted: Resources, host: ContainerHost, name: str) -> dict[str, Any]:
@@ -177,18 +183,21 @@ def _limits(wanted: Resources, host: ContainerHost, name: str) -> dict[str, Any]
     if wanted.memory_bytes and wanted.memory_bytes < _MEMORY_MIN:
         raise refused(f"a container needs a `memory` limit of at least {_MEMORY_MIN // limits.MIB}Mi")
     # runc adds the devices that every container has: null, zero, full, random, urandom and terminals.
-    held: dict[str, Any] = {"devices": [{"allow": False, "access": "rwm"}], "pids": {"limit": limits.PIDS_MAX}}
+    resources: dict[str, Any] = {"devices": [{"allow": False, "access": "rwm"}], "pids": {"limit": limits.PIDS_MAX}}
     if wanted.cpus_milli:  # an agent may offer more cores than there are
         quota_us = min(wanted.cpus_milli, 1000 * (os.cpu_count() or 1)) * _PERIOD_US // 1000
-        held["cpu"] = {"period": _PERIOD_US, "quota": max(quota_us, _QUOTA_MIN_US)}
+        resources["cpu"] = {"period": _PERIOD_US, "quota": max(quota_us, _QUOTA_MIN_US)}
     if wanted.memory_bytes:  # equal limits prevent the use of swap beyond the memory limit
-        held["memory"] = dict.fromkeys(("limit", "swap") if groups.limits_swap else ("limit",), wanted.memory_bytes)
-    return {"cgroupsPath": groups.path_of(name), "resources": held}
+        resources["memory"] = {"limit": wanted.memory_bytes}
+        if groups.limits_swap:
+            resources["memory"]["swap"] = wanted.memory_bytes
+    return {"cgroupsPath": groups.path_of(name), "resources": resources}
 
 
 def _own_mounts(options: OciContainerOptions, host: ContainerHost) -> list[dict[str, Any]]:
     terminals = ["newinstance", "ptmxmode=0666", "mode=0620"]
-    terminals += [f"gid={_TERMINALS_GROUP}"] if host.gids > _TERMINALS_GROUP else []
+    if host.gids > _TERMINALS_GROUP:  # the group `tty` must be mapped into the container
+        terminals.append(f"gid={_TERMINALS_GROUP}")
     return [
         _mount("proc", "/proc", *_INERT),
         _mount("tmpfs", "/dev", "nosuid", "strictatime", "mode=755", "size=64m"),
@@ -201,8 +210,9 @@ def _own_mounts(options: OciContainerOptions, host: ContainerHost) -> list[dict[
 
 
 def _requested_mounts(options: OciContainerOptions) -> list[dict[str, Any]]:
+    """Return the bind mounts for the network's files and the requested mounts. The last one for a target wins."""
     binds = {}
-    pinned = 0
+    pinned = 0  # the number of mounts with a descriptor so far, which the launcher provides as `binds/N`
     if options.endpoint:
         for target, file in options.endpoint.files.items():
             binds[target] = _bind(str(file), target)
@@ -221,7 +231,7 @@ def _checked_target(target: str) -> str:
     if not target.startswith("/"):
         raise refused(f"a mount needs an absolute path in the container, not {target!r}")
     path = posixpath.normpath("/" + target.lstrip("/"))
-    if path == "/" or any(f"{path}/".startswith(f"{closed}/") for closed in ("/proc", HOME)):
+    if path == "/" or any(f"{path}/".startswith(f"{reserved}/") for reserved in ("/proc", HOME)):
         raise refused(f"nothing can be mounted at {path}")
     return path
 

@@ -59,7 +59,7 @@ def is_listening(bundle: Path) -> bool:
                 probe.connect(address)
         except (FileNotFoundError, ConnectionRefusedError):
             return False
-        except BlockingIOError:
+        except BlockingIOError:  # the backlog is full, so the socket still has a listener
             pass
     return True
 
@@ -89,7 +89,7 @@ class OciLink(SupervisorLink):
 
     async def write_in(self, data: bytes) -> None:
         """Send raw bytes to the supervisor."""
-        async with _patience():
+        async with _link_errors():
             await asyncio.get_running_loop().sock_sendall(self.socket, data)
 
     def take_unread(self) -> bytes:
@@ -103,14 +103,16 @@ class OciLink(SupervisorLink):
         await SocketPipes(self.socket).write(data)
 
     async def receive(self) -> SupervisorCommandOutput:
-        async with _patience():
-            if not (data := await asyncio.get_running_loop().sock_recv(self.socket, _RECEIVED_BYTES)):
+        async with _link_errors():
+            data = await asyncio.get_running_loop().sock_recv(self.socket, _RECEIVED_BYTES)
+            if not data:
                 raise ConnectionResetError
         return SupervisorCommandOutput(STDOUT, data)
 
 
 @asynccontextmanager
-async def _patience() -> AsyncIterator[None]:
+async def _link_errors() -> AsyncIterator[None]:
+    """Limit the time of a socket operation, and raise `LinkBrokenError` if it times out or fails."""
     try:
         async with asyncio.timeout(_SILENCE_S):
             yield

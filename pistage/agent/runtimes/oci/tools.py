@@ -13,7 +13,7 @@ from typing import Final
 from pistage.core.values.text import end_of
 
 _CALL_TIMEOUT_S: Final = 60.0
-_SAID_CHARS: Final = 600
+_SUMMARY_CHARS: Final = 600
 
 
 class ToolError(Exception):
@@ -41,7 +41,7 @@ def find_programs() -> list[str]:
 
 def output_summary(output: bytes) -> str:
     """Return the end of a program's output as a single line."""
-    return end_of("; ".join(output.decode("utf-8", "replace").strip().splitlines()), _SAID_CHARS)
+    return end_of("; ".join(output.decode("utf-8", "replace").strip().splitlines()), _SUMMARY_CHARS)
 
 
 async def call_tool(argv: Sequence[str], *, stdin: bytes = b"", timeout_s: float = _CALL_TIMEOUT_S) -> bytes:

@@ -64,14 +64,14 @@ class OciMachine(Frozen):
     async def remove(self, tree: Path) -> None:
         """Remove a directory tree that containers wrote to, if it exists. Raise `ExecutionError` on failure."""
         # A rootless agent cannot directly remove the files of other container users.
-        if not await run_in_thread(_is_removed, tree):
+        if not await run_in_thread(_try_to_remove, tree):
             try:
                 await self.privileges.remove(tree)
             except ToolError as error:
                 raise ExecutionError(FailureClass.LOST, f"{tree} could not be removed: {error}") from None
 
 
-def _is_removed(tree: Path) -> bool:
+def _try_to_remove(tree: Path) -> bool:
     remove_tree(tree)
     return not os.path.lexists(tree)
 

@@ -23,7 +23,8 @@ from pistage.wire import Assign
 
 #: The name of the workspace in an attempt's directory, which also holds the container bundles.
 WORKSPACE_DIRECTORY = "workspace"
-#: In that directory, this prefix and a container's name stand for its /pistage. No container's name has a dot.
+#: In an attempt's directory, `tools.NAME` is the directory that the container NAME sees as /pistage. It cannot collide
+#: with a bundle, because no container's name has a dot.
 TOOLS_DIRECTORY = "tools."
 
 

@@ -21,8 +21,8 @@ from pistage.wire.clock import boot_id
 
 _START_TIMEOUT_S: Final = 30.0
 _END_TIMEOUT_S: Final = 10.0
-#: A shell script that prints its pid and then executes the holder's command. It ignores SIGPIPE, because nothing reads
-#: the later output.
+#: A shell script that prints its pid as 10 digits, and then executes the holder's command. It ignores SIGPIPE, because
+#: nothing reads the later output.
 _BEGIN: Final = 'trap "" PIPE; printf "%010d" $$; exec "$@"'
 #: The script that a holder process runs. Its arguments are the directory and name of the PID file. It exits once that
 #: file is gone or names another process.
@@ -43,7 +43,11 @@ def holder_command(file: Path, setup: str = "") -> list[str]:
 
 
 class NamespaceHolder(Frozen):
-    """A detached process that keeps a namespace alive. `birth` identifies it even if its pid is reused."""
+    """A detached process that keeps a namespace alive.
+
+    `birth` is its boot id and start time, which identify it even if its pid is reused. `file` is its PID file, with the
+    pid, the birth, and the device and inode of the file's directory.
+    """
 
     file: Path
     pid: int
@@ -56,8 +60,8 @@ class NamespaceHolder(Frozen):
         Return None if the process is not running, or if the PID file was copied from another agent's data directory.
         """
         try:
-            pid, birth, place = file.read_text(encoding="ascii").split()
-            is_here = place == _place_of(file)
+            pid, birth, directory_id = file.read_text(encoding="ascii").split()
+            is_here = directory_id == _directory_id_of(file)
             holder = cls(file=file, pid=int(pid), birth=birth)
         except (OSError, ValueError):
             return None
@@ -76,17 +80,17 @@ class NamespaceHolder(Frozen):
             file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             with subprocess.Popen(
                 words, stdin=nothing, stdout=pipe, stderr=pipe, env=tool_environment(), cwd="/"
-            ) as it:
-                assert it.stdout is not None
-                assert it.stderr is not None
-                pid = int(_read(it.stdout.fileno(), 10, _START_TIMEOUT_S) or 0)
+            ) as process:
+                assert process.stdout is not None
+                assert process.stderr is not None
+                pid = int(_read(process.stdout.fileno(), 10, _START_TIMEOUT_S) or 0)
                 holder = cls(file=file, pid=pid, birth=_birth_of(pid))
-                file.write_text(f"{pid} {holder.birth} {_place_of(file)}\n", encoding="ascii")
-                if _read(it.stdout.fileno(), 1, _START_TIMEOUT_S):
+                file.write_text(f"{pid} {holder.birth} {_directory_id_of(file)}\n", encoding="ascii")
+                if _read(process.stdout.fileno(), 1, _START_TIMEOUT_S):
                     return holder
                 holder.stop()
                 raise ToolError(
-                    output_summary(_read(it.stderr.fileno(), 4096, 1.0)) or f"{argv[0]} did not become ready"
+                    output_summary(_read(process.stderr.fileno(), 4096, 1.0)) or f"{argv[0]} did not become ready"
                 )
         except OSError as error:
             raise ToolError(f"{error.filename or argv[0]}: {error.strerror}") from None
@@ -107,7 +111,7 @@ class NamespaceHolder(Frozen):
         self.file.unlink(missing_ok=True)
 
 
-def _place_of(file: Path) -> str:
+def _directory_id_of(file: Path) -> str:
     directory = file.parent.stat()
     return f"{directory.st_dev}/{directory.st_ino}"
 
@@ -115,10 +119,17 @@ def _place_of(file: Path) -> str:
 def _birth_of(pid: int) -> str:
     """Return the boot id and start time of a process, or "" if it has exited."""
     try:
-        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+        stat_line = Path(f"/proc/{pid}/stat").read_bytes()
     except OSError:
         return ""
-    return "" if fields[0] in b"ZX" else f"{boot_id()}/{fields[19].decode()}"
+    # The line is "pid (name) state ...", and the name may contain spaces and parentheses.
+    _, _, after_name = stat_line.rpartition(b")")
+    fields = after_name.split()
+    state = fields[0]
+    if state in b"ZX":  # zombie or dead
+        return ""
+    start_time = fields[19].decode()
+    return f"{boot_id()}/{start_time}"
 
 
 def _read(pipe: int, size: int, timeout_s: float) -> bytes:

@@ -20,6 +20,7 @@ from pistage.core.plans.plan import FailureClass
 from pistage.wire.orphans import WorkOwner
 
 _VARIABLE: Final = "PISTAGE_CONTAINER_OWNER"
+# The variable in /proc/PID/environ, where NUL bytes separate the variables.
 _OWNER: Final = re.compile(
     rf"\0{_VARIABLE}=(?P<cluster_id>\w+)/(?P<agent_id>\w+)/(?P<run_id>\w+)/(?P<attempt_id>\w+)\0", re.ASCII
 )
@@ -42,7 +43,11 @@ def find_owners() -> dict[int, WorkOwner]:
     for process in Path("/proc").iterdir():
         with suppress(OSError):
             is_runc = process.name.isdigit() and b"\0run\0--preserve-fds\0" in (process / "cmdline").read_bytes()
-            if is_runc and (found := _OWNER.search("\0" + os.fsdecode((process / "environ").read_bytes()))):
+            if not is_runc:
+                continue
+            environment = os.fsdecode((process / "environ").read_bytes())
+            found = _OWNER.search("\0" + environment)  # the NUL lets the first variable match too
+            if found:
                 owners[int(process.name)] = WorkOwner(**found.groupdict())
     return owners
 

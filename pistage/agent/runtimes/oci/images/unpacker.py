@@ -32,10 +32,10 @@ _PIECE_BYTES: Final = 1 << 18
 _MEMORY_BYTES_MAX: Final = 1 << 30  # tarfile reads a whole header into memory, whatever size it claims
 _HEADER_BYTES_MAX: Final = 1 << 20
 _DEPTH_MAX: Final = 200
-_WHITEOUT = ".wh."
-_RESERVED = ".wh..wh."
-_OPAQUE = ".wh..wh..opq"
-_ATTRIBUTE: Final = "SCHILY.xattr."
+_WHITEOUT = ".wh."  # an entry `.wh.NAME` hides NAME in the lower layers
+_RESERVED = ".wh..wh."  # the prefix of AUFS metadata
+_OPAQUE = ".wh..wh..opq"  # this entry hides everything that the lower layers have in its directory
+_ATTRIBUTE: Final = "SCHILY.xattr."  # the prefix of the PAX headers that hold extended attributes
 _DIRECTORY: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 
 
@@ -72,8 +72,8 @@ class UnpackOutcome(NamedTuple):
 def unpack(order: UnpackOrder, pieces: Iterable[bytes]) -> UnpackOutcome:
     """Unpack and verify a layer. If it is rejected, the caller must remove the directory."""
     try:
-        tar = _ahead(_decompressed(_verified(pieces, order.digest, "digest")))
-        stream = _Stream(_ahead(_verified(tar, order.diff_id, "diff id")), order.content_bytes_max)
+        tar = _prefetched(_decompressed(_verified(pieces, order.digest, "digest")))
+        stream = _Stream(_prefetched(_verified(tar, order.diff_id, "diff id")), order.content_bytes_max)
         with closing(_Tree(order)) as tree:
             _extract(stream, tree)
         stream.finish()
@@ -90,7 +90,7 @@ class _RefusalError(Exception):
     pass
 
 
-def _ahead(pieces: Iterator[bytes]) -> Iterator[bytes]:
+def _prefetched(pieces: Iterator[bytes]) -> Iterator[bytes]:
     """Yield the chunks of `pieces`, while a background thread prefetches the next chunk.
 
     This lets the decompression, hashing and writing of an image layer overlap. Those stages take about equally long.
@@ -120,17 +120,24 @@ def _decompressed(pieces: Iterator[bytes]) -> Iterator[bytes]:
     while len(head) < 10 and (piece := next(pieces, b"")):
         head += piece
     whole = chain([head], pieces)
-    if head.startswith(b"\x1f\x8b\x08"):
-        return _inflated(whole)
-    if head.startswith(b"\xfd7zXZ\0") or (head[:3], head[4:10]) == (b"BZh", b"1AY&SY"):
-        return _expanded(whole, is_xz=head[0] == 0xFD)
+    is_gzip = head.startswith(b"\x1f\x8b\x08")
+    is_xz = head.startswith(b"\xfd7zXZ\0")
+    is_bzip2 = head.startswith(b"BZh") and head[4:10] == b"1AY&SY"  # the byte in between is the block size
+    is_zstd = head.startswith(b"\x28\xb5\x2f\xfd")
+    # zstd data may also start with a skippable frame, whose first byte is 0x50 to 0x5F.
     is_skippable_frame = head[1:4] == b"\x2a\x4d\x18" and head[0] >> 4 == 5
-    return _unzstd(whole) if head.startswith(b"\x28\xb5\x2f\xfd") or is_skippable_frame else whole
+    if is_gzip:
+        return _decompress_gzip(whole)
+    if is_xz or is_bzip2:
+        return _decompress_xz_or_bzip2(whole, is_xz=is_xz)
+    if is_zstd or is_skippable_frame:
+        return _decompress_zstd(whole)
+    return whole
 
 
-def _inflated(pieces: Iterator[bytes]) -> Iterator[bytes]:
+def _decompress_gzip(pieces: Iterator[bytes]) -> Iterator[bytes]:
     """Decompress gzip data with any number of members. `GzipFile` reads 8 KiB at a time, which is much slower."""
-    member = zlib.decompressobj(wbits=31)
+    member = zlib.decompressobj(wbits=31)  # 31 selects the gzip format
     for piece in pieces:
         rest = piece
         while rest:
@@ -142,7 +149,7 @@ def _inflated(pieces: Iterator[bytes]) -> Iterator[bytes]:
         raise _RefusalError("is damaged: it ends too early")
 
 
-def _expanded(pieces: Iterator[bytes], *, is_xz: bool) -> Iterator[bytes]:
+def _decompress_xz_or_bzip2(pieces: Iterator[bytes], *, is_xz: bool) -> Iterator[bytes]:
     """Decompress xz or bzip2 data, which Docker accepts although no media type exists for them."""
     import bz2  # noqa: PLC0415 -- few layers need them, and Python can be built without
     import lzma  # noqa: PLC0415
@@ -156,7 +163,7 @@ def _expanded(pieces: Iterator[bytes], *, is_xz: bool) -> Iterator[bytes]:
     stream.finish()
 
 
-def _unzstd(pieces: Iterator[bytes]) -> Iterator[bytes]:
+def _decompress_zstd(pieces: Iterator[bytes]) -> Iterator[bytes]:
     try:
         import zstandard  # noqa: PLC0415 -- optional, and few layers need it
     except ImportError:
@@ -180,7 +187,8 @@ class _Stream:
         self.last = b""
 
     def is_at_end(self) -> bool:
-        self._rest = self._rest or memoryview(next(self._pieces, b""))
+        if not self._rest:
+            self._rest = memoryview(next(self._pieces, b""))
         return not self._rest
 
     def take(self, count: int) -> Iterator[memoryview]:
@@ -244,7 +252,8 @@ def _extract(stream: _Stream, tree: _Tree) -> None:
                 raise _RefusalError("is damaged: it ends too early")
             if stream.is_at_end():  # like Go's tar reader, accept an archive without final padding or end blocks
                 return
-    if any(stream.last):  # tarfile treats a damaged header as the end of the archive
+    # tarfile treats a damaged header as the end of the archive. At a real end, the last block read is all zeros.
+    if any(stream.last):
         raise _RefusalError("is damaged: it has an invalid tar header")
 
 
@@ -253,6 +262,7 @@ def _refused(member: tarfile.TarInfo, why: str) -> _RefusalError:
 
 
 def _parts_of(member: tarfile.TarInfo, path: str) -> list[str]:
+    """Split a path of the layer into its components. Reject `..`, and a whiteout of an empty name, `.` or `..`."""
     parts = [part for part in path.split("/") if part not in {"", "."}]
     if ".." in parts or (parts and parts[-1] in {_WHITEOUT, f"{_WHITEOUT}.", f"{_WHITEOUT}.."}):
         raise _refused(member, "which leads outside the layer")
@@ -279,7 +289,7 @@ class _Tree:
     def __init__(self, order: UnpackOrder) -> None:
         self._order = order
         self._top = os.open(order.directory, _DIRECTORY)
-        self._path: list[_Opened] = []
+        self._path: list[_Opened] = []  # the open directories, from below the root down to that of the latest entry
         self._entries = self._content_bytes = 0
         self.hides_all = False
 
@@ -306,7 +316,7 @@ class _Tree:
         elif member.isdir():
             fd = self._open_directory(member, parent, name, replaces=True)
             self._path.append(_Opened(name, fd, member.mtime))
-            _describe(fd, member)
+            _set_metadata(fd, member)
         elif member.ischr() or member.isblk():
             pass  # a container's devices come from its runtime
         else:
@@ -346,6 +356,7 @@ class _Tree:
         return fd
 
     def _leave(self, depth: int) -> None:
+        """Close all open directories but the first `depth`, and restore their modification times."""
         while len(self._path) > depth:
             opened = self._path.pop()
             try:
@@ -354,21 +365,27 @@ class _Tree:
                 os.close(opened.fd)
 
     def _open_directory(self, member: tarfile.TarInfo, parent: int, name: str, *, replaces: bool) -> int:
+        """Open the directory `name` in `parent`, and create it if necessary.
+
+        `replaces` means that `member` is the entry of this directory, which replaces any file of that name. Otherwise
+        the directory is only a parent of `member`, and may replace nothing but a whiteout (a character device).
+        """
         try:
             mode = os.lstat(name, dir_fd=parent).st_mode
         except FileNotFoundError:
             mode = 0
+        is_taken = mode != 0
         if stat.S_ISDIR(mode):
             return os.open(name, _DIRECTORY, dir_fd=parent)
-        if mode and not replaces and not stat.S_ISCHR(mode):
+        if is_taken and not replaces and not stat.S_ISCHR(mode):
             raise _refused(member, "which lies below a link or a file")
-        if mode:
+        if is_taken:
             os.unlink(name, dir_fd=parent)
-        if not replaces:
+        if not replaces:  # `add` has counted only the entry itself
             self._count(0)
         os.mkdir(name, 0o755, dir_fd=parent)
         fd = os.open(name, _DIRECTORY, dir_fd=parent)
-        if mode:  # the replaced entry hid the lower layers, so the new directory must hide them too
+        if is_taken:  # the replaced entry hid the lower layers, so the new directory must hide them too
             self._make_opaque(fd)
         return fd
 
@@ -384,7 +401,8 @@ class _Tree:
             raise _RefusalError("needs extended attributes, which the file system of images_dir lacks") from None
 
     def _hide(self, parent: int, name: str) -> None:
-        if name.startswith(_WHITEOUT):
+        """Create a whiteout for `name`. If this layer has a directory of that name, make it opaque instead."""
+        if name.startswith(_WHITEOUT):  # the entry was AUFS metadata
             return
         try:
             os.mknod(name, stat.S_IFCHR, 0, dir_fd=parent)
@@ -405,7 +423,7 @@ class _Tree:
             fd = os.open(name, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW, dir_fd=parent)
         elif member.issym() and member.linkname:
             os.symlink(member.linkname, name, dir_fd=parent)
-            _give(name, member, parent)
+            _set_owner(name, member, parent)
             os.utime(name, (member.mtime, member.mtime), dir_fd=parent, follow_symlinks=False)
             return
         elif member.islnk():
@@ -422,12 +440,13 @@ class _Tree:
                     written = 0
                     while written < len(piece):
                         written += os.write(fd, piece[written:])
-            _describe(fd, member)
+            _set_metadata(fd, member)
             os.utime(fd, (member.mtime, member.mtime))
         finally:
             os.close(fd)
 
     def _link(self, member: tarfile.TarInfo, parent: int, name: str) -> None:
+        """Create a hard link. Its target must be in this layer, and be neither a directory nor a whiteout."""
         *parents, target = _parts_of(member, member.linkname) or ["."]
         fd = os.dup(self._top)
         try:
@@ -447,17 +466,17 @@ def _is_directory(parent: int, name: str) -> bool:
     return stat.S_ISDIR(os.lstat(name, dir_fd=parent).st_mode)
 
 
-def _describe(fd: int, member: tarfile.TarInfo) -> None:
+def _set_metadata(fd: int, member: tarfile.TarInfo) -> None:
     """Set a file's owner, mode and extended attributes.
 
     The order matters, because changing the owner clears setuid bits and capabilities.
     """
-    lost = _give(fd, member)
-    os.fchmod(fd, member.mode & 0o7777 & ~lost)
+    bits_to_clear = _set_owner(fd, member)
+    os.fchmod(fd, member.mode & 0o7777 & ~bits_to_clear)
     for key, value in member.pax_headers.items():
         name = key.removeprefix(_ATTRIBUTE)
         is_allowed = name == "security.capability" or (name.startswith("user.") and "overlay" not in name)
-        if name != key and is_allowed:
+        if key.startswith(_ATTRIBUTE) and is_allowed:
             try:
                 os.setxattr(fd, name, value.encode("utf-8", "surrogateescape"))
             except OSError as error:  # like Docker, skip attributes that the file system rejects
@@ -465,23 +484,24 @@ def _describe(fd: int, member: tarfile.TarInfo) -> None:
                     raise
 
 
-def _give(file: int | str, member: tarfile.TarInfo, parent: int | None = None) -> int:
+def _set_owner(file: int | str, member: tarfile.TarInfo, parent: int | None = None) -> int:
     """Set an unpacked file's owner and group to those in its tar header, `member`.
 
     If the user namespace does not map the uid or the gid, the file's owner or group remains root. Return the setuid and
     setgid mode bits that the caller must clear for that reason.
     """
-    lost = 0
+    bits_to_clear = 0
+    # Set the owner and the group separately, because only one may be unmapped. For `chown`, -1 means "unchanged".
     for uid, gid, bit in ((member.uid, -1, stat.S_ISUID), (-1, member.gid, stat.S_ISGID)):
         try:
-            if not 0 <= max(uid, gid) < 2**32 - 1:
+            if not 0 <= max(uid, gid) < 2**32 - 1:  # an id out of range is treated like an unmapped one
                 raise OSError(errno.EINVAL, "no id")
             os.chown(file, uid, gid, dir_fd=parent, follow_symlinks=parent is None)
         except OSError as error:
             if error.errno != errno.EINVAL:
                 raise
-            lost |= bit
-    return lost
+            bits_to_clear |= bit
+    return bits_to_clear
 
 
 def _main() -> None:

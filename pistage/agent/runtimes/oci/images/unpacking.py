@@ -71,15 +71,17 @@ async def unpack_layer(
     finally:
         assert process.stdin is not None
         process.stdin.close()
-        printed, complaint = await process.communicate()
+        stdout, stderr = await process.communicate()
         with suppress(ConnectionError):  # asyncio would log a broken pipe error that is never retrieved
             await process.stdin.wait_closed()
     if process.returncode != 0:
-        excerpt = end_of(complaint.decode(errors="replace").strip(), 300)
+        excerpt = end_of(stderr.decode(errors="replace").strip(), 300)
         raise ChildProcessError(0, f"the process that unpacks it ended with code {process.returncode}: {excerpt}")
-    outcome = UnpackOutcome(*json.loads(printed))
+    outcome = UnpackOutcome(*json.loads(stdout))
     if outcome.refusal:
-        reason = f"its layer {(layer.digest or layer.diff_id)[:19]} {outcome.refusal}"
+        digest = layer.digest or layer.diff_id
+        short_digest = digest[:19]  # "sha256:" and 12 hex digits
+        reason = f"its layer {short_digest} {outcome.refusal}"
         raise OSError(outcome.errno, reason) if outcome.errno else RegistryError(reason)
     return outcome
 

@@ -83,9 +83,10 @@ class NetworkMembers:
             if network in member.tables:
                 return member.tables[network]
         taken = {table for member in self._members.values() for table in member.tables.values()}
-        while (table := OUTBOUND_TABLE + 1 + secrets.randbelow(2**30)) in taken:
-            pass
-        return table
+        while True:
+            table = OUTBOUND_TABLE + 1 + secrets.randbelow(2**30)
+            if table not in taken:
+                return table
 
     def load(self, addresses: Mapping[int, str]) -> None:
         """Load the containers' saved network settings from disk, for example after an agent restart.
@@ -102,7 +103,9 @@ class NetworkMembers:
                     self._members[member.container] = member
                     continue
             shutil.rmtree(home, ignore_errors=True)
-        for address in set(addresses.values()) - {member.address for member in self}:
+        # A container without valid settings may still be listed in the hosts files of others.
+        stale_addresses = set(addresses.values()) - {member.address for member in self}
+        for address in stale_addresses:
             for member in self:
                 if member.tables:
                     name_resolution.remove_host(self._home(member) / "hosts", address)
@@ -142,9 +145,10 @@ class NetworkMembers:
             name_resolution.remove_host(self._home(other) / "hosts", member.address)
 
     def _neighbours_of(self, member: NetworkMember) -> list[NetworkMember]:
+        """Return the members that share a network with `member`."""
         if not member.tables:
             return []
-        return [other for other in self._members.values() if not member.tables.keys().isdisjoint(other.tables)]
+        return [other for other in self._members.values() if any(network in other.tables for network in member.tables)]
 
     def _home(self, member: NetworkMember) -> Path:
         return self._directory / str(member.number)

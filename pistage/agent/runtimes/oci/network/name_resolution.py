@@ -33,7 +33,8 @@ def remove_host(hosts: Path, address: str) -> None:
     No other line moves, so a process that reads the file at the same time still finds every other name.
     """
     with contextlib.suppress(OSError), hosts.open("r+b", buffering=0) as file:
-        for line in re.finditer(rb"(?m)^%b\t.*" % re.escape(address.encode()), file.read(_HOSTS_BYTES_MAX)):
+        pattern = rb"(?m)^%b\t.*" % re.escape(address.encode())  # a whole line that starts with the address and a tab
+        for line in re.finditer(pattern, file.read(_HOSTS_BYTES_MAX)):
             file.seek(line.start())
             file.write(b"#".ljust(len(line[0])))
 

@@ -60,12 +60,13 @@ class Networks:
         self._privileges = privileges
         self._members = NetworkMembers(self._directory / "members")
         self._router: Router | None = None
-        self._spares: deque[int] = deque()
+        # A namespace is identified by its number, which is the offset of its address in the subnet.
+        self._spares: deque[int] = deque()  # namespaces that are ready for a new container
         self._ended: dict[int, int] = {}  # namespace number of a stopped container -> its network count
         self._last_number = secrets.randbelow(2**24)  # random, to avoid veth pairs that the kernel is still removing
         self._attached_count = 0
-        self._is_adopted = False
-        self._wanted = asyncio.Event()
+        self._is_adopted = False  # the state from before a restart is loaded, so `_members` is complete
+        self._wanted = asyncio.Event()  # wakes `_tend`
         # Waiters for a spare namespace, at most one per starting container.
         self._waiting: list[asyncio.Future[None]] = []
         self._tending: asyncio.Task[None] | None = None
@@ -78,7 +79,7 @@ class Networks:
         try:
             await self._adopt()
             self._is_adopted = True
-            await self._mended()
+            await self._repair()
         except (ToolError, OSError) as error:
             raise PistageError(
                 Code.USAGE,
@@ -108,12 +109,12 @@ class Networks:
             member = self._members.get(container) or await self._join(router, container, attempt_id, hostname, aliases)
         except (ToolError, OSError) as error:
             raise ExecutionError(FailureClass.LOST, f"the container's network could not be created: {error}") from None
-        groups = min(self._privileges.gids, 2**31) - 1
+        highest_gid = min(self._privileges.gids, 2**31) - 1
         return ContainerEndpoint(
             namespace=router.namespace_of(member.number),
             address=member.address,
             files=self._members.files_of(member),
-            sysctls={"net.ipv4.ping_group_range": f"0 {groups}", "net.ipv4.ip_unprivileged_port_start": "0"},
+            sysctls={"net.ipv4.ping_group_range": f"0 {highest_gid}", "net.ipv4.ip_unprivileged_port_start": "0"},
         )
 
     def address_of(self, container: str) -> str:
@@ -160,6 +161,7 @@ class Networks:
                 await router.stop()
 
     async def _adopt(self) -> None:
+        """Take over the router of an earlier agent process if containers are still attached to it, or else stop it."""
         router = Router.find(self._directory, self._privileges)
         found = await router.containers() if router else {}
         self._members.load({number: str(router.subnet[number]) for number in found} if router else {})
@@ -171,7 +173,7 @@ class Networks:
         kept = {member.number for member in self._members}
         self._router = router
         self._ended = {number: count for number, count in found.items() if number not in kept}
-        await self._set_way_out(router)
+        await self._set_outbound_access(router)
 
     async def _ready(self) -> Router:
         """Wait until a spare network namespace is available for a new container, and return the `Router`.
@@ -179,7 +181,7 @@ class Networks:
         Spare namespaces are created in advance, and are already connected to that router. The caller must take a
         namespace from `_spares` before the next `await`, or another container may take the namespace first.
         """
-        while self._router is None or not self._spares or not self._is_whole(self._router):
+        while self._router is None or not self._spares or not self._is_working(self._router):
             if self._tending is None or self._tending.done():
                 raise ToolError("the agent is stopping")
             self._waiting.append(asyncio.get_running_loop().create_future())
@@ -225,7 +227,7 @@ class Networks:
             await wait_at_most(self._wanted, _TEND_EVERY_S if self._members or self._ended else None)
             self._wanted.clear()
             try:
-                router = await self._mended()
+                router = await self._repair()
                 if len(self._spares) < self._spares_wanted:
                     await self._make_spares(router)
             except (ToolError, OSError) as error:
@@ -249,12 +251,13 @@ class Networks:
     def _spares_wanted(self) -> int:
         return min(_SPARES, self._attached_count + 1)
 
-    def _is_whole(self, router: Router) -> bool:
+    def _is_working(self, router: Router) -> bool:
+        """Return whether the router runs, and outbound access is working, known to be impossible, or turned off."""
         if not router.is_alive:
             return False
         return router.has_way_out or bool(self.lacks) or not self._settings.oci_outbound
 
-    async def _mended(self) -> Router:
+    async def _repair(self) -> Router:
         """Restart any stopped part of container networking, and return the working `Router`.
 
         The parts are the router, a network namespace that routes the containers' traffic, and slirp4netns, which
@@ -269,11 +272,11 @@ class Networks:
             self._members.load({})
             self.lacks = ()
             self._router = await Router.start(self._directory, IPv4Network(self._settings.oci_subnet), self._privileges)
-        if not self._is_whole(self._router):
-            await self._set_way_out(self._router)
+        if not self._is_working(self._router):
+            await self._set_outbound_access(self._router)
         return self._router
 
-    async def _set_way_out(self, router: Router) -> None:
+    async def _set_outbound_access(self, router: Router) -> None:
         try:
             await (router.open_way_out() if self._settings.oci_outbound else router.close_way_out())
         except ToolError as error:
@@ -284,8 +287,9 @@ class Networks:
             )
 
     async def _make_spares(self, router: Router) -> None:
+        """Create a batch of spare namespaces, taking free numbers of the subnet in rotation."""
         taken = {*self._spares, *self._ended, *(member.number for member in self._members)}
-        size = router.subnet.num_addresses - FIRST_NUMBER - 1
+        size = router.subnet.num_addresses - FIRST_NUMBER - 1  # the last address is the broadcast address
         count = min(self._spares_wanted, size - len(taken))
         if count <= 0:
             if self._spares:
@@ -294,12 +298,13 @@ class Networks:
         numbers: list[int] = []
         while len(numbers) < count:
             self._last_number += 1
-            if (number := FIRST_NUMBER + self._last_number % size) not in taken:
+            number = FIRST_NUMBER + self._last_number % size
+            if number not in taken:
                 numbers.append(number)
         try:
             await router.make(numbers)
         except BaseException:
-            self._ended |= dict.fromkeys(numbers, 0)
+            self._ended |= dict.fromkeys(numbers, 0)  # so that partly created namespaces are removed
             raise
         self._spares += numbers
 

@@ -45,6 +45,8 @@ exec unshare --mount --propagation slave \
   slirp4netns --mtu={mtu} --cidr={subnet} --disable-host-loopback --enable-sandbox --enable-seccomp \
   --ready-fd=3 --exit-fd=4 --netns-type=path /proc/{pid}/ns/net tap0 3>&1 4</proc/{pid}/fd/1 >/dev/null
 """
+#: Runs in the router. It routes DNS and outbound traffic to tap0, the interface of slirp4netns. With proxy ARP, the
+#: router answers there for the containers' addresses.
 _TAP: Final = """
 cd /proc/sys/net/ipv4
 echo 0 >conf/tap0/rp_filter
@@ -56,11 +58,13 @@ route replace {resolver}/32 dev tap0 table {out}
 route replace default via {way_out} dev tap0 onlink table {out}
 END
 """
+#: `ip` commands for the router, which create a container's namespace and veth pair.
 _OUTER: Final = """\
 netns add {number}
 link add name v{number} mtu {mtu} up type veth peer name eth0 mtu {mtu} netns {number}
 route add {address}/32 dev v{number}
 """
+#: Configures the container's end of the veth pair, inside its namespace.
 _INNER: Final = """\
 nsenter --net=/run/netns/{number} ip -batch - <<END
 link set lo up
@@ -147,8 +151,9 @@ class Router:
             script = _SLIRP.format(mtu=_MTU, subnet=self.subnet, pid=self._holder.pid)
             argv = [*self._privileges.prefix, "/bin/sh", "-c", script]
             self._slirp = await run_in_thread(NamespaceHolder.start, self._slirp_file, argv)
-        at = self.subnet
-        await self._shell(_TAP.format(mtu=_MTU, resolver=at[RESOLVER], way_out=at[_WAY_OUT], out=OUTBOUND_TABLE))
+        resolver = self.subnet[RESOLVER]
+        gateway = self.subnet[_WAY_OUT]
+        await self._shell(_TAP.format(mtu=_MTU, resolver=resolver, way_out=gateway, out=OUTBOUND_TABLE))
 
     async def close_way_out(self) -> None:
         """Disable outbound access by stopping slirp4netns, if it is running."""
@@ -188,6 +193,7 @@ class Router:
         `joined` maps each container's offset in the subnet to the number of networks that it had joined. The kernel
         then removes their veth pairs and routes asynchronously.
         """
+        # A container has one rule for each network, and each `rule delete` removes one of them.
         lines = [f"rule delete iif v{number}" for number, count in joined.items() for _ in range(count)]
         await self._ip([*lines, *(f"netns delete {number}" for number in joined)], "-force")
 

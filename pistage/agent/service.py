@@ -81,7 +81,7 @@ log = logging.getLogger(__name__)
 _OPENING_S = 5.0  # the engine may still be starting after a boot
 _TIDY_S = 3.0  # at shutdown: time to remove the networks and volumes of just-finished runs
 _LAST_TIDY_S = 60.0  # cleanup time when the agent exits permanently, since no later agent process will clean up
-_LAST_WORDS_S = 5.0  # time for the last results to reach a master after the steps' grace period
+_LAST_REPORTS_S = 5.0  # time for the last results to reach a master after the steps' grace period
 
 
 class AgentService:
@@ -92,6 +92,11 @@ class AgentService:
     accepts no new tasks, and stops once the current tasks have finished or `drain_timeout` has passed.
 
     `on_registered` is called, repeatedly, once the masters know the agent's offer or why its runtime does not work.
+
+    An attempt is first in `_pending`, and moves to `_entries` once it is in the journal. It has one of `_runners` from
+    when this process starts or resumes it. `_forget` removes it once its runner is done and the masters have either
+    acknowledged its result or abandoned it. The agent "holds" all attempts in `_pending` and `_entries`. This is
+    unrelated to a runner's `holds`, which are steps that are paused for debugging.
 
     The constructor raises PistageError `usage` if the configured log compression codec is not installed.
     """
@@ -143,7 +148,7 @@ class AgentService:
         self._is_open = False  # whether the runtime is open and can start work
         self._journal: Journal | None = None
         self._mask_files = SecretFiles(settings.data_dir / "masks")  # separate from the files of a runtime
-        self._offer_told = self._runtime.offer  # in the latest hello
+        self._announced_offer = self._runtime.offer  # in the latest hello
         self._offer_changed = asyncio.Event()
         self._on_registered = on_registered
 
@@ -223,7 +228,7 @@ class AgentService:
         # Report attempts that cannot outlive the agent as lost while a master is still connected.
         for assign in self._held():
             self._stop(Evict(attempt_id=assign.attempt_id, reason="its agent was stopped"))
-        await self._wait_until_drained(self._settings.stop_grace + _LAST_WORDS_S)
+        await self._wait_until_drained(self._settings.stop_grace + _LAST_REPORTS_S)
 
     def _drain_holds(self, runner: Runner) -> None:
         if self._admission.leaving.is_set() and not self._leaves_holds:
@@ -239,9 +244,10 @@ class AgentService:
         return self._runtime.is_lasting and not self._settings.ephemeral
 
     def _has_work_to_wait_for(self) -> bool:
-        left = [runner for runner in self._runners.values() if runner.is_held] if self._leaves_holds else []
+        """Return whether a draining agent still has attempts or reports, apart from paused attempts that outlive it."""
+        paused = [runner for runner in self._runners.values() if runner.is_held] if self._leaves_holds else []
         awaits_answer = self._reports.has_any and not self._session.retirement
-        return len(self._entries) > len(left) or bool(self._pending) or awaits_answer
+        return len(self._entries) > len(paused) or bool(self._pending) or awaits_answer
 
     async def _wait_until_drained(self, wait_s: float) -> bool:
         """Wait until all attempts are finished and reported, or a stop is requested. Return False on timeout."""
@@ -280,7 +286,7 @@ class AgentService:
                 self._lease = Lease(self._settings.data_dir / "lease", self._fence)
                 self._lease.resume()
                 session = await self._open_runtime(group)
-                self._offer(gpus_to_offer(await self._runtime.gpus(), self._settings.gpus))
+                self._offer_gpus(gpus_to_offer(await self._runtime.gpus(), self._settings.gpus))
                 for entry in self._entries.values():
                     devices.claim(self._gpus, entry.attempt_id, entry, entry.contexts_left())
                 group.create_task(self._lease.watch())
@@ -290,7 +296,10 @@ class AgentService:
                 group.create_task(log_errors(self._orphans.serve(), "removing orphans"))
                 self._is_open = True
                 self._admission.note_trouble("")
-                await (session or self._keep_session())
+                if session is None:
+                    await self._keep_session()
+                else:
+                    await session
         finally:
             await self._runtime.close()
             if self._journal is not None:
@@ -350,7 +359,7 @@ class AgentService:
         log.warning("agent=%s exits: no master admitted it within exit_when_idle", self._id)
         self.request_stop()
 
-    def _offer(self, gpus: Sequence[Gpu]) -> None:
+    def _offer_gpus(self, gpus: Sequence[Gpu]) -> None:
         self._gpus = GpuPool(gpus)
         self._offered = gpus
 
@@ -361,7 +370,7 @@ class AgentService:
 
         It describes the agent and lists all attempts that the agent has, including those not started yet.
         """
-        self._offer_told = self._runtime.offer
+        self._announced_offer = self._runtime.offer
         self._offer_changed.clear()
         info = describe_agent(
             self._settings,
@@ -437,7 +446,8 @@ class AgentService:
         self._check_offer()
 
     def _check_offer(self) -> None:
-        if self._runtime.offer != self._offer_told:
+        """Register again if the runtime's offer has changed. Otherwise call `on_registered`, unless still starting."""
+        if self._runtime.offer != self._announced_offer:
             self._offer_changed.set()
         elif self.refusal != STARTING:
             self._on_registered()
@@ -497,7 +507,7 @@ class AgentService:
             return  # a duplicate: its events are in transit, will be resent, or are committed
         if not (ids.is_id(attempt_id) and ids.is_id(assign.run_id)):
             raise PistageError(Code.INVALID, "an assignment with malformed ids")
-        if self._admission.is_closed and not (self._runs.is_bound(assign.run_id) and self._admission.finishes_gangs):
+        if self._admission.is_closed and not self._accepts_while_closed(assign):
             # The master sent this before it learned that the agent rejects tasks.
             self._refuse(assign, self._admission.refusal)
             return
@@ -507,6 +517,10 @@ class AgentService:
         self._runs.note_assigned(assign.run_id)
         assign = self._builders.without_engine(with_engine(assign, self._settings.engine_image))
         self._run_in_background(self._begin(self._pending.add(assign)))
+
+    def _accepts_while_closed(self, assign: Assign) -> bool:
+        """Return whether the task's run has volumes here, and the agent rejects other tasks only for lack of disk."""
+        return self._runs.is_bound(assign.run_id) and self._admission.finishes_gangs
 
     def _on_open_shell(self, asked: OpenShell) -> None:
         work = serve_shell(self._access, self._session.known_masters()[0], asked, self._serve_shell)
@@ -538,7 +552,8 @@ class AgentService:
         attempt_id = pending.assign.attempt_id
         if pending.assign.number > 1:
             await self._orphans.sweep_before_retry()
-        if (shortage := await self._housekeeper.make_room()) and not self._runs.is_bound(pending.assign.run_id):
+        shortage = await self._housekeeper.make_room()
+        if shortage and not self._runs.is_bound(pending.assign.run_id):
             self._pending.discard(pending)
             self._refuse_pending(pending, shortage)
             return

@@ -37,7 +37,7 @@ class MasterAccess(Frozen):
     def http(self, **options: Any) -> aiohttp.ClientSession:
         """Create an HTTP session that uses these credentials. The caller must close it."""
         headers = {"Authorization": f"Bearer {self.token}"} if self.token else {}
-        connector = aiohttp.TCPConnector(ssl=self.tls or True)
+        connector = aiohttp.TCPConnector(ssl=self.tls or True)  # True selects aiohttp's default verification
         return aiohttp.ClientSession(headers=headers, connector=connector, middlewares=[_through_tunnel], **options)
 
     def explain(self, error: Exception) -> str:

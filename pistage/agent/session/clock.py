@@ -12,7 +12,10 @@ log = logging.getLogger(__name__)
 
 
 class AgentClock:
-    """Estimates this machine's clock offset from the timestamps in the masters' responses."""
+    """Estimates this machine's clock offset from the timestamps in the masters' responses.
+
+    Clocks are compared by their "base": the time at which this machine booted, according to that clock.
+    """
 
     def __init__(self) -> None:
         self._reading: ClockReading | None = None

@@ -1,4 +1,14 @@
-"""Lists and reads a container's files with the supervisor (files.c), so the image needs neither a shell nor tar."""
+"""Lists and reads a container's files with the supervisor (files.c), so the image needs neither a shell nor tar.
+
+A listing has one record per file, and a single NUL after the last. All numbers are hexadecimal. A record is
+
+    MODE SIZE SECONDS NANOSECONDS,INODE,USER,GROUP,CTIME_SECONDS,CTIME_NANOSECONDS PATH<NUL>
+
+followed by TARGET<NUL> for a symbolic link. The last three digits of MODE are the permissions, and the digit before
+them is the type: `81a4` is a regular file with the permissions 0644.
+
+After its output, the supervisor waits for a byte on its stdin. The agent sends a newline once it has read everything.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +37,8 @@ _ROW: Final = re.compile(
     r"([^\0]*+)\0(?(2)([^\0]*+)\0)|(.+)",
     re.DOTALL,
 )
+_PATH_GROUP: Final = 6  # this and the next are indexes into the groups of `_ROW`
+_REST_GROUP: Final = 8
 _Row = tuple[str, tuple[str, ...]]  # a relative path, and the groups of its record
 _BATCH_BYTES: Final = 256 * limits.KIB  # a listing is parsed on a thread, in parts of this size
 _WORDS_MAX: Final = 1_000  # paths per command
@@ -106,7 +118,7 @@ class ListedTree(ABC):
         async with aclosing(self._listed("all", selection.roots, selection)) as listed:
             async for rows in listed:
                 entries += await run_in_thread(_entries_in, rows)
-                others += [path for path, row in rows if row[0][:-3] not in _KINDS]
+                others += [path for path, groups in rows if _kind_of(mode=groups[0]) is None]
                 refuse_too_many(len(entries))
         await run_in_thread(partial(entries.sort, key=lambda entry: path_sort_key(entry.path)))
         return FoundFiles(entries=entries, others=sorted(others))
@@ -129,9 +141,8 @@ class ListedTree(ABC):
     async def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Contents:
         if not lengths:
             return
-        async with self.reading(
-            await run_in_thread(b"".join, (self._row(file) for file in files if file.size))
-        ) as stream:
+        rows = await run_in_thread(b"".join, (self._row(file) for file in files if file.size))
+        async with self.reading(rows) as stream:
             contents = _Contents(stream, self)
             for length in lengths:
                 yield await contents.next(length)
@@ -166,6 +177,7 @@ class ListedTree(ABC):
         return {one.path: b"" for one in files} | {one.path: data for one, data in zip(filled, contents, strict=True)}
 
     def _row(self, file: BundleEntry) -> bytes:
+        """Encode a file for the `contents` command, which uses the size and mtime to detect a change."""
         seconds, nanoseconds = divmod(file.mtime_ns, 1_000_000_000)
         nanoseconds = _GROWING if file.is_growing else nanoseconds
         return f"{file.size} {seconds} {nanoseconds} {self._top}/{file.path}\0".encode("utf-8", "surrogateescape")
@@ -173,7 +185,10 @@ class ListedTree(ABC):
     async def _listed(
         self, how: str, paths: Iterable[str], selection: Selection | None
     ) -> AsyncGenerator[list[_Row], None]:
-        """Yield batches of the listed files that `selection` takes, or of all listed files."""
+        """Yield batches of the listed files that `selection` takes, or of all listed files.
+
+        `how` is "all" to list `paths` and everything below them, or "these" to list only `paths`.
+        """
         words = [f"{self._top}/{path}".rstrip("/") or "/" for path in paths]
         async with self.listing([how, *words]) as stream:
             unread = bytearray()
@@ -181,12 +196,13 @@ class ListedTree(ABC):
                 if message.stream == STDERR:
                     raise self.broken(f"unexpected output: {message.data[:200].decode('utf-8', 'replace')}")
                 unread += message.data
-                if len(unread) >= _BATCH_BYTES or unread.endswith(b"\0\0"):
+                may_be_complete = unread.endswith(b"\0\0")  # the end of a record, and then of the listing
+                if len(unread) >= _BATCH_BYTES or may_be_complete:
                     rows, unread = await run_in_thread(self._parse, unread, selection)
                     yield rows
                     if len(unread) > _ROW_BYTES_MAX:
                         break
-                if unread == b"\0":
+                if unread == b"\0":  # only the end of the listing is left
                     await stream.write_in(b"\n")
                     return
         raise self.broken("the file listing was cut off")
@@ -194,19 +210,26 @@ class ListedTree(ABC):
     def _parse(self, listed: bytearray, selection: Selection | None) -> tuple[list[_Row], bytearray]:
         """Return the selected rows of a part of a listing, and the bytes after its last complete row."""
         found = _ROW.findall(listed.decode("utf-8", "surrogateescape"))
-        rest = found.pop()[-1] if found and found[-1][-1] else ""
-        top = len(self._top)
-        rows = [(row[6][top:].strip("/"), row) for row in found]
+        rest = found[-1][_REST_GROUP] if found else ""
+        if rest:
+            found.pop()
+        top_length = len(self._top)
+        rows = [(groups[_PATH_GROUP][top_length:].strip("/"), groups) for groups in found]
         if selection is not None:
             rows = [(path, fields) for path, fields in rows if path and selection.takes(path)]
         return rows, bytearray(rest, "utf-8", "surrogateescape")
+
+
+def _kind_of(mode: str) -> FileKind | None:
+    """Return the file type in a hexadecimal mode, or None for a special file."""
+    return _KINDS.get(mode[:-3])
 
 
 def _entries_in(rows: Iterable[_Row]) -> list[BundleEntry]:
     """Convert rows to entries, omitting special files."""
     entries = []
     for path, (mode, _, size, seconds, nanoseconds, inode, _, target, _) in rows:
-        kind = _KINDS.get(mode[:-3])
+        kind = _kind_of(mode)
         if kind is None:
             continue
         entry = BundleEntry(
@@ -230,7 +253,7 @@ def _fingerprint_lines(rows: Iterable[_Row]) -> list[str]:
         if is_link:
             lines.append(f"{path}\0\0{target}")
         elif mode[0] == "8":  # S_IFREG in hexadecimal: a regular file
-            change_time = f" {inode.split(',', 3)[-1]}" if inode else ""
+            change_time = f" {inode.split(',', 3)[-1]}" if inode else ""  # what follows INODE,USER,GROUP
             lines.append(f"{path}\0{mode[1:]} {size} {seconds} {nanoseconds}{change_time}")
     return lines
 

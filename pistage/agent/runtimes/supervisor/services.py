@@ -47,9 +47,9 @@ class SupervisedService(ABC):
 
     def __init__(self, service: Service, container: str, notebook: AttemptNotes) -> None:
         self._service = service
-        self._note = _READY + container
+        self._ready_key = _READY + container
         self._notes = notebook
-        self._of_check = b""  # output of the last health check
+        self._check_output = b""  # output of the last health check
         self.command = service_command(service)
 
     @abstractmethod
@@ -80,7 +80,7 @@ class SupervisedService(ABC):
     async def start(self, command: StepCommand | None = None, follow: FollowService | None = None) -> None:
         """Start the service and wait until it is ready. See `Executor.start_service`."""
         self.command = command or self.command
-        was_ready = self._notes.read(self._note)
+        was_ready = self._notes.read(self._ready_key)
         if not was_ready:
             image = await self.image()
             await self.launch(container_argv(self.command, image.entrypoint, image.command))
@@ -88,7 +88,7 @@ class SupervisedService(ABC):
             follow(await self.found())
         if not was_ready:
             await self._wait_until_ready(image)
-            self._notes.write(self._note, True)
+            self._notes.write(self._ready_key, True)
 
     async def _wait_until_ready(self, image: ImageConfiguration) -> None:
         check = health_check_of(self._service)
@@ -97,9 +97,11 @@ class SupervisedService(ABC):
         try:
             async with asyncio.timeout(limits.SERVICE_READY_TIMEOUT_S):
                 if check is not None:
-                    kind, *test = (
-                        image.health.test if image.health and not check.command else ("CMD-SHELL", check.command)
-                    )
+                    if image.health and not check.command:  # use the image's own HEALTHCHECK
+                        kind, *test = image.health.test
+                    else:
+                        kind = "CMD-SHELL"
+                        test = [check.command]
                     words = ["/bin/sh", "-c", *test] if kind == "CMD-SHELL" else test
                     await self._wait_until_healthy(check, words, image.health.start_period_s if image.health else 0)
                 else:
@@ -117,17 +119,18 @@ class SupervisedService(ABC):
         uncounted = int(start_period_s / check.interval_s) if check.interval_s else 0
         codes: asyncio.Queue[int] = asyncio.Queue(1)  # results are consumed one at a time
 
-        async def ask() -> None:
+        async def run_check() -> None:
             output = OutputTail()
             code = await self.check(f"check-{os.urandom(6).hex()}", words, output)
-            self._of_check = output.text
+            self._check_output = output.text
             await codes.put(code)
 
         failures = 0
+        is_own_check = not check.command  # the image's HEALTHCHECK
         async with AsyncExitStack() as checks:
-            while not check.command or failures < uncounted + max(1, check.retries):
+            while is_own_check or failures < uncounted + max(1, check.retries):
                 await asyncio.sleep(check.interval_s)
-                await checks.enter_async_context(running(ask()))
+                await checks.enter_async_context(running(run_check()))
                 with suppress(TimeoutError):
                     async with asyncio.timeout(_CHECK_HANGS_S):
                         if await codes.get() == 0:
@@ -138,7 +141,7 @@ class SupervisedService(ABC):
 
     async def _failure(self, what: str) -> ExecutionError:
         _, printed = await self.look()
-        return ExecutionError(FailureClass.FAILURE, service_failure(self._service, what, printed, self._of_check))
+        return ExecutionError(FailureClass.FAILURE, service_failure(self._service, what, printed, self._check_output))
 
     async def _refuse_if_ended(self) -> None:
         if (complaint := await self.complaint(is_starting=True)) is not None:

@@ -15,9 +15,9 @@ from pistage.errors import Code, PistageError
 from pistage.wire import ShellTerminal
 from pistage.wire.shells import DATA_BYTES_MAX, ShellAnswer, ShellFrame, unpack_shell_frame
 
-_HEAD: Final = struct.Struct(">cI")
+_HEAD: Final = struct.Struct(">cI")  # a message's type letter and the length of its data
 _START: Final = b"S"  # DIRECTORY TERMINAL ROWS COLUMNS COUNT VARIABLE… WORD…, each NUL-terminated
-_SAID_CHARS: Final = 300
+_ERROR_CHARS_MAX: Final = 300
 
 
 class ShellGoneError(PistageError):
@@ -89,5 +89,6 @@ class SupervisedShell:
 
 
 def _error_of(message: bytes) -> PistageError:
-    text = " ".join("".join(one if one.isprintable() else " " for one in message.decode(errors="replace")).split())
-    return PistageError(Code.CONFLICT, f"no shell could be opened: {text[:_SAID_CHARS]}")
+    printable = "".join(one if one.isprintable() else " " for one in message.decode(errors="replace"))
+    text = " ".join(printable.split())
+    return PistageError(Code.CONFLICT, f"no shell could be opened: {text[:_ERROR_CHARS_MAX]}")

@@ -13,10 +13,10 @@ from pistage.agent.runtimes.common.contract import STDERR, STDOUT, Exit, Sink
 from pistage.core.usage import StepUsage
 
 _USAGE: Final = re.compile(rb"([0-9]{1,10}),([0-9]{1,10})")
-#: The trailer's content after the marker. A step that discovers the nonce may print anything there, and whatever does
-#: not match counts as output.
-_TOLD: Final = re.compile(rb"([0-9]{1,3}(?::[0-9a-z:,]{0,60})?)\n")
-_TOLD_BYTES_MAX: Final = 64
+#: The trailer's content after the marker, such as `137:oom:250,1024` and a newline; see `exit_in`. A step that
+#: discovers the nonce may print anything there, and whatever does not match counts as output.
+_STATUS: Final = re.compile(rb"([0-9]{1,3}(?::[0-9a-z:,]{0,60})?)\n")
+_STATUS_BYTES_MAX: Final = 64
 
 
 def exit_in(line: bytes) -> Exit:
@@ -112,14 +112,16 @@ class TrailerScanner:
         if self.code is not None:
             return b""
         text = self._held + chunk
-        at = -1
-        while (at := text.find(self._mark, at + 1)) >= 0:
-            if found := _TOLD.match(text, at + len(self._mark)):
+        at = text.find(self._mark)
+        while at >= 0:
+            if found := _STATUS.match(text, at + len(self._mark)):
                 self.exit = exit_in(found[1])
                 self._held = b""
                 return text[:at]
-        at = text.rfind(self._mark, max(0, len(text) - len(self._mark) - _TOLD_BYTES_MAX))
-        keep = at if at >= 0 else self._may_begin(text)
+            at = text.find(self._mark, at + 1)
+        # No trailer is complete. Withhold a marker whose status may still be arriving, or else a partial marker.
+        at = text.rfind(self._mark, max(0, len(text) - len(self._mark) - _STATUS_BYTES_MAX))
+        keep = at if at >= 0 else self._partial_mark_at(text)
         self._held = text[keep:]
         return text[:keep]
 
@@ -131,7 +133,7 @@ class TrailerScanner:
         held, self._held = self._held, b""
         return held
 
-    def _may_begin(self, text: bytes) -> int:
+    def _partial_mark_at(self, text: bytes) -> int:
         """Return the offset from which the end of `text` could be the start of the marker that ends a command's output.
 
         Return the length of `text` if no partial marker is there.

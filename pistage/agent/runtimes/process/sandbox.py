@@ -2,6 +2,8 @@
 
 A sandbox has no network, no image and a clean environment, and it stops with the agent. It is not a container, and is
 never described as one. It uses bubblewrap if that works, and util-linux `unshare` otherwise.
+
+In this module, a mount is a tuple of the path on the host, the path in the sandbox, and whether it is read-only.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ from pistage.wire import Assign
 _PROBE_TIMEOUT_S = 10.0
 _VOLUMES = "volumes"
 _SECRETS = "/run/pistage"
-_DEPTH = 3  # the sandbox launcher, the sandbox's PID 1, and the command
+_DEPTH = 3  # the command's depth in the process tree: the sandbox launcher, the sandbox's PID 1, and the command
 _ENVIRONMENT = {"PATH": PATH, "HOME": "/workspace", "TMPDIR": "/tmp", "LANG": "C.UTF-8"}
 
 
@@ -105,7 +107,8 @@ class SandboxExecutor(ProcessExecutor):
     async def prepare(self) -> None:
         await super().prepare()
         for number, volume in self._assign.numbered_volumes:
-            if volume.name in (self._assign.used_volumes or ()) and not (self._volumes / str(number)).is_dir():
+            was_used = volume.name in (self._assign.used_volumes or ())
+            if was_used and not (self._volumes / str(number)).is_dir():
                 raise MissingVolumeError(volume.name)
 
     async def start_installer(
@@ -172,8 +175,8 @@ class SandboxExecutor(ProcessExecutor):
         mounts = self._mounts(self._assign.task.context_of(step))
         volumes = [
             MappedDirectory(path=target.strip("/"), directory=source)
-            for source, target, is_closed in mounts
-            if not is_closed
+            for source, target, is_read_only in mounts
+            if not is_read_only
         ]
         return [MappedDirectory(path="tmp", directory=directory / "tmp"), *volumes]
 
@@ -196,6 +199,7 @@ class SandboxExecutor(ProcessExecutor):
         return mounts
 
     def refusals(self) -> Iterator[tuple[bool, str]]:
+        """Yield each reason to refuse a task, as a pair of whether it applies to this task and its message."""
         task = self._assign.task
         contexts = task.contexts
         mounts = [mount for context in contexts for mount in context.mounts]
@@ -206,9 +210,9 @@ class SandboxExecutor(ProcessExecutor):
         for mount in mounts:
             # Allow only the exact directories in `bind_paths`, not their subdirectories, because a task could replace a
             # subdirectory with a link.
-            is_open = mount.kind == "volume" or mount.source in bind_paths
+            is_allowed = mount.kind == "volume" or mount.source in bind_paths
             remedy = f"list just that directory in bind_paths of the agent ({SETS_BIND_PATHS})"
-            yield not is_open, f"{mount.source} may not be mounted in a sandbox: {remedy}"
+            yield not is_allowed, f"{mount.source} may not be mounted in a sandbox: {remedy}"
         yield any(volume.is_external for volume in self._assign.volumes), "external volumes need containers"
         yield any(context.resources.gpus for context in contexts), "a sandbox cannot use GPUs"
         yield self._needs_user(), "a sandbox has one user only: `user` needs containers"
@@ -251,9 +255,9 @@ async def wrapper_problem(wrapper: Wrapper, root: Path) -> str | None:
     Return a description of the problem, or None if it works.
     """
     probe = root / "probe"
-    await asyncio.to_thread(_make_room, probe)
-    closed = " && ".join(f"! test -w {path}" for path in ("/", "/usr", "/proc/sys/kernel/core_pattern"))
-    words = ["/bin/sh", "-c", f"test -w /workspace && {closed} && echo works"]
+    await asyncio.to_thread(_make_sandbox_directories, probe)
+    read_only_checks = " && ".join(f"! test -w {path}" for path in ("/", "/usr", "/proc/sys/kernel/core_pattern"))
+    words = ["/bin/sh", "-c", f"test -w /workspace && {read_only_checks} && echo works"]
     argv = wrapper(SandboxMounts(directory=probe), words)
     if shutil.which(argv[0]) is None:
         return f"{argv[0]} is not installed"
@@ -279,6 +283,6 @@ async def wrapper_problem(wrapper: Wrapper, root: Path) -> str | None:
     return f"{argv[0]}: {lines[0]}"
 
 
-def _make_room(directory: Path) -> None:
+def _make_sandbox_directories(directory: Path) -> None:
     for name in ("workspace", "tmp"):
         (directory / name).mkdir(parents=True, exist_ok=True)

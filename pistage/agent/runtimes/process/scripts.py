@@ -43,7 +43,7 @@ class ProcessPrograms:
         self._root = settings.data_dir / "packages"
         # List the leftover directories at startup, because `sweep` may run after new installations have started.
         self._leftovers = (*self._root.glob("installing-*"), *self._root.glob("removing-*"))
-        self._packages = Packages(self._root, self._removed)
+        self._packages = Packages(self._root, self._remove)
 
     def can_install(self, language: str) -> bool:
         """Return whether requirements can be installed. A sandbox has no network, so it needs a package directory."""
@@ -70,15 +70,15 @@ class ProcessPrograms:
             (target_dir / name).write_bytes(content)
         for name, target in programs.links_of(program, packages).items():
             (target_dir / name).symlink_to(target)
-        seen = f"{programs.ROOT}/{command.key}" if self._is_sandboxed else str(target_dir)
-        binds.append((target_dir, seen))
+        path_for_command = f"{programs.ROOT}/{command.key}" if self._is_sandboxed else str(target_dir)
+        binds.append((target_dir, path_for_command))
         return replace(
             command,
             program=None,
-            command=tuple(programs.script_command(program, words, seen)),
+            command=tuple(programs.script_command(program, words, path_for_command)),
             env=programs.variables_of(program, command.env, packages),
             binds=tuple(binds) if self._is_sandboxed else (),
-            input=programs.input_of(program, seen),
+            input=programs.input_of(program, path_for_command),
         )
 
     def disk_cache(self) -> DiskCache:
@@ -108,10 +108,11 @@ class ProcessPrograms:
     async def _install(
         self, program: Program, words: Sequence[str], source: Interpreter, files: Path, start: StartInstaller
     ) -> None:
+        """Run the package manager in a scratch directory, to install the requirements into `files`."""
         index = programs.INDEX if self._is_sandboxed else str(source.packages or "")
-        seen = programs.PACKAGES if self._is_sandboxed else str(files)
-        argv = programs.install_argv(program, words, source, packages=seen, index=index)
-        volumes = [(files, programs.PACKAGES, False)]
+        path_for_command = programs.PACKAGES if self._is_sandboxed else str(files)
+        argv = programs.install_argv(program, words, source, packages=path_for_command, index=index)
+        volumes = [(files, programs.PACKAGES, False)]  # host path, path in the sandbox, and whether it is read-only
         if source.packages is not None:
             if not source.packages.is_dir():
                 raise programs.unreadable(source.packages, NotADirectoryError(20, "it is not a directory"))
@@ -139,7 +140,7 @@ class ProcessPrograms:
             (scratch / name).mkdir()
         return scratch
 
-    async def _removed(self, key: str) -> bool:
+    async def _remove(self, key: str) -> bool:
         files = self._root / key
         if files.exists():
             # Rename first: the caller may be cancelled during the removal, and another caller may reinstall the set.

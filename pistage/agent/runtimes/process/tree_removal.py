@@ -11,7 +11,7 @@ from pathlib import Path
 
 from pistage import platforms
 
-_PASSES_S = 60.0
+_PASSES_S = 60.0  # the time limit for all passes over one tree
 
 
 def remove_tree(root: Path) -> None:
@@ -27,7 +27,7 @@ def remove_tree(root: Path) -> None:
     deadline = time.monotonic() + _PASSES_S
     try:
         with contextlib.suppress(OSError):
-            while _has_lifted(top) and time.monotonic() < deadline:
+            while _remove_level(top) and time.monotonic() < deadline:
                 pass
     finally:
         os.close(top)
@@ -35,7 +35,7 @@ def remove_tree(root: Path) -> None:
         root.rmdir()
 
 
-def _has_lifted(top: int) -> bool:
+def _remove_level(top: int) -> bool:
     """Delete one level of the tree under the open directory `top`, and return whether another pass is needed.
 
     Files in `top` and its subdirectories are deleted, and directories nested deeper are moved up into `top`. Repeating
@@ -44,13 +44,13 @@ def _has_lifted(top: int) -> bool:
     count = 0
     for name in os.listdir(top):
         with contextlib.suppress(OSError):  # cannot be removed, or another call removed it
-            if not _is_unlinked(name, top):
-                count += _lifted(name, top)
+            if not _try_unlink(name, top):
+                count += _empty_into_top(name, top)
                 os.rmdir(name, dir_fd=top)
     return count > 0
 
 
-def _lifted(name: str, top: int) -> int:
+def _empty_into_top(name: str, top: int) -> int:
     """Empty a directory without recursion, as one stage of deleting a deep tree.
 
     The directory is `name`, inside the open directory `top`. Files are deleted, and subdirectories are moved up into
@@ -61,7 +61,7 @@ def _lifted(name: str, top: int) -> int:
     try:
         for below in os.listdir(directory):
             with contextlib.suppress(OSError):
-                if not _is_unlinked(below, directory):
+                if not _try_unlink(below, directory):
                     os.close(_opened(below, directory))  # a directory must be writable to be moved
                     os.rename(below, secrets.token_hex(16), src_dir_fd=directory, dst_dir_fd=top)
                     count += 1
@@ -70,7 +70,7 @@ def _lifted(name: str, top: int) -> int:
     return count
 
 
-def _is_unlinked(name: str, directory: int) -> bool:
+def _try_unlink(name: str, directory: int) -> bool:
     """Remove a file and return True, or return False if it is a directory."""
     try:
         os.unlink(name, dir_fd=directory)
@@ -81,11 +81,12 @@ def _is_unlinked(name: str, directory: int) -> bool:
 
 def _opened(path: Path | str, directory: int | None = None) -> int:
     """Open a directory without following a link, and make it readable and writable for its owner."""
-    here = os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-    found = os.open(path, platforms.O_REFERENCE | here, dir_fd=directory)
+    flags = os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+    # The directory may be unreadable, so first get a descriptor that only refers to it, and fix its mode through that.
+    reference = os.open(path, platforms.O_REFERENCE | flags, dir_fd=directory)
     try:
-        if stat.S_IMODE(os.fstat(found).st_mode) & stat.S_IRWXU != stat.S_IRWXU:
-            platforms.chmod_reference(found, stat.S_IRWXU)
-        return os.open(".", os.O_RDONLY | here, dir_fd=found)
+        if stat.S_IMODE(os.fstat(reference).st_mode) & stat.S_IRWXU != stat.S_IRWXU:
+            platforms.chmod_reference(reference, stat.S_IRWXU)
+        return os.open(".", os.O_RDONLY | flags, dir_fd=reference)
     finally:
-        os.close(found)
+        os.close(reference)

@@ -1,5 +1,9 @@
 """The channel, which multiplexes the streams of many programs in a container over one connection (channel.c).
 
+Each program occupies a numbered slot, which its frames name. Both directions have flow control: a side may send only
+as many bytes as its peer has granted it credit for, and the window is the most credit that can be outstanding. The
+agent grants new credit when it has consumed output, and the supervisor when it has passed on input.
+
 A step can replace the supervisor, so a frame that is unexpected or exceeds a window ends the channel.
 See docs/internals/decisions/0038-supervisor-channel.md.
 """
@@ -23,6 +27,7 @@ from pistage.core import limits
 #: A frame's header: the kind, the number of a slot, and a value. The supervisor's frames also end with NUL, so that an
 #: engine's error message cannot complete one.
 _HEAD: Final = struct.Struct(">cBI")
+# The kinds of frames. The comments say what the header's value means.
 _OPEN: Final = b"O"  # the size of USER PROGRAM WORD…, which follows; in the response, 0 or an error number
 _INPUT, _OUTPUTS = b"0", (b"1", b"2")  # the size of the data that follows
 _CREDIT: Final = b"A"  # the peer may send this many more bytes
@@ -33,8 +38,8 @@ _PING: Final = b"P"
 _SLOTS_MAX = 64
 _INPUT_WINDOW = 2**21
 _CHUNK_BYTES_MAX = 65_536
-_FRAME_COST = 128
-UNKNOWN_USER = 4096
+_FRAME_COST = 128  # the credit that an output frame uses up in addition to its data
+UNKNOWN_USER = 4096  # the error number in the response to `_OPEN` if the user does not exist
 _OUTPUT_WINDOW: Final = 512 * limits.KIB
 _CLOSED: Final = "the channel to its container was closed"
 _PING_S: Final = 15.0
@@ -79,8 +84,8 @@ class OpenChannels:
 
     def end(self, container: str) -> None:
         """End the channels to a container, in the background."""
-        for task, (to, channel) in self._running.items():
-            if to == container and not channel.end_reason:
+        for task, (its_container, channel) in self._running.items():
+            if its_container == container and not channel.end_reason:
                 channel.end_reason = _CLOSED
                 task.get_loop().call_soon(task.cancel)  # only a task that has started closes its connection
 
@@ -97,9 +102,10 @@ class SupervisorChannel:
         self._pipes = pipes
         self.broken = broken
         self._slots: dict[int, ChannelProcess] = {}
-        self._pings = 0  # since the last frame arrived
-        self._unanswered = self.received_bytes = 0
-        self.has_frames = asyncio.Event()
+        self._pings = 0  # ping intervals since the last frame arrived; while it is not 0, each write includes a ping
+        self._unanswered = 0  # ping frames that were sent and still await their response
+        self.received_bytes = 0
+        self.has_frames = asyncio.Event()  # set when there is something to send
         self.end_reason = ""
 
     @property
@@ -139,8 +145,10 @@ class SupervisorChannel:
         while await self.has_frames.wait():
             self.has_frames.clear()
             frames = b"".join([process.take_frames() for process in self._slots.values()])
-            self._unanswered += bool(self._pings)
-            await self._pipes.write(frames + _HEAD.pack(_PING, 0, 0) if self._pings else frames)
+            if self._pings:
+                self._unanswered += 1
+                frames += _HEAD.pack(_PING, 0, 0)
+            await self._pipes.write(frames)
 
     async def _read_frames(self) -> None:
         unread = b""
@@ -151,13 +159,12 @@ class SupervisorChannel:
             while len(unread) - at > _HEAD.size:
                 kind, number, value = _HEAD.unpack_from(unread, at)
                 size = value if kind in _OUTPUTS else 0
-                if (end := at + _HEAD.size + size) >= len(unread) and size <= _CHUNK_BYTES_MAX:
+                end = at + _HEAD.size + size  # the index of the frame's closing NUL
+                has_valid_size = size <= _CHUNK_BYTES_MAX
+                if has_valid_size and end >= len(unread):  # the frame has not fully arrived
                     break
-                if (
-                    size > _CHUNK_BYTES_MAX
-                    or unread[end]
-                    or not self._accept(kind, number, value, unread[end - size : end])
-                ):
+                is_well_formed = has_valid_size and unread[end] == 0
+                if not is_well_formed or not self._accept(kind, number, value, unread[end - size : end]):
                     # Only an engine's message is quoted. A frame has NUL bytes, and may hold a part of a secret.
                     text = unread[at : at + 400].partition(b"\0")[0].decode(errors="replace")
                     raise ConnectionError(f"unexpected output: {text}")
@@ -166,6 +173,7 @@ class SupervisorChannel:
             unread = unread[at:]
 
     def _accept(self, kind: bytes, number: int, value: int, data: bytes) -> bool:
+        """Apply a frame for the slot `number`, and return whether it was valid."""
         if kind == _PING:
             self._unanswered -= 1
             return self._unanswered >= 0
@@ -187,8 +195,9 @@ class ChannelProcess:
         self._output: deque[SupervisorCommandOutput] = deque()  # the supervisor waits while it fills the window
         self._credit = 0  # credit for output that has been granted
         self._owed = _OUTPUT_WINDOW  # credit that is still to be granted
-        self._queued = self._sent = 0  # bytes of input that the supervisor has not confirmed
-        self._start_error: int | None = None
+        self._queued = 0  # bytes of input that wait in `_frames`
+        self._sent = 0  # bytes of input that were sent, but that the supervisor has not confirmed
+        self._start_error: int | None = None  # None until the supervisor responds, and 0 if the program has started
         self._writing = asyncio.Lock()
         self.has_changed = asyncio.Event()
         self.is_closed = False
@@ -219,7 +228,7 @@ class ChannelProcess:
                 chunk = memoryview(data)[at : at + size]
                 self._send(_INPUT, chunk)
                 self._queued += len(chunk)
-            await self._until(lambda: not self._queued + self._sent, limit)
+            await self._until(lambda: self._queued + self._sent == 0, limit)
 
     async def read(self) -> bytes:
         with suppress(self.channel.broken):
@@ -241,7 +250,11 @@ class ChannelProcess:
         self.has_changed.set()
 
     def take_frames(self) -> bytes:
-        """Return the frames to send. Only these open the windows, so a peer that does not read cannot add more."""
+        """Return the frames to send.
+
+        Credit counts as granted, and input as sent, only when its frames are taken here. A peer that stops reading
+        therefore cannot make the agent buffer more data.
+        """
         frames, self._frames = self._frames, []
         if self._owed and not self.is_closed:
             frames.append(_HEAD.pack(_CREDIT, self._number, self._owed))

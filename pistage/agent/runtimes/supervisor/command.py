@@ -19,8 +19,9 @@ from pistage.agent.runtimes.supervisor.requests import start_arguments
 from pistage.agent.runtimes.supervisor.trailer import TrailerReader
 
 STREAM_OF: Final = {SupervisorAnswer.STDOUT: STDOUT, SupervisorAnswer.STDERR: STDERR}
-OOM_EXIT: Final = Exit(code=137, is_oom=True)
-HAS_KILLED, HAS_NOT_KILLED = 4, 5  # exit codes of the supervisor's `oom` (run.c)
+OOM_EXIT: Final = Exit(code=137, is_oom=True)  # 128 + SIGKILL
+#: The exit codes with which the supervisor's `oom` subcommand (run.c) tells whether there was an out-of-memory kill.
+HAS_KILLED, HAS_NOT_KILLED = 4, 5
 CommandFrames = AsyncGenerator[SupervisorFrame, None]
 
 
@@ -48,12 +49,18 @@ class SupervisedContainer(SupervisorEndpoint):
         """Yield the output from the reader's offsets on, then why it has ended. `link` is the result of `launch`."""
         with link or await self.connect() as opened:
             await opened.write_in(order(SupervisorOrder.FOLLOW, key, *reader.offsets.values()))
-            while (found := await opened.next()).kind is not SupervisorAnswer.BEGUN:
+            while True:
+                found = await opened.next()
+                if found.kind is SupervisorAnswer.BEGUN:
+                    break
                 if found.kind is SupervisorAnswer.UNKNOWN:
                     yield found
-            yield SupervisorFrame(SupervisorAnswer.STDOUT, b"")  # even a silent command must not be launched again
+            # Any output frame tells `read` that the command has started and must not be launched again. A command may
+            # print nothing, so yield an empty one.
+            yield SupervisorFrame(SupervisorAnswer.STDOUT, b"")
             while True:
-                if (found := await opened.next()).kind is not SupervisorAnswer.CLOCK:
+                found = await opened.next()
+                if found.kind is not SupervisorAnswer.CLOCK:  # CLOCK only answers a ping
                     yield found
 
 
@@ -98,11 +105,15 @@ class SupervisedCommand:
             reader = TrailerReader(self.nonce, sink)
             link, self._link = self._link, None
             async with aclosing(self._supervised.follow(self.key, link, reader)) as frames:
-                while (found := await anext(frames, None)) and found.kind in STREAM_OF:
+                while True:
+                    found = await anext(frames, None)
+                    if found is None or found.kind not in STREAM_OF:
+                        break
                     self.relaunch = None
                     await reader.feed(STREAM_OF[found.kind], found.data)
                     if reader.exit is not None:
                         return reader.exit
+            # There was no trailer. `found` says why the output has ended. If it is None, follow the command again.
             if found and found.kind is SupervisorAnswer.UNKNOWN and self.relaunch is not None:
                 await self.relaunch()
                 self.relaunch = None

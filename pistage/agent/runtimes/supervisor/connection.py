@@ -1,4 +1,8 @@
-"""The interface through which every container runtime connects to a supervisor that accepts requests (attend.c)."""
+"""The interface through which every container runtime connects to a supervisor that accepts requests (attend.c).
+
+An "order" is an encoded request: see `frames`. `broken` is the exception type with which a runtime reports a failed
+connection.
+"""
 
 from __future__ import annotations
 
@@ -118,6 +122,7 @@ class SupervisorLink(ABC):
 
     async def carry_out(self, *orders: bytes) -> None:
         """Send encoded requests, and wait until all are executed."""
+        # Requests are executed in order, so the response to a final ping confirms all of them.
         await self.ask(SupervisorAnswer.CLOCK, *orders, order(SupervisorOrder.PING))
 
     async def turn_into(self, *words: str, before: bytes = b"") -> None:
@@ -129,6 +134,7 @@ class SupervisorLink(ABC):
         return SupervisorCommandOutput(STDERR if kind is SupervisorAnswer.STDERR else STDOUT, data)
 
     async def read(self) -> bytes:
+        """Return the next raw bytes, starting with those already buffered, or b"" at the end of the connection."""
         with suppress(self._broken):
             return self._frames.rest() or (await self.receive()).data
         return b""

@@ -21,7 +21,8 @@ from pistage.wire.bundles import BundleEntry
 class EndpointTree(ListedTree):
     """The `FileTree` below `top` in a container. Reads are repeated if the connection recovers.
 
-    The request `become` switches to the step's user, who also writes unless the request `owner` replaces it.
+    `become` and `owner` are encoded requests. `become` switches to the step's user. `owner` is sent before files are
+    written, to choose who owns them, and defaults to `become`.
     `prepare` must ensure that the container runs.
     """
 
@@ -66,14 +67,15 @@ class EndpointTree(ListedTree):
 
     async def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Contents:
         """Yield the contents of `files`. After a broken connection, read again and skip the chunks already yielded."""
-        given = 0
+        yielded = 0
         while True:
             try:
                 async with aclosing(super().read(files, lengths)) as pieces:
                     read = 0
                     async for piece in pieces:
-                        if (read := read + 1) > given:
-                            given = read
+                        read += 1
+                        if read > yielded:
+                            yielded = read
                             yield piece
                 return
             except self._endpoint.broken as gone:
@@ -102,4 +104,5 @@ class EndpointTree(ListedTree):
             text = b""
             while not text.endswith(b"\0") and len(text) < PIECE_BYTES:
                 text += (await link.read_out()).data
-        return os.fsdecode(text[:-1].split(b" ", 2)[-1]) or "/"
+        fields = text[:-1].split(b" ", 2)  # `who` prints "UID GID HOME" and a NUL byte
+        return os.fsdecode(fields[-1]) or "/"

@@ -21,7 +21,7 @@ from pistage.wire.bundles import BundleEntry, FileKind
 _BATCH_BYTES: Final = 4 * limits.MIB
 _BATCH_PARTS: Final = 6_000
 _PING_S: Final = 60.0  # the supervisor exits after five minutes without a request (IDLE_TENTHS in attend.c)
-_HEAD: Final = struct.Struct(">cI").pack
+_HEAD: Final = struct.Struct(">cI").pack  # encodes a frame's header from its type letter and payload length
 _FILE, _APPEND, _MODE = (one.encode() for one in (SupervisorOrder.FILE, SupervisorOrder.APPEND, SupervisorOrder.MODE))
 
 
@@ -46,13 +46,14 @@ async def write_files(
             await batches.put(batch)
         async for chunk in contents:  # lets the source run its final checks
             assert not chunk, "there are more contents than files"
-        await batches.put(b"")
+        await batches.put(b"")  # marks the end
 
     async def send() -> None:
         while True:
             try:
                 async with asyncio.timeout(_PING_S):
-                    if not (batch := await batches.get()):
+                    batch = await batches.get()
+                    if not batch:
                         return
             except TimeoutError:  # the download is slow, and an empty batch keeps the supervisor waiting
                 batch = b""
@@ -72,7 +73,12 @@ async def _next_chunks(contents: AsyncIterator[ContentChunk], encoder: _Encoder)
 
 
 class _Encoder:
-    """Encodes files as batches of requests. Its loop runs once per file, so it formats frames itself."""
+    """Encodes files as batches of requests.
+
+    A file becomes a FILE request, APPEND requests with its contents, and a MODE request. These are formatted directly
+    and not with `order`, which is slower. `_encode` is a generator that pauses at the end of each batch, and
+    `next_batch` resumes it. `unused_bytes` counts the contents that were received but are not encoded yet.
+    """
 
     def __init__(self, entries: Sequence[BundleEntry], top: str, before: bytes) -> None:
         self.unused_bytes = 0
@@ -116,7 +122,7 @@ class _Encoder:
                     at += size
                     left -= size
                     self.unused_bytes -= size
-                mode = b"%b%d\0%d\0%d\0" % (path, entry.mode, *_time_of(entry))
+                mode = b"%b%d\0%d\0%d\0" % (path, entry.mode, *_time_of(entry))  # PATH MODE SECONDS NANOSECONDS
                 parts.append(_HEAD(_MODE, len(mode)) + mode)
             elif entry.kind is FileKind.DIRECTORY:
                 parts.append(order(SupervisorOrder.DIRECTORY, f"{top}/{entry.path}"))

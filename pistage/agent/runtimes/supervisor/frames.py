@@ -75,7 +75,9 @@ def order(kind: SupervisorOrder, *words: object) -> bytes:
 
 
 def encode_words(*words: object) -> bytes:
-    text = "%s\0" * len(words) % words
+    """Encode the arguments of a request, each followed by a NUL byte."""
+    template = "%s\0" * len(words)
+    text = template % words
     if text.count("\0") > len(words):
         raise ExecutionError(FailureClass.FAILURE, "a variable, an argument or a path has a zero byte")
     return text.encode("utf-8", "surrogateescape")
@@ -117,7 +119,8 @@ class FrameReader:
             kind = None
         if kind is None or length > _ANSWER_BYTES_MAX:
             raise self._broken(f"unexpected output: {self._buffer[:200].decode(errors='replace')}")
-        if len(self._buffer) < (end := _HEAD.size + length):
+        end = _HEAD.size + length
+        if len(self._buffer) < end:
             return None
         data = bytes(self._buffer[_HEAD.size : end])
         del self._buffer[:end]

@@ -44,10 +44,11 @@ async def run_concurrently(*jobs: Coroutine[Any, Any, object]) -> None:
     """
     try:
         async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(job) for job in jobs]
             # Wait inside the block. Before Python 3.13, a `TaskGroup` that fails while waiting in `__aexit__` leaves
             # the current task marked as cancelled, and in 3.11.2 the task's next `asyncio.timeout` then raises
             # `CancelledError`.
-            if tasks := [group.create_task(job) for job in jobs]:
+            if tasks:
                 await asyncio.wait(tasks)
     except ExceptionGroup as errors:
         raise errors.exceptions[0] from None

@@ -12,9 +12,13 @@ from pistage.core.access import Role
 from pistage.value import Hidden
 
 _URL_CHARS_MAX: Final = 1_000
+#: Printable ASCII without spaces.
 _Token = Annotated[str, Meta(max_length=4 * limits.KIB, pattern=r"^[!-~]*$")]
+#: A user name at a Git provider: no whitespace, control characters, `*`, `@` or commas.
 _Login = Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX, pattern=r"^[^\s\x00-\x1f*@,]+$")]
+#: A CA certificate in PEM format.
 _Authority = Annotated[str, Meta(max_length=64 * limits.KIB)]
+#: An organization or team at a Git provider.
 _Group = Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX, pattern=r"^[A-Za-z0-9_.:/+-]+$")]
 _Groups = Annotated[dict[_Group, Role], Meta(max_length=limits.FILTER_PATTERNS_MAX)]
 

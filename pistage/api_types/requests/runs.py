@@ -18,10 +18,11 @@ from pistage.value import field
 
 
 def _normalised_path(path: str) -> str:
-    straight = posixpath.normpath(path)
-    if not path.startswith("/") or straight in {"/", "//"} or "\0" in path:
+    normalised = posixpath.normpath(path)
+    is_root = normalised in {"/", "//"}  # `normpath` keeps exactly two leading slashes
+    if not path.startswith("/") or is_root or "\0" in path:
         raise ValueError("expected an absolute path of a directory or file, and not '/'")
-    return straight
+    return normalised
 
 
 _AbsolutePath = Annotated[str, Meta(max_length=4096), AfterValidator(_normalised_path)]
@@ -65,6 +66,7 @@ class TreeFactsBody(Body):
     """The Git facts of a working tree, and the contents of the files that its pipeline file refers to."""
 
     files: dict[_GitName, Annotated[str, Meta(max_length=limits.COMMIT_FILES_BYTES_MAX)]] = field(default_factory=dict)
+    # A full commit id (SHA-1 or SHA-256), or empty.
     commit: Annotated[str, Meta(pattern="^([0-9a-f]{40}|[0-9a-f]{64})?$")] = ""
     tree: Annotated[str, Meta(max_length=100, pattern="^[^/]*$")] = ""
     branch: _GitName = ""

@@ -12,13 +12,15 @@ from pistage.core import limits
 from pistage.validation import AfterValidator
 from pistage.value import field
 
-_NO_TEXT: Final = re.compile(r"[\0\ud800-\udfff]")
+#: Matches a NUL, or a surrogate, which UTF-8 cannot encode.
+_FORBIDDEN_CHARACTER: Final = re.compile(r"[\0\ud800-\udfff]")
 
 
 def _checked(words: list[str]) -> list[str]:
-    if any(_NO_TEXT.search(word) for word in words):
+    if any(_FORBIDDEN_CHARACTER.search(word) for word in words):
         raise ValueError("command arguments must be UTF-8 without NUL bytes; send other bytes on standard input")
-    if sum(len(word.encode()) + 1 for word in words) > limits.SHELL_COMMAND_BYTES_MAX:
+    command_bytes = sum(len(word.encode()) + 1 for word in words)  # each argument has a terminating NUL
+    if command_bytes > limits.SHELL_COMMAND_BYTES_MAX:
         raise ValueError(
             f"a command is limited to {limits.SHELL_COMMAND_BYTES_MAX:,} bytes; use standard input for more"
         )

@@ -17,11 +17,10 @@ _PIPELINES_MAX: Final = 100
 
 
 def _with_parameters(schedule: object) -> object:
-    return (
-        schedule | {"with": parameters_in(schedule["with"])}
-        if isinstance(schedule, dict) and "with" in schedule
-        else schedule
-    )
+    """Return a schedule whose `with`, if it has one, is read like the parameters of any other request."""
+    if isinstance(schedule, dict) and "with" in schedule:
+        return schedule | {"with": parameters_in(schedule["with"])}
+    return schedule
 
 
 class ScheduleBody(RunSource):
@@ -88,6 +87,7 @@ class ReceiverBody(Body):
 
     @property
     def receiver(self) -> Receiver:
+        """Return the channel, with `on` divided into final run states, approval requests and other events."""
         on: Collection[str] = self.on or ENDS_DEFAULT
         ends = tuple(end for end in End if end in on or "always" in on)
         pipelines = None if self.pipelines is None else tuple(sorted(set(self.pipelines)))

@@ -29,6 +29,7 @@ _CONNECTION_PARAMETERS: Final = {
     "--config": "config_file",
 }
 #: The key in `click.Context.meta` of the connection options that were given before the command, with their values.
+#: Groups accept these options only while the key is present. `CommandGroup.parse_args` adds it when it is needed.
 _GIVEN_OPTIONS: Final = "pistage.connection_options"
 #: Characters at which Bash splits a word for completion: `--server=http://ci` arrives as five words.
 _BASH_WORD_BREAKS: Final = ("=", ":")
@@ -40,6 +41,8 @@ class CommandGroup(click.Group):
     Aliases come from the `aliases` argument and from `_SYNONYMS`, which makes `delete` work for `rm`, for example.
 
     The group also accepts the connection options, such as `--server`, and passes them on to the command.
+
+    Click sets `ctx.resilient_parsing` during shell completion, when an incomplete command line must raise no error.
     """
 
     def __init__(self, *args: Any, aliases: Mapping[str, str] | None = None, **kwargs: Any) -> None:
@@ -49,13 +52,15 @@ class CommandGroup(click.Group):
     @property
     def aliases(self) -> dict[str, str]:
         """Return a mapping from each alias to the name of its command."""
-        known = {**{name: name for name in self._summaries()}, **self._given_aliases}
+        command_by_word = {name: name for name in self._summaries()}
+        command_by_word.update(self._given_aliases)
         synonyms: dict[str, str] = {}
         for words in _SYNONYMS:
             for word in words:
-                if word in known:
-                    synonyms |= dict.fromkeys(words, known[word])
-        return {word: name for word, name in (synonyms | known).items() if word != name}
+                if word in command_by_word:
+                    synonyms |= dict.fromkeys(words, command_by_word[word])
+        accepted = synonyms | command_by_word  # a command name or an explicit alias overrides a synonym
+        return {word: name for word, name in accepted.items() if word != name}
 
     def aliases_of(self, name: str) -> list[str]:
         """Return the aliases of the named command."""
@@ -82,7 +87,8 @@ class CommandGroup(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         name = args[0] if args else ""
         flag = name.partition("=")[0]
-        if flag in _CONNECTION_PARAMETERS and not ctx.resilient_parsing:  # Click's own message would show the value
+        # An option takes the command's place only after `--`. Click's own error would show its value, such as a token.
+        if flag in _CONNECTION_PARAMETERS and not ctx.resilient_parsing:
             raise click.UsageError(f"expected a command after `--`, got {flag}; leave `--` out", ctx)
         is_command_name = bool(name) and not name.startswith("-")
         if is_command_name and not ctx.resilient_parsing and self.get_command(ctx, name) is None:
@@ -99,7 +105,8 @@ class CommandGroup(click.Group):
         """Complete command names. Aliases are offered only if no name matches, so each command is listed once."""
         from click.shell_completion import CompletionItem
 
-        if names := super().shell_complete(ctx, incomplete):
+        names = super().shell_complete(ctx, incomplete)
+        if names:
             return names
         return [
             CompletionItem(alias, help=f"Same as {name}.")

@@ -286,7 +286,7 @@ class AgentService:
                 self._lease = Lease(self._settings.data_dir / "lease", self._fence)
                 self._lease.resume()
                 session = await self._open_runtime(group)
-                self._offer_gpus(gpus_to_offer(await self._runtime.gpus(), self._settings.gpus))
+                self._offer(gpus_to_offer(await self._runtime.gpus(), self._settings.gpus))
                 for entry in self._entries.values():
                     devices.claim(self._gpus, entry.attempt_id, entry, entry.contexts_left())
                 group.create_task(self._lease.watch())
@@ -359,7 +359,7 @@ class AgentService:
         log.warning("agent=%s exits: no master admitted it within exit_when_idle", self._id)
         self.request_stop()
 
-    def _offer_gpus(self, gpus: Sequence[Gpu]) -> None:
+    def _offer(self, gpus: Sequence[Gpu]) -> None:
         self._gpus = GpuPool(gpus)
         self._offered = gpus
 

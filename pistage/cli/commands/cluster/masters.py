@@ -56,21 +56,21 @@ cluster_verb = CommandGroup(
 @stdio.format_option("table", "json", "yaml")
 @connected()
 async def cluster_status(client: Client, *, fmt: str) -> None:
-    picture = await group_status.fetch_group_status(client, with_disk_usage=True)
+    status = await group_status.fetch_group_status(client, with_disk_usage=True)
     if fmt != "table":
-        stdio.print_value(picture, fmt=fmt)
+        stdio.print_value(status, fmt=fmt)
         return
-    stdio.print_items(picture["masters"], group_status.columns(picture["masters"]), fmt=fmt)
-    if any(master["disk_usage"] for master in picture["masters"]):
+    stdio.print_items(status["masters"], group_status.columns(status["masters"]), fmt=fmt)
+    if any(master["disk_usage"] for master in status["masters"]):
         terminal.echo("")
-        stdio.print_items(picture["masters"], group_status.disk_columns(picture["masters"]), fmt=fmt)
-    stdio.print_message(group_status.health_summary(picture))
-    if picture["runs_to_compact"]:
-        stdio.print_message(f"finished runs that wait for history compaction: {picture['runs_to_compact']:,}")
-    for line, is_warning in group_status.outgoing_lines(picture):
+        stdio.print_items(status["masters"], group_status.disk_columns(status["masters"]), fmt=fmt)
+    stdio.print_message(group_status.health_summary(status))
+    if status["runs_to_compact"]:
+        stdio.print_message(f"finished runs that wait for history compaction: {status['runs_to_compact']:,}")
+    for line, is_warning in group_status.outgoing_lines(status):
         stdio.print_message(line, fg="yellow" if is_warning else None)
-    if picture["restore"]:
-        stdio.print_message(group_status.restore_note(picture["restore"]), fg="yellow")
+    if status["restore"]:
+        stdio.print_message(group_status.restore_note(status["restore"]), fg="yellow")
 
 
 @cluster_verb.command("transfer", help="Transfer leadership to MASTER. Default: the most up-to-date master.")
@@ -78,9 +78,9 @@ async def cluster_status(client: Client, *, fmt: str) -> None:
 @stdio.result_option
 @connected()
 async def transfer(client: Client, *, master: str, fmt: str = "table") -> None:
-    leads = await client.transfer_leadership(master)
-    stdio.print_message(f"master {leads['leader']} at {leads['leader_url']} is the leader")
-    stdio.print_result(leads, fmt=fmt)
+    answer = await client.transfer_leadership(master)
+    stdio.print_message(f"master {answer['leader']} at {answer['leader_url']} is the leader")
+    stdio.print_result(answer, fmt=fmt)
 
 
 @cluster_verb.command(
@@ -138,8 +138,8 @@ def backup(*, directory: Path, config: Config[ClientConfig], fmt: str = "table",
     result = {"path": str(taken.path), **counts, "unreadable": list(map(str, taken.unreadable)), "cluster_keys": keys}
     unreadable = "\n".join(terminal.one_line(f"cannot read {one}") for one in taken.unreadable)
     stdio.print_result(result, fmt=fmt, text=unreadable or None)
-    holds = f"the state, the logs of {taken.runs} runs, {taken.artifacts} artifacts"
-    stdio.print_message(f"{taken.path}: {holds}; {stdio.size(taken.fetched_bytes)} were fetched")
+    contents = f"the state, the logs of {taken.runs} runs, {taken.artifacts} artifacts"
+    stdio.print_message(f"{taken.path}: {contents}; {stdio.size(taken.fetched_bytes)} were fetched")
     _print_keys(keys)
     if taken.unreadable:
         raise PistageError(
@@ -274,6 +274,7 @@ def init(
 
 
 def _install(directory: Path | None, masters: tuple[str, ...], given: Mapping[str, Any], *, is_dry: bool) -> None:
+    """Carry out `cluster init --install`. `given` has the other options, named like the fields of `InstallOptions`."""
     from pistage.cli.commands.cluster.init_files import master_url
     from pistage.cli.commands.cluster.install.machine import LocalMachine
     from pistage.cli.commands.cluster.install.options import InstallOptions
@@ -385,12 +386,12 @@ def join(*, replace: bool, settings: MasterConfig) -> None:
         )
     with recovery.hold(settings.data_dir):
         group_id, members = signals.run(group_status.fetch_group(others, read_token(settings), _authorities(settings)))
-        made = recovery.join(
+        prepared = recovery.join(
             settings.data_dir, recovery.GroupDescription(group_id=group_id, members=members), is_replaced=replace
         )
-    _print_backup_location(made.aside)
+    _print_backup_location(prepared.aside)
     stdio.print_message(
-        f"{settings.data_dir} is ready: master {made.identity.node_id} joins the cluster when it starts"
+        f"{settings.data_dir} is ready: master {prepared.identity.node_id} joins the cluster when it starts"
     )
     stdio.print_message("now start it: `pistage serve --role master` with this configuration")
 
@@ -464,13 +465,13 @@ def recover(*, force_new: bool, settings: MasterConfig) -> None:
     with recovery.hold(settings.data_dir):
         with progress_meter() as progress:
             progress("checking the state", 0, 0)
-            holding = _recoverable(settings.data_dir)
-        others = {url for url in (*holding.masters.values(), *settings.peers) if url.rstrip("/") != own}
-        end = (holding.last_term, holding.last_index)
-        group_id = holding.identity.group_id
+            files = _recoverable(settings.data_dir)
+        others = {url for url in (*files.masters.values(), *settings.peers) if url.rstrip("/") != own}
+        log_end = (files.last_term, files.last_index)
+        group_id = files.identity.group_id
         token = read_token(settings)
-        signals.run(group_status.refuse_if_alive(sorted(others), group_id, end, token, _authorities(settings)))
-        _explain_recovery(settings.data_dir, holding)
+        signals.run(group_status.refuse_if_alive(sorted(others), group_id, log_end, token, _authorities(settings)))
+        _explain_recovery(settings.data_dir, files)
         if not force_new:
             raise PistageError(
                 Code.USAGE,
@@ -479,33 +480,36 @@ def recover(*, force_new: bool, settings: MasterConfig) -> None:
                 " start them instead",
             )
         with progress_meter() as progress:
-            made = recovery.recover(settings.data_dir, own, progress)
-    _print_backup_location(made.aside)
-    stdio.print_message(f"{settings.data_dir} is master {made.identity.node_id} now, the only master of its cluster")
+            prepared = recovery.recover(settings.data_dir, own, progress)
+    _print_backup_location(prepared.aside)
+    stdio.print_message(
+        f"{settings.data_dir} is master {prepared.identity.node_id} now, the only master of its cluster"
+    )
     print_reverted_changes(settings.data_dir)
     print_next_steps()
 
 
 def _recoverable(data_dir: Path) -> MasterFiles:
+    """Describe the master whose data is in `data_dir`. Raise PistageError if it is damaged or was never a member."""
     from pistage.master import recovery
 
     try:
-        holding = recovery.inspect_directory(data_dir)
+        files = recovery.inspect_directory(data_dir)
     except PistageError as error:
         raise PistageError(
             error.code,
             error.message,
             hint="recover another master that survived, or use a snapshot: `pistage cluster restore`",
         ) from None
-    if holding is None or not holding.membership.members:
+    if files is None or not files.membership.members:
         raise recovery.no_master_in(data_dir)
-    return holding
+    return files
 
 
-def _explain_recovery(data_dir: Path, holding: MasterFiles) -> None:
+def _explain_recovery(data_dir: Path, files: MasterFiles) -> None:
     stdio.print_message(
-        f"{data_dir} holds master {holding.identity.node_id}, one of {len(holding.membership.voters)} voters;"
-        f" its log ends at {holding.last_index}, its state is at {holding.applied_index}"
+        f"{data_dir} holds master {files.identity.node_id}, one of {len(files.membership.voters)} voters;"
+        f" its log ends at {files.last_index}, its state is at {files.applied_index}"
     )
     stdio.print_message(
         "warning: --force-new makes this master the only voter. Changes committed without it are lost, even if they"

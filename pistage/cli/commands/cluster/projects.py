@@ -85,7 +85,7 @@ def _setting_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
     The command receives each value as a keyword argument with the name of the API field. An omitted option is None.
     """
-    given = [
+    decorators = [
         click.option("--public/--private", "is_public", default=None, help="Whether anyone can read the project."),
         click.option(
             "--strict/--no-strict",
@@ -104,7 +104,7 @@ def _setting_options(function: Callable[..., Any]) -> Callable[..., Any]:
             help="Whether the project's tasks can run on shared agents.",
         ),
     ]
-    for option in reversed(given):
+    for option in reversed(decorators):
         function = option(function)
     return function
 
@@ -205,6 +205,7 @@ async def remove_project(client: Client, *, name: str, is_purged: bool, fmt: str
 
 
 def _body_of(settings: Mapping[str, int | None]) -> dict[str, Any]:
+    """Build the request body. An omitted option (None) is left out, and `none` becomes null, which removes a limit."""
     body: dict[str, Any] = {}
     quota: dict[str, Any] = {}
     for key, value in settings.items():
@@ -228,10 +229,10 @@ def _use_of(key: str) -> stdio.Cell:
 def _describe(project: Any) -> str:
     quota = project["quota"]
     limits = [f"{one.option} {one.text(quota[key])}" for key, one in _LIMITS.items() if quota[key] is not None]
-    said = [
+    parts = [
         "public" if project["is_public"] else "private",
         *(["strict"] if project.get("is_strict") else []),
         "uses shared agents" if project["uses_shared_agents"] else "uses only its own agents",
         f"quota: {', '.join(limits)}" if limits else "no quota",
     ]
-    return ", ".join(said)
+    return ", ".join(parts)

@@ -51,7 +51,9 @@ def _limit(value: str) -> int:
     """Parse a queue's concurrency limit. `none` is returned as 0."""
     if value.lower() == "none":
         return 0
-    if not value.isascii() or not value.isdigit() or not 1 <= int(value[:9]) <= limits.CONCURRENCY_MAX:
+    is_number = value.isascii() and value.isdigit()
+    # Nine digits are enough to see that a number is too large, and `int` rejects a very long one.
+    if not is_number or not 1 <= int(value[:9]) <= limits.CONCURRENCY_MAX:
         most = f"{limits.CONCURRENCY_MAX:,}"
         raise ValueError(f"expected a number of runs, 1 to {most}, or none; got {value!r}")
     return int(value)
@@ -91,12 +93,15 @@ def set_queue(
         raise click.UsageError("nothing to set: give --priority, --limit, --placing or --untrusted")
 
     async def put(client: Client) -> Queue:
-        known = next((one for one in await client.fetch_queues() if one["name"] == name), _DEFAULTS)
+        current = next((one for one in await client.fetch_queues() if one["name"] == name), _DEFAULTS)
+        new_limit = current["limit"] if limit is None else limit
+        if limit == 0:  # `--limit none`
+            new_limit = None
         return await client.put_queue(
             name,
-            priority=known["priority"] if priority is None else priority,
-            limit=known["limit"] if limit is None else limit or None,
-            placing=known["placing"] if placing is None else placing,
+            priority=current["priority"] if priority is None else priority,
+            limit=new_limit,
+            placing=current["placing"] if placing is None else placing,
             allows_untrusted=allows_untrusted,
         )
 

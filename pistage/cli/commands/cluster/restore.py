@@ -43,32 +43,32 @@ def restore_backup(
         stdio.print_message(f"warning: {source.snapshot} has no checksum, so damage may go unnoticed", fg="yellow")
     contents = RestoredContents(settings.data_dir, source.directory, settings.archive, reads_all=choices.is_trial)
     with recovery.hold(settings.data_dir):
-        alive = None if choices.is_trial else _living_master(source.snapshot, settings, authorities)
-        if alive and choices.is_replacing:
+        running_url = None if choices.is_trial else _living_master(source.snapshot, settings, authorities)
+        if running_url and choices.is_replacing:
             raise PistageError(
                 Code.CONFLICT,
-                f"the cluster of this backup is running at {alive}",
+                f"the cluster of this backup is running at {running_url}",
                 hint="stop all its masters first; if a master lost its data, use `pistage cluster join`",
             )
         with progress_meter() as progress:
-            made = recovery.restore(
+            restored = recovery.restore(
                 settings.data_dir,
                 source.snapshot,
                 own,
-                choices=replace(choices, is_trial=choices.is_trial or bool(alive)),
+                choices=replace(choices, is_trial=choices.is_trial or bool(running_url)),
                 check=partial(_try_cluster_key, settings=settings, is_lost=is_key_lost),
                 fill=partial(contents.bring_back, progress=progress),
                 progress=progress,
             )
-        _tell_of_contents(settings.data_dir, source.directory or source.snapshot, contents)
+        _print_contents(settings.data_dir, source.directory or source.snapshot, contents)
         print_reverted_changes(settings.data_dir)
-    if made.aside is not None:
-        stdio.print_message(f"the old data is in {made.aside}; delete it when you no longer need it")
-    if alive:
+    if restored.aside is not None:
+        stdio.print_message(f"the old data is in {restored.aside}; delete it when you no longer need it")
+    if running_url:
         stdio.print_message(
-            f"warning: the cluster of this backup is running at {alive}, so this is a test restore", fg="yellow"
+            f"warning: the cluster of this backup is running at {running_url}, so this is a test restore", fg="yellow"
         )
-    if not (choices.is_trial or alive):
+    if not (choices.is_trial or running_url):
         return print_next_steps()
     serve = f"pistage serve --role master --data-dir {shlex.quote(str(settings.data_dir))}"
     stdio.print_message(
@@ -102,7 +102,7 @@ def print_next_steps() -> None:
     stdio.print_message(f"then check the cluster: {CONFIRM}")
 
 
-def _tell_of_contents(data_dir: Path, source: Path, contents: RestoredContents) -> None:
+def _print_contents(data_dir: Path, source: Path, contents: RestoredContents) -> None:
     for one in contents.unreadable:
         terminal.echo(terminal.one_line(f"cannot read {one}"))
     stdio.print_message(f"{data_dir} holds {source}, as a cluster with one master")

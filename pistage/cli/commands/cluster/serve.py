@@ -60,7 +60,9 @@ def serve_verb(role: str, config_file: Path | None, flags: Mapping[str, object],
         else:
             asyncio.run(serve_agent(settings, _file_of_permissions(config_file, flags)))
     except (Exception, KeyboardInterrupt) as error:
-        if (settings.log_format if settings else peek("log_format", flags=flags, file=config_file)) != "json":
+        # With JSON logs, the last error must be a JSON line too, even if the settings could not be loaded.
+        log_format = settings.log_format if settings else peek("log_format", flags=flags, file=config_file)
+        if log_format != "json":
             raise
         start_logging(verbose, is_json=True)
         raise click.exceptions.Exit(_log_last_error(error)) from None
@@ -79,7 +81,10 @@ def _load_settings(role: str, file: Path | None, flags: Mapping[str, object]) ->
 
 
 def _file_of_permissions(file: Path | None, flags: Mapping[str, object]) -> str:
-    """Return the agent's configuration file, or "" if a flag or a variable would override a permission in it."""
+    """Return the configuration file in which an administrator can set the agent's `allow_build` and `allow_docker`.
+
+    Return "" if there is no file, or if editing it would not help because a flag or a variable sets one of the two.
+    """
     if file is None:
         return ""
     origins = load(AgentConfig, flags=flags, file=file).origins
@@ -92,10 +97,10 @@ def _log_last_error(error: BaseException) -> int:
     if isinstance(error, KeyboardInterrupt):
         log.info("interrupted")
         return INTERRUPTED
-    known = expected_error(error)
-    told = known or PistageError(Code.INTERNAL, f"internal error: {error!r}", hint="please report the traceback")
-    log.critical("code=%s %s", told.code, told, exc_info=None if known else error)
-    return told.exit_code
+    expected = expected_error(error)
+    reported = expected or PistageError(Code.INTERNAL, f"internal error: {error!r}", hint="please report the traceback")
+    log.critical("code=%s %s", reported.code, reported, exc_info=None if expected else error)
+    return reported.exit_code
 
 
 async def serve_master(settings: MasterConfig) -> None:
@@ -128,7 +133,8 @@ async def serve_agent(settings: AgentConfig, config_file: str = "") -> None:
         from pistage.agent.health import HealthPort
 
         health = HealthPort(settings.data_dir)
-    async with signals.unwrap_exception_group(), health.listening(settings.health_listen) if health else nullcontext():
+    health_listener = health.listening(settings.health_listen) if health else nullcontext()
+    async with signals.unwrap_exception_group(), health_listener:
         loop = asyncio.get_running_loop()
         loop.call_later(AGENT_READY_S, readiness.report)
         settings, token = await join_cluster(settings, read_token(settings))

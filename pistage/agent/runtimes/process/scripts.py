@@ -43,7 +43,7 @@ class ProcessPrograms:
         self._root = settings.data_dir / "packages"
         # List the leftover directories at startup, because `sweep` may run after new installations have started.
         self._leftovers = (*self._root.glob("installing-*"), *self._root.glob("removing-*"))
-        self._packages = Packages(self._root, self._remove)
+        self._packages = Packages(self._root, self._removed)
 
     def can_install(self, language: str) -> bool:
         """Return whether requirements can be installed. A sandbox has no network, so it needs a package directory."""
@@ -140,7 +140,8 @@ class ProcessPrograms:
             (scratch / name).mkdir()
         return scratch
 
-    async def _remove(self, key: str) -> bool:
+    async def _removed(self, key: str) -> bool:
+        """Delete the installed packages with this key, and return True."""
         files = self._root / key
         if files.exists():
             # Rename first: the caller may be cancelled during the removal, and another caller may reinstall the set.

@@ -7,7 +7,7 @@ from importlib.resources import files
 
 
 def load_shell_program(path: str) -> str:
-    """Return the program at `path` below `pistage/agent`, from the blank line that ends its header on."""
+    """Return the program at `path` below `pistage/agent`, without the comments before its first blank line."""
     text = files("pistage.agent").joinpath(path).read_text(encoding="utf-8")
     return text[text.index("\n\n") + 1 :]
 

@@ -37,10 +37,15 @@ _SYSTEM_BUNDLES: Final = (
     "/etc/ssl/cert.pem",
 )
 _CERTIFICATE: Final = re.compile(r"-----BEGIN .*?-----END [A-Z0-9 ]+-----\n", re.DOTALL)
-_PROXY_LOGIN: Final = re.compile(r"^(?>(?:\w+://)?)(.+)@")  # a proxy needs no scheme, and its password may be unescaped
-_URL_LOGIN: Final = re.compile(r'://([^\s/:"]*:[^\s/]+)@')  # the user may be an unescaped email address
-_URL_TOKEN: Final = re.compile(r"https?://([\w.~%+=-]+)@(?![^\s/]*@)")  # with other schemes, a lone name is a user
+#: `user:password` in `http://user:password@proxy:3128`. The scheme is optional, and the password may contain `@`.
+_PROXY_LOGIN: Final = re.compile(r"^(?>(?:\w+://)?)(.+)@")
+#: `user:password` in `https://user:password@host/`. The user may be an unescaped email address.
+_URL_LOGIN: Final = re.compile(r'://([^\s/:"]*:[^\s/]+)@')
+#: `token` in `https://token@host/`, unless a second `@` follows. With other schemes, a lone name is a user.
+_URL_TOKEN: Final = re.compile(r"https?://([\w.~%+=-]+)@(?![^\s/]*@)")
+#: `token` in `https://conda.example.org/t/token/channel`.
 _CONDA_TOKEN: Final = re.compile(r"/t/([\w-]+)/")
+#: `password` in `-Dhttps.proxyPassword=password`.
 _JAVA_PASSWORD: Final = re.compile(r"""\.proxyPassword=["']?([^\s"']+)""")
 _UNREACHABLE: Final = (
     "the agent's {} is not passed on, because containers cannot reach the agent's loopback address; "
@@ -58,9 +63,9 @@ class AgentDefaults(Frozen):
     @classmethod
     def load(cls, settings: AgentConfig, environ: Mapping[str, str]) -> AgentDefaults:
         """Combine the setting with the agent's environment. Raise PistageError `usage` for an invalid CA file."""
-        given = settings.step_defaults
-        inherited = _proxy_variables(environ) if given.inherit else {}
-        configured = {**given.env, **_proxy_variables(given.env)}
+        defaults = settings.step_defaults
+        inherited = _proxy_variables(environ) if defaults.inherit else {}
+        configured = {**defaults.env, **_proxy_variables(defaults.env)}
         is_behind_proxy = any(inherited.get(name) for name in PROXIES)
         notes = []
         if settings.runtime in WITH_IMAGES:
@@ -70,18 +75,20 @@ class AgentDefaults(Frozen):
                     notes.append(_UNREACHABLE.format(name.upper()))
         env = inherited | configured
         if not any(env.get(name) for name in PROXIES):
-            env = configured
-        trusted = _inherited_certificates(environ.get("SSL_CERT_FILE", "")) if given.inherit else []
-        return cls(env=env, ca_bundle=_bundle(given.ca, trusted, is_behind_proxy=is_behind_proxy), notes=tuple(notes))
+            env = configured  # without a proxy, the inherited `no_proxy` is not passed on
+        trusted = _inherited_certificates(environ.get("SSL_CERT_FILE", "")) if defaults.inherit else []
+        return cls(
+            env=env, ca_bundle=_bundle(defaults.ca, trusted, is_behind_proxy=is_behind_proxy), notes=tuple(notes)
+        )
 
     @property
     def secrets(self) -> frozenset[str]:
         """Return the strings to mask for the logins in the variables, including the form that HTTP sends."""
         found = set()
         for login, password in self._logins():
-            pair = unquote(login if ":" in login else f"{login}:")
+            pair = unquote(login if ":" in login else f"{login}:")  # HTTP Basic sends this in Base64
             found |= {password, unquote(password), login, pair, b64encode(pair.encode()).decode()}
-            found.add(re.split("[/?#]", login)[0])  # Git quotes a login up to an unescaped delimiter
+            found.add(re.split("[/?#]", login)[0])  # Git's errors show a login up to its first unescaped `/?#`
             if len(password) < limits.MASK_CHARS_MIN:  # too short to be masked without its surroundings
                 found.add(f"//{login}@")
         return frozenset(found)
@@ -109,7 +116,8 @@ class AgentDefaults(Frozen):
 
 def load_system_bundle() -> bytes:
     """Return the certificates that this machine trusts, as PEM. Windows has them in no file."""
-    if bundle := _bundle(None, [], is_behind_proxy=True):
+    bundle = _bundle(None, [], is_behind_proxy=True)  # the flag makes it return the system's roots on their own
+    if bundle:
         return bundle
     return "".join(map(ssl.DER_cert_to_PEM_cert, tls_trusting("").get_ca_certs(binary_form=True))).encode()
 
@@ -134,6 +142,7 @@ def _proxy_variables(env: Mapping[str, str]) -> dict[str, str]:
 
 
 def _is_local(proxy: str) -> bool:
+    """Return whether the proxy `[scheme://][login@]host[:port]` has an address that means this machine."""
     with suppress(ValueError):
         host = urlsplit("//" + re.split("@|://", proxy)[-1]).hostname or ""
         return is_loopback(host) or host in {"0.0.0.0", "::"}
@@ -153,8 +162,9 @@ def _bundle(file: Path | None, trusted: list[str], *, is_behind_proxy: bool) -> 
     if not trusted and not is_behind_proxy:
         return b""
     paths = (*_SYSTEM_BUNDLES, ssl.get_default_verify_paths().openssl_cafile)
-    system = next(filter(None, map(_certificates_of, paths)), [])
-    is_needed = file is not None or is_behind_proxy or not set(trusted) <= set(system)
+    system = next(filter(None, map(_certificates_of, paths)), [])  # from the first file that has certificates
+    adds_certificates = bool(set(trusted) - set(system))
+    is_needed = file is not None or is_behind_proxy or adds_certificates
     return "".join(dict.fromkeys([*system, *trusted])).encode() if is_needed else b""
 
 

@@ -129,7 +129,9 @@ class MasterSession:
         self._leader: URL | None = None  # the master of the most recent session
         self.calls = MasterCalls(self.known_masters, access)
         self._last_warning = ""
-        self._hidden = ""  # a leader outside `masters` that was unreachable since the last session
+        # A leader outside `masters` that was unreachable since the last session, or "". The agent names it when it
+        # connects, so that another master relays the session instead of redirecting there again.
+        self._unreachable_leader = ""
 
     def known_masters(self) -> Sequence[URL]:
         """Return the known masters, starting with the one of the most recent session."""
@@ -148,11 +150,12 @@ class MasterSession:
                 self._clock.close()
 
     async def _reconnect(self, http: aiohttp.ClientSession) -> None:
+        """Try the configured masters in turn. If one names the master to try next (`hint`), try that one first."""
         turn = 0
         backoff = BackoffDelay(_BACKOFF_MIN_S, _BACKOFF_MAX_S)
         hint: URL | None = None
         while True:
-            was_named = hint is not None
+            follows_hint = hint is not None
             master = hint or self._masters[turn % len(self._masters)]
             is_denied = False
             try:
@@ -164,8 +167,9 @@ class MasterSession:
                 if status == 410:
                     self.retirement = "this single-task agent is retired, and needs a new join token"
                 remedy = ""
-                if master not in self._masters and not (is_denied or self.is_connected):
-                    self._hidden = str(master.origin())
+                was_reached = is_denied or self.is_connected
+                if master not in self._masters and not was_reached:
+                    self._unreachable_leader = str(master.origin())
                     remedy = "; while it leads, the others relay the session"
                 self._warn_once(f"no session with {master}: {self._access.explain(error)}{remedy}")
             finally:
@@ -176,7 +180,7 @@ class MasterSession:
                 turn += 1
             if was_connected:
                 backoff.reset()
-            elif hint is not None and not was_named:
+            elif hint is not None and not follows_hint:
                 continue  # follow one redirect immediately, but back off on a chain
             # A rejected token stays invalid until an administrator intervenes, so retry slowly.
             await asyncio.sleep((_DENIED_RETRY_S if is_denied else backoff.delay_s) * self._random.uniform(0.5, 1.0))
@@ -195,13 +199,13 @@ class MasterSession:
         If the master redirected the agent, return the URL of the master to try next. Otherwise return None.
         """
         url = url_at(master, _PATH)
-        headers = {RELAY_HEADER: self._hidden} if self._hidden else {}
+        headers = {RELAY_HEADER: self._unreachable_leader} if self._hidden else {}
         try:
             async with asyncio.timeout(_DIAL_TIMEOUT_S):
                 socket = await http.ws_connect(url, headers=headers, max_msg_size=limits.SESSION_MESSAGE_BYTES_MAX)
         except _RedirectedError as redirected:
             moved = master.join(URL(redirected.location))
-            return moved.with_path(moved.path.rpartition(_PATH)[0])
+            return moved.with_path(moved.path.rpartition(_PATH)[0])  # the master's base URL, without `_PATH`
         async with socket:
             sent_s = boottime_s()
             await socket.send_bytes(pack_message(self._owner.hello()))
@@ -224,6 +228,7 @@ class MasterSession:
     async def _talk(
         self, socket: aiohttp.ClientWebSocketResponse, master: URL, welcome: Welcome, sent_s: float
     ) -> URL | None:
+        """Run an accepted session until it ends, and return the master to try next if the leader has named one."""
         codec = self._codec if self._codec in welcome.codecs else Codec.RAW
         if codec is not self._codec:
             self._warn_once(f"{master} does not support {self._codec.name.lower()}: logs are sent uncompressed")
@@ -236,7 +241,7 @@ class MasterSession:
 
         self.is_connected = True
         self._leader = master
-        self._hidden = ""
+        self._unreachable_leader = ""
         self._last_warning = ""
         log.info("master=%s epoch=%d connected", master, welcome.epoch)
         if welcome.note:
@@ -246,7 +251,7 @@ class MasterSession:
         heartbeats = _Heartbeats(welcome.heartbeat_s, self._clock)
         silence_s = min(welcome.lease_s, _BEATS_MISSED_MAX * welcome.heartbeat_s)
         jobs: list[Awaitable[URL | None]] = [self._read(socket, master, silence_s, heartbeats)]
-        jobs += [_forever(job) for job in (heartbeats.run(send, self._is_idle), *self._owner.pumps(send))]
+        jobs += [_without_hint(job) for job in (heartbeats.run(send, self._is_idle), *self._owner.pumps(send))]
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(_ending(job)) for job in jobs]
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -255,7 +260,8 @@ class MasterSession:
         ending = next(iter(done)).result()
         if isinstance(ending, Exception):
             raise ending
-        if tasks[0] in done and not self.retirement:  # the agent ends a session itself only to register again
+        # `tasks[0]` is the reader. If another job ended first, the agent left on purpose, to register again.
+        if tasks[0] in done and not self.retirement:
             log.warning("master=%s session ended", master)
         return ending
 
@@ -321,7 +327,7 @@ async def _raise_redirect(
     raise _RedirectedError(parameters.response.headers.get("Location", ""))
 
 
-async def _forever(job: Awaitable[None]) -> URL | None:
+async def _without_hint(job: Awaitable[None]) -> URL | None:
     await job
     return None
 

@@ -1,7 +1,12 @@
 """Joining a cluster with a join token ("invitation" in identifiers).
 
 The agent generates its own secret, registers it with the masters, and stores it in the `credential` file of its data
-directory.
+directory. That file is a JSON object with these keys:
+
+- `invitation`: the join token
+- `secret`: the agent's secret
+- `is_admitted`: whether the masters have accepted the secret
+- `former`: until they have, the secret from an earlier join, or ""
 """
 
 from __future__ import annotations
@@ -44,43 +49,45 @@ async def join_cluster(settings: AgentConfig, token: str | None) -> tuple[AgentC
     the masters reject the join token.
     """
     file = settings.data_dir / _FILE
-    known = _read(file)
-    if known is None and not settings.join:
+    stored = _read(file)
+    if stored is None and not settings.join:
         return settings, token
-    if known is None or (settings.join and known["invitation"] != settings.join.strip()):
+    if stored is None or (settings.join and stored["invitation"] != settings.join.strip()):
         invitation = parse_join_token(settings.join)
-        known = {
+        stored = {
             "invitation": settings.join.strip(),
             "secret": secrets.token_urlsafe(_SECRET_BYTES),
             "is_admitted": False,
-            "former": _former_in(known),
+            "former": _former_in(stored),
         }
         with lock_directory(settings):
-            _write(file, known)
+            _write(file, stored)
     else:
-        invitation = parse_join_token(known["invitation"])
+        invitation = parse_join_token(stored["invitation"])
     invitation = _overridden(invitation, settings)
-    if not known["is_admitted"]:
-        former = known.pop("former", "") or token or ""
+    if not stored["is_admitted"]:
+        former = stored.pop("former", "") or token or ""  # an agent that has never joined used `token` before
         deadline = time.monotonic() + disconnected_timeout_s(settings.exit_when_idle)
         with lock_directory(settings) as agent_id:
             try:
-                await _accept(invitation, agent_id, known["secret"], former, deadline)
+                await _accept(invitation, agent_id, stored["secret"], former, deadline)
             except PistageError as refusal:
+                # A conflict means that another agent has this id. Keep the id if this one has a journal of attempts.
                 if refusal.code is not Code.CONFLICT or (settings.data_dir / "journal").exists():
                     raise
                 log.warning("the data_dir was copied, so this agent gets a new id: %s", refusal.message)
-                await _accept(invitation, renew_id(settings), known["secret"], "", deadline)
-            _write(file, known | {"is_admitted": True})
-    given: dict[str, Any] = {} if "masters" in settings.model_fields_set else {"masters": invitation.masters}
+                await _accept(invitation, renew_id(settings), stored["secret"], "", deadline)
+            _write(file, stored | {"is_admitted": True})
+    from_token: dict[str, Any] = {} if "masters" in settings.model_fields_set else {"masters": invitation.masters}
     if invitation.authority and not settings.tls_ca:
-        given["tls_ca"] = invitation.authority
-    return settings.model_copy(update=given), str(known["secret"])
+        from_token["tls_ca"] = invitation.authority
+    return settings.model_copy(update=from_token), str(stored["secret"])
 
 
 def has_joined(data_dir: Path) -> bool:
     """Return whether the masters have accepted the credential in an agent's data directory."""
-    return (known := _read(data_dir / _FILE)) is not None and bool(known["is_admitted"])
+    stored = _read(data_dir / _FILE)
+    return stored is not None and bool(stored["is_admitted"])
 
 
 def _overridden(invitation: Invitation, settings: AgentConfig) -> Invitation:
@@ -89,15 +96,15 @@ def _overridden(invitation: Invitation, settings: AgentConfig) -> Invitation:
     return replace(invitation, masters=masters, authority=read_authority(settings) or invitation.authority)
 
 
-def _former_in(known: dict[str, Any] | None) -> str:
+def _former_in(stored: dict[str, Any] | None) -> str:
     """Return the agent's most recent secret that the masters have accepted, or "" if there is none.
 
-    `known` is the content of the agent's credential file. If the file's newest secret is not accepted yet, return the
+    `stored` is the content of the agent's credential file. If the file's newest secret is not accepted yet, return the
     previous secret.
     """
-    if known is None:
+    if stored is None:
         return ""
-    return str(known["secret"] if known["is_admitted"] else known.get("former", ""))
+    return str(stored["secret"] if stored["is_admitted"] else stored.get("former", ""))
 
 
 async def _accept(invitation: Invitation, agent_id: str, secret: str, former: str, deadline: float) -> None:
@@ -134,8 +141,8 @@ async def _accept(invitation: Invitation, agent_id: str, secret: str, former: st
 
 def _read(file: Path) -> dict[str, Any] | None:
     try:
-        known = json.loads(file.read_text(encoding="utf-8"))
-        return known if {"invitation", "secret", "is_admitted"} <= known.keys() else None
+        stored = json.loads(file.read_text(encoding="utf-8"))
+        return stored if {"invitation", "secret", "is_admitted"} <= stored.keys() else None
     except FileNotFoundError:
         return None
     except (OSError, ValueError, AttributeError) as error:
@@ -144,5 +151,5 @@ def _read(file: Path) -> dict[str, Any] | None:
         ) from None
 
 
-def _write(file: Path, known: dict[str, Any]) -> None:
-    replace_file(file, json.dumps(known), mode=0o600)
+def _write(file: Path, stored: dict[str, Any]) -> None:
+    replace_file(file, json.dumps(stored), mode=0o600)

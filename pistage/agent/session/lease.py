@@ -26,9 +26,9 @@ log = logging.getLogger(__name__)
 #: The fraction of the lease duration that tasks get to react to stop signals after the lease expires, before they are
 #: killed. The same time is then allowed for the kill.
 _GRACE_SHARE = 1 / 8
-_KEPT_EVERY_S = 1.0
+_SAVE_INTERVAL_S = 1.0
 #: The event loop's clock stops while the machine is suspended, so no sleep may be longer than this.
-_LOOK_EVERY_S = 0.25
+_POLL_INTERVAL_S = 0.25
 
 
 def boottime_s() -> float:
@@ -66,10 +66,10 @@ class Lease:
         self._on_end = on_end
         self._now = now
         self._boot = boot()
-        self._from_s: float | None = None
+        self._from_s: float | None = None  # when the lease began, in seconds since boot; None before the first one
         self._length_s = 0.0
-        self._kept_at = -_KEPT_EVERY_S
-        self._is_unkept = False
+        self._saved_at = -_SAVE_INTERVAL_S
+        self._is_save_pending = False  # a renewal came too soon after the last save, so `watch` saves it later
 
     @property
     def is_known(self) -> bool:
@@ -112,14 +112,17 @@ class Lease:
         self.check()
         if length_s is not None:
             self._length_s = length_s
-        self._from_s = max(sent_s, self._from_s or sent_s)
-        self._keep()
+        self._from_s = max(sent_s, self._from_s) if self._from_s else sent_s
+        self._save()
 
     def check(self) -> None:
         """Call the `on_end` callback if the lease has expired, which means that no master has responded for too long
         and running tasks must stop.
         """
-        if self._from_s is None or (late_s := self._now() - self._from_s - self._length_s) < 0:
+        if self._from_s is None:
+            return
+        late_s = self._now() - self._from_s - self._length_s
+        if late_s < 0:
             return
         self._on_end(Expiry(unanswered_s=late_s + self._length_s, grace_s=self._length_s * _GRACE_SHARE - late_s))
 
@@ -129,23 +132,23 @@ class Lease:
         """
         while True:
             self.check()
-            left_s = _LOOK_EVERY_S
+            left_s = _POLL_INTERVAL_S
             if self._from_s is not None:
                 left_s = min(left_s, self._from_s + self._length_s - self._now())
             # Continue checking after expiry, because work that arrives later must not run either.
-            await asyncio.sleep(left_s if left_s > 0 else _LOOK_EVERY_S)
-            if self._is_unkept:
-                self._keep()
+            await asyncio.sleep(left_s if left_s > 0 else _POLL_INTERVAL_S)
+            if self._is_save_pending:
+                self._save()
 
-    def _keep(self) -> None:
+    def _save(self) -> None:
         """Save when the agent's permission to run tasks (its lease) expires, so that a restarted agent knows it.
 
         The file is written at most once a second. There is no fsync, since it need not survive a reboot.
         """
-        self._is_unkept = self._now() - self._kept_at < _KEPT_EVERY_S
-        if self._is_unkept:
+        self._is_save_pending = self._now() - self._saved_at < _SAVE_INTERVAL_S
+        if self._is_save_pending:
             return
-        self._kept_at = self._now()
+        self._saved_at = self._now()
         draft = self._file.with_suffix(".new")
         known = {"boot_id": self._boot, "from_s": self._from_s, "length_s": self._length_s}
         # If saving fails, the next agent process stops its tasks too early, or not at all if there is no lease file.

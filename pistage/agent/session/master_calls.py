@@ -83,7 +83,7 @@ class MasterCalls:
 
         Raises PistageError if the request is rejected, or with the code `unavailable` if no master can serve it within
         `wait_s`. Without `outlasts_outage`, an outage of the Git provider is raised once every master has been asked.
-        Each try runs inside `slot(master)`, and the pauses between tries do not.
+        `slot` lets the caller limit concurrency: each try runs inside `slot(master)`, and the pauses between do not.
         """
         outage: PistageError | None = None
         loop = asyncio.get_running_loop()
@@ -117,7 +117,7 @@ class MasterCalls:
 
     def _next_master(self, failed: set[URL]) -> URL:
         """Return the most preferred master that has not failed. The order changes when the agent finds a new leader."""
-        return min(self._masters(), key=lambda master: master in failed)
+        return min(self._masters(), key=lambda master: master in failed)  # False sorts first, and ties keep the order
 
     async def _ask(self, master: URL, method: str, path: str, body: bytes | bytearray | None, answer_s: float) -> bytes:
         assert self._http is not None, "must be used as a context manager"

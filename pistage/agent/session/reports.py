@@ -104,6 +104,7 @@ class Reports:
         return tuple(batch)
 
     async def _gather(self) -> None:
+        """Wait briefly for more events, so that they go into the same report."""
         await wait_at_most(self._has_end, _END_WAIT_S)
         if self._sent:
             self._answered.clear()

@@ -45,15 +45,15 @@ async def serve_shell(
         except (aiohttp.ClientError, OSError) as error:
             log.warning("attempt=%s cannot connect a shell to %s: %s", asked.attempt_id, leader, access.explain(error))
             return
-        line = ShellConnection(
+        connection = ShellConnection(
             socket, ShellOrder, PistageError(Code.UNAVAILABLE, "the shell has ended: the connection was closed")
         )
         log.info("attempt=%s step=%s shell opened", asked.attempt_id, asked.step)
         try:
             try:
-                last = await serve(asked, line)
+                last = await serve(asked, connection)
             except PistageError as error:
                 last = error_frame(error)
-            await line.finish(last, limits.SHELL_IDLE_S)
+            await connection.finish(last, limits.SHELL_IDLE_S)
         finally:
-            await line.close()
+            await connection.close()

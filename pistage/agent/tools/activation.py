@@ -13,7 +13,8 @@ from pistage.core.plans.tools import own_variables, tools_directory
 from pistage.value import replace
 
 _ACTIVATE: Final = load_shell_program("tools/activate.sh")
-#: The activation scripts of some packages need bash. With -p, it does not read $BASH_ENV.
+#: Runs the program text in `$0` with bash if the image has it, and otherwise with the current shell. The activation
+#: scripts of some packages need bash. With -p, it does not read $BASH_ENV.
 _BEST_SHELL: Final = '[ ! -x /bin/bash ] || exec /bin/bash -pc "$0" sh "$@"; eval "$0"'
 
 
@@ -25,15 +26,20 @@ def with_tools(step: Step, command: StepCommand, *, logs_versions: bool, paths: 
     if not step.tools:
         return command
     versions_flag = "y" if logs_versions else ""
+    # These are the arguments $1 to $4 that the header of activate.sh describes.
     words = (tools_directory(step.tools), versions_flag, " ".join(own_variables(step.env)), " ".join(paths))
     return replace(command, wrapper=("/bin/sh", "-c", _BEST_SHELL, _ACTIVATE, *words))
 
 
 def paths_of(places: ToolPlaces, links: Mapping[str, str]) -> list[str]:
-    """Return the directory of each tool and that of its programs, joined by a colon."""
+    """Return `DIRECTORY:PROGRAMS` for each tool: the directory that describes it, and the one to put on PATH.
+
+    PROGRAMS is the tool's stable link from `links`, unless that leads to a copy of the tool in another environment.
+    """
     paths = []
     for tool, environment in sorted(places.items(), key=lambda one: one[0]):
         directory = environment.directory_of(tool)
         has_link = links[programs_link(tool)] == f"{directory}/bin"
-        paths.append(f"{directory}:{programs_link(tool) if has_link else f'{directory}/bin'}")
+        programs = programs_link(tool) if has_link else f"{directory}/bin"
+        paths.append(f"{directory}:{programs}")
     return paths

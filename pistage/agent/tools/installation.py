@@ -1,4 +1,7 @@
-"""Installs conda environments in one container, and reads and writes their files there."""
+"""Installs conda environments in one container, and reads and writes their files there.
+
+Paths are absolute in the container, but `FileTree` takes them relative to its root. `path[1:]` drops the leading slash.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ _SCRIPTS: Final = ("launch.sh", "go.sh", "compiler.sh")
 _FIXED_TIME_NS: Final = 10**18
 _EXCERPT_CHARS: Final = 1_200
 _METADATA_BYTES_MAX: Final = 64 * limits.MIB  # per file
-_SCRIPT_FAILED: Final = 3
+_SCRIPT_FAILED: Final = 3  # the exit code of install.sh if a package's post-link script fails
 _UNSOLVABLE: Final = "Could not solve for environment specs"  # the pinned micromamba exits with 1 for every error
 _KILL_S: Final = 5.0
 #: The output of probe.sh by the id of an image. Without mounts, nothing else can affect it.
@@ -49,7 +52,11 @@ _PLATFORMS: Final[BoundedCache[str]] = BoundedCache(limits.MIB)
 
 
 class InstalledFiles:
-    """The `entries` of a new environment. New files have a fixed time, so that equal installations agree."""
+    """The `entries` of a new environment, for uploading it to a cache.
+
+    Files that were modified since the installation began (`began_ns`) get a fixed time, so that two installations of
+    the same packages have the same entries.
+    """
 
     def __init__(self, tree: FileTree, found: Sequence[BundleEntry], began_ns: int) -> None:
         self._tree = tree
@@ -57,7 +64,7 @@ class InstalledFiles:
         self.entries = [one if one.mtime_ns < began_ns else replace(one, mtime_ns=_FIXED_TIME_NS) for one in found]
 
     def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Contents:
-        """Read all files, whose real times the tree needs to detect changes."""
+        """Read all files. The tree needs their real times to detect changes, so it gets the original entries."""
         assert len(files) == len(self._files), "an upload reads all files at once"
         return self._tree.read(self._files, lengths)
 
@@ -90,6 +97,7 @@ class ToolInstallation:
             image_id = await self._executor.image_id(self._context)
         known = _PLATFORMS.get(image_id) if image_id else None
         code, printed = (0, known) if known else await self._run(_PROBE, ())
+        # The last line is the architecture and the C library, such as `x86_64 glibc 2.41`.
         self.machine, _, self._libc = printed.rpartition("\n")[2].partition(" ")
         if code or self.machine not in MICROMAMBA_BUILDS:
             reason = f"the image {self._context.image} cannot run them: they need /bin/sh and glibc on amd64 or arm64"
@@ -125,6 +133,7 @@ class ToolInstallation:
         return packages
 
     async def list_files(self, environment: ToolEnvironment) -> InstalledFiles:
+        # install.sh creates the file `began` when it first runs. If the file is missing, the sum is 0.
         began_ns = sum(one.mtime_ns for one in await self.tree.look_at([f"{self._installer[1:]}/began"]))
         found = await self.tree.find(Selection([environment.prefix[1:]]))
         return await run_in_thread(InstalledFiles, self.tree, found.entries, began_ns)
@@ -175,8 +184,9 @@ class ToolInstallation:
         return packages
 
     async def _arrange(self, environment: ToolEnvironment, packages: InstalledPackages) -> None:
+        """Run arrange.sh, which describes each tool in a directory under the environment's `.pistage`."""
         named = list(dict.fromkeys(name for name, _ in environment.tools))
-        engines = {}
+        engines = {}  # the versions of Node.js that each npm package accepts
         for name in named:
             if manifest := packages.node_manifest_of(name):
                 engines[name] = _engine_in(await self.read(f"{environment.prefix}/{manifest}"))
@@ -200,6 +210,7 @@ class ToolInstallation:
     async def _run(
         self, script: str, words: Sequence[str], env: Mapping[str, str] | None = None, *, has_secrets: bool = False
     ) -> tuple[int, str]:
+        """Run a shell script with the arguments `words`, and return its exit code and the end of its output."""
         command = StepCommand(
             key=f"{self.step.id}-tools{secrets.token_hex(4)}",
             script=None,

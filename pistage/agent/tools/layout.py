@@ -1,4 +1,10 @@
-"""Decides which tools of a container share a conda environment, and where each environment is."""
+"""Decides which tools of a container share a conda environment, and where each environment is.
+
+A set is the tools of one step. It is split into groups: tools that work only if they are installed together. For
+example, `python`, `numpy` and `go` form the groups (`python`, `numpy`) and (`go`,). A group's environment is in the
+directory of its first tool, so `python` has the same path whichever libraries come with it. A layout maps each set to
+the environments of its tools.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +57,7 @@ def lay_out(sets: Collection[ToolSet], facts: Mapping[Tool, ToolFacts]) -> dict[
     layout: dict[ToolSet, ToolPlaces] = {}
     groups = [(tools, group) for tools in sets for group in _groups_of(tools, facts)]
     displaced: dict[ToolSet, list[Tool]] = {}
+    # The largest groups go first, so that a smaller group can use an environment that already has its tools.
     for tools, group in sorted(groups, key=lambda one: -len(one[1])):
         root = tools_directory(group[:1])
         environment = taken.setdefault(root, ToolEnvironment(root=root, tools=tuple(sorted(group))))
@@ -67,8 +74,9 @@ def lay_out(sets: Collection[ToolSet], facts: Mapping[Tool, ToolFacts]) -> dict[
 def links_of(layout: Mapping[ToolSet, ToolPlaces], facts: Mapping[Tool, ToolFacts]) -> dict[str, str]:
     """Return the symbolic links of a container, with their targets.
 
-    `bin` gives a tool's programs one path, even in another tool's environment. `env` leads from the directory of a
-    whole set to its Python, because virtual environments of Pistage 0.6 name that path.
+    The link `bin` in a tool's own directory points to its programs, so they have the same path even if the tool is in
+    another tool's environment. The link `env` in the directory of a whole set points to the environment with its
+    Python, because virtual environments that were created under Pistage 0.6 contain that path.
     """
     roots = {environment.root for places in layout.values() for environment in places.values()}
     links: dict[str, str] = {}
@@ -88,7 +96,7 @@ def programs_link(tool: Tool) -> str:
 
 
 def libraries_to_link(places: ToolPlaces, facts: Mapping[Tool, ToolFacts]) -> list[tuple[str, str, str]]:
-    """Return the shared libraries that a step's named Python would not find, because they are in other environments.
+    """Return the shared libraries that a step's `python` tool would not find, because they are in other environments.
 
     Each item has the prefix of Python, that of a tool, and the names of that tool's libraries.
     """
@@ -105,18 +113,24 @@ def libraries_to_link(places: ToolPlaces, facts: Mapping[Tool, ToolFacts]) -> li
 def _groups_of(tools: ToolSet, facts: Mapping[Tool, ToolFacts]) -> list[ToolSet]:
     """Split a step's tools into those that must be installed together. The first of each group gives it its path.
 
-    Nothing tells which tool looks for a library that extends no language, so such a library is in every group.
+    A library that extends no language could be needed by any of the tools, so it is added to every group.
     """
     common = [tool for tool in tools if facts[tool].is_library and not facts[tool].extends]
     homes = {tool: _home_of(tool, tools, facts) for tool in tools if tool not in common}
     groups: dict[str, list[Tool]] = {}
+    # Within a group, the tool that is its own home comes first, then other programs, then libraries.
     for tool in sorted(homes, key=lambda one: (one[0] != homes[one], facts[one].is_library)):
         groups.setdefault(homes[tool], []).append(tool)
-    return [(*group, *common) for group in groups.values()] or [tuple(common)]
+    if not groups:
+        return [tuple(common)]
+    return [(*group, *common) for group in groups.values()]
 
 
 def _home_of(tool: Tool, tools: ToolSet, facts: Mapping[Tool, ToolFacts]) -> str:
-    """Return the package whose environment a tool joins, which may be its own, or "" for that of the C compilers."""
+    """Return a tool's home: the name of the package whose environment it joins, which may be its own name.
+
+    C compilers search only their own environment, so they share the home "" with all tools that have headers.
+    """
     own = facts[tool]
     has_compiler = any(facts[one].reads_headers for one in tools)
     if has_compiler and (own.reads_headers or own.has_headers):

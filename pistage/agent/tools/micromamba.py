@@ -58,7 +58,8 @@ def channels_in(env: Mapping[str, str]) -> list[str]:
 async def fetch_micromamba(build: MicromambaBuild, directory: Path, channel: str, ca_bundle: bytes) -> bytes:
     """Return the program from `directory` or the agent's PATH, or else download it. May raise ExecutionError.
 
-    A `channel` that is a URL has it in a package. Otherwise it comes from the releases of its makers.
+    If `channel` is a URL, the program is extracted from that channel's conda package. Otherwise it is downloaded
+    from micromamba's releases on GitHub.
     """
     file = directory / f"micromamba-{build.platform}"
     is_mirror = "://" in channel
@@ -83,6 +84,7 @@ async def fetch_micromamba(build: MicromambaBuild, directory: Path, channel: str
 
 
 def _load(build: MicromambaBuild, file: Path) -> bytes:
+    """Return the program from `file` or from PATH if it has the pinned checksum, or else b""."""
     for path in (file, Path(shutil.which("micromamba") or file)):
         with suppress(OSError):
             program = path.read_bytes()

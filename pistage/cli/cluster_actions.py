@@ -45,7 +45,10 @@ def with_cluster_actions(config: Config[ClientConfig], here: Catalogue) -> Catal
 
 def approver_warnings(config: Config[ClientConfig], approvers: Sequence[str]) -> list[Finding]:
     """Ask the configured or running cluster which entries of `approve.by` match no user. Only the entries are sent."""
-    if not approvers or (found := run_blocking(find(config))) is None:
+    if not approvers:
+        return []
+    found = run_blocking(find(config))
+    if found is None:
         return []
     cluster = _Cluster(found, config.settings.project, "approvers")
     return [warning for approver in approvers for warning in cluster.warnings_about(approver)]
@@ -58,41 +61,42 @@ class _Cluster:
         self._target = target
         self._project = project
         self._what = what
-        self._is_silent = False
+        self._has_failed = False
 
     def action(self, name: str) -> ActionText | None:
         from pistage.core.definition import ActionText
 
-        told = self._ask(lambda client: client.fetch_action(name))
-        if told is None:
+        response = self._ask(lambda client: client.fetch_action(name))
+        if response is None:
             return None
         return ActionText(
             name=name,
-            text=told["text"],
-            version=told.get("version") or 0,
-            sha256=told.get("sha256") or "",
-            is_predefined=bool(told.get("is_predefined")),
+            text=response["text"],
+            version=response.get("version") or 0,
+            sha256=response.get("sha256") or "",
+            is_predefined=bool(response.get("is_predefined")),
         )
 
     def names(self) -> Iterable[str]:
-        told = self._ask(lambda client: client.fetch_actions())
-        return () if told is None else [str(action["name"]) for action in told["items"]]
+        response = self._ask(lambda client: client.fetch_actions())
+        return () if response is None else [str(action["name"]) for action in response["items"]]
 
     def warnings_about(self, approver: str) -> list[Finding]:
+        """Return the cluster's warnings about an approver, by linting a minimal pipeline that names only that one."""
         text = json.dumps({"name": "lint", "run": "true", "approve": {"by": [approver]}})
-        told = self._ask(lambda client: client.lint({"definition": text}))
-        if told is None:
+        response = self._ask(lambda client: client.lint({"definition": text}))
+        if response is None:
             return []
-        return [one for one in told["findings"] if one["code"] == "no-approver"]
+        return [one for one in response["findings"] if one["code"] == "no-approver"]
 
     def _ask(self, question: Callable[[Client], Awaitable[T]]) -> T | None:
-        if self._is_silent:
+        if self._has_failed:
             return None
         try:
             return run_blocking(self._answer(question))
         except PistageError as error:
             if error.code is not Code.NOT_FOUND:
-                self._is_silent = True
+                self._has_failed = True
                 stdio.print_message(f"cannot fetch the cluster's {self._what}: {error}", fg="yellow")
             return None
 

@@ -26,7 +26,7 @@ SET_TLS: Final = "set `tls` on the masters (docs/operations/tls.md)"
 _PATIENCE_S: Final = 3.0  # timeout per master; a master that misses it is shown as unreachable
 _ID_CHARS: Final = 8
 _FAILURES_MAX: Final = 10  # lines per outgoing worker
-_NO_NEWS: Final = ("in sync", "-")  # results of `clock` that need no warning
+_HARMLESS_CLOCKS: Final = ("in sync", "-")  # results of `clock` that need no warning
 _DISK_HEADINGS: Final = {
     "state": "STATE",
     "state_free_pages": "FREE PAGES",
@@ -51,14 +51,15 @@ async def fetch_group_status(client: Client, *, with_disk_usage: bool = False) -
     first = await client.fetch_cluster()
     urls = {master["id"]: master["url"] for master in first["masters"] if master.get("url")}
     answers = _fetch_all(client, urls, with_disk_usage=with_disk_usage)
-    # The masters are behind a proxy, so only another master can reach them by their own URLs.
+    # If the master that just answered is unreachable at its own URL, the masters are behind a proxy. That master is
+    # then asked to collect each one's report, which it returns as `own`. `node` is the id of a report's author.
     if isinstance(answers.get(first["node"]), PistageError):
         first = await client.fetch_cluster(asks_each=True, with_disk_usage=with_disk_usage)
         answers |= {one["id"]: one["own"] | {"node": one["id"]} for one in first["masters"] if one.get("own")}
     leader = answers.get(first["leader"] or "")
     view = leader if isinstance(leader, dict) and leader["node"] == leader.get("leader") else first
-    furthest = max([_applied(view), *map(_applied, answers.values())])
-    masters = [_master(one, answers.get(one["id"]), furthest) for one in view["masters"]]
+    furthest_index = max([_applied(view), *map(_applied, answers.values())])
+    masters = [_master(one, answers.get(one["id"]), furthest_index) for one in view["masters"]]
     voters = [master for master in masters if master["is_voter"]]
     alive = sum(master["error"] is None and not master["is_disk_full"] for master in voters)
     status = {key: view.get(key) for key in ("cluster_id", "leader", "leader_url", "term", "version", "restore")}
@@ -69,51 +70,53 @@ async def fetch_group_status(client: Client, *, with_disk_usage: bool = False) -
     return status | {"voters": len(voters), "may_fail": alive - len(voters) // 2 - 1, "masters": masters}
 
 
-def _master(seen: Mapping[str, Any], said: Cluster | PistageError | None, furthest: int) -> dict[str, Any]:
+def _master(member: Mapping[str, Any], own_report: Cluster | PistageError | None, furthest: int) -> dict[str, Any]:
     """Build one master's entry in the cluster status: its role, version, replication lag and disk state.
 
-    `seen` is the master's entry in the cluster's member list. `said` is the status that the master itself reported, or
-    the error if the master did not respond. Values in `said` take precedence over `seen`. Lag is measured against the
-    Raft log index `furthest`.
+    `member` is the master's entry in the cluster's member list. `own_report` is the status that the master itself
+    reported, or the error if it did not respond, or None if it has no URL. Values in `own_report` take precedence over
+    `member`. Lag is measured against the Raft log index `furthest`.
     """
-    known: Mapping[str, Any] = said if isinstance(said, dict) and said["node"] == seen["id"] else {}
-    applied = known.get("applied_index", seen.get("match_index"))
+    reported: Mapping[str, Any] = (
+        own_report if isinstance(own_report, dict) and own_report["node"] == member["id"] else {}
+    )
+    applied = reported.get("applied_index", member.get("match_index"))
     return {
-        "id": seen["id"],
-        "url": seen.get("url"),
-        "role": seen["role"],
-        "is_voter": seen.get("is_voter", True),
-        "version": known.get("version", seen.get("version")),
+        "id": member["id"],
+        "url": member.get("url"),
+        "role": member["role"],
+        "is_voter": member.get("is_voter", True),
+        "version": reported.get("version", member.get("version")),
         "applied_index": applied,
         "lag": None if applied is None else max(0, furthest - applied),
-        "catching_up": known.get("catching_up"),
-        "digest": known.get("digest"),
-        "last_heard_ms": seen.get("last_heard_ms"),
-        "clock_offset_ms": seen.get("clock_offset_ms"),
-        "is_open_without_tls": known.get("is_open_without_tls"),
-        "is_disk_full": known.get("is_disk_full"),
-        "disk_free_bytes": known.get("disk_free_bytes"),
-        "disk_usage": known.get("disk_usage"),
-        "outgoing": known.get("outgoing"),
-        "error": None if known else _why_silent(said),
+        "catching_up": reported.get("catching_up"),
+        "digest": reported.get("digest"),
+        "last_heard_ms": member.get("last_heard_ms"),
+        "clock_offset_ms": member.get("clock_offset_ms"),
+        "is_open_without_tls": reported.get("is_open_without_tls"),
+        "is_disk_full": reported.get("is_disk_full"),
+        "disk_free_bytes": reported.get("disk_free_bytes"),
+        "disk_usage": reported.get("disk_usage"),
+        "outgoing": reported.get("outgoing"),
+        "error": None if reported else _why_unreachable(own_report),
     }
 
 
-def _why_silent(said: Cluster | PistageError | None) -> str:
-    match said:
+def _why_unreachable(own_report: Cluster | PistageError | None) -> str:
+    match own_report:
         case PistageError():
-            return said.message
+            return own_report.message
         case None:
             return "its address is not known"
         case _:
-            return f"another master answers there: {said['node']}"
+            return f"another master answers there: {own_report['node']}"
 
 
 def columns(masters: Sequence[Mapping[str, Any]]) -> dict[str, stdio.Cell]:
     """Return the columns of the table of masters."""
-    shown = _distinct([master["id"] for master in masters])
+    id_length = _distinct_prefix_length([master["id"] for master in masters])
     return {
-        "MASTER": lambda master: str(master["id"][:shown]),
+        "MASTER": lambda master: str(master["id"][:id_length]),
         "URL": lambda master: master["url"] or "-",
         "ROLE": lambda master: str(master["role"]),
         "VOTER": lambda master: "yes" if master["is_voter"] else "no",
@@ -160,13 +163,13 @@ def health_summary(status: Mapping[str, Any]) -> str:
 
 
 def _health_warnings(masters: Sequence[Any]) -> list[str]:
-    silent = [_url_or_id(one) for one in masters if one["error"] is not None]
-    warnings = [f"no answer from {', '.join(silent)}"] if silent else []
+    unreachable = [_url_or_id(one) for one in masters if one["error"] is not None]
+    warnings = [f"no answer from {', '.join(unreachable)}"] if unreachable else []
     warnings += [f"the disk of {_url_or_id(one)} is full" for one in masters if one["is_disk_full"]]
     warnings += [f"{_url_or_id(one)} is {one['catching_up']}" for one in masters if one.get("catching_up")]
     for master in masters:
         offset = clock(master["clock_offset_ms"])
-        if offset not in _NO_NEWS:
+        if offset not in _HARMLESS_CLOCKS:
             warnings.append(f"the clock of {_url_or_id(master)} is {offset} and is ignored: synchronise it by NTP")
     if is_unencrypted(masters):
         warnings.append(f"{UNENCRYPTED_WARNING}: {SET_TLS}")
@@ -218,7 +221,7 @@ def _is_plain_and_remote(url: str | None) -> bool:
     return parts.scheme == "http" and not is_loopback(parts.hostname or "")
 
 
-def _distinct(ids: Sequence[str]) -> int:
+def _distinct_prefix_length(ids: Sequence[str]) -> int:
     """Return how many leading characters are needed to distinguish these ids. Ids are never cut below `_ID_CHARS`."""
     longest = max(map(len, ids), default=0)
     for length in range(_ID_CHARS, longest):
@@ -227,8 +230,10 @@ def _distinct(ids: Sequence[str]) -> int:
     return longest
 
 
-def _applied(said: Cluster | PistageError) -> int:
-    return said.get("applied_index") or 0 if isinstance(said, dict) else 0
+def _applied(own_report: Cluster | PistageError) -> int:
+    if not isinstance(own_report, dict):
+        return 0
+    return own_report.get("applied_index") or 0
 
 
 def _number(value: int | None) -> str:
@@ -294,8 +299,8 @@ async def fetch_group(urls: Sequence[str], token: str | None, authorities: str =
     Raises PistageError if no master responds, with code `conflict` if they belong to different Raft groups.
     """
     answers = _fetch_all_at(urls, token, authorities)
-    said = {url: answer for url, answer in answers.items() if isinstance(answer, dict)}
-    if not said:
+    reports = {url: answer for url, answer in answers.items() if isinstance(answer, dict)}
+    if not reports:
         errors = [answer for answer in answers.values() if isinstance(answer, PistageError)]
         for error in errors:
             if error.code is not Code.UNAVAILABLE:
@@ -305,14 +310,14 @@ async def fetch_group(urls: Sequence[str], token: str | None, authorities: str =
             hint += ", and that all masters have the same cluster_key_file"
         reasons = "; ".join(error.message for error in errors)
         raise PistageError(Code.UNAVAILABLE, f"none of the peers responds: {reasons}", hint=hint)
-    if len({answer["group_id"] for answer in said.values()}) > 1:
+    if len({answer["group_id"] for answer in reports.values()}) > 1:
         raise PistageError(
             Code.CONFLICT,
-            f"the peers belong to different clusters: {', '.join(sorted(said))}",
+            f"the peers belong to different clusters: {', '.join(sorted(reports))}",
             hint="list the masters of one cluster in peers, and join the others one by one",
         )
     # The leader, or else the master with the longest log, has the latest list of members.
-    newest = max(said.values(), key=lambda answer: (answer["leader"] == answer["node"], answer["last_index"]))
+    newest = max(reports.values(), key=lambda answer: (answer["leader"] == answer["node"], answer["last_index"]))
     return newest["group_id"], {master["id"]: master["url"] or "" for master in newest["masters"]}
 
 

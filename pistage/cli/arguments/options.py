@@ -36,9 +36,9 @@ class ConnectionOption(click.Option):
     """
 
     def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
-        return (
-            ("--server, --project, ...", "Connection options; see `pistage --help`.") if self.name == "server" else None
-        )
+        if self.name != "server":  # the help line of `--server` stands for all connection options
+            return None
+        return ("--server, --project, ...", "Connection options; see `pistage --help`.")
 
     def type_cast_value(self, ctx: click.Context, value: Any) -> Any:
         reject_missing_value(ctx, self, value)
@@ -63,7 +63,7 @@ def keys_as_options(
     different flag name, for a command that already has another flag with the default name.
     """
     fields: dict[str, Any] = {}
-    owners: dict[str, list[str]] = {}
+    owners: dict[str, list[str]] = {}  # the sections that have each key
     for section in sections:
         for key, field in config_class_of(section).model_fields.items():
             fields.setdefault(key, field)
@@ -171,8 +171,8 @@ def with_file_option(text: str) -> Decorator:
 
 def ref_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add `--branch`, `--tag` and `--commit`, which select the commit of a manual run."""
-    given = ("--branch", "NAME", "branch"), ("--tag", "NAME", "tag"), ("--commit", "SHA", "commit of the branch")
-    for flag, metavar, place in reversed(given):
+    to_add = ("--branch", "NAME", "branch"), ("--tag", "NAME", "tag"), ("--commit", "SHA", "commit of the branch")
+    for flag, metavar, place in reversed(to_add):
         text = f"Run a repository's pipeline at this {place}."
         function = click.option(flag, metavar=metavar, callback=_refuse_empty, help=text)(function)
     return function
@@ -195,13 +195,13 @@ def submission_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
     The command receives them as `pairs`, `with_files` and `start_node`.
     """
-    given = (
+    to_add = (
         click.option("--with", "pairs", multiple=True, metavar="NAME=VALUE", help="Set a parameter; repeatable."),
         with_file_option("Parameters from a YAML or JSON file; repeatable."),
         click.option(
             "--from", "start_node", metavar="TASK", help="Start at this task; the tasks it needs are skipped."
         ),
     )
-    for option in reversed(given):
+    for option in reversed(to_add):
         function = option(function)
     return function

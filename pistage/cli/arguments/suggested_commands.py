@@ -20,9 +20,12 @@ _CHOSEN: Final[ContextVar[tuple[str, click.Context] | None]] = ContextVar("chose
 #: Commands that take connection options, but work on the whole cluster or this machine.
 _OUTSIDE_PROJECTS: Final = "agent cluster config dev doctor invitation login logout project queue token user"
 #: Matches a suggested `pistage` command in a message, and captures its name, any subcommand and the rest of the clause.
-#: `pistage` directly after a quotation mark is a quoted name, so it does not match.
+#: `pistage` directly after a quotation mark is a quoted name, so it does not match. For "pistage repo rm x; or …", the
+#: groups are "repo", " rm" and " x". The clause ends at a backtick, a semicolon, a newline or the next `pistage`.
+#: Groups 2 and 3 are in a lookahead, so the match itself ends after the name.
 _COMMAND: Final = r"(?<![\w'\"/.-])pistage ([a-z]+)(?=( [a-z-]+)?((?:(?!pistage )[^`;\n])*))"
-#: A step in a reason, such as "step 1 (make): ". The name of an unnamed step is the user's script.
+#: A step in a reason, such as "step 1 (make): ". The name of an unnamed step is the user's script, so a `pistage`
+#: command inside it is not a suggestion and must stay unchanged.
 _STEP: Final = r"\bstep [\w.]+ \(.*?(?:\)(?::| failed)|$)"
 #: An argument in single quotes that means the same in double quotes.
 _QUOTED: Final = r"""(?<!\S)'([^'"$`]*[^'"$`\\])'(?![\w"])"""
@@ -42,7 +45,9 @@ def with_project(text: str) -> str:
     if not IS_WINDOWS:
         return text
     for found in _commands_in(text):
-        text = text[: found.end()] + for_this_shell(text[found.end() : found.end(3)]) + text[found.end(3) :]
+        name_end = found.end()
+        clause_end = found.end(3)
+        text = text[:name_end] + for_this_shell(text[name_end:clause_end]) + text[clause_end:]
     return text
 
 
@@ -55,7 +60,7 @@ def for_this_shell(words: str) -> str:
 
 
 def _commands_in(text: str) -> list[re.Match[str]]:
-    """Return the commands that a message suggests, last first."""
+    """Return the commands that a message suggests, last first, so that editing one does not move those before it."""
     steps = [range(*step.span()) for step in re.finditer(_STEP, text)]
     commands = []
     for found in re.finditer(_COMMAND, text):
@@ -71,12 +76,15 @@ def _add_project(text: str) -> str:
     project, root = chosen
     assert isinstance(root.command, click.Group), "the root command has subcommands"
     for found in _commands_in(text):
-        if found[1] in _OUTSIDE_PROJECTS.split() or re.search("--project|--help", text[found.end() : found.end(3)]):
+        name = found[1]
+        subcommand = found[2]
+        arguments = text[found.end() : found.end(3)]
+        if name in _OUTSIDE_PROJECTS.split() or re.search("--project|--help", arguments):
             continue
-        command = root.command.get_command(root, found[1])
+        command = root.command.get_command(root, name)
         end = found.end()
-        if isinstance(command, click.Group) and found[2]:
-            command = command.get_command(root, found[2].strip())
+        if isinstance(command, click.Group) and subcommand:
+            command = command.get_command(root, subcommand.strip())
             end = found.end(2)
         # Insert the option right after the command's name, because it is unclear where in a sentence the arguments end.
         if command and any("--project" in one.opts for one in command.params):

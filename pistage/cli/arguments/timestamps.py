@@ -44,7 +44,7 @@ def parse_timestamp_argument(text: str, *, now: datetime) -> str:
         if seconds is None:
             moment = datetime.fromisoformat(text)
             moment = moment.astimezone() if len(text) == len("2026-01-31") else moment
-        elif seconds >= _UNIX_TIME_MIN and text[-1].isdigit():
+        elif seconds >= _UNIX_TIME_MIN and text[-1].isdigit():  # a number with a unit is always an age
             moment = datetime.fromtimestamp(seconds, UTC)
         else:
             moment = now - timedelta(seconds=seconds)
@@ -54,7 +54,7 @@ def parse_timestamp_argument(text: str, *, now: datetime) -> str:
         raise ValueError("a time needs a zone: Z at the end, or an offset such as +02:00")
     try:
         utc = moment.astimezone(UTC)
-        utc += timedelta(microseconds=-utc.microsecond % 1000)
+        utc += timedelta(microseconds=-utc.microsecond % 1000)  # round up to a whole millisecond
     except OverflowError:
         raise ValueError(_EXPECTED) from None
     return utc.isoformat(timespec="milliseconds").replace("+00:00", "Z")

@@ -14,6 +14,8 @@ def expand_wildcards(ctx: click.Context, param: click.Parameter, names: tuple[st
     import glob
 
     found: list[str] = []
-    for name in names:  # unlike `*` and `?`, a bracket may be part of a file name
-        found += sorted(glob.glob(name.replace("[", "[[]"))) or [name]  # noqa: PTH207 - the pattern may be absolute
+    for name in names:
+        pattern = name.replace("[", "[[]")  # escape brackets: unlike `*` and `?`, they may be part of a file name
+        matches = sorted(glob.glob(pattern))  # noqa: PTH207 - the pattern may be absolute
+        found += matches or [name]
     return tuple(found)

@@ -47,8 +47,8 @@ _COLUMNS: Final[dict[str, stdio.Cell]] = {
 @stdio.format_option("table", "json", "yaml")
 @options.client_options
 def audit_verb(*, limit: int | None, fmt: str, config: Config[ClientConfig], **wanted: str | None) -> None:
-    most = limit or (math.inf if wanted["since"] else _ROWS_DEFAULT)
-    rows, has_more = call_cluster(config, lambda client: _fetch(client, wanted, most))
+    rows_max = limit or (math.inf if wanted["since"] else _ROWS_DEFAULT)
+    rows, has_more = call_cluster(config, lambda client: _fetch(client, wanted, rows_max))
     if fmt == "table":
         stdio.print_table(list(_COLUMNS), [line for row in rows for line in _lines_of(row)])
     else:
@@ -58,6 +58,7 @@ def audit_verb(*, limit: int | None, fmt: str, config: Config[ClientConfig], **w
 
 
 def _details_of(row: Any) -> list[str]:
+    """Return an entry's details as `key=value`, without the old and new values that `changes` shows on extra lines."""
     hidden = ("before.", "after.") if row.get("changes") else ()  # older masters send no `changes`
     return [f"{key}={value}" for key, value in row["details"].items() if not key.startswith(hidden)]
 
@@ -70,13 +71,14 @@ def _lines_of(row: Any) -> Iterator[list[str]]:
         yield [""] * (len(_COLUMNS) - 1) + [change]
 
 
-async def _fetch(client: Client, wanted: dict[str, str | None], most: float) -> tuple[list[Any], bool]:
-    """Fetch up to `most` audit log entries. Return them, and whether there are more."""
+async def _fetch(client: Client, filters: dict[str, str | None], rows_max: float) -> tuple[list[Any], bool]:
+    """Fetch up to `rows_max` audit log entries. Return them, and whether there are more."""
     rows: list[Any] = []
     cursor = None
     while True:
-        limit = int(min(most - len(rows), limits.PAGE_MAX))
-        page = await client.fetch_audit(**wanted, limit=limit, cursor=cursor)
+        limit = int(min(rows_max - len(rows), limits.PAGE_MAX))
+        page = await client.fetch_audit(**filters, limit=limit, cursor=cursor)
         rows += page["items"]
-        if (cursor := page["next"]) is None or len(rows) >= most:
+        cursor = page["next"]
+        if cursor is None or len(rows) >= rows_max:
             return rows, cursor is not None

@@ -49,27 +49,31 @@ def login_verb(*, link: str | None, user: str | None, has_browser: bool | None, 
     if link is not None and user is not None:
         raise click.UsageError("--user cannot be used with an invitation link")
     file = options.logins_file()
-    servers, invitation = _invited_by(link, config) if link is not None else (_servers_in(config), None)
-    before = login_for(servers, read_logins(file))
-    is_configured = config.origins["tls_ca"] not in {"default", origin_of_login(file)}
-    authorities = read_authority(config.settings) if is_configured else before.tls_ca if before else ""
+    servers, invitation = _parse_invitation(link, config) if link is not None else (_servers_in(config), None)
+    previous_login = login_for(servers, read_logins(file))
+    is_ca_configured = config.origins["tls_ca"] not in {"default", origin_of_login(file)}
+    if is_ca_configured:
+        authorities = read_authority(config.settings)
+    else:
+        authorities = previous_login.tls_ca if previous_login else ""
     project = config.settings.project if config.origins["project"] == "flag" else None
     write_logins(file, read_logins(file))  # Check that the file is writable before a single-use invitation is spent.
 
     async def ask() -> TerminalToken:
         async with client_of(servers, None, authorities) as client:
-            await _refuse_unless_users(client)
+            await _require_login_support(client)
             if invitation is None and user is None:
-                return await _by_code(client, project, has_browser=has_browser)
+                return await _log_in_by_code(client, project, has_browser=has_browser)
             _warn_if_in_clear(servers)
             password = _new_password() if user is None else _password(f"Password of {terminal.one_line(user)}: ")
             return await client.log_in(password, user=user, invitation=invitation, project=project)
 
-    made = signals.run(ask())
-    login = SavedLogin(servers, authorities, made["user"], made["id"], made["token"])
+    token = signals.run(ask())
+    login = SavedLogin(servers, authorities, token["user"], token["id"], token["token"])
+    # The new login replaces each saved login whose servers it covers.
     replaced = [one for one in read_logins(file) if set(one.servers) <= set(servers)]
     write_logins(file, [login, *(one for one in read_logins(file) if one not in replaced)])
-    _tell_of(login, made)
+    _print_login_summary(login, token)
     for one in replaced:
         try:
             signals.run(_revoke(one._replace(tls_ca=authorities)))
@@ -89,8 +93,11 @@ def logout_verb(*, config: Config[ClientConfig]) -> None:
     write_logins(file, [one for one in logins if one is not login])
     signals.run(_revoke(login._replace(tls_ca=read_authority(config.settings))))
     stdio.print_message(f"{login.user} is logged out of {', '.join(login.servers)}")
-    if config.origins["server"] == origin_of_login(file) and (left := read_logins(file)):
-        stdio.print_message(f"note: commands go to {', '.join(left[0].servers)} now, where you are also logged in")
+    if config.origins["server"] != origin_of_login(file):
+        return
+    remaining = read_logins(file)
+    if remaining:
+        stdio.print_message(f"note: commands go to {', '.join(remaining[0].servers)} now, where you are also logged in")
 
 
 def _servers_in(config: Config[ClientConfig]) -> list[str]:
@@ -100,7 +107,7 @@ def _servers_in(config: Config[ClientConfig]) -> list[str]:
     return [server.rstrip("/") for server in config.settings.server]
 
 
-def _invited_by(link: str, config: Config[ClientConfig]) -> tuple[list[str], str]:
+def _parse_invitation(link: str, config: Config[ClientConfig]) -> tuple[list[str], str]:
     """Parse a user's invitation link, and return the URLs of the masters to contact and the link's code.
 
     The link lets the user set a password. By default, the server in the link is contacted. The configured masters are
@@ -113,11 +120,13 @@ def _invited_by(link: str, config: Config[ClientConfig]) -> tuple[list[str], str
             hint="quote the link; use --server for a server and --user for a user",
         )
     configured = [server.rstrip("/") for server in config.settings.server]
-    is_meant = found["server"] in configured or (configured and config.origins["server"] == "flag")
-    return configured if is_meant else [found["server"]], found["code"]
+    has_server_flag = bool(configured) and config.origins["server"] == "flag"
+    if found["server"] in configured or has_server_flag:
+        return configured, found["code"]
+    return [found["server"]], found["code"]
 
 
-async def _refuse_unless_users(client: Client) -> None:
+async def _require_login_support(client: Client) -> None:
     try:
         offered = await client.fetch_login_options()
     except PistageError as error:
@@ -134,19 +143,19 @@ async def _refuse_unless_users(client: Client) -> None:
         raise PistageError(Code.CONFLICT, f"{client.server} has no user who can log in", hint=hint)
 
 
-async def _by_code(client: Client, project: str | None, *, has_browser: bool | None) -> TerminalToken:
-    asked = await client.begin_device_login(project)
-    url = terminal.one_line(asked.get("url") or client.server + asked["path"])
-    stdio.print_message(f"your code is {asked['code']}", bold=True)
-    stdio.print_message(f"confirm it within {asked['expires_in_s'] // 60} minutes at {url}")
+async def _log_in_by_code(client: Client, project: str | None, *, has_browser: bool | None) -> TerminalToken:
+    device_login = await client.begin_device_login(project)
+    url = terminal.one_line(device_login.get("url") or client.server + device_login["path"])
+    stdio.print_message(f"your code is {device_login['code']}", bold=True)
+    stdio.print_message(f"confirm it within {device_login['expires_in_s'] // 60} minutes at {url}")
     if has_browser or (has_browser is None and has_display(os.environ, sys.platform)):
         import webbrowser
 
         if not webbrowser.open(url):
             stdio.print_message("could not start a browser: open the URL yourself")
-    while (made := await client.fetch_device_token(asked["secret"])) is None:
-        await client.pause(asked["interval_s"])
-    return made
+    while (token := await client.fetch_device_token(device_login["secret"])) is None:
+        await client.pause(device_login["interval_s"])
+    return token
 
 
 def _warn_if_in_clear(servers: Sequence[str]) -> None:
@@ -180,18 +189,19 @@ def _password(prompt: str) -> str:
     return password
 
 
-def _tell_of(login: SavedLogin, made: TerminalToken) -> None:
-    scope = f"project {made['project']}" if made["project"] else "all your projects"
-    expires_at = made["expires_at"]
+def _print_login_summary(login: SavedLogin, token: TerminalToken) -> None:
+    """Confirm the login, and warn if commands without options would not use it."""
+    scope = f"project {token['project']}" if token["project"] else "all your projects"
+    expires_at = token["expires_at"]
     until = f", until {expires_at[:10]}" if expires_at else ""
     stdio.print_message(f"logged in to {', '.join(login.servers)} as {login.user}, for {scope}{until}")
-    usual = options.load_client(None, {})
-    if login_for(usual.settings.server, [login]) is None or not usual.settings.server:
-        reason = why_logins_are_ignored(usual) or "commands are configured for another cluster"
+    default_config = options.load_client(None, {})
+    if login_for(default_config.settings.server, [login]) is None or not default_config.settings.server:
+        reason = why_logins_are_ignored(default_config) or "commands are configured for another cluster"
         stdio.print_message(f"note: {reason}; add --server {login.servers[0]}", fg="yellow")
-    elif usual.settings.token != login.token:
-        key = "token" if usual.settings.token else "token_file"
-        stdio.print_message(f"note: commands use another token, from {usual.origins[key]}", fg="yellow")
+    elif default_config.settings.token != login.token:
+        key = "token" if default_config.settings.token else "token_file"
+        stdio.print_message(f"note: commands use another token, from {default_config.origins[key]}", fg="yellow")
 
 
 async def _revoke(login: SavedLogin) -> None:

@@ -175,9 +175,12 @@ def _describe(made: NewToken) -> None:
 
 
 def _access(token: Any) -> str:
+    """Describe what a token grants: its scope, its own role, or its user's role. The cluster token has no user."""
     if "scope" in token:
         return " ".join([f"{token['scope']} only", *(f"{key}={value}" for key, value in token["agent_labels"].items())])
-    return str(token["role"] or ("(the user's)" if token["user"] else "operator"))
+    if token["role"]:
+        return str(token["role"])
+    return "(the user's)" if token["user"] else "operator"
 
 
 def _expiry(token: Any) -> str:

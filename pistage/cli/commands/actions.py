@@ -62,11 +62,14 @@ async def list_actions(client: Client, *, fmt: str) -> None:
 def put_actions(
     *, files: tuple[str, ...], fmt: str, config: Config[ClientConfig], allows_untrusted: bool | None = None
 ) -> None:
-    texts = [(*_named(read_text(file), file), file) for file in files]
+    sources = []
+    for file in files:
+        text = read_text(file)
+        sources.append((_declared_name(text, file), text, file))
 
     async def put(client: Client) -> list[dict[str, Any]]:
         put_items = []
-        for name, text, file in texts:
+        for name, text, file in sources:
             with pipeline_files.naming_file_in_errors(file):
                 put_items.append(await client.put_action(name, text, allows_untrusted=allows_untrusted))
         return put_items
@@ -165,7 +168,8 @@ def _visible(char: str) -> str:
     return char if char.isprintable() or char in "\n\t" else ascii(char)[1:-1]
 
 
-def _named(text: str, file: str) -> tuple[str, str]:
+def _declared_name(text: str, file: str) -> str:
+    """Return the `name` in the pipeline `text`, which was read from `file`. Raise PistageError if there is none."""
     from pistage.core.definition import lint_pipeline
     from pistage.importers.diagnostics import check_import
 
@@ -175,4 +179,4 @@ def _named(text: str, file: str) -> tuple[str, str]:
         raise PistageError(
             Code.INVALID, f"{file} has no `name` to register it under", details={"findings": found, "file": file}
         )
-    return str(checked.name), text
+    return str(checked.name)

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from pistage.api_types.access import UserDependent
     from pistage.api_types.cluster import LoginLink
 
-_LASTING: Final = "an invitation needs a running server"
+_NEEDS_SERVER: Final = "an invitation needs a running server"
 _FORGE: Final = click.option(
     "--forge", default="", metavar="URL", help="URL of the Git provider, from `pistage forge ls`."
 )
@@ -76,14 +76,16 @@ def add_user(
         user = await client.add_user(
             name, is_service=is_service, is_operator=is_operator, password=password, subject=subject
         )
-        role = (
-            " as a cluster administrator" if is_operator else f"; to give a role: pistage member add {name} --role ROLE"
-        )
+        if is_operator:
+            role = " as a cluster administrator"
+        else:
+            role = f"; to give a role: pistage member add {name} --role ROLE"
         stdio.print_message(f"{name}: added{role}")
         link = await client.invite_user(name) if is_invited else None
-        stdio.print_result({**user, "invitation": link}, fmt=fmt, text=None if link is None else _announced(name, link))
+        url = None if link is None else _explain_link(name, link)
+        stdio.print_result({**user, "invitation": link}, fmt=fmt, text=url)
 
-    call_with_accounts(config, add, lasting=_LASTING if is_invited else "")
+    call_with_accounts(config, add, lasting=_NEEDS_SERVER if is_invited else "")
 
 
 @user_verb.command(
@@ -97,8 +99,8 @@ def add_user(
 @stdio.result_option
 @options.client_options
 def invite_user(*, name: str, config: Config[ClientConfig], fmt: str = "table") -> None:
-    link = call_with_accounts(config, lambda client: client.invite_user(name), lasting=_LASTING)
-    stdio.print_result(link, fmt=fmt, text=_announced(name, link))
+    link = call_with_accounts(config, lambda client: client.invite_user(name), lasting=_NEEDS_SERVER)
+    stdio.print_result(link, fmt=fmt, text=_explain_link(name, link))
 
 
 @user_verb.command("ls", help="List users with their roles and linked accounts.")
@@ -206,14 +208,16 @@ def unlink_account(*, name: str, config: Config[ClientConfig], fmt: str = "table
 @click.argument("names", nargs=-1, required=True, shell_complete=completion.complete_user)
 @offboarding_command(Client.fetch_user_dependents)
 async def remove_users(client: Client, name: str, heir: str | None) -> Sequence[UserDependent]:
+    transferred: Sequence[UserDependent] = []
     if heir is None:
         await client.remove_user(name)
-    transferred = [] if heir is None else await client.transfer_user(name, heir)
+    else:  # the transfer also removes the user
+        transferred = await client.transfer_user(name, heir)
     stdio.print_message(f"{name}: removed")
     return transferred
 
 
-def _announced(name: str, link: LoginLink) -> str:
+def _explain_link(name: str, link: LoginLink) -> str:
     """Print how to use an invitation link, and return its URL."""
     if link["expires_at"] is None:
         stdio.print_message("this cluster has no token, so no login is required")
@@ -229,13 +233,20 @@ def _kind(user: Any) -> str:
 
 
 def _roles(user: Any) -> str:
-    operator = ["operator from a group" if user["is_operator_by_group"] else "operator"] if user["is_operator"] else []
-    return ", ".join(operator + [f"{role} of {project}" for project, role in user["roles"].items()]) or "no role"
+    roles = []
+    if user["is_operator"]:
+        roles.append("operator from a group" if user["is_operator_by_group"] else "operator")
+    roles += [f"{role} of {project}" for project, role in user["roles"].items()]
+    return ", ".join(roles) or "no role"
 
 
 def _accounts(user: Any) -> str:
-    shown = (
-        (*one["logins"], one["account_id"] and f"#{one['account_id']}", "at", one["provider"])
-        for one in user.get("accounts", ())  # older masters omit this field
-    )
-    return terminal.one_line(", ".join(" ".join(filter(None, words)) for words in shown))
+    accounts = user.get("accounts", ())  # older masters omit this field
+    return terminal.one_line(", ".join(map(_account, accounts)))
+
+
+def _account(account: Any) -> str:
+    """Format a linked account, such as "ada #42 at https://github.com". Empty parts are left out."""
+    account_id = f"#{account['account_id']}" if account["account_id"] else ""
+    words = (*account["logins"], account_id, "at", account["provider"])
+    return " ".join(filter(None, words))

@@ -24,7 +24,7 @@ from pistage.errors import Code, PistageError
 if TYPE_CHECKING:
     from pistage.client import Agent
 
-_LOOK_EVERY_S: Final = 1.0
+_POLL_INTERVAL_S: Final = 1.0
 _NAMED_MAX: Final = 10  # most agents listed in one error message
 
 
@@ -46,10 +46,10 @@ async def list_agents(client: Client, *, fmt: str) -> None:
         "STATE": _state,
         "VERSION": lambda agent: str(agent.get("version") or "-"),
         "RUNTIMES": lambda agent: ",".join(agent.get("runtimes") or []),
-        "SLOTS": lambda agent: _of(agent, "slots"),
-        "CPUS": lambda agent: _of(agent, "cpus_milli", lambda milli: f"{milli / 1000:g}"),
-        "MEMORY": lambda agent: _of(agent, "memory_bytes", stdio.size),
-        "GPUS": lambda agent: _of(agent, "gpus"),
+        "SLOTS": lambda agent: _usage_of(agent, "slots"),
+        "CPUS": lambda agent: _usage_of(agent, "cpus_milli", lambda milli: f"{milli / 1000:g}"),
+        "MEMORY": lambda agent: _usage_of(agent, "memory_bytes", stdio.size),
+        "GPUS": lambda agent: _usage_of(agent, "gpus"),
         "LABELS": _labels_of,
         "PROJECTS": projects_of,
         "EPOCH": lambda agent: str(agent.get("epoch") or "-"),
@@ -137,25 +137,27 @@ def drain_agent(
 async def _until_idle(client: Client, agent: Agent, timeout_s: float | None) -> None:
     """Wait until the agent is idle or has been removed. Raise PistageError `timeout` after `timeout_s`."""
     deadline = None if timeout_s is None else time.monotonic() + timeout_s
-    told: int | None = None
+    printed_count: int | None = None
     while True:
         agents: list[Agent] = (await client.fetch_agents())["items"]
         current = next((one for one in agents if one["id"] == agent["id"]), None)
-        if current is None or current.get("is_idle", not current["used"]["slots"]):
+        if current is None:
             return
         count = current["used"]["slots"]
+        if current.get("is_idle", not count):  # if the master omits `is_idle`, an agent without tasks is idle
+            return
         work = _tasks(count) if count else "volumes or networks of unfinished tasks"
-        if count != told:
-            told = count
+        if count != printed_count:
+            printed_count = count
             stdio.print_message(f"{agent['name']}: {work} left")
-        left_s = _LOOK_EVERY_S if deadline is None else deadline - time.monotonic()
+        left_s = _POLL_INTERVAL_S if deadline is None else deadline - time.monotonic()
         if left_s <= 0:
             raise PistageError(
                 Code.TIMEOUT,
                 f"agent {agent['name']} still has {work}",
                 hint=f"it continues to drain; pistage agent resume {shlex.quote(agent['name'])} stops that",
             )
-        await client.pause(min(_LOOK_EVERY_S, left_s))
+        await client.pause(min(_POLL_INTERVAL_S, left_s))
 
 
 @agent_verb.command("resume", help="Let a drained agent accept tasks again.")
@@ -193,7 +195,8 @@ def assign_agent(
         return await client.assign_agent(agent["id"], projects or None)
 
     agent = call_cluster(config, assign)
-    stdio.print_message(f"{agent['name']}: {'is shared' if is_shared else f'runs only tasks of {projects_of(agent)}'}")
+    assignment = "is shared" if is_shared else f"runs only tasks of {projects_of(agent)}"
+    stdio.print_message(f"{agent['name']}: {assignment}")
     stdio.print_result(agent, fmt=fmt)
 
 
@@ -213,7 +216,8 @@ async def remove_agent(client: Client, *, name: str, is_forced: bool, fmt: str =
     agent = await _find(client, name)
     removed = await client.remove_agent(agent["id"], is_forced=is_forced)
     lost = len(removed["attempts_lost"])
-    stdio.print_message(f"{removed['name']}: removed{f', {_tasks(lost)} abandoned' if lost else ''}")
+    abandoned = f", {_tasks(lost)} abandoned" if lost else ""
+    stdio.print_message(f"{removed['name']}: removed{abandoned}")
     if removed["was_connected"]:
         stdio.print_message("the agent was connected: stop it, or it registers again", fg="yellow")
     stdio.print_result(removed, fmt=fmt)
@@ -326,7 +330,9 @@ async def _find(client: Client, name: str) -> Agent:
 def projects_of(item: Any) -> str:
     """Format the projects that an agent or a join token is dedicated to."""
     projects = item.get("projects")
-    return "(shared)" if projects is None else ",".join(projects) or "(none)"
+    if projects is None:
+        return "(shared)"
+    return ",".join(projects) or "(none)"
 
 
 def _state(agent: Any) -> str:
@@ -350,7 +356,7 @@ def _tasks(count: int) -> str:
     return f"{count} task{'' if count == 1 else 's'}"
 
 
-def _of(agent: Any, key: str, text: Any = str) -> str:
+def _usage_of(agent: Any, key: str, text: Any = str) -> str:
     """Format the usage and capacity of one of an agent's resources, such as "2/8"."""
     capacity = agent.get("capacity") or {}
     used = agent.get("used") or {}

@@ -108,8 +108,13 @@ async def _dev(
     is_left: bool,
     is_plain: bool,
 ) -> int:
-    given = read_token(config.settings)
-    # Not a threading.Event: a second signal could arrive while the first handler holds the event's lock.
+    """Run the cluster until a signal or a failure stops it, and return the exit code.
+
+    `is_left` is the option --exit: stop after the demo. `choose` selects the runtime once the data directory is locked.
+    """
+    configured_token = read_token(config.settings)
+    # The signals and failures that ask for a stop. This is not a threading.Event, because a second signal could arrive
+    # while the first handler holds the event's lock.
     stops: list[object] = []
     network = SocketNetwork()
 
@@ -118,9 +123,9 @@ async def _dev(
         network.cut(failure)
 
     async with AsyncExitStack() as stack:
-        await _own(stack, home)
+        await _lock_data_dir(stack, home)
         choice = choose()
-        service = embedded.cluster(home, choice=choice, listen=listen, token=given, is_lasting=True)
+        service = embedded.cluster(home, choice=choice, listen=listen, token=configured_token, is_lasting=True)
         cluster = stack.enter_context(run_service_in_thread(service, when_failed=stop))
         _greet(home, cluster, choice, is_demo=has_demo)
         if not is_left:
@@ -139,7 +144,7 @@ async def _dev(
     return 0
 
 
-async def _own(stack: AsyncExitStack, home: LocalDataDir) -> None:
+async def _lock_data_dir(stack: AsyncExitStack, home: LocalDataDir) -> None:
     """Lock the data directory, so that this process can run the cluster there.
 
     If a read-only command holds the lock, wait for it to exit. Raises PistageError `conflict` if another process

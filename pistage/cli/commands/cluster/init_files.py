@@ -69,12 +69,16 @@ def master_url(text: str, default_port: int = DEFAULT_PORT) -> str:
         raise click.UsageError(
             f"{text!r} is not a valid master address; expected an address such as 10.0.0.1 or ci.example.org:8470"
         )
-    return f"https://{f'[{host}]' if ':' in host else host}:{port}"
+    if ":" in host:  # an IPv6 address
+        host = f"[{host}]"
+    return f"https://{host}:{port}"
 
 
 def listen_address(url: str) -> str:
+    """Return where the master at `url` listens: on all interfaces, unless the URL has a loopback address."""
     address = urlsplit(url)
-    if is_loopback(host := address.hostname or ""):
+    host = address.hostname or ""
+    if is_loopback(host):
         return address.netloc
     return f"{'[::]' if ':' in host else '0.0.0.0'}:{address.port}"
 

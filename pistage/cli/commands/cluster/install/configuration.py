@@ -36,6 +36,7 @@ def missing_files(machine: LocalMachine, options: InstallOptions) -> Iterator[In
     """Yield a step for each missing file. Raises PistageError if an existing one contradicts `options`."""
     directory = machine.config_dir
     key, authority = _read_key(machine, options)
+    # Each of these is a mode and an owner.
     private = (0o600, f"{USER}:{USER}")
     shared = (0o640, f"root:{USER}")
     public = (0o644, "root:root")
@@ -44,8 +45,10 @@ def missing_files(machine: LocalMachine, options: InstallOptions) -> Iterator[In
         directory / "token": (secrets.token_hex(TOKEN_BYTES) + "\n", private),
         directory / "master.yaml": (_master_file(machine, options), shared),
         directory / "agent.yaml": (_agent_file(machine, options), shared),
-        **{machine.unit_dir / name: (text, public) for name, text in _units(options) if not options.phase},
     }
+    for name, text in _units(options):
+        if not options.phase:  # phases are for machines without systemd
+            files[machine.unit_dir / name] = (text, public)
     client = {"server": options.local_url, "token_file": directory / "token"}
     if not options.is_behind_proxy:
         files[directory / "ca.pem"] = (as_pem(authority), public)
@@ -62,20 +65,20 @@ def missing_files(machine: LocalMachine, options: InstallOptions) -> Iterator[In
 
 def _read_key(machine: LocalMachine, options: InstallOptions) -> tuple[str, str]:
     """Return the text of the cluster key file, and its CA certificates. Only a cluster without data gets a new key."""
-    of_dev = options.dev_dir and LocalDataDir(options.dev_dir).cluster_key_file
-    known = machine.key_file if machine.key_file.exists() else of_dev
+    dev_key_file = LocalDataDir(options.dev_dir).cluster_key_file if options.dev_dir else None
+    key_file = machine.key_file if machine.key_file.exists() else dev_key_file
     if has_files(machine.master_dir) and not machine.key_file.exists():
         message = f"{machine.master_dir} has the data of a cluster, but {machine.key_file} is missing"
         raise PistageError(Code.CONFLICT, message, hint="restore that cluster's key, or move its data away")
-    if of_dev and known and read_cluster_keys(of_dev)[0].fingerprint not in _fingerprints_in(known):
-        message = f"{known} is not the key of `pistage dev`, so its secrets would be unreadable"
+    if dev_key_file and key_file and read_cluster_keys(dev_key_file)[0].fingerprint not in _fingerprints_in(key_file):
+        message = f"{key_file} is not the key of `pistage dev`, so its secrets would be unreadable"
         raise PistageError(Code.CONFLICT, message, hint="omit --from-dev, or move the existing installation away")
     with TemporaryDirectory() as scratch:
-        if known is None:
-            known = Path(scratch, "key")
-            make_key_file(known)
-        authority = read_authorities(known)
-        return decode_text(known.read_bytes()), authority
+        if key_file is None:
+            key_file = Path(scratch, "key")
+            make_key_file(key_file)
+        authority = read_authorities(key_file)
+        return decode_text(key_file.read_bytes()), authority
 
 
 def _fingerprints_in(key_file: Path) -> list[str]:
@@ -83,6 +86,7 @@ def _fingerprints_in(key_file: Path) -> list[str]:
 
 
 def _master_file(machine: LocalMachine, options: InstallOptions) -> str:
+    """Return the text of master.yaml. An existing file must agree on the `chosen` settings, but not on the defaults."""
     file = machine.config_dir / "master.yaml"
     is_behind_proxy = options.is_behind_proxy
     chosen = {
@@ -99,20 +103,25 @@ def _master_file(machine: LocalMachine, options: InstallOptions) -> str:
     elif (machine.config_dir / "master-1.yaml").exists():
         message = f"{machine.config_dir} has the files of `cluster init` without --install"
         raise PistageError(Code.CONFLICT, message, hint="link this master's file: ln -s master-1.yaml master.yaml")
-    usual = {"public_url": options.url.removesuffix(":443"), "default_image": DEFAULT_IMAGE}
-    return _as_yaml(chosen | usual | ({"trusted_proxies": "127.0.0.1"} if is_behind_proxy else {}))
+    defaults = {"public_url": options.url.removesuffix(":443"), "default_image": DEFAULT_IMAGE}
+    if is_behind_proxy:
+        defaults["trusted_proxies"] = "127.0.0.1"
+    return _as_yaml(chosen | defaults)
 
 
 def _agent_file(machine: LocalMachine, options: InstallOptions) -> str:
+    """Return the text of agent.yaml. If the file is new, first check that its runtime is available."""
     file = machine.config_dir / "agent.yaml"
     chosen: dict[str, object] = {"runtime": options.runtime, "data_dir": machine.agent_dir}
     if file.exists():
         _refuse_differences(file, load(AgentConfig, environ={}, file=file).settings, chosen)
     elif options.runtime == "docker":
-        if not (engine := asyncio.run(probe_engine())).is_usable:
+        engine = asyncio.run(probe_engine())
+        if not engine.is_usable:
             hint = engine.hint or "install and start Docker or Podman, or install runc and add --runtime oci"
             raise PistageError(Code.UNAVAILABLE, f"the agent needs a container engine: {engine.reason}", hint=hint)
-        chosen["engine"] = engine_address("")  # the service has neither this DOCKER_HOST nor this Docker context
+        # Record the engine that was just found, because the service lacks this shell's DOCKER_HOST and Docker context.
+        chosen["engine"] = engine_address("")
     elif not find_programs():
         raise PistageError(Code.UNAVAILABLE, "--runtime oci needs runc or crun", hint="install one of them")
     trust = {} if options.is_behind_proxy else {"tls_ca": machine.config_dir / "ca.pem"}
@@ -129,7 +138,8 @@ def _units(options: InstallOptions) -> Iterator[tuple[str, str]]:
 
 def _refuse_differences(file: Path, settings: object, chosen: Mapping[str, object]) -> None:
     for key, wanted in chosen.items():
-        if (found := getattr(settings, key)) != wanted:
+        found = getattr(settings, key)
+        if found != wanted:
             raise PistageError(
                 Code.CONFLICT,
                 f"{file} has `{key}: {found or ''}`, but these options need {wanted}",

@@ -21,6 +21,7 @@ _RECORD: Final = "from-dev"  # in the configuration directory; names the directo
 
 
 def has_taken_over(machine: LocalMachine, dev_dir: Path) -> bool:
+    """Return whether an earlier installation has completely copied the data in `dev_dir`."""
     record = machine.config_dir / _RECORD
     return (
         has_files(machine.master_dir) and record.exists() and record.read_text(encoding="ascii") == ascii(str(dev_dir))
@@ -44,7 +45,7 @@ def pending_takeover(machine: LocalMachine, dev_dir: Path) -> Iterator[InstallSt
         if moved.exists():
             message = f"{dev_dir} has the data of two clusters, in master and {_MOVED}"
             raise PistageError(Code.CONFLICT, message, hint="move away the one that you do not want")
-        if (dev_dir / "lock").exists():  # a plan creates no file
+        if (dev_dir / "lock").exists():  # taking the lock would create this file, and planning must change nothing
             with _stopped(home):  # raises if the cluster is running
                 pass
         yield InstallStep(title=f"rename {home.master_dir} to {_MOVED}", apply=partial(_retire, home, moved))

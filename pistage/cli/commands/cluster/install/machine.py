@@ -44,7 +44,8 @@ class LocalMachine:
             raise PistageError(Code.USAGE, "--install needs systemd, which does not run here", hint=hint)
         if self.run("id", "-u") != "0":
             raise PistageError(Code.USAGE, "--install needs root", hint="repeat the command with sudo")
-        if (version := self.call(self.program, "version")[1]) != __version__:
+        _, version = self.call(self.program, "version")
+        if version != __version__:
             message = f"the services run {self.program}, which must be Pistage {__version__}; found: {version[:200]}"
             raise PistageError(Code.USAGE, message, hint="copy the executable there, or link a pip installation")
         self.refuse_if_hidden(self.program, hint="install Pistage elsewhere, such as in /opt/pistage")
@@ -52,7 +53,10 @@ class LocalMachine:
     def check_privileged(self, port: int) -> None:
         """Raise PistageError `usage` if any user may listen on `port`. Kernels without the setting reserve it."""
         setting = self.root / "proc/sys/net/ipv4/ip_unprivileged_port_start"
-        if setting.exists() and (first := int(setting.read_bytes())) <= port:
+        if not setting.exists():
+            return
+        first = int(setting.read_bytes())
+        if first <= port:
             message = f"net.ipv4.{setting.name} is {first}, so any local user could pose as the master on port {port}"
             hint = "set it to 1024 in /etc/sysctl.d and run `sysctl --system`, or omit --behind-proxy"
             raise PistageError(Code.USAGE, message, hint=hint)
@@ -65,12 +69,13 @@ class LocalMachine:
                 raise PistageError(Code.USAGE, message, hint=hint)
 
     def check_readable(self, file: Path) -> None:
-        if not self.call("runuser", "-u", USER, "--", "test", "-r", file)[0]:
+        is_readable, _ = self.call("runuser", "-u", USER, "--", "test", "-r", file)
+        if not is_readable:
             hint = f"let the group {USER} read the file and enter its directories, and repeat the command"
             raise PistageError(Code.USAGE, f"the user {USER} cannot read {file}", hint=hint)
 
     def add_user(self) -> None:
-        self.run("groupadd", "--system", "--force", USER)  # it may have been made for the certificate
+        self.run("groupadd", "--system", "--force", USER)  # the group may exist already, to read the TLS certificate
         self.run("useradd", "--system", "--gid", USER, USER)
 
     def call(self, *words: str | Path) -> tuple[bool, str]:
@@ -79,7 +84,9 @@ class LocalMachine:
             done = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, check=False)
         except OSError as error:
             return False, error.strerror or ""
-        return not done.returncode, (done.stderr if done.returncode else done.stdout).decode(errors="replace").strip()
+        has_succeeded = done.returncode == 0
+        output = done.stdout if has_succeeded else done.stderr
+        return has_succeeded, output.decode(errors="replace").strip()
 
     def run(self, *words: str | Path, hint: str = "remove the cause, and repeat the command") -> str:
         """Run a program, and return its output. Raises PistageError `unavailable` if it fails."""

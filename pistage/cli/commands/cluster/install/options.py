@@ -26,7 +26,9 @@ class InstallOptions(Frozen):
     tls_cert: Path | None = None
     tls_key: Path | None = None
     dev_dir: Path | None = None
-    phase: str = ""  # without systemd: "files" before the master starts, and "cluster" before the agent does
+    # Empty with systemd. Without it, the installation runs in two phases: "files" before the master starts, and
+    # "cluster" before the agent does.
+    phase: str = ""
 
     @property
     def local_url(self) -> str:
@@ -34,7 +36,8 @@ class InstallOptions(Frozen):
         if self.is_behind_proxy:
             return f"http://127.0.0.1:{PROXIED_PORT}"
         address = urlsplit(self.url)
-        if is_loopback(host := address.hostname or ""):
+        host = address.hostname or ""
+        if is_loopback(host):
             return self.url
         return f"https://{'[::1]' if ':' in host else '127.0.0.1'}:{address.port}"
 

@@ -42,9 +42,11 @@ def install(machine: LocalMachine, options: InstallOptions, *, is_dry: bool) -> 
 
 
 def _plan(machine: LocalMachine, options: InstallOptions) -> Iterator[InstallStep]:
+    """Yield the steps that remain. With a `phase`, there is no systemd, so something else starts the services."""
     dev_dir = options.dev_dir if options.dev_dir and not has_taken_over(machine, options.dev_dir) else None
     takeover = list(pending_takeover(machine, dev_dir)) if dev_dir else []
-    if not machine.call("id", USER)[0]:
+    has_user, _ = machine.call("id", USER)
+    if not has_user:
         yield InstallStep(title=f"create the user {USER}", apply=machine.add_user)
     yield from missing_files(machine, replace(options, dev_dir=dev_dir))
     for file in filter(None, (options.tls_cert, options.tls_key)):
@@ -55,10 +57,12 @@ def _plan(machine: LocalMachine, options: InstallOptions) -> Iterator[InstallSte
             create = partial(machine.make_directory, machine.master_dir, 0o700, f"{USER}:{USER}")
             yield InstallStep(title=f"create {machine.master_dir}", apply=create)
         return
-    yield from () if options.phase else _start(machine, "pistage-master")
+    if not options.phase:
+        yield from _start(machine, "pistage-master")
     if first_use.needs_join(machine):
         yield InstallStep(title="join the local agent", apply=partial(first_use.join_agent, machine, options))
-    yield from () if options.phase else _start(machine, "pistage-agent")
+    if not options.phase:
+        yield from _start(machine, "pistage-agent")
     title = f"make the project strict and invite {options.admin}, unless the cluster has an administrator"
     yield InstallStep(title=title, apply=partial(first_use.invite_administrator, machine, options.admin))
 
@@ -81,7 +85,8 @@ def _print_next(machine: LocalMachine, options: InstallOptions) -> None:
     stdio.print_message(_about_builds(machine.config_dir / "agent.yaml"))
     if options.dev_dir and options.dev_dir.joinpath("cluster-key").exists():
         stdio.print_message(f"once you have seen your runs, delete {options.dev_dir}: it has that key too", fg="yellow")
-    if not machine.call("git", "version")[0]:
+    has_git, _ = machine.call("git", "version")
+    if not has_git:
         stdio.print_message("install Git and restart both services before you add a repository", fg="yellow")
 
 

@@ -199,7 +199,7 @@ class MasterSession:
         If the master redirected the agent, return the URL of the master to try next. Otherwise return None.
         """
         url = url_at(master, _PATH)
-        headers = {RELAY_HEADER: self._unreachable_leader} if self._hidden else {}
+        headers = {RELAY_HEADER: self._unreachable_leader} if self._unreachable_leader else {}
         try:
             async with asyncio.timeout(_DIAL_TIMEOUT_S):
                 socket = await http.ws_connect(url, headers=headers, max_msg_size=limits.SESSION_MESSAGE_BYTES_MAX)

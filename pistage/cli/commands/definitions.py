@@ -30,12 +30,12 @@ if TYPE_CHECKING:
     from pistage.core.definition import Actions, Lint
     from pistage.core.repositories.commits import Commit
 
-_REFUSED = 2
-_DATA: Final = frozenset({"json", "yaml"})
+_INVALID_EXIT_CODE = 2
+_DATA_FORMATS: Final = frozenset({"json", "yaml"})
 _WITHOUT_IMAGE = "it runs in the masters' default_image or, if none is set, on an agent without containers"
 _DIRECTORY = click.Path(file_okay=False, exists=True, path_type=Path)
 
-_LATER: Final = "  (evaluated at run time)"
+_AT_RUN_TIME: Final = "  (evaluated at run time)"
 
 
 @click.command(
@@ -68,7 +68,8 @@ def lint_verb(
     labels: tuple[str, ...] = (),
 ) -> int:
     files = files or _files_of_tree()
-    is_in_tree = not (event or like) or all(map(tree_of, files))
+    # Only a simulated event needs the files to be in a working tree.
+    is_in_tree = all(map(tree_of, files)) if event or like else True
     choice = choose_event(event, like, config, is_in_tree=is_in_tree, is_draft=is_draft, labels=labels)
     look_up = pipeline_files.local_actions(actions)
     if actions is None:
@@ -77,7 +78,7 @@ def lint_verb(
         look_up = with_cluster_actions(config, look_up)
     reports = []
     for file in files:
-        checked = _checked(file, look_up, choice, is_alone=len(files) == 1)
+        checked = _lint_file(file, look_up, choice, is_alone=len(files) == 1)
         reports.append(_report(file, checked))
         if actions is None:
             reports[-1]["findings"] += approver_warnings(config, checked.approvers)
@@ -91,7 +92,7 @@ def lint_verb(
             terminal.echo(terminal.one_line(str(report["name"] or "")))
     elif fmt != "table":
         stdio.print_value(_plain(reports), fmt=fmt)
-    return _REFUSED if any(findings.has_error(report["findings"]) for report in reports) else 0
+    return _INVALID_EXIT_CODE if any(findings.has_error(report["findings"]) for report in reports) else 0
 
 
 def _files_of_tree() -> tuple[str, ...]:
@@ -108,14 +109,18 @@ def _commit_with(file: str) -> Commit | None:
 
     Otherwise return None.
     """
-    if (tree := tree_of(file)) is None or tree[1] is None:
+    tree = tree_of(file)
+    if tree is None:
+        return None
+    top, path = tree
+    if path is None:
         return None
     from pistage.cli.local.working_tree import for_file, read_tree
 
-    return for_file(read_tree(*tree), tree[1])
+    return for_file(read_tree(top, path), path)
 
 
-def _checked(file: str, actions: Actions, choice: EventChoice, *, is_alone: bool) -> Lint:
+def _lint_file(file: str, actions: Actions, choice: EventChoice, *, is_alone: bool) -> Lint:
     """Lint one file.
 
     Unless it is the only file (`is_alone`), a read error becomes a diagnostic, so that the remaining files are still
@@ -172,12 +177,12 @@ def _print_lint(report: Mapping[str, Any]) -> None:
         return
     parameters = report["parameters_needed"]
     images = [str(path) for path in report["images_missing"]]
-    said = f"{report['file']}: {report['name'] or '(no name)'}: ok"
-    said += f"; needs parameters {', '.join(parameters)}" if parameters else ""
+    summary = f"{report['file']}: {report['name'] or '(no name)'}: ok"
+    summary += f"; needs parameters {', '.join(parameters)}" if parameters else ""
     if images:
         which = f" for {', '.join(images)}" if any(images) else ""
-        said += f"; no image is named{which}: {_WITHOUT_IMAGE}"
-    stdio.print_message(said)
+        summary += f"; no image is named{which}: {_WITHOUT_IMAGE}"
+    stdio.print_message(summary)
 
 
 @click.command(
@@ -224,27 +229,27 @@ def plan_verb(
     is_draft: bool = False,
     labels: tuple[str, ...] = (),
 ) -> int:
-    given = pipeline_files.parameters(pairs, with_files)
+    parameters = pipeline_files.parameters(pairs, with_files)
     tree = tree_of(target)
     choice = choose_event(event, like, config, is_in_tree=tree is not None, is_draft=is_draft, labels=labels)
     if tree is None:
         assert target is not None, "without a target, tree_of returns a tree or raises"
-        body = pipeline_files.submission(target, parameters=given, start_node=start_node)
+        body = pipeline_files.submission(target, parameters=parameters, start_node=start_node)
         results = {target: _plan(target, body, config, actions, fmt)}
     else:
         from pistage.cli.local.working_tree import body_of
         from pistage.cli.working_tree_runs import chosen_files
 
-        files = chosen_files(*tree, config, has_options=bool(given or start_node), choice=choice)
-        more = pipeline_files.inputs_of(given, start_node)
+        files = chosen_files(*tree, config, has_options=bool(parameters or start_node), choice=choice)
+        more = pipeline_files.inputs_of(parameters, start_node)
         results = {
             file: _plan(file, body_of(commit) | more, files.config, actions, fmt, commit=commit)
             for file, commit in files.commits.items()
         }
-    if fmt in _DATA:
+    if fmt in _DATA_FORMATS:
         listed = [{"file": file, **one} for file, one in results.items()]
         stdio.print_value(listed if target is None else next(iter(results.values())), fmt=fmt)
-    return _REFUSED if any(one["plan"] is None for one in results.values()) else 0
+    return _INVALID_EXIT_CODE if any(one["plan"] is None for one in results.values()) else 0
 
 
 def _plan(
@@ -261,32 +266,34 @@ def _plan(
     If the output format `fmt` is JSON or YAML, print nothing, and return None as the plan of an invalid pipeline. For
     other formats, print the result, and raise PistageError for an invalid pipeline.
     """
-    is_there = actions is None and (bool(config.settings.server) or LocalDataDir(config.settings.data_dir).is_used())
+    has_cluster = actions is None and (bool(config.settings.server) or LocalDataDir(config.settings.data_dir).is_used())
     try:
         with pipeline_files.naming_file_in_errors(file):
-            plan, found = _plan_there(config, body) if is_there else _plan_here(body, actions, commit)
+            plan, found = _plan_in_cluster(config, body) if has_cluster else _plan_locally(body, actions, commit)
     except PistageError as error:
-        if fmt not in _DATA or not findings.of(error):
+        if fmt not in _DATA_FORMATS or not findings.of(error):
             raise
         return {"plan": None, "findings": findings.of(error)}
     if fmt == "table":
         for finding in found:
             stdio.print_message(findings.line(finding, file), fg="yellow")
-        for line in _described(plan):
+        for line in _plan_lines(plan):
             terminal.echo(line)
     elif fmt == "name":
         terminal.echo(terminal.one_line(plan["name"]))
     return {"plan": plan, "findings": found}
 
 
-def _plan_there(config: Config[ClientConfig], body: dict[str, Any]) -> tuple[dict[str, Any], list[Any]]:
+def _plan_in_cluster(config: Config[ClientConfig], body: dict[str, Any]) -> tuple[dict[str, Any], list[Any]]:
     from pistage.cli.connection import call_cluster
 
     answer = call_cluster(config, lambda client: client.plan(body))
     return answer["plan"], answer.get("findings") or []
 
 
-def _plan_here(body: dict[str, Any], actions: Path | None, commit: Commit | None) -> tuple[dict[str, Any], list[Any]]:
+def _plan_locally(
+    body: dict[str, Any], actions: Path | None, commit: Commit | None
+) -> tuple[dict[str, Any], list[Any]]:
     import json
 
     from pistage.cli.local.embedded import DEFAULT_IMAGE
@@ -321,7 +328,7 @@ def _plan_here(body: dict[str, Any], actions: Path | None, commit: Commit | None
     return plan, findings.plain(planned.findings)
 
 
-def _described(plan: Mapping[str, Any]) -> Iterator[str]:
+def _plan_lines(plan: Mapping[str, Any]) -> Iterator[str]:
     dialect = " (pipeline JSON)" if plan["dialect"] == "pipeline" else ""
     yield terminal.styled(terminal.one_line(plan["name"]), bold=True) + dialect
     if plan.get("concurrency"):
@@ -339,25 +346,40 @@ def _described(plan: Mapping[str, Any]) -> Iterator[str]:
         kind = "predefined" if pin["is_predefined"] else version
         yield f"  action {terminal.one_line(pin['name'])} ({kind}, sha256 {pin['sha256'][:12]})"
     tree = TaskTree(plan["tasks"])
-    for indent, task in (one for top in tree.uncalled for one in tree.walk(top["name"])):
-        names = tree.needs_of(task)
-        needs = f" after {', '.join(names)}" if names else ""
-        call = task.get("call")
-        needs += f" calls {call['pipeline']}" if call else ""
-        # `timeout` limits only steps. A wait and an approval have their own lines.
-        needs += _terms(task if task["body"]["children"] or task.get("variants") else {"when": task["when"]})
-        skipped = f" — skipped: {task['skip_reason']}" if task.get("skip_reason") else ""
-        yield f"{indent}task {terminal.styled(terminal.one_line(task['name'] + needs + skipped), bold=True)}"
-        yield from (indent + line for line in _task_lines(task))
+    for top in tree.uncalled:
+        for indent, task in tree.walk(top["name"]):
+            heading = _task_heading(task, tree.needs_of(task))
+            yield f"{indent}task {terminal.styled(terminal.one_line(heading), bold=True)}"
+            yield from (indent + line for line in _task_lines(task))
+
+
+def _task_heading(task: Mapping[str, Any], needs: Sequence[str]) -> str:
+    """Return a task's name and conditions, such as "deploy after build, test (when always)"."""
+    after = f" after {', '.join(needs)}" if needs else ""
+    call = task.get("call")
+    calls = f" calls {call['pipeline']}" if call else ""
+    # A task without steps shows no `timeout`, which limits only steps. A wait and an approval have their own lines.
+    has_steps = bool(task["body"]["children"] or task.get("variants"))
+    terms = _terms(task if has_steps else {"when": task["when"]})
+    skipped = f" — skipped: {task['skip_reason']}" if task.get("skip_reason") else ""
+    return f"{task['name']}{after}{calls}{terms}{skipped}"
 
 
 def _task_lines(task: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the lines below a task's heading.
+
+    A task with `variants` has a separate plan for each matrix job. Their services and steps are shown instead of its
+    own.
+    """
     variants = task.get("variants") or []
-    for service in [] if variants else task.get("services") or []:
-        yield f"  service {terminal.one_line(service['name'])} [{terminal.one_line(service['image'])}]"
+    if not variants:
+        for service in task.get("services") or []:
+            yield f"  service {terminal.one_line(service['name'])} [{terminal.one_line(service['image'])}]"
     yield from (f"  {terminal.one_line(line)}" for line in _value_lines(task))
     for job in variants:
-        yield f"  for {terminal.one_line(job['matrix']['include'][1:-1])}"
+        job_values = job["matrix"]["include"][1:-1]  # a JSON list, without its brackets
+        yield f"  for {terminal.one_line(job_values)}"
+        # Leave out what was already shown for the task as a whole.
         yield from (f"  {line}" for line in _task_lines({**job, "matrix": None, "approval": None, "outputs": None}))
     if not variants:
         yield from _node_lines(task["body"], {context["id"]: context for context in task["contexts"]}, "  ")
@@ -370,10 +392,10 @@ def _value_lines(task: Mapping[str, Any]) -> Iterator[str]:
     during the run.
     """
     matrix = task.get("matrix") or {}
-    late = task.get("late") or []
+    late = task.get("late") or []  # the expressions that are evaluated during the run
     late_lists = {one["name"] for one in late if one["kind"] == "matrix"}
     for name, text in matrix.get("lists") or []:
-        yield f"for each {name} in {text}{_LATER if name in late_lists else ''}"
+        yield f"for each {name} in {text}{_AT_RUN_TIME if name in late_lists else ''}"
     for key in ("include", "exclude"):
         if matrix.get(key, "[]") != "[]":
             yield f"{key} {matrix[key]}"
@@ -388,14 +410,15 @@ def _value_lines(task: Mapping[str, Any]) -> Iterator[str]:
     if task.get("queue_timeout_s"):
         yield f"queue_timeout {stdio.duration(task['queue_timeout_s'])}"
     for output in task.get("outputs") or []:
-        yield f"output {output['name']}{'' if output['declared'] == '{}' else ' ' + output['declared']}"
+        declaration = "" if output["declared"] == "{}" else f" {output['declared']}"
+        yield f"output {output['name']}{declaration}"
     yield from artifacts_and_caches.lines_of_task(task)
     for one in late:
         # Skip the conditions of agent constraints (ids "a1", ...), because they only repeat the conditions of steps.
         if one["kind"] in {"env", "when"} and not one["at"].startswith("a"):
             where = f" of step {one['at']}" if one["at"] else ""
             named = f"{one['name']} = " if one["name"] else ""
-            yield f"{one['kind']} {named}{one['text']['template']}{where}{_LATER}"
+            yield f"{one['kind']} {named}{one['text']['template']}{where}{_AT_RUN_TIME}"
 
 
 def _node_lines(node: Mapping[str, Any], contexts: Mapping[str, Any], indent: str) -> Iterator[str]:
@@ -422,8 +445,8 @@ def _step_lines(step: Mapping[str, Any], contexts: Mapping[str, Any], indent: st
     for line in artifacts_and_caches.lines_of_step(step):
         yield f"{indent}   {terminal.one_line(line)}"
     for parameter in step.get("parameters") or []:
-        told = f"{parameter['name']} = {parameter['value']}  ({displayed(parameter['origin'])})"
-        yield f"{indent}   with {terminal.one_line(told)}"
+        assignment = f"{parameter['name']} = {parameter['value']}  ({displayed(parameter['origin'])})"
+        yield f"{indent}   with {terminal.one_line(assignment)}"
 
 
 def _terms(work: Mapping[str, Any]) -> str:
@@ -450,19 +473,24 @@ def _command(step: Mapping[str, Any]) -> Sequence[str]:
         needs = f", with {', '.join(program['requirements'])}" if program["requirements"] else ""
         about = f"{program['language']}: {words}{needs}{' and standard input' if program['stdin'] else ''}"
         return [terminal.one_line(about), *(f"| {line}" for line in terminal.clean(program["text"]).splitlines())]
-    for key in filter(step.get, ("build", "publish")):
-        return [terminal.one_line(f"{key} {line}") for line in _build_options(step[key])]
+    for key in ("build", "publish"):
+        if step.get(key):
+            return [terminal.one_line(f"{key} {line}") for line in _build_options(step[key])]
     entrypoint = step.get("entrypoint")
     command = step.get("command")
-    said = f"entrypoint {entrypoint if entrypoint is not None else 'of the image'}"
-    return [terminal.one_line(f"{said}, command {command if command is not None else 'of the image'}")]
+    summary = f"entrypoint {entrypoint if entrypoint is not None else 'of the image'}"
+    return [terminal.one_line(f"{summary}, command {command if command is not None else 'of the image'}")]
 
 
 def _build_options(build: Mapping[str, Any]) -> Iterator[str]:
     for option in ("image", "context", "dockerfile", "target", "args", "labels", "tags", "platforms", "push", "cache"):
-        for one in [build[option]] if isinstance(build.get(option), Mapping) else build.get(option, ()):
-            if text := f"${one['variable']}" if one["variable"] else one["text"]:
-                yield f"{option}: {one['name'] + '=' if one['name'] else ''}{text}"
+        setting = build.get(option, ())  # one `BuildValue` as a mapping, or a list of them
+        values = [setting] if isinstance(setting, Mapping) else setting
+        for value in values:
+            text = f"${value['variable']}" if value["variable"] else value["text"]
+            if text:
+                prefix = f"{value['name']}=" if value["name"] else ""
+                yield f"{option}: {prefix}{text}"
 
 
 def _plain(value: Any) -> Any:

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from pistage.client import Client
 
 _FREE_BYTES_MIN = 1024**3
-_PROJECTS_MAX = 50  # whose Git providers are checked
+_PROJECTS_MAX = 50  # the Git providers of at most this many projects are checked
 
 
 class Check(Frozen):
@@ -148,12 +148,12 @@ def _git() -> Check:
 def _disk(directory: Path) -> list[Check]:
     existing = next(path for path in (directory, *directory.absolute().parents) if path.exists())
     free = shutil.disk_usage(existing).free
-    said = f"{stdio.size(free)} free for {directory}"
+    text = f"{stdio.size(free)} free for {directory}"
     if free < _FREE_BYTES_MIN:
-        return [Check(name="disk", verdict="bad", text=said, hint="free some space, or set --data-dir to another disk")]
+        return [Check(name="disk", verdict="bad", text=text, hint="free some space, or set --data-dir to another disk")]
     if not os.access(existing, os.W_OK):
         return [Check(name="disk", verdict="bad", text=f"cannot write to {existing}", hint="set --data-dir")]
-    return [Check(name="disk", verdict="fine", text=said)]
+    return [Check(name="disk", verdict="fine", text=text)]
 
 
 async def _runtimes(directory: Path, images: Sequence[str]) -> AsyncIterator[Check]:
@@ -168,17 +168,18 @@ async def _runtimes(directory: Path, images: Sequence[str]) -> AsyncIterator[Che
     settings = oci_probes.oci_settings(LocalDataDir(directory).agent_dir)
     engine = await probes.probe_engine(checks_limits=True)
     sandbox = await probes.probe_sandbox()
+    # `doctor` must change nothing, so it skips a probe that would move processes to another cgroup. `oci` is then None.
     oci = None if find_programs() and would_move_processes() else await oci_probes.probe_oci(settings)
     may_use_oci = oci is None or oci.is_usable
     has_runtime = engine.is_usable or may_use_oci or sandbox.is_usable
-    missing: Literal["note", "bad"] = "note" if has_runtime else "bad"
+    verdict_if_missing: Literal["note", "bad"] = "note" if has_runtime else "bad"
     if engine.is_usable:
         yield Check(name="engine", verdict="fine", text=engine.reason)
         for lack in engine.lacks:
             yield Check(name="engine lacks", verdict="note", text=lack)
     else:
         hint = "the docker runtime needs a Docker-compatible engine: install docker.io or podman, or set DOCKER_HOST"
-        yield Check(name="engine", verdict=missing, text=engine.reason, hint=engine.hint or hint)
+        yield Check(name="engine", verdict=verdict_if_missing, text=engine.reason, hint=engine.hint or hint)
     if oci is None:
         text = "not tried: it would first move the processes of this container to another cgroup"
         yield Check(name="oci", verdict="note", text=text, hint="`pistage run --runtime oci` does that")
@@ -189,12 +190,12 @@ async def _runtimes(directory: Path, images: Sequence[str]) -> AsyncIterator[Che
     else:
         hint = "containers without an engine need the packages runc, iproute2 and slirp4netns; a user also needs uidmap"
         hint = "; ".join(filter(None, (apparmor.restriction_hint(), hint)))
-        yield Check(name="oci", verdict=missing, text=oci.reason, hint=hint)
+        yield Check(name="oci", verdict=verdict_if_missing, text=oci.reason, hint=hint)
     if sandbox.is_usable:
         yield Check(name="sandbox", verdict="fine", text=f"available, using {sandbox.reason}")
     else:
         hint = sandbox.hint or "install bubblewrap, and allow unprivileged user namespaces"
-        yield Check(name="sandbox", verdict=missing, text=sandbox.reason, hint=hint)
+        yield Check(name="sandbox", verdict=verdict_if_missing, text=sandbox.reason, hint=hint)
     for image in images:
         if may_use_oci and not engine.is_usable:
             yield _image(image, await oci_probes.check_oci_image(settings, image), "name it in PISTAGE_IMAGE_ARCHIVES")
@@ -236,7 +237,7 @@ async def _server(config: Config[ClientConfig]) -> list[Check]:
         servers, token, authorities = found
         async with Client(servers, token, tls_ca=authorities) as client:
             cluster = await client.fetch_cluster()
-            caller = await _caller(client, config.settings.project)
+            caller = await _user_checks(client, config.settings.project)
     except PistageError as error:
         name = "token" if error.code in {Code.UNAUTHENTICATED, Code.FORBIDDEN} else "server"
         return [Check(name=name, verdict="bad", text=error.message, hint=error.hint or "")]
@@ -250,7 +251,7 @@ async def _server(config: Config[ClientConfig]) -> list[Check]:
     return checks
 
 
-async def _caller(client: Client, chosen: str | None) -> list[Check]:
+async def _user_checks(client: Client, chosen: str | None) -> list[Check]:
     """Check for `pistage doctor` that the current user can access the configured project.
 
     Also report the project's security risks if the project is not in strict mode. Return an empty list if the masters
@@ -267,9 +268,9 @@ async def _caller(client: Client, chosen: str | None) -> list[Check]:
     if "projects" not in session:
         return []
     project = chosen or session["project"]
-    seen = [one["name"] for one in session["projects"]]
+    accessible = [one["name"] for one in session["projects"]]
     text = f"{session['owner']}: {roles_of(session)}"
-    if project in seen:
+    if project in accessible:
         checks = [Check(name="user", verdict="fine", text=text)]
         strictness = await fetch_strictness(client, project)
         checks += [Check(name="rights", verdict="note", text=one) for one in strictness.get("warnings", ())]
@@ -278,18 +279,23 @@ async def _caller(client: Client, chosen: str | None) -> list[Check]:
         if risks := risks_in(strictness):
             text = f"project {project} is not strict; {'; '.join(risks)}"
             checks.append(Check(name="strict", verdict="note", text=text, hint=HOW_TO_CLOSE))
-        for one in dict.fromkeys((project, *seen[:_PROJECTS_MAX])):
-            reported = {check.text for check in stops} if one == project else set()  # both list expiring tokens
+        for one in dict.fromkeys((project, *accessible[:_PROJECTS_MAX])):
+            # `_stops` has already reported the expiring provider tokens of the configured project.
+            reported = {check.text for check in stops} if one == project else set()
             checks += [check for check in await _providers(client, one) if check.text not in reported]
         return checks
-    hint = f"set --project or PISTAGE_PROJECT to one of {', '.join(seen)}" if seen else "ask an admin for a role"
+    hint = (
+        f"set --project or PISTAGE_PROJECT to one of {', '.join(accessible)}"
+        if accessible
+        else "ask an admin for a role"
+    )
     return [
         Check(name="user", verdict="bad", text=f"{text}; no access to the configured project {project!r}", hint=hint)
     ]
 
 
 async def _stops(client: Client, project: str) -> list[Check]:
-    """Report what has stopped or will stop with its owner's role, and the tokens and certificates that expire."""
+    """Report what has stopped or will stop because its owner loses their role, and expiring tokens and certificates."""
     from pistage.client import all_items
 
     try:
@@ -305,7 +311,7 @@ def _check_of_stop(stop: OwnedStop) -> Check:
     is_expiry = stop["cause"] == "expiry"
     return Check(
         name="expiry" if is_expiry else "owner",
-        verdict="note" if stop["stops_at"] else "bad",
+        verdict="note" if stop["stops_at"] else "bad",  # without a time, it has already stopped
         text=stop["message"] if is_expiry else f"{stop_subject(stop)} {stop_text(stop)}",
         hint=with_project(stop["hint"]),
     )

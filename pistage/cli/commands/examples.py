@@ -18,7 +18,7 @@ from pistage.predefined import example, examples
 _FIRST = "hello"
 _FIRST_FILE = "pipeline.yaml"
 _ABOUT_CI = "# Each task starts with the files of the repository in /workspace."
-_WHERE = "needs WSL 2" if IS_WINDOWS else "no server needed"
+_REQUIREMENT = "needs WSL 2" if IS_WINDOWS else "no server needed"
 
 
 @click.command(
@@ -36,15 +36,15 @@ _WHERE = "needs WSL 2" if IS_WINDOWS else "no server needed"
 def init_verb(directory: Path | None) -> None:
     top = find_tree_root(directory or Path())
     if top is not None and (directory is None or directory.resolve() == top):
-        rows = _begin_tree(top)
+        rows = _init_tree(top)
     else:
-        rows = _begin_directory(directory or Path())
+        rows = _init_directory(directory or Path())
     width = max(map(len, rows))
     for command, about in rows.items():
         stdio.print_message(f"  {command:{width}}  {about}")
 
 
-def _begin_directory(directory: Path) -> dict[str, str]:
+def _init_directory(directory: Path) -> dict[str, str]:
     """Write a starter pipeline.yaml into `directory`. Return suggested next commands with their descriptions."""
     _make_directory(directory)
     file = directory / _FIRST_FILE
@@ -52,13 +52,13 @@ def _begin_directory(directory: Path) -> dict[str, str]:
     name = _quoted(file)
     stdio.print_message(f"wrote {name}. Next:")
     return {
-        f"pistage run {name}": f"runs it; {_WHERE}",
+        f"pistage run {name}": f"runs it; {_REQUIREMENT}",
         f"pistage plan {name}": "shows what would run",
         "pistage example ls": "lists more examples",
     }
 
 
-def _begin_tree(top: Path) -> dict[str, str]:
+def _init_tree(top: Path) -> dict[str, str]:
     """Write a starter .pistage/ci.yaml in a working tree. Return suggested next commands with their descriptions."""
     from pistage.cli.commands.imports import importable_files
     from pistage.cli.local.init_templates import definition_of, starters_for
@@ -75,15 +75,16 @@ def _begin_tree(top: Path) -> dict[str, str]:
             stdio.print_message(f"note: {one.recipe.note}")
     purpose = f" for {markers}" if markers else ""
     stdio.print_message(f"wrote {_quoted(file)}{purpose}; check its commands. Next:")
-    named = "" if find_tree_root(Path()) == top else f" {_quoted(file)}"
+    is_inside_tree = find_tree_root(Path()) == top
+    file_argument = "" if is_inside_tree else f" {_quoted(file)}"
     rows = {
-        f"pistage run{named}": f"runs it on your working tree; {_WHERE}",
-        f"pistage plan{named}": "shows what would run",
+        f"pistage run{file_argument}": f"runs it on your working tree; {_REQUIREMENT}",
+        f"pistage plan{file_argument}": "shows what would run",
         "pistage repo add --help": "explains how to run it on every push",
     }
     if importable_files(top):
         # Suggest removing ci.yaml first: `import` never overwrites a file, and many workflows are named ci.yml.
-        enter = f" && cd {_quoted(top)}" if named else ""
+        enter = "" if is_inside_tree else f" && cd {_quoted(top)}"
         rows[f"rm {_quoted(file)}{enter} && pistage import"] = "converts your GitHub or GitLab pipelines instead"
     return rows
 
@@ -124,7 +125,12 @@ def show_example(name: str, fmt: str = "table") -> None:
 @stdio.result_option
 def copy_example(name: str, file: Path | None, fmt: str = "table") -> None:
     chosen = example(name)
-    target = Path(chosen.file) if file is None else file / chosen.file if file.is_dir() else file
+    if file is None:
+        target = Path(chosen.file)
+    elif file.is_dir():
+        target = file / chosen.file
+    else:
+        target = file
     _write(target, chosen.text, otherwise=f"name another file: pistage example copy {chosen.name} FILE")
     stdio.print_message(f"wrote {_quoted(target)}; to run it: pistage run {_quoted(target)}")
     stdio.print_result({"name": chosen.name, "file": str(target)}, fmt=fmt)

@@ -1,4 +1,12 @@
-"""The `import` command, which converts GitHub Actions workflows, GitLab CI files and crontabs."""
+"""The `import` command, which converts GitHub Actions workflows, GitLab CI files and crontabs.
+
+Each outcome is an "item", a dict that is also the command's JSON output. It has the `source` that was read, and one of:
+
+- `file`: the pipeline file that was written. `is_kept` is set if it already existed with this content.
+- `error`: why the source could not be read, or the result could not be written.
+- `is_only_called`: the workflow was skipped, because it is converted together with a workflow that calls it.
+- `is_dropped`: the whole source was dropped. Its `remarks` say why.
+"""
 
 from __future__ import annotations
 
@@ -110,6 +118,10 @@ def _count_todos(item: dict[str, Any]) -> int:
 def _converted(
     name: str, to: Path | None, schema: EditorSchema, *, is_system: bool, image: str
 ) -> list[dict[str, Any]]:
+    """Convert the file `name`, write the results, and return their items.
+
+    An `ImportedFile` with a `source` is a workflow that this file calls. Such results follow the file's own.
+    """
     from pistage.importers.crontab import CronMachine
     from pistage.importers.importing import import_foreign_file
 
@@ -127,7 +139,8 @@ def _converted(
 
     def is_written(one: ImportedFile) -> bool:
         with suppress(OSError, ValueError):
-            return target_of(one).read_text(encoding="utf-8").partition("\n")[2] == one.text
+            _schema_line, _, body = target_of(one).read_text(encoding="utf-8").partition("\n")
+            return body == one.text
         return False
 
     def is_free(one: ImportedFile) -> bool:
@@ -141,16 +154,18 @@ def _converted(
             why = "is_only_called" if one.is_only_called else "is_dropped"
             items.append({"source": origin, why: True, "remarks": notes, "secrets": []})
             continue
-        if one.source and "error" in items[0]:
+        is_called = bool(one.source)
+        if is_called and "error" in items[0]:  # its caller could not be written
             continue
         target = target_of(one)
         made: dict[str, Any] = {"file": str(target), "remarks": notes}
         made |= {key: list(getattr(one, key)) for key in _LEFT}
-        line = schema.line.replace(f"={SCHEMA_FILE}", f"=../{SCHEMA_FILE}") if one.source else schema.line
-        if one.source and is_written(one):
+        # A called workflow is written to a subdirectory, and uses the schema file of its caller.
+        line = schema.line.replace(f"={SCHEMA_FILE}", f"=../{SCHEMA_FILE}") if is_called else schema.line
+        if is_called and is_written(one):
             made["is_kept"] = True
         problem = None if "is_kept" in made else _write(target, line + one.text)
-        if not problem and not one.source:
+        if not problem and not is_called:
             schema.provide_for(target)
         items.append({"source": one.source or origin} | ({"error": problem} if problem else made))
     return items
@@ -215,14 +230,16 @@ def _mark_ignored(items: list[dict[str, Any]]) -> None:
 
 def _print(items: list[dict[str, Any]]) -> None:
     for item in items:
-        done = (
-            f"{'kept' if item.get('is_kept') else 'wrote'} {shlex.quote(item['file'])}"
-            if "file" in item
-            else f"dropped {item['source']}"
-        )
-        if item.get("is_only_called"):
-            done = f"skipped {item['source']}: it only runs when it is called, so import a workflow that calls it"
-        stdio.print_message(terminal.clean(f"error: {item['error']}" if "error" in item else done))
+        if "error" in item:
+            outcome = f"error: {item['error']}"
+        elif item.get("is_only_called"):
+            outcome = f"skipped {item['source']}: it only runs when it is called, so import a workflow that calls it"
+        elif "file" in item:
+            verb = "kept" if item.get("is_kept") else "wrote"
+            outcome = f"{verb} {shlex.quote(item['file'])}"
+        else:
+            outcome = f"dropped {item['source']}"
+        stdio.print_message(terminal.clean(outcome))
         for one in item.get("remarks", ()):
             place = f"{item['source']}:{one['line']}" if one["line"] else item.get("file", item["source"])
             stdio.print_message(terminal.clean(f"  {place}: {one['kind']}: {one['message']}"))

@@ -56,7 +56,8 @@ async def _make_link(client: Client, what: str | None, project: str | None) -> s
         run, task = await references.find_task(client, what, is_reading=True)
         path = f"/runs/{run['id']}" + (f"?task={quoted(task)}" if task else "")
     if project is not None:
-        path = f"{path or '/'}{'&' if '?' in path else '?'}project={quoted(project)}"
+        separator = "&" if "?" in path else "?"
+        path = f"{path or '/'}{separator}project={quoted(project)}"
     try:
         return (await client.make_login_link(path))["url"]
     except PistageError as error:

@@ -43,21 +43,21 @@ async def list_registries(client: Client, *, fmt: str) -> None:
         "UPDATED": stdio.age_of("at"),
         "OWNER": lambda one: str(one["owner"]),
         "SOURCE": lambda one: str(one.get("source") or "built-in"),
-        "SCOPE": _users,
+        "SCOPE": _pull_scope,
     }
     stdio.print_items(await all_items(client.fetch_registries), columns, fmt=fmt, name="name")
     if fmt != "table":
         return
     for secret in await all_items(client.fetch_secrets):
         if secret["name"].startswith(PUSH_LOGIN):
-            stdio.print_message(_pushers(secret))
+            stdio.print_message(_push_login_line(secret))
 
 
-def _pushers(secret: Any) -> str:
+def _push_login_line(secret: Any) -> str:
     return f"{secret['name'].removeprefix(PUSH_LOGIN)}: builds push with a stored login, for {scope_text(secret)}"
 
 
-def _users(login: Any) -> str:
+def _pull_scope(login: Any) -> str:
     return "every run, untrusted ones too" if login["untrusted"] else "every run"
 
 
@@ -117,27 +117,31 @@ def log_in(
     if rule and not push:
         raise click.UsageError("restrictions such as --repo need --push; every trusted run may pull")
     if username is None and source and source.startswith("helper:"):
-        username = ""
+        username = ""  # the credential helper supplies it
     else:
         if username is None:
             username = _asked_username(host)
         check_registry_username(username)
-    password, external = ("", {"source": source}) if source else (_password(username, host), {})
+    external = {"source": source} if source else {}
+    password = "" if source else _password(username, host)
     if push:
-        refs: dict[str, list[str]] = {"branches": [], "tags": []} if rule.keys() & {"branches", "tags"} else {}
+        # Omitted restrictions keep their stored values, but --branch and --tag form one: either replaces both lists.
+        restricts_refs = "branches" in rule or "tags" in rule
+        refs: dict[str, list[str]] = {"branches": [], "tags": []} if restricts_refs else {}
         sent = {**refs, **rule, **external, "value": f"{username}:{password}"}
         secret = call_cluster(
             config, lambda client: client.put_secret(PUSH_LOGIN + host, sent, is_new=is_new), may_found=True
         )
-        stdio.print_message(f"{_pushers(secret)}; pulls use the login that is stored without --push")
+        stdio.print_message(f"{_push_login_line(secret)}; pulls use the login that is stored without --push")
         for finding in secret.get("warnings") or []:
             stdio.print_message(findings.line(finding, host), fg="yellow")
         stdio.print_result(secret, fmt=fmt)
         return
-    body = {"username": username, **(external or {"password": password}), "untrusted": untrusted}
+    credential = external if source else {"password": password}
+    body = {"username": username, **credential, "untrusted": untrusted}
     login = call_cluster(config, lambda client: client.put_registry(host, body), may_found=True)
     user = login["username"] or username or f"the user of {source}"
-    stdio.print_message(f"{login['name']}: images are pulled as {user}, for {_users(login)}")
+    stdio.print_message(f"{login['name']}: images are pulled as {user}, for {_pull_scope(login)}")
     stdio.print_result(login, fmt=fmt)
 
 

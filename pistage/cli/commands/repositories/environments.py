@@ -84,7 +84,9 @@ async def show_environment(client: Client, *, name: str, fmt: str, repository: s
     for pause in (one for one in shown.get("pauses", ()) if one["kind"] != PauseKind.FREEZE):
         terminal.echo(terminal.one_line(pause["reason"]))
     targets: list[tuple[str, Any]] = [("a rollback can deploy", one) for one in shown.get("rollback_choices", ())]
-    for label, one in (("current", shown["current"]), *(targets or [("a rollback deploys", shown["rollback_to"])])):
+    if not targets:
+        targets = [("a rollback deploys", shown["rollback_to"])]
+    for label, one in (("current", shown["current"]), *targets):
         about = f"{_run_of(one)}, {_state_of(one)}, commit {_commit_of(one)}" if one else "nothing"
         terminal.echo(terminal.one_line(f"{label}: {about}"))
     terminal.echo("")
@@ -105,12 +107,16 @@ def _columns() -> dict[str, stdio.Cell]:
 
 
 def _run_of(deployment: Any) -> str:
-    kind = " (rollback)" if deployment["is_rollback"] else " (retirement)" if deployment.get("is_retirement") else ""
+    kind = ""
+    if deployment["is_rollback"]:
+        kind = " (rollback)"
+    elif deployment.get("is_retirement"):
+        kind = " (retirement)"
     return f"{deployment['name']}#{deployment['number']}{kind}"
 
 
 def _state_of(one: Any) -> str:
-    is_untested = one["state"] == "succeeded" and not (one.get("is_good", True) or one["is_retirement"])
+    is_untested = one["state"] == "succeeded" and not one.get("is_good", True) and not one["is_retirement"]
     return f"{one['state']} (tests not passed)" if is_untested else str(one["state"])
 
 
@@ -162,12 +168,13 @@ def _rule_line(shown: Any) -> str:
 async def set_environment(
     client: Client, *, name: str, is_cleared: bool, fmt: str, is_shared: bool | None = None, **rule: Any
 ) -> None:
-    if is_cleared and len(rule["repositories"]) == 1:
+    if is_cleared and len(rule["repositories"]) == 1:  # --repo selects the environment, and is no part of a rule
         [repository] = rule["repositories"]
         rule["repositories"] = ()
     else:
         repository = ""
-    if is_cleared == any(rule.values()):
+    has_rule = any(rule.values())
+    if (is_cleared and has_rule) or (not is_cleared and not has_rule):
         raise click.UsageError("give either --repo, with any --branch, --tag and --approved-by, or --no-rule")
     shown = await client.put_environment(name, is_shared=is_shared, repository=repository, **rule)
     stdio.print_message(_rule_line(shown))
@@ -219,7 +226,12 @@ async def resume_environment(
 ) -> None:
     run = None if only is None else await references.with_run(client.fetch_run, only)
     shown = await client.resume_environment(name, only=run["id"] if run else None, kinds=kinds, repository=repository)
-    done = f"let {references.title_of(run)} through" if run else "not open" if shown["pauses"] else "open"
+    if run:
+        done = f"let {references.title_of(run)} through"
+    elif shown["pauses"]:
+        done = "not open"
+    else:
+        done = "open"
     stdio.print_message(terminal.one_line(f"{name}: {done}{_remaining_pauses(shown)}"))
     stdio.print_result(shown, fmt=fmt)
 
@@ -302,7 +314,8 @@ def _confirm_replacing(shown: Any) -> None:
 async def _clear_the_way(client: Client, shown: Any, run: Any, *, cancel_running: bool) -> None:
     """Say what a new rollback waits for and holds back, and cancel its repository's running deployment if asked to."""
     run_id = run["id"]
-    scope = ["--repo", shown["scope"]] if shown.get("scope") not in {None, SHARED, SUBMITTED} else []
+    belongs_to_repository = shown.get("scope") not in {None, SHARED, SUBMITTED}
+    scope = ["--repo", shown["scope"]] if belongs_to_repository else []
     resume = shlex.join(["pistage", "environment", "resume", shown["name"], *scope])
     lines = []
     for pause in shown.get("pauses", ()):

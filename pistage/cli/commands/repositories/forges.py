@@ -46,7 +46,10 @@ async def list_forges(client: Client, *, fmt: str) -> None:
 
 
 def _first_expiry(forge: Any) -> str:
-    return str(min(filter(None, map(forge.get, ("token_expires_at", "clone_token_expires_at"))), default="-"))[:10]
+    """Return the date on which the first of a provider's tokens expires, as YYYY-MM-DD, or "-"."""
+    expiries = [forge.get("token_expires_at"), forge.get("clone_token_expires_at")]
+    first = min(filter(None, expiries), default="-")
+    return str(first)[:10]
 
 
 def _credentials(forge: Any) -> str:
@@ -105,7 +108,9 @@ def add_forge(
     given = [(kind, url) for kind, url in (("gitea", gitea), ("github", github), ("gitlab", gitlab)) if url is not None]
     if len(given) != 1:
         raise PistageError(Code.USAGE, "expected one of --gitea URL, --github [URL] and --gitlab [URL]")
-    if (app_id is None) != (app_key_file is None) or (forge_token_file is None) == (app_id is None):
+    has_only_token = forge_token_file is not None and app_id is None and app_key_file is None
+    has_only_app = forge_token_file is None and app_id is not None and app_key_file is not None
+    if not (has_only_token or has_only_app):
         raise PistageError(Code.USAGE, "expected --token-file, or for a GitHub App --app-id and --app-key-file")
     kind, url = given[0]
     body: dict[str, Any] = {

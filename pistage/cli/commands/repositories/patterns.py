@@ -64,12 +64,14 @@ async def unfollow_pattern(client: Client, *, target: str, fmt: str = "table") -
 
 
 async def _add(client: Client, one: AvailableRepository, body: Mapping[str, Any], waits: int = 0) -> AddedRepository:
+    """Add one repository, and wait out the provider's rate limit. `waits` counts the waits so far."""
     if one["problem"]:
         raise PistageError(Code.CONFLICT, one["problem"])
     try:
         added = await client.put_repository(one["name"] or one["path"], {**body, "path": one["path"]})
     except PistageError as error:
-        if not isinstance(wait_s := error.details.get("wait_s"), int | float) or waits == _WAITS_MAX:
+        wait_s = error.details.get("wait_s")
+        if not isinstance(wait_s, int | float) or waits == _WAITS_MAX:
             raise
         stdio.print_message(f"{error.message}; waiting {wait_s:.0f} s")
         await client.network.sleep(wait_s)

@@ -118,9 +118,10 @@ def add_repository(
     fmt: str = "table",
 ) -> None:
     body: dict[str, Any] = {"forks": forks, "poll_s": poll_s} | ({"move": True} if is_move else {})
-    marks = {"untrusted_branches": branches, "untrusted_authors": authors, "token_write": token_write}
-    marks |= {"token_branches": token_branch, "token_tags": token_tag}
-    body |= {key: list(filter(None, given)) for key, given in marks.items() if given}
+    lists = {"untrusted_branches": branches, "untrusted_authors": authors, "token_write": token_write}
+    lists |= {"token_branches": token_branch, "token_tags": token_tag}
+    # An omitted option keeps its list. The value '' sends an empty list, which clears it.
+    body |= {key: list(filter(None, values)) for key, values in lists.items() if values}
     flags = {"reuse_merged": reuse_merged, "comments": comments, "waive_second_approval": waive_second_approval}
     body |= {key: flag for key, flag in flags.items() if flag is not None}
     body |= {"username": username or "", "password": read_token_file(password_file) if password_file else ""}
@@ -137,13 +138,13 @@ def add_repository(
             raise PistageError(Code.USAGE, "expected a pattern such as 'git/shop/*', without --url, --name and --move")
         call_cluster(config, lambda client: add_matching(client, body, follows=follows, fmt=fmt), lasting=lasting)
         return
-    called = name or body.get("path", target)
+    repository = name or body.get("path", target)
 
     async def put(client: Client) -> tuple[AddedRepository, list[str]]:
-        return await client.put_repository(called, body), await fetch_risks(client)
+        return await client.put_repository(repository, body), await fetch_risks(client)
 
     added, risks = call_cluster(config, put, lasting=lasting)
-    stdio.print_message(f"repository {called}: {'added' if added['is_new'] else 'updated'}, at {added['url']}")
+    stdio.print_message(f"repository {repository}: {'added' if added['is_new'] else 'updated'}, at {added['url']}")
     stdio.print_result(added, fmt=fmt)
     _say_added(added, risks)
 
@@ -180,8 +181,8 @@ def _forge_and_path(target: str) -> tuple[str, str]:
 
 def _say_hook(hook: AddedHook) -> None:
     outcome = "a test delivery has arrived" if hook["has_arrived"] else hook["problem"]
-    said = f"{'webhook' if hook['is_made'] else 'no webhook was created for'} {hook['url']}: {outcome}"
-    stdio.print_message(said, fg=None if hook["has_arrived"] else "yellow")
+    subject = "webhook" if hook["is_made"] else "no webhook was created for"
+    stdio.print_message(f"{subject} {hook['url']}: {outcome}", fg=None if hook["has_arrived"] else "yellow")
     for hint in filter(None, hook["hint"].split("; ")):
         stdio.print_message(f"  {hint}")
     if not hook["is_public_url"]:

@@ -16,6 +16,7 @@ from pistage.client import Client, all_items
 from pistage.core.repositories.ref_rules import refs_text
 
 _KINDS: Final = {"branches": "branch", "pull_requests": "pull_request", "tags": "tag"}
+_NAME_PREFIXES: Final = {"tag": "tag ", "pull_request": "#"}  # by the kind of ref; a branch has none
 _TITLE_WIDTH_MAX: Final = 40
 
 
@@ -67,13 +68,15 @@ async def show_repository(client: Client, *, name: str, branch: str | None, limi
 
 
 def _described(repository: Mapping[str, Any], server: str) -> Iterator[str]:
+    """Yield the lines that `repo show` prints above its tables: first the problems, then the state and settings."""
     head = repository["head"]
     line = terminal.one_line
     yield line(repository["name"])
     if problem := _problem_of(repository):
         yield terminal.styled(f"  problem  {line(problem)}", fg="red")
     yield from (terminal.styled(f"  warning  {line(one)}", fg="yellow") for one in repository.get("warnings", ()))
-    if (stop := repository.get("stop")) and stop["stops_at"]:
+    stop = repository.get("stop")
+    if stop and stop["stops_at"]:  # it will stop at that time
         yield terminal.styled(line(f"  warning  it {stop_text(stop)}; {stop['hint']}"), fg="yellow")
     for label, text, is_given_up in _unposted(repository):
         yield terminal.styled(f"  {label:<9}{line(text)}", fg="red" if is_given_up else "yellow")
@@ -102,11 +105,14 @@ def _described(repository: Mapping[str, Any], server: str) -> Iterator[str]:
 
 
 def _problem_of(repository: Any) -> str:
-    if (stop := repository.get("stop")) and stop["stops_at"] is None:
+    stop = repository.get("stop")
+    if stop and stop["stops_at"] is None:  # it has stopped already
         return f"stopped: {stop['message']}; {stop['hint']}"
     if repository.get("stopped"):  # from an older master
         return f"stopped: {repository['stopped']}"
-    return str(repository["problem"] or ("" if repository["was_read"] else "not read yet"))
+    if repository["problem"]:
+        return str(repository["problem"])
+    return "" if repository["was_read"] else "not read yet"
 
 
 def _unposted(repository: Any) -> Iterator[tuple[str, str, bool]]:
@@ -120,8 +126,12 @@ def _unposted(repository: Any) -> Iterator[tuple[str, str, bool]]:
 
 def _events_of(repository: Any) -> str:
     """Describe how the masters learn of a repository's changes: from its Git provider, by polling, or both."""
-    poll = repository["poll_s"] and f"polled every {repository['poll_s']:g}s"
-    return ", ".join(filter(None, (repository["forge"] and f"forge {repository['forge']}", poll))) or "-"
+    sources = []
+    if repository["forge"]:
+        sources.append(f"forge {repository['forge']}")
+    if repository["poll_s"]:
+        sources.append(f"polled every {repository['poll_s']:g}s")
+    return ", ".join(sources) or "-"
 
 
 def _state_of(head: Any) -> str:
@@ -139,12 +149,12 @@ def _runs_of(one: Any) -> str:
 
     A run for a commit other than the current one also shows its commit id.
     """
-    told = []
+    texts = []
     for run in one["runs"]:
         state = "waits for an approval" if run["awaits_approval"] else stdio.state_of(run)
         older = f" at {_short(run['git'])}" if run["git"] and run["git"]["commit"] != one["commit"] else ""
-        told.append(f"{references.title_of(run)} {state}{older}")
-    return ", ".join(told)
+        texts.append(f"{references.title_of(run)} {state}{older}")
+    return ", ".join(texts)
 
 
 def _outcome_of(delivery: Any) -> str:
@@ -158,7 +168,7 @@ def _title_of(one: Any) -> str:
         return terminal.truncate_to_width(
             terminal.one_line(f"#{about['number']}{fork} {about['title']}"), _TITLE_WIDTH_MAX
         )
-    return {"tag": "tag ", "pull_request": "#"}.get(one["kind"], "") + str(one["name"] or "-")
+    return _NAME_PREFIXES.get(one["kind"], "") + str(one["name"] or "-")
 
 
 _OF_HEAD: Final[dict[str, stdio.Cell]] = {

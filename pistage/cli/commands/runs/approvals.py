@@ -134,9 +134,11 @@ async def _decide(
         else:
             with _naming_the_option():
                 run = await client.approve_task(run["id"], task, inputs=inputs, comment=comment)
-        said = "is rejected" if is_rejected else "is approved"
-        said = "has your approval, and waits for a second" if task in (run.get("awaits_approval") or ()) else said
-        stdio.print_message(terminal.one_line(f"{title}/{task} {said}"))
+        if task in (run.get("awaits_approval") or ()):
+            outcome = "has your approval, and waits for a second"
+        else:
+            outcome = "is rejected" if is_rejected else "is approved"
+        stdio.print_message(terminal.one_line(f"{title}/{task} {outcome}"))
         if connection.is_embedded and not run.get("finished_at"):
             stdio.print_message(
                 terminal.one_line(f"no agent is running here; to continue: pistage watch {shlex.quote(title)}")

@@ -21,7 +21,7 @@ from pistage.errors import Code, PistageError
 from pistage.platforms import IS_LINUX, IS_WINDOWS, windows_file_name
 
 _NAMED_MAX: Final = 10
-_LAST_YEAR: Final = "9999"
+_LAST_YEAR: Final = "9999"  # the year in `kept_until` of an artifact that is kept forever
 
 
 artifact_verb = CommandGroup(
@@ -102,7 +102,8 @@ async def get_artifacts(client: Client, *, run: str, artifact: str, into: Path |
 @connected()
 async def remove_artifacts(client: Client, *, run: str, artifact: str, fmt: str = "table") -> None:
     task, _, name = artifact.rpartition("/")
-    is_unlisted = task and name.startswith((STORED_CHECKOUT, IMAGE_ARTIFACT))  # a report of lost files may name it
+    # Stored checkouts and built images are not listed as artifacts, but a report of lost files may name one to remove.
+    is_unlisted = task and name.startswith((STORED_CHECKOUT, IMAGE_ARTIFACT))
     found = [{"task": task, "name": name}] if is_unlisted else await _artifacts(client, run, artifact)
     if len(found) > 1:
         raise PistageError(
@@ -153,25 +154,35 @@ def _title(artifact: dict[str, Any]) -> str:
 
 def _kept(artifact: dict[str, Any]) -> str:
     until = artifact["kept_until"] or ""
-    return "forever" if until.startswith(_LAST_YEAR) else f"until {until[:10]}" if until else "with the run"
+    if not until:
+        return "with the run"
+    return "forever" if until.startswith(_LAST_YEAR) else f"until {until[:10]}"
 
 
 def _subdirectories(artifacts: list[dict[str, Any]]) -> list[str]:
-    """Return a separate relative directory for each artifact, even on systems that ignore case."""
+    """Return a separate relative directory for each artifact, even on systems that ignore case.
+
+    The directory is TASK/NAME, followed by `~2`, `~3` and so on if it is taken. A single artifact gets "".
+    """
+
+    def key_of(place: str) -> str:
+        return place if IS_LINUX else place.casefold()
+
     places: dict[str, str] = {}
     for one in artifacts:
         place = first = f"{_directory(one['task'])}/{_directory(one['name'])}"
         number = 1
-        while (key := place if IS_LINUX else place.casefold()) in places:
+        while key_of(place) in places:
             number += 1
             place = f"{first}~{number}"
-        places[key] = place
+        places[key_of(place)] = place
     return list(places.values()) if len(places) > 1 else [""]
 
 
 def _directory(name: str) -> str:
     """Percent-encode a name so that it is a single, safe directory name."""
-    name = name.replace("%", "%25").replace("/", "%2F") if name.strip(".") else name.replace(".", "%2E")
+    is_only_dots = not name.strip(".")  # such as `..`
+    name = name.replace(".", "%2E") if is_only_dots else name.replace("%", "%25").replace("/", "%2F")
     return windows_file_name(name) if IS_WINDOWS else name
 
 

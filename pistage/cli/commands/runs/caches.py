@@ -49,7 +49,7 @@ def list_caches(
     columns: dict[str, stdio.Cell] = {
         "PIPELINE": lambda one: str(one["pipeline"]),
         "KEY": lambda one: str(one["key"]),
-        "SCOPE": _user,
+        "SCOPE": _scope_text,
         "FILES": lambda one: f"{one['files']:,}",
         "SIZE": lambda one: stdio.size(one["size"]),
         "STORED": stdio.age_of("stored_at"),
@@ -85,12 +85,13 @@ def _ref_in(*, branch: str | None = None, tag: str | None = None, pull_request: 
     return refs[0] if refs else None
 
 
-def _user(cache: dict[str, Any]) -> str:
-    if cache.get("is_apart") and not cache["is_untrusted"]:
-        return f"some tasks on {ref_text(cache['ref'])}" if cache.get("ref") else "some tasks"
-    if cache.get("ref") and not cache["is_untrusted"]:
-        ref = ref_text(cache["ref"])
-        return f"the action on {ref}" if cache["is_of_action"] else ref
+def _scope_text(cache: dict[str, Any]) -> str:
+    """Describe whose cache this is, for the SCOPE column."""
     if cache["is_untrusted"]:
         return f"untrusted: {cache['stranger'] or 'any'}"
+    if cache.get("is_apart"):
+        return f"some tasks on {ref_text(cache['ref'])}" if cache.get("ref") else "some tasks"
+    if cache.get("ref"):
+        ref = ref_text(cache["ref"])
+        return f"the action on {ref}" if cache["is_of_action"] else ref
     return "the action" if cache["is_of_action"] else "every run"

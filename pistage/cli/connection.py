@@ -155,15 +155,16 @@ async def connect(
     home = LocalDataDir(settings.data_dir)
     if not (may_found or home.is_used()):
         raise _no_cluster(config)
-    given = _given_token(config)
+    given_token = _given_token(config)
     while True:
         async with AsyncExitStack() as stack:
-            if stack.enter_context(home.lock()):
+            is_owner = stack.enter_context(home.lock())
+            if is_owner:
                 yield await _owned(
                     stack,
                     home,
                     settings.project,
-                    given,
+                    given_token,
                     needs_agent=needs_agent,
                     runtime=runtime,
                     open_paths=open_paths,
@@ -171,9 +172,10 @@ async def connect(
                 return
             endpoint = await home.endpoint(needs_agent=needs_agent)
             guest = stack.enter_context(ExitStack())
+            # The guest lock keeps the owner from shutting down. Check the owner after taking it, as it may have exited.
             if endpoint is not None and guest.enter_context(home.guest_lock()) and home.is_owned_at(endpoint):
                 open_to_agent(home.agent_dir, open_paths)
-                token = given or _read(endpoint.token_file) or read_token(settings)
+                token = given_token or _read(endpoint.token_file) or read_token(settings)
                 client = await stack.enter_async_context(client_of((endpoint.url,), token, project=settings.project))
                 connection = Connection(client=client)
                 with _watched_owner(home, endpoint, guest, connection):
@@ -253,6 +255,7 @@ async def _owned(
     runtime: str | None,
     open_paths: Sequence[str],
 ) -> Connection:
+    """Start an embedded cluster as its owner, and connect to it. Closing `stack` shuts it down."""
     from pistage.cli.process.memory import long_lived
 
     with long_lived():  # Imported here because only the owner of an embedded cluster needs these modules.
@@ -277,6 +280,7 @@ async def _owned(
     client = await stack.enter_async_context(Client((cluster.url,), token, network=network, project=project))
 
     async def leave(kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
+        """Wait for unfinished runs and for guests before the shutdown. `kind` is None if the command succeeded."""
         if kind is None and needs_agent:
             await _finish_runs(client)
         # A closed pipe (`pistage queue ls | head`) or a rejected request does not mean that the cluster failed. So
@@ -296,7 +300,7 @@ async def _finish_runs(client: Client) -> None:
     These runs were started by other processes, or left over from an earlier command. Runs that only await an approval
     are not waited for, since they continue the next time that the cluster starts.
     """
-    told: set[str] = set()
+    announced: set[str] = set()
     while True:
         unfinished = (await client.fetch_runs(state="running,queued,pending"))["items"]
         runs = [run for run in unfinished if not _only_awaits_approval(run)]
@@ -305,8 +309,8 @@ async def _finish_runs(client: Client) -> None:
                 print_message(one_line(f"{run['name']}#{run['number']} {awaited_approvals(run)}: see pistage approve"))
             return
         for run in runs:
-            if run["id"] not in told:
-                told.add(run["id"])
+            if run["id"] not in announced:
+                announced.add(run["id"])
                 print_message(
                     f"waiting for {run['name']}#{run['number']}, which also runs in this cluster (Ctrl-C: do not wait)"
                 )
@@ -318,14 +322,18 @@ async def _until_no_work_is_left(client: Client, run_id: str) -> None:
     has_asked = False
     async with aclosing(client.follow_events(run_id)) as events:
         async for event in events:
-            has_asked = has_asked or event.kind == "approval_asked"
+            if event.kind == "approval_asked":
+                has_asked = True
+            # Only these events can leave the run with nothing but an approval to wait for.
             is_due = has_asked and event.kind in {"approval_asked", "task_finished"}
             if is_due and _only_awaits_approval(await client.fetch_run(run_id)):
                 return
 
 
 def _only_awaits_approval(run: RunHead) -> bool:
-    return bool(run.get("awaits_approval")) and run["task_counts"].keys().isdisjoint({"queued", "running"})
+    if not run.get("awaits_approval"):
+        return False
+    return "queued" not in run["task_counts"] and "running" not in run["task_counts"]
 
 
 async def _wait_for_guests(leaving: ExitStack, home: LocalDataDir) -> None:
@@ -334,11 +342,11 @@ async def _wait_for_guests(leaving: ExitStack, home: LocalDataDir) -> None:
     Then take a lock that prevents new connections, so that the cluster can shut down. The lock is released when the
     exit stack `leaving` is closed.
     """
-    is_told = False
+    is_announced = False
     deadline = time.monotonic() + _QUIET_S
     while (fd := home.try_leave()) is None:
-        if not is_told and time.monotonic() > deadline:
-            is_told = True
+        if not is_announced and time.monotonic() > deadline:
+            is_announced = True
             print_message("waiting for another pistage process that uses this cluster (Ctrl-C: do not wait)")
         await pause(POLL_S)
     leaving.callback(os.close, fd)
@@ -352,11 +360,11 @@ def _watched_owner(home: LocalDataDir, endpoint: Endpoint, guest: ExitStack, con
     process to run the cluster would wait for the lock. Also set the event `connection.orphaned`, unless the exited
     process was `pistage dev`, which may be restarted.
     """
-    is_left = threading.Event()
+    stop_watching = threading.Event()
     orphaned = connection.orphaned = threading.Event()
 
     def watch() -> None:
-        while not is_left.wait(_OWNER_S):
+        while not stop_watching.wait(_OWNER_S):
             if not home.is_owned_at(endpoint):
                 guest.close()
                 if not endpoint.is_lasting:
@@ -368,7 +376,7 @@ def _watched_owner(home: LocalDataDir, endpoint: Endpoint, guest: ExitStack, con
     try:
         yield
     finally:
-        is_left.set()
+        stop_watching.set()
         watcher.join()
 
 

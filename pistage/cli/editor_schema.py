@@ -56,8 +56,9 @@ def _served_url() -> str | None:
     import urllib.request
 
     with suppress(PistageError, OSError, ValueError, http.client.HTTPException):
-        for server in load_client(None, {}).settings.server[:1]:
-            url = server.rstrip("/") + _ROUTE
+        servers = load_client(None, {}).settings.server
+        if servers:
+            url = servers[0].rstrip("/") + _ROUTE
             if url.startswith(("http://", "https://")) and "@" not in url:  # a password must not reach the file
                 with urllib.request.urlopen(url, timeout=_TIMEOUT_S) as response:
                     schema = json.loads(response.read(_BYTES_MAX))

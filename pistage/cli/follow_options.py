@@ -60,7 +60,7 @@ def add_follow_options(function: Callable[..., Any]) -> Callable[..., Any]:
         follow = FollowOptions(is_detached=is_detached, is_quiet=is_quiet, is_plain=is_plain, runtime=runtime)
         return function(*args, follow=follow, **kwargs)
 
-    given = (
+    decorators = (
         click.option(
             "--detach", "is_detached", is_flag=True, help="Print the run's ID and exit. Needs a running server."
         ),
@@ -78,7 +78,7 @@ def add_follow_options(function: Callable[..., Any]) -> Callable[..., Any]:
         ),
     )
     decorated: Callable[..., Any] = collected
-    for option in reversed(given):
+    for option in reversed(decorators):
         decorated = option(decorated)
     return decorated
 

@@ -47,7 +47,8 @@ async def follow_or_detach(
     ended = await follow_to_end(connection, run, follow)
     if follow.is_quiet or follow.report is not None:
         _report(ended, follow, text=f"{title} {ended['state']}")
-    if not (ended.get("git") or {}).get("remote"):
+    git = ended.get("git") or {}
+    if not git.get("remote"):
         return run_follower.print_result(ended, server_hint=follow.server_hint)
     await _print_remote_result(connection.client, ended)
     if prints_withheld:

@@ -18,7 +18,7 @@ from pistage.config.layers import Config
 from pistage.errors import Code, PistageError
 from pistage.files import read_secret, read_text
 
-_ENDS = ("succeeded", "failed", "cancelled", "lost", "always", "approval", "fixed", "missed")
+_EVENTS = ("succeeded", "failed", "cancelled", "lost", "always", "approval", "fixed", "missed")
 _FORMATS = ("json", "slack", "teams", "discord", "mattermost")
 
 
@@ -55,7 +55,7 @@ async def list_receivers(client: Client, *, fmt: str) -> None:
 @click.option(
     "--on",
     multiple=True,
-    type=click.Choice(_ENDS),
+    type=click.Choice(_EVENTS),
     help="""Event to send; repeatable. Default: failed and lost. `approval`: a task needs approval. `fixed`: a run
     succeeded after a failure. `missed`: a scheduled time did not run.""",
 )
@@ -110,25 +110,29 @@ def add_receiver(
 ) -> None:
     if when_named and pipelines:
         raise click.UsageError("--when-named and --pipeline cannot be used together")
-    asked: dict[str, Any] = {"url": url, "headers": dict(map(_header, headers))}
+    request: dict[str, Any] = {"url": url, "headers": dict(map(_header, headers))}
     if allows_untrusted:
-        asked["allows_untrusted"] = True
+        request["allows_untrusted"] = True
     if chat:
-        asked["format"] = chat
+        request["format"] = chat
     if on:
-        asked["on"] = list(on)
+        request["on"] = list(on)
     if pipelines or when_named:
-        asked["pipelines"] = list(pipelines)
+        request["pipelines"] = list(pipelines)  # an empty list selects only the pipelines that name the channel
     if body_file is not None:
-        asked["body"] = read_text(body_file, code=Code.USAGE)
+        request["body"] = read_text(body_file, code=Code.USAGE)
     if secret_file is not None:
-        asked["secret"] = read_secret(secret_file)
-    said = call_cluster(config, lambda client: client.put_receiver(name, asked), may_found=True)
-    for finding in said.get("warnings") or []:
+        request["secret"] = read_secret(secret_file)
+    answer = call_cluster(config, lambda client: client.put_receiver(name, request), may_found=True)
+    for finding in answer.get("warnings") or []:
         stdio.print_message(findings.line(finding, name), fg="yellow")
-    events = ", ".join(said["on"]) + (f" (format: {_format_of(said)})" if "format" in said else "")
-    stdio.print_message(f"{name}: {said['url']} is notified of {events}; to test it: pistage notification test {name}")
-    stdio.print_result(said, fmt=fmt)
+    events = ", ".join(answer["on"])
+    if "format" in answer:
+        events += f" (format: {_format_of(answer)})"
+    stdio.print_message(
+        f"{name}: {answer['url']} is notified of {events}; to test it: pistage notification test {name}"
+    )
+    stdio.print_result(answer, fmt=fmt)
 
 
 @notice_verb.command("rm", help="Delete a notification channel and its undelivered notifications.")
@@ -149,12 +153,12 @@ async def remove_receiver(client: Client, *, name: str, force: bool, fmt: str = 
 @stdio.result_option
 @connected()
 async def test_receiver(client: Client, *, name: str, fmt: str = "table") -> int:
-    said = await client.test_receiver(name)
-    stdio.print_result(said, fmt=fmt)
-    if not said["is_delivered"]:
-        stdio.print_message(f"{name}: not delivered: {said['reason']}", fg="red")
+    answer = await client.test_receiver(name)
+    stdio.print_result(answer, fmt=fmt)
+    if not answer["is_delivered"]:
+        stdio.print_message(f"{name}: not delivered: {answer['reason']}", fg="red")
         return 1
-    stdio.print_message(f"{name}: delivered, HTTP status {said['status']}")
+    stdio.print_message(f"{name}: delivered, HTTP status {answer['status']}")
     return 0
 
 

@@ -127,19 +127,22 @@ def add_schedule(
 ) -> None:
     body = pipeline_files.submission(target, parameters={}, start_node=start_node, script_name=run_name)
     parameters = pipeline_files.parameters(pairs, with_files)
+    # `said` has the remaining options, such as `cron` and `timezone`, under the names of their API fields.
     schedule: dict[str, Any] = {key: value for key, value in said.items() if value is not None}
-    schedule |= {"enabled": not paused, "once": once} | ({"with": to_request(parameters)} if parameters else {})
+    schedule |= {"enabled": not paused, "once": once}
+    if parameters:
+        schedule["with"] = to_request(parameters)
 
     async def put(client: Client) -> Schedule:
         with pipeline_files.naming_file_in_errors(target):
             return await client.put_schedule(name, body | {"schedule": schedule})
 
-    made = call_cluster(config, put, lasting=f"{name} runs on a schedule")
-    for finding in made.get("warnings") or []:
+    registered = call_cluster(config, put, lasting=f"{name} runs on a schedule")
+    for finding in registered.get("warnings") or []:
         stdio.print_message(findings.line(finding, target), fg="yellow")
-    print_changes(made.get("changes"))
-    print_registered([made], fmt=fmt)
-    stdio.print_result(made, fmt=fmt)
+    print_changes(registered.get("changes"))
+    print_registered([registered], fmt=fmt)
+    stdio.print_result(registered, fmt=fmt)
 
 
 def print_registered(schedules: Sequence[Schedule], target: str = "-", *, again: str = "", fmt: str = "table") -> None:
@@ -208,13 +211,13 @@ async def resume_schedule(client: Client, *, name: str, fmt: str = "table") -> N
 async def run_schedule(
     client: Client, *, name: str, at: str | None = None, pairs: tuple[str, ...] = (), fmt: str = "table"
 ) -> None:
-    given = to_request(pipeline_files.parameters(pairs, ())) if pairs else None
-    made = await client.run_schedule(name, at=at, parameters=given)
+    parameters = to_request(pipeline_files.parameters(pairs, ())) if pairs else None
+    run = await client.run_schedule(name, at=at, parameters=parameters)
     if pairs:
-        for finding in made.get("warnings") or []:
+        for finding in run.get("warnings") or []:
             stdio.print_message(findings.line(finding, name), fg="yellow")
-    started = f"{made['name']}#{made['number']}"
-    stdio.print_result(made, fmt=fmt, text=started)
+    started = f"{run['name']}#{run['number']}"
+    stdio.print_result(run, fmt=fmt, text=started)
     stdio.print_message(f"to follow it: pistage logs -f {shlex.quote(started)}")
 
 
@@ -276,7 +279,7 @@ async def show_history(client: Client, *, name: str, count: int, fmt: str) -> No
         "UNTIL": lambda one: "-" if one["until"] == one["nominal"] else format_timestamp(one["until"]),
         "COUNT": lambda one: "many" if one["count"] is None else str(one["count"]),
         "OUTCOME": lambda one: str(one["outcome"]),
-        "RUN": lambda one: "-" if one["run"] is None else _run_told(one["run"]),
+        "RUN": lambda one: "-" if one["run"] is None else _describe_run(one["run"]),
         "REASON": lambda one: str(one["reason"]) or "-",
     }
     stdio.print_items((await client.fetch_fires(name, limit=count))["items"], columns, fmt=fmt, name="nominal")
@@ -287,12 +290,14 @@ def _suggest_backfills(schedule: Schedule) -> None:
 
     Only recent occurrences are covered. The schedule does not repeat those runs by itself.
     """
-    for only in ("missing", "failed"):
-        gaps = [
-            gap for gap in schedule.get("gaps", [])[-_GAPS_SHOWN:] if (gap["state"] == "missing") == (only == "missing")
-        ]
+    recent = schedule.get("gaps", [])[-_GAPS_SHOWN:]
+    missing = [gap for gap in recent if gap["state"] == "missing"]
+    failed = [gap for gap in recent if gap["state"] != "missing"]
+    for only, gaps in (("missing", missing), ("failed", failed)):
         if gaps:
-            dates = f"--from {gaps[0]['date']} --to {max(gaps[-1]['date'], gaps[-1]['at'][:10])}"
+            last_gap = gaps[-1]
+            end_day = last_gap["at"][:10]  # the YYYY-MM-DD of a timestamp
+            dates = f"--from {gaps[0]['date']} --to {max(last_gap['date'], end_day)}"
             command = f"pistage schedule backfill {shlex.quote(schedule['name'])} {dates} --only {only}"
             stdio.print_message(f"to run the {only} times: {command}")
 
@@ -300,8 +305,9 @@ def _suggest_backfills(schedule: Schedule) -> None:
 def _gaps_cell(gaps: list[dict[str, str]]) -> str:
     lines = [f"{gap['previous']} to {gap['at']} {gap['state']} (from date {gap['date']})" for gap in gaps]
     if len(lines) > _GAPS_SHOWN:
-        lines[:-_GAPS_SHOWN] = ["there are earlier gaps; --json lists all"]
-    return f"\n{'':<10}".join(lines) or "-"
+        lines = ["there are earlier gaps; --json lists all", *lines[-_GAPS_SHOWN:]]
+    indent = " " * 10  # the width of the labels in `schedule show`
+    return f"\n{indent}".join(lines) or "-"
 
 
 def _runs_cell(schedule: dict[str, Any]) -> str:
@@ -322,23 +328,26 @@ def _parameters_cell(schedule: dict[str, Any]) -> str:
 def _next_cell(one: Any) -> str:
     if one.get("stopped"):
         return "stopped"
-    return (
-        format_timestamp(one["next"][0]) if one["next"] else f"never{_why_not(one)}" if one["is_enabled"] else "paused"
-    )
+    if one["next"]:
+        return format_timestamp(one["next"][0])
+    return f"never{_why_not(one)}" if one["is_enabled"] else "paused"
 
 
 def _why_not(one: Any) -> str:
+    """Return why a schedule has no next run, as a suffix that starts with ": "."""
     if one.get("stopped"):
         return f": {one['stopped']}"
-    return f": {one['paused_reason'] or 'it is paused'}" if not one["is_enabled"] else _NO_TIME
+    if one["is_enabled"]:
+        return _NO_TIME
+    return f": {one['paused_reason'] or 'it is paused'}"
 
 
 def _last_cell(fire: Any) -> str:
     run = fire["run"]
-    return f"{format_timestamp(fire['nominal'])} {fire['outcome'] if run is None else _run_told(run)}"
+    return f"{format_timestamp(fire['nominal'])} {fire['outcome'] if run is None else _describe_run(run)}"
 
 
-def _run_told(run: Any) -> str:
+def _describe_run(run: Any) -> str:
     return f"{run['name']}#{run['number']} {run['state']}"
 
 

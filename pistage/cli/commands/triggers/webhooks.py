@@ -137,7 +137,7 @@ def add_webhook(
     if changes:
         body["changes"] = list(changes)
     if untrusted:
-        body["untrusted"] = "all" in untrusted or _wanted("--untrusted", untrusted)
+        body["untrusted"] = True if "all" in untrusted else _wanted("--untrusted", untrusted)
     if window_s is not None:
         body["window_s"] = window_s
     if secret_file is not None:
@@ -145,24 +145,24 @@ def add_webhook(
 
     async def put(client: Client) -> tuple[Webhook, str | None]:
         # The client generates the secret, so that a lost response does not lose it.
-        made = None
+        new_secret = None
         if secret_file is None and not await _keeps_secret(client, name):
-            made = body["secret"] = secrets.token_urlsafe(32)
+            new_secret = body["secret"] = secrets.token_urlsafe(32)
         with pipeline_files.naming_file_in_errors(target):
-            return await client.put_webhook(name, body), made
+            return await client.put_webhook(name, body), new_secret
 
-    shown, made = call_cluster(config, put, lasting=f"{name} must accept requests at any time")
-    for finding in shown.get("warnings") or []:
+    webhook, new_secret = call_cluster(config, put, lasting=f"{name} must accept requests at any time")
+    for finding in webhook.get("warnings") or []:
         stdio.print_message(findings.line(finding, target), fg="yellow")
-    which = f"the event {' or '.join(shown['events'])}" if shown["events"] else "any event"
+    which = f"the event {' or '.join(webhook['events'])}" if webhook["events"] else "any event"
     stdio.print_message(
-        f"webhook {name}: POST {shown['path']} for {which}, signed as X-Hub-Signature-256 or X-Pistage-Signature-256"
+        f"webhook {name}: POST {webhook['path']} for {which}, signed as X-Hub-Signature-256 or X-Pistage-Signature-256"
     )
-    if not shown["is_new"]:
+    if not webhook["is_new"]:
         stdio.print_message(f"it replaces the previous webhook {name}")
-    if made is not None:
+    if new_secret is not None:
         stdio.print_message("the secret, which is not shown again:")
-    stdio.print_result({**shown, "secret": made}, fmt=fmt, text=made)
+    stdio.print_result({**webhook, "secret": new_secret}, fmt=fmt, text=new_secret)
 
 
 @webhook_verb.command("rm", help="Delete a webhook and its secret. Existing runs are kept.")
@@ -176,6 +176,7 @@ async def remove_webhook(client: Client, *, name: str, fmt: str = "table") -> No
 
 
 async def _keeps_secret(client: Client, name: str) -> bool:
+    """Return whether a webhook `name` exists whose secret its replacement keeps. A stopped one does not count."""
     try:
         return not (await client.fetch_webhook(name)).get("stopped")
     except PistageError as error:

@@ -43,7 +43,9 @@ if TYPE_CHECKING:
     from pistage.api_types.runs import NoticeOfRun, ShownUsage
     from pistage.client import Attempt, Run, Step, Task
 
-_CALLED_SHOWN = 12  # tasks of a call that was not asked for by name
+#: A "call" is a task that calls another pipeline. `show` lists at most this many of the tasks within one, unless the
+#: user selects the call by name.
+_CALLED_SHOWN = 12
 _OUTPUT_CHARS_MAX = 200
 _BESIDE_RUN = 46  # terminal columns for the state, the times and the start of the reason in a `ps` row
 _NAME_WIDTH_MIN = 12
@@ -121,7 +123,7 @@ def ps_verb(
 @options.client_options
 def show_verb(run: str, fmt: str, config: Config[ClientConfig]) -> None:
     async def show(client: Client) -> None:
-        found, opened = await references.find_task(client, run, is_reading=True)
+        found, selected_task = await references.find_task(client, run, is_reading=True)
         reports = []
         if fmt == "table":
             try:
@@ -129,8 +131,8 @@ def show_verb(run: str, fmt: str, config: Config[ClientConfig]) -> None:
             except PistageError as error:
                 if error.code is not Code.NOT_FOUND:  # the oldest masters have no test reports
                     raise
-        _print_run(found, fmt, reports, opened)
-        if fmt == "table" and not opened:
+        _print_run(found, fmt, reports, selected_task)
+        if fmt == "table" and not selected_task:
             await _print_annotations(client, found["id"])
             await _print_summaries(client, found["id"])
 
@@ -152,8 +154,8 @@ def show_verb(run: str, fmt: str, config: Config[ClientConfig]) -> None:
 async def cancel_verb(client: Client, what: str, is_now: bool, fmt: str) -> None:
     run, name = await references.find_task(client, what)
     task = next((one for one in run["tasks"] if one["name"] == name), None)
-    is_again = run.get("is_cancelling") if task is None else task.get("cancel_reason") is not None
-    cancelled = await client.cancel_run(run["id"], task=name, is_now=is_now or bool(is_again))
+    is_second_cancel = run.get("is_cancelling") if task is None else task.get("cancel_reason") is not None
+    cancelled = await client.cancel_run(run["id"], task=name, is_now=is_now or bool(is_second_cancel))
     state = cancelled["state"]
     title = references.title_of(cancelled)
     if name is not None:
@@ -200,20 +202,20 @@ def _columns_of(runs: Sequence[Any], *, is_wide: bool) -> dict[str, stdio.Cell]:
 
     has_commits = any(run.get("git") for run in runs)
     has_captions = any(map(captions.caption_of, runs))
-    beside = _BESIDE_RUN  # the width of all columns other than RUN
+    others_width = _BESIDE_RUN  # the width of all columns other than RUN
     if has_commits:
-        beside += max(terminal.width(ref(run)) for run in runs) + 2
+        others_width += max(terminal.width(ref(run)) for run in runs) + 2
     if has_captions:
-        beside += max(terminal.width(caption(run)) for run in runs) + 2
+        others_width += max(terminal.width(caption(run)) for run in runs) + 2
     columns: dict[str, stdio.Cell] = {
-        "RUN": lambda run: _title_within(run, math.inf if is_wide else terminal.columns() - beside),
+        "RUN": lambda run: _title_within(run, math.inf if is_wide else terminal.columns() - others_width),
         "STATE": stdio.state_of,
         "ELAPSED": stdio.elapsed_of,
         "CREATED": stdio.age_of("created_at"),
     }
     if is_wide:
         columns |= {
-            "QUEUE": _place_of,
+            "QUEUE": _queue_of,
             "OWNER": _owner_of,
             "ID": lambda run: str(run["id"]),
         }
@@ -283,19 +285,21 @@ async def _print_summaries(client: Client, run_id: str) -> None:
             return
 
 
-def _print_run(run: Run, fmt: str, reports: Sequence[Any] = (), opened: str | None = None) -> None:
+def _print_run(run: Run, fmt: str, reports: Sequence[Any] = (), selected_task: str | None = None) -> None:
     match fmt:
         case "table":
-            for line in _described(run, reports, opened):
+            for line in _run_lines(run, reports, selected_task):
                 terminal.echo(line)
         case "name":
             terminal.echo(run["id"])
         case _:
-            chosen = {"tasks": [task for _, task in TaskTree(run["tasks"]).walk(opened)]} if opened else {}
+            chosen = (
+                {"tasks": [task for _, task in TaskTree(run["tasks"]).walk(selected_task)]} if selected_task else {}
+            )
             stdio.print_value({**run, **chosen}, fmt=fmt)
 
 
-def _described(run: Run, reports: Sequence[Any] = (), opened: str | None = None) -> Iterator[str]:
+def _run_lines(run: Run, reports: Sequence[Any] = (), selected_task: str | None = None) -> Iterator[str]:
     yield _line(f"{run['name']}#{run['number']}", run["state"], stdio.elapsed_of(run), run.get("reason") or "")
     if run.get("is_cancelling"):
         yield terminal.styled(f"  cancel   being cancelled{format_cleanup(run)}", fg="yellow")
@@ -311,17 +315,17 @@ def _described(run: Run, reports: Sequence[Any] = (), opened: str | None = None)
         yield f"  waited   {stdio.duration(idle_s)} for approvals, which is not part of the duration"
     if mark := run.get("debugged"):
         users = ", ".join(map(actor_name, mark["by"]))
-        had = f"{users} opened a debug shell in {mark['run']}, first in task {mark['task']} at {mark['at']}"
-        yield terminal.styled(f"  debugged {terminal.one_line(had)}", fg="yellow", bold=True)
+        debugged = f"{users} opened a debug shell in {mark['run']}, first in task {mark['task']} at {mark['at']}"
+        yield terminal.styled(f"  debugged {terminal.one_line(debugged)}", fg="yellow", bold=True)
     if run.get("queue"):
-        yield f"  queue    {_place_of(run)}"
+        yield f"  queue    {_queue_of(run)}"
     if group := run.get("concurrency"):
         yield f"  group    {terminal.one_line(group['group'])}, {group['limit']} at once"
-    if kept := _output_of(run):
-        yield f"  logs     {kept}"
+    if logs := _output_of(run):
+        yield f"  logs     {logs}"
     if tested := _tests_of(run):
         yield f"  tests    {tested}"
-    yield from _hit_lines(run)
+    yield from _reuse_lines(run)
     yield from (f"  {line}" for line in phases.critical_path_lines(run))
     for file, commit in run.get("called_commits", {}).items():
         yield f"  calls    {terminal.one_line(f'{file} (commit {commit})')}"
@@ -330,7 +334,7 @@ def _described(run: Run, reports: Sequence[Any] = (), opened: str | None = None)
     yield from findings.warning_lines(run)
     if any(map(_was_retried_by_default, run.get("tasks") or [])):
         yield f"  note     {RETRIES}"
-    yield from _tasks_with_reports(run, reports, opened)
+    yield from _tasks_with_reports(run, reports, selected_task)
     for notice in run.get("notices") or []:
         yield _notice_line(notice)
 
@@ -339,29 +343,37 @@ def _was_retried_by_default(task: Task) -> bool:
     attempts = task.get("attempts") or []
     # Each attempt but the last was retried. So is the last, if the task is queued again.
     retried = attempts if task["state"] == "queued" else attempts[:-1]
-    failures = (one.get("failure") for one in retried if not one.get("is_not_yet"))  # a probe uses no retry
+    # `is_not_yet` marks a poll of `wait.every` whose condition was not met yet. Repeating that uses no retry.
+    failures = (one.get("failure") for one in retried if not one.get("is_not_yet"))
     return any(is_retried_by_default(task.get("retry_limits"), failure) for failure in failures)
 
 
-def _tasks_with_reports(run: Run, reports: Sequence[Any], opened: str | None) -> Iterator[str]:
+def _tasks_with_reports(run: Run, reports: Sequence[Any], selected_task: str | None) -> Iterator[str]:
     summaries = {one["task"]: one["summary"] for one in reports}  # test summaries of each task's last attempt
-    of_jobs: dict[str | None, list[Any]] = {}
+    # The summaries of the jobs of each matrix or `split` task, by that task's name. Other tasks end up under None.
+    summaries_by_matrix: dict[str | None, list[Any]] = {}
     for task in run.get("tasks") or []:
-        of_jobs.setdefault(task.get("leg_of"), []).append(summaries.get(task["name"], {}))
+        summaries_by_matrix.setdefault(task.get("leg_of"), []).append(summaries.get(task["name"], {}))
     tree = TaskTree(run.get("tasks") or [])
     title = references.title_of(run)
-    for indent, task in tree.walk(opened) if opened else _overview(tree):
+    listed = tree.walk(selected_task) if selected_task else _overview(tree)
+    for indent, task in listed:
         yield from (indent + line for line in _task_lines(task, tree.needs_of(task), title))
         if task.get("call") and not indent:
-            yield from _call_lines(task, tree, title, is_open=bool(opened))
+            yield from _call_lines(task, tree, title, is_expanded=bool(selected_task))
         own = summaries.get(task["name"], {})
-        own = {"coverage": own.get("coverage")} if "split" in own else own  # its tests are shown with the whole task
-        lines = (*lines_of_report(own), *lines_of_split(of_jobs.get(task["name"], ())))
+        if "split" in own:  # the tests of a job with `split` are shown with its parent task
+            own = {"coverage": own.get("coverage")}
+        lines = (*lines_of_report(own), *lines_of_split(summaries_by_matrix.get(task["name"], ())))
         yield from (f"{indent}    {terminal.one_line(line)}" for line in lines)
 
 
 def _overview(tree: TaskTree) -> Iterator[tuple[str, Any]]:
-    """Yield tasks with their indentation. Of a large call, yield only the first that have failed or are in progress."""
+    """Yield the tasks to list, each with its indentation.
+
+    A small call is listed in full. Of a large call, only the first `_CALLED_SHOWN` tasks that need attention are
+    listed, in this order: failed or lost, running, pending with a reason or an approval, and queued.
+    """
     for top in tree.uncalled:
         called = tree.leaves(top["name"]) if top.get("call") else []
         if 0 < len(called) <= _CALLED_SHOWN:
@@ -376,12 +388,12 @@ def _overview(tree: TaskTree) -> Iterator[tuple[str, Any]]:
         yield from (("  ", one) for one in notable[:_CALLED_SHOWN])
 
 
-def _call_lines(call: Task, tree: TaskTree, title: str, *, is_open: bool) -> Iterator[str]:
+def _call_lines(call: Task, tree: TaskTree, title: str, *, is_expanded: bool) -> Iterator[str]:
     counts = Counter(one["state"] for one in tree.leaves(call["name"]) if one is not call)
     states = ", ".join(f"{count} {state}" for state, count in counts.most_common())
     tasks = f"; tasks: {states}" if states else ""
     yield f"    calls {terminal.one_line(str(call['call']))}{tasks}"
-    if not is_open and counts.total() > _CALLED_SHOWN:
+    if not is_expanded and counts.total() > _CALLED_SHOWN:
         name = terminal.one_line(f"{title}/{call['name']}")
         yield with_project(f"    to list them all: pistage show {shlex.quote(name)}")
 
@@ -434,7 +446,7 @@ def _test_reports(run: Run) -> list[tuple[Task, Any]]:
     return [(task, task["tests"]) for task in tasks if task.get("tests")]
 
 
-def _hit_lines(run: Run) -> Iterator[str]:
+def _reuse_lines(run: Run) -> Iterator[str]:
     reuses = [task.get("reuse") for task in run.get("tasks") or []]
     hits = [reuse for reuse in reuses if reuse and reuse["is_hit"]]
     if hits:
@@ -447,11 +459,15 @@ def _output_of(run: Run) -> str:
     if run.get("output_dropped_at"):
         return f"dropped {run['output_dropped_at']}: {terminal.one_line(run.get('output_dropped_reason') or '')}"
     size = run.get("output_bytes")
-    told = [] if size is None else [stdio.size(size)]
-    return ", ".join(told + (["pinned: kept regardless of retention"] if run.get("is_pinned") else []))
+    parts = []
+    if size is not None:
+        parts.append(stdio.size(size))
+    if run.get("is_pinned"):
+        parts.append("pinned: kept regardless of retention")
+    return ", ".join(parts)
 
 
-def _place_of(run: Any) -> str:
+def _queue_of(run: Any) -> str:
     """Format the run's queue, with the run's priority unless that is 0."""
     priority = f", priority {run['priority']}" if run.get("priority") else ""
     return f"{run.get('queue') or '-'}{priority}"
@@ -488,7 +504,7 @@ def _task_lines(task: Task, after: Sequence[str], title: str) -> Iterator[str]:
             where = f"    attempt {attempt['number']} on {attempt.get('agent_name') or attempt.get('agent_id')}"
             state = state_of_attempt(attempt)
             yield _line(where, state, stdio.elapsed_of(attempt), attempt.get("reason") or "")
-        if not attempt.get("is_returned"):
+        if not attempt.get("is_returned"):  # an agent returns a task only before any step has started
             yield from _step_lines(attempt, "      " if len(attempts) > 1 else "    ")
     yield from (f"    {line}" for line in phases.phase_lines(task))
     if task.get("holds"):
@@ -532,7 +548,7 @@ def _step_lines(attempt: Attempt, indent: str) -> Iterator[str]:
         if missing:
             notes.append(f"{stdio.size(missing)} of it not stored")
         if usage := step.get("usage"):
-            notes.append(_used(usage))
+            notes.append(_usage_text(usage))
         about = ", ".join(note for note in notes if note)
         state = "not yet" if attempt.get("is_not_yet") and step["id"] == attempt["failed_step"] else step["state"]
         yield _line(f"{indent}{step['name']}{image}", state, stdio.elapsed_of(step), about)
@@ -540,7 +556,7 @@ def _step_lines(attempt: Attempt, indent: str) -> Iterator[str]:
             yield terminal.styled(f"{indent}  hint: {terminal.one_line(usage['hint'])}", fg="yellow")
 
 
-def _used(usage: ShownUsage) -> str:
+def _usage_text(usage: ShownUsage) -> str:
     """Format a step's resource usage, such as "1.50s of CPU (2 reserved), 210.0 MiB of memory (1.0 GiB reserved)"."""
     cpus = usage["cpus_reserved"]
     memory = usage["memory_reserved_bytes"]
@@ -551,7 +567,8 @@ def _used(usage: ShownUsage) -> str:
 
 def _line(name: str, state: str, elapsed: str, reason: str) -> str:
     indent = name[: len(name) - len(name.lstrip())]
-    about = format_state(state, elapsed.replace("-", ""), terminal.one_line(reason))
+    duration = elapsed.replace("-", "")  # "-" is the tables' placeholder for no duration
+    about = format_state(state, duration, terminal.one_line(reason))
     return f"{indent}{terminal.one_line(name)}  {terminal.styled(about, fg=stdio.STATE_COLOURS.get(state))}"
 
 

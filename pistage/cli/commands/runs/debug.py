@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from pistage.config.client import ClientConfig
     from pistage.config.layers import Config
 
-_NAMED_MAX: Final = 10
+_NAMED_MAX: Final = 10  # task names in an error message
 _AGENT_WAIT_S: Final = 60.0
 _LOOK_EVERY_S: Final = 0.5
 
@@ -62,6 +62,7 @@ async def _debug(
 
     async with connect(config) as connection:
         run, named = await references.find_task(connection.client, what)
+        # If the argument names the whole run, a matrix or a call, pick the one task in it that can be debugged.
         task = _only_task(run, named) if named is None or named in TaskTree(run["tasks"]).members else named
         title = f"{references.title_of(run)}/{task}"
         if connection.is_embedded and run["state"] == "running":  # the embedded cluster was started without an agent
@@ -77,28 +78,30 @@ async def _wait_for_agent(client: Client, run: Run, task: str) -> None:
 
     Raises PistageError on timeout, or if the attempt finishes first: the user wanted that attempt, not a retry.
     """
-    told: Any = (await client.fetch_why(run["id"], task=task))["tasks"][0]
-    if not (absent := absent_agent(told)):
+    explanation: Any = (await client.fetch_why(run["id"], task=task))["tasks"][0]
+    absent = absent_agent(explanation)
+    if not absent:
         return
     stdio.print_message(f"note: {absent}; waiting for it (Ctrl-C: do not wait)", fg="yellow")
     title = references.title_of(run)
-    number = told["running"]["attempt"]
+    number = explanation["running"]["attempt"]
     deadline = time.monotonic() + _AGENT_WAIT_S
-    while absent_agent(told):
+    while absent_agent(explanation):
         if time.monotonic() >= deadline:
             raise PistageError(
                 Code.UNAVAILABLE, absent, hint=f"start the agent, or check its log: {AGENT_RECONNECT_NOTE}"
             )
         await client.pause(_LOOK_EVERY_S)
-        told = (await client.fetch_why(run["id"], task=task))["tasks"][0]
-        attempt: Any = next((one for one in told["attempts"] if one["number"] == number), {})
+        explanation = (await client.fetch_why(run["id"], task=task))["tasks"][0]
+        attempt: Any = next((one for one in explanation["attempts"] if one["number"] == number), {})
         if attempt.get("finished_at"):
             message = f"attempt {number} of {title}/{task} has ended: {attempt['reason'] or attempt['state']}"
             again = "the task is retried from its first step; " if attempt["retried_at"] else ""
-            raise PistageError(Code.UNAVAILABLE, message, hint=again + hint_without_hold(title, told["state"]))
+            raise PistageError(Code.UNAVAILABLE, message, hint=again + hint_without_hold(title, explanation["state"]))
 
 
 def _only_task(run: Run, group: str | None = None) -> str:
+    """Return the only paused task, or else the only running one, in the run or in its matrix or call `group`."""
     title = references.title_of(run)
     within = TaskTree(run.get("tasks") or []).leaves(group)
     running = [task for task in within if task["state"] == "running" and task.get("attempts")]

@@ -30,7 +30,7 @@ async def search(config: Config[ClientConfig], wanted: LogOptions) -> None:
     end = Searched(runs=0, next=None)
     async with connect(config) as connection:
         try:
-            async with aclosing(_found(connection.client, wanted)) as values:
+            async with aclosing(_search_results(connection.client, wanted)) as values:
                 async for value in values:
                     found = search_result_of(value)
                     if wanted.fmt == "json":
@@ -40,8 +40,10 @@ async def search(config: Config[ClientConfig], wanted: LogOptions) -> None:
                     elif isinstance(found, Unread):
                         stdio.print_message(f"{found.title}: {found.text}", fg="yellow")
                     sys.stdout.flush()
-                    count += isinstance(found, Line)
-                    end = found if isinstance(found, Searched) else end
+                    if isinstance(found, Line):
+                        count += 1
+                    if isinstance(found, Searched):  # the closing summary of the search
+                        end = found
         finally:
             sys.stdout.flush()
     if not count:
@@ -50,7 +52,7 @@ async def search(config: Config[ClientConfig], wanted: LogOptions) -> None:
         stdio.print_message(f"more results: --cursor {end.next}")
 
 
-def _found(client: Client, wanted: LogOptions) -> AsyncGenerator[dict[str, Any], None]:
+def _search_results(client: Client, wanted: LogOptions) -> AsyncGenerator[dict[str, Any], None]:
     assert wanted.pattern is not None, "checked with the options"
     return client.search_output(
         wanted.pattern,

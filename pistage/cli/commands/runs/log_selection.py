@@ -71,15 +71,16 @@ class LogOptions:
         """Return an error message if the options conflict with each other, otherwise None."""
         if not has_run and self.grep is None:
             return "name a RUN, or search all runs with --grep TEXT"
-        of_one = {"--follow": self.is_followed, "--tail": self.tail is not None, "--order": self.order is not None}
-        of_many = {"--name": self.name, "--state": self.state, "--cursor": self.cursor}
-        unsuitable = of_many if has_run else of_one
+        need_a_run = {"--follow": self.is_followed, "--tail": self.tail is not None, "--order": self.order is not None}
+        need_no_run = {"--name": self.name, "--state": self.state, "--cursor": self.cursor}
+        unsuitable = need_no_run if has_run else need_a_run
         for flag, is_given in unsuitable.items():
             if is_given:
                 return f"{flag} needs {'a search without RUN' if has_run else 'a RUN'}"
-        return next((sentence for sentence, is_so in self._contradictions() if is_so), None)
+        return next((message for message, applies in self._contradictions() if applies), None)
 
     def _contradictions(self) -> Iterator[tuple[str, bool]]:
+        """Yield the message for each possible conflict, and whether the options have that conflict."""
         is_styled = self.has_times or self.has_colours or self.is_raw
         yield "--regex and --ignore-case need --grep", (self.is_regex or self.ignores_case) and self.grep is None
         yield (

@@ -67,8 +67,9 @@ if TYPE_CHECKING:
 @options.client_options
 def logs_verb(*, what: str | None, config: Config[ClientConfig], **given: Any) -> None:
     wanted = LogOptions(**given)
-    if (wrong := wanted.contradiction(has_run=what is not None)) is not None:
-        raise click.UsageError(wrong)
+    conflict = wanted.contradiction(has_run=what is not None)
+    if conflict is not None:
+        raise click.UsageError(conflict)
     signals.run(log_search.search(config, wanted) if what is None else _logs(config, what, wanted))
 
 
@@ -86,7 +87,7 @@ async def _logs(config: Config[ClientConfig], what: str, wanted: LogOptions) -> 
                 stdio.print_message(note)
         with Workers(client) as workers:
             if wanted.is_followed and not is_over:
-                workers.start(lambda own, _: run_follower.report_pending_actions(own, run))
+                workers.start(lambda worker_client, _: run_follower.report_pending_actions(worker_client, run))
             await _print(client, run, progress, selection, wanted, is_single=is_single)
 
 
@@ -149,7 +150,8 @@ async def _print_lines(
     looked_up: set[str] = set()
     async with aclosing(source) as items:
         async for item in items:
-            if item.step and progress.task(item.task) is None and item.task not in looked_up:  # a call has new items
+            # A call can add tasks during the run. Fetch the run again, once for each unknown task.
+            if item.step and progress.task(item.task) is None and item.task not in looked_up:
                 looked_up.add(item.task)
                 with suppress(PistageError):  # only the names of steps depend on it
                     progress.add_tasks_of(await client.fetch_run(progress.id))
@@ -195,6 +197,7 @@ def _select(progress: RunProgress, rest: str, wanted: LogOptions) -> tuple[Selec
 
 
 def _task_and_step(progress: RunProgress, rest: str) -> tuple[str, str | None]:
+    """Split TASK[/STEP] into a task name and a step id. Both may contain slashes, so the longest task name wins."""
     tasks = progress.every_task
     if rest in tasks:
         return rest, None

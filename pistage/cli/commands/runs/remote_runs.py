@@ -34,8 +34,11 @@ _UPLOADS_MAX: Final = 3
 
 
 async def run_remotely(files: TreeFiles, more: dict[str, Any], follow: FollowOptions, *, repository: str | None) -> int:
-    """Start a run of each file, then follow the runs in turn. Return the first nonzero exit code, or 0."""
-    git = next(iter(files.commits.values())).git
+    """Start a run of each file, then follow the runs in turn. Return the first nonzero exit code, or 0.
+
+    `more` has the fields that the command's options add to each submission's request body.
+    """
+    git = next(iter(files.commits.values())).git  # all files belong to the same working tree
     async with connect(files.config) as connection:
         client = connection.client
         limit = await client.fetch_tree_limit()
@@ -70,7 +73,7 @@ class _Submissions:
         checkouts: set[Checkout] = set()
         for file in self._commits:
             with pipeline_files.naming_file_in_errors(file, is_file=False), needs_remote_runs():
-                tasks = (await self._client.plan(self._body(file, "")))["plan"]["tasks"]
+                tasks = (await self._client.plan(self._body(file, bundle="")))["plan"]["tasks"]
             checkouts.update(codec.from_plain(Checkout, task["checkout"]) for task in tasks if task.get("checkout"))
         return checkouts
 
@@ -105,6 +108,7 @@ class _Submissions:
         return self._runs
 
     def _body(self, file: str, bundle: str) -> dict[str, Any]:
+        """Build the request body for a file. `bundle` identifies the uploaded tree, and is "" before the upload."""
         body = body_of(self._commits[file])
         tree = {key: value for key, value in body["working_tree"].items() if key not in {"directory", "tree"}}
         tree["remote"] = {"repository": self._repository, "bundle": bundle}
@@ -124,7 +128,7 @@ async def _follow(
         except (PistageError, KeyboardInterrupt):
             _print_unfollowed(list(runs.values())[number:])
             raise
-        if files.choice.run is not None and not codes[file]:
+        if files.choice.run is not None and codes[file] == 0:  # with `--like`, check that the failed steps have run
             codes[file] = check_reproduction(files, await connection.client.fetch_run(run["id"]), only)
     return codes
 

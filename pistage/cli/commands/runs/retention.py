@@ -21,7 +21,7 @@ from pistage.errors import Code, PistageError
 if TYPE_CHECKING:
     from pistage.api_types.runs import Retention
 
-_NONE = -1  # represents the option value `none`
+_NONE = -1  # the option value `none`, which removes a limit; None means that the option was omitted
 _UNITS = ((86_400, "d"), (3_600, "h"), (60, "m"))
 
 
@@ -67,7 +67,8 @@ def _history(value: str) -> float:
 
     A user who writes `30` probably means days. Reading that as seconds would delete almost all runs.
     """
-    if value.strip().replace(".", "", 1).isdigit():
+    is_bare_number = value.strip().replace(".", "", 1).isdigit()
+    if is_bare_number:
         raise ValueError(f"expected a unit, as in {value.strip()}d; for a number of runs, use --history-runs")
     return _age(value)
 
@@ -86,6 +87,7 @@ def _size(value: str) -> int:
 def _number(value: str) -> int:
     if value.lower() == "none":
         return _NONE
+    # Nine digits are enough to exceed RUNS_MAX, and `int` rejects very long strings.
     if not value.isascii() or not value.isdigit() or not 1 <= int(value[:9]) <= RUNS_MAX:
         raise ValueError(f"expected a number of runs, 1 to {RUNS_MAX:,}, or none; got {value!r}")
     return int(value)
@@ -128,20 +130,20 @@ def set_retention(*, name: str, config: Config[ClientConfig], fmt: str = "table"
 
     async def put(client: Client) -> Retention:
         listed = {one["name"]: one for one in await client.fetch_retention()}
-        known = listed.get(name) or listed[ALL_PIPELINES]
+        current = listed.get(name) or listed[ALL_PIPELINES]
         return await client.put_retention(
             name,
-            age_s=_chosen(bounds["age"], known["age_s"]),
-            bytes_max=_chosen(bounds["size"], known["bytes_max"]),
-            runs_max=_chosen(bounds["runs"], known["runs_max"]),
+            age_s=_chosen(bounds["age"], current["age_s"]),
+            bytes_max=_chosen(bounds["size"], current["bytes_max"]),
+            runs_max=_chosen(bounds["runs"], current["runs_max"]),
             **history,
         )
 
-    said = call_cluster(config, put, may_found=True)
-    for finding in said.get("warnings", ()):
+    policy = call_cluster(config, put, may_found=True)
+    for finding in policy.get("warnings", ()):
         stdio.print_message(f"warning: {finding['message']} ({finding['hint']})", fg="yellow")
-    stdio.print_message(f"{said['name']}: {_describe(said)}")
-    stdio.print_result(said, fmt=fmt)
+    stdio.print_message(f"{policy['name']}: {_describe(policy)}")
+    stdio.print_result(policy, fmt=fmt)
 
 
 @retention_verb.command(
@@ -186,7 +188,7 @@ async def rm_verb(client: Client, runs: tuple[str, ...], fmt: str = "table") -> 
             removed.append(run)
             stdio.print_message(f"{run}: removed")
     stdio.print_result({"removed": removed}, fmt=fmt)
-    for one in refusals[:-1]:
+    for one in refusals[:-1]:  # the last one is raised instead, which prints it and sets the exit code
         stdio.print_message(f"{one.message}; {one.hint}")
     if refusals:
         raise refusals[-1]
@@ -212,32 +214,36 @@ async def unpin_verb(client: Client, run: str, fmt: str = "table") -> None:
     stdio.print_result(unpinned, fmt=fmt)
 
 
-def _chosen(value: Any, known: Any) -> Any:
+def _chosen(value: Any, current: Any) -> Any:
     """Return the new value of a setting, given the value of its command-line option.
 
-    An omitted option keeps the current value `known`, and `none` clears the setting.
+    An omitted option keeps the current value `current`, and `none` clears the setting.
     """
     if value is None:
-        return known
+        return current
     return None if value == _NONE else value
 
 
 def _history_of(one: Retention) -> str:
     age_s = one.get("history_age_s")
     runs = one.get("history_runs_max")
-    bounds = [*([] if age_s is None else [_age_of(age_s)]), *([] if runs is None else [_runs(runs)])]
+    bounds = []
+    if age_s is not None:
+        bounds.append(_age_of(age_s))
+    if runs is not None:
+        bounds.append(_runs(runs))
     return ", ".join(bounds) or "-"
 
 
-def _describe(said: Retention) -> str:
-    told = [] if said["age_s"] is None else [f"for {_age_of(said['age_s'])}"]
-    if said["bytes_max"] is not None:
-        told.append(f"up to {stdio.size(said['bytes_max'])}")
-    if said["runs_max"] is not None:
-        told.append(f"for the newest {_runs(said['runs_max'])}")
-    output_told = f"logs are kept {', '.join(told)}" if told else "all logs are kept"
-    history = _history_of(said)
-    return output_told if history == "-" else f"{output_told}; runs are kept for {history}"
+def _describe(policy: Retention) -> str:
+    limits = [] if policy["age_s"] is None else [f"for {_age_of(policy['age_s'])}"]
+    if policy["bytes_max"] is not None:
+        limits.append(f"up to {stdio.size(policy['bytes_max'])}")
+    if policy["runs_max"] is not None:
+        limits.append(f"for the newest {_runs(policy['runs_max'])}")
+    logs_text = f"logs are kept {', '.join(limits)}" if limits else "all logs are kept"
+    history = _history_of(policy)
+    return logs_text if history == "-" else f"{logs_text}; runs are kept for {history}"
 
 
 def _age_of(seconds: float | None) -> str:

@@ -55,17 +55,23 @@ async def list_secrets(client: Client, *, fmt: str) -> None:
 
 
 def scope_text(secret: Any) -> str:
-    """Describe which runs and agents may use a secret."""
+    """Describe which runs and agents may use a secret.
+
+    An example is "deployments to production, by runs of shop on os=linux, if approved by alice".
+    """
     runs = f"action {' or '.join(secret['actions'])}" if secret["actions"] else "every run"
     if secret.get("reach") == "no_repository":
-        runs = f"{runs + ' in ' if secret['actions'] else ''}runs without a repository (the project is strict)"
-    if repositories := secret.get("repositories"):
+        prefix = f"{runs} in " if secret["actions"] else ""
+        runs = f"{prefix}runs without a repository (the project is strict)"
+    repositories = secret.get("repositories")
+    if repositories:
         refs = refs_text(secret["branches"], secret["tags"])
         subject = f"{runs} in" if secret["actions"] else "runs of"
         runs = f"{subject} {' or '.join(repositories)}"
         if refs:
             runs += f" ({refs})"
-    if environments := secret.get("environments"):
+    environments = secret.get("environments")
+    if environments:
         deployments = f"deployments to {' or '.join(environments)}"
         runs = f"{deployments}, by {runs}" if repositories or secret["actions"] else deployments
     agents = f" on {', '.join(secret['agents'])}" if secret["agents"] else ""
@@ -267,7 +273,11 @@ def _value(name: str, file: Path | None, *, is_needed: bool) -> str | None:
 
 
 def _selects_value(config: Config[ClientConfig], name: str, body: dict[str, Any]) -> bool:
-    """Return whether the options may select one of the secret's values, so that the user may want to replace it."""
+    """Return whether the options may select one of the secret's values, so that the user may want to replace it.
+
+    A secret can have a value for each environment or for each repository. --environment or --repo then selects a value,
+    whereas for other secrets these options only change the restrictions.
+    """
     if not (body.get("environments") or body.get("repositories")):
         return False
     secrets = call_cluster(config, lambda client: all_items(client.fetch_secrets), may_found=True)

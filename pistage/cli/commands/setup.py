@@ -54,6 +54,7 @@ def config_verb(role: str, config_file: Path | None, flags: Mapping[str, object]
 
 
 def _resolved(role: str, file: Path | None, flags: Mapping[str, object]) -> tuple[Any, Mapping[str, str]]:
+    """Load a role's settings, and return them with the origin of each key's value."""
     match role:
         case "master":
             master = load(MasterConfig, flags=flags, file=file)
@@ -67,6 +68,7 @@ def _resolved(role: str, file: Path | None, flags: Mapping[str, object]) -> tupl
 
 
 def _printable(key: str, value: Any) -> Any:
+    """Convert a setting to plain data, with credentials masked. `key` is "" for a value nested in a setting."""
     if key == "token" and value is not None:
         return "***"
     if key == "step_defaults":  # the values may contain passwords

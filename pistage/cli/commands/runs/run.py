@@ -1,4 +1,13 @@
-"""The `run` command, which submits a pipeline, follows the run, and exits with the run's result."""
+"""The `run` command, which submits a pipeline, follows the run, and exits with the run's result.
+
+`run_verb` takes the first of three paths that applies:
+
+1. An option such as `--branch` selects a pushed commit, so a repository's pipeline is started on the cluster.
+2. The target is omitted or is a file in .pistage/, so files of the working tree run, locally or with `--remote`.
+3. Any other file, or a registered action, is submitted as it is. This may register triggers instead of starting a run.
+
+On each path, `more` holds the keys of the request that come from options, such as `with` and `only`.
+"""
 
 from __future__ import annotations
 
@@ -121,24 +130,24 @@ def run_verb(
         from pistage.cli.process.diagnostics import start_logging
 
         start_logging(verbose, quiet=True)
-    given = pipeline_files.parameters(pairs, with_files)
+    inputs = pipeline_files.parameters(pairs, with_files)
     follow = follow.in_format(fmt)
-    more = pipeline_files.inputs_of(given, start_node, mounts) | _run_options(hold_s, is_fresh or bool(like), only)
-    chosen = {key: value for key, value in ref.items() if value is not None}
+    more = pipeline_files.inputs_of(inputs, start_node, mounts) | _run_options(hold_s, is_fresh or bool(like), only)
+    git_ref = {key: value for key, value in ref.items() if value is not None}
     if is_remote:
-        _check_remote(target, config, ref=chosen, has_mounts=bool(mounts), runtime=follow.runtime)
+        _check_remote(target, config, ref=git_ref, has_mounts=bool(mounts), runtime=follow.runtime)
     elif repository is not None:
         raise PistageError(Code.USAGE, "--repo applies only to a remote run", hint="add --remote")
-    tree = None if chosen else tree_of(target)
+    tree = None if git_ref else tree_of(target)
     choice = choose_event(event, like, config, is_in_tree=tree is not None, is_draft=is_draft, labels=labels)
     if is_untrusted or (choice.run and choice.run.get("is_untrusted")):
         more["untrusted"] = True
-    if chosen:
+    if git_ref:
         from pistage.cli.commands.repositories.manual_runs import run_and_follow
 
-        return signals.run(run_and_follow(config, target or "", more | chosen, follow))
+        return signals.run(run_and_follow(config, target or "", more | git_ref, follow))
     if tree is not None:
-        files = _choose_files(tree, config, choice, has_options=bool(given or start_node or only), is_remote=is_remote)
+        files = _choose_files(tree, config, choice, has_options=bool(inputs or start_node or only), is_remote=is_remote)
         if is_remote:
             from pistage.cli.commands.runs.remote_runs import run_remotely
 
@@ -149,7 +158,7 @@ def run_verb(
         return _as_list(start, follow, fmt) if target is None and follow.report else signals.run(start(follow))
     assert target is not None, "without a target, tree_of returns a tree or raises"
     body = pipeline_files.submission(target, parameters={}, start_node=None) | more
-    again = _at_once(target, pairs, with_files, start_node, mounts)
+    again = _run_now_command(target, pairs, with_files, start_node, mounts)
     is_now = any((is_now, is_untrusted, is_fresh, hold_s, only))
     return signals.run(_run(config, target, body, follow, is_now=is_now, again=again, fmt=fmt))
 
@@ -205,13 +214,14 @@ def _choose_files(
 
 
 def _as_list(start: Callable[[FollowOptions], Coroutine[Any, Any, int]], follow: FollowOptions, fmt: str) -> int:
+    """Call `start`, then print all the runs that it reported as one list. Return its exit code."""
     runs: list[Run] = []
     code = signals.run(start(replace(follow, report=runs.append)))
     stdio.print_value(runs, fmt=fmt)
     return code
 
 
-def _at_once(
+def _run_now_command(
     target: str,
     pairs: Sequence[str],
     with_files: tuple[Path, ...],
@@ -223,7 +233,9 @@ def _at_once(
     words += [word for file in with_files for word in ("--with-file", str(file))]
     for one in mounts:
         words += ["--mount", f"{one['source']}:{one['target']}{':ro' if one['read_only'] else ''}"]
-    return shlex.join([*words, *(["--from", start_node] if start_node else [])])
+    if start_node:
+        words += ["--from", start_node]
+    return shlex.join(words)
 
 
 async def _run(
@@ -236,9 +248,14 @@ async def _run(
     again: str,
     fmt: str,
 ) -> int:
+    """Submit a file or action and follow its run, or report the triggers that it registered. Return the exit code.
+
+    `is_now` starts a run even if the pipeline has triggers. `again` is the full command line that would do the same.
+    """
     open_paths = [one["source"] for one in body.get("mounts", ())]
-    once = _at_once(target, (), (), None, ())
-    once += "" if once == again else " (with the same options)"  # do not echo the options: one may contain a secret
+    run_now_hint = _run_now_command(target, (), (), None, ())  # without the options, because one may contain a secret
+    if run_now_hint != again:
+        run_now_hint += " (with the same options)"
     async with connect(
         config, needs_agent=True, may_found=True, runtime=follow.runtime, open_paths=open_paths
     ) as connection:
@@ -248,11 +265,12 @@ async def _run(
                 if connection.is_embedded and not is_now:
                     _refuse_triggers(target, body, again)
                 connection.meanwhile(_load_screen)
-                run = await (connection.client.submit_run(body) if is_now else _submit(connection.client, body, once))
+                client = connection.client
+                run = await (client.submit_run(body) if is_now else _submit(client, body, run_now_hint))
         except PistageError as refusal:
             run = await _start_instead(connection.client, body, refusal)
         if run is None:
-            stdio.print_message(f"nothing changed, and nothing ran; to run it now: {once}")
+            stdio.print_message(f"nothing changed, and nothing ran; to run it now: {run_now_hint}")
             return _DECLINED
         warnings = run.warnings if isinstance(run, Triggers) else run.get("warnings") or []
         for finding in warnings:
@@ -262,8 +280,9 @@ async def _run(
             from pistage.cli.screen.trigger_changes import print_changes
 
             print_changes(run.changes)
-            afters.print_registered(run.after, "-", again="" if run.schedules else once, fmt=fmt)
-            schedules.print_registered(run.schedules, again=once, fmt=fmt)
+            # Print the hint only once. The target "-" with an empty `again` suppresses it.
+            afters.print_registered(run.after, "-", again="" if run.schedules else run_now_hint, fmt=fmt)
+            schedules.print_registered(run.schedules, again=run_now_hint, fmt=fmt)
             stdio.print_result({"schedules": list(run.schedules), "after": run.after, "changes": run.changes}, fmt=fmt)
             return 0
         from pistage.cli.foreground import follow_or_detach
@@ -283,7 +302,8 @@ async def _start_instead(client: Client, body: dict[str, Any], refusal: PistageE
         from pistage.cli.commands.repositories.manual_runs import start_repository_pipeline
 
         rest = {key: value for key, value in body.items() if key != "action"}
-        if (run := await start_repository_pipeline(client, body["action"], rest)) is not None:
+        run = await start_repository_pipeline(client, body["action"], rest)
+        if run is not None:
             return run
     raise refusal
 
@@ -302,7 +322,8 @@ async def _submit(client: Client, body: dict[str, Any], again: str) -> Run | Tri
     try:
         return await client.submit(body, may_replace=False)
     except PistageError as refusal:
-        if not (changes := cast("list[TriggerChange] | None", refusal.details.get("changes"))):
+        changes = cast("list[TriggerChange] | None", refusal.details.get("changes"))
+        if not changes:
             raise
     if body.get("with") or any(one["field"] == "owner" for one in changes):
         from pistage.cli.screen.trigger_changes import print_changes
@@ -343,7 +364,7 @@ async def _run_tree(top: Path, files: TreeFiles, more: dict[str, Any], follow: F
                 stdio.print_message(findings.line(finding, file), fg="yellow")
                 lacks_secrets |= finding["code"] == "no-secret"
             codes[file] = await follow_or_detach(connection, run, follow)
-            if files.choice.run is not None and not codes[file]:
+            if files.choice.run is not None and not codes[file]:  # a run with --like succeeded
                 codes[file] = check_reproduction(
                     files, await connection.client.fetch_run(run["id"]), more.get("only", ())
                 )

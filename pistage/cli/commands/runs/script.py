@@ -97,13 +97,14 @@ def script_verb(
 
         start_logging(verbose, quiet=True)
     _refuse_undecodable(args)
-    code, name = _code(file)
+    code, name = _read_script(file)
     body = {key: value for key, value in given.items() if value} | {"script": code, "file": name, "args": list(args)}
     body["env"] = pipeline_files.parse_pairs(pairs, flag="--env")
     body["agent"] = list(labels)
     body["timeout"] = None if timeout_s is None else f"{timeout_s:g}s"
-    if data := b"" if file == "-" else _standard_input(has_stdin):
-        body["stdin"] = {"base64": base64.b64encode(data).decode()}
+    stdin = b"" if file == "-" else _standard_input(has_stdin)
+    if stdin:
+        body["stdin"] = {"base64": base64.b64encode(stdin).decode()}
     body = {key: value for key, value in body.items() if value not in (None, [], {})}
     if is_shown:
         from pistage.core.definition import script_document
@@ -141,21 +142,22 @@ def _report_end(run: Run, *, is_verbose: bool) -> int:
     If the script itself exited with an error, the reason is printed only on a terminal or with `is_verbose`.
     """
     title = f"{run['name']}#{run['number']}"
-    last = ((run.get("tasks") or [{}])[-1].get("attempts") or [{}])[-1]
+    last_task = (run.get("tasks") or [{}])[-1]
+    last = (last_task.get("attempts") or [{}])[-1]  # the last attempt, or empty if there was none
     code = last.get("exit_code")
     reason = last.get("reason") or run.get("reason") or run["state"]
     if run["state"] == "failed" and last.get("failure") in {"failure", "oom"} and code:
-        is_its_own = last["failure"] == "failure" and f"exit code {code}" in reason
-        if not is_its_own or is_verbose or sys.stderr.isatty():
-            stdio.print_message(f"{title}: {reason}", fg=None if is_its_own else "red")
+        is_script_error = last["failure"] == "failure" and f"exit code {code}" in reason
+        if not is_script_error or is_verbose or sys.stderr.isatty():
+            stdio.print_message(f"{title}: {reason}", fg=None if is_script_error else "red")
         return int(code)
     if run["state"] != "succeeded" or is_verbose:
         stdio.print_message(f"{title}: {reason}", fg="red" if run["state"] != "succeeded" else None)
-    is_late = run["state"] == "failed" and last.get("failure") == "timeout"
-    return TIMED_OUT if is_late else EXIT_CODES.get(run["state"], 1)
+    has_timed_out = run["state"] == "failed" and last.get("failure") == "timeout"
+    return TIMED_OUT if has_timed_out else EXIT_CODES.get(run["state"], 1)
 
 
-def _code(file: str) -> tuple[str, str]:
+def _read_script(file: str) -> tuple[str, str]:
     """Read a script, and return its source and file name. The directory is omitted so that the master never sees it."""
     path = Path(file)
     data = read_bytes(file, bytes_max=limits.SCRIPT_BYTES_MAX + 1)
@@ -172,8 +174,11 @@ def _code(file: str) -> tuple[str, str]:
             Code.INVALID,
             f"{display_name(file)} contains a NUL character (line {line}, column {column}), so it is not a script",
         )
-    is_tellable = file != "-" and path.name.isprintable() and len(path.name) <= limits.NAME_CHARS_MAX
-    return text, path.name if is_tellable else f"script{path.suffix if path.suffix.isascii() else ''}"
+    has_usable_name = file != "-" and path.name.isprintable() and len(path.name) <= limits.NAME_CHARS_MAX
+    if has_usable_name:
+        return text, path.name
+    suffix = path.suffix if path.suffix.isascii() else ""  # kept, because it can show the language
+    return text, f"script{suffix}"
 
 
 def _standard_input(has_stdin: bool | None) -> bytes:
@@ -190,15 +195,15 @@ def _standard_input(has_stdin: bool | None) -> bytes:
         has_stdin = stat.S_ISREG(mode) or stat.S_ISFIFO(mode)
     if not has_stdin:
         return b""
-    said = threading.Timer(
+    waiting_notice = threading.Timer(
         _SLOW_S, stdio.print_message, ["waiting for the end of standard input (--no-stdin passes none)"]
     )
-    said.daemon = True
-    said.start()
+    waiting_notice.daemon = True
+    waiting_notice.start()
     try:
         data = read_bytes("-", bytes_max=limits.SCRIPT_BYTES_MAX + 1)
     finally:
-        said.cancel()
+        waiting_notice.cancel()
     if len(data) > limits.SCRIPT_BYTES_MAX:
         raise PistageError(
             Code.TOO_LARGE,

@@ -52,7 +52,7 @@ def stats_verb(*, pipeline: str | None, branch: str | None, last: int, fmt: str,
     found = call_cluster(config, fetch)
     if not pipeline or fmt == "name":
         items = [found] if pipeline else found
-        stdio.print_items(items, _used(_PIPELINE, items), fmt=fmt, name="name")
+        stdio.print_items(items, _shown_columns(_PIPELINE, items), fmt=fmt, name="name")
     elif fmt == "table":
         _print_details(found)
     else:
@@ -60,16 +60,21 @@ def stats_verb(*, pipeline: str | None, branch: str | None, last: int, fmt: str,
 
 
 def _mark_of(run: Any) -> str:
+    """Return the character that represents a run in the RUNS column."""
     if run.get("is_hit"):
         return "="
     state = "succeeded" if run.get("is_undeployed") else run["state"]
-    return "d" if run.get("is_debugged") else _MARKS.get(state, "?" if run.get("awaits_person") else ".")
+    if run.get("is_debugged"):
+        return "d"
+    if state in _MARKS:
+        return _MARKS[state]
+    return "?" if run.get("awaits_person") else "."
 
 
 def _print_details(pipeline: PipelineDetails) -> None:
-    stdio.print_items([pipeline], _used(_PIPELINE, [pipeline]), fmt="table")
+    stdio.print_items([pipeline], _shown_columns(_PIPELINE, [pipeline]), fmt="table")
     for items, columns in (
-        (pipeline["tasks"], _used(_TASK, pipeline["tasks"])),
+        (pipeline["tasks"], _shown_columns(_TASK, pipeline["tasks"])),
         ([task for task in pipeline["tasks"] if task.get("phases_s")], _PHASES),
         (pipeline["slowest_steps"], _STEP),
         (pipeline["flaky_tests"], _TEST),
@@ -77,11 +82,12 @@ def _print_details(pipeline: PipelineDetails) -> None:
         if items:
             terminal.echo("")
             stdio.print_items(items, columns, fmt="table")
-    if more := pipeline["more_tasks"]:
+    more = pipeline["more_tasks"]
+    if more:
         stdio.print_message(f"{more:,} shorter tasks are not shown")
 
 
-def _used(columns: dict[str, stdio.Cell], items: Sequence[Any]) -> dict[str, stdio.Cell]:
+def _shown_columns(columns: dict[str, stdio.Cell], items: Sequence[Any]) -> dict[str, stdio.Cell]:
     """Return the table columns to show, omitting any column about result reuse that is empty for all `items`."""
     optional = {"WITH HITS", *_REUSE}
 
@@ -91,8 +97,9 @@ def _used(columns: dict[str, stdio.Cell], items: Sequence[Any]) -> dict[str, std
     return {name: cell for name, cell in columns.items() if not (name in optional and is_empty(cell))}
 
 
-def _cell(key: str, written: stdio.Cell) -> stdio.Cell:
-    return lambda item: "-" if item.get(key) is None else written(item[key])
+def _cell(key: str, formatter: stdio.Cell) -> stdio.Cell:
+    """Return a table cell that formats an item's value for `key`, or shows "-" if the item has none."""
+    return lambda item: "-" if item.get(key) is None else formatter(item[key])
 
 
 _FIGURES: Final[dict[str, stdio.Cell]] = {

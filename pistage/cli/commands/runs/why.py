@@ -66,13 +66,14 @@ def why_verb(*, what: str | None, fmt: str, config: Config[ClientConfig]) -> Non
         runs = call_cluster(config, lambda client: _fetch_of_commit(client, commit, branch))
         is_of_task = False
     else:
-        told, is_of_task = call_cluster(config, lambda client: _fetch(client, what))
-        runs = [told]
+        explanation, is_of_task = call_cluster(config, lambda client: _fetch(client, what))
+        runs = [explanation]
     if fmt != "table":
         stdio.print_value(runs if what is None else runs[0], fmt=fmt)
         return
-    for line in (line for told in runs for line in _lines(told, is_of_task=is_of_task)):
-        terminal.echo(line)
+    for explanation in runs:
+        for line in _lines(explanation, is_of_task=is_of_task):
+            terminal.echo(line)
 
 
 def _current_head() -> tuple[str, str]:
@@ -83,7 +84,8 @@ def _current_head() -> tuple[str, str]:
 
     words = ("rev-list", "-1", "--ignore-missing", "HEAD", "--")
     top = find_tree_root(Path())
-    if top is None or not (commit := asyncio.run(run_git_in_tree(top, *words, timeout_s=_GIT_S)).strip()):
+    commit = b"" if top is None else asyncio.run(run_git_in_tree(top, *words, timeout_s=_GIT_S)).strip()
+    if top is None or not commit:
         hint = "name a run, as in pistage why 'CI#12'; pistage ps lists them"
         raise PistageError(Code.USAGE, "no RUN was given, and this is not a Git working tree with a commit", hint=hint)
     branch = asyncio.run(run_git_in_tree(top, "branch", "--show-current", timeout_s=_GIT_S))
@@ -91,6 +93,7 @@ def _current_head() -> tuple[str, str]:
 
 
 async def _fetch(client: Client, what: str) -> tuple[Why, bool]:
+    """Return the explanation of `RUN[/TASK]`, and whether `what` names a task."""
     run, task = await references.find_task(client, what, is_reading=True)
     return await _fetch_with_logs(client, run["id"], task), task is not None
 
@@ -104,7 +107,9 @@ async def _fetch_of_commit(client: Client, commit: str, branch: str) -> list[Why
     if not runs:
         hint = "push it, or name a run; pistage ps lists them"
         raise PistageError(Code.NOT_FOUND, f"there is no run for the commit {commit[:7]}", hint=hint)
+    # `runs` is newest first, so in reverse the newest run of each pipeline and ref overwrites the others.
     latest = {(run["name"], run["git"]["ref"]): run for run in reversed(runs)}.values()
+    # Failed runs come first, and succeeded runs last.
     chosen = sorted(latest, key=lambda run: (run["state"] != "failed", run["state"] == "succeeded", run["name"]))
     if len(chosen) > _RUNS_MAX:
         stdio.print_message(f"note: showing {_RUNS_MAX} of {len(chosen)} runs; see pistage ps --commit {commit[:7]}")
@@ -128,15 +133,19 @@ def _with_remote_runs(runs: list[Any], remote_runs: list[Any]) -> list[Any]:
 
 async def _fetch_with_logs(client: Client, run_id: str, task_name: str | None) -> Why:
     """Fetch a run's explanation, and add `log` and `log_error` to the `failure` of its tasks."""
-    told = await client.fetch_why(run_id, task=task_name)
-    for task in told["tasks"]:
+    explanation = await client.fetch_why(run_id, task=task_name)
+    for task in explanation["tasks"]:
         if failure := task.get("failure"):
             selection = Selection(task=task["name"], attempt=str(failure["attempt"]), step=failure["step"])
             cast("dict[str, Any]", failure).update(await _fetch_log(client, run_id, selection))
-    return told
+    return explanation
 
 
 async def _fetch_log(client: Client, run_id: str, selection: Selection) -> dict[str, Any]:
+    """Return the relevant lines of a step's log as `log`, and the reason why reading failed, if any, as `log_error`.
+
+    Of a long line that arrives in pieces, only the first piece is kept.
+    """
     lines: list[str] = []
     error = None
     is_continued = False
@@ -152,29 +161,35 @@ async def _fetch_log(client: Client, run_id: str, selection: Selection) -> dict[
     return {"log": relevant_lines(map(terminal.clean, lines)), "log_error": error}
 
 
-def _lines(told: Why, *, is_of_task: bool) -> Iterator[str]:
-    title = terminal.one_line(references.title_of(told))
-    again = f", a retry of {told['name']}#{told['retry_of_number']}" if told.get("retry_of_number") else ""
-    state = terminal.one_line(format_state(told["state"], "", told.get("reason") or ""))
-    yield _coloured(f"{title}  {state}{again}", told)
-    if stop := told.get("stop"):
+def _lines(explanation: Why, *, is_of_task: bool) -> Iterator[str]:
+    title = terminal.one_line(references.title_of(explanation))
+    again = (
+        f", a retry of {explanation['name']}#{explanation['retry_of_number']}"
+        if explanation.get("retry_of_number")
+        else ""
+    )
+    state = terminal.one_line(format_state(explanation["state"], "", explanation.get("reason") or ""))
+    yield _coloured(f"{title}  {state}{again}", explanation)
+    if stop := explanation.get("stop"):
         yield "  " + terminal.one_line(f"{stop_subject(stop)} {stop_text(stop)}")
         yield with_project(f"  {terminal.one_line(stop['hint'])}")
-    yield from map(with_project, findings.warning_lines(told))
-    yield from (f"  {line}" for line in problem_lines({"items": told.get("contradictions", [])}))
-    tree = TaskTree(told["tasks"])
+    yield from map(with_project, findings.warning_lines(explanation))
+    yield from (f"  {line}" for line in problem_lines({"items": explanation.get("contradictions", [])}))
+    tree = TaskTree(explanation["tasks"])
     for top in tree.uncalled:
         for indent, task in tree.walk(top["name"]):
             yield from (indent + line for line in _task_lines(task, title))
-    if any(map(_was_retried_by_default, told["tasks"])):
+    if any(map(_was_retried_by_default, explanation["tasks"])):
         yield f"  {RETRIES}"
-    failed = [task for task in told["tasks"] if task["state"] == "failed" and task["attempts"]]
-    if 0 < sum("failure" in task for task in failed) < len(failed):  # an older master describes no failure
+    failed = [task for task in explanation["tasks"] if task["state"] == "failed" and task["attempts"]]
+    detailed_count = sum("failure" in task for task in failed)
+    # If no failed task has details, the master is too old to provide them, and naming a task would not help.
+    if 0 < detailed_count < len(failed):
         yield with_project(f"  for the details of another failed task, name it: pistage why '{title}/TASK'")
-    if told.get("more"):
-        yield with_project(f"  … and {told['more']} more tasks; name one: pistage why '{title}/TASK'")
-    has_nothing_to_explain = not told["tasks"] and not is_of_task
-    if has_nothing_to_explain and told["state"] != "succeeded" and told.get("started_at"):
+    if explanation.get("more"):
+        yield with_project(f"  … and {explanation['more']} more tasks; name one: pistage why '{title}/TASK'")
+    has_nothing_to_explain = not explanation["tasks"] and not is_of_task
+    if has_nothing_to_explain and explanation["state"] != "succeeded" and explanation.get("started_at"):
         yield "  all its tasks have succeeded"
 
 
@@ -185,7 +200,7 @@ def _was_retried_by_default(task: Any) -> bool:
 
 def _task_lines(task: Any, title: str) -> Iterator[str]:
     yield _coloured(f"  {terminal.one_line(task['name'])}  {terminal.one_line(_state(task))}", task)
-    for line in (*explained_lines(task.get("approval")), *_holds(task, title), *_ways(task), *_history(task)):
+    for line in (*explained_lines(task.get("approval")), *_holds(task, title), *_wait_reasons(task), *_history(task)):
         yield with_project(f"    {terminal.one_line(line)}")
     if "failure" in task:
         yield from (f"    {line}" for line in failure_lines(task["failure"]))
@@ -202,8 +217,9 @@ def _state(task: Any) -> str:
     if running:
         return _state_on_agent(task, running)
     if waiting:
-        left = stdio.elapsed_s({"started_at": waiting["until"]}) if waiting.get("until") else None
-        gives_up = f", times out in {stdio.duration(-left)}" if left is not None else ""
+        # The time that has elapsed since a future deadline is negative.
+        overdue_s = stdio.elapsed_s({"started_at": waiting["until"]}) if waiting.get("until") else None
+        gives_up = f", times out in {stdio.duration(-overdue_s)}" if overdue_s is not None else ""
         since_s = stdio.elapsed_s({"started_at": waiting["since"]}) or 0.0  # negative during retry backoff
         return (f"queued for {stdio.duration(since_s)}" if since_s >= 0 else "queued") + gives_up
     if task["state"] == "queued":
@@ -227,14 +243,16 @@ def _holds(task: Any, title: str) -> Iterator[str]:
         yield from command_lines(title, task["name"])
 
 
-def _ways(task: Any) -> Iterator[str]:
+def _wait_reasons(task: Any) -> Iterator[str]:
     """Yield the reasons why a task is waiting: general reasons first, then those of each agent.
 
     Agents with the same reasons share a line.
     """
     if absent := absent_agent(task):
         yield f"{absent}: {AGENT_RECONNECT_NOTE}"
-    if steps := (task.get("running") or {}).get("background_steps"):
+    running = task.get("running") or {}
+    steps = running.get("background_steps")
+    if steps:
         yield format_background_wait(steps)
     waiting = task.get("waiting")
     if not waiting:
@@ -243,16 +261,19 @@ def _ways(task: Any) -> Iterator[str]:
     if turn := waiting.get("turn"):
         behind = f", behind tasks of {turn['behind']}" if turn.get("behind") else ""
         yield f"queue position {turn['place']} of {turn['count']}{behind}"
-    alike: dict[str, list[str]] = {}
+    agents_by_reasons: dict[str, list[str]] = {}
     for agent in waiting["agents"]:
         name = f"{agent['name']} (own agent)" if agent.get("is_own") else agent["name"]
-        alike.setdefault(", ".join(agent["reasons"]) or _NO_OBSTACLE, []).append(name)
-    for reasons, agents in alike.items():
+        agents_by_reasons.setdefault(", ".join(agent["reasons"]) or _NO_OBSTACLE, []).append(name)
+    for reasons, agents in agents_by_reasons.items():
         yield f"{', '.join(agents)}: {reasons}"
     if others := waiting.get("other_agents"):
         yield others
     elif not waiting["agents"]:
-        yield (not waiting["holds"] and waiting.get("brief")) or "no agent has registered"
+        if not waiting["holds"] and waiting.get("brief"):
+            yield waiting["brief"]
+        else:
+            yield "no agent has registered"
     if waiting["agents"] and not waiting["is_placeable"]:
         yield "no existing agent can ever run this task"
     if waiting["agents"]:  # without any, the first line has the same advice

@@ -55,7 +55,7 @@ def print_registered(after: Mapping[str, Any] | None, target: str, *, again: str
     `after` is the registered trigger. If it is None, print nothing.
 
     The message also suggests the command line `again` for running the pipeline immediately. The default is `pistage run
-    --now TARGET`, where `target` is the user's pipeline argument.
+    --now TARGET`, where `target` is the user's pipeline argument. There is no default for the target "-" (stdin).
     """
     if after is not None:
         stdio.print_message(f"{after['name']}: runs after {_afters(after)}")
@@ -71,11 +71,11 @@ def _afters(one: Any) -> str:
 
 def _refs(after: Any) -> str:
     refs = refs_text(after.get("branches", ()), after.get("tags", ()))
-    return refs and f" on {refs}"
+    return f" on {refs}" if refs else ""
 
 
 def _describe_latest(latest: Any) -> str:
     run = latest["run"]
     what = f"{latest['outcome']}: {latest['reason']}" if latest["reason"] else str(latest["outcome"])
-    made = what if run is None else f"{run['name']}#{run['number']} {run['state']}"
-    return f"{format_timestamp(latest['at'])} {made}"
+    result = what if run is None else f"{run['name']}#{run['number']} {run['state']}"
+    return f"{format_timestamp(latest['at'])} {result}"

@@ -72,20 +72,20 @@ def backfill_verb(
             latest = await _latest(client, name)
             body.update({"from": first or latest["from"], "to": last or latest["to"]})
             body.setdefault("parallel", latest["parallel"])
-        found = await client.start_backfill(name, body) if body else await _latest(client, name)
-        return await _follow(client, name, found) if is_followed else found
+        backfill = await client.start_backfill(name, body) if body else await _latest(client, name)
+        return await _follow(client, name, backfill) if is_followed else backfill
 
-    found = call_cluster(config, begin, lasting="a backfill runs on the server")
-    stdio.print_result(found, fmt=fmt)
+    backfill = call_cluster(config, begin, lasting="a backfill runs on the server")
+    stdio.print_result(backfill, fmt=fmt)
     if more["dry_run"]:
         if fmt == "table":
-            for at in found["times"]:
+            for at in backfill["times"]:
                 terminal.echo(at)
-        stdio.print_message(f"{name}: times to run: {found['total']}; nothing was started")
+        stdio.print_message(f"{name}: times to run: {backfill['total']}; nothing was started")
         return
-    stdio.print_message(f"{name}: backfill {progress_of(found)}")
-    if is_followed and (found["failed"] or found["state"] != "finished"):
-        goal = "run the failed times again" if found["state"] == "finished" else "continue"
+    stdio.print_message(f"{name}: backfill {progress_of(backfill)}")
+    if is_followed and (backfill["failed"] or backfill["state"] != "finished"):
+        goal = "run the failed times again" if backfill["state"] == "finished" else "continue"
         stdio.print_message(f"to {goal}: pistage schedule backfill {shlex.quote(name)} --resume")
         raise click.exceptions.Exit(1)
 
@@ -99,21 +99,25 @@ def progress_of(one: Backfill) -> str:
 
 
 async def _latest(client: Client, name: str) -> Backfill:
-    found = (await client.fetch_schedule(name, count=1, gaps=0)).get("backfill")
-    if found is None:
+    backfill = (await client.fetch_schedule(name, count=1, gaps=0)).get("backfill")
+    if backfill is None:
         raise PistageError(Code.NOT_FOUND, f"{name} has had no backfill", hint="start one with --from and --to")
-    return found
+    return backfill
 
 
-async def _follow(client: Client, name: str, found: Backfill) -> Backfill:
-    said = ""
-    followed = found["id"]
-    while found["state"] == "running" or found["running"]:
-        if said != (said := progress_of(found)):
-            stdio.print_message(f"{name}: backfill {said}")
+async def _follow(client: Client, name: str, backfill: Backfill) -> Backfill:
+    """Print each change of a backfill's progress until it and its runs have finished, and return its final state."""
+    last_printed = ""
+    followed_id = backfill["id"]
+    while backfill["state"] == "running" or backfill["running"]:
+        progress = progress_of(backfill)
+        if progress != last_printed:
+            stdio.print_message(f"{name}: backfill {progress}")
+            last_printed = progress
         await client.pause(_POLL_S)
-        if (found := await _latest(client, name))["id"] != followed:
+        backfill = await _latest(client, name)
+        if backfill["id"] != followed_id:
             raise PistageError(
                 Code.CONFLICT, "the backfill has finished, and another one has started", hint="see pistage ps"
             )
-    return found
+    return backfill

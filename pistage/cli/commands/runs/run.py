@@ -158,7 +158,7 @@ def run_verb(
         return _as_list(start, follow, fmt) if target is None and follow.report else signals.run(start(follow))
     assert target is not None, "without a target, tree_of returns a tree or raises"
     body = pipeline_files.submission(target, parameters={}, start_node=None) | more
-    again = _run_now_command(target, pairs, with_files, start_node, mounts)
+    again = _at_once(target, pairs, with_files, start_node, mounts)
     is_now = any((is_now, is_untrusted, is_fresh, hold_s, only))
     return signals.run(_run(config, target, body, follow, is_now=is_now, again=again, fmt=fmt))
 
@@ -221,7 +221,7 @@ def _as_list(start: Callable[[FollowOptions], Coroutine[Any, Any, int]], follow:
     return code
 
 
-def _run_now_command(
+def _at_once(
     target: str,
     pairs: Sequence[str],
     with_files: tuple[Path, ...],
@@ -253,7 +253,7 @@ async def _run(
     `is_now` starts a run even if the pipeline has triggers. `again` is the full command line that would do the same.
     """
     open_paths = [one["source"] for one in body.get("mounts", ())]
-    run_now_hint = _run_now_command(target, (), (), None, ())  # without the options, because one may contain a secret
+    run_now_hint = _at_once(target, (), (), None, ())  # without the options, because one may contain a secret
     if run_now_hint != again:
         run_now_hint += " (with the same options)"
     async with connect(

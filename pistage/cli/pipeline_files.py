@@ -73,7 +73,9 @@ def inputs_of(
 
 
 def _is_path(target: str) -> bool:
-    return bool(Path(target).anchor) or target.startswith("~") or target.replace(os.sep, "/").split("/")[0] in _DOTS
+    """Return whether `target` can only be a path: it starts with a root, a drive, `~`, `.` or `..`."""
+    first_part = target.replace(os.sep, "/").split("/")[0]
+    return bool(Path(target).anchor) or target.startswith("~") or first_part in _DOTS
 
 
 def _definition_in(file: str, script_name: str | None) -> tuple[bool, str]:
@@ -83,14 +85,17 @@ def _definition_in(file: str, script_name: str | None) -> tuple[bool, str]:
     """
     text = read_text(file)
     suffix = Path(file).suffix
-    if suffix in _SUFFIXES or not (suffix or text.startswith("#!")):
+    may_be_script = bool(suffix) or text.startswith("#!")
+    if suffix in _SUFFIXES or not may_be_script:
         return False, text
     from pistage.core.definition import script_document
     from pistage.core.plans.languages import DEFAULTS, detected
 
     is_script = detected(text, file, DEFAULTS) is not None
     keys = {"file": Path(file).name if file != "-" else None, "name": script_name}
-    return is_script, script_document(text, keys) if is_script else text
+    if is_script:
+        return True, script_document(text, keys)
+    return False, text
 
 
 def mount(text: str) -> dict[str, object]:
@@ -153,6 +158,7 @@ def _stored_secret(text: str) -> dict[str, str] | None:
         return None
     from pistage.core.plans.secrets import SECRET_NAME
 
+    # The key and the name may each be quoted: groups 1 and 2 are their quotes, and group 3 is the name.
     quoted = rf"""\s*\{{\s*(["']?)from_secret\1\s*:\s*(["']?)({SECRET_NAME})\2\s*\}}\s*"""
     found = re.fullmatch(quoted, text)
     return {"from_secret": found[3]} if found else None
@@ -177,6 +183,7 @@ def local_actions(directory: Path | None) -> Catalogue:
     from pistage.core.definition import ActionText, Catalogue
     from pistage.predefined import predefined_actions
 
+    # Maps each action's name to its text and whether it is predefined.
     texts = {name: (text, True) for name, text in predefined_actions().items()}
     unreadable: list[str] = []
     files = _documents_below(directory) if directory else ()
@@ -224,4 +231,6 @@ def _name_in(text: str) -> tuple[str | None, str]:
     found = lint_pipeline(text, actions=None, is_stored=True)
     if found.dialect is not None:
         return found.name, ""
-    return None, str(found.errors[0]) if found.errors and not found.is_read else ""
+    if found.errors and not found.is_read:
+        return None, str(found.errors[0])
+    return None, ""

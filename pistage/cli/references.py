@@ -16,8 +16,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _NAMED_MAX = 20
-_NUMBER = re.compile(r"#\d+(/|$)")
-_LAST_NUMBER = re.compile(r"#\d+$")
+_RUN_NUMBER = re.compile(r"#\d+(/|$)")
+_RUN_NUMBER_AT_END = re.compile(r"#\d+$")
 
 
 async def with_run(call: Callable[[str], Awaitable[T]], reference: str, *, is_reading: bool = False) -> T:
@@ -55,9 +55,10 @@ async def find_run(client: Client, what: str, *, is_reading: bool = False) -> tu
                 raise
             misses.append((error, reference, rest))
             # In shop/prices/CI#9, the prefix `shop` must not be taken for the newest run of a pipeline called `shop`.
-            if error.details.get("candidates") and not _NUMBER.search(rest):
+            if error.details.get("candidates") and not _RUN_NUMBER.search(rest):
                 abbreviations.append((error, reference, rest))
-    missed, reference, rest = (abbreviations or misses)[-1]
+    # Without an abbreviation, the error about the whole argument is the one to report.
+    missed, reference, rest = abbreviations[-1] if abbreviations else misses[-1]
     return await client.fetch_run(_only_candidate(missed, reference, is_reading=is_reading)), rest
 
 
@@ -72,7 +73,7 @@ def _only_candidate(error: PistageError, reference: str, *, is_reading: bool) ->
     if len(candidates) != 1:
         raise error
     title = terminal.one_line(candidates[0]["title"])
-    is_numbered = bool(_LAST_NUMBER.search(reference))
+    is_numbered = bool(_RUN_NUMBER_AT_END.search(reference))
     if is_reading:
         stdio.print_message(f"note: using {title}" if is_numbered else f"note: using the newest run, {title}")
     elif not (is_numbered and terminal.is_interactive() and terminal.confirms(f"Do you mean {title}?")):
@@ -93,11 +94,11 @@ def unknown_name_error(kind: str, name: str, known: Iterable[str]) -> PistageErr
     """Build the error for an unknown task or step, with a hint that lists the existing ones."""
     some = [terminal.one_line(one) for one in known]
     more = ", …" if len(some) > _NAMED_MAX else ""
-    whole = "task" if kind == "step" else "run"
+    parent_kind = "task" if kind == "step" else "run"
     return PistageError(
         Code.NOT_FOUND,
-        f"no {kind} {name!r} in this {whole}",
-        hint=f"the {whole} has {', '.join(some[:_NAMED_MAX])}{more}",
+        f"no {kind} {name!r} in this {parent_kind}",
+        hint=f"the {parent_kind} has {', '.join(some[:_NAMED_MAX])}{more}",
     )
 
 

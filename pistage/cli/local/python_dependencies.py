@@ -43,6 +43,7 @@ def declared_for_tests(read: Read) -> DeclaredTestDependencies:
     for text in (read("setup.cfg") or "", read("setup.py") or ""):
         if "extras_require" in text:
             # Take every key in the file for an extra. A wrong guess only causes a warning from pip.
+            # The pattern finds `test` in `test =`, `"test":` and `extras["test"] =`.
             extras.update(re.findall(r"""(?m)(?:^|["'(, ])(\w+)["']?]? *[:=]""", text))
     for names in (("test", "tests", "testing"), ("dev", "develop", "development")):
         files = (pattern.format(name) for name in names for pattern in (*_FILES, *_FILES_BELOW))
@@ -50,12 +51,14 @@ def declared_for_tests(read: Read) -> DeclaredTestDependencies:
             extras=tuple(name for name in names if name in extras),
             groups=tuple(name for name in names if name in groups),
             files=tuple(file for file in files if read(file) is not None),
-            packages=_plain(one for name in names for one in _listed_for(name, project, read("setup.py") or "")),
+            packages=_plain_requirements(
+                one for name in names for one in _listed_for(name, project, read("setup.py") or "")
+            ),
         )
-        if any(astuple(found)):
+        if any(astuple(found)):  # some field is not empty
             return found
     tox = _list_at(project, "tool", "tox", "env_run_base", "deps") + _tox_packages(read("tox.ini") or "")
-    return replace(found, packages=_plain(tox))
+    return replace(found, packages=_plain_requirements(tox))
 
 
 def parse_or_none(loads: Callable[[str], object], text: str | None) -> object:
@@ -84,23 +87,34 @@ def _listed_for(name: str, project: object, setup: str) -> Iterator[object]:
     This reads the tool-specific configuration of Hatch, PDM, Rye, uv and setuptools.
     """
     tool = table_at(project, "tool")
-    for environment in (name, f"hatch-{name}", *(["default"] if name == "dev" else [])):
+    hatch_environments = [name, f"hatch-{name}"]
+    if name == "dev":
+        hatch_environments.append("default")
+    for environment in hatch_environments:
         for key in ("dependencies", "extra-dependencies"):
             yield from _list_at(tool, "hatch", "envs", environment, key)
     yield from _list_at(tool, "pdm", "dev-dependencies", name)
     yield from _list_at(tool, "rye", f"{name}-dependencies") + _list_at(tool, "uv", f"{name}-dependencies")
-    if name == "dev" and (listed := re.search(r"(?ms)\btests_require *= *\[(.*?)] *(?:[,)#]|$)", setup)):
+    if name != "dev":
+        return
+    # Find `tests_require = [...]` in setup.py. The list ends at a bracket before `,`, `)`, `#` or the end of a line, so
+    # that the bracket in "coverage[toml]" does not end it.
+    listed = re.search(r"(?ms)\btests_require *= *\[(.*?)] *(?:[,)#]|$)", setup)
+    if listed:
+        # Take the quoted strings. A comment matches too, so that quotes in it are skipped, and yields "".
         yield from (text for _, text in re.findall(r"""#.*|(["'])(.*?)\1""", listed[1]))
 
 
-def _plain(requirements: Iterable[object]) -> tuple[str, ...]:
+def _plain_requirements(requirements: Iterable[object]) -> tuple[str, ...]:
     """Return the requirements that have no environment marker or substitution, shell-quoted and deduplicated."""
     texts = (one for one in requirements if isinstance(one, str))
+    # The pattern accepts a name with extras and versions, such as `coverage[toml]>=7,<8`.
     return tuple(dict.fromkeys(shlex.quote(one) for one in texts if re.fullmatch(r"(?a)\w[-\w.,*<>=!~\[\] ]*", one)))
 
 
 def _tox_packages(text: str) -> list[object]:
     """Return the `deps` of the `[testenv]` section of a tox.ini, which apply to all tox environments."""
-    section = text.partition("[testenv]\n")[2].partition("\n[")[0]
-    deps = re.search(r"(?m)^deps *=(.*(\n[ \t].*)*)", section)
+    _, _, after_header = text.partition("[testenv]\n")
+    section, _, _ = after_header.partition("\n[")
+    deps = re.search(r"(?m)^deps *=(.*(\n[ \t].*)*)", section)  # the value continues on indented lines
     return [line.partition("#")[0].strip() for line in (deps[1].splitlines() if deps else ())]

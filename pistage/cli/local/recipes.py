@@ -19,7 +19,8 @@ _TOX_COMMANDS: Final = re.compile(r"(?m)^\[testenv\].*\n(?:(?!\[).*\n)*?commands
 _PYTEST_DJANGO: Final = re.compile(r"pytest[-_]django|DJANGO_SETTINGS_MODULE|--ds\b")
 _YARN_CACHES: Final = "~/.cache/yarn, /usr/local/share/.cache/yarn, ~/.yarn/berry/cache"
 _BUN_LOCKS: Final = ("bun.lock", "bun.lockb")
-_FIRST_JAVA_WITH_IMAGES: Final = 17  # of the earlier releases, only those with long-term support count
+#: Every Java release from this one on has official images. Before it, only the long-term support releases count.
+_FIRST_JAVA_WITH_IMAGES: Final = 17
 _GO_REPORTER: Final = "go install github.com/jstemmer/go-junit-report/v2@v2.1.0"
 _NODE_SPEC: Final = "--test-reporter=spec --test-reporter-destination=stdout"
 _NODE_JUNIT: Final = "--test-reporter=junit --test-reporter-destination=junit.xml"
@@ -53,7 +54,9 @@ def pip(read: Read, *, is_package: bool = True) -> Recipe:
         files = ("requirements.txt", *files)
     # If one requirement has a hash, pip demands hashes for all requirements in the same command.
     hashed = [file for file in files if "--hash" in (read(file) or "")]
-    words = [f"-e '.[{','.join(declared.extras)}]'" if declared.extras else "-e ."] if is_package else []
+    words: list[str] = []
+    if is_package:
+        words.append(f"-e '.[{','.join(declared.extras)}]'" if declared.extras else "-e .")
     words += [f"--group {group}" for group in declared.groups]
     words += [f"-r {file}" for file in files if file not in hashed]
     install = ["pip install 'pip>=25.1'  # for --group"] if declared.groups else []
@@ -81,33 +84,40 @@ def node(read: Read, *, tool: str = "npm") -> Recipe:
     package = parse_or_none(json.loads, read("package.json"))
     scripts = table_at(package, "scripts")
     version = int(version_of("node", read))
+    # Node.js bundles Corepack only until version 24.
     corepack = "corepack enable" if version < 25 else "npm install --global --force corepack"
     is_bun = any(read(lock) is not None for lock in _BUN_LOCKS)
     tool = "bun" if is_bun else tool
-    install, cached = {
+    install_and_cache_by_tool: dict[str, tuple[tuple[str, ...], str]] = {
         "bun": (("bun install --frozen-lockfile",), "~/.bun/install/cache"),
         "npm": (("npm install" if read("package-lock.json") is None else "npm ci",), "~/.npm/_cacache"),
         "pnpm": ((corepack, "pnpm install --frozen-lockfile"), "~/.cache/node, ~/.local/share/pnpm, .pnpm-store"),
         "yarn": ((corepack, "yarn install --frozen-lockfile"), f"~/.cache/node, {_YARN_CACHES}"),
-    }[tool]
-    if tool == "yarn" and version < 14:  # these have no Corepack, and only their images have Yarn
+    }
+    install, cached = install_and_cache_by_tool[tool]
+    if tool == "yarn" and version < 14:
+        # These versions have no Corepack. Their images include Yarn, but another installation of Node.js may not.
         install = ("command -v yarn || npm install --global yarn@1", *install[1:])
     build = (f"{tool} run build",) if "build" in scripts else ()
     recipe = Recipe(image=f"node:{version}", install=install, install_cache=cached, build=build)
     if is_bun:
         recipe = replace(recipe, tools=(("bun", "1"),), locks=_BUN_LOCKS)
-    if "test" not in scripts or "no test specified" in (script := str(scripts["test"])):
+    if "test" not in scripts:
+        return recipe
+    script = str(scripts["test"])
+    if "no test specified" in script:  # the placeholder that `npm init` writes
         return recipe
     test = f"{tool} run test"
     with_options = f"{test} --" if tool == "npm" else test
     # Options that are appended to the npm script reach only its last command. Add none if the script sets its own
     # reporter, since they could conflict.
     last = "" if "reporter" in script else re.split(r"[;&|]", script)[-1]
+    # The command may follow variable assignments, as in `CI=1 vitest run`.
     if re.match(r"\s*(\w+=\S* +)*vitest(\s|$)", last):
         test = f"{with_options} --reporter=default --reporter=junit --outputFile=junit.xml"
     elif re.match(r"\s*(\w+=\S* +)*jest(\s|$)", last) and "jest-junit" in table_at(package, "devDependencies"):
         test = f"JEST_JUNIT_OUTPUT_FILE=junit.xml {with_options} --reporters=default --reporters=jest-junit"
-    elif re.match(r"\s*node .*--test(\s|$)", last) and version >= 20:
+    elif re.match(r"\s*node .*--test(\s|$)", last) and version >= 20:  # it has a JUnit reporter
         test = f"NODE_OPTIONS='{_NODE_SPEC} {_NODE_JUNIT}' {test}"
     return replace(recipe, test=(test,), reports=_REPORT if "junit" in test else "")
 
@@ -115,7 +125,8 @@ def node(read: Read, *, tool: str = "npm") -> Recipe:
 def go(read: Read) -> Recipe:
     download = ("go mod download",) if read("vendor/modules.txt") is None else ()
     version = version_of("go", read)
-    is_too_old = [*map(int, version.split("."))] < [1, 16]  # for `go install`; every later Go builds such a module
+    # `go install` of the reporter needs Go 1.16. An older module gets the default version, which still builds it.
+    is_too_old = [*map(int, version.split("."))] < [1, 16]
     to_junit = '"$(go env GOPATH)/bin/go-junit-report" -iocopy -out junit.xml'
     return Recipe(
         image=f"golang:{DEFAULT_VERSIONS['go'] if is_too_old else version}",
@@ -160,9 +171,12 @@ def composer(read: Read) -> Recipe:
     has_pest = "pestphp/pest" in table_at(package, "require-dev")
     extensions = ", ".join(one for one in table_at(package, "require") if re.fullmatch(r"ext-[\w-]{1,40}", one))
     is_configured = any(read(f"phpunit.{ending}") for ending in ("xml", "xml.dist", "dist.xml"))
+    note = ""
+    if extensions:
+        note = f"the project requires {extensions}; if composer:2 lacks one, name an image that has it"
     recipe = Recipe(
         image="composer:2",
-        note=extensions and f"the project requires {extensions}; if composer:2 lacks one, name an image that has it",
+        note=note,
         install=("composer install --no-interaction",),
         install_cache="/tmp/cache",
         locks=("composer.lock",),
@@ -198,6 +212,7 @@ def with_make(recipe: Recipe, others: Sequence[Recipe], target: str) -> Recipe:
 
 
 def _python(read: Read, install: list[str], runner: str, cached: str, locks: tuple[str, ...] = ()) -> Recipe:
+    """Return a Python recipe that tests with tox, Django's runner or pytest. `runner` is "" for plain pip."""
     image = f"python:{version_of('python', read)}"
     recipe = Recipe(image=image, install=tuple(install), install_cache=cached, locks=locks, runner=runner)
     if not runner and _TOX_COMMANDS.search(read("tox.ini") or ""):

@@ -18,9 +18,12 @@ if TYPE_CHECKING:
 
 _GIT_S: Final = 60.0
 _NAMED_MAX: Final = 10
+#: An entry of `git config --list -z`: `remote.NAME.url`, a newline and the address. The groups are name and address.
 _CONFIGURED: Final = re.compile(r"remote\.(.+)\.(?:url|pushurl)\n(.+)", re.DOTALL)
+#: A line of `git remote --verbose`: the name, a tab, the address and `(fetch)` or `(push)`. It has the same groups.
 _REWRITTEN: Final = re.compile(r"^(.+?)\t(.+) \((?:fetch|push)\)", re.MULTILINE)
-_SSH_PATH: Final = re.compile(r"(?:ssh://[^/]+/|[^/:]{2,}:(?!//))(?P<path>.+)")  # one letter is a drive
+#: `ssh://host/PATH` or `host:PATH`. The host needs two characters, because `C:` is a Windows drive.
+_SSH_PATH: Final = re.compile(r"(?:ssh://[^/]+/|[^/:]{2,}:(?!//))(?P<path>.+)")
 
 #: The addresses of each remote, by its name.
 Remotes = Mapping[str, Sequence[str]]
@@ -65,7 +68,8 @@ def find_repository(remotes: Remotes, repositories: Sequence[RepositoryState]) -
 def remote_of(remotes: Remotes, repository: RepositoryState) -> str:
     """Return the name of a remote that has the repository's address, preferably `origin`, or "".
 
-    If none has it, the user has named the repository, and an SSH address with its path counts on any host.
+    If no remote has that address, the user has chosen the repository with `--repo`. A remote then also matches if it
+    has an SSH address with the repository's path on any host, since the host may be an SSH alias.
     """
     names = _names_with(_is_address_of, remotes, repository) or _names_with(_is_alias_of, remotes, repository)
     return "origin" if "origin" in names else next(iter(names), "")
@@ -83,18 +87,21 @@ def _names_with(
 
 
 def _is_alias_of(address: str, repository: RepositoryState) -> bool:
+    """Return whether `address` is an SSH address that would match the repository if it had the repository's host."""
     found = _SSH_PATH.fullmatch(address)
     host = urlsplit(repository["url"]).netloc.rpartition("@")[2]
     return found is not None and _is_address_of(f"ssh://{host}/{found['path']}", repository)
 
 
 def _is_address_of(address: str, repository: RepositoryState) -> bool:
+    """Return whether `address` is a spelling of the repository's clone URL or of the URL of its web page."""
     if address.startswith("."):  # a directory, which only `.gitmodules` may resolve against a URL
         return False
     page = repository.get("page_url", "")
     provider = page.removesuffix(f"/{quote(repository.get('path', ''))}")
     for known in filter(None, (repository["url"], page)):
         for spelling in _with_either_scheme(address):
+            # A remote's address has the same forms as a submodule's, so the same function normalizes it.
             url = submodule_url(spelling, known, provider)
             if url is not None and is_same_repository(url, known, ignores_case=bool(repository.get("forge"))):
                 return True

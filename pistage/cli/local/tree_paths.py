@@ -41,9 +41,12 @@ def tree_of(target: str | None) -> tuple[Path, str | None] | None:
     if not os.path.isfile(target):  # noqa: PTH113 - the name of an action may be too long for a path
         return None
     file = Path(target).parent.resolve() / Path(target).name
-    if DIRECTORY not in file.parts or (top := find_tree_root(file.parent)) is None:
+    if DIRECTORY not in file.parts:
         return None
-    return (top, file.relative_to(top).as_posix()) if file.is_relative_to(top / DIRECTORY) else None
+    top = find_tree_root(file.parent)
+    if top is None or not file.is_relative_to(top / DIRECTORY):
+        return None
+    return top, file.relative_to(top).as_posix()
 
 
 def relative_path(path: Path) -> str:

@@ -26,7 +26,7 @@ from pistage.value import replace
 
 UNIGNORE = f"add the lines !/{DIRECTORY}/ and !/{DIRECTORY}/** to .gitignore"
 _GIT_S = 60.0
-_SPARSE = "S"
+_SKIP_WORKTREE = "S"  # the letter in `git ls-files -t` for a file that a sparse checkout leaves out
 
 
 def read_tree(top: Path, named: str | None = None) -> Commit:
@@ -35,11 +35,11 @@ def read_tree(top: Path, named: str | None = None) -> Commit:
     `named` is the path of a pipeline file that the user specified. That file is read even if Git ignores it. Raises
     PistageError if the tree has no pipeline file.
     """
-    git, tags = asyncio.run(_ask_git(top))
-    listed = [path for path in tags if path.endswith(ENDINGS)]
+    git, status_letters = asyncio.run(_ask_git(top))
+    listed = [path for path in status_letters if path.endswith(ENDINGS)]
     paths = {path for path in listed if os.path.lexists(top / path)}
     absent = [path for path in listed if path not in paths]
-    sparse = sorted(path for path in absent if tags[path] == _SPARSE)
+    sparse = sorted(path for path in absent if status_letters[path] == _SKIP_WORKTREE)
     if sparse and named is None:
         hint = f"git sparse-checkout add {DIRECTORY}"
         raise PistageError(Code.NOT_FOUND, f"the sparse checkout leaves out {sparse[0]!r}", hint=hint)
@@ -100,9 +100,12 @@ def reason_to_leave_out(commit: Commit) -> str | None:
         return None if has_schedule(commit.files[git.file]) else "it has no 'schedule'"
     if git.simulated is not None and git.simulated.event is not GitEvent.LOCAL:
         return reason_for_no_run(replace(commit, git=git.as_seen))
-    about = PullRequest(number=0, branch=git.branch, base=git.default_branch or git.branch or "HEAD")
+    pull_request = PullRequest(number=0, branch=git.branch, base=git.default_branch or git.branch or "HEAD")
     push = replace(git, event=GitEvent.PUSH, branch=git.branch or "HEAD")
-    if reason_for_no_run(replace(commit, git=replace(git, event=GitEvent.PULL_REQUEST, pull_request=about))) is None:
+    if (
+        reason_for_no_run(replace(commit, git=replace(git, event=GitEvent.PULL_REQUEST, pull_request=pull_request)))
+        is None
+    ):
         return None
     return reason_for_no_run(replace(commit, git=push))
 
@@ -134,7 +137,10 @@ async def _ask_git(top: Path) -> tuple[GitFacts, dict[str, str]]:
 
     branch = (await git("branch", "--show-current")).strip()
     head = await git("log", "-1", "--ignore-missing", "--no-show-signature", "--format=%H%n%an%n%B", "HEAD", "--")
-    commit, author, message = [*head.split("\n", 2), "", ""][:3]
+    commit, _, after_commit = head.partition("\n")  # `head` is empty before the first commit
+    author, _, message = after_commit.partition("\n")
+    # The default branch is the one that origin/HEAD points to, or else main, or else master. The format prints only
+    # branch names, and the last `--sort` takes precedence, which puts the symbolic ref first.
     refs = ("refs/remotes/origin/HEAD", "refs/heads/main", "refs/heads/master")
     names = "--format=%(if)%(symref)%(then)%(symref:lstrip=3)%(else)%(refname:lstrip=2)%(end)"
     defaults = (await git("for-each-ref", "--sort=refname", "--sort=-symref", names, *refs)).split()
@@ -149,7 +155,7 @@ async def _ask_git(top: Path) -> tuple[GitFacts, dict[str, str]]:
         message=message.strip()[: limits.COMMIT_MESSAGE_CHARS_MAX],
         author=author[: limits.NAME_CHARS_MAX],
     )
-    return facts, {row[2:]: row[:1] for row in listed.split("\0")}
+    return facts, {row[2:]: row[:1] for row in listed.split("\0")}  # each row is "LETTER PATH"
 
 
 def _definitions(top: Path, paths: list[str]) -> Mapping[str, bytes]:

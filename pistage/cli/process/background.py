@@ -48,13 +48,15 @@ class _ServiceThread(Generic[T]):
     """The thread that runs a service, with the value that the service yielded and the exception that stopped it."""
 
     def __init__(self, service: AbstractAsyncContextManager[T], when_failed: Callable[[BaseException], object]) -> None:
-        self.made: Future[T] = Future()
+        self.made: Future[T] = Future()  # the value that the service yields
         self.failure: BaseException | None = None
+        # Whether the service was still running when the `with` block ended. If so, the service did not cause an
+        # exception in the block, and that exception takes precedence over `failure`.
         self.has_outlasted_block = False
         self.thread = threading.Thread(target=self._run, name="service", daemon=True)
         self._service = service
         self._when_failed = when_failed
-        self._left = asyncio.Event()
+        self._left = asyncio.Event()  # set when the `with` block has ended
         self._is_block_failed = False
         self._loop: asyncio.AbstractEventLoop | None = None
 

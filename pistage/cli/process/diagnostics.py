@@ -46,7 +46,9 @@ class SafeFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """Format a record as one line, followed by its indented traceback, if any."""
-        whole = super().format(record)
+        line_and_traceback = super().format(record)
         line = self.formatMessage(record)
-        lines = [masked_log.masked(line), *filter(None, masked_log.masked(whole[len(line) :]).split("\n"))]
+        traceback = line_and_traceback[len(line) :]
+        lines = [masked_log.masked(line), *filter(None, masked_log.masked(traceback).split("\n"))]
+        # `ascii` writes a control character as an escape such as '\x1b', and the slice removes the quotes.
         return "\n  ".join(_CONTROL.sub(lambda found: ascii(found[0])[1:-1], one) for one in lines)

@@ -26,6 +26,7 @@ class ReadinessNotifier:
             return
         try:
             with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as link:
+                # A leading "@" stands for the NUL byte that starts an address in Linux's abstract namespace.
                 link.sendto(b"READY=1", f"\0{address[1:]}" if address.startswith("@") else address)
         except OSError as error:
             log.warning("cannot report readiness to systemd at %s: %s", address, error)

@@ -195,14 +195,15 @@ class LazyGroup(CommandGroup):
 )
 @click.version_option(__version__, "--version", message="pistage %(version)s")
 def cli() -> None:
-    gc.enable()  # the command has been imported and is called next
+    gc.enable()  # `main` disabled it for the imports, which are done by now
 
 
 def load_command(name: str) -> click.Command:
     """Import the module of the named command and return its click command."""
-    module = importlib.import_module(f"pistage.cli.commands.{COMMAND_TABLE[name].module}")
-    command: click.Command = getattr(module, f"{COMMAND_TABLE[name].first_name or name}_verb")
-    command.short_help = COMMAND_TABLE[name].summary  # shown by shell completion
+    entry = COMMAND_TABLE[name]
+    module = importlib.import_module(f"pistage.cli.commands.{entry.module}")
+    command: click.Command = getattr(module, f"{entry.first_name or name}_verb")
+    command.short_help = entry.summary  # shown by shell completion
     return command
 
 
@@ -313,10 +314,11 @@ def _show(error: PistageError) -> None:
     found = findings.of(error)
     for finding in found:
         terminal.echo(findings.line(finding, str(error.details.get("file", ""))), err=True)
-    is_told = findings.has_error(found)
-    message = findings.verdict(found, str(error.details.get("file", ""))) if is_told else error.message
+    # If the diagnostics explain the error, a summary of them replaces its message and its hint.
+    is_explained = findings.has_error(found)
+    message = findings.verdict(found, str(error.details.get("file", ""))) if is_explained else error.message
     terminal.echo(f"{terminal.styled('error', fg='red', bold=True)}: {with_project(terminal.clean(message))}", err=True)
-    if error.hint and not is_told:
+    if error.hint and not is_explained:
         terminal.echo(f"{terminal.styled('hint', fg='cyan')}: {with_project(terminal.clean(error.hint))}", err=True)
 
 

@@ -1,4 +1,8 @@
-"""Follows one run until it finishes, either showing its events and logs or waiting silently."""
+"""Follows one run until it finishes, either showing its events and logs or waiting silently.
+
+Background workers read the run's events and logs, and poll its state. Each passes its results to a callback `tell`.
+The command's main thread receives them from `Workers.told_until`, and does all the printing.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,7 @@ _LOOK_FIRST_S: Final = 0.25
 _AGENTS_NAMED_MAX: Final = 20
 _LINES_QUOTED: Final = 50
 _TASKS_QUOTED_MAX: Final = 3
-_ALONE: Final = "without a server only this machine runs tasks: see pistage doctor, or set --server"
+_NO_SERVER_HINT: Final = "without a server only this machine runs tasks: see pistage doctor, or set --server"
 EXIT_CODES: Final = {"succeeded": 0, "failed": 1, "lost": 1, "cancelled": 3}
 
 
@@ -92,18 +96,18 @@ async def show_until_finished(
     chosen: Screen = _screen(progress, is_live=is_live) if screen is None else screen.follow(progress)
     with chosen as shown:
         workers.start(lambda client, tell: _poll_waiting(client, run_id, tell, is_alone=is_alone))
-        for told in workers.told_until(events):
-            _show(told, shown)
-        for told in workers.told_until(printed, timeout_s=_LAST_LINES_S if is_live else None):
-            _show(told, shown)
+        for update in workers.told_until(events):
+            _show(update, shown)
+        for update in workers.told_until(printed, timeout_s=_LAST_LINES_S if is_live else None):
+            _show(update, shown)
         ended = await client.fetch_run(run_id)
         shown.on_end(ended)
     if is_live:
-        await _print_last_words(client, ended)
+        await _print_failed_logs(client, ended)
     return ended
 
 
-async def _print_last_words(client: Client, run: Run) -> None:
+async def _print_failed_logs(client: Client, run: Run) -> None:
     """Print the last log lines of failed steps, because the live view has overwritten them."""
     for task in _failed_tasks(run)[:_TASKS_QUOTED_MAX]:
         if step := failed_step_in(task):
@@ -143,11 +147,11 @@ async def wait_until_finished(
         workers.start(lambda client, tell: _poll_waiting(client, run["id"], tell, is_alone=is_alone))
     else:
         workers.start(lambda client, tell: _watch_for_unplaceable(client, run, is_alone=is_alone))
-    for told in workers.told_until(events, timeout_s=timeout_s):
-        if isinstance(told, Event):
-            _say_request(run, told, server_hint)
-        elif isinstance(told, WaitingReason):
-            print_waiting(told.task, told.reason)
+    for update in workers.told_until(events, timeout_s=timeout_s):
+        if isinstance(update, Event):
+            _print_request(run, update, server_hint)
+        elif isinstance(update, WaitingReason):
+            print_waiting(update.task, update.reason)
     if not events.is_over:
         raise TimeoutError
     return await workers.client.fetch_run(run["id"])
@@ -161,10 +165,10 @@ async def report_pending_actions(client: Client, run: Run) -> None:
     """
     async with aclosing(client.follow_events(run["id"])) as events:
         async for event in events:
-            _say_request(run, event)
+            _print_request(run, event)
 
 
-def _say_request(run: Run, event: Event, server_hint: str = "") -> None:
+def _print_request(run: Run, event: Event, server_hint: str = "") -> None:
     """Notify the user of an `event` that needs their action: an approval request or a paused step.
 
     Print nothing if `run` shows that the approval is already decided or the pause has ended.
@@ -205,19 +209,20 @@ def _tasks_of(run: Run) -> list[Task]:
     return run.get("tasks") or []
 
 
-def _show(told: object, screen: Screen) -> None:
-    match told:
+def _show(update: object, screen: Screen) -> None:
+    match update:
         case Event():
-            screen.on_event(told)
+            screen.on_event(update)
         case Chunk():
-            screen.on_chunk(told)
+            screen.on_chunk(update)
         case Gap():
-            screen.on_gap(told)
+            screen.on_gap(update)
         case WaitingReason():
-            screen.on_waiting(told.task, told.reason)
+            screen.on_waiting(update.task, update.reason)
 
 
 async def _watch_for_unplaceable(client: Client, run: Run, *, is_alone: bool) -> None:
+    """Poll the run, and raise PistageError once queued tasks have had no suitable agent for a short while."""
     since: float | None = None
     backoff = BackoffDelay(_LOOK_FIRST_S, _LOOK_EVERY_S)
     while True:
@@ -239,18 +244,23 @@ async def _watch_for_unplaceable(client: Client, run: Run, *, is_alone: bool) ->
 
 async def _unplaceable_error(client: Client, run: Run, name: str, *, is_alone: bool) -> PistageError:
     title = f"{run['name']}#{run['number']}"
-    told: Any = (await client.fetch_why(run["id"], task=name))["tasks"][0]
-    agents = ((told.get("waiting") or {}).get("agents") or [])[: _AGENTS_NAMED_MAX + 1]
+    explained: Any = (await client.fetch_why(run["id"], task=name))["tasks"][0]
+    waiting = explained.get("waiting") or {}
+    agents = waiting.get("agents") or []
     reasons = [f"{one['name']}: {', '.join(one['reasons'])}" for one in agents[:_AGENTS_NAMED_MAX]]
     if len(agents) > _AGENTS_NAMED_MAX:
         reasons.append("…")
+    if is_alone:
+        hint = _NO_SERVER_HINT
+    else:
+        hint = (
+            f"{title} stays queued until a suitable agent registers: pistage why {_quoted(title)} shows details, "
+            f"pistage cancel {_quoted(title)} cancels it"
+        )
     return PistageError(
         Code.UNPLACEABLE,
         f"task {name!r} cannot be placed on any existing agent: {'; '.join(reasons) or 'no agent has registered'}",
-        hint=_ALONE
-        if is_alone
-        else f"{title} stays queued until a suitable agent registers: pistage why {_quoted(title)} shows details, "
-        f"pistage cancel {_quoted(title)} cancels it",
+        hint=hint,
     )
 
 
@@ -340,7 +350,8 @@ def _screen(progress: RunProgress, *, is_live: bool) -> Screen:
 
 
 async def _poll_waiting(client: Client, run_id: str, tell: SendResult, *, is_alone: bool) -> None:
-    said: dict[str, str] = {}
+    """Poll the run, and report each new reason for which one of its tasks is waiting."""
+    reported: dict[str, str] = {}  # the last reason for each task
     while True:
         await client.pause(_LOOK_EVERY_S)
         try:
@@ -349,8 +360,8 @@ async def _poll_waiting(client: Client, run_id: str, tell: SendResult, *, is_alo
             continue  # this poll is best-effort; the event stream reports the run's outcome
         for task in run["tasks"]:
             reason = _waiting_reason(run, task)
-            if reason and said.get(task["name"]) != reason:
-                said[task["name"]] = reason
+            if reason and reported.get(task["name"]) != reason:
+                reported[task["name"]] = reason
                 tell(WaitingReason(task["name"], reason))
         if is_alone:  # an embedded agent registers before the run is submitted
             _check_placeable(run)
@@ -372,7 +383,7 @@ def _check_placeable(run: Run) -> None:
     if not stuck or any(task["state"] == "running" for task in TaskTree(run["tasks"]).leaves()):
         return
     message = f"task {stuck[0]['name']!r} cannot be placed: {stuck[0]['waiting']}"
-    raise PistageError(Code.UNPLACEABLE, message, hint=_ALONE)
+    raise PistageError(Code.UNPLACEABLE, message, hint=_NO_SERVER_HINT)
 
 
 def _is_waiting_for_agent(task: Task) -> bool:

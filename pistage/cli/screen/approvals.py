@@ -24,11 +24,12 @@ def verdict(state: str, owner: str, comment: str) -> str:
 
 
 def explained_lines(approval: Mapping[str, Any] | None) -> Iterator[str]:
-    """Yield the lines of `approval_lines`, after who can approve, why others cannot, and the remedies."""
-    if approval and (explanation := approval.get("explanation")):
+    """Yield who can approve, why others cannot, and the remedies. Then yield the lines of `approval_lines`."""
+    explanation = approval.get("explanation") if approval else None
+    if approval and explanation:
         yield f"{explanation['who']} {explanation['why']}"
         yield from (f"hint: {one['hint']}" for one in explanation["remedies"])
-        approval = {**approval, "unknown_starter": ""}
+        approval = {**approval, "unknown_starter": ""}  # the explanation replaces that line
     yield from approval_lines(approval)
 
 
@@ -43,6 +44,7 @@ def approval_lines(approval: Mapping[str, Any] | None) -> Iterator[str]:
     if first := approval.get("first_approver"):
         yield terminal.one_line(f"first approved by {actor_name(first)}")
     if approval["state"] == "waiting":
+        # The time elapsed since a deadline in the future is negative.
         left_s = -(stdio.elapsed_s({"started_at": approval["until"]}) or 0.0)
         yield terminal.one_line(f"to continue, within {stdio.duration(max(0.0, left_s))}: {approval['command']}")
     elif approval["decided_by"]:
@@ -60,12 +62,14 @@ def change_lines(changes: Mapping[str, Any]) -> Iterator[str]:
     """
     commits = changes["commits"]
     count = f"{len(changes['commits'])}{'+' if changes['has_more'] else ''}"
-    if now := changes["current"]:
-        yield f"deployed now: {now['name']}#{now['number']} {(now['commit'] or '')[:COMMIT_CHARS]} {now['state']}"
+    if current := changes["current"]:
+        short_commit = (current["commit"] or "")[:COMMIT_CHARS]
+        yield f"deployed now: {current['name']}#{current['number']} {short_commit} {current['state']}"
         heading = f"commits {'that it reverts' if changes['is_rollback'] else 'since that deployment'}: {count}"
     else:
         heading = "nothing is deployed yet; the latest commits:"
-    heading = "this task retires the environment" if changes.get("is_retirement") else heading
+    if changes.get("is_retirement"):
+        heading = "this task retires the environment"
     yield f"cannot list the commits: {changes['problem']}" if changes["problem"] else heading
     yield from map(_commit_line, commits)
     if dropped := changes.get("dropped"):

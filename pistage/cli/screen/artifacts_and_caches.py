@@ -19,7 +19,8 @@ def lines_of_task(task: Mapping[str, Any]) -> Iterator[str]:
         yield f"starts with {one['task']}.{one['artifact']} {where}"
     for one in task.get("artifacts") or []:
         terms = ", ".join(_terms(one))
-        yield f"keeps {one['name']}: {', '.join(one['paths'])}{f' ({terms})' if terms else ''}"
+        suffix = f" ({terms})" if terms else ""
+        yield f"keeps {one['name']}: {', '.join(one['paths'])}{suffix}"
     reports = task.get("reports") or {}
     for key in ("junit", "coverage"):
         if reports.get(key):
@@ -44,7 +45,8 @@ def lines_of_report(summary: Mapping[str, Any]) -> Iterator[str]:
         place = ":".join(str(one[key]) for key in ("file", "line") if one.get(key))
         where = f" ({place})" if place else ""
         yield f"failed test {': '.join(filter(None, texts))}{where}"
-    if (more := summary.get("tests", {}).get("failed", 0) - len(failures)) > 0:
+    more = summary.get("tests", {}).get("failed", 0) - len(failures)
+    if more > 0:
         yield f"and {more:,} more failed test{'' if more == 1 else 's'}"
     if coverage := summary.get("coverage"):
         part = " in what was read" if coverage.get("is_incomplete") else ""
@@ -58,10 +60,10 @@ def lines_of_split(summaries: Iterable[Mapping[str, Any]]) -> Iterator[str]:
         if "split" in summary and "tests" in summary:
             by_title.setdefault(summary["split"]["title"], []).append(summary)
     for title, parts in by_title.items():
-        tests = {end: sum(one["tests"][end] for one in parts) for end in ("passed", "failed", "skipped")}
+        tests = {outcome: sum(one["tests"][outcome] for one in parts) for outcome in ("passed", "failed", "skipped")}
         flaky = [name for one in parts for name in one["flaky"]]
         jobs = parts[0]["split"]["jobs"]
-        counts = ", ".join(f"{count:,} {end}" for end, count in tests.items() if count or end == "passed")
+        counts = ", ".join(f"{count:,} {outcome}" for outcome, count in tests.items() if count or outcome == "passed")
         is_whole = len(parts) >= jobs and not any(one["tests"].get("is_incomplete") for one in parts)
         in_jobs = "in 1 job" if jobs == 1 else f"in {jobs} jobs"
         yield f"{title}: {counts} {in_jobs}{'' if is_whole else ' (incomplete)'}"
@@ -70,6 +72,7 @@ def lines_of_split(summaries: Iterable[Mapping[str, Any]]) -> Iterator[str]:
 
 
 def _terms(artifact: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a phrase for each setting of an artifact that differs from its default."""
     if artifact["exclude"]:
         yield f"without {', '.join(artifact['exclude'])}"
     if artifact["when"] != "success":

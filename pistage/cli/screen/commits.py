@@ -32,9 +32,11 @@ def ref_of(git: RunGit | None) -> str:
         return "-"
     if remote := git.get("remote"):
         return f"{remote['user']}: {git['branch'] or 'no branch'}"
-    if about := git["pull_request"]:
-        return f"#{about['number']} {'(fork)' if about['is_fork'] else git['branch']}".strip()
-    return f"tag {git['tag']}" if git["tag"] else git["branch"] or "-"
+    if pull := git["pull_request"]:
+        return f"#{pull['number']} {'(fork)' if pull['is_fork'] else git['branch']}".strip()
+    if git["tag"]:
+        return f"tag {git['tag']}"
+    return git["branch"] or "-"
 
 
 def commit_of(git: RunGit | None) -> str:
@@ -43,7 +45,8 @@ def commit_of(git: RunGit | None) -> str:
         return "-"
     subject = terminal.truncate_to_width(terminal.one_line(git["subject"]), _SUBJECT_WIDTH_MAX)
     author = terminal.one_line(git["author"])
-    return " ".join(filter(None, (git["commit"][:COMMIT_CHARS], subject, author and f"({author})"))) or "-"
+    parts = (git["commit"][:COMMIT_CHARS], subject, f"({author})" if author else "")
+    return " ".join(filter(None, parts)) or "-"
 
 
 def event_of(git: RunGit | None, repository: str) -> str:
@@ -64,15 +67,17 @@ def git_lines(git: RunGit | None) -> Iterator[str]:
     """Yield the repository, ref, commit and pull request lines of `pistage show`, safe to print."""
     if not git:
         return
-    about = git["pull_request"]
-    told = [
-        ("repo", ", ".join(filter(None, (git["repository"] or _working_tree_of(git), git["file"]))), git["url"]),
+    pull = git["pull_request"]
+    source = git["repository"] or _working_tree_of(git)
+    rows = [
+        ("repo", ", ".join(filter(None, (source, git["file"]))), git["url"]),
         ("branch", git["branch"], ""),
         ("tag", git["tag"], ""),
-        ("commit", git["commit"] and commit_of(git), git["commit_url"]),
-        *([("pull", f"#{about['number']} {pull_request_of(about)}", about["url"])] if about else []),
+        ("commit", commit_of(git) if git["commit"] else "", git["commit_url"]),
     ]
-    for label, text, url in told:
+    if pull:
+        rows.append(("pull", f"#{pull['number']} {pull_request_of(pull)}", pull["url"]))
+    for label, text, url in rows:
         if text:
             yield f"  {label:<9}{terminal.one_line(text)}  {terminal.one_line(url)}".rstrip()
 

@@ -62,7 +62,7 @@ def has_error(found: Sequence[Finding]) -> bool:
 def verdict(found: Sequence[Finding], file: str) -> str:
     """Format the summary line that follows the diagnostics of a rejected pipeline."""
     count = sum(str(finding.get("severity")) == "error" for finding in found)
-    what = "the pipeline from stdin" if file == "-" else file or "the pipeline"
+    what = "the pipeline from stdin" if file == "-" else (file or "the pipeline")
     return f"{what} was refused: {count} error{'s' if count > 1 else ''}"
 
 

@@ -37,6 +37,7 @@ def outcome_text(outcome: str, by: str | None) -> str:
 
 def held_text(hold: Mapping[str, Any]) -> str:
     """Describe a current pause, such as "paused for 29m10s more: the command ended with exit code 1"."""
+    # The time elapsed since a deadline in the future is negative.
     left_s = -(stdio.elapsed_s({"started_at": hold["until"]}) or 0.0)
     return terminal.one_line(f"paused for {stdio.duration(left_s)} more: {hold['reason']}")
 

@@ -1,4 +1,8 @@
-"""The live view of a run in a terminal: the task graph with steps, durations and the latest log lines."""
+"""The live view of a run in a terminal: the task graph with steps, durations and the latest log lines.
+
+Each top-level task has a panel. Its `legs` are the jobs of a matrix, or the tasks of a call. A task with legs shows
+those instead of steps.
+"""
 
 from __future__ import annotations
 
@@ -54,6 +58,7 @@ class LiveScreen:
     def __init__(self, progress: RunProgress, console: Console | None = None) -> None:
         self._progress = progress
         self._console = console or Console(stderr=True, highlight=False)
+        # For each log stream (`Chunk.origin`): its label, and the buffer that assembles its lines.
         self._lines: dict[tuple[str, int, str, str], tuple[str, terminal.TerminalLines]] = {}
         self._live = Live(self, console=self._console, refresh_per_second=_REFRESH_PER_S, redirect_stdout=False)
 
@@ -64,9 +69,9 @@ class LiveScreen:
         return self
 
     def __exit__(self, *_: object) -> None:
-        said_to = sys.stderr
+        redirected = sys.stderr
         self._live.__exit__(None, None, None)
-        self._move_logging(said_to, sys.stderr)
+        self._move_logging(redirected, sys.stderr)
 
     def _move_logging(self, old: TextIO | None, new: TextIO) -> None:
         for handler in logging.getLogger().handlers:
@@ -107,7 +112,8 @@ class LiveScreen:
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         now = datetime.now(UTC)
         height = (options.height or console.size.height) - 2
-        tail = list(self._progress.tail)[-min(_TAIL_SHOWN, max(2, height // 4)) :]
+        tail_height = min(_TAIL_SHOWN, max(2, height // 4))  # about a quarter of the screen
+        tail = list(self._progress.tail)[-tail_height:]
         notes = self._notes()
         yield from notes
         yield self._graph(options.max_width, now, height - len(tail) - len(notes) - 2)
@@ -115,6 +121,7 @@ class LiveScreen:
         yield from (Text(line, style="bright_black", no_wrap=True, overflow="ellipsis") for line in tail)
 
     def _notes(self) -> list[Text]:
+        """Return the lines above the graph: the run's notes, then approval requests and paused steps."""
         asked = [task.asked for task in self._progress.every_task.values() if task.asked][:_ASKING_SHOWN]
         held = [task for task in self._progress.every_task.values() if task.held][:_ASKING_SHOWN]
         asked += map(self._progress.hold_lines, held)
@@ -127,7 +134,10 @@ class LiveScreen:
         run = self._progress.run
         tasks: list[TaskProgress] = []
         for top in self._progress.tasks.values():
-            tasks += top.legs.values() if top.is_call and top.legs else [top]
+            if top.is_call and top.legs:
+                tasks += top.legs.values()
+            else:
+                tasks.append(top)
         over = sum(task.state in {"succeeded", "skipped"} for task in tasks)
         text = Text()
         text.append(f"{_glyph(run, now)} {self._progress.title} ", style=_style(run.state))
@@ -138,7 +148,9 @@ class LiveScreen:
     def _graph(self, width: int, now: datetime, height: int) -> RenderableType:
         levels = self._progress.levels()
         rows = [row for level in levels for row in _fit(level, width)]
-        if sum(3 + max(_height(task) for task in row) for row in rows) > height:
+        # A row of panels also needs two lines for its borders, and one for the arrow to the next level.
+        needed_height = sum(3 + max(_height(task) for task in row) for row in rows)
+        if needed_height > height:
             return self._list(levels, now, height)
         parts: list[RenderableType] = []
         for number, level in enumerate(levels):
@@ -208,7 +220,8 @@ class LiveScreen:
         shown = tasks
         if len(tasks) > height:
             order = sorted(range(len(tasks)), key=lambda place: (urgent.get(tasks[place].state, 3), place))
-            shown = [tasks[place] for place in sorted(order[: max(1, height - 1)])]
+            most_urgent = order[: max(1, height - 1)]  # one line remains for the count of the others
+            shown = [tasks[place] for place in sorted(most_urgent)]
         lines = [self._task_line(task, now) for task in shown]
         if len(shown) < len(tasks):
             lines.append(Text(f"… and {len(tasks) - len(shown)} more tasks", style="bright_black"))
@@ -289,6 +302,7 @@ def _notable_legs(task: TaskProgress) -> list[TaskProgress]:
 
 
 def _height(task: TaskProgress) -> int:
+    """Return the number of lines inside a task's panel."""
     shown = 1 + len(_notable_legs(task)) if task.legs else len(_visible_rows(task))
     return shown + bool(_has_reason_to_show(task))
 

@@ -23,22 +23,25 @@ def gap_warnings(run: Run, progress: RunProgress, selection: Selection, count: i
     `count` is the number of log bytes that the CLI downloaded, or None if the logs were filtered. If a finished run's
     records show more bytes than `count`, a further warning reports the difference as lost.
     """
-    kept: int | None = 0
+    expected: int | None = 0  # the bytes that the masters should have; None if any step's count is unknown
     for place, step in _steps(run, selection):
         for stream in [name for name in _STREAMS if selection.stream in {None, name}]:
             printed, missing = _counts(step, stream)
-            kept = None if kept is None or printed is None else kept + printed - missing
+            if expected is None or printed is None:
+                expected = None
+            else:
+                expected += printed - missing
             if missing:
                 yield (
                     f"{progress.label(place)}: {missing:,} of {printed or 0:,} bytes on {stream} are missing: "
                     "the log exceeded its size limit, or the masters lost them; --timestamps shows where"
                 )
     # A task carried over from a retried run has its logs in that run, where they may have been deleted.
-    has_kept = any(task.get("kept_from") for task in run.get("tasks") or [])
-    if count is None or kept is None or has_kept:
+    has_carried_over = any(task.get("kept_from") for task in run.get("tasks") or [])
+    if count is None or expected is None or has_carried_over:
         return
-    if count < kept and run["state"] in FINISHED_STATES:
-        yield f"{kept - count:,} of {kept:,} bytes were lost with the masters that stored them"
+    if count < expected and run["state"] in FINISHED_STATES:
+        yield f"{expected - count:,} of {expected:,} bytes were lost with the masters that stored them"
 
 
 def notes_of_steps(run: Run, progress: RunProgress, selection: Selection) -> Iterator[str]:
@@ -52,6 +55,7 @@ def notes_of_steps(run: Run, progress: RunProgress, selection: Selection) -> Ite
 
 
 def _steps(run: Run, selection: Selection) -> Iterator[tuple[Source, Step]]:
+    """Yield each selected step with its location. A service is included only if the selection names it."""
     for task in TaskTree(run.get("tasks") or []).leaves(selection.task):
         for attempt in task.get("attempts") or []:
             services = (attempt.get("services") or []) if selection.step else []

@@ -57,10 +57,11 @@ class EventChoice:
             simulated = SimulatedEvent.of(GitEvent(kind), name, commit.git)
             if not (simulated.branch or simulated.tag or simulated.pull_request):
                 raise PistageError(Code.USAGE, f"--event {kind} needs a name", hint=f"write --event {kind}:NAME")
-            if (about := simulated.pull_request) is not None:
-                base = merge_base(commit.git, about.base) if kind == GitEvent.PULL_REQUEST else ""
-                about = replace(about, is_draft=self.is_draft, labels=self.labels, base_commit=base)
-                simulated = replace(simulated, pull_request=about)
+            pull_request = simulated.pull_request
+            if pull_request is not None:
+                base = merge_base(commit.git, pull_request.base) if kind == GitEvent.PULL_REQUEST else ""
+                pull_request = replace(pull_request, is_draft=self.is_draft, labels=self.labels, base_commit=base)
+                simulated = replace(simulated, pull_request=pull_request)
         return replace(commit, git=replace(commit.git, simulated=simulated))
 
     def skipped_failures(self, run: Run, only: Sequence[str]) -> Iterator[str]:
@@ -126,7 +127,9 @@ async def _fetch_choice(client: Client, like: str) -> EventChoice:
     from pistage.core.plans.git import SimulatedEvent
 
     run = await references.with_run(client.fetch_run, like, is_reading=True)
-    if (git := (await client.fetch_plan(run["id"])).get("git")) is None:
+    plan = await client.fetch_plan(run["id"])
+    git = plan.get("git")
+    if git is None:
         raise PistageError(Code.USAGE, f"--like: {references.title_of(run)} has no commit", hint="use --event")
     return EventChoice(run=run, context=codec.from_plain(SimulatedEvent, git.get("simulated") or git), file=git["file"])
 
@@ -142,7 +145,11 @@ def _steps_of(run: Run, name: str) -> list[Step]:
 
 
 def _has_started(step: Step, steps: Sequence[Step]) -> bool:
-    """Find `step` among those of another run. An edit of the file may have changed its position or its name."""
+    """Return whether the counterpart of `step` among the `steps` of another run has started.
+
+    An edit of the file may have changed its position (`id`) or its name. The counterpart has the same name and
+    position, or else the same name, or else the same position.
+    """
     named = [one for one in steps if one["name"] == step["name"]]
     candidates = named or steps
     at_same_position = [one for one in candidates if one["id"] == step["id"]]

@@ -68,10 +68,12 @@ def chosen_files(
     _say(_about_tree(tree))
     if not is_remote:
         _say(_about_this_machine(tree, config))
-    for file, commit in () if named else list(commits.items()):
-        if (reason := reason_to_leave_out(commit)) is not None:
-            _say(f"skipped {file}: {reason}")
-            del commits[file]
+    if not named:
+        for file, commit in list(commits.items()):
+            reason = reason_to_leave_out(commit)
+            if reason is not None:
+                _say(f"skipped {file}: {reason}")
+                del commits[file]
     if not commits:
         cause = tree.git.simulated or "a push of this branch, or by its pull request"
         message = f"no file in {DIRECTORY}/ would be started by {cause}"
@@ -84,7 +86,10 @@ def chosen_files(
 
 def check_reproduction(files: TreeFiles, run: Run, only: Sequence[str]) -> int:
     """Return the exit code 1 if the run has passed without a step that failed in the run of `--like`."""
-    if run["state"] != "succeeded" or not (skipped := list(files.choice.skipped_failures(run, only))):
+    if run["state"] != "succeeded":
+        return 0
+    skipped = list(files.choice.skipped_failures(run, only))
+    if not skipped:
         return 0
     stdio.print_message(terminal.one_line(f"not reproduced: {', '.join(skipped)} did not run here"), fg="red")
     return 1
@@ -113,6 +118,7 @@ def shown_path(top: Path, file: str) -> str:
 
 
 def _of_this_machine(config: Config[ClientConfig], *, is_like_run: bool) -> Config[ClientConfig]:
+    """Return the settings for running on this machine's own cluster, without any configured server."""
     settings = config.settings
     if not settings.server:
         return config

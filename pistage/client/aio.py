@@ -47,8 +47,8 @@ class AioNetwork:
         except TimeoutError:  # aiohttp's timeouts are also connection errors, so catch them first
             raise
         except aiohttp.ClientConnectorCertificateError as error:
-            known = error.certificate_error
-            raise untrusted_certificate_error(error.host, getattr(known, "verify_message", "") or str(known)) from error
+            cause = error.certificate_error
+            raise untrusted_certificate_error(error.host, getattr(cause, "verify_message", "") or str(cause)) from error
         except _FAILURES as error:
             raise BrokenError(_reason(error)) from error
         return AioResponse(response)

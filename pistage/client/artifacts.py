@@ -38,37 +38,41 @@ async def save_artifact(transport: Transport, path: str, into: Path) -> SavedArt
     """
     tries = 0
     while True:
-        placed = ArtifactExtractor(into)
+        extractor = ArtifactExtractor(into)
         try:
-            return await _save_once(transport, path, placed)
+            return await _save_once(transport, path, extractor)
         except PistageError as error:
             tries += 1
             if error.code is not Code.CONFLICT or tries == _TRIES_MAX:
                 raise
         finally:
-            placed.close()
+            extractor.close()
 
 
-async def _save_once(transport: Transport, path: str, placed: ArtifactExtractor) -> SavedArtifact:
-    cursor = "0.0"
+async def _save_once(transport: Transport, path: str, extractor: ArtifactExtractor) -> SavedArtifact:
+    """List the artifact page by page, and download the contents of each page's files as one byte range.
+
+    Raises PistageError `conflict` if the artifact's `sha256` changes between pages.
+    """
+    cursor = "0.0"  # the first page
     start = 0
     files = 0
     sha256 = ""
     while cursor:
         page = await transport.fetch_json(Request(method="GET", path=path, parameters={"cursor": cursor}))
-        if sha256 not in {"", page["sha256"]}:
+        if sha256 != "" and page["sha256"] != sha256:
             raise PistageError(Code.CONFLICT, "the artifact was replaced during the download", hint="try again")
         entries = page["items"]
         sha256 = page["sha256"]
         cursor = page["next"]
-        await transport.network.aside(placed.expect, entries)
+        await transport.network.aside(extractor.expect, entries)
         end = start + sum(entry["size"] for entry in entries)
         async for piece in _content(transport, path, start, end, {"If-Match": f'"{sha256}"'}):
-            await transport.network.aside(placed.take, piece)
+            await transport.network.aside(extractor.take, piece)
         start = end
         files = files + sum(entry["kind"] == "file" for entry in entries)
-    await transport.network.aside(placed.finish)
-    return SavedArtifact(files=files, size=start, left_out=tuple(placed.left_out), renamed=tuple(placed.renamed))
+    await transport.network.aside(extractor.finish)
+    return SavedArtifact(files=files, size=start, left_out=tuple(extractor.left_out), renamed=tuple(extractor.renamed))
 
 
 async def _content(
@@ -89,7 +93,7 @@ async def _content(
                     start += len(piece)
                     yield piece
         except CONNECTION_ERRORS as error:
-            if start > begin:
+            if start > begin:  # this request made progress, so the retry deadline starts anew
                 patience = transport.patience()
             elif patience.is_over():
                 reason = str(error) or type(error).__name__

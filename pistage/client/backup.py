@@ -25,7 +25,7 @@ TRAILER_BYTES: Final = hashlib.sha256().digest_size
 #: The header that identifies a resumable download of a snapshot across its requests.
 TRANSFER: Final = "Pistage-Transfer"
 _PENDING = 202
-_NOTHING = 204
+_NO_CONTENT = 204
 _PARTIAL = 206
 _RESUMABLE_SINCE: Final = 6  # A master of an earlier command version is silent until it has copied its state.
 _SILENT_COPY_S: Final = 24 * 3600.0
@@ -53,7 +53,7 @@ class BackupCalls:
                 with path.open("wb") as file:
                     async for piece in answer.pieces():
                         await self._transport.network.aside(file.write, piece)
-                return answer.status != _NOTHING
+                return answer.status != _NO_CONTENT
 
         return await _unbroken(self._transport, save, "the backup")
 
@@ -63,13 +63,13 @@ class BackupCalls:
         The data is verified against the digest. Return None if the cluster no longer has the block. With
         `as_stored`, it may be compressed.
         """
-        given = {ACCEPTS_COMPRESSED: "1"} if as_stored else {}
-        request = Request(method="GET", path=f"{API}/cluster/backup/blocks/{digest.hex()}", parameters=given)
+        parameters = {ACCEPTS_COMPRESSED: "1"} if as_stored else {}
+        request = Request(method="GET", path=f"{API}/cluster/backup/blocks/{digest.hex()}", parameters=parameters)
 
         async def fetch() -> bytes | None:
             async with self._transport.open(request) as answer:
                 data = await answer.read()
-            if answer.status != _NOTHING and plain_block(digest, data) is None:
+            if answer.status != _NO_CONTENT and plain_block(digest, data) is None:
                 raise BrokenError("a block arrived damaged")
             return data or None
 
@@ -84,8 +84,8 @@ class BackupCalls:
 
         Return False if no restore or recovery is awaiting confirmation.
         """
-        given = {"new_environments": "true"} if new_environments else {}
-        request = Request(method="POST", path=f"{API}/cluster/confirm", parameters=given, body=b"")
+        parameters = {"new_environments": "true"} if new_environments else {}
+        request = Request(method="POST", path=f"{API}/cluster/confirm", parameters=parameters, body=b"")
         return bool((await self._transport.fetch_json(request))["is_new"])
 
 
@@ -94,7 +94,7 @@ def ignore_progress(phase: str, done: int, total: int) -> None:
 
 
 def etag_of(part_hashes: Iterable[str]) -> str:
-    """Return the ETag of a resumable snapshot, given the hexadecimal SHA-256 of each MiB."""
+    """Return the ETag of a resumable snapshot, parameters the hexadecimal SHA-256 of each MiB."""
     digest = hashlib.sha256("".join(part_hashes).encode())
     return f'"{digest.hexdigest()}"'
 
@@ -154,15 +154,20 @@ async def _unbroken(
 class _Download:
     """A download of a snapshot into a hidden file next to `path`. A second file has the headers that resume it.
 
+    The first request has the transfer id "new". The master returns the real id, and answers 202 while it copies its
+    state. It then sends the copy with an ETag (see `etag_of`), and `finish` verifies that and appends the checksum.
+
     A master of an earlier release ignores these headers, sends no ETag, and appends the checksum itself.
     """
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._part, self._saved = (path.with_name(f".{path.name}.{suffix}") for suffix in ("part", "transfer"))
+        self._part = path.with_name(f".{path.name}.part")
+        self._saved = path.with_name(f".{path.name}.transfer")  # holds the transfer id and the ETag
         self._file = open(self._part, "a+b", opener=_open_private)  # noqa: SIM115 - closed by `close`
         fd = self._file.fileno()
         try:
+            # Another download may have renamed or removed the file between the open and the lock.
             is_own = try_lock(fd) and os.path.samestat(os.fstat(fd), self._part.stat())
         except FileNotFoundError:
             is_own = False
@@ -204,6 +209,7 @@ class _Download:
                 total = self._size + int(answer.header("Content-Length", "0"))
                 async for piece in answer.pieces():
                     await transport.network.aside(self._take, piece)
+                    # Count the copying as `total` bytes, so that downloading always ranks above it.
                     self.advance = max(self.advance, total + self._size)
                     progress("downloading the state", self._size, total)
                 return
@@ -211,7 +217,9 @@ class _Download:
     def finish(self) -> int:
         """Verify the file, move it into place and return its size. Raise PistageError `storage` if it is damaged."""
         if self._etag:
-            hashes = [*self._part_hashes, *([self._part_digest.hexdigest()] if self._size % limits.MIB else [])]
+            hashes = list(self._mib_hashes)
+            if self._size % limits.MIB:  # the last MiB is incomplete
+                hashes.append(self._mib_digest.hexdigest())
             is_intact = etag_of(hashes) == self._etag
             self._digest.update(self._tail)
             self._size += self._file.write(self._digest.digest())
@@ -255,25 +263,28 @@ class _Download:
         self._size = 0
         self._tail = b""
         self._digest = hashlib.sha256()
-        self._part_digest = hashlib.sha256()
-        self._part_hashes: list[str] = []
+        self._mib_digest = hashlib.sha256()
+        self._mib_hashes: list[str] = []
 
     def _take(self, piece: bytes) -> None:
         self._file.write(piece)
         self._hash(piece)
 
     def _hash(self, piece: bytes) -> None:
-        # The hash of the whole file lags behind, because the last bytes may be the checksum.
+        """Add `piece` to the hash of the whole file, and to the hashes of each MiB, which make up the ETag."""
+        # The hash of the whole file lags behind by `_tail`, because the last bytes may be the checksum.
         self._tail += piece
         self._digest.update(self._tail[:-TRAILER_BYTES])
         self._tail = self._tail[-TRAILER_BYTES:]
-        while head := piece[: limits.MIB - self._size % limits.MIB]:
-            self._part_digest.update(head)
+        while piece:
+            left_in_mib = limits.MIB - self._size % limits.MIB
+            head = piece[:left_in_mib]
+            self._mib_digest.update(head)
             self._size += len(head)
             piece = piece[len(head) :]
             if not self._size % limits.MIB:
-                self._part_hashes.append(self._part_digest.hexdigest())
-                self._part_digest = hashlib.sha256()
+                self._mib_hashes.append(self._mib_digest.hexdigest())
+                self._mib_digest = hashlib.sha256()
 
 
 def _open_private(path: str, flags: int) -> int:

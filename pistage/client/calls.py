@@ -86,8 +86,9 @@ class Calls:
         await self._transport.__aexit__(kind, error, trace)
 
     async def _page(self, path: str, given: Mapping[str, object]) -> Page:
-        asked = {key: str(value) for key, value in given.items() if value is not None}
-        return cast("Page", await self._get(path, asked))
+        """Fetch one page of a list. `given` has the query parameters, and those that are None are omitted."""
+        parameters = {key: str(value) for key, value in given.items() if value is not None}
+        return cast("Page", await self._get(path, parameters))
 
     async def _get(self, path: str, parameters: Mapping[str, str] | None = None) -> Any:
         return await self._transport.fetch_json(

@@ -13,7 +13,10 @@ _ESCAPE_SEQUENCES: Final = 0x1 | 0x4  # ENABLE_PROCESSED_OUTPUT and ENABLE_VIRTU
 
 
 def prepare_windows_process() -> None:
-    """Switch the output to UTF-8 with plain newlines, enable colors, and avoid two traps of Windows."""
+    """Switch the output to UTF-8 with plain newlines, and enable colors.
+
+    Also stop NUL on stdin from passing as a terminal, and programs from being found in the current directory.
+    """
     for fd, stream in enumerate((sys.stdout, sys.stderr), 1):
         if isinstance(stream, io.TextIOWrapper):
             encoding = stream.encoding if os.environ.get("PYTHONIOENCODING") else "utf-8"

@@ -90,25 +90,25 @@ async def cluster(
     token.
 
     `home` is their data directory, which the caller must have locked. `choice` selects the agent's runtime. With None,
-    no agent is started.
+    no agent is started. `is_lasting` is true for `pistage dev`, whose cluster is not tied to one command.
     """
     from pistage.master.service import Master
 
-    known = home.token(token)
-    told = _settings_in(os.environ)
+    cluster_token = home.token(token)
+    from_env = _settings_in(os.environ)
     settings = MasterConfig(
         data_dir=home.master_dir,
         listen=listen,
         lease=_LEASE_S,
-        public_url=told.public_url if is_lasting else "",
-        notice_allow=told.notice_allow,
-        notice_proxy_resolves=told.notice_proxy_resolves,
-        default_image=told.default_image or DEFAULT_IMAGE,
+        public_url=from_env.public_url if is_lasting else "",
+        notice_allow=from_env.notice_allow,
+        notice_proxy_resolves=from_env.notice_proxy_resolves,
+        default_image=from_env.default_image or DEFAULT_IMAGE,
         cluster_key_file=_cluster_key_file(home),
-        lost_cluster_keys=told.lost_cluster_keys,
+        lost_cluster_keys=from_env.lost_cluster_keys,
     )
     trees = partial(opened_trees, home.agent_dir)
-    async with Master(settings, token=known, takes_working_trees=True, opened_trees=trees) as master:
+    async with Master(settings, token=cluster_token, takes_working_trees=True, opened_trees=trees) as master:
         endpoint = Endpoint(
             url=master.url,
             pid=os.getpid(),
@@ -116,10 +116,10 @@ async def cluster(
             has_agent=choice is not None,
             is_lasting=is_lasting,
         )
-        async with _agent(home, master.url, known, choice, is_awaited=not is_lasting):
+        async with _agent(home, master.url, cluster_token, choice, is_awaited=not is_lasting):
             home.publish(endpoint)
             try:
-                yield Cluster(url=master.url, token=known)
+                yield Cluster(url=master.url, token=cluster_token)
                 await master.deliver_due_notices(_NOTICES_S)
             finally:
                 home.withdraw()
@@ -164,13 +164,14 @@ def _kubernetes_settings() -> dict[str, Any]:
 
 
 def _agent_settings(*prefixes: str) -> dict[str, Any]:
-    known = load(AgentConfig, environ={key: text for key, text in os.environ.items() if key.startswith(prefixes)})
-    return {key: getattr(known.settings, key) for key in known.settings.model_dump(exclude_unset=True)}
+    """Return the agent settings that are set by environment variables whose names start with one of `prefixes`."""
+    loaded = load(AgentConfig, environ={key: text for key, text in os.environ.items() if key.startswith(prefixes)})
+    return {key: getattr(loaded.settings, key) for key in loaded.settings.model_dump(exclude_unset=True)}
 
 
 def _oci_settings(home: LocalDataDir, choice: RuntimeChoice) -> dict[str, Any]:
-    told = oci_probes.oci_settings(home.agent_dir).model_dump(exclude_unset=True, exclude={"data_dir"})
-    return {"oci_best_effort": choice.is_best_effort, **told}
+    from_env = oci_probes.oci_settings(home.agent_dir).model_dump(exclude_unset=True, exclude={"data_dir"})
+    return {"oci_best_effort": choice.is_best_effort, **from_env}
 
 
 @asynccontextmanager
@@ -233,8 +234,8 @@ async def choose_runtime(
     Raises PistageError `unavailable` if no runtime works, or if docker was requested and no container engine responds.
     With `may_wait`, a missing engine is not an error, because the cluster can wait for the engine.
     """
-    known = load(AgentConfig, environ={key: os.environ[key] for key in ("PISTAGE_BIND_PATHS",) if key in os.environ})
-    opened = (*known.settings.bind_paths, *open_paths)
+    loaded = load(AgentConfig, environ={key: os.environ[key] for key in ("PISTAGE_BIND_PATHS",) if key in os.environ})
+    opened = (*loaded.settings.bind_paths, *open_paths)
     return replace(await _chosen(asked, home, opened, may_wait=may_wait), open_paths=opened)
 
 
@@ -259,7 +260,8 @@ async def _chosen(
         image = _settings_in(os.environ).default_image or DEFAULT_IMAGE
         settings = oci_probes.oci_settings(home.agent_dir)
         oci = oci_probes.probe_oci_mounts(settings, open_paths)
-        oci = await oci_probes.probe_oci_for_runs(settings, image, home.oci_probe_file) if oci.is_usable else oci
+        if oci.is_usable:
+            oci = await oci_probes.probe_oci_for_runs(settings, image, home.oci_probe_file)
         if oci.is_usable:
             other = "with --runtime sandbox they use this machine's programs, and need no image"
             note = f"{why}: steps run in containers without Docker (runtime oci); {other}"

@@ -58,7 +58,8 @@ _ROWS: Final[tuple[_Row, ...]] = (
     ("ruby", "Gemfile", "", recipes.bundler),
     ("php", "composer.json", "", recipes.composer),
 )
-_RULE: Final = r"([-\w]+ +)*{}( +[-\w]+)* *:(?!:*=)"  # matches a Makefile rule that has the given target
+#: Matches a Makefile rule with the target `{}`, such as `test:` or `lint test: build`, but not `test := value`.
+_RULE: Final = r"([-\w]+ +)*{}( +[-\w]+)* *:(?!:*=)"
 #: Makefile recipes, used only if no row of `_ROWS` matches.
 _LAST_ROWS: Final[tuple[_Row, ...]] = (
     *(
@@ -86,15 +87,23 @@ def starters_for(top: Path) -> list[StarterTask]:
     """Return a starter task for each language of the project and for its Dockerfile, or else a placeholder task."""
     image = [_IMAGE] if _IMAGE.fits(top) else []
     chosen = _first_matches(top, _ROWS)
-    if len(chosen) > 1 and not any(any(top.glob("*/" * depth + "*test*.py")) for depth in range(4)):
-        chosen = [one for one in chosen if one.marker != "requirements.txt"]  # as for a project's documentation
-    return [*(_with_make(top, chosen) if chosen else _first_matches(top, _LAST_ROWS)), *image] or [_ANY]
+    if len(chosen) > 1 and not _has_python_tests(top):
+        # Beside another language, this file probably only lists tools, such as those that build the documentation.
+        chosen = [one for one in chosen if one.marker != "requirements.txt"]
+    language_starters = _with_make(top, chosen) if chosen else _first_matches(top, _LAST_ROWS)
+    starters = [*language_starters, *image]
+    return starters if starters else [_ANY]
 
 
 def definition_of(starters: list[StarterTask]) -> str:
     """Return the YAML of a pipeline file with these tasks."""
     release = _RELEASE.replace("NEEDS", ", ".join(one.task for one in starters)) if _IMAGE in starters else ""
     return _TOP + "".join(f"  {line}\n" for one in starters for line in _lines_of(one)) + release
+
+
+def _has_python_tests(top: Path) -> bool:
+    """Return whether the project has a file `*test*.py`, at most three directories deep."""
+    return any(any(top.glob("*/" * depth + "*test*.py")) for depth in range(4))
 
 
 def _first_matches(top: Path, table: tuple[_Row, ...]) -> list[StarterTask]:
@@ -107,17 +116,21 @@ def _first_matches(top: Path, table: tuple[_Row, ...]) -> list[StarterTask]:
 
 def _with_make(top: Path, starters: list[StarterTask]) -> list[StarterTask]:
     """Replace the tasks by one that runs `make test`, if the target exists and one container can have all languages."""
-    *others, main = starters  # Python and Node.js come first, and can be tools in any image but PHP's, which has musl
-    fits = all(one.task in {"python", "node"} and main.task != "php" for one in others)
-    # Beside a language's own test command, `check` often only lints.
-    target = next(
-        (one for one in ("test", "tests") if replace(_ANY, marker="Makefile", has=_RULE.format(one)).fits(top)), ""
-    )
-    if not (fits and target and main.recipe):
+    # The last language provides the image. Python and Node.js come first, and can be added to it as `tools`, except
+    # to PHP's image, which has musl instead of glibc.
+    *others, main = starters
+    fit_one_image = all(one.task in {"python", "node"} and main.task != "php" for one in others)
+    # `check` is not considered: in a project with a language's own test command, it often only lints.
+    target = next((one for one in ("test", "tests") if _has_make_target(top, one)), "")
+    if not (fit_one_image and target and main.recipe):
         return starters
     added = [replace(one.recipe, locks=(one.marker, *one.recipe.locks)) for one in others if one.recipe]
     row = ("test" if others else main.task, main.marker, main.has, recipes.with_make(main.recipe, added, target))
     return [_starter_of(row, partial(_read, top))]
+
+
+def _has_make_target(top: Path, target: str) -> bool:
+    return replace(_ANY, marker="Makefile", has=_RULE.format(target)).fits(top)
 
 
 def _read(top: Path, name: str) -> str | None:
@@ -165,6 +178,7 @@ def _lines_of(starter: StarterTask) -> Iterator[str]:
             yield from (f"        {command}" for command in commands)
 
 
-#: The starter tasks as generated for projects whose marker files are empty.
+#: The starter tasks as generated for projects whose marker files are empty. `row[1]` is the marker, and the dict's
+#: `get` stands in for reading files: it finds only that one.
 STARTERS: Final = tuple(_starter_of(row, {row[1]: ""}.get) for row in _ROWS)
 LAST_STARTERS: Final = tuple(_starter_of(row, {row[1]: ""}.get) for row in _LAST_ROWS)

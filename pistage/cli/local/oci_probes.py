@@ -113,21 +113,24 @@ async def probe_oci_for_runs(settings: AgentConfig, image: str, memory: Path) ->
     from pistage.agent.runtimes.oci.tools import find_programs
     from pistage.wire.clock import boot_id
 
-    if not (programs := find_programs()):
+    programs = find_programs()
+    if not programs:
         return Probe(is_usable=False, reason="neither runc nor crun is installed")
     facts = (boot_id(), os.geteuid(), programs, image, settings.model_dump_json(), apparmor.restriction_hint())
     key = hashlib.sha256(repr(facts).encode()).hexdigest()
     with contextlib.suppress(OSError, ValueError, TypeError, KeyError):
-        known = json.loads(memory.read_bytes())  # noqa: ASYNC240 - nothing else runs yet
-        if known["key"] == key and (known["is_usable"] or 0 <= time.time() - known["at"] < _REFUSAL_KEPT_S):
-            return Probe(is_usable=bool(known["is_usable"]), reason=str(known["reason"]))
+        cached = json.loads(memory.read_bytes())  # noqa: ASYNC240 - nothing else runs yet
+        if cached["key"] == key and (cached["is_usable"] or 0 <= time.time() - cached["at"] < _REFUSAL_KEPT_S):
+            return Probe(is_usable=bool(cached["is_usable"]), reason=str(cached["reason"]))
     # Run the quickest check first, and do not pull an image unless containers can run.
     probe = await probe_oci_image(settings, image, may_pull=False)
-    probe = await probe_oci(settings) if probe.is_usable else probe
-    probe = await probe_oci_image(settings, image) if probe.is_usable else probe
-    said = {"is_usable": probe.is_usable, "reason": probe.reason}
+    if probe.is_usable:
+        probe = await probe_oci(settings)
+    if probe.is_usable:
+        probe = await probe_oci_image(settings, image)
+    outcome = {"is_usable": probe.is_usable, "reason": probe.reason}
     with contextlib.suppress(OSError):
-        memory.write_text(json.dumps({"key": key, "at": time.time(), **said}))  # noqa: ASYNC240 - as above
+        memory.write_text(json.dumps({"key": key, "at": time.time(), **outcome}))  # noqa: ASYNC240 - as above
     return probe
 
 
@@ -138,11 +141,12 @@ async def _require_registry(settings: AgentConfig, image: str) -> None:
     from pistage.agent.runtimes.common.registry.references import parse_reference
 
     url = str(registry_url(parse_reference(image).registry, settings.registry_mirrors)).rstrip("/")
-    if why := await _silence_of(url):
+    why = await _why_unreachable(url)
+    if why:
         raise RegistryError(f"{image} cannot be pulled from {url}: {why}")
 
 
-async def _silence_of(url: str) -> str:
+async def _why_unreachable(url: str) -> str:
     """Return why the registry at `url` does not respond, or "" if it responds with any status."""
     from pistage.client.blocking import run_blocking
     from pistage.client.network import CONNECTION_ERRORS
@@ -159,12 +163,12 @@ async def _silence_of(url: str) -> str:
         return ""
 
     try:
-        return await asyncio.wait_for(asyncio.wrap_future(_aside(ask)), _REGISTRY_S)
+        return await asyncio.wait_for(asyncio.wrap_future(_in_daemon_thread(ask)), _REGISTRY_S)
     except TimeoutError:
         return f"no answer within {_REGISTRY_S:g} s"
 
 
-def _aside(work: Callable[[], str]) -> Future[str]:
+def _in_daemon_thread(work: Callable[[], str]) -> Future[str]:
     """Run `work` in a daemon thread that is never joined, because a slow DNS lookup cannot be interrupted."""
     outcome: Future[str] = Future()
     outcome.set_running_or_notify_cancel()

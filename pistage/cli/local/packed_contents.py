@@ -3,6 +3,10 @@
 A file is sent as it is on disk, unless a push would keep that content on the machine. That applies to a file with a
 clean filter, which may encrypt it, and to one whose edits Git is told to overlook. The staged version replaces those.
 It also replaces a file with the attribute `eol=crlf`, which an editor may have saved with LF.
+
+A listing maps each path to a row with its mode and object id. The agent rebuilds a blob from its file if the two are
+equal (`BlobMatch.EQUAL`). Staging therefore computes only ids at first, and Git stores only the blobs that must be sent
+in a pack.
 """
 
 from __future__ import annotations
@@ -54,7 +58,10 @@ async def find_files(
 
 
 class StagedFiles:
-    """The `listing` of a commit of all changes, the `files` that a clone of it has, and the contents of `lfs` files."""
+    """Stages all changes of a working tree as if they were committed. `scan` fills in the attributes.
+
+    `listing` describes that commit, `files` has the files of a clone of it, and `lfs` has the contents of LFS files.
+    """
 
     def __init__(self, repository: LocalRepository, algorithm: str, found: UnreadFiles) -> None:
         self._repository = repository
@@ -66,7 +73,10 @@ class StagedFiles:
         self.lfs: dict[str, ScannedFile] = {}
 
     async def scan(self, listed: TreeListing, head: Listing, scratch: Path) -> None:
-        """Stage and read the files. Git reads one again only if its blob is neither rebuilt from it nor in `head`."""
+        """Stage and read the files. `head` is the listing of HEAD.
+
+        Git reads a file again, to store its blob, only if the agent cannot rebuild the blob and `head` lacks it.
+        """
         found = self._found
         top = self._repository.top
         await self._repository.stage(scratch, listed, found.entries.keys(), unread=found.overlooked, writes_blobs=False)
@@ -74,9 +84,9 @@ class StagedFiles:
         await self._refuse_invalid_names()
         self._with_crlf = set(await self._repository.paths_with("eol=crlf"))
         self.files = await run_in_thread(self._scan, top, found.sizes)
-        unsure = [path for path in {*self.files, *found.filters} if not self._is_settled(path, head)]
-        if unsure:
-            await self._store_blobs(unsure)
+        lacking_blob = [path for path in {*self.files, *found.filters} if not self._has_blob(path, head)]
+        if lacking_blob:
+            await self._store_blobs(lacking_blob)
         self.lfs = {path: one for path, one in self.files.items() if self._is_lfs_content(path, one)}
         replaced = {path for path in {*found.filters, *found.overlooked} if self._is_replaced(path)}
         replaced |= self._with_crlf & self.files.keys()
@@ -128,12 +138,15 @@ class StagedFiles:
 
     async def _refuse_invalid_names(self) -> None:
         """Raise an error for a file that Git has silently left out, such as one in a directory named `.GIT`."""
-        if not (absent := self._unstaged(self._found.entries)):
+        absent = self._unstaged(self._found.entries)
+        if not absent:
             return
-        await self._repository.update_index(absent, "--add", "--remove", "--info-only")  # an editor was replacing it
+        # Try once more, because a file is also left out if an editor was replacing it at that moment.
+        await self._repository.update_index(absent, "--add", "--remove", "--info-only")
         await self._list()
         for path in self._unstaged(absent):
-            if os.path.lexists(file := f"{self._repository.top}/{path}"):  # noqa: ASYNC240 - one quick call
+            file = f"{self._repository.top}/{path}"
+            if os.path.lexists(file):  # noqa: ASYNC240 - one quick call
                 message = f"Git does not accept the name {display_path(file)}"
                 raise PistageError(Code.INVALID, message, hint="rename the file, or add it to .gitignore")
             raise self._changed(path)
@@ -142,7 +155,9 @@ class StagedFiles:
         return [path for path in paths if os.fsencode(path) not in self.listing]
 
     async def _store_blobs(self, paths: Collection[str]) -> None:
-        # An entry without times makes Git read the file and store its blob. A later change fails the checksum.
+        """Make Git store the blobs of `paths`, and compare the files with them again."""
+        # Rewriting the index entries clears their times, so the next update reads each file and stores its blob. If a
+        # file changes after that, its checksum reveals the change during the upload.
         rows = b"".join(b"%s\t%s\0" % (self._row(path), os.fsencode(path)) for path in sorted(paths))
         await self._repository.git("update-index", "-z", "--index-info", stdin=rows)
         await self._repository.update_index(paths, "--add", "--remove")
@@ -170,7 +185,8 @@ class StagedFiles:
     def _match(self, path: str) -> BlobMatch:
         return self.files[path].match if path in self.files else BlobMatch.UNKNOWN
 
-    def _is_settled(self, path: str, head: Listing) -> bool:
+    def _has_blob(self, path: str, head: Listing) -> bool:
+        """Return whether a file's staged blob is available without storing it: rebuilt by the agent, or in Git."""
         match = self._match(path)
         if path in self._found.overlooked:
             return True
@@ -179,7 +195,8 @@ class StagedFiles:
         is_committed = head.get(os.fsencode(path)) == self._row(path)
         if match is not BlobMatch.UNKNOWN:
             return is_committed
-        # Only a filter explains the difference. Running it again takes long, and a cipher may give another result.
+        # The file cannot be compared with its blob. Trust the committed blob if the file was not read, or has a filter
+        # other than LFS: running that filter again is slow, and an encrypting filter may give another result.
         is_opaque = path not in self.files or self._found.filters.get(path, _LFS) != _LFS
         return is_committed and is_opaque
 
@@ -187,6 +204,7 @@ class StagedFiles:
         return file.match is BlobMatch.CONVERTED and self._found.filters.get(path) == _LFS
 
     def _is_replaced(self, path: str) -> bool:
+        """Return whether the staged version of a filtered or overlooked file is sent instead of the one on disk."""
         return path in self.lfs or self._match(path) is BlobMatch.UNKNOWN
 
     def _checked_target(self, path: str, written: bytes) -> bytes:

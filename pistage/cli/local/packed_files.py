@@ -52,14 +52,15 @@ class ScannedFile(Frozen, gc=False):
     is_pointer: bool = False  # it begins like an LFS pointer
 
     def pieces(self) -> Generator[bytes, None, None]:
-        """Yield the content. The last piece comes only if all of it is still the same."""
+        """Yield the content. If the file has changed since the scan, raise TreeChangedError before the last piece."""
         left = self.size
         checksum = 0
         pieces = _read(self.path)
         for piece in _without_cr(pieces) if self.drops_cr else pieces:
             left -= len(piece)
             checksum = zlib.crc32(piece, checksum)
-            if left < 0 or (not left and checksum != self.checksum):
+            has_other_content = left == 0 and checksum != self.checksum
+            if left < 0 or has_other_content:
                 break
             yield piece
             if not left:
@@ -73,12 +74,18 @@ def size_of(path: str) -> int:
 
 
 def scan_file(path: str, size: int, blob: bytes, algorithm: str, *, is_lfs: bool, keeps_cr: bool) -> ScannedFile:
-    """Compare the file of `size` bytes at `path` with the id `blob`. CRLF that the blob lacks is dropped."""
+    """Compare the file of `size` bytes at `path` with the blob whose id is `blob`.
+
+    Three contents are tried in turn: the file's LFS pointer, the file itself, and the file with CRLF converted to LF.
+    If only the last matches, the file is sent with LF, unless `keeps_cr` is set.
+    """
     read: Callable[[], Iterable[bytes]] = partial(_read, path)
     if size <= _PIECE_BYTES:
-        read = partial(iter, list(read()))
-    if is_lfs and _pointer_id(algorithm, size, plain := _Measure(read())) == blob:
-        return plain.scanned(path, BlobMatch.CONVERTED)
+        read = partial(iter, list(read()))  # a small file is read from disk only once
+    if is_lfs:
+        plain = _Measure(read())
+        if _pointer_id(algorithm, size, plain) == blob:
+            return plain.scanned(path, BlobMatch.CONVERTED)
     plain = _Measure(read())
     if object_id(algorithm, b"blob", size, plain) == blob:
         return plain.scanned(path, BlobMatch.EQUAL)
@@ -86,7 +93,8 @@ def scan_file(path: str, size: int, blob: bytes, algorithm: str, *, is_lfs: bool
         raise TreeChangedError.of(path)
     kept = _Measure(read())
     dropped = _Measure(_without_cr(kept))
-    if object_id(algorithm, b"blob", sum(map(len, _without_cr(read()))), dropped) != blob:
+    size_without_cr = sum(map(len, _without_cr(read())))
+    if object_id(algorithm, b"blob", size_without_cr, dropped) != blob:
         return plain.scanned(path, BlobMatch.UNKNOWN)
     if keeps_cr:
         return kept.scanned(path, BlobMatch.CONVERTED)
@@ -94,7 +102,7 @@ def scan_file(path: str, size: int, blob: bytes, algorithm: str, *, is_lfs: bool
 
 
 class _Measure:
-    """Passes on the pieces of a file, and sums them up."""
+    """Wraps the pieces of a file, and computes their size and checksum while a consumer iterates over them."""
 
     def __init__(self, pieces: Iterable[bytes]) -> None:
         self._pieces = pieces

@@ -23,7 +23,10 @@ class WrittenPack(Frozen):
 
 
 async def shared_history(repository: LocalRepository, commit: str, depth: int, remote_name: str) -> History:
-    """Select the commits and refs for one depth. The branches of `remote_name` become those of `origin`."""
+    """Select the commits and refs for one `checkout.depth`, where 0 means the full history.
+
+    In the full history, the branches of `remote_name` become those of `origin`.
+    """
     place = f"refs/remotes/{remote_name}/"
     history = await repository.history(commit, depth, [place])
     if depth or not commit:
@@ -44,7 +47,8 @@ async def objects_of(repository: LocalRepository, history: History, scratch: Pat
     if history.commits:
         words.append("--no-walk")
     listed = (await repository.git(*words, stdin=tips)).split()
-    # A partial clone would fetch each missing object alone during the walk, but fetches them together for a pack.
+    # The objects that a partial clone lacks are listed as `?ID`. Packing them makes Git fetch them all at once, whereas
+    # the walk would fetch them one by one. A fetched tree can reveal further missing objects.
     while missing := [name[1:] for name in listed if name.startswith(b"?")]:
         await repository.git("pack-objects", "--quiet", "--window=0", f"{scratch}/fetched", stdin=_lines(missing))
         listed = (await repository.git(*words, stdin=tips)).split()
@@ -59,6 +63,7 @@ async def write_pack(repository: LocalRepository, objects: Sequence[bytes], algo
     index = await run_in_thread(file.with_suffix(".idx").read_bytes)
     size = (await run_in_thread(file.stat)).st_size
     listed = await repository.git("show-index", f"--object-format={algorithm}", stdin=index)
+    # Each line of `listed` starts with an offset and an object id. A part reaches from its offset to the next one.
     starts = sorted((int(row[0]), row[1]) for row in map(bytes.split, listed.splitlines()))
     marks = [(0, b"header"), *starts, (size, b"")]
     return WrittenPack(file=file, parts={part: end - start for (start, part), (end, _) in pairwise(marks)})

@@ -30,7 +30,7 @@ class WantedRepository(Frozen):
     prefix: str
     commit: str
     remote_name: str
-    depths: frozenset[int]
+    depths: frozenset[int]  # the tasks' values of `checkout.depth`; 0 means the full history
     has_submodules: bool
     has_lfs: bool
 
@@ -44,7 +44,10 @@ class PackedHistory(Frozen):
 
 
 class PackedRepository(Frozen):
-    """What is sent of one repository. Paths are relative to it, and `committed` turns `listing` into HEAD's."""
+    """What is sent of one repository. Paths are relative to it.
+
+    `listing` describes a commit of all changes, and `committed` has the rows in which HEAD's tree differs from it.
+    """
 
     described: UploadedRepository
     listing: Listing
@@ -111,10 +114,11 @@ async def _declared_submodules(
 async def _pack_histories(
     repository: LocalRepository, wanted: WantedRepository, staged: StagedFiles, head: Listing, scratch: Path
 ) -> tuple[PackedHistory, ...]:
+    """Pack the history of each depth, from the shortest to the full one. No object is packed twice."""
     known = await run_in_thread(staged.rebuilt, head)
     converted = staged.converted()
     histories = []
-    for depth in sorted(wanted.depths, key=lambda depth: (not depth, depth)):
+    for depth in sorted(wanted.depths, key=lambda depth: (depth == 0, depth)):
         history = await shared_history(repository, wanted.commit, depth, wanted.remote_name)
         needed = dict.fromkeys([*await objects_of(repository, history, scratch), *converted])
         new = [name for name in needed if name not in known]
@@ -144,7 +148,10 @@ async def _describe(
 
 
 async def _origin_url(repository: LocalRepository, remote_name: str) -> str:
-    """Return a remote's URL without credentials. The agent lacks the `insteadOf` rules that expand an abbreviation."""
+    """Return a remote's URL without credentials.
+
+    A URL other than HTTP(S) may be an abbreviation. It is expanded here, because the agent lacks the `insteadOf` rules.
+    """
     configured = public_url(await repository.setting(f"remote.{remote_name}.url"))
     if not configured or configured.startswith(("http://", "https://")):
         return configured

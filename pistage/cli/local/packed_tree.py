@@ -28,7 +28,8 @@ from pistage.wire.bundles import BLOCK_BYTES_MAX, BundleEntry, FileKind
 from pistage.wire.uploaded_tree import FILES, LFS_CONTENTS, LISTING, MANIFEST, TreeManifest, git_file
 
 _GIT_S: Final = 600.0
-# An edit changes a block of the files, one of the listing and some of the history, so these blocks are small.
+# The average block sizes from which `lengths_by_path` chooses. They start small, because even a single edit resends one
+# block of the files, one of the listing and some of the history.
 _FILE_AVERAGES: Final = (128 * limits.KIB, 256 * limits.KIB, limits.MIB, BLOCK_BYTES_MAX)
 _GIT_AVERAGES: Final = (64 * limits.KIB, *_FILE_AVERAGES)
 
@@ -40,7 +41,8 @@ _Source = Callable[[], Iterable[bytes]]
 class PackedTree:
     """The `entries` of an uploaded tree in their order, and the `lengths` of the blocks to cut their contents into.
 
-    `untracked` maps the path of each untracked file to its size. `sizes` has that of every entry, by a name for people.
+    `untracked` maps the path of each untracked file to its size. `sizes` has the size of every entry, keyed by the name
+    to show in messages.
     """
 
     def __init__(self, repositories: Sequence[PackedRepository], *, has_submodules: bool, has_lfs: bool) -> None:
@@ -81,7 +83,7 @@ class PackedTree:
                 del rest[:length]
 
     def _add_git_files(self, number: int, repository: PackedRepository) -> None:
-        if number:
+        if number:  # repository 0 is the main one, whose listing is the first entry
             self._add_rows(git_file(number, LISTING), listing_lines(repository.listing))
         self._add_rows(git_file(number, "committed"), listing_lines(repository.committed))
         for one in repository.histories:
@@ -94,11 +96,15 @@ class PackedTree:
                 self.sizes[history] = self.sizes.pop(path)
 
     def _add_rows(self, path: str, rows: Mapping[bytes, bytes]) -> None:
+        """Add a file that consists of the values of `rows`. The keys only name the parts for `_add`."""
         sizes = {key: len(row) for key, row in rows.items()}
         self._add(path, sizes, partial(iter, [b"".join(rows.values())]))
 
     def _add(self, path: str, parts: Mapping[bytes, int], source: _Source) -> None:
-        """Add a file whose blocks end between its `parts`, at places that the names of the parts decide."""
+        """Add a file that consists of `parts`, given as names and sizes.
+
+        The parts are cut into blocks as if they were files with those names, so a changed part affects few blocks.
+        """
         self.entries.append(BundleEntry(path=path, size=sum(parts.values())))
         self.sizes[path] = self.entries[-1].size
         named = [BundleEntry(path=name.decode("latin-1"), size=size) for name, size in parts.items()]
@@ -190,7 +196,7 @@ async def _pack_repositories(
         submodules = packed[-1].submodules
         for path in submodules.fetched:
             commit = await LocalRepository(repository.top / path, _GIT_S).head()
-            depths = with_submodules if submodules.is_shallow(path) else frozenset({0})
+            depths = with_submodules if submodules.is_shallow(path) else frozenset({0})  # 0: the full history
             waiting.append(want(prefix=f"{wanted.prefix}{path}/", commit=commit, remote_name="origin", depths=depths))
     return packed
 
@@ -202,6 +208,7 @@ def _with_submodule_changes(repositories: Sequence[PackedRepository]) -> Listing
     listing = dict(main.listing)
     for path in map(os.fsencode, main.submodules.fetched):
         inside = [one for one in submodules if one.described.prefix.startswith(path + b"/")]
+        # `committed` is the difference from HEAD. A repository without commits has no HEAD, and counts as changed.
         if any(one.committed or not one.described.commit for one in inside):
             lines = (line for one in inside for line in (one.described.prefix, *listing_lines(one.listing).values()))
             changes = b"".join([listing[path], *lines])

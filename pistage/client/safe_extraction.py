@@ -21,6 +21,7 @@ _NEW_FILE: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL | O_BINARY
 _PERMISSIONS: Final = 0o777  # never apply setuid, setgid or sticky bits from an artifact
 
 Entry = Mapping[str, Any]
+#: Identifies a file on disk: its device, and its inode number or else its case-folded path.
 _Identity = tuple[int, int | str]
 
 
@@ -38,14 +39,16 @@ class ArtifactExtractor:
 
     def __init__(self, root: Path) -> None:
         self._root = root
-        with _explained(root):
+        with _as_storage_error(root):
             root.mkdir(parents=True, exist_ok=True)
             self._target = PosixTarget(root) if hasattr(os, "O_DIRECTORY") else WindowsTarget(root)
         self._is_posix = isinstance(self._target, PosixTarget)
-        self._parent = self._saved_parent = ""  # the current directory in the artifact, and on disk with a final slash
+        self._parent = ""  # the current directory's path in the artifact
+        self._saved_parent = ""  # its path on disk, with a final slash; this differs if a directory was renamed
+        # What has been extracted so far, so that no entry overwrites another whose name the file system sees as equal.
         self._files: set[_Identity | None] = set()
         self._directories: set[_Identity | None] = set()
-        self._unfinished = f".{os.urandom(8).hex()}.part"  # an artifact cannot guess this name
+        self._temporary_name = f".{os.urandom(8).hex()}.part"  # an artifact cannot guess this name
         self._entries: Iterator[Entry] = iter(())
         self._file: int | None = None
         self._current: Entry = {}
@@ -72,7 +75,7 @@ class ArtifactExtractor:
         rest = memoryview(piece)
         while rest:
             assert self._file is not None, "the download is longer than the listed files"
-            with _explained(self._root / self._current["path"]):
+            with _as_storage_error(self._root / self._current["path"]):
                 written = os.write(self._file, rest[: self._left])
             rest = rest[written:]
             self._left -= written
@@ -83,12 +86,12 @@ class ArtifactExtractor:
     def finish(self) -> None:
         """Create the symbolic links and apply the directory modes. Call this after all files are written."""
         for path, target in self._links:
-            with _explained(self._root / path):
+            with _as_storage_error(self._root / path):
                 self._enter(path)
-                os.symlink(target, self._remove_unfinished(), dir_fd=self._target.fd)
+                os.symlink(target, self._clear_temporary_path(), dir_fd=self._target.fd)
                 self._rename(path)
         for path, mode in reversed(self._modes):
-            with _explained(self._root / path):
+            with _as_storage_error(self._root / path):
                 self._enter(f"{path}/.")
                 if self._target.fd is not None:
                     os.fchmod(self._target.fd, mode & _PERMISSIONS)
@@ -99,7 +102,7 @@ class ArtifactExtractor:
             os.close(self._file)
             self._file = None
             with suppress(OSError):
-                self._remove_unfinished()
+                self._clear_temporary_path()
         self._target.close()
 
     def _begin_next(self) -> None:
@@ -113,7 +116,7 @@ class ArtifactExtractor:
             if not is_clean(path):
                 raise PistageError(Code.INVALID, f"the artifact has a file {path!r} outside its directory")
             if kind == "directory":
-                with _explained(self._root / path):
+                with _as_storage_error(self._root / path):
                     self._enter(f"{path}/.")
                 self._modes.append((path, entry["mode"]))
             elif kind == "link" and self._is_posix and stays_inside(path, entry["target"]):
@@ -127,24 +130,24 @@ class ArtifactExtractor:
                 self._end_file()
 
     def _begin_file(self, entry: Entry) -> None:
-        with _explained(self._root / entry["path"]):
+        with _as_storage_error(self._root / entry["path"]):
             self._enter(entry["path"])
-            self._file = os.open(self._remove_unfinished(), _NEW_FILE, 0o600, dir_fd=self._target.fd)
+            self._file = os.open(self._clear_temporary_path(), _NEW_FILE, 0o600, dir_fd=self._target.fd)
         self._current = entry
         self._left = entry["size"]
 
     def _end_file(self) -> None:
         assert self._file is not None
-        with _explained(self._root / self._current["path"]):
+        with _as_storage_error(self._root / self._current["path"]):
             if self._is_posix:
                 os.fchmod(self._file, self._current["mode"] & _PERMISSIONS)
             os.close(self._file)
             self._file = None
             self._rename(self._current["path"])
 
-    def _remove_unfinished(self) -> str:
+    def _clear_temporary_path(self) -> str:
         """Delete the temporary file in the current directory, and return its path."""
-        path = self._target.path_of(self._unfinished)
+        path = self._target.path_of(self._temporary_name)
         with suppress(FileNotFoundError):
             os.unlink(path, dir_fd=self._target.fd)
         return path
@@ -153,13 +156,19 @@ class ArtifactExtractor:
         """Give the temporary file the name of the entry `path`, or a similar name if that is invalid or taken."""
         target = self._target
         name = self._free_name(path.rpartition("/")[2], self._files, self._directories)
-        os.replace(target.path_of(self._unfinished), target.path_of(name), src_dir_fd=target.fd, dst_dir_fd=target.fd)
+        os.replace(
+            target.path_of(self._temporary_name), target.path_of(name), src_dir_fd=target.fd, dst_dir_fd=target.fd
+        )
         self._files.add(self._identity(name))
-        if (saved := self._saved_parent + name) != path:
+        saved = self._saved_parent + name
+        if saved != path:
             self.renamed.append(f"{path} -> {saved}")
 
     def _enter(self, path: str) -> None:
-        """Make the parent directory of `path` the target's current directory, and create it if it is missing."""
+        """Make the parent directory of `path` the target's current directory, and create it if it is missing.
+
+        Pass `DIRECTORY/.` to enter that directory itself.
+        """
         parent = path.rpartition("/")[0]
         if parent != self._parent:
             self._target.enter_root()
@@ -193,11 +202,13 @@ class ArtifactExtractor:
         except FileNotFoundError:
             return None
         # Some network shares have no inode numbers.
-        return status.st_dev, status.st_ino or os.path.normpath(self._saved_parent + name).casefold()
+        if not status.st_ino:
+            return status.st_dev, os.path.normpath(self._saved_parent + name).casefold()
+        return status.st_dev, status.st_ino
 
 
 @contextmanager
-def _explained(path: Path) -> Iterator[None]:
+def _as_storage_error(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:

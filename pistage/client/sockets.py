@@ -49,10 +49,11 @@ class SocketNetwork:
         self._authorities = authorities
         self.meanwhile: Callable[[], object] | None = None
         self._idle: dict[str, _Connection] = {}
-        self._used: set[_Connection] = set()
+        self._in_use: set[_Connection] = set()
         self._tls: ssl.SSLContext | None = None
-        self._cut: BaseException | None = None
-        self._woken: queue.SimpleQueue[None] = queue.SimpleQueue()  # Ctrl-C can corrupt the lock of an `Event`
+        self._cut_error: BaseException | None = None
+        # `cut` wakes `sleep` through this queue. It is not an `Event`, whose lock Ctrl-C can corrupt.
+        self._woken: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._others: list[SocketNetwork] = []
 
     async def send(
@@ -81,7 +82,10 @@ class SocketNetwork:
         """
         with self.explained():
             deadline = time.monotonic() + seconds
-            while self._cut is None and (left_s := deadline - time.monotonic()) > 0:
+            while self._cut_error is None:
+                left_s = deadline - time.monotonic()
+                if left_s <= 0:
+                    break
                 with suppress(queue.Empty):
                     self._woken.get(timeout=min(left_s, SIGNAL_POLL_S))
 
@@ -104,10 +108,10 @@ class SocketNetwork:
 
     async def close(self) -> None:
         """Close all connections."""
-        for connection in [*self._idle.values(), *self._used]:
+        for connection in [*self._idle.values(), *self._in_use]:
             connection.close()
         self._idle.clear()
-        self._used.clear()
+        self._in_use.clear()
 
     def cut(self, error: BaseException) -> None:
         """Abort this client's HTTP requests. Unlike the other methods, this one may be called from any thread.
@@ -115,9 +119,9 @@ class SocketNetwork:
         `error` is raised in the thread that uses the client: at once if that thread is blocked, and otherwise at its
         next request or sleep.
         """
-        self._cut = error
+        self._cut_error = error
         self._woken.put(None)
-        for connection in list(self._used):
+        for connection in list(self._in_use):
             connection.wake()
         for other in self._others:
             other.cut(error)
@@ -128,7 +132,7 @@ class SocketNetwork:
         The connection is closed instead if `is_reusable` is false, or if the pool already has a connection to the same
         server.
         """
-        self._used.discard(connection)
+        self._in_use.discard(connection)
         if is_reusable and connection.origin not in self._idle:
             self._idle[connection.origin] = connection
         else:
@@ -143,17 +147,17 @@ class SocketNetwork:
         try:
             yield
         except (BrokenError, TimeoutError) as error:
-            raise self._cut or error from None
+            raise self._cut_error or error from None
         except OSError as error:
-            raise self._cut or BrokenError(describe_os_error(error)) from None
-        if self._cut is not None:
-            raise self._cut
+            raise self._cut_error or BrokenError(describe_os_error(error)) from None
+        if self._cut_error is not None:
+            raise self._cut_error
 
     def _ask(self, connection: _Connection, request: bytes, silence_s: float) -> SocketResponse:
-        self._used.add(connection)
+        self._in_use.add(connection)
         try:
-            if self._cut is not None:  # checked after registering the connection, so that no `cut` is missed
-                raise self._cut
+            if self._cut_error is not None:  # checked after registering the connection, so that no `cut` is missed
+                raise self._cut_error
             connection.send(request, silence_s)
             meanwhile, self.meanwhile = self.meanwhile, None
             if meanwhile is not None:
@@ -164,13 +168,13 @@ class SocketNetwork:
             raise
 
     def _is_cut(self) -> bool:
-        return self._cut is not None
+        return self._cut_error is not None
 
     def _connect(self, origin: str, proxy: Proxy | None) -> _Connection:
         parts = urlsplit(origin)
-        first = urlsplit(origin if proxy is None else proxy.url)
+        first_hop = urlsplit(origin if proxy is None else proxy.url)
         host = parts.hostname or ""
-        address = (first.hostname or "", first.port or _PORTS[first.scheme])
+        address = (first_hop.hostname or "", first_hop.port or _PORTS[first_hop.scheme])
         if parts.scheme == "http":
             return _Connection(origin, _dial(*address, self._is_cut))
         if self._tls is None:
@@ -231,29 +235,30 @@ class _Connection:
         self._socket = made
         self._reader = _SocketReader(made)
         self._stream = cast(BinaryIO, io.BufferedReader(self._reader, _BUFFER_BYTES))
-        self._refusal: OSError | None = None  # the error from sending the last request, if any
+        self._send_error: OSError | None = None  # the error from sending the last request, if any
 
     def send(self, request: bytes, silence_s: float) -> None:
         self._socket.settimeout(silence_s)
         self._reader.silence_s = silence_s
-        self._refusal = None
+        self._send_error = None
         try:
             # Send in parts so that each part gets its own timeout, because the link may be slow.
             for start in range(0, len(request), _SENT_AT_ONCE):
                 self._socket.sendall(request[start : start + _SENT_AT_ONCE])
         except ConnectionError as error:  # a server may reject a body unread, and still have sent a response
-            self._refusal = error
+            self._send_error = error
 
     def read_head(self) -> HTTPResponse:
         self._socket.settimeout(min(self._reader.silence_s, SIGNAL_POLL_S))
         try:
             return read_head(self._stream)
         except OSError as error:
-            raise self._refusal or error from None
+            raise self._send_error or error from None
 
     def wake(self) -> None:
         """Shut down the socket in order to interrupt another thread that is blocked on this connection."""
         with suppress(OSError):
+            # Bypass `SSLSocket.shutdown`, which would discard the TLS state that the other thread is using.
             socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
 
     def close(self) -> None:
@@ -296,29 +301,30 @@ def _dial(host: str, port: int, is_cut: Callable[[], bool]) -> socket.socket:
     deadline = time.monotonic() + CONNECT_S
     failure: OSError = TimeoutError()
     selector = selectors.DefaultSelector()
-    tried: dict[int, socket.socket] = {}
+    connecting: dict[int, socket.socket] = {}
     try:
-        while addresses or tried:
+        while addresses or connecting:
             if addresses:
                 family, kind, protocol, _, address = addresses.pop(0)
-                begun = socket.socket(family, kind, protocol)
-                tried[begun.fileno()] = begun
-                begun.setblocking(False)
+                candidate = socket.socket(family, kind, protocol)
+                connecting[candidate.fileno()] = candidate
+                candidate.setblocking(False)
                 try:
                     with suppress(BlockingIOError):
-                        begun.connect(address)
+                        candidate.connect(address)
                 except OSError as error:
                     failure = error
-                    tried.pop(begun.fileno()).close()
+                    connecting.pop(candidate.fileno()).close()
                     continue
-                selector.register(begun, selectors.EVENT_WRITE)
+                selector.register(candidate, selectors.EVENT_WRITE)
             left_s = deadline - time.monotonic()
             if left_s <= 0 or is_cut():
                 break
             for key, _ in selector.select(min(left_s, _NEXT_ADDRESS_S)):
                 selector.unregister(key.fd)
-                connected = tried.pop(key.fd)
-                if not (code := connected.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)):
+                connected = connecting.pop(key.fd)
+                code = connected.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+                if code == 0:
                     connected.settimeout(CONNECT_S)  # for the TLS handshake
                     return connected
                 failure = OSError(code, os.strerror(code))
@@ -326,7 +332,7 @@ def _dial(host: str, port: int, is_cut: Callable[[], bool]) -> socket.socket:
         raise failure
     finally:
         selector.close()
-        for unused in tried.values():
+        for unused in connecting.values():
             unused.close()
 
 
@@ -341,6 +347,7 @@ def _tunnel(bare: socket.socket, host: str, port: int, proxy: Proxy) -> None:
 
 
 def _request(method: str, target: str, host: str, headers: Mapping[str, str], body: bytes | None) -> bytes:
+    """Encode an HTTP/1.1 request. Any `USER:PASSWORD@` in `host` is left out of the Host header."""
     fields = {"Host": host.rpartition("@")[2], "Accept": "*/*", "Accept-Encoding": "identity", **headers}
     if body is not None or method not in {"GET", "DELETE", "CONNECT"}:
         fields["Content-Length"] = str(len(body or b""))

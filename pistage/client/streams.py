@@ -15,30 +15,31 @@ from pistage.errors import Code, PistageError
 
 #: How long a stream waits for a master to return before it gives up.
 RESUME_S: Final = 300.0
-_OF_USE_S: Final = 5.0
+#: A stream that has stayed open this long counts as progress, even if it delivered nothing.
+_STABLE_AFTER_S: Final = 5.0
 _LINE_BYTES_MAX: Final = 16 * 1024 * 1024
 
 
 async def follow_events(transport: Transport, path: str, after: str = "") -> AsyncGenerator[Event, None]:
     """Yield the events of the run at `path` that follow the event id `after`, until the run finishes."""
-    resumption = StreamReconnector(transport)
+    reconnector = StreamReconnector(transport)
     is_finished = False
     while True:
         headers = {"Accept": "text/event-stream"} | ({"Last-Event-ID": after} if after else {})
         try:
-            async with resumption.open(Request(method="GET", path=f"{path}/events", headers=headers)) as pieces:
+            async with reconnector.open(Request(method="GET", path=f"{path}/events", headers=headers)) as pieces:
                 async for event in _events(pieces):
                     after = event.id or after
-                    resumption.note_progress()
+                    reconnector.note_progress()
                     yield event
                     is_finished = is_finished or event.kind == "run_finished"
             if is_finished or await is_over(transport, path):
                 return
-            await resumption.pause()
+            await reconnector.pause()
         except CONNECTION_ERRORS as error:
             if is_finished:
                 return
-            await resumption.pause(error)
+            await reconnector.pause(error)
 
 
 async def is_over(transport: Transport, path: str) -> bool:
@@ -54,12 +55,12 @@ class StreamReconnector:
         self._transport = transport
         self._patience = transport.patience()
         self._opened_at = time.monotonic()
-        self._is_of_use = False
+        self._has_progressed = False
 
     @asynccontextmanager
     async def open(self, request: Request) -> AsyncIterator[AsyncIterator[bytes]]:
-        if self._is_of_use:  # The previous stream ended cleanly, which also happens when a master shuts down.
-            self._renew()
+        if self._has_progressed:  # The previous stream ended cleanly, which also happens when a master shuts down.
+            self._reset_deadline()
         async with self._transport.open(request, patience=self._patience) as answer:
             self._opened_at = time.monotonic()
             yield answer.pieces()
@@ -68,12 +69,12 @@ class StreamReconnector:
         """Record that the stream delivered new data, so that the retry deadline starts afresh at the next
         disconnect.
         """
-        self._is_of_use = True
+        self._has_progressed = True
 
     async def pause(self, error: BaseException | None = None) -> None:
         """Wait before reopening the stream. Raise PistageError `unavailable` once the retry deadline has passed."""
-        if self._is_of_use or time.monotonic() - self._opened_at > _OF_USE_S:
-            self._renew()
+        if self._has_progressed or time.monotonic() - self._opened_at > _STABLE_AFTER_S:
+            self._reset_deadline()
             # A timeout on an idle stream is not worth a message.
             if error is not None and not isinstance(error, TimeoutError):
                 self._transport.tell_of_loss()
@@ -86,9 +87,9 @@ class StreamReconnector:
             ) from None
         await self._patience.pause()
 
-    def _renew(self) -> None:
+    def _reset_deadline(self) -> None:
         self._patience = self._transport.patience(RESUME_S)
-        self._is_of_use = False
+        self._has_progressed = False
 
 
 async def lines(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
@@ -118,8 +119,11 @@ async def _events(chunks: AsyncIterator[bytes]) -> AsyncIterator[Event]:
         if line:
             name, _, value = line.partition(":")
             value = value.removeprefix(" ")
-            fields[name] = f"{fields[name]}\n{value}" if name == "data" and name in fields else value
+            if name == "data" and name in fields:  # the lines of an event's data are joined
+                value = f"{fields[name]}\n{value}"
+            fields[name] = value
             continue
+        # A blank line ends the event.
         if fields.get("data"):
             yield Event(id=fields.get("id", ""), kind=fields.get("event", "message"), fields=json.loads(fields["data"]))
         fields = {}

@@ -43,6 +43,7 @@ class ShellSession:
         self._line = line
         self.about = about
         self.exit_code: int | None = None  # set once `output` has ended; 128 + n for signal n
+        # Flow control: how much more input may be sent. Each TAKEN frame adds the bytes that the command has accepted.
         self._room_bytes = WINDOW_BYTES
         self._has_room = asyncio.Event()
 
@@ -127,7 +128,8 @@ async def started_session(line: ShellConnection, about: Shell) -> AsyncIterator[
     """
     try:
         async with running(_ping(line)):
-            if (first := await line.receive()).kind is not ShellAnswer.BEGUN:
+            first = await line.receive()
+            if first.kind is not ShellAnswer.BEGUN:
                 raise error_in(first)
             yield ShellSession(line, about)
     finally:

@@ -58,7 +58,8 @@ class AccountCalls(Calls):
         """Create a single-use invitation link with which a local user logs in and sets a password."""
         link: LoginLink = await self._post(f"/users/{quoted(name)}/invitation", {})
         if not link.get("is_public_url"):  # behind a proxy, the master may not know its external URL
-            link["url"] = self.server + "".join(link["url"].partition("/login#")[1:])
+            _, login_path, fragment = link["url"].partition("/login#")
+            link["url"] = self.server + login_path + fragment
         return link
 
     async def set_operator(self, name: str, *, is_operator: bool) -> User:
@@ -180,7 +181,10 @@ class AccountCalls(Calls):
     async def fetch_stops(
         self, project: str | None = None, *, limit: int | None = None, cursor: str | None = None
     ) -> Page:
-        """Fetch a page of what has stopped or will stop, with its owner's role or because it expires."""
+        """Fetch one page of the objects, such as triggers, that have stopped working or will stop.
+
+        An object stops when its owner loses the necessary role, or when it expires.
+        """
         given = {"project": project, "limit": limit, "cursor": cursor}
         parameters = {name: str(value) for name, value in given.items() if value is not None}
         return cast("Page", await self._get("/stops", parameters))

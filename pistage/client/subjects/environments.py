@@ -72,7 +72,11 @@ class EnvironmentCalls(Calls):
     async def resume_environment(
         self, name: str, *, only: str | None = None, kinds: Sequence[str] = (), repository: str = ""
     ) -> ShownEnvironment:
-        """End the pauses `kinds`, by default all that the caller may end, or let just the run `only` pass them."""
+        """End an environment's pauses, so that deployments to it proceed.
+
+        `kinds` selects the pauses by `PauseKind`, such as "freeze" or "rollback". The default is all that the caller
+        may end. With `only`, the pauses remain, and just that run may deploy despite them.
+        """
         with needs_masters("0.6.0", "resuming environments"):
             shown = await self._post(
                 f"{_path(name)}/resume", {"only": only, "kinds": list(kinds)}, parameters=_query(repository)
@@ -102,7 +106,7 @@ class EnvironmentCalls(Calls):
 
 
 def _path(name: str) -> str:
-    if not name.strip("."):
+    if not name.strip("."):  # "", "." and ".." would address another route
         raise PistageError(
             Code.USAGE, f"{name!r} is not a valid environment name", hint="check for an unset shell variable"
         )

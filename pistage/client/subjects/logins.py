@@ -32,5 +32,5 @@ class LoginCalls(Calls):
         self, password: str, *, user: str | None = None, invitation: str | None = None, project: str | None = None
     ) -> TerminalToken:
         """Obtain a token with the password of `user`, or with an `invitation` code, which also sets the password."""
-        shown = {"user": user, "invitation": invitation, "password": password, "project": project}
-        return cast("TerminalToken", await self._post("/session/token", shown))
+        credentials = {"user": user, "invitation": invitation, "password": password, "project": project}
+        return cast("TerminalToken", await self._post("/session/token", credentials))

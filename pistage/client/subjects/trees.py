@@ -37,5 +37,5 @@ class TreeCalls(Calls):
 
 
 def needs_remote_runs() -> AbstractContextManager[None]:
-    """Turn a master's ignorance of remote runs into PistageError `usage`."""
+    """Return a context manager that raises PistageError `usage` if the masters are too old for remote runs."""
     return needs_masters("0.7.0", "remote runs", "working_tree.remote")

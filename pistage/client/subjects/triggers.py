@@ -183,6 +183,7 @@ class TriggerCalls(Calls):
     async def _ask_through_forge(
         self, method: str, path: str, body: Mapping[str, Any] | None = None, **query: str
     ) -> Any:
+        """Send a request that may be slow, because the master may have to call a Git provider to answer it."""
         sent = None if body is None else dumps(body).encode()
         headers = {"Content-Type": "application/json"}
         request = Request(method=method, path=API + path, parameters=query, headers=headers, body=sent, is_slow=True)

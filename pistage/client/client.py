@@ -75,12 +75,13 @@ class Client(
         raise PistageError `conflict`. The error lists the changes in `details["changes"]`.
         """
         headers = {"Idempotency-Key": request_key or new_idempotency_key()}
-        made = await self._post("/runs", body, headers=headers, parameters={} if may_replace else {"create_only": "1"})
-        if "schedules" not in made:
-            return cast("Run", made)
+        parameters = {} if may_replace else {"create_only": "1"}
+        answer = await self._post("/runs", body, headers=headers, parameters=parameters)
+        if "schedules" not in answer:
+            return cast("Run", answer)
         from pistage.client.values import Triggers
 
-        return Triggers(made["schedules"], made.get("after"), made.get("warnings", ()), made.get("changes"))
+        return Triggers(answer["schedules"], answer.get("after"), answer.get("warnings", ()), answer.get("changes"))
 
     async def submit_runs(self, body: Mapping[str, Any], *, request_key: str | None = None) -> dict[str, Any]:
         """Start up to 1,000 runs of one pipeline in a single request, so that either all are created or none.
@@ -175,8 +176,8 @@ class Client(
         the earliest creation time, in RFC 3339 format. With `awaits_person`, only runs that await approval or are
         paused for debugging are returned.
         """
-        asked = {"since": since, "state": state, "name": name, "queue": queue, "limit": limit, "cursor": cursor}
-        page = await self._page("/runs", {**(git or {}), **asked, "waiting": awaits_person or None})
+        filters = {"since": since, "state": state, "name": name, "queue": queue, "limit": limit, "cursor": cursor}
+        page = await self._page("/runs", {**(git or {}), **filters, "waiting": awaits_person or None})
         if awaits_person:  # an older master ignores this filter
             page["items"] = [run for run in page["items"] if run.get("awaits_approval") or run.get("held")]
         has_git_filter = any(value is not None for value in (git or {}).values())
@@ -211,8 +212,9 @@ class Client(
         if hold_s:
             body["hold_s"] = hold_s
         headers = {"Idempotency-Key": request_key or new_idempotency_key()}
-        given = body if start is None else body | {"from": start}
-        return cast("Run", await self._post(f"{_run_path(run)}/retry", given, headers=headers))
+        if start is not None:
+            body["from"] = start
+        return cast("Run", await self._post(f"{_run_path(run)}/retry", body, headers=headers))
 
     async def preview_retry(self, run: str, *, start: str | None = None) -> list[str]:
         """Return the succeeded tasks that a retry of the failed tasks, or from `start`, would also repeat."""
@@ -225,7 +227,11 @@ class Client(
 
         The arguments are those of `retry_run`.
         """
-        query = {"from": start} if start else {} if is_failed_only else {"all": "1"}
+        query: dict[str, str] = {}
+        if start:
+            query["from"] = start
+        elif not is_failed_only:
+            query["all"] = "1"
         return cast("RetryPreview", await self._get(f"{_run_path(run)}/retry", query))
 
     async def resume_task(
@@ -375,8 +381,8 @@ class Client(
         ref: str | None = None,
     ) -> Page:
         """Fetch one page of caches, ordered by pipeline. `ref` is a full ref name such as `refs/heads/main`."""
-        whose = {"pipeline": pipeline, "repository": repository, "ref": ref}
-        return await self._page("/caches", whose | {"limit": limit, "cursor": cursor})
+        filters = {"pipeline": pipeline, "repository": repository, "ref": ref}
+        return await self._page("/caches", filters | {"limit": limit, "cursor": cursor})
 
     async def remove_caches(self, pipeline: str, *, key: str | None = None, ref: str | None = None) -> int:
         """Delete a pipeline's caches, optionally only those of one key or ref. Return how many were deleted."""
@@ -476,7 +482,7 @@ class Client(
         headers = {}
         if is_new:
             headers = {"If-None-Match": "*", "Idempotency-Key": new_idempotency_key()}
-            # An older master would ignore the condition, and replace the value.
+            # An older master would ignore the condition, and replace the value. Its secrets lack the field `reach`.
             if any(one["name"] == name and "reach" not in one for one in await all_items(self.fetch_secrets)):
                 raise PistageError(Code.USAGE, "this cluster is too old to add a second value", hint="upgrade it")
         with needs_masters("0.5.0", "secrets of environments", "environments"):
@@ -487,7 +493,8 @@ class Client(
         path = f"/secrets/{quoted(name)}"
         given = {"environment": environment, "repository": repository}
         selector = {key: value for key, value in given.items() if value is not None}
-        # An older master would ignore the selector, and delete the value of another environment.
+        # An older master would ignore the selector, and delete the value of another environment. Its response lacks
+        # the field `environment_ids`.
         if selector and "environment_ids" not in await self._get(path, selector):
             raise PistageError(Code.USAGE, "this cluster is too old to select one value of a secret", hint="upgrade it")
         await self._delete(path, selector)
@@ -563,9 +570,17 @@ class Client(
         Agents that join with the token get the given `name`, `labels` and `projects`. The token admits up to `agents`
         agents, and expires after `age_s` seconds, by default ten minutes.
         """
-        body: dict[str, Any] = {"agents": agents} | ({} if age_s is None else {"age_s": age_s})
-        body |= ({"name": name} if name else {}) | ({"labels": dict(labels)} if labels else {})
-        body |= ({"projects": list(projects)} if projects else {}) | ({"is_once": True} if is_once else {})
+        body: dict[str, Any] = {"agents": agents}
+        if age_s is not None:
+            body["age_s"] = age_s
+        if name:
+            body["name"] = name
+        if labels:
+            body["labels"] = dict(labels)
+        if projects:
+            body["projects"] = list(projects)
+        if is_once:
+            body["is_once"] = True
         return cast("AgentToken", await self._post("/agents/invitations", body))
 
     async def fetch_invitations(self, *, with_ended: bool = False) -> list[dict[str, Any]]:
@@ -674,7 +689,8 @@ class Client(
         if link.get("is_public_url"):
             return cast("LoginLink", link)
         # Behind a proxy, the master may not know its external URL, so use the one that this client connected to.
-        page = "".join(link["url"].partition("/login#")[1:]) or path or "/"
+        _, login_path, fragment = link["url"].partition("/login#")
+        page = login_path + fragment if login_path else (path or "/")
         return {"url": self.server + page, "expires_at": link["expires_at"]}
 
     def at(self, server: str) -> Client:

@@ -26,6 +26,9 @@ class _Position(Protocol):
 
     It is used for log responses in JSON Lines format. `PiecePosition` implements the interface for log chunks, and
     `LinePosition` for log lines.
+
+    For each connection, the reader calls `begin`, sends a request with `parameters`, and passes every received object
+    to `fresh`, which returns the part that is new, or None. It stops when `is_done` is true.
     """
 
     @property
@@ -109,7 +112,7 @@ class Output:
         lines. With a `pattern`, only matching lines are yielded. `limit` then counts only matching lines, while `tail`
         still counts all lines.
         """
-        offset = -(tail or 0)
+        offset = -tail if tail else 0  # a negative offset counts from the end
         needs_first_line = is_followed or tail == 0 or selection.is_by_time
         if tail is not None and needs_first_line:
             # Resolve `tail` once, so that logs that arrive during a reconnection do not move the starting point.
@@ -123,6 +126,8 @@ class Output:
     async def _byte_position(
         self, selection: Selection, offset: int, tail: int | None, limit: int | None
     ) -> BytePosition:
+        """Return the starting position for `follow_bytes`. A `tail` of 0 means only output that arrives from now on."""
+        # With sorting or filtering by time, a request cannot start in the middle of the output.
         must_repeat = selection.is_by_time or selection.since is not None or selection.until is not None
         if tail == 0:
             return BytePosition("piece", await self._next_piece(selection), lines_max=limit)
@@ -143,8 +148,9 @@ class Output:
             return number if tail else number + 1
         # This line has no newline yet. Such lines are renumbered when they end, so also include the unterminated lines
         # directly before it.
-        while number > 0 and (before := await self._fetch_one(selection, LinePosition(number - 1))) is not None:
-            if not before.get("is_open"):
+        while number > 0:
+            before = await self._fetch_one(selection, LinePosition(number - 1))
+            if before is None or not before.get("is_open"):
                 break
             number -= 1
         return number
@@ -175,13 +181,13 @@ class Output:
         while not place.is_done:
             is_new = False
             place.begin()
-            asked = {**place.parameters(), **more}
+            query = {**place.parameters(), **more}
             try:
-                async with resumption.open(
-                    self._request(_JSON_LINES, selection, asked, is_followed=is_followed)
-                ) as chunks:
+                request = self._request(_JSON_LINES, selection, query, is_followed=is_followed)
+                async with resumption.open(request) as chunks:
                     async for line in streams.lines(chunks):
-                        if line.strip() and (fresh := place.fresh(_object(line))) is not None:
+                        fresh = place.fresh(_object(line)) if line.strip() else None
+                        if fresh is not None:
                             is_new = True
                             resumption.note_progress()
                             yield fresh
@@ -218,14 +224,15 @@ async def search(
     """
     runs = 0
     while True:
-        asked = {**parameters, "limit": str(min(limit, limits.FOUND_MAX))} | (
-            {} if cursor is None else {"cursor": cursor}
-        )
-        async with aclosing(_searched(transport, _json_lines(path, asked))) as values:
+        query = {**parameters, "limit": str(min(limit, limits.FOUND_MAX))}
+        if cursor is not None:
+            query["cursor"] = cursor
+        async with aclosing(_searched(transport, _json_lines(path, query))) as values:
             async for value in values:
                 if value.get("kind") != "end":
                     yield value
-                    limit -= value.get("kind") == "line" and not value.get("is_cut")
+                    if value.get("kind") == "line" and not value.get("is_cut"):  # a long line counts at its last part
+                        limit -= 1
                     continue
                 runs += int(value.get("runs") or 0)
                 cursor = value.get("next") or None
@@ -256,9 +263,11 @@ async def _searched(transport: Transport, request: Request) -> AsyncGenerator[di
                         case "end":
                             yield value
                             return
-                        case "line" if (fresh := place.fresh(value)) is not None:
-                            resumption.note_progress()
-                            yield fresh
+                        case "line":
+                            fresh = place.fresh(value)
+                            if fresh is not None:
+                                resumption.note_progress()
+                                yield fresh
                         case "refused" if value["run"] not in refused:
                             refused.add(value["run"])
                             yield value

@@ -6,7 +6,8 @@ import base64
 from collections.abc import Mapping
 from typing import Any, Final
 
-_REPLACED: Final = ("text", "data")
+#: The keys that can hold the content of a log chunk.
+_CONTENT_KEYS: Final = ("text", "data")
 
 
 class PiecePosition:
@@ -26,7 +27,7 @@ class PiecePosition:
     def __init__(self, start: int = 0, *, is_by_time: bool = False) -> None:
         self._next = start
         self._is_by_time = is_by_time
-        self._had: dict[object, tuple[int, int]] = {}  # per stream: the latest chunk's number and end offset
+        self._received: dict[object, tuple[int, int]] = {}  # per stream: the latest chunk's number and end offset
 
     def parameters(self) -> dict[str, str]:
         """Return the query parameters that make the next log request resume at the right chunk."""
@@ -49,10 +50,10 @@ class PiecePosition:
         is_gap = piece.get("kind") == "gap"
         end = start if is_gap else start + len(bytes_of(piece))
         origin = _origin(piece)
-        last = self._had.get(origin)
+        last = self._received.get(origin)
         if last is not None and (number, end) <= last:
             return None
-        self._had[origin] = number, end
+        self._received[origin] = number, end
         if not self._is_by_time:
             self._next = max(self._next, number)
         if last is None:
@@ -82,21 +83,23 @@ class LinePosition:
     """
 
     def __init__(self, offset: int = 0, limit: int | None = None, *, come_again: bool = False) -> None:
-        self._next = offset
-        self._left = limit
-        self._told_open = 0  # number of open lines that a gap ended
+        self._next = offset  # the line at which the next request starts
+        self._left = limit  # the limit minus the complete lines received, or None without a limit
+        self._lines_ended_by_gaps = 0  # number of open lines that a gap ended; they also count toward the limit
         self._comes_again = come_again
         self._ended: dict[object, int] = {}  # per stream: the number of the last complete line
-        self._had: dict[object, _Received] = {}  # per stream: characters received since that line
-        self._come: dict[object, int] = {}  # per stream: how many of those characters this connection has sent
-        self._gaps: set[object] = set()
+        self._received: dict[object, _Received] = {}  # per stream: characters received since that line
+        self._sent_on_connection: dict[
+            object, int
+        ] = {}  # per stream: how many of those characters this connection has sent
+        self._gaps: set[object] = set()  # the stream and number of each gap received
         self._opened: set[object] = set()  # streams whose latest data on this connection is an open line
         self._broken_off: set[object] = set()  # streams with a gap since their last complete line
 
     @property
     def is_done(self) -> bool:
         """Return whether the client has received as many log lines as it asked for, so that reading can stop."""
-        return self._left is not None and self._left <= self._told_open
+        return self._left is not None and self._left <= self._lines_ended_by_gaps
 
     def parameters(self) -> dict[str, str]:
         """Return the query parameters that make the next log request resume at the right line."""
@@ -107,7 +110,7 @@ class LinePosition:
         """Reset the line counters after a reconnect, because the master sends a partly received log line again from its
         start.
         """
-        self._come.clear()
+        self._sent_on_connection.clear()
         self._opened.clear()
 
     def fresh(self, line: Mapping[str, Any]) -> dict[str, Any] | None:
@@ -130,19 +133,21 @@ class LinePosition:
             for other in self._opened:
                 self._break_off(other)
             self._opened.clear()
-        had = self._had.setdefault(origin, _Received())
-        start = self._come.get(origin, 0)
-        new = max(0, start + len(text) - had.all)
-        self._come[origin] = start + len(text)
-        had.all += new
-        had.behind_gap += new
-        if line.get("is_open") and start + len(text) == had.all:
+        # Text is new only where this connection has sent more of the line than any earlier one did.
+        received = self._received.setdefault(origin, _Received())
+        sent_chars = self._sent_on_connection.get(origin, 0) + len(text)
+        self._sent_on_connection[origin] = sent_chars
+        new_chars = max(0, sent_chars - received.all)
+        received.all += new_chars
+        received.behind_gap += new_chars
+        if line.get("is_open") and sent_chars == received.all:
             self._opened.add(origin)
-        if not line.get("is_open") and not line.get("is_cut"):
+        is_complete = not line.get("is_open") and not line.get("is_cut")  # a cut line continues in the next object
+        if is_complete:
             self._end(origin, number)
-        elif not new:
+        elif not new_chars:
             return None
-        return dict(line) | {"text": text[len(text) - new :]}
+        return dict(line) | {"text": text[len(text) - new_chars :]}
 
     def _fresh_gap(self, origin: object, gap: Mapping[str, Any]) -> dict[str, Any] | None:
         name = (origin, gap["number"])
@@ -159,13 +164,15 @@ class LinePosition:
         `origin` identifies the stream, such as one step's stdout. Any later text counts as a new line.
         """
         self._broken_off.add(origin)
-        had = self._had.setdefault(origin, _Received())
-        self._told_open += had.behind_gap > 0 and not self._comes_again
-        had.behind_gap = 0
+        received = self._received.setdefault(origin, _Received())
+        if received.behind_gap > 0 and not self._comes_again:
+            self._lines_ended_by_gaps += 1
+        received.behind_gap = 0
 
     def _end(self, origin: object, number: int) -> None:
+        """Record that the line `number` of a stream is complete, and let the next request start after it."""
         self._ended[origin] = number
-        del self._had[origin], self._come[origin]
+        del self._received[origin], self._sent_on_connection[origin]
         self._broken_off.discard(origin)
         if self._comes_again:
             return
@@ -173,9 +180,9 @@ class LinePosition:
         self._next = max(self._next, number + 1)
         # Requests from the new offset do not repeat the text before a gap, so stop counting that text.
         for other in self._broken_off:
-            before = self._had[other].all - self._had[other].behind_gap
-            self._had[other].all -= before
-            self._come[other] = max(0, self._come.get(other, 0) - before)
+            before = self._received[other].all - self._received[other].behind_gap
+            self._received[other].all -= before
+            self._sent_on_connection[other] = max(0, self._sent_on_connection.get(other, 0) - before)
         self._broken_off.clear()
 
 
@@ -209,7 +216,7 @@ class BytePosition:
         self._offset = offset
         self._lines_max = self._left = lines_max
         self._must_repeat = must_repeat or by == "piece"
-        self._had = 0  # bytes received after `offset`
+        self._received = 0  # bytes received after `offset`
         self._drop = 0  # bytes to drop because they were received before
 
     @property
@@ -229,7 +236,7 @@ class BytePosition:
         After a reconnect, the master sends the log from the starting offset again. `fresh` then drops the bytes that
         the client already has.
         """
-        self._drop = self._had
+        self._drop = self._received
 
     def fresh(self, data: bytes) -> bytes:
         """Drop the leading bytes of `data` that a reconnect has repeated, and return the rest.
@@ -247,9 +254,9 @@ class BytePosition:
             self._offset += len(data)
         elif newlines and not self._must_repeat:
             self._offset += newlines
-            self._had = len(data) - data.rfind(b"\n") - 1
+            self._received = len(data) - data.rfind(b"\n") - 1  # the bytes after the last newline
         else:
-            self._had += len(data)
+            self._received += len(data)
         return data
 
 
@@ -261,13 +268,14 @@ def bytes_of(piece: Mapping[str, Any]) -> bytes:
 
 
 def _origin(value: Mapping[str, Any]) -> object:
+    """Return a key for the log stream that a chunk, line or gap belongs to."""
     return value.get("run"), value["task"], value["attempt"], value["step"], value["stream"]
 
 
 def _without(piece: Mapping[str, Any], count: int) -> dict[str, Any]:
     """Return a copy of a log chunk without its first `count` bytes."""
     rest = bytes_of(piece)[count:]
-    bare = {key: value for key, value in piece.items() if key not in _REPLACED}
+    bare = {key: value for key, value in piece.items() if key not in _CONTENT_KEYS}
     bare["offset"] = int(piece["offset"]) + count
     try:
         return bare | {"text": rest.decode()}

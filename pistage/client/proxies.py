@@ -43,10 +43,13 @@ def proxy_for(url: str) -> Proxy | None:
         return None
     import urllib.request  # imported here because the import takes longer than most requests
 
-    named = urllib.request.getproxies()
-    if target.scheme not in named or urllib.request.proxy_bypass(target.netloc.rpartition("@")[2]):
+    proxies = urllib.request.getproxies()  # by scheme; the key "no" has the value of NO_PROXY
+    _, _, host_and_port = target.netloc.rpartition("@")
+    if target.scheme not in proxies or urllib.request.proxy_bypass(host_and_port):
         return None
-    return None if _is_in_groups(host, named.get("no", "")) else _parsed(named[target.scheme], variable.upper())
+    if _is_in_groups(host, proxies.get("no", "")):
+        return None
+    return _parsed(proxies[target.scheme], variable.upper())
 
 
 def _is_in_groups(host: str, listed: str) -> bool:
@@ -68,7 +71,8 @@ def _parsed(text: str, variable: str) -> Proxy:
         parts = urlsplit(text if "://" in text else f"http://{text}")
         if parts.scheme == "http" and parts.hostname and parts.port != 0:
             login, _, address = parts.netloc.rpartition("@")
-            basic = b64encode(unquote(login if ":" in login else f"{login}:").encode()).decode()
+            user_and_password = unquote(login if ":" in login else f"{login}:")
+            basic = b64encode(user_and_password.encode()).decode()
             return Proxy(url=f"http://{address}", headers={"Proxy-Authorization": f"Basic {basic}"} if login else {})
     raise PistageError(
         Code.USAGE, f"{variable}: expected http://[USER:PASSWORD@]HOST:PORT", hint=f"use that form, or {_DIRECTLY}"

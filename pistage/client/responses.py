@@ -38,10 +38,15 @@ def read_body(response: client.HTTPResponse) -> Iterator[bytes]:
     parts: list[bytes] = []
     room = PIECE_BYTES_MAX
     try:
-        while response.length != 0 and (part := response.read1(room)):  # 204 and 304 have no body, even if chunked
+        # `length` is the number of unread bytes, or None if it is unknown. It is 0 for 204 and 304, even if chunked.
+        while response.length != 0:
+            part = response.read1(room)
+            if not part:
+                break
             parts.append(part)
             room -= len(part)
-            if not (room and (response.chunk_left if response.chunked else response.length)):
+            expected_bytes = response.chunk_left if response.chunked else response.length
+            if not room or not expected_bytes:
                 yield b"".join(parts)
                 parts = []
                 room = PIECE_BYTES_MAX
@@ -63,7 +68,8 @@ def _flaw_of(response: client.HTTPResponse) -> str:
         return "a header line is invalid"  # the headers after that line are lost
     if response.chunked:
         return ""
-    if "chunked" in (encoding := response.getheader("Transfer-Encoding", "")).lower():
+    encoding = response.getheader("Transfer-Encoding", "")
+    if "chunked" in encoding.lower():  # such as "gzip, chunked", which `http.client` does not treat as chunked
         return f"its Transfer-Encoding is {encoding[:20]!r}"
     length = response.getheader("Content-Length")
     if length is not None and (response.length is None or "," in length):

@@ -12,6 +12,7 @@ from typing import Final
 from pistage.platforms import IS_MACOS, macos_file_name, windows_file_name
 
 _IS_LINK: Final = 0x20000000  # the bit of a reparse tag that symbolic links and junctions have
+_EXTENDED_PREFIX: Final = "\\\\?\\"
 
 
 class PosixTarget:
@@ -25,8 +26,9 @@ class PosixTarget:
         self.fd = os.dup(self._root_fd)
 
     def enter_root(self) -> None:
-        above, self.fd = self.fd, os.dup(self._root_fd)
-        os.close(above)
+        previous_fd = self.fd
+        self.fd = os.dup(self._root_fd)
+        os.close(previous_fd)
 
     def enter(self, name: str) -> None:
         """Make a subdirectory of the current directory the current one, and create it if it is missing."""
@@ -54,8 +56,12 @@ class WindowsTarget:
 
     def __init__(self, root: Path) -> None:
         path = str(root.resolve())
-        if Path(path).drive and not path.startswith("\\\\?\\"):  # this prefix lifts the limit of 260 characters
-            path = "\\\\?\\" + (f"UNC{path[1:]}" if path.startswith("\\\\") else path)
+        # An extended-length path lifts the limit of 260 characters: C:\dir becomes \\?\C:\dir, and \\host\share becomes
+        # \\?\UNC\host\share.
+        if Path(path).drive and not path.startswith(_EXTENDED_PREFIX):
+            if path.startswith("\\\\"):
+                path = f"UNC{path[1:]}"
+            path = _EXTENDED_PREFIX + path
         self._root = self._current = Path(path)
 
     def enter_root(self) -> None:

@@ -27,8 +27,13 @@ _END = "-----END CERTIFICATE-----"
 def cluster_tls_context(authorities: str) -> ssl.SSLContext:
     """Return a TLS context that trusts only servers whose certificate is signed by one of the CAs in `authorities`.
 
-    If one of them is a cluster's CA, the certificate must be for `MASTERS_NAME`, and otherwise for the server's host.
-    If they are all proxies' own certificates for `MASTERS_NAME`, that name stands in for any host that they omit.
+    The name for which the server's certificate must be valid depends on `authorities`:
+
+    - If one of them is a cluster's CA, the name is `MASTERS_NAME`.
+    - If each is a pinned certificate, meaning a proxy's own certificate that lists `MASTERS_NAME`, the name is the host
+      in the URL if one of them lists that host, and otherwise `MASTERS_NAME`.
+    - In all other cases, the name is the host in the URL.
+
     `authorities` has certificates in PEM, or in base64 separated by whitespace. Anything else raises PistageError
     `usage`.
     """
@@ -37,7 +42,8 @@ def cluster_tls_context(authorities: str) -> ssl.SSLContext:
         context = _trusting(_ToMasters(ssl.PROTOCOL_TLS_CLIENT), authorities)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
     else:
-        if hosts := _hosts_of_pinned(_certificates(authorities)):
+        hosts = _hosts_of_pinned(_certificates(authorities))
+        if hosts:
             pinned = _ToMasters(ssl.PROTOCOL_TLS_CLIENT)
             pinned.hosts = hosts
             context = _trusting(pinned, authorities)
@@ -69,7 +75,12 @@ def _trusting(context: ssl.SSLContext, authorities: str) -> ssl.SSLContext:
 
 
 def _certificates(text: str) -> list[bytes]:
-    parts = [part.partition(_END)[0] for part in text.split(_BEGIN)[1:]] if _BEGIN in text else text.split()
+    """Decode certificates from PEM, or from base64 separated by whitespace, to DER."""
+    if _BEGIN in text:
+        blocks = text.split(_BEGIN)[1:]
+        parts = [block.partition(_END)[0] for block in blocks]
+    else:
+        parts = text.split()
     return [base64.b64decode("".join(part.split()), validate=True) for part in parts]
 
 
@@ -82,13 +93,16 @@ def _hosts_of_pinned(certificates: list[bytes]) -> frozenset[str]:
     hosts = []
     try:
         for one in map(x509.load_der_x509_certificate, certificates):
+            # The common name counts only if the certificate has no alternative names.
             names: list[Any] = one.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
             with suppress(x509.ExtensionNotFound):
                 names = list(one.extensions.get_extension_for_class(x509.SubjectAlternativeName).value)
             hosts.append({str(name.value).lower() for name in names})
     except (ValueError, x509.DuplicateExtension):  # OpenSSL is more lenient, and still verifies the host
         return frozenset()
-    return frozenset().union(*hosts) if all(MASTERS_NAME in one for one in hosts) else frozenset()
+    if not all(MASTERS_NAME in of_certificate for of_certificate in hosts):
+        return frozenset()
+    return frozenset().union(*hosts)
 
 
 class _ToMasters(ssl.SSLContext):
@@ -115,4 +129,8 @@ class _ToMasters(ssl.SSLContext):
         return super().wrap_bio(incoming, outgoing, server_side, self._name_for(server_hostname), session)
 
     def _name_for(self, host: str | bytes | None) -> str:
-        return host if isinstance(host, str) and self.hosts & {host, f"*.{host.partition('.')[2]}"} else MASTERS_NAME
+        """Return the name to verify: `host` if `hosts` has it or its wildcard, and otherwise `MASTERS_NAME`."""
+        if not isinstance(host, str):
+            return MASTERS_NAME
+        wildcard = f"*.{host.partition('.')[2]}"
+        return host if host in self.hosts or wildcard in self.hosts else MASTERS_NAME

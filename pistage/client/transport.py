@@ -1,6 +1,9 @@
 """Sends API requests to any reachable master, with failover, redirects, retries with backoff, and error mapping.
 
 All retry policy is here, for both blocking and asyncio clients. An `HttpNetwork` only handles the connections.
+
+Two limits apply to a request. Its "patience" is how long it is retried in total, and `silence_s` is how long one try
+may wait without receiving anything.
 """
 
 from __future__ import annotations
@@ -99,7 +102,7 @@ class Transport:
         self._in_project = {} if project is None else {"project": project}
         self._tell = tell or _warn
         self._has_answered = False
-        self._told_at: float | None = None
+        self._told_at: float | None = None  # when `tell_of_loss` was last called
         self._leader = ""  # the leader's URL, from the latest response
 
     @property
@@ -203,6 +206,10 @@ class Transport:
             answer.close()
 
     async def _answered(self, request: Request, patience: RetryDeadline, silence_s: float) -> Response:
+        """Try the masters in turn, and return the first successful response.
+
+        Raise the last failure once `patience` is over, or at once if its status is not in `_RETRIED`.
+        """
         # Prefer the leader only if its URL is among this client's servers, since other URLs may be unreachable from
         # here. Do so only for the first try, since the leader may be down.
         if request.is_for_leader and self._leader in self._servers:
@@ -218,7 +225,8 @@ class Transport:
             else:
                 if answer.status < 300:
                     return answer
-                failure, asked_s = await self._refusal(answer), _retry_after_s(answer)
+                failure = await self._refusal(answer)
+                asked_s = _retry_after_s(answer)
                 if answer.status not in _RETRIED:
                     raise failure
             _log_failure(failure)
@@ -251,10 +259,12 @@ class Transport:
             target = urlsplit(urljoin(self.server + request.path, answer.header("Location")))
         except ValueError:
             target = urlsplit(self.server + request.path)
-        # `base` is the path prefix before /api/v1.
-        base, api, _ = target.path.partition("/".join(request.path.split("/")[:3]))
+        api_root = "/".join(request.path.split("/")[:3])  # "/api/v1"
+        # For a redirect to /ci/api/v1/runs, `base` is "/ci". If the path lacks the API root, `base` is the whole path.
+        base, found_root, _ = target.path.partition(api_root)
+        is_other_page = not found_root and bool(base.strip("/"))
         server = f"{target.scheme}://{target.netloc}{base}".rstrip("/")
-        if target.scheme not in {"http", "https"} or (not api and base.strip("/")):
+        if target.scheme not in {"http", "https"} or is_other_page:
             hint = "that is not a master's API; if a proxy requires a login there, exempt /api/ from it"
         elif answer.status not in {307, 308}:  # other redirects allow a client to change the method
             hint = f"if that is the master, set --server to {server}"
@@ -276,9 +286,9 @@ class Transport:
         if not isinstance(server, str) or urlsplit(server).scheme not in {"http", "https"}:
             return False
         hinted = server.rstrip("/")
-        is_news = self._servers[0] != hinted
+        has_changed = self._servers[0] != hinted
         self._servers = [hinted, *(known for known in self._servers if known != hinted)]
-        return is_news
+        return has_changed
 
     async def _refusal(self, answer: Response) -> PistageError:
         """Convert an HTTP error response to a PistageError.

@@ -5,6 +5,8 @@ from typing import Any, Self
 
 
 class _FieldNames:
+    """A descriptor that gives a dataclass's field names, whether it is read from the class or from an instance."""
+
     def __get__(self, value: object, kind: type[Any]) -> tuple[str, ...]:
         return tuple(field.name for field in dataclasses.fields(kind)) if dataclasses.is_dataclass(kind) else ()
 

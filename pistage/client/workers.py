@@ -16,8 +16,8 @@ from pistage.client.client import Client
 from pistage.client.sockets import SocketNetwork
 
 #: Capacity of the result queue. A worker blocks while the queue is full.
-_TOLD_MAX: Final = 64
-_LEAVING_S: Final = 1.0
+_RESULTS_MAX: Final = 64
+_STOP_TIMEOUT_S: Final = 1.0
 #: The longest time that one wait for a result may block, which limits how long a signal handler is delayed. A signal
 #: does not interrupt the wait if it arrives just before the wait or in another thread.
 _SIGNAL_S: Final = 0.25
@@ -38,8 +38,9 @@ class _Results:
 
     def __init__(self) -> None:
         self._items: queue.SimpleQueue[tuple[Worker, object]] = queue.SimpleQueue()
+        # Acts as a semaphore, with one entry for each free place in `_items`.
         self._free_places: queue.SimpleQueue[None] = queue.SimpleQueue()
-        for _ in range(_TOLD_MAX):
+        for _ in range(_RESULTS_MAX):
             self._free_places.put(None)
 
     def put(self, item: tuple[Worker, object]) -> None:
@@ -61,15 +62,15 @@ class Worker:
     def __init__(self, told: _Results, client: Client, work: Work) -> None:
         self.is_over = False
         self.error: BaseException | None = None
-        self._told = told
+        self._results = told  # the queue of results, which all workers share
         self._client = client
         self._work = work
-        self._is_left = False
+        self._is_stopped = False
         self.thread = threading.Thread(target=self._run, daemon=True)
 
     def leave(self) -> None:
         """Stop the worker, interrupting it if it is blocked on the network or sleeping."""
-        self._is_left = True
+        self._is_stopped = True
         network = self._client.network
         assert isinstance(network, SocketNetwork), "threads need a blocking network"
         network.cut(WorkerStoppedError())
@@ -79,16 +80,16 @@ class Worker:
             run_blocking(self._at_work())
         except BaseException as error:  # re-raised by `told_until`
             self.error = error
-        self._told.put((self, self))
+        self._results.put((self, self))  # a worker sends itself as its last result, to signal that it has finished
 
     async def _at_work(self) -> None:
         async with self._client as client:
-            await self._work(client, self._tell)
+            await self._work(client, self._send_result)
 
-    def _tell(self, told: object) -> None:
-        if self._is_left:
+    def _send_result(self, result: object) -> None:
+        if self._is_stopped:
             raise WorkerStoppedError
-        self._told.put((self, told))
+        self._results.put((self, result))
 
 
 class Workers:
@@ -99,14 +100,14 @@ class Workers:
 
     def __init__(self, client: Client) -> None:
         self.client = client
-        self._told = _Results()
+        self._results = _Results()
         self._workers: list[Worker] = []
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        deadline = time.monotonic() + _LEAVING_S
+        deadline = time.monotonic() + _STOP_TIMEOUT_S
         for worker in self._workers:
             worker.leave()
         while not all(worker.is_over for worker in self._workers):
@@ -120,7 +121,7 @@ class Workers:
 
         `work` receives an API client of its own, and a function with which to send results to the main thread.
         """
-        worker = Worker(self._told, self.client.another(), work)
+        worker = Worker(self._results, self.client.another(), work)
         self._workers.append(worker)
         worker.thread.start()
         return worker
@@ -131,13 +132,19 @@ class Workers:
         Stop once the worker `last` has finished, or after `timeout_s` seconds. An error in a worker is re-raised here.
         """
         deadline = time.monotonic() + (float("inf") if timeout_s is None else timeout_s)
-        while not last.is_over and (left_s := deadline - time.monotonic()) > 0:
-            worker, told = self._next(min(left_s, _SIGNAL_S)) or (None, None)
-            if worker is not None and told is worker:
-                if worker.error is not None:
-                    raise worker.error
-            elif worker is not None:
-                yield told
+        while not last.is_over:
+            left_s = deadline - time.monotonic()
+            if left_s <= 0:
+                break
+            received = self._next(min(left_s, _SIGNAL_S))
+            if received is None:
+                continue
+            worker, result = received
+            has_finished = result is worker
+            if not has_finished:
+                yield result
+            elif worker.error is not None:
+                raise worker.error
 
     def _next(self, timeout_s: float) -> tuple[Worker, object] | None:
         """Wait for the next result from any worker thread, and return the pair (worker, result).
@@ -146,8 +153,8 @@ class Workers:
         its own `Worker` object as the result.
         """
         try:
-            worker, told = self._told.get(timeout=timeout_s)
+            worker, result = self._results.get(timeout=timeout_s)
         except queue.Empty:
             return None
-        worker.is_over = told is worker
-        return worker, told
+        worker.is_over = result is worker
+        return worker, result

@@ -75,12 +75,14 @@ class ClientConfig:
             except (TypeError, ValueError) as error:
                 hint = f"{key}: {cls.model_fields[key].description}"
                 raise PistageError(Code.USAGE, f"{key} ({origins[key]}): {error}", hint=hint) from None
-        if {"token", "token_file"} <= values.keys() and _rank(origins["token_file"]) > _rank(origins["token"]):
+        has_both = "token" in values and "token_file" in values
+        if has_both and _rank(origins["token_file"]) > _rank(origins["token"]):
             values = {**values, "token": None}  # both keys name one credential, so the stronger source wins
         return cls(**values)
 
 
 def _rank(origin: str) -> int:
+    """Return the precedence of an origin such as "environment PISTAGE_TOKEN". The higher number wins."""
     return ("file", "environment", "flag").index(origin.partition(" ")[0])
 
 

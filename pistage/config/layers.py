@@ -72,7 +72,8 @@ def peek(key: str, *, flags: Mapping[str, object], file: Path | None) -> object:
     from pistage.core.values.nodes import text_values
     from pistage.files import read_mapping
 
-    if value := flags.get(key) or _variables({key: None}, os.environ).get(key):
+    value = flags.get(key) or _variables({key: None}, os.environ).get(key)
+    if value:
         return value
     try:
         # Only a regular file can be read again; a pipe has already been consumed.
@@ -94,14 +95,14 @@ def read_token(settings: MasterConfig | AgentConfig | ClientConfig) -> str | Non
 
 def read_authority(settings: AgentConfig | ClientConfig) -> str:
     """Return the CA certificates in the `tls_ca` setting, or in the file that it names. Return "" if it is unset."""
-    told = settings.tls_ca.strip()
-    if len(told) >= _PATH_CHARS_MAX:
-        return told
-    looks_like_path = told.startswith(("/", "~")) or "." in told
-    if not looks_like_path and not Path(told).is_file():
-        return told
+    value = settings.tls_ca.strip()
+    if len(value) >= _PATH_CHARS_MAX:
+        return value
+    looks_like_path = value.startswith(("/", "~")) or "." in value
+    if not looks_like_path and not Path(value).is_file():
+        return value
     try:
-        file = expand_home(Path(told))
+        file = expand_home(Path(value))
         content = read_bytes(file, what="tls_ca", code=Code.USAGE)
         if content.startswith(_DER_PREFIXES):
             return read_certificates(file, what="tls_ca")  # raises an error that explains how to convert the file

@@ -64,9 +64,12 @@ def tree_name(data_dir: Path, top: Path) -> str:
     The name is based on the directory's name. A number is added if an earlier tree has the same name, as in "app-2".
     The name never changes once `open_tree` has recorded the tree in the agent's data directory, `data_dir`.
     """
+    # Names are not stored. They are stable because every call assigns them in the order in which trees were recorded.
     names: dict[str, str] = {}
     for path in dict.fromkeys((*opened_trees(data_dir), str(top))):
-        name = stem = re.sub(r"[^\w.-]+", "-", Path(path).name).strip(".-")[:_TREE_NAME_CHARS_MAX] or "tree"
+        cleaned = re.sub(r"[^\w.-]+", "-", Path(path).name).strip(".-")  # "my app (old)" becomes "my-app-old"
+        stem = cleaned[:_TREE_NAME_CHARS_MAX] or "tree"
+        name = stem
         number = 1
         while name in names:
             number += 1

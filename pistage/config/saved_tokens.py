@@ -40,9 +40,11 @@ def with_login(config: Config[ClientConfig], file: Path, *, weaker_origin: str) 
     configuration file. `weaker_origin` is the label of that file in `config.origins`.
     """
     origins = dict(config.origins)
-    if not config.settings.server and {origins["server"], origins["data_dir"]} != {"default"}:
+    # Without a server, an explicit `--server ''` or data directory selects the local cluster.
+    if not config.settings.server and (origins["server"] != "default" or origins["data_dir"] != "default"):
         return config
-    if (login := login_for(config.settings.server, read_logins(file))) is None:
+    login = login_for(config.settings.server, read_logins(file))
+    if login is None:
         return config
     settings = copy.copy(config.settings)
     origin = origin_of_login(file)
@@ -52,7 +54,8 @@ def with_login(config: Config[ClientConfig], file: Path, *, weaker_origin: str) 
     if not settings.tls_ca and login.tls_ca:
         settings.tls_ca = login.tls_ca
         origins["tls_ca"] = origin
-    if {origins["token"], origins["token_file"]} <= {"default", weaker_origin}:
+    overridable = {"default", weaker_origin}
+    if origins["token"] in overridable and origins["token_file"] in overridable:
         settings.token = login.token
         origins["token"] = origin
     return Config(settings, origins)

@@ -13,7 +13,9 @@ from pistage.cli.screen.progress import RunProgress, shortened
 from pistage.client import Chunk, Gap, Line, Source
 
 LineSanitizer = Callable[[str], str]
+# The start of a workflow command, such as `::error file=a.py,line=3::` or `##[group]`. Captures its name and options.
 _COMMAND: Final = r"(?i)[ \t]*(?:::|##\[)(group|endgroup|error|warning|notice)(?: (.*?)::|::|\])"
+# A section marker of GitLab, such as `section_start:1700000000:build[collapsed=true]`.
 _SECTION: Final = r"section_(?:start|end):\d+:[\w.-]+(?:\[[^\]]*\])?"
 
 
@@ -32,14 +34,9 @@ def readable(lines: Iterable[str]) -> Iterator[str]:
     """Rewrite the group titles and annotations in sanitized lines for a person, and drop the other group markers."""
     for line in lines:
         if found := re.match(_COMMAND, line):
-            name = found[1].lower()
-            text = line[found.end() :]
-            values = dict(re.findall(r"(?:^|,) *(file|line|title)=([^,]+)", found[2] or ""))
-            place = ":".join(values[key] for key in ("file", "line") if key in values)
-            parts = [name.capitalize(), place, values.get("title"), text]
-            shown = {"group": f"> {text}", "endgroup": text}.get(name, ": ".join(filter(None, parts)))
+            shown = _command_text(name=found[1].lower(), options=found[2] or "", text=line[found.end() :])
             if shown:
-                yield re.sub("%(0D|0A|25|3A|2C)", lambda code: chr(max(int(code[1], 16), ord(" "))), shown)
+                yield _unescaped(shown)
         elif not re.fullmatch(_SECTION, line):
             yield line
 
@@ -47,8 +44,9 @@ def readable(lines: Iterable[str]) -> Iterator[str]:
 class Printer:
     """Converts the log chunks or lines of one run into printable lines, optionally prefixed with time and task/step.
 
-    With `is_search`, a carriage return does not end a line, so that each match stays on one line. With
-    `is_readable`, groups and annotations are rewritten by `readable`.
+    `shown` sanitizes each line. With `is_single`, lines have no task/step prefix. With `is_search`, a carriage return
+    does not end a line, so that each match stays on one line. With `is_readable`, groups and annotations are rewritten
+    by `readable`.
     """
 
     def __init__(
@@ -67,6 +65,7 @@ class Printer:
         self._is_single = is_single
         self._is_search = is_search
         self._rewrite: Callable[[Iterator[str]], Iterator[str]] = readable if is_readable else iter
+        # For each log stream, by its `origin`: its line buffer and its latest item.
         self._streams: dict[tuple[str, int, str, str], tuple[terminal.TerminalLines, Source]] = {}
 
     def lines(self, item: Chunk | Gap | Line) -> Iterator[str]:
@@ -75,23 +74,26 @@ class Printer:
         The item is a chunk of bytes, a line, or a marker for missing output. If timestamps are shown, every returned
         line gets the item's timestamp.
         """
-        lines = self._streams[item.origin][0] if item.origin in self._streams else terminal.TerminalLines(self._shown)
+        if item.origin in self._streams:
+            lines, _ = self._streams[item.origin]
+        else:
+            lines = terminal.TerminalLines(self._shown)
         self._streams[item.origin] = (lines, item)
         match item:
             case Chunk():
-                whole = lines.feed(item.data)
+                complete = lines.feed(item.data)
             case Line():
-                text = _in_one(item.text) if self._is_search else item.text
+                text = _without_returns(item.text) if self._is_search else item.text
                 # Normally, leave an unterminated line open, since its remainder arrives after a reconnection. In a
                 # search, end it here, because a match may be truncated with no gap after it to end the line.
                 is_whole = not item.is_cut and (self._is_search or not item.is_open)
-                whole = lines.feed_text(f"{text}\n" if is_whole else text)
+                complete = lines.feed_text(f"{text}\n" if is_whole else text)
             case Gap():  # a gap terminates the preceding line
-                whole = iter([*lines.end(), gap_marker(item)])
+                complete = iter([*lines.end(), gap_marker(item)])
             case _:
                 assert_never(item)
         head = self._head(item)
-        return (f"{head}{line}\n" for line in self._rewrite(whole))
+        return (f"{head}{line}\n" for line in self._rewrite(complete))
 
     def rest(self) -> Iterator[str]:
         """Yield the last line of each log that did not end with a newline, formatted for printing.
@@ -121,9 +123,31 @@ class SearchResultPrinter:
         time = f"{item.at} " if self._has_times else ""
         title = terminal.one_line(item.title)
         where = f"{shortened(item.task)}/{shortened(item.step)}"
-        for part in terminal.cut(_in_one(item.text)):
+        for part in terminal.cut(_without_returns(item.text)):
             yield f"{time}{title} {where} {item.line} | {self._shown(part)}\n"
 
 
-def _in_one(text: str) -> str:
+def _command_text(*, name: str, options: str, text: str) -> str:
+    """Format a workflow command. For example, `::error file=a.py,line=3::oops` becomes "Error: a.py:3: oops"."""
+    if name == "group":
+        return f"> {text}"
+    if name == "endgroup":
+        return text
+    values = dict(re.findall(r"(?:^|,) *(file|line|title)=([^,]+)", options))  # options are `key=value,key=value`
+    place = ":".join(values[key] for key in ("file", "line") if key in values)
+    parts = [name.capitalize(), place, values.get("title"), text]
+    return ": ".join(filter(None, parts))
+
+
+def _unescaped(text: str) -> str:
+    """Decode the percent escapes of a workflow command. A line break becomes a space, so the text stays on one line."""
+
+    def decode(escape: re.Match[str]) -> str:
+        character = chr(int(escape[1], 16))
+        return " " if character in "\r\n" else character
+
+    return re.sub("%(0D|0A|25|3A|2C)", decode, text)
+
+
+def _without_returns(text: str) -> str:
     return text.rstrip("\r").replace("\r", " ")

@@ -32,14 +32,18 @@ def progress_meter() -> Iterator[Callable[[str, int, int], None]]:
 
     def show() -> None:
         delay_s = _TERMINAL_S if is_terminal else _LOG_S
-        width = 0
+        width = 0  # of the line that is on the terminal, which the next one must cover
         with suppress(OSError):  # a closed stderr must not fail the operation
             while not ended.wait(delay_s):
                 phase, done, total = latest
                 share = f": {min(100, 100 * done // total)}%" if total else ""
                 line = f"{phase}{share} ({stdio.duration(time.monotonic() - began)} elapsed)".ljust(width)
-                terminal.echo(f"{line}\r" if is_terminal else line, err=True, nl=not is_terminal)
-                delay_s, width = (delay_s, len(line)) if is_terminal else (min(2 * delay_s, _LOG_MAX_S), 0)
+                if is_terminal:
+                    terminal.echo(f"{line}\r", err=True, nl=False)
+                    width = len(line)
+                else:
+                    terminal.echo(line, err=True, nl=True)
+                    delay_s = min(2 * delay_s, _LOG_MAX_S)
             if width:
                 terminal.echo(" " * width + "\r", err=True, nl=False)
 

@@ -29,12 +29,12 @@ class PlainScreen:
         self._progress = progress
         self._is_single = is_single
         self._lines: dict[tuple[str, int, str, str], tuple[str, terminal.TerminalLines]] = {}
-        self._verdict: Callable[[], None] | None = None
-        self._told: tuple[str, ...] = ()  # the step failure reasons that were already printed
+        self._print_result: Callable[[], None] | None = None
+        self._printed_reasons: tuple[str, ...] = ()  # the step failure reasons that were already printed
 
     def __enter__(self) -> PlainScreen:
         for note in self._progress.notes:
-            self._note(note)
+            self._print_note(note)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -42,17 +42,17 @@ class PlainScreen:
 
     def on_event(self, event: Event) -> None:
         """Print a line about an event."""
-        known = len(self._progress.notes)
+        earlier_count = len(self._progress.notes)
         self._progress.apply(event)
-        for note in self._progress.notes[known:]:
-            self._note(note)
+        for note in self._progress.notes[earlier_count:]:
+            self._print_note(note)
         if line := self._line(event):
             colour = _COLOUR.get(str(event.fields.get("state")))
-            tell = functools.partial(stdio.print_message, line, fg=colour)
+            print_line = functools.partial(stdio.print_message, line, fg=colour)
             if event.kind == "run_finished":
-                self._verdict = tell  # printed last, because more log output may still arrive
+                self._print_result = print_line  # printed last, because more log output may still arrive
             else:
-                tell()
+                print_line()
 
     def on_chunk(self, chunk: Chunk) -> None:
         """Print the complete lines in a log chunk."""
@@ -76,8 +76,8 @@ class PlainScreen:
     def on_end(self, run: Run) -> None:
         """Print any unterminated log lines, then the run's result."""
         self._flush()
-        if self._verdict is not None:
-            self._verdict()
+        if self._print_result is not None:
+            self._print_result()
 
     def _flush(self) -> None:
         for label, lines in self._lines.values():
@@ -89,7 +89,7 @@ class PlainScreen:
     def _print(self, label: str, line: str) -> None:
         sys.stdout.write(f"{line}\n" if self._is_single else f"{label} | {line}\n")
 
-    def _note(self, note: str) -> None:
+    def _print_note(self, note: str) -> None:
         stdio.print_message(f"note: {note}", fg="yellow", bold=True)
 
     def _line(self, event: Event) -> str:
@@ -119,14 +119,15 @@ class PlainScreen:
                 line = f"step {name}: {outcome_text(fields['outcome'], fields['by'])}"
             case "step_finished" if task and step:
                 line = f"step {name}: {format_state(step.state, step.elapsed(now), step.reason)}"
-                if step.reason and step.reason not in self._told:
-                    self._told += (step.reason,)
+                if step.reason and step.reason not in self._printed_reasons:
+                    self._printed_reasons += (step.reason,)
             case "task_retried" if task:
-                reason = self._untold(task.reason)
+                reason = self._unless_printed(task.reason)
                 verb = "queued again" if fields.get("is_returned") else "retried"
                 line = f"task {task.name}: {verb}{': ' + reason if reason else ''}"
             case "task_finished" if task:
-                line = f"task {task.name}: {format_state(task.state, task.elapsed(now), self._untold(task.reason))}"
+                reason = self._unless_printed(task.reason)
+                line = f"task {task.name}: {format_state(task.state, task.elapsed(now), reason)}"
             case _:
                 line = self._run_line(event, now)
         return line
@@ -146,12 +147,12 @@ class PlainScreen:
             case _:
                 return ""
 
-    def _untold(self, reason: str) -> str:
+    def _unless_printed(self, reason: str) -> str:
         """Return `reason`, the explanation of a task's result, or "" if printing it would be redundant.
 
         The explanation is redundant if it only repeats what was already printed for one of the task's steps.
         """
-        return "" if self._told and reason.endswith(self._told) else reason
+        return "" if self._printed_reasons and reason.endswith(self._printed_reasons) else reason
 
 
 def print_waiting(task: str, reason: str) -> None:

@@ -19,7 +19,8 @@ def problem_lines(problems: RunProblems) -> Iterator[str]:
     """Yield a line for each of the first problems, and one that counts the others. The lines are safe to print."""
     items = problems["items"]
     yield from map(_line, items[:_SHOWN_MAX])
-    if more := len(items[_SHOWN_MAX:]) + problems.get("omitted", 0):
+    more = len(items[_SHOWN_MAX:]) + problems.get("omitted", 0)
+    if more:
         yield f"and {more:,} more problem{'' if more == 1 else 's'}"
 
 

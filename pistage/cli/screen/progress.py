@@ -92,7 +92,8 @@ class TaskProgress(ProgressItem):
         self.held: dict[str, str] = {}  # the message for each paused step, by step id
         self.legs: dict[str, TaskProgress] = {}  # the known tasks within a matrix or call, at any depth
         self.groups: tuple[TaskProgress, ...] = ()  # the matrix and the calls around the task, innermost first
-        self.is_call = self.is_probe = False
+        self.is_call = False
+        self.is_probe = False  # it runs repeatedly until what it waits for has happened
 
     @property
     def leg_counts(self) -> dict[str, int]:
@@ -105,6 +106,11 @@ class TaskProgress(ProgressItem):
 
 class RunProgress:
     """Tracks the state of a run and its tasks for display. Pass each event to `apply` once, in order.
+
+    `tasks` has the pipeline's own tasks. `every_task` also has the tasks within a "group", which is a matrix or a call
+    of another pipeline. A matrix has jobs ("legs"), whose names start with its own name and a colon. A call with a
+    matrix has "items" instead, each of which is one copy of the called pipeline. The plan lists neither jobs nor items,
+    so they are added when the run or an event first names them.
 
     Set `is_runtime_known` if the CLI has already printed which runtime is in use. The agent's notes about the runtime
     are then hidden. Notes from the `oci` runtime are always shown, because they differ between tasks.
@@ -119,13 +125,13 @@ class RunProgress:
         self.notes: list[str] = [with_project(terminal.one_line(note)) for note in run.get("notes") or []]
         self.every_task: dict[str, TaskProgress] = {}
         self._planned = TaskTree(plan["tasks"])
-        self._matrices: dict[str, Mapping[str, Any]] = {}
+        self._matrices: dict[str, Mapping[str, Any]] = {}  # the plans of the tasks that have a matrix, by name
         self.tasks = {task["name"]: self._add(task, task["name"]) for task in self._planned.uncalled}
         self.add_tasks_of(run)
         self._busy: set[str] = set()  # names of the tasks that are queued or running
-        self._asking: set[str] = set()
+        self._asking: set[str] = set()  # names of the tasks that wait for an approval
         self.tail: deque[str] = deque(maxlen=TAIL_LINES)
-        with_cleanup = [task for task in plan["tasks"] if _cleans_up(task["body"]) or _is_cleanup(task)]
+        with_cleanup = [task for task in plan["tasks"] if _contains_cleanup(task["body"]) or _is_cleanup(task)]
         self._cleanup_s = max((task.get("cleanup_s", limits.CLEANUP_S) for task in with_cleanup), default=0.0)
 
     @property
@@ -135,12 +141,13 @@ class RunProgress:
     def add_tasks_of(self, run: Run) -> None:
         """Track what the plan does not list: the items, matrix jobs and kept results of `run`."""
         for task in run.get("tasks") or []:
-            if (call := task.get("called_by") or "") in self._matrices:
+            call = task.get("called_by") or ""
+            if call in self._matrices:
                 self._add_item(task["name"], call)
             elif task.get("leg_of"):
-                self.task(task["name"])
+                self.task(task["name"])  # the lookup adds the matrix job
             if task.get("kept_from") and (known := self.task(task["name"])) is not None:
-                _keep(known, task)
+                _copy_kept_steps(known, task)
 
     def apply(self, event: Event) -> None:
         """Update the progress from an event. Unknown kinds of event, from a newer master, are ignored."""
@@ -166,8 +173,14 @@ class RunProgress:
 
     def _count_idle_time(self, task: TaskProgress, at: datetime) -> None:
         """Stop the run's clock while the run only waits for approvals, as the masters do."""
-        (self._busy.add if task.state in {"queued", "running"} else self._busy.discard)(task.name)
-        (self._asking.add if task.asked else self._asking.discard)(task.name)
+        if task.state in {"queued", "running"}:
+            self._busy.add(task.name)
+        else:
+            self._busy.discard(task.name)
+        if task.asked:
+            self._asking.add(task.name)
+        else:
+            self._asking.discard(task.name)
         run = self.run
         if run.idle_since is not None:
             run.idle_s += (at - run.idle_since).total_seconds()
@@ -187,14 +200,16 @@ class RunProgress:
                 task.reason = ""
             case "task_reused":
                 task.is_reused = True
-                self._note(fields.get("notes") or [])
+                self._add_notes(fields.get("notes") or [])
             case "task_assigned":
                 self._assign(task, at)
-                task.attempts = fields.get("number", task.attempts)  # the events of old probes are deleted
+                # Counting events is not enough, because those of a probe's earlier attempts are deleted.
+                task.attempts = fields.get("number", task.attempts)
             case "attempt_accepted" | "attempt_noted":
                 is_of_runtime = event.kind == "attempt_accepted" and fields.get("runtime") != "oci"
                 is_known = self._is_runtime_known and is_of_runtime
-                self._note([] if is_known else fields.get("notes") or [])
+                notes = fields.get("notes") or []
+                self._add_notes([] if is_known else notes)
             case "attempt_waits":
                 task.reason = format_waiting(str(fields["reason"])) if fields["reason"] else ""
                 task.is_waiting = bool(fields["reason"])
@@ -217,7 +232,7 @@ class RunProgress:
                 task.state = "queued"
                 task.reason = str(fields.get("reason") or "")
                 if is_retried_by_default(task.retry_limits, fields.get("failure")):
-                    self._note([RETRIES])
+                    self._add_notes([RETRIES])
             case "task_finished":
                 task.asked = []
                 self._end(task, fields, at)
@@ -231,13 +246,15 @@ class RunProgress:
         """Return the task with this name, or None. A matrix job is created on first lookup."""
         if name in self.every_task:
             return self.every_task[name]
+        # A job's name may have several colons. Its matrix is the longest prefix before a colon that names a matrix.
         prefixes = (name[: colon.start()] for colon in re.finditer(":", name))
-        above = max((one for one in prefixes if one in self._matrices), key=len, default=None)
-        if above is None or self.every_task[above].is_call:
+        matrix = max((one for one in prefixes if one in self._matrices), key=len, default=None)
+        if matrix is None or self.every_task[matrix].is_call:
             return None
-        return self._add({**self._matrices[above], "matrix": None}, name, self.every_task[above])
+        return self._add({**self._matrices[matrix], "matrix": None}, name, self.every_task[matrix])
 
     def _add_item(self, name: str, call: str) -> None:
+        """Track a new item of `call`. The plan has one member in the call, which is the template for all its items."""
         if name not in self.every_task:
             self._add(self._planned.members[call][0], name, self.every_task[call])
 
@@ -247,7 +264,7 @@ class RunProgress:
         task.groups = (group, *group.groups) if group else ()
         task.is_call = bool(plan.get("call"))
         for outer in task.groups:
-            outer.legs.pop(task.groups[0].name, None)
+            outer.legs.pop(task.groups[0].name, None)  # a group with members is not counted itself
             outer.legs[name] = task
         if plan.get("matrix"):
             self._matrices[name] = plan
@@ -262,7 +279,8 @@ class RunProgress:
             return shortened(chunk.task)
         task = self.task(chunk.task)
         step = task.steps.get(chunk.step) if task else None
-        name = step.name if step else (task.services if task else {}).get(chunk.step, chunk.step)
+        services = task.services if task else {}
+        name = step.name if step else services.get(chunk.step, chunk.step)
         again = f" (attempt {chunk.attempt})" if chunk.attempt > 1 else ""
         return f"{shortened(chunk.task)}/{shortened(name)}{again}"
 
@@ -306,7 +324,7 @@ class RunProgress:
             step.exit_code = None
             step.reason = ""
 
-    def _note(self, notes: Sequence[str]) -> None:
+    def _add_notes(self, notes: Sequence[str]) -> None:
         lines = [terminal.one_line(str(note)) for note in notes]
         self.notes += [line for line in lines if line not in self.notes]
 
@@ -376,7 +394,8 @@ def format_cleanup(run: Run, task: str | None = None, *, ending: str = "cancel a
 def cleanup_left_s(tasks: Sequence[Task]) -> float:
     """Return the seconds that cancelled tasks have left for cleanup, or 0 if none is cleaning up."""
     ends = [one["cleanup_until"] for one in tasks if one.get("cleanup_until")]
-    return max((-(stdio.elapsed_s({"started_at": end}) or 0.0) for end in ends), default=0.0)
+    seconds_past_end = [stdio.elapsed_s({"started_at": end}) or 0.0 for end in ends]  # negative for a future end
+    return max((-seconds for seconds in seconds_past_end), default=0.0)
 
 
 def _apply_hold(event: Event, task: TaskProgress) -> None:
@@ -396,12 +415,13 @@ def _is_cleanup(node: Mapping[str, Any]) -> bool:
     """Return whether a task or step counts as cleanup: it comes after others and has `when: always`, so it runs even
     after a cancel.
     """
-    return node.get("when") == "always" and bool(node.get("needs", True))
+    follows_others = bool(node.get("needs", True))  # a step has no `needs`, and is assumed to follow others
+    return node.get("when") == "always" and follows_others
 
 
-def _cleans_up(block: Mapping[str, Any]) -> bool:
+def _contains_cleanup(block: Mapping[str, Any]) -> bool:
     children = block.get("children") or ()
-    return any(_is_cleanup(child) or _cleans_up(child) for child in children)
+    return any(_is_cleanup(child) or _contains_cleanup(child) for child in children)
 
 
 def _task(plan: Mapping[str, Any]) -> TaskProgress:
@@ -415,7 +435,7 @@ def _task(plan: Mapping[str, Any]) -> TaskProgress:
     return task
 
 
-def _keep(task: TaskProgress, kept: Task) -> None:
+def _copy_kept_steps(task: TaskProgress, kept: Task) -> None:
     """Fill in the displayed step results of a task that a retried run does not run again.
 
     The new run has no events for those steps, so their results are copied from the API record `kept` into `task`.

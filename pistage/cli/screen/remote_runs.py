@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
 _NAMED_MAX: Final = 10
 _VERDICTS_MAX: Final = 30  # above this, only the tasks that did not pass are listed
+#: Why an untrusted run skips a task, by the `need` in the API's `withheld`. `{}` stands for the name of what it needs.
 _NEEDS: Final = {
     "secret": "needs the secret {}",
     "id_token": "needs an identity token",
@@ -28,7 +29,7 @@ _NEEDS: Final = {
 
 
 def print_verdicts(run: Run, problems: Sequence[Problem]) -> None:
-    """Print a line for each task of a finished run. That of a task with failed tests names the first of them."""
+    """Print a line for each task of a finished run. If a task has failed tests, its line names the first one."""
     tasks = TaskTree(run["tasks"]).leaves()
     if len(tasks) > _VERDICTS_MAX:
         tasks = [task for task in tasks if task["state"] not in {"succeeded", "skipped"}]

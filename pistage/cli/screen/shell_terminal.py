@@ -55,7 +55,7 @@ class ShellAttachment:
         name = name if re.fullmatch(r"[A-Za-z0-9._+-]{1,64}", name) else "xterm"
         size = _size() if self._has_terminal else None
         async with client.open_shell(run_id, task, command, step=step, size=size, terminal=name) as shell:
-            if not IS_WINDOWS:  # there, the handlers raise KeyboardInterrupt
+            if not IS_WINDOWS:  # on Windows, the signal handlers raise KeyboardInterrupt instead
                 _cancel_at_signals()
             if self._has_terminal and not command:
                 self._greet(shell)
@@ -137,7 +137,7 @@ async def _pass_input(shell: ShellSession, *, has_terminal: bool) -> None:
 
 
 async def _read() -> bytes:
-    await asyncio.sleep(0)  # a file is always ready
+    await asyncio.sleep(0)  # let other tasks run: if stdin is a file, it is always ready, so nothing below would yield
     await _until_ready(0, is_written=False)
     return os.read(0, _READ_BYTES)
 
@@ -147,18 +147,22 @@ async def _write(fd: int, data: bytes) -> None:
         written = 0
         while written < len(view):
             await _until_ready(fd, is_written=True)
+            # A ready pipe takes up to PIPE_BUF bytes without blocking.
             with suppress(BlockingIOError):
                 written += os.write(fd, view[written : written + select.PIPE_BUF])
 
 
 async def _until_ready(fd: int, *, is_written: bool) -> None:
-    """Wait until `select` reports that `fd` is ready.
+    """Wait until `select` reports that `fd` is ready for reading, or with `is_written` for writing.
 
-    The event loop only shortens the wait. On macOS it rejects /dev/tty, and misses the end of a file or named pipe.
+    This polls, and uses the event loop's notification only to wake up early. The notification alone is not reliable: on
+    macOS, the loop rejects /dev/tty, and misses the end of a file or named pipe.
     """
     loop = asyncio.get_running_loop()
     add, remove = (loop.add_writer, loop.remove_writer) if is_written else (loop.add_reader, loop.remove_reader)
-    while not any(select.select([] if is_written else [fd], [fd] if is_written else [], [], 0)):
+    readers = [] if is_written else [fd]
+    writers = [fd] if is_written else []
+    while not any(select.select(readers, writers, [], 0)):
         has_changed = asyncio.Event()
         with suppress(OSError):
             add(fd, has_changed.set)

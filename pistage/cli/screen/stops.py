@@ -1,4 +1,4 @@
-"""Describes a repository, trigger or token that has stopped, or will stop, with its owner's role."""
+"""Describes a repository, trigger or token that has stopped working, or will, because its owner loses their role."""
 
 from __future__ import annotations
 
@@ -17,5 +17,5 @@ def stop_text(stop: Mapping[str, Any]) -> str:
     """Say when and why something stops. The text continues a sentence whose subject is its name."""
     if stop["stops_at"] is None:
         return f"has stopped: {stop['message']}"
-    minute = stop["stops_at"][:16].replace("T", " ")
+    minute = stop["stops_at"][:16].replace("T", " ")  # "2025-03-01T09:30:15Z" becomes "2025-03-01 09:30"
     return f"will stop at {minute} UTC: {stop['message']}"

@@ -7,7 +7,12 @@ from typing import Any
 
 
 class TaskTree:
-    """The tasks of an API response. `members` has those directly within each call or matrix."""
+    """The tasks of an API response.
+
+    A matrix job names its matrix in `leg_of`, and a task of a called pipeline names the calling task in `called_by`.
+    `members` maps the name of each matrix or call to the tasks directly within it. `uncalled` has the tasks that no
+    task of this response calls.
+    """
 
     def __init__(self, tasks: Sequence[Any]) -> None:
         self._tasks = {task["name"]: task for task in tasks}

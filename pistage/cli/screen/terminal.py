@@ -52,7 +52,7 @@ def coloured(text: str) -> str:
     parts = re.split(_COLOUR, text)  # alternates between text and colour sequences
     if len(parts) == 1:
         return clean(text)
-    kept = "".join(part if place % 2 else clean(part) for place, part in enumerate(parts))
+    kept = "".join(clean(part) if index % 2 == 0 else part for index, part in enumerate(parts))
     return kept + _COLOUR_OFF
 
 
@@ -74,15 +74,17 @@ def styled(text: str, *, fg: str | None = None, bold: bool = False) -> str:
 
 def accept_all_characters() -> None:
     """Prevent encoding errors on stdout: use UTF-8 in an ASCII locale, else print `?` for unsupported characters."""
-    if isinstance(sys.stdout, io.TextIOWrapper) and (name := codecs.lookup(sys.stdout.encoding).name) != "utf-8":
-        sys.stdout.reconfigure(encoding="utf-8" if name == "ascii" else name, errors="replace")
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        encoding = codecs.lookup(sys.stdout.encoding).name
+        if encoding != "utf-8":
+            sys.stdout.reconfigure(encoding="utf-8" if encoding == "ascii" else encoding, errors="replace")
 
 
 def echo(text: str = "", *, err: bool = False, nl: bool = True) -> None:
     """Print to stdout or stderr, and flush."""
     stream = sys.stderr if err else sys.stdout
     if "\x1b" in text and not (stream.isatty() and _has_colours()):
-        text = re.sub(r"\x1b\[[0-?]*[ -/]*[@-~]", "", text)
+        text = re.sub(r"\x1b\[[0-?]*[ -/]*[@-~]", "", text)  # any ANSI control sequence, such as ESC [ 31 m
     stream.write(f"{text}\n" if nl else text)
     stream.flush()
 
@@ -154,7 +156,7 @@ class TerminalLines:
         """
         text = self._rest + text
         held = "\r" if text.endswith("\r") else ""  # it may be the first half of a CRLF
-        text = text[: len(text) - len(held)].replace("\r\n", "\n").replace("\r", "\n")
+        text = text.removesuffix(held).replace("\r\n", "\n").replace("\r", "\n")
         *lines, rest = text.split("\n")
         self._rest = rest + held
         yield from (self._shown(part) for line in lines for part in cut(line))

@@ -50,7 +50,11 @@ async def read(*, has_terminal: bool) -> bytes:
         with open(0, "rb", buffering=0, closefd=False) as stream:
             return stream.read(_READ_BYTES)
 
-    return await _in_thread(work) or (b"\x1a" if has_terminal else b"")  # Python reports Ctrl-Z as the end
+    data = await _in_thread(work)
+    if data:
+        return data
+    # On a console, Python reports the key Ctrl-Z as the end of input. Pass the key on to the shell instead.
+    return b"\x1a" if has_terminal else b""
 
 
 async def write(fd: int, data: bytes) -> None:
@@ -68,7 +72,7 @@ async def write(fd: int, data: bytes) -> None:
 async def _in_thread(work: Callable[[], T]) -> T:
     """Run `work` in a daemon thread, because the process must be able to exit while `work` is blocked."""
     result: Future[T] = Future()
-    result.set_running_or_notify_cancel()
+    result.set_running_or_notify_cancel()  # a running future cannot be cancelled, so the thread can always set it
 
     def run() -> None:
         try:

@@ -34,6 +34,7 @@ _BLANKS_BEFORE_UNIT = re.compile(r"\s+(?=[a-z])")
 
 
 def _as_mapping(value: object) -> object:
+    """Convert labels to a dict. They may be written as `a=1,b=2`, as `{a: 1, b: 2}`, or as a list of `a=1`."""
     if isinstance(value, str):
         value = _as_document(value) if value.lstrip().startswith("{") else as_list(value)
     if isinstance(value, list | tuple):
@@ -46,7 +47,8 @@ def _as_mapping(value: object) -> object:
 def _as_bytes(value: object) -> object:
     """Convert a size such as "512Mi", "2g" or "1.5 GiB" to bytes. All units are powers of 1024."""
     if isinstance(value, str) and (match := _SIZE.fullmatch(value.strip())):
-        return int(float(match["number"]) * 1024 ** " KMGT".index(match["unit"].upper() or " "))
+        exponent = ("", "K", "M", "G", "T").index(match["unit"].upper())
+        return int(float(match["number"]) * 1024**exponent)
     return value
 
 
@@ -94,7 +96,7 @@ def _checked_base_url(value: str) -> str:
 
 
 def _checked_public_url(value: str) -> str:
-    return value and _checked_base_url(value).removesuffix("/")
+    return _checked_base_url(value).removesuffix("/") if value else value
 
 
 def _checked_provider_url(value: str) -> str:
@@ -113,6 +115,7 @@ def _checked_mirrors(value: dict[str, str]) -> dict[str, str]:
 
 def _checked_repository(value: str) -> str:
     host, _, path = value.removesuffix("/").partition("/")
+    # As in image names, the first part is a registry's host only if it has a dot or a port, or is `localhost`.
     if re.search(r"[.:]|^localhost$", host) and ":" not in path and re.fullmatch(NAME_AND_TAG, path):
         with suppress(PistageError):
             return f"{registry_host(host)}/{path}"
@@ -123,13 +126,19 @@ def _checked_repository(value: str) -> str:
 
 def _checked_subnet(value: str) -> str:
     subnet = IPv4Network(value)
-    if not 8 <= subnet.prefixlen <= 23 or subnet.is_loopback or not 0 < subnet.network_address.packed[0] < 224:
+    has_usable_size = 8 <= subnet.prefixlen <= 23
+    is_unicast = 0 < subnet.network_address.packed[0] < 224  # 0.x.x.x is reserved, and multicast starts at 224
+    if not has_usable_size or not is_unicast or subnet.is_loopback:
         raise ValueError("expected a subnet of 512 addresses or more, such as 10.213.0.0/20")
     return str(subnet)
 
 
 def _checked_variables(value: object) -> object:
-    """Check the names before the types, whose errors would quote a name such as `HTTP_PROXY=http://ann:password@…`."""
+    """Check the names of environment variables, with an error that does not quote them.
+
+    This runs before the type check, whose error would quote the name. A user who writes `NAME=value` instead of
+    `NAME: value` has put the value into the name, and it may have a password: `HTTP_PROXY=http://ann:password@…`.
+    """
     if not isinstance(value, dict):
         return value
     for name, text in value.items():
@@ -143,7 +152,7 @@ def _as_scopes(value: object) -> object:
     return as_list(",".join(value.split())) if isinstance(value, str) else value
 
 
-def _of_home_each(value: tuple[str, ...]) -> tuple[str, ...]:
+def _with_home_expanded(value: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(str(expand_home(Path(one))) if one.startswith("~") else one for one in value)
 
 
@@ -529,7 +538,7 @@ class AgentConfig(_Section):
     slots: Annotated[int | None, Meta(gt=0), "maximum number of concurrent tasks (default: four per CPU)"] = None
     bind_paths: Annotated[
         Strings,
-        AfterValidator(_of_home_each),
+        AfterValidator(_with_home_expanded),
         "host directories that tasks may mount (default: none)",
     ] = ()
     stop_grace: Annotated[Seconds, "time between a step's stop signal and SIGKILL"] = 10.0
@@ -623,10 +632,13 @@ def as_written(kind: type, key: str, value: object) -> object:
 
 
 def _unit(kind: type, key: str) -> Literal["size", "duration", ""]:
+    """Return whether the setting `key` of the class `kind` is a size, a duration or neither (""), by its converter."""
     notes = kind.model_fields[key].notes if isinstance(kind, type(Model)) and key in kind.model_fields else ()
-    return (
-        "size" if BeforeValidator(_as_bytes) in notes else "duration" if BeforeValidator(_as_seconds) in notes else ""
-    )
+    if BeforeValidator(_as_bytes) in notes:
+        return "size"
+    if BeforeValidator(_as_seconds) in notes:
+        return "duration"
+    return ""
 
 
 def _refusal(kind: type[Model], error: InvalidValueError, origins: Mapping[str, str]) -> PistageError:

@@ -69,8 +69,9 @@ class Account(Frozen):
         return Role.ADMIN if self.is_operator else self.roles.get(project)
 
 
-#: A field of a Raft command: the users other than its `owner` who created the API token that the owner used. They count
-#: as starters of the runs, and as owners of the triggers and channels, that the command creates.
+#: A field of a Raft command that lists the other users who may know the API token with which its `owner` sent it,
+#: because they created that token. If Ada creates a token for a service account, its commands are known by Ada. These
+#: users count as starters of the runs, and as owners of the triggers and channels, that the command creates.
 KnownBy = Annotated[tuple[str, ...], Since(6)]
 
 

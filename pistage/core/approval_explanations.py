@@ -1,4 +1,11 @@
-"""Explains a waiting approval in two sentences: who can approve it, and why others cannot."""
+"""Explains a waiting approval in two sentences: who can approve it, and why others cannot.
+
+A "starter" is a user who caused the run, and who therefore normally cannot approve it. If a starter is unknown, such as
+a pusher whose Git account is not linked to a user, any approver might be that starter. The approval may then take
+two people (`takes_two`), unless the approver is `cleared`. `pistage.core.approvals` defines `terms` and `demands`.
+
+Below, `allowed` lists the users who may approve, and `alone` those of them who need no second approver.
+"""
 
 from __future__ import annotations
 
@@ -48,12 +55,13 @@ class ApprovalExplanation(Frozen):
 
 def explain_approval(pool: ApproverPool, asked: OpenApproval) -> ApprovalExplanation:
     """Explain who among the users of `pool` can give an approval at present."""
-    if not (pool.has_people or asked.demands):
+    if not pool.has_people and not asked.demands:
         return ApprovalExplanation(who="The cluster token can approve.", why="The cluster has no users.")
     allowed = [one.name for one in pool.allowed(asked.terms, asked.demands)]
     alone = [name for name in allowed if name in asked.cleared] if asked.takes_two else allowed
     remedies = [*_links(asked)]
-    if not alone and len({*allowed, *_counted_first(asked)}) < 2:
+    has_two_approvers = len({*allowed, *_counted_first(asked)}) >= 2
+    if not alone and not has_two_approvers:
         remedies = [*_retry_by_another(pool, asked), *remedies, *_ways_to_more_approvers(pool, asked)]
     return ApprovalExplanation(
         who=_who(asked, allowed, alone), why=_why(pool, asked, allowed), remedies=tuple(remedies)
@@ -83,8 +91,8 @@ def _who(asked: OpenApproval, allowed: list[str], alone: list[str]) -> str:
 
 
 def _why(pool: ApproverPool, asked: OpenApproval, allowed: list[str]) -> str:
-    otherwise = pool.allowed(replace(asked.terms, starters=()), asked.demands)
-    starters = _listed([one.name for one in otherwise if one.name not in allowed], "and")
+    allowed_without_starter_rule = pool.allowed(replace(asked.terms, starters=()), asked.demands)
+    starters = _listed([one.name for one in allowed_without_starter_rule if one.name not in allowed], "and")
     if asked.takes_two:
         unknown = _unknown(asked)
         if starters:
@@ -98,6 +106,7 @@ def _why(pool: ApproverPool, asked: OpenApproval, allowed: list[str]) -> str:
 
 
 def _unknown(asked: OpenApproval) -> str:
+    """Return the clause that explains why a starter is unknown."""
     logins = list(dict.fromkeys(one.login or "(deleted)" for one in asked.unlinked))
     if len(logins) > 1:
         return f"the Git accounts {_listed(logins, 'and')} are not linked to users"
@@ -105,12 +114,17 @@ def _unknown(asked: OpenApproval) -> str:
 
 
 def _links(asked: OpenApproval) -> Iterator[Remedy]:
-    for one in [one for one in asked.unlinked if one.login][:_NAMED_MAX]:
+    linkable = [account for account in asked.unlinked if account.login]
+    for one in linkable[:_NAMED_MAX]:
         yield RemedyCode.LINK_PUSHER.of(forge=asked.forge_url, account_id=one.id, login=one.login)
 
 
 def _retry_by_another(pool: ApproverPool, asked: OpenApproval) -> list[Remedy]:
-    """Return the retry that enough users could approve, if the only obstacle for one of them is having retried."""
+    """Suggest that another user retries an earlier run, if enough users could then approve.
+
+    Retrying a run makes a user a starter. If Ada is barred only because she retried, a new retry by Bob lets her
+    approve. The result has at most one remedy.
+    """
     runners = [one for one in pool.users if one.is_person and one.has(Role.RUNNER)]
     approvals = 2 if asked.takes_two else 1
     for run in asked.retried:
@@ -140,6 +154,7 @@ def _ways_to_more_approvers(pool: ApproverPool, asked: OpenApproval) -> Iterator
 
 
 def _listed(names: Sequence[str], word: str) -> str:
+    """Join names as in "a, b or c", where `word` is the conjunction. A long list ends with "N others"."""
     shown = list(names)
     if len(shown) > _NAMED_MAX:
         shown[_NAMED_MAX - 1 :] = [f"{len(names) - _NAMED_MAX + 1} others"]

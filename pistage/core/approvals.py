@@ -1,4 +1,12 @@
-"""Rules for manual approvals: which users may approve or reject a task, and which approvals a bound secret accepts."""
+"""Rules for manual approvals: which users may approve or reject a task, and which approvals a bound secret accepts.
+
+An approver must satisfy two sets of rules. The `terms` come from `approve` in the pipeline file. The `demands` come
+from the task's secrets and environment, and map each of them to the approvers that it accepts, as in
+`{"DEPLOY_KEY": ["ada"], "environment:production": ["role:admin"]}`.
+
+The "starters" are the users who caused the run. They can approve it only if the terms allow that and there are no
+demands.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +73,8 @@ class Approver(Frozen):
 
     def is_named_in(self, names: Iterable[str]) -> bool:
         """Return whether `names` contains the approver's current name or a former name."""
-        return not {self.name, *self.former_names}.isdisjoint(names)
+        own_names = {self.name, *self.former_names}
+        return any(name in own_names for name in names)
 
     @property
     def is_person(self) -> bool:
@@ -77,8 +86,10 @@ class Approver(Frozen):
 
     def is_among(self, by: Sequence[str]) -> bool:
         """Return whether this user is one of the permitted approvers in `by`, by name, role or group."""
-        names = {self.name, *self.former_names, *(GROUP + group for group in self.groups)}
-        return not names.union(word for word, role in _ROLES.items() if self.has(role)).isdisjoint(by)
+        matching_entries = {self.name, *self.former_names}
+        matching_entries.update(GROUP + group for group in self.groups)
+        matching_entries.update(entry for entry, role in _ROLES.items() if self.has(role))
+        return any(entry in matching_entries for entry in by)
 
 
 def approver_of(name: str, account: Account | None, project: str, role_max: Role) -> Approver:
@@ -107,13 +118,19 @@ def refusal_of(
     but not from the `demands`.
     """
     is_exempt = not has_people and who.name in {CLUSTER, LOCAL}
-    if not is_exempt and (refusal := _refusal_by_definition(who, terms, has_demands=bool(demands))) is not None:
-        return refusal
+    if not is_exempt:
+        refusal = _refusal_by_definition(who, terms, has_demands=bool(demands))
+        if refusal is not None:
+            return refusal
     unmet = next((name for name, by in demands.items() if not satisfies_approved_by(who, terms, by)), None)
     if unmet is None:
         return None
-    hint = "ask one of them" if has_people else "the cluster has no users yet; add one with pistage user add NAME"
-    hint = _ASK_ANOTHER if who.is_named_in(terms.starters) and has_people else hint
+    if not has_people:
+        hint = "the cluster has no users yet; add one with pistage user add NAME"
+    elif who.is_named_in(terms.starters):
+        hint = _ASK_ANOTHER
+    else:
+        hint = "ask one of them"
     return PistageError(Code.FORBIDDEN, _stored_demand_text(unmet, demands[unmet]), hint=hint)
 
 
@@ -188,7 +205,8 @@ def _stored_demand_text(secret: str, approved_by: Sequence[str]) -> str:
 def waiting_text(terms: ApprovalTerms, demands: Mapping[str, Sequence[str]], *, has_people: bool) -> str:
     """Describe whose approval a task is waiting for. The state machine stores this, so its wording must not change."""
     whom = f" by {_one_of(terms.by) or 'a runner'}"
-    whom += "" if terms.allows_self or not terms.starters else f" (not {_one_of(terms.starters)})"
+    if terms.starters and not terms.allows_self:
+        whom += f" (not {_one_of(terms.starters)})"
     parts = [f"waits for an approval{whom if has_people else ''}"]
     parts += (_stored_demand_text(*one) for one in demands.items())
     return "; ".join(parts)[: limits.REASON_CHARS_MAX]

@@ -2,6 +2,8 @@
 
 The Raft command `RecordEvents` writes these events to the Raft log, so the meaning of a released event must never
 change. They are defined outside `pistage.core.commands` so that an agent can start without importing every command.
+
+In every event, `fence` is the attempt's fencing token: the Raft log index of its assignment.
 """
 
 from __future__ import annotations

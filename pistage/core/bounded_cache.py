@@ -29,15 +29,17 @@ class BoundedCache(Generic[T]):
     def __init__(self, bytes_max: int, *, entry_bytes_max: int | None = None) -> None:
         self._generation_bytes_max = bytes_max // 2
         self._entry_bytes_max = min(entry_bytes_max or bytes_max // _LARGEST_SHARE, self._generation_bytes_max)
-        self._young: dict[Hashable, tuple[T, int]] = {}
+        self._young: dict[Hashable, tuple[T, int]] = {}  # key -> (value, size in bytes)
         self._old: dict[Hashable, tuple[T, int]] = {}
         self._young_bytes = 0
 
     def get(self, key: Hashable) -> T | None:
-        if (entry := self._young.get(key)) is None:
-            if (entry := self._old.pop(key, None)) is None:
+        entry = self._young.get(key)
+        if entry is None:
+            entry = self._old.pop(key, None)
+            if entry is None:
                 return None
-            self.keep(key, *entry)
+            self.keep(key, *entry)  # a used entry moves to the young generation
         return entry[0]
 
     def keep(self, key: Hashable, value: T, size_bytes: int) -> None:

@@ -15,8 +15,10 @@ TaskId = tuple[str, int]
 PlacementStrategy = Literal["spread", "pack"]
 #: The state of a single-task agent: "fresh" before its first assignment, "spent" after it.
 SingleTaskState = Literal["fresh", "spent"]
-#: A draining agent is `finishing` its co-located tasks until the deadline. It then has no phase, and takes nothing.
-#: Once its attempts have stopped it is `released`, and the remaining tasks may move.
+#: A draining agent goes through three stages:
+#: 1. "finishing": until the deadline, it still takes the co-located tasks that are bound to it.
+#: 2. No phase (None): after the deadline, it takes no tasks.
+#: 3. "released": its attempts have stopped, so the remaining co-located tasks may move to another agent.
 DrainPhase = Literal["finishing", "released"]
 
 
@@ -27,6 +29,7 @@ class WaitingTask(Frozen):
     - The task can be placed from `ready_at`, and times out in the queue at `expires_at`.
     - `demand` holds the task's requirements on an agent: a `Demand`, encoded as JSON.
     - `group` is the run's concurrency group, and `group_limit` is how many runs of that group may run at once.
+    - `gang` names the co-located tasks with which this one must share an agent; see `GangBound`.
     - `tried_on` holds the agents of earlier attempts.
     """
 

@@ -58,6 +58,13 @@ def preferred_reading(known: ClockReading | None, new: ClockReading) -> ClockRea
     return new if was_set or new.error_ms <= known.error_ms else known
 
 
+class _Jump(Frozen):
+    """The new base of a clock that jumped and is not trusted yet, and the time since boot when it was first seen."""
+
+    base_ms: int
+    seen_ms: int
+
+
 class ClockAgreement:
     """Chooses the clock to trust: this machine's own, unless most of the known machines show another time.
 
@@ -68,9 +75,8 @@ class ClockAgreement:
     """
 
     def __init__(self, held: int | None = None) -> None:
-        self._held = held
-        # The base of a clock that jumped and is not trusted yet, and when that was first seen.
-        self._set_to: tuple[int, int] | None = None
+        self._held = held  # the base that is trusted at present
+        self._set_to: _Jump | None = None
         self._is_by_majority = False
 
     def look(self, own: int, others: Collection[int], now_ms: int, *, witness: int | None = None) -> int:
@@ -82,18 +88,20 @@ class ClockAgreement:
         clock that is closer to `witness` wins.
         """
         clocks = sorted((own, *others))
-        middles = clocks[(len(clocks) - 1) // 2], clocks[len(clocks) // 2]
-        held = next(base for base in (self._held, witness, own) if base is not None)
-        wanted = min(middles, key=lambda base: abs(base - held))
+        # Choose the median. An even number of clocks has two, and the one nearer to the earlier choice wins.
+        low_median = clocks[(len(clocks) - 1) // 2]
+        high_median = clocks[len(clocks) // 2]
+        tie_breaker = next(base for base in (self._held, witness, own) if base is not None)
+        wanted = min(low_median, high_median, key=lambda base: abs(base - tie_breaker))
         if abs(wanted - own) <= limits.CLOCK_OFF_MS:
             wanted = own
-        self._is_by_majority = len(clocks) > 2 and middles[1] - middles[0] <= limits.CLOCK_OFF_MS
+        self._is_by_majority = len(clocks) > 2 and high_median - low_median <= limits.CLOCK_OFF_MS
         if self._held is None or self._is_by_majority or abs(wanted - self._held) <= limits.CLOCK_OFF_MS:
             self._held = wanted
             self._set_to = None
-        elif self._set_to is None or abs(wanted - self._set_to[0]) > limits.CLOCK_OFF_MS:
-            self._set_to = wanted, now_ms
-        elif now_ms - self._set_to[1] >= SETTLING_MS:
+        elif self._set_to is None or abs(wanted - self._set_to.base_ms) > limits.CLOCK_OFF_MS:
+            self._set_to = _Jump(base_ms=wanted, seen_ms=now_ms)
+        elif now_ms - self._set_to.seen_ms >= SETTLING_MS:
             self._held = wanted
             self._set_to = None
         return self._held

@@ -71,8 +71,9 @@ def _readable(kind: Any) -> Any:
     If `kind` is the base class of a tagged union, the result is the union of its subclasses, so that the tag can select
     a subclass. Any other type is returned unchanged.
     """
-    is_family = isinstance(kind, type(Tagged)) and not hasattr(kind, "kind")
-    return reduce(or_, kind.__subclasses__()) if is_family else kind
+    # Only a class that has a tag has the attribute `kind`, so a base class lacks it.
+    is_union_base = isinstance(kind, type(Tagged)) and not hasattr(kind, "kind")
+    return reduce(or_, kind.__subclasses__()) if is_union_base else kind
 
 
 def _as_builtin(value: object) -> object:
@@ -85,6 +86,7 @@ def _as_builtin(value: object) -> object:
 
 
 def _refusal(kind: Any, error: Exception, code: Code = Code.INVALID) -> PistageError:
+    """Rephrase an error of msgspec, which has the form "Expected `int`, got `str` - at `$.tasks[0].retry`"."""
     problem, _, path = str(error).partition(" - at `$")
     where = path.removesuffix("`").removeprefix(".") or "the value"
     return PistageError(code, f"not a valid {getattr(kind, '__name__', 'value')}: {where}: {problem[:200]}")

@@ -22,9 +22,8 @@ class PutAction(Tagged, tag="put_action"):
     owner: str
     name: str
     text: str
-    allows_untrusted: Annotated[bool | None, Since(5)] = (
-        None  # whether untrusted runs may use the action; None leaves the setting unchanged (off for a new action)
-    )
+    # Whether untrusted runs may use the action. None leaves the setting unchanged (off for a new action).
+    allows_untrusted: Annotated[bool | None, Since(5)] = None
     sha256: str
     needs_acceptance: Annotated[bool, Since(5)] = False
     create_key: CreateKey = ""

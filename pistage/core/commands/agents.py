@@ -53,7 +53,10 @@ class SetAgentDrain(Tagged, tag="set_agent_drain"):
 
 
 class AdvanceDrains(Tagged, tag="advance_drains", since=7):
-    """Close the draining agents whose deadline has passed, and release the co-located tasks of the empty ones."""
+    """Advance the draining agents whose deadline has passed.
+
+    Once such an agent runs no more tasks, its volumes count as lost, so that no task waits for that agent any longer.
+    """
 
     at: int = 0
 

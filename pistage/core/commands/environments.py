@@ -51,7 +51,10 @@ class FreezeEnvironment(Tagged, tag="freeze_environment", since=6):
 
 
 class ResumeEnvironment(Tagged, tag="resume_environment", since=7):
-    """End the pauses `kinds` of an environment. With `run_id`, only let that run's deployment pass them."""
+    """End an environment's pauses of the given `kinds`.
+
+    With `run_id`, the pauses stay in force, and only that run's deployment is exempt from them.
+    """
 
     at: int = 0
     project: str
@@ -68,8 +71,8 @@ class DeploymentVerdict(Frozen):
 
     At most one of four reasons is set. `refusal` fails the deployment, and `superseded` cancels the deployment.
     `problem` postpones the decision, and `doubt` requires an admin's confirmation. Without a reason, the deployment
-    waits for any required approval, and then acquires the environment's lock. A `question`
-    requires a runner's confirmation first.
+    waits for any required approval, and then acquires the environment's lock. If `question` is set, a user with the
+    runner role must confirm the deployment first.
     """
 
     run_id: str

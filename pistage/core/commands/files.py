@@ -38,7 +38,7 @@ class CacheKey(Frozen):
     is_untrusted: bool
     key: str
     files_hash: str
-    stranger: Annotated[str, Since(4)] = ""
+    stranger: Annotated[str, Since(4)] = ""  # the external contributor whose untrusted runs use the cache
     action: Annotated[str, Since(4)] = ""
     repository_id: Annotated[str, Since(4)] = ""
     git_ref: str = ""

@@ -22,9 +22,8 @@ class InviteAgents(Tagged, tag="invite_agents", since=2):
     agents_max: int
     # Digest of the cluster token; changing the cluster token invalidates the join token.
     token: Annotated[str, Since(4)] = ""
-    maker: Annotated[str, Since(4)] = (
-        ""  # digest of the credential that created the join token and limits its lifetime; "" for the cluster token
-    )
+    # Digest of the credential that created the join token and limits its lifetime; "" for the cluster token.
+    maker: Annotated[str, Since(4)] = ""
     name: Annotated[str, Since(4)] = ""  # name for the joining agents; "" allows any unused name
     labels: Annotated[Mapping[str, str], Since(4)] = field(default_factory=dict)  # labels for the joining agents
     # Projects that the joining agents are assigned to; if empty, the agents are shared.
@@ -53,8 +52,8 @@ class RefreshCredentials(Tagged, tag="refresh_credentials", since=3):
     """Mark agent credentials as still in use, and delete the credentials of agents that no longer exist."""
 
     at: int = 0
-    known: tuple[str, ...]  # credential digests
-    gone: tuple[str, ...]
+    known: tuple[str, ...]  # digests of the credentials that are still in use
+    gone: tuple[str, ...]  # digests of the credentials to delete
 
 
 class RevokeAgent(Tagged, tag="revoke_agent", since=2):

@@ -31,11 +31,9 @@ class MakeLoginLink(Tagged, tag="make_login_link", since=2):
     digest: str  # digest of the link's code
     owner: str
     age_ms: int
-    inviter: Annotated[str, Since(4)] = (
-        # The inviting user. If set, the link replaces earlier links, and expires if the inviter loses cluster
-        # administrator rights.
-        ""
-    )
+    # The inviting user. If set, the link replaces earlier links, and expires if the inviter loses cluster
+    # administrator rights.
+    inviter: Annotated[str, Since(4)] = ""
 
 
 class UseLoginLink(Tagged, tag="use_login_link", since=2):

@@ -14,9 +14,8 @@ class PutQueue(Tagged, tag="put_queue"):
 
     at: int = 0
     queue: QueueSettings
-    allows_untrusted: Annotated[bool | None, Since(5)] = (
-        None  # whether untrusted runs may use the queue; None leaves the setting unchanged (off for a new queue)
-    )
+    # Whether untrusted runs may use the queue. None leaves the setting unchanged (off for a new queue).
+    allows_untrusted: Annotated[bool | None, Since(5)] = None
     create_key: CreateKey = ""
 
 

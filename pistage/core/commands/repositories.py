@@ -1,4 +1,8 @@
-"""Raft commands for Git providers ("forges"), repositories, and the ref ("head") updates that trigger runs."""
+"""Raft commands for Git providers ("forges"), repositories, and the ref ("head") updates that trigger runs.
+
+Several commands share these fields. `sealed` holds encrypted credentials, and `new_key` is their data key if that is
+not stored yet. `fence` identifies the version of a record that the leader read before it proposed the command.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,11 @@ class DeleteForge(Tagged, tag="delete_forge", since=4):
 
 
 class NoteTokenExpiry(Tagged, tag="note_token_expiry", since=7):
-    """Record when a Git provider's tokens expire. This has no effect unless `changed_at` is still its last change."""
+    """Record when a Git provider's tokens expire.
+
+    `changed_at` is the time of the provider's last change that the leader saw. After a later change, the tokens may be
+    different ones, so the command has no effect.
+    """
 
     at: int = 0
     project: str
@@ -55,7 +63,7 @@ class NoteTokenExpiry(Tagged, tag="note_token_expiry", since=7):
 
 
 class NotePublicUrl(Tagged, tag="note_public_url", since=8):
-    """Record the masters' address that a Git provider was given, unless it is known."""
+    """Record the masters' address that a Git provider was given, unless one is recorded already."""
 
     at: int = 0
     project: str
@@ -97,7 +105,8 @@ class PutRepository(Tagged, tag="put_repository", since=4):
 class ChangeRepository(Tagged, tag="change_repository", since=8):
     """Change a repository's settings, but neither its address nor its owner. Rejected unless `fence` is current.
 
-    The stored credentials are unchanged if `sealed` is None, and so is the webhook's state if `repository` has none.
+    If `sealed` is None, the stored credentials are unchanged. If `repository` has no webhook state, the stored state is
+    unchanged.
     """
 
     at: int = 0
@@ -199,8 +208,9 @@ class FollowSchedules(Tagged, tag="follow_schedules", since=4):
     def __post_init__(self) -> None:
         # Reject a missing file before the command is proposed, because it would crash every master that applies the
         # command.
-        there = {} if self.commit is None else self.commit.files
-        if not all(file in there for file in (*self.broken, *(one.file for one in self.schedules))):
+        present = {} if self.commit is None else self.commit.files
+        needed = [*self.broken, *(one.file for one in self.schedules)]
+        if not all(file in present for file in needed):
             raise ValueError("a schedule has no file")
 
 
@@ -237,7 +247,8 @@ class IdentifyRepository(Tagged, tag="identify_repository", since=5):
 
     The first recorded id is never replaced. In the result, `standing` indicates whether the URL still leads to the
     original repository. `forge_id` is the provider's id, or "" if refs are changing but the provider reports no id.
-    `path` is set if that id has moved. The repository follows it, unless the path has another owner.
+    `path` is set if the repository with that id has a new path at the provider. The stored repository then takes that
+    path, unless the path has another owner.
     `organization_id` is the provider's id of the organization that controls the repository, or "" if there is none.
     None leaves it unchanged.
 
@@ -266,7 +277,11 @@ class NotePushes(Tagged, tag="note_pushes", since=5):
 
 
 class NoteMoves(Tagged, tag="note_moves", since=6):
-    """Record that a poll found branches moved. Those whose moves no recorded pushes explain become unconfirmed."""
+    """Record that a poll found branches at new commits.
+
+    If the recorded pushes do not explain a branch's move, the branch is marked as unconfirmed, because it may have been
+    deleted and created again by someone else. See `machine.suspensions`.
+    """
 
     at: int = 0
     repository_id: str
@@ -275,7 +290,10 @@ class NoteMoves(Tagged, tag="note_moves", since=6):
 
 
 class NoteProtection(Tagged, tag="note_protection", since=7):
-    """Record whether the Git provider protects a branch. None means that the branch moved, and there is no answer."""
+    """Record whether the Git provider protects a branch.
+
+    `is_protected` is None if the branch has moved, and the provider has not told whether it is still protected.
+    """
 
     at: int = 0
     repository_id: str
@@ -284,7 +302,7 @@ class NoteProtection(Tagged, tag="note_protection", since=7):
 
 
 class RenewBranch(Tagged, tag="renew_branch", since=6):
-    """End the suspension of a branch, or of the whole repository if `branch` is ""."""
+    """End the suspension of a branch, or of the whole repository if `branch` is "". See `machine.suspensions`."""
 
     at: int = 0
     repository_id: str

@@ -77,7 +77,7 @@ class RemoveRuns(Tagged, tag="remove_runs", since=2):
 
 
 class CompactRuns(Tagged, tag="compact_runs", since=6):
-    """Store the details of finished runs in a compressed form. This changes the answer to no request."""
+    """Store the details of finished runs in a compressed form. Every request still gets the same response."""
 
     at: int = 0
     run_ids: tuple[str, ...]

@@ -32,7 +32,8 @@ class SubmitRun(Tagged, tag="submit_run"):
     schedule: Annotated[str, Since(5)] = ""  # the schedule that this run starts manually
     repository_id: Annotated[str, Since(5)] = ""  # for a manual run, the repository that the commit was read from
     known_by: KnownBy = ()
-    tree_files: Annotated[int, Since(8)] = 0  # this and the size in bytes describe the tree of a remote run
+    # For a remote run: the number of files in the uploaded working tree, and their size in bytes.
+    tree_files: Annotated[int, Since(8)] = 0
     tree_size: Annotated[int, Since(8)] = 0
 
 
@@ -101,7 +102,8 @@ class RetryRun(Tagged, tag="retry_run"):
     - `rolls_back` names an environment, and makes the new run a rollback of it. The original run must have deployed
       there.
     - `reruns_failed` is set only by masters of 0.5.0, whose jobs with `split` could run only their failed files.
-    - `warnings` say what is newer than the retry. Each replaces the original run's warnings with the same code.
+    - `warnings` tell the user that something newer exists than what the retry runs. Each replaces the original run's
+      warnings with the same code.
     """
 
     at: int = 0
@@ -175,7 +177,8 @@ class Resolution(Frozen):
     - `constraints` holds the constraints on agent labels that the expressions produced.
     - `skip_reason` or `failure` is set instead if the task is to be skipped or to fail.
     - `legs` lists the matrix jobs to create, if the task is a matrix.
-    - `partitions` has the job number of each file if the task has `split` and `reuse`, by a digest of those files.
+    - `partitions` is set if the task has both `split` and `reuse`. It maps the digest of a list of files to the number
+      of the job that runs each of those files.
     - `notes` are added to the run.
     """
 

@@ -22,8 +22,8 @@ class PutSecret(Tagged, tag="put_secret", since=2):
     A secret can be restricted to a repository or branch. If the name of that repository or branch may have been reused,
     its runs stop receiving the secret. Set `is_renewal` to let them receive the secret again.
 
-    With a `create_key`, the command is also rejected if it would replace a value, or give a task a second one. Its
-    retry has no effect.
+    With a `create_key`, the command only creates. It is then also rejected if it would replace a value, or if a task
+    would get two values for the secret. Repeating the command with the same key has no effect.
     """
 
     at: int = 0

@@ -3,6 +3,12 @@
 A period is stored together with its run, and never changes afterwards. The gaps between stored periods are divided into
 periods by the current cron expression. So even if the expression changes, periods never overlap or leave holes, and a
 daily schedule has one period for each date. Instants are milliseconds UTC.
+
+For example, a daily schedule ran on Monday at 06:00, and is then changed to 18:00. Monday's 18:00 is dropped, because
+that date has its period already. The next period reaches from Monday 06:00 to Tuesday 18:00.
+
+Throughout this file, `left` and `right` are the stored periods before and after a gap, or None where there is none. A
+daily time is the scheduled time of a date on which the expression fires exactly once.
 """
 
 from __future__ import annotations
@@ -59,8 +65,10 @@ class Recurrence(Frozen, kw_only=False):
 
     def times(self, after: int, until: int) -> Iterator[int]:
         """Yield the times in (`after`, `until`] at which the cron expression fires."""
-        while (after := self.next_time(after)) <= until and after != END:
-            yield after
+        time = self.next_time(after)
+        while time <= until and time != END:
+            yield time
+            time = self.next_time(time)
 
     def local_date(self, at: int) -> date:
         """Return the calendar date of the instant `at` in the schedule's time zone."""
@@ -72,16 +80,18 @@ class Recurrence(Frozen, kw_only=False):
         If a clock change delays the time until after midnight, it still belongs to its original date.
         """
         cron = parse_cron(self.cron)
-        shown = self.local_date(time)
-        if cron.is_wildcard or self.local_date(time - _SECOND_MS) == shown:
-            return shown
+        local_day = self.local_date(time)
+        if cron.is_wildcard or self.local_date(time - _SECOND_MS) == local_day:
+            return local_day
+        # `time` is the first second of its date. Unless the expression matches the local time there, it fires in place
+        # of a local time that the clock change has skipped, and belongs to the date of that one.
         zone = zone_named(self.timezone)
         time_s = time // 1000
         local_s = latest_local_time(zone, time_s)
         if at_or_after(cron, local_s) == local_s:
-            return shown
+            return local_day
         skipped_s = at_or_after(cron, latest_local_time(zone, time_s - 1) + 1)
-        return shown if skipped_s is None else days.FIRST_DAY + timedelta(seconds=skipped_s)
+        return local_day if skipped_s is None else days.FIRST_DAY + timedelta(seconds=skipped_s)
 
     def bounds(self, first: date, last: date) -> tuple[int, int]:
         """Convert the dates from `first` to `last` to an interval of instants, (after, until], that contains all their
@@ -184,7 +194,8 @@ class Timeline:
             return period
         # The schedule changed after the last run, so the new expression's earlier times were never due. Extend this
         # run's period back over them, unless the old expression missed a date.
-        following = left.recurrence.next_time(left.recurrence.bounds(left.day, left.day)[1] - 1)
+        _, midnight_after_left = left.recurrence.bounds(left.day, left.day)
+        following = left.recurrence.next_time(midnight_after_left - 1)
         is_seamless = following == END or left.recurrence.date_of(following) >= day
         return replace(period, since=left.nominal) if is_seamless else period
 
@@ -194,7 +205,8 @@ class Timeline:
         Later computations then treat the interval as already covered by a run.
         """
         index = bisect_left(self.stored, period.nominal, key=lambda one: one.nominal)
-        if self.stored[index : index + 1] != [period]:
+        is_present = index < len(self.stored) and self.stored[index] == period
+        if not is_present:
             self.stored.insert(index, period)
 
     def gaps(self, after: int, until: int, count: int | None = None) -> list[Period]:
@@ -206,11 +218,11 @@ class Timeline:
         Adjacent intervals with the same outcome are merged. With `count`, only that many of the latest intervals are
         returned.
         """
-        found: list[Period] = []
+        found: list[Period] = []  # the latest first, because the search goes backwards
         for index in range(len(self.stored), -1, -1):
             left, right = self._neighbors(index)
             for one in filter(None, (right, self._uncovered(left, right, after, until))):
-                if found and (found[-1].since, found[-1].state) == (one.nominal, one.state):
+                if found and found[-1].since == one.nominal and found[-1].state == one.state:
                     found[-1] = replace(one, nominal=found[-1].nominal)
                 elif one.state not in _SETTLED and one.nominal <= until:
                     if len(found) == count:
@@ -219,6 +231,7 @@ class Timeline:
         return found[::-1]
 
     def _uncovered(self, left: Period | None, right: Period | None, after: int, until: int) -> Period | None:
+        """Return one period that spans all scheduled times without a run between `left` and `right`, or None."""
         after = max(after, self._forgotten_until) if left is None else left.nominal
         missing = self._divide(left, right, after, until)
         first = next((one for one in missing if after < one.nominal <= until), None)
@@ -227,7 +240,10 @@ class Timeline:
         return replace(first, nominal=right.since if right else self.recurrence.last_time(first.nominal, until))
 
     def _neighbors(self, index: int) -> tuple[Period | None, Period | None]:
-        return self.stored[index - 1] if index else None, self.stored[index] if index < len(self.stored) else None
+        """Return the stored periods on both sides of the gap before position `index`."""
+        left = self.stored[index - 1] if index else None
+        right = self.stored[index] if index < len(self.stored) else None
+        return left, right
 
     def _divide(self, left: Period | None, right: Period | None, after: int, until: int) -> Iterator[Period]:
         """Yield a `Period` for each scheduled time between the recorded runs `left` and `right` that has no run.
@@ -241,12 +257,14 @@ class Timeline:
         high = right.since if right else END
         if low >= high:
             return
+        # A gap has three parts: an adjusted `head`, the regular periods in (start, stop], and an adjusted `tail`.
         head, start = self._start_of_gap(left, right) if left else ([], BEGINNING)
         tail, stop = self._end_of_gap(left, right, start, head) if right else ([], END)
         yield from self._chained(low, head)
         low = head[-1][0] if head else low
 
         def boundary(at: int) -> int:
+            """Return the end of the last regular period up to `at`, or else where the first one starts."""
             time = self.recurrence.last_time(start, min(at, stop))
             return time if time > start else low
 
@@ -256,6 +274,7 @@ class Timeline:
             yield from self._chained(boundary(stop), tail)
 
     def _chained(self, since: int, ends: Iterable[tuple[int, date]]) -> Iterator[Period]:
+        """Yield a period for each end and date in `ends`. They follow each other without holes from `since` on."""
         for nominal, day in ends:
             if nominal > since:
                 is_unknown = self._forgotten_until > max(since, 0)
@@ -276,14 +295,16 @@ class Timeline:
         """
         head: list[tuple[int, date]] = []
         start = left.nominal
-        shown = self.recurrence.local_date(left.nominal)
-        for day in _dates(min(shown, left.day + _DAY), max(shown, left.day)):
-            if (time := self._daily_time(day)) is None:
+        local_day = self.recurrence.local_date(left.nominal)
+        for day in _dates(min(local_day, left.day + _DAY), max(local_day, left.day)):
+            time = self._daily_time(day)
+            if time is None:
                 continue
             if day <= left.day and _is_daily(left):
                 start = max(start, time)
             elif day > left.day and time <= left.nominal and (right is None or day < right.day):
-                head.append((min(left.nominal + (len(head) + 1) * _SECOND_MS, right.since if right else END), day))
+                end = left.nominal + (len(head) + 1) * _SECOND_MS
+                head.append((min(end, right.since if right else END), day))
         return head, start
 
     def _end_of_gap(
@@ -299,25 +320,31 @@ class Timeline:
         normally.
         """
         stop = right.since
-        shown = self.recurrence.local_date(right.since)
+        local_day = self.recurrence.local_date(right.since)
         tail: list[tuple[int, date]] = []
-        for day in _dates(min(shown, right.day), max(shown, min(right.day - _DAY, shown + 2 * _DAY))):
-            if (time := self._daily_time(day)) is None:
+        # Examine the dates around the start of `right`, and at most two days into it.
+        first_day = min(local_day, right.day)
+        last_day = max(local_day, min(right.day - _DAY, local_day + 2 * _DAY))
+        for day in _dates(first_day, last_day):
+            time = self._daily_time(day)
+            if time is None:
                 continue
             if day >= right.day and _is_daily(right):
                 stop = min(stop, time - 1)
             elif time > right.since and day < _first_date(right) and (left is None or day > left.day):
                 tail.append((time, day))
-        if (last := self.recurrence.last_time(start, stop)) > start:
+        # Move the preceding period into the tail too, because it may have to be stretched up to `right`.
+        last = self.recurrence.last_time(start, stop)
+        if last > start:
             tail.insert(0, (last, self.recurrence.date_of(last)))
             stop = last - 1
         elif head:
             tail.insert(0, head.pop())
-        rest_day = min(shown, right.day - _DAY) if _is_daily(right) else shown
+        # The time that is left before `right` gets a period of its own if it belongs to a later date, `rest_day`.
+        rest_day = min(local_day, right.day - _DAY) if _is_daily(right) else local_day
         if not tail or (tail[-1][0] < right.since and tail[-1][1] < rest_day):
             tail.append((right.since, max(rest_day, left.day) if left else rest_day))
-        ends = [min(time, right.since - (len(tail) - 1 - n) * _SECOND_MS) for n, (time, _) in enumerate(tail[:-1])]
-        return [(end, day) for end, (_, day) in zip([*ends, right.since], tail, strict=True)], stop
+        return _ending_at(tail, right.since), stop
 
     def _daily_time(self, day: date) -> int | None:
         return None if self._is_once else _only_time(self.recurrence, day)
@@ -336,8 +363,20 @@ def inferred_period(nominal: int, recurrence: Recurrence, earlier: Sequence[Peri
     since = recurrence.last_time(BEGINNING, time - 1)
     if time != nominal and since != BEGINNING:  # created under another expression: assume the same length
         since += nominal - time
-        since = low if earlier and since - low <= min(_HOUR_MS, (nominal - since) // 2) else since
+        # Close a small hole after the previous period. A clock change, for example, can leave one of an hour.
+        if earlier and since - low <= min(_HOUR_MS, (nominal - since) // 2):
+            since = low
     return Period(max(since, low), nominal, recurrence.date_of(nominal), recurrence)
+
+
+def _ending_at(tail: Sequence[tuple[int, date]], limit: int) -> list[tuple[int, date]]:
+    """Adjust the ends in `tail` so that the last is `limit`, and the others leave a second for each later one."""
+    adjusted = []
+    for index, (time, day) in enumerate(tail):
+        later_count = len(tail) - 1 - index
+        end = min(time, limit - later_count * _SECOND_MS) if later_count else limit
+        adjusted.append((end, day))
+    return adjusted
 
 
 def _dates(first: date, last: date) -> Iterator[date]:

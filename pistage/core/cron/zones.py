@@ -36,7 +36,7 @@ def zone_named(name: str) -> ZoneInfo:
 
 def offset_at(zone: ZoneInfo, at_s: int) -> int:
     """Return the UTC offset (local time minus UTC) at an instant, in seconds."""
-    return _seconds(datetime.fromtimestamp(at_s, zone))
+    return _utc_offset_s(datetime.fromtimestamp(at_s, zone))
 
 
 def first_instant_at(zone: ZoneInfo, local_s: int) -> int:
@@ -46,8 +46,9 @@ def first_instant_at(zone: ZoneInfo, local_s: int) -> int:
     later local time never gives an earlier instant.
     """
     shown = datetime(1970, 1, 1, tzinfo=zone) + timedelta(seconds=local_s)
-    before, after = _seconds(shown), _seconds(shown.replace(fold=1))
-    if before >= after:
+    # Near a clock change, fold=0 gives the UTC offset before it and fold=1 the one after it. Elsewhere both are equal.
+    before, after = _utc_offset_s(shown), _utc_offset_s(shown.replace(fold=1))
+    if before >= after:  # the local time is not skipped
         return local_s - before
     change = change_between(zone, local_s - after, local_s - before)
     return local_s - before if change is None else change
@@ -56,10 +57,11 @@ def first_instant_at(zone: ZoneInfo, local_s: int) -> int:
 def latest_local_time(zone: ZoneInfo, at_s: int) -> int:
     """Return the latest local time reached up to the instant `at_s`, even if the clock has since been set back."""
     now = datetime.fromtimestamp(at_s, zone)
-    offset = _seconds(now)
+    offset = _utc_offset_s(now)
     if not now.fold:
         return at_s + offset
-    before = _seconds(now.replace(fold=0))
+    # The clock was set back and is repeating local times. It showed its latest time one second before that change.
+    before = _utc_offset_s(now.replace(fold=0))
     change = change_between(zone, at_s - (before - offset), at_s)
     return at_s + offset if change is None else change - 1 + before
 
@@ -81,7 +83,7 @@ def change_between(zone: ZoneInfo, from_s: int, until_s: int) -> int | None:
     return until_s
 
 
-def _seconds(shown: datetime) -> int:
+def _utc_offset_s(shown: datetime) -> int:
     offset = shown.utcoffset()
     assert offset is not None
     return offset.days * 86_400 + offset.seconds

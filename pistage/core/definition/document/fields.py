@@ -119,7 +119,7 @@ def count_field(report: DocumentReport, node: Node | None, label: str, most: int
     if node is None or _is_unknown(node):
         return None
     text = strip_invisible(node.text) if isinstance(node, ScalarNode) else ""
-    if text.isascii() and text.isdigit() and len(text) < 10:
+    if text.isascii() and text.isdigit() and len(text) < 10:  # a huge number is rejected without converting it
         number = int(text)
         if least <= number <= most:
             return number
@@ -272,19 +272,21 @@ def check_keys(report: DocumentReport, node: MapNode, level: Level) -> None:
     found = unknown_keys_in(node, level)
     for key in found[: limits.FINDINGS_MAX]:
         value = node.entries[key]
-        said = explain_unknown_key(key, level, _summary_of(value), report.lint_report.homes)
-        is_absent = said.severity == "slip" and node.get(key) is None and not said.holds_value
-        severity = "warning" if is_absent else said.severity
+        explanation = explain_unknown_key(key, level, _summary_of(value), report.lint_report.homes)
+        # Ignoring a key with a null value changes nothing, unless the value was written into the key itself.
+        is_absent = explanation.severity == "slip" and node.get(key) is None and not explanation.holds_value
+        severity = "warning" if is_absent else explanation.severity
         unrecognized = f"the key '{shortened(key)}' is not recognized in {level.what}"
-        if severity == "warning" and (work := find_work(report, node.keys[key], value)):
+        work = find_work(report, node.keys[key], value) if severity == "warning" else None
+        if work:
             hint = "correct its indentation or its name; to keep it as a note, start its name with 'x-'"
             message = f"{unrecognized}, but contains '{work.text}' on line {work.line}"
-            report.slip(node.keys[key], said.code, message, hint)
+            report.slip(node.keys[key], explanation.code, message, hint)
         elif has_events(key, value) and level.what == "a pipeline file":
             hint = "events belong in the top-level 'on', as in on: {push: main}"
             report.slip(node.keys[key], MISPLACED_EVENT, unrecognized, hint)
         else:
-            reporters[severity](node.keys[key], said.code, said.message, said.hint)
+            reporters[severity](node.keys[key], explanation.code, explanation.message, explanation.hint)
     if len(found) > limits.FINDINGS_MAX:  # the remaining keys are unchecked and might contain commands
         message = f"{level.what} has more than {limits.FINDINGS_MAX} unknown keys"
         report.slip(node, "unknown-key", message, "start the names of custom keys with 'x-'", effect="")
@@ -331,7 +333,7 @@ def _if_all_valid(texts: list[str | None]) -> tuple[str, ...] | None:
 
 
 def _summary_of(value: Node) -> str:
-    """Summarize the value of a key in the form that `explain_unknown_key` takes."""
+    """Summarize a value for `explain_unknown_key`: a scalar's text, "[" for a list, or "{" and a mapping's keys."""
     if isinstance(value, ScalarNode):
         return value.text
     return "{" + " ".join(value.keys) if isinstance(value, MapNode) else "["

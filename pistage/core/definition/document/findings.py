@@ -49,8 +49,9 @@ class Finding(Frozen):
         """Format the diagnostic as `FILE:LINE: message (hint)`, where `file` is the path of the root file."""
         origin = origin_of(self.action) or file
         place = f"{origin}:{self.line}" if self.line else origin
-        said = f"{place}: {self.message}" + (f" ({self.hint})" if self.hint else "")
-        return said if origin in {file, self.action} else f"{file}: {said}"
+        text = f"{place}: {self.message}" + (f" ({self.hint})" if self.hint else "")
+        is_origin_a_path = origin in {file, self.action}  # otherwise it is `action NAME`, so name the calling file too
+        return text if is_origin_a_path else f"{file}: {text}"
 
     def __str__(self) -> str:
         inside = origin_of(self.action)
@@ -105,7 +106,7 @@ class LintReport:
         self.files: set[str] = set()
         self.findings_max = limits.FINDINGS_MAX
         self.defers_todos = False  # a `todo` fails its task in the run, instead of being an error
-        self._findings: dict[Finding, None] = {}
+        self._findings: dict[Finding, None] = {}  # used as an ordered set
         self._errors = 0
 
     @property

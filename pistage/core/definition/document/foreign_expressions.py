@@ -41,6 +41,7 @@ def of_pull_request(name: str) -> str:
 
 
 def _fact(expression: str, note: str = ".git is available to files in .pistage/") -> tuple[str, str]:
+    """Return the equivalent and the note for a row of `_NAMES`. A compound expression gets parentheses."""
     return f"({expression})" if " " in expression else expression, note
 
 
@@ -121,15 +122,18 @@ _NAMES: Final[tuple[tuple[str, str | None, str], ...]] = (
         "write .schedule.date or .schedule.at; the interval starts at .schedule.previous",
     ),
 )
-_ANY_NAME: Final = re.compile("|".join(look for look, _, _ in _NAMES))
+_ANY_NAME: Final = re.compile("|".join(pattern for pattern, _, _ in _NAMES))
 _TEXT: Final = r"'[^']*'"
+#: A string literal, a dotted name or number, an operator of two characters, or any other single character.
 _TOKEN: Final = re.compile(rf"{_TEXT}|[\w.*-]+|&&|\|\||[=!<>]=|\S")
 _SIGNS: Final = {"&&": "and", "||": "or", "!": "not", "null": "none"}
+#: The tokens that Pistage spells the same: strings, numbers, booleans, comparisons, parentheses and `in`.
 _SAME: Final = re.compile(rf"{_TEXT}|-?\d[\d.]*|true|false|[=!<>]=|[<>()]|in")
-_NO_MORE: Final = r"[\w.-]+|'[^']*'"
-#: Function calls that can be rewritten as equivalent expressions without a call.
+_NAME_OR_TEXT: Final = r"[\w.-]+|'[^']*'"
+#: Function calls that can be rewritten without a call: `contains(a, b)` and `startsWith(github.ref, 'refs/…')` become
+#: `in` tests, `fromJSON(a)` becomes `a`, and `success() &&` is dropped because it is the default.
 _CALLS: Final = (
-    (rf"contains\(\s*({_NO_MORE})\s*,\s*({_NO_MORE})\s*\)", r"(\2 in \1)"),
+    (rf"contains\(\s*({_NAME_OR_TEXT})\s*,\s*({_NAME_OR_TEXT})\s*\)", r"(\2 in \1)"),
     (r"startsWith\(\s*(\w+\.ref)\s*,\s*('refs/[^']*')\s*\)", r"(\2 in \1)"),
     (r"from[Jj][Ss][Oo][Nn]\(\s*([\w.-]+)\s*\)", r"\1"),
     (r"^\s*success\(\)\s*&&|&&\s*success\(\)\s*$", ""),
@@ -150,6 +154,7 @@ def translated(expression: str) -> Translation:
         words.append(word)
         if note:
             notes[note] = None
+    # GitHub writes a quote inside a string as `''`. After a space, `(` or `=`, that is an empty string instead.
     has_escaped_quote = re.search(r"[^\s(=]''", source) is not None
     is_translatable = bool(words) and None not in words and not has_escaped_quote
     if not is_translatable or len(expression) > _CHARS_MAX:
@@ -171,11 +176,13 @@ def _word(token: str) -> tuple[str | None, str]:
         return None, ""
     for pattern, replacement, note in _NAMES:
         if found := re.fullmatch(pattern, token):
-            return replacement and _filled(replacement, found), _filled(note, found)
+            spelling = None if replacement is None else _filled(replacement, found)
+            return spelling, _filled(note, found)
     return None, ""
 
 
 def _filled(text: str, found: re.Match[str]) -> str:
+    """Replace the group references in a text of `_NAMES` with the groups of `found`."""
     for number, part in enumerate(found.groups(), 1):
         text = text.replace(f"\\{number}", re.sub(r"\W", "_", part))
     return text.replace("\\0", found[1]) if found.groups() else text

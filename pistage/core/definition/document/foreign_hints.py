@@ -39,6 +39,7 @@ _ACTIONS: Final = (
 
 def hint_for_action(name: str) -> str | None:
     """Return a hint on how to replace the GitHub action `name`, or None if `name` is not one."""
+    # GitHub's forms are `docker://IMAGE`, `./DIRECTORY` and `OWNER/REPOSITORY[@REF]`.
     if not re.fullmatch(r"(?:docker://\S+|\./\S*|[\w.-]+/[\w./-]+(?:@\S+)?)", name):
         return None
     known = next((hint for start, hint in _ACTIONS if name.startswith(start)), None)
@@ -87,11 +88,12 @@ def hint_for_condition(text: str) -> str:
     word = text.strip().removeprefix("${{").removesuffix("}}").strip().lower()
     if word in {"!cancelled()", "success() || failure()"}:
         return "write 'when: always', which also runs after a cancellation"
-    if (here := _CONDITIONS.get(word)) is None:
+    equivalent = _CONDITIONS.get(word)
+    if equivalent is None:
         return ""
     if word == "delayed":
         return "remove it, and delay the task: wait: 10m"
-    return f"write 'when: {here}'" if here else WAIT_FOR_APPROVAL
+    return f"write 'when: {equivalent}'" if equivalent else WAIT_FOR_APPROVAL  # only `manual` is left without one
 
 
 # --- values of other tools -----------------------------------------------------------------------------------

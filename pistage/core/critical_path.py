@@ -19,7 +19,12 @@ class TaskEnd(Frozen):
 
 
 class RunGraph:
-    """Finds the task that each task of a run waited for last. Building the graph takes linear time."""
+    """Finds the task that each task of a run waited for last. Building the graph takes linear time.
+
+    A task's blocker is the one among its direct and indirect dependencies that finished last. Its window is the time
+    from the end of its blocker to its own end. An unfinished task ends at infinity. A matrix depends on its jobs and is
+    never a blocker itself: the job that finished last takes its place.
+    """
 
     def __init__(self, created_at: int, tasks: Sequence[TaskEnd]) -> None:
         self._created_at = created_at
@@ -32,10 +37,12 @@ class RunGraph:
                 needs[task.matrix].append(task.name)
         self._matrices = {task.matrix for task in tasks}
         self._blockers: dict[str, str | None] = {}
-        # A task that was cancelled early still passes on the wait for its own dependencies.
+        # `latest` has, for each task, whichever of it and its blocker finished later. That is the blocker if the task
+        # was cancelled before its dependencies finished.
         latest: dict[str, str | None] = {}
         for name in TopologicalSorter(needs).static_order():
-            blocker = self._blockers[name] = self._last_of([latest[need] for need in needs[name]])
+            blocker = self._last_of([latest[need] for need in needs[name]])
+            self._blockers[name] = blocker
             latest[name] = blocker if name in self._matrices else self._last_of([blocker, name])
 
     def window_of(self, name: str) -> tuple[int, int] | None:

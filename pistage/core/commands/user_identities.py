@@ -17,7 +17,8 @@ class LinkAccount(Tagged, tag="link_account", since=5):
     account_id: str = ""
     login: str = ""
     is_sso: bool = False  # the user logs in with this account, which replaces any earlier one
-    is_self: Annotated[bool, Since(8)] = False  # the user made the link, so it says nothing about other accounts
+    # The user made the link. It proves that this account is theirs, but not that they have no other at the provider.
+    is_self: Annotated[bool, Since(8)] = False
 
 
 class UnlinkAccount(Tagged, tag="unlink_account", since=5):
@@ -28,7 +29,7 @@ class UnlinkAccount(Tagged, tag="unlink_account", since=5):
     provider: str
     account_id: str = ""
     login: str = ""
-    keeps_link: Annotated[bool, Since(8)] = False  # only end the login with `account_id`
+    keeps_link: Annotated[bool, Since(8)] = False  # keep the link, and only stop `account_id` from logging in
 
 
 class LapseGroups(Tagged, tag="lapse_groups", since=5):

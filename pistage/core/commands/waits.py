@@ -11,11 +11,13 @@ from pistage.value import Frozen, Tagged
 class AwaitedRuns(Frozen):
     """What the leader found out about the runs that a task waits for."""
 
-    missing: tuple[tuple[str, str, str], ...] = ()  # a pipeline, its first missing date or time, and that `TimeState`
-    schedules: tuple[str, ...] = ()  # the ids of the schedules whose runs matter; empty if any may
+    # For each pipeline that is not ready: its name, the first date or time that has not succeeded, and its `TimeState`.
+    missing: tuple[tuple[str, str, str], ...] = ()
+    schedules: tuple[str, ...] = ()  # the ids of the schedules whose runs matter; empty if any run may matter
     values: str = ""  # the JSON of `.needs.TASK.runs`, if nothing is missing
     failure: str = ""  # why the task cannot wait for them
-    reruns: Annotated[tuple[tuple[str, str], ...], Since(8)] = ()  # a pipeline, and the schedule to run for its gap
+    # For each pipeline of `missing` whose time a person must run: its name, and the name of the schedule to run.
+    reruns: Annotated[tuple[tuple[str, str], ...], Since(8)] = ()
 
 
 class DueWait(Frozen):

@@ -19,17 +19,26 @@ def awaited_span(upstream: Recurrence, time: ScheduledTime, named_date: str = ""
     """
     at = round(datetime.fromisoformat(time.at).timestamp() * 1000)
     last = date.fromisoformat(time.date)
-    first = min(last, date.fromisoformat(time.previous[:10]) + timedelta(days=1)) if time.previous else last
+    first = last
+    if time.previous:  # the run covers the dates since that of its schedule's previous time
+        previous_date = date.fromisoformat(time.previous[:10])
+        first = min(last, previous_date + timedelta(days=1))
     if named_date:
         shift = date.fromisoformat(named_date) - last
         first = max(first + shift, FIRST_DAY)
         last += shift
     after, until = upstream.bounds(first, last)
-    days = [upstream.date_of(one) for one in islice(upstream.times(after, until + 8 * 86_400_000), 3)]
+    # Sample the upstream's next three times. Looking eight days further also reaches one that runs only once a week.
+    sample = islice(upstream.times(after, until + 8 * 86_400_000), 3)
+    days = [upstream.date_of(one) for one in sample]
     has_several_a_day = len(set(days)) < len(days)
     if has_several_a_day and not named_date:
-        return time.since if time.previous else at, at, False
-    # A clock change can delay a date's time until the following midnight.
-    after += upstream.date_of(after + 1) < first
-    until -= upstream.date_of(until) > last
+        since = time.since if time.previous else at
+        return since, at, False
+    # A clock change can delay a date's time until the following midnight, so the interval includes the midnights at
+    # both its ends. Leave out each one that belongs to a date outside the range.
+    if upstream.date_of(after + 1) < first:
+        after += 1
+    if upstream.date_of(until) > last:
+        until -= 1
     return after, until, not has_several_a_day

@@ -32,6 +32,7 @@ class TimeState(StrEnum):
     UNKNOWN = auto()  # the time is older than the retained results
 
 
+#: The states of the times that a backfill runs, for each value of its `only`.
 _CHOSEN: Final = {
     None: frozenset(TimeState),
     "missing": frozenset({TimeState.MISSING}),

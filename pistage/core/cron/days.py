@@ -67,8 +67,9 @@ def bounds_of(schedule: Schedule, first: date, last: date) -> tuple[int, int]:
     The range is a pair of instants: the millisecond before `first` starts, and the final millisecond of `last`.
     """
     zone = zone_named(schedule.timezone)
-    days = ((first - FIRST_DAY).days, (last - FIRST_DAY).days + 1)
-    return first_instant_at(zone, days[0] * _DAY_S) * 1000 - 1, first_instant_at(zone, days[1] * _DAY_S) * 1000 - 1
+    local_start_s = (first - FIRST_DAY).days * _DAY_S
+    local_end_s = ((last - FIRST_DAY).days + 1) * _DAY_S
+    return first_instant_at(zone, local_start_s) * 1000 - 1, first_instant_at(zone, local_end_s) * 1000 - 1
 
 
 def slots_between(schedule: Schedule, after: int, until: int) -> Iterator[Slot]:
@@ -82,13 +83,15 @@ def slots_between(schedule: Schedule, after: int, until: int) -> Iterator[Slot]:
     while at is not None and at <= until:
         day = day_of(schedule, at)
         before, end = bounds_of(schedule, day, day)
-        since = before + 1 if next_after(cron, zone, before) == at else at
+        is_first_of_day = next_after(cron, zone, before) == at
+        since = before + 1 if is_first_of_day else at  # a day's first slot starts at midnight
         end = max(end, at)  # a date repeats when clocks are set back across midnight
         while at is not None and at <= min(until, end):
             following = next_after(cron, zone, at)
-            yield Slot(at, day, since, min(following or end + 1, end + 1))
+            next_day = end + 1
+            yield Slot(at, day, since, min(following, next_day) if following else next_day)
             at = following
-            since = following or 0
+            since = following or 0  # unused if there is no following time
 
 
 def parse_scheduled_time(schedule: Schedule, text: str) -> int:
@@ -98,7 +101,7 @@ def parse_scheduled_time(schedule: Schedule, text: str) -> int:
     """
     day = parse_schedule_date(text[:10], "at")
     at = None
-    if text[10:]:
+    if text[10:]:  # a time follows YYYY-MM-DD
         at = parse_instant(text, schedule)
         day = day_of(schedule, at)
     before, end = bounds_of(schedule, day, day)
@@ -152,8 +155,8 @@ def local_time(at: int, timezone: str) -> str:
 @memoized(2 * limits.MIB)  # thousands of schedules may share an expression, and fire together
 def _logical_time(cron: str, timezone: str, at: int) -> ScheduledTime:
     previous = last_between(parse_cron(cron), zone_named(timezone), -1, at - 1)
-    said = "" if previous is None else local_time(previous, timezone)
-    return ScheduledTime(at=local_time(at, timezone), previous=said, timezone=timezone)
+    previous_text = "" if previous is None else local_time(previous, timezone)
+    return ScheduledTime(at=local_time(at, timezone), previous=previous_text, timezone=timezone)
 
 
 def parse_instant(text: str, schedule: Schedule) -> int:

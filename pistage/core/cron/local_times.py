@@ -1,6 +1,9 @@
 """Computation of the local times that match a cron expression, ignoring time zones and clock changes.
 
 A local time is an integer: the seconds since 1970-01-01 00:00:00 on the same clock.
+
+Sets of values are bit sets, in which bit N stands for the value N. Days of the month therefore start at bit 1, and
+weekdays at bit 0, which is Sunday.
 """
 
 from __future__ import annotations
@@ -12,7 +15,8 @@ from pistage.core.cron.expressions import YEAR_LAST, Cron
 _DAY_S = 86_400
 _EPOCH_DAY = date(1970, 1, 1).toordinal()
 _MONTH_DAYS = (0, 31, 28, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31)
-_EVERY_WEEK = 1 | 1 << 7 | 1 << 14 | 1 << 21 | 1 << 28
+_SEVEN_DAYS = 0b111_1111
+_EVERY_WEEK = 1 | 1 << 7 | 1 << 14 | 1 << 21 | 1 << 28  # multiplying one week's bits by this repeats them five times
 
 
 def at_or_after(cron: Cron, local_s: int) -> int | None:
@@ -37,9 +41,9 @@ def at_or_after(cron: Cron, local_s: int) -> int | None:
 
 def days_in(cron: Cron, year: int, month: int) -> int:
     """Return the days of a month that match the day fields, as a bit set. The month and year fields are ignored."""
-    first = date(year, month, 1).toordinal() % 7
+    first = date(year, month, 1).toordinal() % 7  # the weekday of day 1
     last = month_length(year, month)
-    whole = (2 << last) - 2
+    whole = (2 << last) - 2  # the bits from 1 to `last`
     days = cron.days.bits & whole
     for rule in cron.day_rules:
         day = last - rule.day if rule.is_from_end else rule.day
@@ -47,8 +51,11 @@ def days_in(cron: Cron, year: int, month: int) -> int:
             days |= 1 << (_nearest_weekday(day, first, last) if rule.is_nearest_weekday else day)
     weekdays = _on_weekdays(cron.weekdays.bits, first) & whole
     for each in cron.weekday_rules:
-        of_the_kind = _on_weekdays(1 << each.weekday, first) & whole
-        weekdays |= of_the_kind & (127 << (last - 6) if each.nth is None else 127 << (each.nth * 7 - 6))
+        # The nth Friday is the one in the month's nth seven days, and the last Friday the one in its last seven days.
+        on_weekday = _on_weekdays(1 << each.weekday, first) & whole
+        week_end = last if each.nth is None else each.nth * 7
+        week = _SEVEN_DAYS << (week_end - 6)
+        weekdays |= on_weekday & week
     # Vixie cron's rule: if either field is a star, a day must match both fields. Otherwise one is enough.
     return days & weekdays if cron.days.is_star or cron.weekdays.is_star else days | weekdays
 
@@ -69,7 +76,7 @@ def _day_at_or_after(cron: Cron, day: int) -> int | None:
     start = date.fromordinal(day + _EPOCH_DAY)
     year = start.year
     month = start.month
-    least = start.day
+    least = start.day  # the first day of `month` that may match
     while year <= YEAR_LAST:
         if cron.years.bits and not cron.years.bits >> year & 1:
             later = _next_bit(cron.years.bits, year)
@@ -90,7 +97,8 @@ def _day_at_or_after(cron: Cron, day: int) -> int | None:
         named = _next_bit(days_in(cron, year, month), least)
         if named is not None:
             return date(year, month, named).toordinal() - _EPOCH_DAY
-        year, month, least = (year, month + 1, 1) if month < 12 else (year + 1, 1, 1)
+        year, month = (year, month + 1) if month < 12 else (year + 1, 1)
+        least = 1
     return None
 
 
@@ -119,9 +127,9 @@ def _nearest_weekday(day: int, first: int, last: int) -> int:
     The month starts on the weekday `first` and has `last` days.
     """
     match (first + day - 1) % 7:
-        case 6:
+        case 6:  # Saturday: the Friday before, or Monday the 3rd if that Friday is in another month
             return day - 1 if day > 1 else 3
-        case 0:
+        case 0:  # Sunday: the Monday after, or the Friday before if that Monday is in another month
             return day + 1 if day < last else day - 2
         case _:
             return day
@@ -133,13 +141,16 @@ def _on_weekdays(bits: int, first: int) -> int:
     `bits` is the bit set of the wanted weekdays, and `first` is the weekday on which the month starts. The result
     covers five full weeks, so it can include days up to 35.
     """
-    return ((bits >> first | bits << (7 - first)) & 127) * _EVERY_WEEK << 1
+    first_week = (bits >> first | bits << (7 - first)) & _SEVEN_DAYS  # rotated, so that bit 0 is day 1
+    return (first_week * _EVERY_WEEK) << 1
 
 
 def _next_bit(bits: int, least: int) -> int | None:
+    """Return the lowest value in a bit set that is at least `least`, or None."""
     rest = bits >> least
     return least + _lowest(rest) if rest else None
 
 
 def _lowest(bits: int) -> int:
+    """Return the lowest value in a non-empty bit set. `bits & -bits` keeps only the lowest set bit."""
     return (bits & -bits).bit_length() - 1

@@ -43,7 +43,7 @@ class _Shape(Frozen, kw_only=False):
     syntax.
 
     Only fields in the Quartz dialect allow ranges that wrap around, accept `/5` for `*/5`, and limit the size of a
-    step.
+    step. `names` are words such as JAN that stand for consecutive values, starting with the value `first_name`.
     """
 
     name: str
@@ -80,8 +80,8 @@ _QUARTZ = (
     _Shape("year", YEAR_FIRST, YEAR_LAST, is_quartz=True),
 )
 _EVERY_YEAR = Field(bits=0, is_star=True)
-_EVERY_DAY = Field(bits=(1 << 32) - 2, is_star=True)
-_EVERY_WEEKDAY = Field(bits=127, is_star=True)
+_EVERY_DAY = Field(bits=(1 << 32) - 2, is_star=True)  # bits 1 to 31
+_EVERY_WEEKDAY = Field(bits=127, is_star=True)  # bits 0 to 6
 
 
 def parse_cron(text: str) -> Cron:
@@ -120,6 +120,7 @@ def parse_cron(text: str) -> Cron:
             f"'{_shown(written)}' uses Quartz characters (L W #), and Quartz needs 6 or 7 fields, seconds first",
             _hint_to_write(_with_seconds(parts)),
         )
+    # AWS has no seconds, so its day fields, which may be `?`, have the indexes 2 and 4 instead of 3 and 5.
     if len(parts) == 6 and "?" in (parts[2], parts[4]) and parts[5] != "?":
         raise CronError(
             f"'{_shown(written)}' has minutes first and years last, as in AWS; in Pistage, 6 fields start with seconds",
@@ -137,7 +138,8 @@ def _check_that_it_is_only_a_time(written: str, parts: list[str]) -> None:
     """Raise CronError if the expression has other parts of a crontab line: a leading time zone or a command."""
     if parts and parts[0].startswith(("TZ=", "CRON_TZ=")):
         raise CronError(f"'{_shown(written)}' starts with a time zone", "set the zone with 'timezone' or --timezone")
-    if any(re.match(r"/[^\d,]|\./|~", part) for part in parts[5:]):  # `/2` is a Quartz step, not a path
+    # A command starts like a path: `/bin/backup`, `./backup` or `~/backup`. `/2` is a Quartz step, not a path.
+    if any(re.match(r"/[^\d,]|\./|~", part) for part in parts[5:]):
         raise CronError(f"'{_shown(written)}' has a command after its five fields", "remove the command")
 
 
@@ -147,7 +149,8 @@ def _shown(text: str) -> str:
 
 def _is_quartz(parts: list[str]) -> bool:
     """Return whether a day field has a Quartz-only character, ignoring names such as WED and JUL."""
-    bare = re.sub(r"[A-Z]{3}", "", " ".join((parts[-3], parts[-1]) if len(parts) == 5 else (parts[3], parts[5])))
+    day_fields = (parts[2], parts[4]) if len(parts) == 5 else (parts[3], parts[5])
+    bare = re.sub(r"[A-Z]{3}", "", " ".join(day_fields))
     return any(char in bare for char in "?LW#")
 
 
@@ -156,6 +159,7 @@ def _with_seconds(parts: list[str]) -> list[str]:
 
     Weekday numbers become names, because Quartz counts from 1 where classic cron counts from 0.
     """
+    # Replace each single digit, unless it follows `#` or `/` and so is a count: `5#3` becomes `FRI#3`.
     days = re.sub(r"(?<![#/0-9])[0-7](?![0-9])", lambda day: _DAYS[int(day[0]) % 7], parts[4])
     return ["0", *parts[:4], "?" if days == "*" else days]
 
@@ -186,7 +190,7 @@ def _classic(text: str, parts: list[str]) -> Cron:
         hours=hours,
         days=days,
         months=months,
-        # Both 0 and 7 mean Sunday.
+        # Both 0 and 7 mean Sunday, so move bit 7 to bit 0.
         weekdays=Field(bits=(weekdays.bits | weekdays.bits >> 7) & 127, is_star=weekdays.is_star),
         years=_EVERY_YEAR,
     )
@@ -203,6 +207,7 @@ def _quartz(text: str, parts: list[str]) -> Cron:
         raise CronError("Quartz takes either a day of the month or a day of the week, not both", "make one of them '?'")
     plain_days, day_rules = _days(days)
     plain_weekdays, weekday_rules = _weekdays(weekdays)
+    years = parts[6] if len(parts) == 7 else "*"
     return Cron(
         text=text,
         dialect=Dialect.QUARTZ,
@@ -212,7 +217,7 @@ def _quartz(text: str, parts: list[str]) -> Cron:
         days=plain_days,
         months=_field(parts[4], _QUARTZ[4]),
         weekdays=plain_weekdays,
-        years=_EVERY_YEAR if parts[6:] in ([], ["*"]) else _field(parts[6], _QUARTZ[6]),
+        years=_EVERY_YEAR if years == "*" else _field(years, _QUARTZ[6]),
         day_rules=day_rules,
         weekday_rules=weekday_rules,
     )
@@ -230,6 +235,7 @@ def _field(part: str, shape: _Shape) -> Field:
 
 
 def _term(term: str, part: str, shape: _Shape) -> list[int]:
+    """Return the values of one item of a list, such as `5`, `1-5` or `*/10`. `part` is the whole field, for errors."""
     base, slash, step_text = term.partition("/")
     step = _step(step_text, part, shape) if slash else 1
     first, dash, last = base.partition("-")
@@ -271,9 +277,9 @@ def _number(text: str, part: str, shape: _Shape) -> int:
         return shape.names.index(text) + shape.first_name
     if re.fullmatch(r"[0-9]{1,4}", text) and shape.least <= int(text) <= shape.most:
         return int(text)
-    came = f"not '{_shown(text)}'" if text else "but a value is missing"
+    problem = f"not '{_shown(text)}'" if text else "but a value is missing"
     raise CronError(
-        f"the {shape.name} field '{_shown(part)}' takes {shape.expected}, {came}", "use '*' to match every value"
+        f"the {shape.name} field '{_shown(part)}' takes {shape.expected}, {problem}", "use '*' to match every value"
     )
 
 
@@ -284,6 +290,7 @@ def _days(part: str) -> tuple[Field, tuple[DayRule, ...]]:
     plain = []
     rules = []
     for term in part.split(","):
+        # Either L with an optional offset and an optional W, or a day with W.
         found = re.fullmatch(r"(L)(?:-([0-9]{1,2}))?(W)?|([0-9]{1,2})(W)", term)
         if found is None:
             plain.append(term)
@@ -321,7 +328,7 @@ def _weekdays(part: str) -> tuple[Field, tuple[WeekdayRule, ...]]:
             )
         rules.append(WeekdayRule(weekday=_number(day, part, shape) - 1, nth=None if nth is None else int(nth)))
     field = _field(",".join(plain), shape) if plain else Field(bits=0)
-    return Field(bits=field.bits >> 1, is_star=field.is_star), tuple(rules)
+    return Field(bits=field.bits >> 1, is_star=field.is_star), tuple(rules)  # in a `Cron`, Sunday is 0
 
 
 def _check_that_it_fires(cron: Cron, parts: list[str]) -> None:

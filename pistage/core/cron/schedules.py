@@ -157,21 +157,25 @@ class Timer(Frozen, kw_only=False):
                 fires = self._latest(since, last, limit)
         if fires and fires[0] == first:
             return DueOccurrences(fires=fires)
-        return DueOccurrences(self._missed(decided_until, fires[0] - 1 if fires else last), fires)
+        missed_until = fires[0] - 1 if fires else last
+        return DueOccurrences(self._missed(decided_until, missed_until), fires)
 
     def _latest(self, after: int, last: int, limit: int) -> tuple[int, ...]:
         """Return the most recent times in (`after`, `last`] at which the schedule fires, oldest first and at most
         `limit` of them.
         """
+        # Look back one minute, and double that until there are enough times, so as not to list the whole interval.
         span = 60_000
+        times_max = WINDOW_MAX_MS // 1000 + 1  # one for each second of the longest window
         while True:
             since = max(after, last - span)
-            times = times_between(self.cron, self.zone, since, last, WINDOW_MAX_MS // 1000 + 1)
+            times = times_between(self.cron, self.zone, since, last, times_max)
             if len(times) >= limit or since == after:
                 return tuple(deque(times, maxlen=limit))
             span *= 2
 
     def _missed(self, after: int, until: int) -> MissedOccurrences:
+        """Summarize the times in (`after`, `until`] as missed. There must be at least one."""
         last = last_between(self.cron, self.zone, after, until)
         assert last is not None, "the first one does not fire"
         times = times_between(self.cron, self.zone, after, last, COUNTED_MAX + 1)

@@ -18,7 +18,9 @@ _FIELDS: Final = (
     ("month", 12, "year"),
     ("day of the week", 7, "week"),
 )
-_UNITS: Final = ("seconds", "minutes", "hours", "days", "months", "days")
+_UNITS: Final = ("seconds", "minutes", "hours", "days", "months", "days")  # of a step in each field
+_MINUTE_PLACE: Final = 1
+_WEEKDAY_PLACE: Final = 5
 _DAYS: Final = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
 _INSTEAD_MAX: Final = 4  # maximum number of expressions suggested for one interval; more would be impractical
 
@@ -51,7 +53,7 @@ def cron_step_warnings(cron: Cron) -> tuple[CronStepWarning, ...]:
         if 2 * step <= size or step == size:
             continue
         # Day names mean the same in every dialect, but day numbers do not.
-        values = [_DAYS[value] if place == 5 else value for value in sorted(field.values)]
+        values = [_DAYS[value] if place == _WEEKDAY_PLACE else value for value in sorted(field.values)]
         fires = " and ".join(map(str, values)) + (" only" if len(values) == 1 else "")
         plain = [*parts[:place], ",".join(map(str, values)), *parts[place + 1 :]]
         shown = " ".join(plain[1:] if cron.dialect is Dialect.CRON else plain)
@@ -72,20 +74,23 @@ def interval_hint(parts: Sequence[str], place: int, step: int, dialect: Dialect 
     None if more than a few expressions would be needed. `parts` holds the fields of the original expression, starting
     with the seconds. `place` is the index of the field that has the step.
     """
-    if place > 1 or parts[place + 1] != "*":
+    if place > _MINUTE_PLACE or parts[place + 1] != "*":
         return None
-    size = _FIELDS[place][1]
-    larger = _FIELDS[place + 1][1]
-    if size * larger % step:
+    _, size, _ = _FIELDS[place]
+    _, larger_size, _ = _FIELDS[place + 1]
+    cycle = size * larger_size  # the minutes of a day, or the seconds of an hour
+    if cycle % step:
         return None
-    at: dict[int, list[int]] = {}
-    for time in range(0, size * larger, step):
-        at.setdefault(time % size, []).append(time // size)
-    if len(at) > _INSTEAD_MAX:
+    # Each value of the field gets one expression. For 90 minutes, minute 0 has the hours 0, 3, 6 and so on, and
+    # minute 30 has the hours 1, 4, 7 and so on.
+    larger_by_value: dict[int, list[int]] = {}
+    for time in range(0, cycle, step):
+        larger_by_value.setdefault(time % size, []).append(time // size)
+    if len(larger_by_value) > _INSTEAD_MAX:
         return None
     crontabs = []
-    for value, those in at.items():
-        fields = [*parts[:place], str(value), _spaced_field(those, larger), *parts[place + 2 :]]
+    for value, larger_values in larger_by_value.items():
+        fields = [*parts[:place], str(value), _spaced_field(larger_values, larger_size), *parts[place + 2 :]]
         crontabs.append(f"'{' '.join(fields[1:] if dialect is Dialect.CRON else fields)}'")
     schedules = "" if len(crontabs) == 1 else f"{len(crontabs)} schedules, "
     return f"for every {step} {_UNITS[place]} write {schedules}{' and '.join(crontabs)}"

@@ -1,7 +1,15 @@
 """Detection of indentation mistakes that move a command or a guard (`when`, `needs`, ...) to where it has no effect.
 
 The command or guard can end up under an unknown key, in a free-form mapping such as `env`, or in a multi-line string.
-The last two can contain anything, so there it is an error only if it has no other plausible meaning.
+The last two can contain anything, so there it is an error only if it has no other plausible meaning. For example, this
+defines a variable named `when`, and the step runs unconditionally:
+
+    - run: ./deploy
+      env:
+        STAGE: production
+        when: .git.branch == 'main'
+
+`report.slip` reports a probable mistake: an error when a file is submitted, and a warning in a stored file.
 """
 
 from __future__ import annotations
@@ -25,18 +33,22 @@ _EVENTS: Final = frozenset({"push", "pull_request"})
 #: Mappings in which the author chooses the key names. In any other mapping, a misplaced key is caught because its value
 #: is invalid there.
 _FREE_NAMES: Final = ("env", "environment", "secrets", "with", "settings", "matrix", "artifacts", "files", "agent")
+#: Keys whose value is free text.
 _TEXTS: Final = frozenset({"description", "todo", "title", "message", "stdin"})
 #: Keys that get a warning inside any free-form mapping, such as `with`. Other keys, such as `image`, are too common as
 #: parameter or setting names.
 _SIGNIFICANT: Final = GUARDS | {"run", "dep", "concurrency", "schedule", "after", "on"}
+#: A value of `when` that is clearly a condition: a keyword such as `always`, or an expression that starts with a
+#: reference such as `.git.branch`. `not`, `{{` and `(` may come before the reference.
 _CONDITION: Final = re.compile(r"(success|failure|always|false)$|(not |\{\{ ?|\()*\.[^\W\d][\w.]*( |$)")
+#: A line that looks like a YAML key, such as `when: always`, or with `dash`, like `- run: make`.
 _KEY_LINE: Final = re.compile(r" *(?P<dash>- +)?(?P<key>\w+):( |$)")
 
 
 def find_work(report: DocumentReport, outer: ScalarNode, value: Node) -> ScalarNode | None:
     """Return the first key, at any depth of `value`, that is a command or a guard such as `when`.
 
-    Return None if there is none.
+    `outer` is the key whose value is searched. Return None if there is no such key.
 
     Custom `x-` keys are skipped, and so are YAML anchors that are used elsewhere through an alias.
     """
@@ -50,11 +62,12 @@ def find_work(report: DocumentReport, outer: ScalarNode, value: Node) -> ScalarN
     for name, item in value.entries.items():
         if is_null(item) or re.match(NOTE, name):
             continue
-        if not _is_command(name, value) and not is_guard(report, name, item):
-            if found := find_work(report, outer, item):
-                return found
-        elif not any(_is_aliased(report, outer, one) for one in (item, *value.keys.values())):
-            return value.keys[name]
+        if _is_command(name, value) or is_guard(report, name, item):
+            is_used_elsewhere = any(_is_aliased(report, outer, one) for one in (item, *value.keys.values()))
+            if not is_used_elsewhere:
+                return value.keys[name]
+        elif found := find_work(report, outer, item):
+            return found
     return None
 
 
@@ -67,7 +80,7 @@ def is_guard(report: DocumentReport, name: str, value: Node) -> bool:
     if name == "when":
         return isinstance(value, ScalarNode) and _CONDITION.match(value.text) is not None
     if name == "needs":
-        return report.source is not None and not report.source.task_names.isdisjoint(_list_words(value))
+        return report.source is not None and any(word in report.source.task_names for word in _list_words(value))
     return name in {"approve", "deploys", "retires"} and not is_null(value) and not isinstance(value, ListNode)
 
 
@@ -75,7 +88,7 @@ def has_events(key: str, value: Node) -> bool:
     """Return whether an unknown top-level key looks like a mistyped trigger: an event such as `push` that belongs under
     `on`, or a misspelling of `on`.
     """
-    resembles_on = len(key) <= 3 and re.search("[noNO]", key) is not None
+    resembles_on = len(key) <= 3 and re.search("[noNO]", key) is not None  # such as `no`, `in` or `onn`
     return key in _EVENTS or (resembles_on and _names_event(value))
 
 
@@ -124,6 +137,7 @@ def _check_names(report: DocumentReport, parent: str, names: MapNode, level: Lev
         is_pipeline_key = name in level.keys or name in GUARDS or name in {"run", "dep"}
         if source is None or not (is_task or is_pipeline_key):
             continue
+        # The name is intended if it is quoted or inline, or if the file uses it as a variable or parameter.
         if not source.starts_line(key) or name.lower() in source.references:
             continue
         if name == "on" and _names_event(value) and level.what == "a pipeline file":
@@ -167,7 +181,9 @@ def _check_lines(report: DocumentReport, key: str, value: ScalarNode) -> None:
         return
     at, name = suspect
     # The script is not rendered yet, so the scanner can take a `#` in a template for a comment, and miss a quote.
-    has_false_comment = any("#" in part.partition("}}")[0] for part in value.text[: offsets[at]].split("{{")[1:])
+    text_before = value.text[: offsets[at]]
+    templates = (part.partition("}}")[0] for part in text_before.split("{{")[1:])
+    has_false_comment = any("#" in template for template in templates)
     is_command = not has_false_comment and shell.starts_command(offsets[at])
     loses_guard_or_work = trailing_key is not None and name in GUARDS | WORK
     is_error = key == "run" and loses_guard_or_work and is_command
@@ -205,13 +221,15 @@ def _first_step(lines: list[str], offsets: list[int], shell: ShellReader) -> tup
 def _check_items(report: DocumentReport, key: str, value: Node) -> None:
     """Report list items that YAML has joined into one string because of their indentation or a missing dash."""
     hint = "start each item with '- ' in the same column; if one string is intended, put it in quotes"
-    for item in value.items if isinstance(value, ListNode) else (value,):
+    items = value.items if isinstance(value, ListNode) else (value,)
+    for item in items:
         if isinstance(item, ScalarNode) and len(item.rows) > 1:
             message = f"{len(item.rows)} lines of '{key}' are read as one string: {shortened(item.text)}"
             has_dash = any(row.startswith("- ") for row in item.rows[1:])
-            if has_dash and item is not value:
+            is_in_list = item is not value
+            if has_dash and is_in_list:
                 report.slip(item, "joined-items", message, hint, effect="")
-            elif has_dash or (item is not value and key != "run"):  # `check_shell_text` handles multi-line commands
+            elif has_dash or (is_in_list and key != "run"):  # `check_shell_text` handles multi-line commands
                 report.warn(item, "joined-items", message, hint)
 
 
@@ -231,7 +249,8 @@ def _is_blank(node: Node) -> bool:
 
 
 def _names_event(value: Node) -> bool:
-    return not _EVENTS.isdisjoint(value.keys if isinstance(value, MapNode) else _list_words(value))
+    words = value.keys if isinstance(value, MapNode) else _list_words(value)
+    return any(word in _EVENTS for word in words)
 
 
 def _list_words(value: Node) -> list[str]:

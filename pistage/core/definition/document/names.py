@@ -14,7 +14,8 @@ from pistage.value import replace
 _JOINERS: Final = "\u200c\u200d"
 #: The flag emoji of England, Scotland and Wales: a black flag, invisible tag letters and an end mark.
 _FLAG = re.compile("\U0001f3f4[\U000e0020-\U000e007e]+\U000e007f")
-_LINES: Final = frozenset({"Cc", "Cs", "Zl", "Zp"})
+#: The Unicode categories of control characters, surrogates, and line and paragraph separators.
+_UNSHOWABLE_CATEGORIES: Final = frozenset({"Cc", "Cs", "Zl", "Zp"})
 HINT: Final = "a name is one line of printable characters"
 
 
@@ -37,7 +38,8 @@ def problem_of_name(text: str) -> str | None:
     """Return the reason why `text` is not a valid name, or None if it is valid."""
     if len(text) > limits.NAME_CHARS_MAX:
         return f"has {len(text)} characters; at most {limits.NAME_CHARS_MAX} are allowed"
-    if not text.isprintable() and (problem := _problem_of_characters(text)) is not None:
+    problem = None if text.isprintable() else _problem_of_characters(text)
+    if problem is not None:
         return problem
     if text != text.strip():
         return "starts or ends with a space"
@@ -49,12 +51,12 @@ def _problem_of_characters(text: str) -> str | None:
 
     Characters that Python does not know are accepted.
     """
-    seen = _FLAG.sub("\U0001f3f4", text)
-    for place, char in enumerate(seen):
+    without_tags = _FLAG.sub("\U0001f3f4", text)
+    for place, char in enumerate(without_tags):
         category = unicodedata.category(char)
-        if category in _LINES:
+        if category in _UNSHOWABLE_CATEGORIES:
             return "contains a character that cannot be shown on one line"
-        is_inside = 0 < place < len(seen) - 1
-        if category == "Cf" and not (char in _JOINERS and is_inside):
+        is_inside = 0 < place < len(without_tags) - 1
+        if category == "Cf" and not (char in _JOINERS and is_inside):  # "Cf" has the invisible format characters
             return f"contains U+{ord(char):04X} ({unicodedata.name(char, 'unnamed').lower()}), which is invisible"
     return None

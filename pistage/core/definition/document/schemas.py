@@ -10,7 +10,7 @@ from pistage.core.definition.document.declaration import NOTE, KeySpec, Level, S
 from pistage.core.definition.document.units import CORES, MEMORY_BYTES_MIN, SIZE
 from pistage.core.values.durations import DURATION
 
-_TEMPLATE: Final = r"\{[{%]"
+_TEMPLATE: Final = r"\{[{%]"  # the start of a template: `{{` or `{%`
 _NUMBER: Final = r"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?"
 _DURATIONS: Final = "a duration: 90s, 10m, 1h30m or a number of seconds"
 #: Editors show this message instead of the pattern. Other validators ignore it, as they do `errorMessage`.
@@ -34,7 +34,7 @@ def name() -> Schema:
     return {
         "type": "string",
         "maxLength": limits.NAME_CHARS_MAX,
-        "pattern": r"^(?!\.\.?$)\S(?:.*\S)?$",
+        "pattern": r"^(?!\.\.?$)\S(?:.*\S)?$",  # the lookahead excludes "." and ".."
         _PATTERN_MESSAGE: "expected one line without spaces around it",
     }
 
@@ -50,35 +50,45 @@ def boolean() -> Schema:
 
 def count(most: int, least: int = 0) -> Schema:
     """Return the schema of an integer from `least` to `most`."""
-    return {"type": ["integer", "string"], "minimum": least, "maximum": most, **_whole(r"\d{1,9}", "a whole number")}
+    return {
+        "type": ["integer", "string"],
+        "minimum": least,
+        "maximum": most,
+        **_string_form(r"\d{1,9}", "a whole number"),
+    }
 
 
 def number(most: float, least: float = 0) -> Schema:
-    return {"type": ["number", "string"], "minimum": least, "maximum": most, **_whole(_NUMBER, "a number")}
+    return {"type": ["number", "string"], "minimum": least, "maximum": most, **_string_form(_NUMBER, "a number")}
 
 
 def duration() -> Schema:
     most = limits.TASK_TIMEOUT_MAX_S
-    return {"type": ["string", "number"], "exclusiveMinimum": 0, "maximum": most, **_whole(DURATION, _DURATIONS)}
+    return {"type": ["string", "number"], "exclusiveMinimum": 0, "maximum": most, **_string_form(DURATION, _DURATIONS)}
 
 
 def lasting() -> Schema:
     """Return the schema of a duration with no maximum, or `forever`."""
     kinds: Schema = {"type": ["string", "number"], "exclusiveMinimum": 0}
-    return kinds | _whole(f"{DURATION}|forever", f"{_DURATIONS}, or forever")
+    return kinds | _string_form(f"{DURATION}|forever", f"{_DURATIONS}, or forever")
 
 
 def delay(most_ms: int) -> Schema:
     """Return the schema of a duration that may be 0."""
-    return {"type": ["string", "number"], "minimum": 0, "maximum": most_ms // 1000, **_whole(DURATION, _DURATIONS)}
+    return {
+        "type": ["string", "number"],
+        "minimum": 0,
+        "maximum": most_ms // 1000,
+        **_string_form(DURATION, _DURATIONS),
+    }
 
 
 def size() -> Schema:
-    return {"type": ["string", "integer"], "minimum": MEMORY_BYTES_MIN, **_whole(SIZE, "a size: 512Mi or 2g")}
+    return {"type": ["string", "integer"], "minimum": MEMORY_BYTES_MIN, **_string_form(SIZE, "a size: 512Mi or 2g")}
 
 
 def cores() -> Schema:
-    return {"type": ["string", "number"], "exclusiveMinimum": 0, **_whole(CORES, "cores: 0.5, 2 or 500m")}
+    return {"type": ["string", "number"], "exclusiveMinimum": 0, **_string_form(CORES, "cores: 0.5, 2 or 500m")}
 
 
 def choice(words: Iterable[str], *, may_render: bool = False) -> Schema:
@@ -113,13 +123,16 @@ def map_of(value: Schema, *, names: str | None = None, least: int = 0) -> Schema
 def any_of(*schemas: Schema) -> Schema:
     """Return a schema that accepts any of `schemas`.
 
-    Schemas of different types are merged instead of using `anyOf`, so that editors can report precise errors.
+    Schemas of different types are merged instead of using `anyOf`, so that editors can report precise errors. For
+    example, a string and an array become one schema with `"type": ["string", "array"]` and the keywords of both. That
+    is equivalent only if every schema has a type, and no two share a type or a keyword.
     """
     merged: Schema = {"type": []}
     for schema in schemas:
         types = [schema["type"]] if isinstance(schema.get("type"), str) else schema.get("type", [])
         rest = {key: value for key, value in schema.items() if key != "type"}
-        if not types or {*types, *rest} & {*merged["type"], *merged, "anyOf", "allOf"}:
+        unavailable = {*merged["type"], *merged, "anyOf", "allOf"}  # used types and keywords, and unmergeable keywords
+        if not types or {*types, *rest} & unavailable:
             return {"anyOf": list(schemas)}
         merged = {"type": [*merged["type"], *types]} | {key: merged[key] for key in merged if key != "type"} | rest
     return merged
@@ -181,5 +194,6 @@ def none_of(keys: Iterable[str], reason: str) -> Schema:
     return {"properties": dict.fromkeys(keys, NULL | {"errorMessage": reason})}
 
 
-def _whole(pattern: str, expected: str) -> Schema:
+def _string_form(pattern: str, expected: str) -> Schema:
+    """Return the keywords that require a string value to match `pattern` in full, or to contain a template."""
     return {"pattern": rf"^\s*(?:{pattern})\s*$|{_TEMPLATE}", _PATTERN_MESSAGE: f"expected {expected}"}

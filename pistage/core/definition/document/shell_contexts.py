@@ -51,7 +51,7 @@ _TOKEN_INSIDE: Final = {
 }
 _CLOSER_OF: Final = {"'": "'", "$'": "'", '"': '"', "(": ")", "$(": ")", "((": ")", "${": "}", "case": "esac"}
 _COMMAND_ENDS: Final = frozenset(";&|)\n")
-_UNESCAPED_BACKTICK: Final = r"(?<!\\)(?:\\\\)*`"
+_UNESCAPED_BACKTICK: Final = r"(?<!\\)(?:\\\\)*`"  # a backtick after an even number of backslashes
 _END_OF_PIPELINE: Final = re.compile(r"(?<![\\|])\n")  # a line break that does not follow \ or |
 #: Separates the commands in a string that is evaluated: an operator, a subshell, or the ) before an assignment.
 _INNER_SEPARATOR: Final = r"[;&|\n`]|(?<!\w)\(|\)(?=\s+\w+=)"
@@ -236,10 +236,11 @@ class ShellReader:
     def _take_unquoted_token(self, found: re.Match[str]) -> None:
         token = found[0]
         if token == "#" and self._is_between_words():
-            self._skip_past("$")  # the comment
+            self._skip_past("$")  # skips the comment: this pattern matches the end of the line
         elif found["end"] is not None and not self._is_in_arithmetic():
             self._here_documents.append(_here_document(found))
         elif token in _COMMAND_ENDS:
+            # If the command is a shell, its here-document is code. That text is skipped below.
             self._skipped_code = bool(_RUNS_INPUT.search(self._command + " "))
             self._command = ""
             if token == "\n":
@@ -320,4 +321,6 @@ def _unquoted_syntax(command: str) -> re.Pattern[str]:
 
 def _without_middle(command: str) -> str:
     """Shorten a long command to its start, which has the program, and its end, which has the latest option."""
-    return command[:_COMMAND_CHARS_MAX] + command[_COMMAND_CHARS_MAX:][-_COMMAND_CHARS_MAX:]
+    start = command[:_COMMAND_CHARS_MAX]
+    rest = command[_COMMAND_CHARS_MAX:]
+    return start + rest[-_COMMAND_CHARS_MAX:]

@@ -22,6 +22,8 @@ class SourceText:
         """Return the lowercase names of the parameters and variables that the file's source appears to use, as in
         `.name` or `$name`.
         """
+        # Captures `name` in `.name` and `.matrix.name`, unless the dot continues a word or a path. It also captures
+        # `NAME` in `$NAME`, `${NAME}`, `$PISTAGE_NAME` and `$PISTAGE_MATRIX_NAME`.
         pattern = r"(?:(?<![\w/])\.(?:matrix\.)?|\$\{?(?:PISTAGE_(?:[A-Z]+_)?)?)(\w+)"
         return frozenset(name.lower() for name in re.findall(pattern, self._text))
 
@@ -44,6 +46,7 @@ class SourceText:
         return self._uses[type(node), node.line, node.column]
 
     def _line_of(self, node: Node) -> str:
+        """Return the source line on which `node` starts, or "" if there is no such line."""
         return "".join(self._lines[node.line - 1 : node.line])
 
     @cached_property
@@ -52,6 +55,7 @@ class SourceText:
 
     @cached_property
     def _uses(self) -> Counter[tuple[type, int, int]]:
+        """Count the nodes and keys by type and position. An alias repeats its anchor's node, with the same position."""
         nodes = list(walk_nodes(self._root))
         nodes += [key for node in nodes if isinstance(node, MapNode) for key in node.keys.values()]
         return Counter((type(node), node.line, node.column) for node in nodes)

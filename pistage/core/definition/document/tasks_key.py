@@ -19,6 +19,7 @@ def tasks_key_of(root: MapNode) -> str | None:
     has only `tasks`. A stored file therefore never runs differently depending on the leader's release.
     """
     has_script = bool(root.entries.keys() & {"run", "script"})
+    # `get` returns None for a key with a null value too. An empty `uses:` counts only if there is no script.
     if root.get("uses") is not None or ("uses" in root.entries and not has_script):
         return "uses"
     if "tasks" in root.entries and all(root.get(key) is None for key in _OTHER_WORK):

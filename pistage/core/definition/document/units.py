@@ -11,13 +11,16 @@ from pistage.core.plans.plan import Constraint
 
 _NUMBER = re.compile(r"\d{1,15}(?:\.\d{1,9})?")
 _MILLI = re.compile(r"\d{1,7}m")
+#: The groups are the amount, the unit's letter and its suffix: `1.5`, `G` and `iB` in `1.5GiB`.
 _MEMORY = re.compile(r"(\d{1,15}(?:\.\d{1,9})?)\s*([kKmMgGtT]?)([iI]?[bB]?)")
 _MEMORY_UNITS = {"": 1, "k": limits.KIB, "m": limits.MIB, "g": limits.GIB, "t": 1024 * limits.GIB}
 MEMORY_BYTES_MIN: Final = 6 * limits.MIB  # Docker's minimum
 _CPUS_MAX = 1024
 _LABEL = r"[A-Za-z0-9](?:[A-Za-z0-9_./-]{0,98}[A-Za-z0-9])?"
 _LABEL_VALUE = r"[A-Za-z0-9_.:/+-]{1,100}"
+#: `zone in [a, b]` or `zone not in (a)`. The groups are the label, the `not` and the values.
 _SET = re.compile(rf"({_LABEL})\s+(not\s+)?in\s*[\[(]([^\[\]()]*)[\])]")
+#: `gpu=true`, `gpu==true` or `disk!=hdd`. The groups are the label, the operator and the value.
 _EQUAL = re.compile(rf"({_LABEL})\s*(==?|!=)\s*({_LABEL_VALUE})")
 _ABSENT = re.compile(rf"!\s*({_LABEL})")
 _ENVIRONMENT_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]{0,199}")
@@ -35,10 +38,13 @@ def bytes_of(text: str) -> int | None:
     As in Docker, every unit is a power of 1024.
     """
     found = _MEMORY.fullmatch(text)
-    if found is None or (not found[2] and found[3].lower() not in ("", "b")):
+    if found is None:
         return None
-    amount = round(float(found[1]) * _MEMORY_UNITS[found[2].lower()])
-    return amount if MEMORY_BYTES_MIN <= amount < 2**53 else None
+    number, unit, suffix = found.groups()
+    if not unit and suffix.lower() not in ("", "b"):  # an `i` needs a unit before it
+        return None
+    amount = round(float(number) * _MEMORY_UNITS[unit.lower()])
+    return amount if MEMORY_BYTES_MIN <= amount < 2**53 else None  # larger integers are not exact as floats
 
 
 def parse_millicores(text: str) -> int | None:
@@ -90,6 +96,7 @@ def is_label_value(text: str) -> bool:
 
 def constraints_in(text: str) -> list[str]:
     """Split `gpu=true, zone in [a, b]` at commas outside brackets."""
+    # A comma is inside brackets if a closing bracket follows it before any opening one.
     return [part for part in re.split(r",(?![^\[(]*[\])])", text) if part.strip()]
 
 

@@ -2,6 +2,10 @@
 
 Typos and keys of other tools are errors on submission, because the pipeline would otherwise run at a time, in a place
 or in a way that its author did not intend.
+
+A "level" is a kind of mapping, such as a file, a task or a step. `homes` tells for each known key at which levels it
+belongs. A "note" is a key that the author probably wrote as documentation, so it gets only a warning. The tables of
+advice are at the end of this module.
 """
 
 from __future__ import annotations
@@ -71,7 +75,7 @@ def explain_unknown_key(
         if advice.called == "when" and (hint := hint_for_condition(value)):
             advice = replace(advice, hint=hint)
         return _key_of_another_tool(key, advice, level, homes)
-    return _mistyped_sign(key, level) or _misspelt_key(key, level, value, homes)
+    return _mistyped_punctuation(key, level) or _misspelt_key(key, level, value, homes)
 
 
 def misspelt_run(keys: Iterable[str]) -> str | None:
@@ -108,7 +112,7 @@ def _advice_for(key: str, level: Level, value: str) -> _Advice | None:
     for the key.
     """
     name = _plain(key)
-    general = _OWN.get(level.what, {}).get(name)
+    general = _ADVICE_BY_LEVEL.get(level.what, {}).get(name)
     if general is None and level.has_work:
         general = _ADVICE.get(name)
     if general is None:
@@ -120,7 +124,8 @@ def _advice_for(key: str, level: Level, value: str) -> _Advice | None:
     return general
 
 
-def _mistyped_sign(key: str, level: Level) -> UnknownKey | None:
+def _mistyped_punctuation(key: str, level: Level) -> UnknownKey | None:
+    """Return the diagnostic for a key with a missing colon or space, or for a mistyped `<<`. Otherwise return None."""
     joined = re.match(_JOINED, key)
     head = (joined["colon"] or joined["blank"]) if joined else None
     if head in level.keys:
@@ -150,7 +155,7 @@ def _misspelt_key(key: str, level: Level, value: str, homes: Mapping[str, KeyHom
         hint = f"did you mean '{near}'? it belongs to {homes[near].only}"
         return UnknownKey("unknown-key", unrecognized, hint, _severity_near(near, value))
 
-    near = closest_match(key, _LONG) if level.has_work else None
+    near = closest_match(key, _LONG_FOREIGN_NAMES) if level.has_work else None
     advice = _advice_for(near, level, value) if near else None
     if advice is not None:
         return _key_of_another_tool(key, advice, level, homes)
@@ -158,7 +163,10 @@ def _misspelt_key(key: str, level: Level, value: str, homes: Mapping[str, KeyHom
 
 
 def _severity_near(known: str, value: str) -> Literal["slip", "warning"]:
-    """Return the severity for a key that resembles the key `known`. A wait for `runs` is never a note."""
+    """Return the severity for a key that resembles the key `known`: only a warning if it may be a note.
+
+    A key like `wait` whose value has `runs` is clearly meant to hold the task back, so it is no note.
+    """
     is_guard = known == "wait" and _is_mapping_with("runs", value)
     return "warning" if known in _NEAR_NOTES and not is_guard else "slip"
 
@@ -224,6 +232,7 @@ def _letter_pairs(key: str) -> set[tuple[str, str]]:
 
 
 def _key_of_another_tool(key: str, advice: _Advice, level: Level, homes: Mapping[str, KeyHome]) -> UnknownKey:
+    """Return the diagnostic for a key that has another name in Pistage, or no equivalent."""
     called = advice.called
     hint = advice.hint
     if level.is_pipeline:
@@ -232,6 +241,7 @@ def _key_of_another_tool(key: str, advice: _Advice, level: Level, homes: Mapping
             hint = f"a pipeline file with 'tasks' supports it: {hint}" if called else f"in a file with 'tasks': {hint}"
         elif called != advice.called:
             hint = f'write "{called}"' + (', as in ["sh", "-c", "make"]' if called == "command" else "")
+    # The level at which Pistage's key belongs, or None if there is no such key.
     where = level.what if called in level.keys else homes.get(called, KeyHome()).level
     code = "unknown-key"
     message = f"'{shortened(key)}' is called '{called}' here"
@@ -271,6 +281,7 @@ _COMPARED_CHARS_MAX: Final = 100  # of an unknown key, which can be of any lengt
 #: Matches a key that YAML joined to its value, as in `{when:false}` and `{needs build}`. The form with a space is
 #: limited to `when` and `needs`, since other words may start a free-text note.
 _JOINED: Final = r"(?P<colon>\w+):|(?P<blank>when|needs) +\S"
+#: The names that pipeline JSON has for the keys of a pipeline file.
 _IN_JSON: Final[Mapping[str, str]] = {
     "needs": "dependencies",
     "env": "environment",
@@ -289,6 +300,7 @@ def _plain(key: str) -> str:
 
 
 def _rows(*rows: tuple[str, str, str]) -> Mapping[str, _Advice]:
+    """Index advice by normalized name. A row has Pistage's key, other tools' names separated by spaces, and a hint."""
     return {_plain(name): _Advice(called, hint) for called, names, hint in rows for name in names.split()}
 
 
@@ -429,13 +441,14 @@ _NOTES: Final[Mapping[str, str]] = {
 }
 _FOREIGN_NAMES: Final = tuple(name for _, names, _ in _TABLE for name in names.split())
 #: Names that are also recognized when misspelled. Short names and `comments` are more likely the author's own keys.
-_LONG: Final = tuple(name for name in _FOREIGN_NAMES if len(_plain(name)) > 6 and name != "commands")
+_LONG_FOREIGN_NAMES: Final = tuple(name for name in _FOREIGN_NAMES if len(_plain(name)) > 6 and name != "commands")
 
 _CONDITIONS: Final = "when if condition only except branch branches"
 _ONLY_IF: Final = f"put the condition in 'when' of the pipeline, a task or a step: {ON_MAIN}"
 _OFF: Final = "(?i)false"
 #: Advice that depends on the value, keyed by a pattern for it. The first match wins. Inside another key,
-#: such as `schedule`, only `_OFF` applies.
+#: such as `schedule`, only `_OFF` applies. The patterns match the value's summary (see `explain_unknown_key`): for
+#: example, `\{changes` matches a mapping whose only key is `changes`, and `\[` matches any list.
 _BY_VALUE: Final[Mapping[str, Mapping[str, _Advice]]] = {
     r"\d+(\.\d+)?": _rows(
         ("timeout", "timeout_minutes timeout_in_minutes", "write timeout: <value>m"),
@@ -462,7 +475,7 @@ _BY_VALUE: Final[Mapping[str, Mapping[str, _Advice]]] = {
     ),
 }
 #: Advice that applies to one level only, keyed by `Level.what`.
-_OWN: Final[Mapping[str, Mapping[str, _Advice]]] = {
+_ADVICE_BY_LEVEL: Final[Mapping[str, Mapping[str, _Advice]]] = {
     "a pipeline file": _rows(
         ("", "depends_on run_after upstream", "to follow another pipeline write after: Build; 'needs' orders tasks"),
         ("", "tags labels", "to keep it as a note, start its name with 'x-'; to select agents, write agent: gpu=true"),

@@ -26,6 +26,7 @@ FAULT_CODES = frozenset({WRONG, MISSING, UNKNOWN, TOO_LARGE})
 At = tuple[str | int, ...]
 _DIGITS_MAX = 63
 _NEAR_MAX = 10  # maximum number of unknown names that get a suggestion
+#: NUL and lone surrogates, which cannot be passed to a command.
 _FORBIDDEN = re.compile("[\0\ud800-\udfff]")
 _JSON_NUMBER = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?")
 
@@ -65,18 +66,19 @@ def check_inputs(
     if size > limits.INPUTS_BYTES_MAX:  # matching this much data against patterns would take too long
         message = f"the inputs{whose} have {size} characters in total; the limit is {limits.INPUTS_BYTES_MAX}"
         faults.append(InputFault((), TOO_LARGE, message, "pass large data in files"))
+        # Skip the values, but do not report their inputs as missing.
         pending = {*pending, *given}
         given = {}
     for name, one in declared.entries.items():
         label = f"the input '{shortened(name)}'{whose}"
         value = given.get(name)
         if value is not None:
-            made, wrong = convert_input_value(one.domain, value, label, (name,))
+            converted, wrong = convert_input_value(one.domain, value, label, (name,))
             is_secret = one.is_secret or isinstance(value, SecretText)
             faults += [_hidden(fault, one.domain, label) for fault in wrong] if is_secret else wrong
             if not wrong:
                 # Conversion would lose the secret marker.
-                values[name] = value if isinstance(value, SecretText) else made
+                values[name] = value if isinstance(value, SecretText) else converted
         elif name in pending:
             continue
         elif one.default is not None:
@@ -86,10 +88,10 @@ def check_inputs(
             faults.append(InputFault((name,), MISSING, f"{label} is required", f"provide {what}"))
         if len(faults) >= limits.FINDINGS_MAX:
             break
-    coming = [*(name for name, value in given.items() if value is not None), *pending]
-    strange = [name for name in dict.fromkeys(coming) if name not in declared.entries]
-    for number, name in enumerate(strange[: limits.FINDINGS_MAX]):
-        faults.append(_unknown(name, declared, whose, looks_near=number < _NEAR_MAX))
+    supplied = [*(name for name, value in given.items() if value is not None), *pending]
+    undeclared = [name for name in dict.fromkeys(supplied) if name not in declared.entries]
+    for number, name in enumerate(undeclared[: limits.FINDINGS_MAX]):
+        faults.append(_unknown(name, declared, whose, suggests_name=number < _NEAR_MAX))
     return CheckedInputs(values, tuple(faults[: limits.FINDINGS_MAX]))
 
 
@@ -114,9 +116,9 @@ def chars_in(value: object) -> int:
     return 0
 
 
-def _unknown(name: str, declared: Inputs, whose: str, *, looks_near: bool) -> InputFault:
+def _unknown(name: str, declared: Inputs, whose: str, *, suggests_name: bool) -> InputFault:
     known = list(declared.entries)
-    if looks_near and (near := closest_match(name, known)) is not None:
+    if suggests_name and (near := closest_match(name, known)) is not None:
         hint = f"did you mean '{shortened(near, 40)}'?"
     elif name in declared.own_names:
         hint = "the pipeline sets it; move it from 'with' to 'inputs' to let callers set it"
@@ -134,7 +136,8 @@ def convert_input_value(domain: InputDomain, value: object, label: str, at: At =
     """
     problem = _problem_of(value)
     if problem is not None:
-        return None, [InputFault(at, WRONG, f"{label} {problem[0]}", problem[1])]
+        what, hint = problem
+        return None, [InputFault(at, WRONG, f"{label} {what}", hint)]
     match domain.type:
         case InputType.STRING | InputType.ENUM:
             return _text_in(domain, value, label, at)
@@ -160,8 +163,8 @@ def _problem_of(value: object) -> tuple[str, str] | None:
     return _too_long(f"{size} bytes") if size > limits.INPUT_VALUE_BYTES_MAX else None
 
 
-def _too_long(came: str) -> tuple[str, str]:
-    return f"has {came}; the limit is {limits.INPUT_VALUE_BYTES_MAX} bytes", "pass large data in a file"
+def _too_long(size: str) -> tuple[str, str]:
+    return f"has {size}; the limit is {limits.INPUT_VALUE_BYTES_MAX} bytes", "pass large data in a file"
 
 
 # --- one value ---------------------------------------------------------------------------------------------
@@ -185,6 +188,7 @@ def _text_in(domain: InputDomain, value: object, label: str, at: At) -> tuple[Va
 
 
 def _formatted_in(domain: InputDomain, value: object, label: str, at: At) -> tuple[Value, list[InputFault]]:
+    """Convert a `version` or a `date`, which are strings in a fixed format."""
     if domain.type is InputType.VERSION:
         text = _written(value) or ""
         found = text if re.fullmatch(VERSION_PATTERN, text) else None
@@ -193,7 +197,8 @@ def _formatted_in(domain: InputDomain, value: object, label: str, at: At) -> tup
         day = parse_iso_date(value) if isinstance(value, str) else None
         found = day.isoformat() if day else None
         examples = "2026-03-31"
-    return found, [] if found else [_wrong(domain, value, label, at, f"write it as {examples}")]
+    faults = [] if found else [_wrong(domain, value, label, at, f"write it as {examples}")]
+    return found, faults
 
 
 def _number_in(domain: InputDomain, value: object, label: str, at: At) -> tuple[Value, list[InputFault]]:
@@ -217,8 +222,10 @@ def _number_in(domain: InputDomain, value: object, label: str, at: At) -> tuple[
 
 
 def _boolean_in(domain: InputDomain, value: object, label: str, at: At) -> tuple[Value, list[InputFault]]:
-    if isinstance(value, bool | Boolean):
-        return value if isinstance(value, bool) else value.value, []
+    if isinstance(value, bool):
+        return value, []
+    if isinstance(value, Boolean):
+        return value.value, []
     if isinstance(value, str) and kind_of(value.strip()) is ScalarKind.BOOLEAN:
         return value.strip().lower() == "true", []
     return None, [_wrong(domain, value, label, at, "write true or false")]
@@ -232,13 +239,14 @@ def _list_in(domain: InputDomain, value: object, label: str, at: At) -> tuple[Va
     faults = []
     most = limits.INPUT_ITEMS_MAX if domain.length_max is None else domain.length_max
     if not _is_between(len(items), domain.length_min, most):
-        spoken = _span(domain.length_min, most if len(items) > most else domain.length_max, "item")
-        faults.append(InputFault(at, WRONG, f"{label} must have {spoken}, not {len(items)}", "add or remove items"))
+        shown_max = most if len(items) > most else domain.length_max  # the general limit is named only if exceeded
+        allowed = _span(domain.length_min, shown_max, "item")
+        faults.append(InputFault(at, WRONG, f"{label} must have {allowed}, not {len(items)}", "add or remove items"))
     of_items = domain.items or InputDomain()
     values = []
     for number, item in enumerate(items[: limits.INPUT_ITEMS_MAX]):
-        made, wrong = convert_input_value(of_items, item, f"item {number + 1} of {label}", (*at, number))
-        values.append(made)
+        converted, wrong = convert_input_value(of_items, item, f"item {number + 1} of {label}", (*at, number))
+        values.append(converted)
         faults += wrong
         if len(faults) >= limits.FINDINGS_MAX:
             break
@@ -284,6 +292,7 @@ def _number_of(value: object) -> Number | None:
 
 
 def _digits_of(value: float) -> str:
+    """Return a number as text, or "" for an integer that has too many digits."""
     if isinstance(value, int) and abs(value) >= 10**_DIGITS_MAX:
         return ""
     return str(value)
@@ -335,7 +344,7 @@ def _size(value: Value) -> int:
         case Sequence():
             return sum(_size(item) + 2 for item in value)
         case _:
-            return 5
+            return len("false")
 
 
 # --- message formatting ---
@@ -350,8 +359,7 @@ def describe_domain(domain: InputDomain) -> str:  # noqa: PLR0911  # one return 
             return f"one of {', '.join(spelled)}{more}" if len(domain.options) > 1 else spelled[0]
         case InputType.NUMBER | InputType.INTEGER:
             word = "an integer" if domain.type is InputType.INTEGER else "a number"
-            if _has_both(domain):
-                assert domain.least is not None and domain.most is not None
+            if domain.least is not None and domain.most is not None:
                 return f"{word} from {domain.least.text} to {domain.most.text}"
             if domain.least is not None:
                 return f"{word} of at least {domain.least.text}"
@@ -402,11 +410,8 @@ def _is_between(count: int, least: int | None, most: int | None) -> bool:
     return (least is None or count >= least) and (most is None or count <= most)
 
 
-def _has_both(domain: InputDomain) -> bool:
-    return domain.least is not None and domain.most is not None
-
-
 def _span(least: int | None, most: int | None, what: str) -> str:
+    """Describe a range of counts, such as "at most 1 item" or "3 to 40 characters"."""
     if not least:
         return f"at most {most} {what}{'' if most == 1 else 's'}"
     if most is None:

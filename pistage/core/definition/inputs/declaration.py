@@ -12,7 +12,7 @@ from pistage.core.values.nodes import SourcePosition
 from pistage.value import Frozen, field, replace
 
 #: The syntax of a `version` input. Only well-known suffixes are allowed, because an arbitrary one could name a host,
-#: path or image. This makes a version as safe in a script as a number.
+#: path or image. This makes a version as safe in a script as a number. Examples: 1.4, v1.4.0, 1.4.0-rc.1 and 3.13b2.
 VERSION_PATTERN: Final = r"^v?[0-9]+(\.[0-9]+){0,3}(-(alpha|beta|rc|pre|dev)(\.?[0-9]+)?|(a|b|rc)[0-9]+)?$"
 
 
@@ -50,7 +50,7 @@ class InputDomain(Frozen):
 
         Strings that must match a pattern still count as free-form, because the pattern may allow shell code.
         """
-        one = self.items or self
+        one = self if self.items is None else self.items  # for a list, its items decide
         return one.type in {InputType.STRING, InputType.LIST} and not one.options
 
     @property

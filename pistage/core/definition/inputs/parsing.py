@@ -39,7 +39,7 @@ from pistage.value import replace
 
 #: Type names from other tools. Those in SAME_TYPES are accepted, and the others get a suggestion.
 SAME_TYPES = {"choice": InputType.ENUM, "array": InputType.LIST}
-_ELSEWHERE = {
+_SUGGESTED_TYPES = {
     "text": "string",
     "str": "string",
     "int": "integer",
@@ -107,16 +107,16 @@ INPUT_SPELLINGS: Final = spellings_of(ITEMS.declared)
 
 def _bounds_schema(kind: InputType) -> Schema:
     """Return a schema that rejects the constraint keys that do not apply to the type `kind`."""
-    spelt = [kind, *(other for other, same in SAME_TYPES.items() if same is kind)]
-    others = frozenset().union(*KEYS_OF_TYPES.values()) - KEYS_OF_TYPES[kind]
-    known = {one: row for row in INPUT_SPELLINGS for one in row}
-    is_kind: Schema = {"properties": {"type": {"enum": [str(one) for one in spelt]}}}
+    type_names = [kind, *(other for other, same in SAME_TYPES.items() if same is kind)]
+    keys_of_other_types = _ALL_KEYS - KEYS_OF_TYPES[kind]
+    spellings_by_key = {key: spellings for spellings in INPUT_SPELLINGS for key in spellings}
+    is_kind: Schema = {"properties": {"type": {"enum": [str(one) for one in type_names]}}}
     if kind is InputType.STRING:  # the default type
         is_kind["properties"]["type"]["enum"].append(None)
     else:
         is_kind["required"] = ["type"]
-    absent = [spelling for key in sorted(others) for spelling in known.get(key, (key,))]
-    needed = schemas.one_present(*known["options"]) if kind is InputType.ENUM else {}
+    absent = [spelling for key in sorted(keys_of_other_types) for spelling in spellings_by_key.get(key, (key,))]
+    needed = schemas.one_present(*spellings_by_key["options"]) if kind is InputType.ENUM else {}
     return {"if": is_kind, "then": schemas.none_of(absent, f"has no effect for the type {kind}") | needed}
 
 
@@ -171,7 +171,7 @@ def inputs_field(
     mapping = map_field(report, node, what, f"a mapping of {what} by name")
     if mapping is None:
         return None
-    before = report.lint_report.errors_count
+    errors_before = report.lint_report.errors_count
     if len(mapping.entries) > limits.INPUTS_MAX:
         report.error(mapping, "too-many-inputs", f"there are more than {limits.INPUTS_MAX} {what}", "use a list")
         return Inputs(is_sound=False, place=mapping)
@@ -190,11 +190,12 @@ def inputs_field(
                 f"keep the input, and move the value to its 'default': inputs.{shortened(name, 40)}.default",
             )
     entries = {name: _input(report, name, mapping, what, has_time) for name in mapping.entries if name not in unusable}
-    is_sound = report.lint_report.errors_count == before
+    is_sound = report.lint_report.errors_count == errors_before
     return Inputs(entries=entries, own_names=own_names, is_sound=is_sound, place=mapping)
 
 
 def _input(report: DocumentReport, name: str, mapping: MapNode, what: str, has_time: bool) -> Input:
+    """Read the declaration of the input `name` in `mapping`. `what` and `has_time` are as for `inputs_field`."""
     node = mapping.entries[name]
     place = mapping.keys[name]
     label = f"{what}.{shortened(name, 40)}"
@@ -259,7 +260,7 @@ def _domain(report: DocumentReport, node: MapNode, label: str, *, of_items: bool
     own = KEYS_OF_TYPES[type_]
     for key in node.keys.keys() & (_ALL_KEYS - own):
         if node.get(key) is not None:
-            _note_without_effect(report, node, key, type_, label)
+            _report_without_effect(report, node, key, type_, label)
     domain = InputDomain(type=type_)
     match type_:
         case InputType.LIST:
@@ -268,7 +269,7 @@ def _domain(report: DocumentReport, node: MapNode, label: str, *, of_items: bool
         case InputType.NUMBER | InputType.INTEGER:
             least, most = (_bound(report, node.get(key), f"{label}.{key}", type_) for key in ("min", "max"))
             if least is not None and most is not None and least.value > most.value:
-                _note_crossed(report, node, label, "min", "max")
+                _report_crossed_bounds(report, node, label, "min", "max")
             domain = replace(domain, least=least, most=most)
         case InputType.STRING:
             low, high = _counts(report, node, label, "length", limits.INPUT_VALUE_BYTES_MAX)
@@ -290,13 +291,13 @@ def _type_of(report: DocumentReport, node: MapNode, label: str) -> InputType | N
         if item.text in SAME_TYPES:
             return SAME_TYPES[item.text]
     word = item.text[:60].lower() if isinstance(item, ScalarNode) else ""
-    near = _ELSEWHERE.get(word) or closest_match(word, _TYPES)
+    near = _SUGGESTED_TYPES.get(word) or closest_match(word, _TYPES)
     expected = f"{', '.join(_TYPES[:-1])} or {_TYPES[-1]}"
     wrong_kind(report, item, f"{label}.type", expected, f"did you mean '{near}'?" if near else "write one of them")
     return None
 
 
-def _note_without_effect(report: DocumentReport, node: MapNode, key: str, type_: InputType, label: str) -> None:
+def _report_without_effect(report: DocumentReport, node: MapNode, key: str, type_: InputType, label: str) -> None:
     """Report a constraint that has no effect on the input's type, such as `min` on a string.
 
     This is an error, because the input would accept values that its author meant to exclude.
@@ -321,8 +322,9 @@ def _items(report: DocumentReport, node: Node | None, label: str) -> InputDomain
     if node is None:
         return InputDomain()
     if isinstance(node, ScalarNode):
-        at = {"type": node}
-        node = MapNode(entries=dict(at), keys=dict(at), line=node.line, column=node.column, path=node.path)
+        # `items: integer` is short for `items: {type: integer}`.
+        entry = {"type": node}
+        node = MapNode(entries=dict(entry), keys=dict(entry), line=node.line, column=node.column, path=node.path)
     mapping = map_field(report, node, f"{label}.items", "a type or a mapping")
     if mapping is None:
         return InputDomain()
@@ -332,14 +334,15 @@ def _items(report: DocumentReport, node: Node | None, label: str) -> InputDomain
 
 
 def _counts(report: DocumentReport, node: MapNode, label: str, what: str, most: int) -> tuple[int | None, int | None]:
+    """Read the keys `min_WHAT` and `max_WHAT`, each of which may be at most `most`."""
     keys = (f"min_{what}", f"max_{what}")
     low, high = (count_field(report, node.get(key), f"{label}.{key}", most) for key in keys)
     if low is not None and high is not None and low > high:
-        _note_crossed(report, node, label, *keys)
+        _report_crossed_bounds(report, node, label, *keys)
     return low, high
 
 
-def _note_crossed(report: DocumentReport, node: MapNode, label: str, low: str, high: str) -> None:
+def _report_crossed_bounds(report: DocumentReport, node: MapNode, label: str, low: str, high: str) -> None:
     report.error(
         node.entries[low], "crossed", f"{label}.{low} is more than {label}.{high}", "no value can satisfy both"
     )
@@ -430,6 +433,7 @@ def _default_of_secret(report: DocumentReport, node: Node | None, label: str) ->
 
 
 def _item_at(node: Node, at: tuple[str | int, ...]) -> Node:
+    """Return the list item at the path `at` of an `InputFault`, or the last node that the path can reach."""
     for part in at:
         if not isinstance(node, ListNode) or not isinstance(part, int):
             break

@@ -38,17 +38,17 @@ def _property(one: Input) -> dict[str, object]:
 
 
 def _values(domain: InputDomain) -> dict[str, object]:
-    made: dict[str, object] = {"type": _TYPES.get(domain.type, domain.type.value)}
+    schema: dict[str, object] = {"type": _TYPES.get(domain.type, domain.type.value)}
     if domain.type is InputType.DATE:
-        made["format"] = "date"
+        schema["format"] = "date"
     if domain.type is InputType.VERSION:
-        made |= {"format": "version", "pattern": VERSION_PATTERN}
+        schema |= {"format": "version", "pattern": VERSION_PATTERN}
     if domain.options:
-        made["enum"] = [_plain(option) for option in domain.options]
+        schema["enum"] = [_plain(option) for option in domain.options]
     if domain.pattern is not None:
-        made["pattern"] = domain.pattern.text
+        schema["pattern"] = domain.pattern.text
     if domain.type is InputType.LIST:
-        made["items"] = _values(domain.items or InputDomain())
+        schema["items"] = _values(domain.items or InputDomain())
         most = limits.INPUT_ITEMS_MAX if domain.length_max is None else domain.length_max
         bounds: dict[str, object] = {"minItems": domain.length_min, "maxItems": most}
     else:
@@ -58,7 +58,7 @@ def _values(domain: InputDomain) -> dict[str, object]:
             "minLength": domain.length_min,
             "maxLength": domain.length_max,
         }
-    return made | {key: bound for key, bound in bounds.items() if bound is not None}
+    return schema | {key: bound for key, bound in bounds.items() if bound is not None}
 
 
 def _plain(value: Value) -> object:

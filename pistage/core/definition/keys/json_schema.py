@@ -3,6 +3,11 @@
 The schema accepts every file for which `lint` reports nothing. It also accepts more, since it does not follow
 references: only `lint` checks templates, cron expressions and the names of tasks and actions. Editors that support only
 draft 7 can use it, because `$defs` is the only later feature that it needs.
+
+A key whose value is null counts as absent. `{"properties": {KEY: NULL}}` therefore means "KEY is not set", and
+`{"required": [KEY], "properties": {KEY: {"not": NULL}}}` means "KEY is set".
+
+A file is one of three `$defs`: "pipeline" (pipeline JSON), "definition" (a file with tasks) or "alone" (a single step).
 """
 
 from __future__ import annotations
@@ -52,8 +57,8 @@ _COMMANDS: Final = ("run", "script", "command", "entrypoint")
 def definition_schema() -> Schema:
     """Return the JSON Schema (2020-12) of pipeline files in both dialects."""
     is_pipeline = {"anyOf": [{"required": ["pipelineTasks"]}, {"required": ["pipeline"]}]}
-    starts = {"anyOf": [{"required": ["crontab"]}, {"required": ["after"]}]}
-    named = {"if": starts, "then": {"required": ["name"]}}
+    has_trigger = {"anyOf": [{"required": ["crontab"]}, {"required": ["after"]}]}
+    named_if_triggered = {"if": has_trigger, "then": {"required": ["name"]}}
     has_tasks = [{"required": [key]} for key in TASKS_KEYS]
     with_tasks: Schema = {"if": {"anyOf": has_tasks}, "then": refer("definition"), "else": refer("alone")}
     with_tasks["allOf"] = [one_present("name", "on")]  # a file in a repository gets a default name
@@ -78,7 +83,7 @@ def definition_schema() -> Schema:
             "steps-or-task": _steps_or_group(),
             "alone": _with_work(mapping(LEAF)),
             "step": _with_work(mapping(STEP)) | {"if": {"properties": {"run": NULL}}, "then": without_run},
-            "pipeline": mapping(PIPELINE) | {"allOf": [one_present("pipelineTasks", "pipeline"), named]},
+            "pipeline": mapping(PIPELINE) | {"allOf": [one_present("pipelineTasks", "pipeline"), named_if_triggered]},
             "task": mapping(JSON_TASK, "name", "steps")
             | only_with_matrix("maxParallel", "max_parallel", "failFast", "fail_fast"),
             "task-step": mapping(JSON_STEP, "image"),
@@ -106,13 +111,15 @@ def _steps_or_group() -> Schema:
     del group["required"]
     group |= only_with_matrix("max_parallel", "fail_fast")
     has_steps = {"required": ["steps"], "properties": {"steps": {"not": {"type": "null"}}}}
-    others = none_of(sorted(SHORT_GROUP.keys - GROUP.keys), "has no effect together with 'steps'")
-    of_steps = [key for key in others["properties"] if key in HOMES and HOMES[key].only]  # an error even if null
-    others |= {"propertyNames": {"not": {"enum": of_steps}}}
-    others["properties"]["cache"] = {"propertyNames": {"not": {"enum": ["save"]}}}
+    # `group` allows the keys of a task and of its only step. A task with `steps` must not set those of a step.
+    no_step_keys = none_of(sorted(SHORT_GROUP.keys - GROUP.keys), "has no effect together with 'steps'")
+    # A key that is valid only at certain levels is an error elsewhere even if it is null.
+    misplaced = [key for key in no_step_keys["properties"] if key in HOMES and HOMES[key].only]
+    no_step_keys |= {"propertyNames": {"not": {"enum": misplaced}}}
+    no_step_keys["properties"]["cache"] = {"propertyNames": {"not": {"enum": ["save"]}}}
     of_call = none_of(sorted((SHORT_GROUP.keys | GROUP.keys) - WITH_CALL), "has no effect together with 'call'")
     with_call = {"if": {"properties": {"call": NULL}}, "else": of_call}
-    rules = {"allOf": [{"if": has_steps, "then": others, "else": _with_work({}, "wait", "call")}]}
+    rules = {"allOf": [{"if": has_steps, "then": no_step_keys, "else": _with_work({}, "wait", "call")}]}
     return any_of(list_of(refer("step"), least=1), group) | rules | {"dependentSchemas": {"call": with_call}}
 
 
@@ -122,25 +129,29 @@ def _with_work(step: Schema, *instead: str) -> Schema:
     The step needs exactly one kind of command, such as `run` or `script`, and keys such as `language` require `script`.
     With one of the keys `instead`, the command is optional.
     """
-    alone: Schema = {"not": {"required": ["dep"]}}
-    without_build: Schema = {"properties": {"build": NULL, "publish": NULL}}
-    without_build["properties"] |= dict.fromkeys(instead, NULL)
+    without_dep: Schema = {"not": {"required": ["dep"]}}
+    needs_command: Schema = {"properties": {"build": NULL, "publish": NULL}}
+    needs_command["properties"] |= dict.fromkeys(instead, NULL)
     has_command = one_present("run", "dep", *_COMMANDS[1:], "settings", "todo")
     others = ("dep", *_COMMANDS, "settings", *NOT_WITH_BUILD)
+    excluded_by = {"build": (*others, "publish"), "publish": others}
     return step | {
         "dependentSchemas": {
             key: {"if": {"properties": {key: NULL}}, "else": none_of(beside, f"has no effect together with '{key}'")}
-            for key, beside in (("build", (*others, "publish")), ("publish", others))
+            for key, beside in excluded_by.items()
         },
         "allOf": [
-            has_command | {"if": has_command["if"] | without_build},
+            has_command | {"if": has_command["if"] | needs_command},
             {
                 "if": {"required": ["dep"], "properties": {"dep": {"not": {"type": "null"}}}},
                 "then": none_of(("cache", "settings"), "has no effect together with 'dep'"),
             },
-            {"if": {"required": ["run"], **alone}, "then": none_of(_COMMANDS[1:], "has no effect together with 'run'")},
             {
-                "if": {"required": ["script"], **alone},
+                "if": {"required": ["run"], **without_dep},
+                "then": none_of(_COMMANDS[1:], "has no effect together with 'run'"),
+            },
+            {
+                "if": {"required": ["script"], **without_dep},
                 "then": none_of(_COMMANDS[2:], "has no effect together with 'script'"),
             },
             {

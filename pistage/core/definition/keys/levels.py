@@ -1,4 +1,8 @@
-"""The keys valid at each level (file, task, step) of both dialects, derived from the key table."""
+"""The keys valid at each level (file, task, step) of both dialects, derived from the key table.
+
+In the YAML dialect, the levels are `DEFINITION` (the file), `GROUP` (a task) and `STEP`. In pipeline JSON, they are
+`PIPELINE`, `JSON_TASK` and `JSON_STEP`.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ def _keys_at(place: KeyPlacement, but: Iterable[str] = ()) -> list[KeySpec]:
     get that format's spelling.
     """
     keys = [key for key in KEYS if place in key.places and key.name not in but]
-    if place not in JSON:
+    if place not in JSON:  # only pipeline JSON has alternative spellings
         return [replace(key, spellings=()) if key.spellings else key for key in keys]
     return [
         replace(key, name=key.json_name, spellings=(key.name, *key.spellings)) if key.json_name else key for key in keys
@@ -33,6 +37,7 @@ def _settings_of(level: Level) -> tuple[KeySpec, ...]:
 
 
 def _is_of_plan(key: KeySpec) -> bool:
+    """Return whether a key sets a field of `Plan`. `key.sets` is a class and the name of its field."""
     return key.sets is not None and key.sets[0] is Plan
 
 
@@ -80,7 +85,8 @@ WITH_CALL: Final = frozenset(
     {"call", "with", "needs", "when", "files", "paths", "checkout", "may_fail", "description", "todo"}
     | {"matrix", "max_parallel", "fail_fast"}
 )
-#: Keys of a called pipeline that only a whole run can follow. Its triggers and its title are simply not used.
+#: Keys that apply to a whole run, and so cannot take effect in a called pipeline. Triggers and the title are omitted,
+#: because a call simply does not use them.
 OF_WHOLE_RUNS: Final = ("concurrency", "notify", "priority", "queue", "run_timeout")
 #: Keys that define what a step runs. `settings` and `build` count only if no key before them is present.
 COMMANDS: Final = ("dep", "run", "script", "command", "entrypoint", "settings", "build", "publish")

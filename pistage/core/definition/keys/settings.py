@@ -34,6 +34,7 @@ from pistage.core.values.structures import INSIDE
 from pistage.value import Frozen, field, replace
 
 T = TypeVar("T")
+#: The name of each key that "reaches in", which means that it can change what a step's commands do, by its plan field.
 _REACHING_IN = {key.sets: key.name for key in KEYS if key.sets is not None and key.reaches_in}
 
 
@@ -94,7 +95,7 @@ class SharedSettings(Frozen):
 
         Return "" if there is none.
         """
-        said = {
+        value_by_description = {
             "'env'": self.env,
             "'secrets'": self.secrets,
             "'volumes'": self.mounts,
@@ -105,7 +106,7 @@ class SharedSettings(Frozen):
             "a checkout (unless its group has 'checkout: false')": self.checkout,
             "a workspace ('workspace', 'artifacts', 'files', 'reports' or a plugin)": self.workspace,
         }
-        return next((key for key, value in said.items() if value), "")
+        return next((key for key, value in value_by_description.items() if value), "")
 
     def fields_of(self, kind: type[Task | Step]) -> dict[str, Any]:
         """Return the settings that are copied directly to a planned `Task` or `Step`, as constructor arguments.
@@ -155,6 +156,7 @@ class SharedSettings(Frozen):
             shm_bytes=_first(self.shm_bytes, far.shm_bytes),
             pull=_first(self.pull, far.pull),
             constraints=_first(self.constraints, far.constraints),
+            # Of two mounts with one target, or two networks or services with one name, the later (inner) one is kept.
             mounts=tuple({mount.target: mount for mount in (*far.mounts, *self.mounts)}.values()),
             networks=tuple({joined.network: joined for joined in (*far.networks, *self.networks)}.values()),
             services=tuple({service.name: service for service in services}.values()),
@@ -186,40 +188,40 @@ def read_settings(node: MapNode, report: DocumentReport, keys: Iterable[KeySpec]
     if not node.entries:
         return _NONE
     fields: dict[PlanField, Any] = {}
-    said: dict[str, Any] = {}
+    values: dict[str, Any] = {}
     for key, value in read_keys(report, node, keys):
         if key.sets is None:
-            said[key.name] = value
+            values[key.name] = value
         else:
             fields[key.sets] = value
-    _check_set_once(said, node, report)
-    cpus_milli, memory_bytes, gpus = said.pop("resources", (None, None, None))
-    pull = said.pop("pull", None)
+    _check_set_once(values, node, report)
+    cpus_milli, memory_bytes, gpus = values.pop("resources", (None, None, None))
+    pull = values.pop("pull", None)
     settings = SharedSettings(
         fields=fields,
-        env=said.pop("env", {}),
-        secrets={**said.pop("secrets", {}), **said.pop("id_tokens", {}), **said.pop("provider_token", {})},
-        timeout_s=said.pop("timeout", None),
-        workspace=said.pop("workspace", None),
-        retry=said.pop("retry", None),
+        env=values.pop("env", {}),
+        secrets={**values.pop("secrets", {}), **values.pop("id_tokens", {}), **values.pop("provider_token", {})},
+        timeout_s=values.pop("timeout", None),
+        workspace=values.pop("workspace", None),
+        retry=values.pop("retry", None),
         cpus_milli=cpus_milli,
         memory_bytes=memory_bytes,
         gpus=gpus,
-        shm_bytes=said.pop("shm_size", None),
+        shm_bytes=values.pop("shm_size", None),
         pull=pull,
-        constraints=said.pop("agent", None),
-        mounts=said.pop("volumes", ()),
-        networks=said.pop("networks", ()),
-        services=_with_default_pull(said.pop("services", ()), pull),
+        constraints=values.pop("agent", None),
+        mounts=values.pop("volumes", ()),
+        networks=values.pop("networks", ()),
+        services=_with_default_pull(values.pop("services", ()), pull),
     )
-    assert not said, f"{list(said)} are read, and set nothing"
+    assert not values, f"{list(values)} are read, and set nothing"
     return settings
 
 
-def _check_set_once(said: Mapping[str, Any], node: MapNode, report: DocumentReport) -> None:
-    for first, second in combinations(
-        (key for key in ("env", "secrets", "id_tokens", "provider_token") if key in said), 2
-    ):
-        for name in said[first].keys() & said[second].keys():
+def _check_set_once(values: Mapping[str, Any], node: MapNode, report: DocumentReport) -> None:
+    """Report each variable that two keys of the same level set, such as `env` and `secrets`."""
+    present = [key for key in ("env", "secrets", "id_tokens", "provider_token") if key in values]
+    for first, second in combinations(present, 2):
+        for name in values[first].keys() & values[second].keys():
             message = f"the variable '{shortened(name)}' is both in '{first}' and in '{second}'"
             report.error(node.entries[second], "set-twice", message, "remove one of them")

@@ -112,7 +112,7 @@ def _advice_for(key: str, level: Level, value: str) -> _Advice | None:
     for the key.
     """
     name = _plain(key)
-    general = _ADVICE_BY_LEVEL.get(level.what, {}).get(name)
+    general = _OWN.get(level.what, {}).get(name)
     if general is None and level.has_work:
         general = _ADVICE.get(name)
     if general is None:
@@ -475,7 +475,7 @@ _BY_VALUE: Final[Mapping[str, Mapping[str, _Advice]]] = {
     ),
 }
 #: Advice that applies to one level only, keyed by `Level.what`.
-_ADVICE_BY_LEVEL: Final[Mapping[str, Mapping[str, _Advice]]] = {
+_OWN: Final[Mapping[str, Mapping[str, _Advice]]] = {
     "a pipeline file": _rows(
         ("", "depends_on run_after upstream", "to follow another pipeline write after: Build; 'needs' orders tasks"),
         ("", "tags labels", "to keep it as a note, start its name with 'x-'; to select agents, write agent: gpu=true"),

@@ -84,10 +84,12 @@ EVERYWHERE: Final = PISTAGES | JSON
 WHOLE_DEFINITION: Final = "the whole pipeline"
 _SCRIPT_STEP: Final = "a step of a file with 'run' or 'tasks'"
 _REQUIRED: Final = "none; the key is required"
-#: The keys of `authConfig`, in which case and underscores do not count.
+#: A pattern for the keys of `authConfig` that ignores case and underscores, so that `server_address` and
+#: `serverAddress` both match. It expands to `_*[uU]_*[sS]_*[eE]_*…`.
 _AUTH_KEYS: Final = "|".join(
     "_*" + "".join(f"[{char}{char.upper()}]_*" for char in name) for name in ("username", "password", "serveraddress")
 )
+#: An image name: one word that does not start with `/` or `-`, with optional whitespace around it.
 _IMAGE: Final = text(r"^\s*[^\s/-]\S*\s*$")
 
 _OF_STRUCTURE: Final = (

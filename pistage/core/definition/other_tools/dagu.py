@@ -1,4 +1,8 @@
-"""Porting hints for Dagu: the changes that turn a Dagu DAG into a pipeline file, as reported by `lint`."""
+"""Porting hints for Dagu: the changes that turn a Dagu DAG into a pipeline file, as reported by `lint`.
+
+`_TOP` and `_STEP` have a rule for each of Dagu's keys that must change, at the top level and in a step. A rule reports
+the change, and returns the entries that replace the key in the ported draft (see `porting`).
+"""
 
 from __future__ import annotations
 
@@ -37,7 +41,8 @@ def _steps(key: ForeignKey) -> Entries:
     written = key.value.entries.values() if isinstance(key.value, MapNode) else items_of(key.value)
     steps = list_node(key.value, [ported_step(one, _STEP, key.report) for one in written])
     hint = "write tasks: {main: […]}, with the steps in it"
-    if any(isinstance(one, MapNode) and one.entries.keys() & {"depends", "output"} for one in written):
+    mappings = (one for one in written if isinstance(one, MapNode))
+    if any("depends" in step.entries or "output" in step.entries for step in mappings):
         hint = "write tasks: {NAME: {needs: …, run: …}}, with a task for each step; tasks share files through 'volumes'"
     return key.is_called("tasks", hint, map_node(key.value, {"main": steps}))
 
@@ -68,9 +73,10 @@ def _env(key: ForeignKey) -> Entries:
 
 
 def _params(key: ForeignKey) -> Entries:
+    """Port `params`, which Dagu takes as a list of mappings, or as strings such as "REGION=eu COUNT=2"."""
     names = [name for item in items_of(key.value) if isinstance(item, MapNode) for name in item.entries]
     names += [name for text in texts_of(key.value) for name in re.findall(r"(?:^|\s)([A-Za-z_]\w*)=", text)]
-    env = ", ".join(f"{name}: '{{{{ .{name} }}}}'" for name in names or ["NAME"])
+    env = ", ".join(f"{name}: '{{{{ .{name} }}}}'" for name in names or ["NAME"])  # REGION: '{{ .REGION }}'
     return key.is_called(
         "with", f"write with: {{NAME: value}} and env: {{{env}}}; parameters are named, so there is no $1"
     )

@@ -17,6 +17,7 @@ from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, short
 
 # --- files that are not YAML, or not a mapping ---------------------------------------------------------------
 
+#: The start of a crontab line: five time fields and a command, as in `30 2 * * mon backup`, or a word such as `@daily`.
 _CRON_LINE: Final = (
     r"(?:[\d*][\d*/,-]*[ \t]+){3}(?:[\w*][\w*/,-]*[ \t]+){2}[\w/.~]|@(?:reboot|hourly|daily|weekly)[ \t]"
 )
@@ -24,6 +25,7 @@ _CRON_LINE: Final = (
 _FILES: Final = (
     (
         "a script",
+        # A `#!` line that names a shell, Python or Node.js.
         re.compile(r"\A#![^\n]*\b(?:(?:ba|da|a)?sh|python[\d.]*|node)\b"),
         "run it with pistage script FILE, or write its commands as 'run' of a pipeline file",
     ),
@@ -40,19 +42,23 @@ _FILES: Final = (
     ),
     (
         "a Dockerfile",
+        # `FROM`, preceded only by comments, blank lines and `ARG`.
         re.compile(r"\A(?:#.*\n|[ \t]*\n|ARG .*\n)*FROM \S+"),
         "build it in a step: build: true",
     ),
     (
         "a Jenkinsfile",
+        # `pipeline {`, `node {` or `node('linux') {`.
         re.compile(r"(?m)^(?:pipeline|node)\s*+(?:\([^)\n]*\)\s*+)?\{"),
         "write each stage as a task: tasks: {test: {needs: build, run: make test}}",
     ),
     (
         "an Ansible playbook",
+        # A list whose first item starts with `hosts`, or with `name` and then `hosts`.
         re.compile(r"\A(?:---\n|#.*\n|[ \t]*\n)*-\s+(?:name:.*\n\s+)?hosts:"),
         "run it in a step: dep: Run Ansible",
     ),
+    # A line such as `test: build`, followed by a line that is indented with a tab.
     ("a Makefile", re.compile(r"(?m)^[\w./%$(){} -]+:(?!//)[^\n]*\n\t\S"), "run it in a step: run: make test"),
 )
 #: Matches the top-level keys of a pipeline file.
@@ -67,7 +73,10 @@ def file_of_another_tool(text: str) -> tuple[str, str] | None:
     start = text[:20_000]
     if _OF_DEFINITION.search(start):
         return None
-    return next(((what, hint) for what, look, hint in _FILES if look.search(start)), None)
+    for description, pattern, hint in _FILES:
+        if pattern.search(start):
+            return description, hint
+    return None
 
 
 # --- YAML of other tools -------------------------------------------------------------------------------------
@@ -127,9 +136,10 @@ def tool_of(root: MapNode) -> OtherTool | None:
     runs = (root.get(key) for key in ("run", "script", "command", "entrypoint", "dep"))
     has_command = any(one is not None and not isinstance(one, MapNode) for one in runs)
     is_step = has_command or root.get("settings") is not None
-    if is_step or root.entries.keys() & {"uses", "pipelineTasks"} or isinstance(root.get("pipeline"), ListNode):
+    is_pipeline_json = "pipelineTasks" in root.entries or isinstance(root.get("pipeline"), ListNode)
+    if is_step or is_pipeline_json or "uses" in root.entries:
         return None
-    if _has_tasks_of_here(root):
+    if _has_pistage_tasks(root):
         return None
     if jobs_at_the_top(root) is not None:
         return OtherTool.GITLAB
@@ -137,7 +147,7 @@ def tool_of(root: MapNode) -> OtherTool | None:
     return None if key is None else _tool_with(key, root)
 
 
-def _has_tasks_of_here(root: MapNode) -> bool:
+def _has_pistage_tasks(root: MapNode) -> bool:
     """Return whether the top-level key `tasks` has its Pistage meaning: a mapping of tasks by name.
 
     In other tools' files it is a list, or a GitLab job that happens to be named `tasks`.
@@ -154,16 +164,19 @@ def _has_tasks_of_here(root: MapNode) -> bool:
 
 
 def _tool_with(key: str, root: MapNode) -> OtherTool | None:
+    """Identify a tool by the keys of the jobs or steps under `key`. Return None if there are none to port."""
     work = root.entries[key]
     items = _children_of(work)
-    inner = {name for item in items if isinstance(item, MapNode) for name in item.entries}
-    if key == "jobs" and ("on" in root.entries or "runs-on" in inner):
+    job_keys = {name for item in items if isinstance(item, MapNode) for name in item.entries}
+    if key == "jobs" and ("on" in root.entries or "runs-on" in job_keys):
         return OtherTool.GITHUB
-    if key in {"steps", "pipeline"} and inner & {"commands", "image"} and not inner & {"run", "dep"}:
+    has_woodpecker_keys = bool(job_keys & {"commands", "image"})
+    has_pistage_keys = bool(job_keys & {"run", "dep"})
+    if key in {"steps", "pipeline"} and has_woodpecker_keys and not has_pistage_keys:
         return OtherTool.WOODPECKER
-    if key == "steps" and inner & {"command", "depends", "executor"}:
+    if key == "steps" and job_keys & {"command", "depends", "executor"}:
         return OtherTool.DAGU
-    if not items or (key == "pipeline" and not inner):
+    if not items or (key == "pipeline" and not job_keys):
         return None
     return OtherTool.UNKNOWN
 
@@ -191,9 +204,10 @@ def jobs_at_the_top(root: MapNode) -> MapNode | None:
             jobs[key] = node
     marks = (node.get(key) for node in jobs.values() for key in _OF_GITLAB_JOB)
     # A mapping proves nothing: in a pipeline file, a group or a step may also be named `script`.
-    has_gitlab_job = not all(isinstance(mark, MapNode | None) for mark in marks)
-    has_gitlab_settings = root.entries.keys() & {"include", "stages"} and work_key_of(root) is None
-    if not has_gitlab_job and not (jobs and has_gitlab_settings):
+    has_gitlab_job = any(mark is not None and not isinstance(mark, MapNode) for mark in marks)
+    has_gitlab_settings = bool(root.entries.keys() & {"include", "stages"}) and work_key_of(root) is None
+    is_gitlab = has_gitlab_job or (bool(jobs) and has_gitlab_settings)
+    if not is_gitlab:
         return None
     return MapNode(entries={**jobs}, keys={key: root.keys[key] for key in jobs}, line=root.line)
 
@@ -211,7 +225,7 @@ def note_resource(root: MapNode, report: DocumentReport) -> bool:
         hint = "services only run while a task's steps do: add 'run: …' with the commands to run"
         report.error(root.keys["services"], "no-dialect", "this is a Compose file, not a pipeline file", hint)
         return True
-    if not {"apiVersion", "kind"} <= root.entries.keys():
+    if "apiVersion" not in root.entries or "kind" not in root.entries:
         return False
     kind = shortened(getattr(root.entries["kind"], "text", ""), 40)
     hint = "write tasks: {test: {image: …, needs: …, run: …}}, with a task for each template or task"

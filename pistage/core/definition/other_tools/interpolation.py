@@ -1,6 +1,10 @@
 """Lint checks for interpolation syntax that differs between tools.
 
 They find syntax that another CI tool would expand but Pistage does not, and the reverse.
+
+`_texts_in` walks a file and pairs each string with its `_Place`. Each check then takes a string and its place, and
+yields a message and a hint for each mistake. The place matters: `$HOME` is correct in `run`, which a shell reads, but
+stays in the string in `workdir`.
 """
 
 from __future__ import annotations
@@ -40,6 +44,7 @@ class _Use(Enum):
     UNREAD = auto()  # a note, or a condition, which has its own checks
 
 
+#: The use of all strings below each of these keys, in Pistage and in other tools.
 _USES: Final = {
     key: use
     for use, keys in (
@@ -61,12 +66,18 @@ _USES: Final = {
 }
 #: Keys whose value is a mapping with user-chosen names as keys.
 _OF_NAMES: Final = frozenset({"tasks", "uses", "jobs", "steps", "pipeline", "services"})
-_SETTING: Final = ("env", "environment", "variables", "secrets", "id_tokens")
+#: Keys whose value is a mapping with variable names as keys.
+_VARIABLE_KEYS: Final = ("env", "environment", "variables", "secrets", "id_tokens")
+#: Captures an uppercase variable that is read: `$X`, `${X`, `environ["X`, `environ.get("X`, `getenv("X` or
+#: `process.env.X`.
 _VARIABLE: Final = re.compile(
     r"(?:\$\{?|\benviron(?:\.get)?[\[(][\"']|\bgetenv\([\"']|\bprocess\.env\.)([A-Z][A-Z0-9_]*)\b"
 )
+#: Captures an uppercase variable that a script sets: `for X` or `read X` in group 1, and `X=` in group 2.
 _ASSIGNED: Final = re.compile(r"\b(?:for|read) +([A-Z][A-Z0-9_]*)\b|\b([A-Z][A-Z0-9_]*)=")
+#: Captures the name of `${name}` or `${name:-default}` in group 1, and of `$NAME` in group 2. Skips the escape `$$`.
 _REFERENCE: Final = re.compile(r"(?<!\$)\$(?:\{([A-Za-z_]\w*)[^{}]{0,100}\}|([A-Z][A-Z0-9_]*)\b)")
+#: Matches `{% raw %}…{% endraw %}`, or up to the end of the string if the block is not closed.
 _RAW: Final = re.compile(r"\{%-?\s*raw\s*-?%\}.*?(?:\{%-?\s*endraw\s*-?%\}|\Z)", re.DOTALL)
 #: Syntax that one specific tool expands in any string: a pattern, its description, and a hint.
 _SIGNS: Final = (
@@ -83,18 +94,24 @@ _SIGNS: Final = (
         "a value for another task is one of its 'outputs', and one for a later step a file in $PISTAGE_ENV",
     ),
 )
-#: Matches a context or function of GitHub Actions, or a Git or matrix value, which is not an amount of money.
+#: Matches a context or function of GitHub Actions (`github.sha`, `hashFiles(`), or a Git or matrix value (`.git.tag`).
+#: The `$` before such an expression cannot be meant as a currency sign, as it can in `${{ .price }}`.
 _OF_GITHUB: Final = re.compile(
     r"(?<![\w.\]])(?:(?:github|gitea|forgejo|env|vars|secrets|inputs|matrix|needs|steps|jobs?|runner|strategy)[.\[]"
     r"|\.(?:git|matrix)[.\[]"
     r"|(?i:hashFiles|toJSON|fromJSON)\()"
 )
 _FOREIGN_NAME: Final = "foreign-name"
+#: Matches Woodpecker's escaped forms `$${name}`, `$$NAME` and `$$(`.
 _ESCAPED: Final = re.compile(r"\$\$(?:\{\w+\}|[A-Z][A-Z0-9_]+\b|\()")
+#: Matches syntax that /bin/sh lacks: `[[`, `source`, `pipefail`, `<<<`, `&>`, arrays, and expansions such as `${x:1}`,
+#: `${x/a/b}` and `${x,,}`.
 _OF_BASH: Final = re.compile(
     r"\[\[ |(?:^|[;&] *)source |\bpipefail\b|<<<|&>|\w=\(|\$\{\w+(?::\d|/|,,|\^\^|\[)", re.MULTILINE
 )
-_HAS_CODE: Final = re.compile(r"(?:^|\s)-[a-z]{0,5}[ce][a-z]{0,5}\s|\b(?:awk|jq|envsubst)\b")  # such as `sh -c`
+#: Matches a command that interprets an argument as code: by an option, as in `sh -ec` or `node -e`, or always.
+_HAS_CODE: Final = re.compile(r"(?:^|\s)-[a-z]{0,5}[ce][a-z]{0,5}\s|\b(?:awk|jq|envsubst)\b")
+#: A quick filter. Only strings that match are checked, so it must cover the syntax that each check looks for.
 _MAY_HAVE_ANY: Final = re.compile(r"[$`]|<<|::|\{[{%]|env|source |pipefail|\[\[|&>|=\(")
 
 
@@ -108,8 +125,8 @@ class _Place(Frozen):
     has_templates: bool  # false in pipeline JSON
     matrix: frozenset[str]  # the names of matrix dimensions, which other tools expose as variables
     use: _Use | None = None  # None at the structural levels: pipelines, groups and steps
-    section: str = ""
-    key: str = ""
+    section: str = ""  # the enclosing key of the pipeline, task or step: "env" in `env: {TOKEN: …}`
+    key: str = ""  # the innermost key: "TOKEN" in that example
     variables: frozenset[str] = frozenset()
     is_plugin: bool = False
     compat: str = ""
@@ -127,7 +144,10 @@ def check_texts(root: MapNode, report: DocumentReport, tool: OtherTool | None = 
     else:
         check_expressions(root, report)
     for node, is_sure, (message, hint) in islice(_findings(root, place), PORTING_FINDINGS_MAX):
-        (report.error if tool is not None and is_sure else report.warn)(node, _FOREIGN_NAME, message, hint)
+        if tool is not None and is_sure:
+            report.error(node, _FOREIGN_NAME, message, hint)
+        else:
+            report.warn(node, _FOREIGN_NAME, message, hint)
 
 
 def check_expressions(root: MapNode, report: DocumentReport) -> None:
@@ -144,10 +164,12 @@ def check_expressions(root: MapNode, report: DocumentReport) -> None:
 
 
 def _top_of(root: MapNode, tool: OtherTool | None) -> _Place:
-    return _Place(tool=tool, has_templates=not root.entries.keys() & {"pipelineTasks", "pipeline"}, matrix=frozenset())
+    is_pipeline_json = "pipelineTasks" in root.entries or "pipeline" in root.entries
+    return _Place(tool=tool, has_templates=not is_pipeline_json, matrix=frozenset())
 
 
 def _findings(root: MapNode, top: _Place) -> Iterator[tuple[ScalarNode, bool, tuple[str, str]]]:
+    """Yield for each mistake: its string's node, whether it is certainly a mistake, and the message with its hint."""
     for node, place in _texts_in(root, top):
         if place.use is _Use.INPUT:
             continue
@@ -157,6 +179,10 @@ def _findings(root: MapNode, top: _Place) -> Iterator[tuple[ScalarNode, bool, tu
 
 
 def _texts_in(node: Node, place: _Place, *, has_names: bool = False) -> Iterator[tuple[ScalarNode, _Place]]:
+    """Yield each string in `node` that may contain a mistake, with its place.
+
+    `has_names` means that the keys of `node` are names that the user chose, so that a task named `env` is still a task.
+    """
     if isinstance(node, ScalarNode):
         if _MAY_HAVE_ANY.search(node.text):
             yield node, place
@@ -169,8 +195,9 @@ def _texts_in(node: Node, place: _Place, *, has_names: bool = False) -> Iterator
 
 
 def _texts_of_work(node: MapNode, place: _Place, *, has_names: bool) -> Iterator[tuple[ScalarNode, _Place]]:
+    """Walk a pipeline, task or step for `_texts_in`. Each key decides the use of the strings below it."""
     own: set[str] = set()
-    for key in _SETTING:
+    for key in _VARIABLE_KEYS:
         setting = node.get(key)
         if isinstance(setting, MapNode):
             own.update(setting.entries)
@@ -179,7 +206,8 @@ def _texts_of_work(node: MapNode, place: _Place, *, has_names: bool) -> Iterator
     place = replace(place, compat=getattr(node.get("compat"), "text", place.compat))
     for key, item in node.entries.items():
         use = None if has_names else _use_of(key, node, place.tool)
-        if use is not _Use.UNREAD and (has_names or not re.match(NOTE, key)):
+        is_ignored_key = not has_names and re.match(NOTE, key) is not None
+        if use is not _Use.UNREAD and not is_ignored_key:
             inner = replace(place, use=use, section=key, key=key, variables=variables, is_plugin=is_plugin)
             yield from _texts_in(item, inner, has_names=key in _OF_NAMES and not has_names)
 
@@ -187,7 +215,8 @@ def _texts_of_work(node: MapNode, place: _Place, *, has_names: bool) -> Iterator
 def _use_of(key: str, owner: MapNode, tool: OtherTool | None) -> _Use | None:
     if key == "variables" and tool is OtherTool.WOODPECKER:
         return _Use.UNREAD  # YAML anchors, which are checked where they are used
-    if key == "command" and tool is None and not owner.entries.keys() & {"entrypoint", "entryPoint"}:
+    has_entrypoint = "entrypoint" in owner.entries or "entryPoint" in owner.entries
+    if key == "command" and tool is None and not has_entrypoint:
         words = " ".join(one.text for one in walk_nodes(owner.entries[key]) if isinstance(one, ScalarNode))
         return _Use.SCRIPT if _HAS_CODE.search(words) else _Use.LITERAL
     return _USES.get(key)
@@ -228,21 +257,27 @@ def _wrong_expressions(text: str, place: _Place) -> dict[str, str]:
     wrong = {}
     for found in islice(EXPRESSION.finditer(text), PORTING_FINDINGS_MAX):
         is_expanded = place.section == "run" and shell.expands_at(found.start())
-        if is_expanded or _OF_GITHUB.search(re.sub(r"'[^']*'", "", found[1])):
+        without_strings = re.sub(r"'[^']*'", "", found[1])
+        if is_expanded or _OF_GITHUB.search(without_strings):
             wrong[found[0]] = found[1].strip()
     return wrong
 
 
 def _expressions(text: str, place: _Place) -> Iterator[tuple[str, str]]:
+    """Yield a message and a hint for each `${{ … }}` that `check_expressions` has not reported already."""
     reported = _wrong_expressions(text, place) if place.tool is None else {}
-    for written, source in {found[0]: found[1].strip() for found in EXPRESSION.finditer(text)}.items():
+    sources = {found[0]: found[1].strip() for found in EXPRESSION.finditer(text)}
+    for written, source in sources.items():
         if written not in reported:
             yield from _explained(written, source, text, place)
 
 
 def _explained(written: str, source: str, text: str, place: _Place) -> Iterator[tuple[str, str]]:
-    """Yield the message and the hint for one `${{ … }}` in `text`, unless it belongs to the language of a script."""
-    here = translated(source)
+    """Yield the message and the hint for one `${{ … }}` in `text`, unless it belongs to the language of a script.
+
+    `written` is the whole `${{ … }}`, and `source` is the expression between its braces.
+    """
+    translation = translated(source)
     message = f"'{shortened(written)}' is how GitHub Actions writes a value: here the '$' stays in the string"
     secret = re.fullmatch(r"secrets\.([\w-]+)", source) if written == text else None
     if place.use is _Use.NAME:
@@ -250,12 +285,15 @@ def _explained(written: str, source: str, text: str, place: _Place) -> Iterator[
     elif secret and place.section in {"env", "settings"}:
         yield message, _for_secret(place, secret[1])
     elif place.section == "script" and place.tool is None and _OF_GITHUB.search(source):
-        way = _how_to_write(here.text, place) if here.text is not None else "; ".join(here.notes) or "read a variable"
+        if translation.text is not None:
+            way = _how_to_write(translation.text, place)
+        else:
+            way = "; ".join(translation.notes) or "read a variable"
         yield message, f"{way}; if the text is intended, join it from two strings"
-    elif here.text is not None:
-        yield message, "; ".join((_how_to_write(here.text, place), *here.notes))
-    elif here.notes or place.tool is not None:
-        yield message, "; ".join(here.notes) or "rewrite it as a template, {{ … }}, or compute it in the script"
+    elif translation.text is not None:
+        yield message, "; ".join((_how_to_write(translation.text, place), *translation.notes))
+    elif translation.notes or place.tool is not None:
+        yield message, "; ".join(translation.notes) or "rewrite it as a template, {{ … }}, or compute it in the script"
     elif place.section != "script":  # in `script`, braces belong to the script's own language
         yield message, "remove the '$'; if it is intended, write {{ '$' }} for it"
     elif re.fullmatch(r"\.?\w+", source):
@@ -263,20 +301,27 @@ def _explained(written: str, source: str, text: str, place: _Place) -> Iterator[
 
 
 def _for_secret(place: _Place, name: str) -> str:
-    kept = name.lower().replace("_", "-")
-    how = f"{{from_secret: {kept}}}" if place.section == "settings" else f"secrets: {{{place.key}: {kept}}}"
-    return f"write {how} instead, and store it with pistage secret set {kept}"
+    secret_name = name.lower().replace("_", "-")
+    how = (
+        f"{{from_secret: {secret_name}}}" if place.section == "settings" else f"secrets: {{{place.key}: {secret_name}}}"
+    )
+    return f"write {how} instead, and store it with pistage secret set {secret_name}"
 
 
 def _how_to_write(expression: str, place: _Place) -> str:
-    if re.fullmatch(r"'[^']*'", expression):
+    """Return a hint on how to use the value of a Pistage expression at `place`. A script reads it from a variable."""
+    if re.fullmatch(r"'[^']*'", expression):  # a string literal
         return f"write {expression[1:-1]}"
     if place.use is not _Use.SCRIPT:
         return f"write {{{{ {expression} }}}}"
-    if variable := variable_for(expression):
+    variable = variable_for(expression)
+    if variable:
         return f'read "${variable}", outside of single quotes'
-    if name := re.fullmatch(r"\.(matrix\.)?(\w+)", expression):
-        return f'read "${(matrix_variable_of if name[1] else variable_of)(name[2])}", outside of single quotes'
+    reference = re.fullmatch(r"\.(matrix\.)?(\w+)", expression)  # `.region` or `.matrix.python`
+    if reference:
+        matrix_prefix, name = reference.groups()
+        variable = matrix_variable_of(name) if matrix_prefix else variable_of(name)
+        return f'read "${variable}", outside of single quotes'
     return f'write env: {{VALUE: "{{{{ {expression} }}}}"}}, and read "$VALUE"'
 
 
@@ -308,7 +353,8 @@ def _references(text: str, place: _Place) -> Iterator[tuple[str, str]]:
         return
     if place.tool is None and place.section == "settings" and _USES.get(place.key) is _Use.SCRIPT:
         return  # the plugin passes this setting to a shell
-    for written, in_braces, bare in dict.fromkeys((one[0], one[1], one[2]) for one in _REFERENCE.finditer(text)):
+    distinct_references = dict.fromkeys((one[0], one[1], one[2]) for one in _REFERENCE.finditer(text))
+    for written, in_braces, bare in distinct_references:
         name = in_braces or bare
         if hint_for_variable(name) is None and (in_braces or place.tool is not OtherTool.WOODPECKER):
             hint = f"write the value literally, or make it a parameter: {{{{ .{name} }}}}; or build it in the script"
@@ -318,8 +364,9 @@ def _references(text: str, place: _Place) -> Iterator[tuple[str, str]]:
 
 
 def _signs(text: str, place: _Place) -> Iterator[tuple[str, str]]:
-    for look, what, hint in _SIGNS:
-        if found := re.search(look, text):
+    """Yield a message and a hint for each syntax in `text` that means something else in one particular tool."""
+    for pattern, what, hint in _SIGNS:
+        if found := re.search(pattern, text):
             yield f"'{shortened(found[0])}' is {what}, and is not supported here", hint
     if place.tool is OtherTool.WOODPECKER and (found := _ESCAPED.search(text)):
         yield f"'{found[0]}' keeps both '$' here", "write '$' instead of '$$'"

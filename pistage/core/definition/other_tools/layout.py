@@ -15,6 +15,7 @@ from pistage.core.definition.other_tools.documents import OtherTool, tool_of, wo
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, shortened
 from pistage.value import replace
 
+#: Top-level keys that are never taken for a misplaced task. `build` and `publish` are keys too, but also common names.
 _NO_TASK_NAMES: Final = LEAF.keys - {"build", "publish"}
 _TASK_KEYS: Final = SHORT_GROUP.keys | {"steps"}
 #: Keys of pipeline files that GitHub Actions does not allow at the same level.
@@ -46,10 +47,15 @@ def with_tasks_key(root: MapNode, report: DocumentReport, *, is_of_commit: bool)
 
 
 def _has_tasks_as_jobs(root: MapNode, jobs: MapNode, *, is_of_commit: bool) -> bool:
+    """Return whether `jobs` holds Pistage tasks, so that the file is not really another tool's.
+
+    The evidence is the keys of the file, and its being in the pipeline directory of a repository. A file that could be
+    a valid GitHub workflow needs both kinds of evidence.
+    """
     tool = tool_of(root)
     keys = {key for job in jobs.entries.values() if isinstance(job, MapNode) for key in job.entries}
     if tool is OtherTool.UNKNOWN:
-        has_only_task_keys = keys <= _TASK_KEYS - {"docker"}
+        has_only_task_keys = keys <= _TASK_KEYS - {"docker"}  # CircleCI's jobs have `docker` too
         has_only_pipeline_keys = root.entries.keys() <= {*DEFINITION.keys, "jobs"}
         return is_of_commit or (has_only_task_keys and has_only_pipeline_keys)
     if tool is not OtherTool.GITHUB:
@@ -63,8 +69,11 @@ def _has_tasks_as_jobs(root: MapNode, jobs: MapNode, *, is_of_commit: bool) -> b
 
 def _tasks_at_the_top(root: MapNode) -> list[str]:
     """Return the top-level keys that hold tasks, in a file that has no other work and is not GitLab's."""
-    if work_key_of(root) is not None or (tool_of(root) is not None and "on" not in root.entries):
+    if work_key_of(root) is not None:
         return []
+    if tool_of(root) is not None and "on" not in root.entries:  # the tool can only be GitLab, which has no `on`
+        return []
+    # Skip keys that start with a dot, as GitLab's job templates do, and the keys that Pistage ignores.
     others = (key for key in root.entries if key not in _NO_TASK_NAMES and not re.match(rf"\.|{NOTE}", key))
     names = [key for key in others if _is_task(root.entries[key])]
     has_other_work = (root.entries.keys() - names) & {*COMMANDS, "uses", "tasks", "pipelineTasks"}

@@ -50,7 +50,8 @@ def ported_draft(
         report.warn(at, "no-retry", "Pistage retries a failed task once by default", "write retry: 0 in the pipeline")
     has_own_texts = tool is OtherTool.UNKNOWN and "on" in root.entries  # only its layout is another tool's
     check_texts(root, report, None if has_own_texts else tool)
-    draft = _with_texts_of_here(_PORTS.get(tool, _ported_work)(root, report))
+    port = _PORTS.get(tool, _ported_work)
+    draft = _with_pistage_templates(port(root, report))
     assert isinstance(draft, MapNode), "a mapping stays one"
     if draft.get("name") is None:
         if default_name is None:
@@ -61,10 +62,10 @@ def ported_draft(
 
 def as_template(text: str) -> str | None:
     """Replace the GitHub expressions in `text` with Pistage templates. Return None if any has no equivalent."""
-    parts = EXPRESSION.split(text)
-    here = [translated(source).text for source in parts[1::2]]
-    parts[1::2] = [f"{{{{ {expression} }}}}" for expression in here]
-    return None if None in here else "".join(parts)
+    parts = EXPRESSION.split(text)  # literal text at even indexes, and the expressions' sources at odd ones
+    translations = [translated(source).text for source in parts[1::2]]
+    parts[1::2] = [f"{{{{ {expression} }}}}" for expression in translations]
+    return None if None in translations else "".join(parts)
 
 
 def _ported_work(root: MapNode, report: DocumentReport) -> Node:
@@ -74,30 +75,37 @@ def _ported_work(root: MapNode, report: DocumentReport) -> Node:
     """
 
     def work(key: ForeignKey) -> Entries:
-        said = explain_unknown_key(key.at.text, DEFINITION, homes=HOMES)
-        message = "'tasks' must be a mapping of tasks by name, not a list" if key.at.text == "tasks" else said.message
-        report.error(key.at, "no-dialect", message, _LISTED_TASKS if key.at.text == "tasks" else said.hint)
+        unknown = explain_unknown_key(key.at.text, DEFINITION, homes=HOMES)
+        message = (
+            "'tasks' must be a mapping of tasks by name, not a list" if key.at.text == "tasks" else unknown.message
+        )
+        report.error(key.at, "no-dialect", message, _LISTED_TASKS if key.at.text == "tasks" else unknown.hint)
         return {"uses": map_node(key.value, {"main": key.value}) if isinstance(key.value, ListNode) else key.value}
 
     return ported(root, {work_key_of(root) or "": work}, report)
 
 
-def _with_texts_of_here(node: Node, key: str = "") -> Node:
+def _with_pistage_templates(node: Node, key: str = "") -> Node:
     """Replace the GitHub `${{ }}` expressions in a ported file with Pistage templates, so that the file can be linted.
 
     Strings that cannot be translated become placeholders. `check_texts` has already reported them, and they must not be
     reported twice.
     """
     if isinstance(node, MapNode):
-        return replace(node, entries={name: _with_texts_of_here(item, name) for name, item in node.entries.items()})
+        return replace(node, entries={name: _with_pistage_templates(item, name) for name, item in node.entries.items()})
     if isinstance(node, ListNode):
-        return replace(node, items=tuple(_with_texts_of_here(item, key) for item in node.items))
+        return replace(node, items=tuple(_with_pistage_templates(item, key) for item in node.items))
     if key == "when" or ("$" not in node.text and not is_template(node.text)):
         return node
     rest = EXPRESSION.sub("", node.text)
+    # `text` is None if the string cannot be translated.
     text = None if "$" in rest or is_template(rest) else as_template(node.text)
-    if key in _NEEDED and (key != "image" or text is None):
-        return replace(node, text="x" if key == "image" else re.sub(r"\{(?=[{%])", "", EXPRESSION.sub("x", node.text)))
+    if key == "image" and text is None:
+        return replace(node, text="x")
+    if key in _NEEDED and key != "image":
+        # Make it plain text: replace each expression with "x", and drop the first brace of each `{{` and `{%`.
+        without_expressions = EXPRESSION.sub("x", node.text)
+        return replace(node, text=re.sub(r"\{(?=[{%])", "", without_expressions))
     return replace(node, text="<…>", is_unknown=True) if text is None else replace(node, text=text)
 
 

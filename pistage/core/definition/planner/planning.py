@@ -247,11 +247,13 @@ def lint_pipeline(
         return planner
 
     planner = check(lint_report, None)
-    if planner.renderer.is_dated and not lint_report.errors:  # templates with an unknown date were not evaluated
+    # The first pass could not evaluate templates that read the date, so check again with a sample date.
+    if planner.renderer.is_dated and not lint_report.errors:
         dated = check(LintReport(is_stored=lint_report.is_stored, homes=HOMES), SAMPLE_TIME)
         with suppress(StopError):
             for finding in _errors_for_any_date(dated.lint_report):
                 lint_report.add(finding)
+    # If whoever starts a run can give an input free text, check again as if they had, and warn of what would fail.
     if planner.renderer.takes_text and not lint_report.errors:
         started = check(LintReport(is_stored=lint_report.is_stored, homes=HOMES), None, assumes_text=True)
         for finding in started.lint_report.errors:
@@ -306,6 +308,12 @@ def checked_pipeline_name(text: str | bytes, *, check_import: ImportCheck = sugg
 
 
 class _Planner:
+    """One pass over a pipeline file. The caller sets the options, calls `plan`, and reads the other results afterwards.
+
+    `is_strict` is true when planning a run, whose parameters are all known. In lint it is false, and values that
+    depend on the run stay unknown. The dialect "pistages" is the YAML syntax, and "pipeline" is pipeline JSON.
+    """
+
     def __init__(
         self,
         lint_report: LintReport,
@@ -381,7 +389,8 @@ class _Planner:
     ) -> Plan | None:
         """Build the plan for the pipeline file `text`, or return None if it cannot be built.
 
-        The caller must check `lint_report` for errors even if a plan is returned.
+        `names` lists further parameters that runs will receive, without values. The caller must check `lint_report`
+        for errors even if a plan is returned.
         """
         try:
             self.document = read_document(
@@ -393,15 +402,18 @@ class _Planner:
             root = with_tasks_key(self.document.root, report, is_of_commit=self.library.commit is not None)
             self._note_name(root)
             self.library.root_text = text
-            if foreign := _of_other_tools((root, *self.document.others)):
-                self._list_changes(foreign, report)
+            of_other_tools = _of_other_tools((root, *self.document.others))
+            if of_other_tools:
+                self._list_changes(of_other_tools, report)
                 return None
             check_texts(root, report)
             self.dialect = dialect_of(root, report)
             self._note_repository(root, report)
             self._note_time(root)
             self.afters = afters_field(report, root.get("after"), self.name)
-            if self.afters and (self.renderer.keeps_parameters or not self.renderer.is_strict):  # only a check
+            # A file that is being stored or linted has no upstream run yet, so `.after` is unknown.
+            is_only_checked = self.renderer.keeps_parameters or not self.renderer.is_strict
+            if self.afters and is_only_checked:
                 self.renderer.upstream = upstream_parameter(None)
             given = self._given(parameters, report)
             known = (name for name, entry in given.entries.items() if not entry.is_unknown)
@@ -461,8 +473,11 @@ class _Planner:
         """
         commit = self.library.commit
         is_strict = self.renderer.is_strict
-        on = parts_of_on(root)[0] if self.dialect == "pistages" and not report.forgives_slips else None
-        if commit is None and (on is None or is_strict):
+        triggers = None
+        if self.dialect == "pistages" and not report.forgives_slips:
+            triggers, _ = parts_of_on(root)
+        # Without a commit, only lint concludes from the triggers in `on` that the file belongs to a repository.
+        if commit is None and (triggers is None or is_strict):
             return
         self.library.is_of_repository = True
         self.renderer.git = git_parameter(commit.git if commit is not None and is_strict else None)
@@ -483,6 +498,7 @@ class _Planner:
             self.renderer.time = logical_time(next(iter(found.values()), None), self.now_ms)
 
     def _given(self, parameters: Mapping[str, object], report: DocumentReport) -> Scope:
+        """Convert the run's parameters into a template scope. A parameter whose value is None counts as absent."""
         entries = {}
         for name, value in parameters.items():
             if value is None:
@@ -553,6 +569,7 @@ class _Planner:
     def _assembled(
         self, root: MapNode, report: DocumentReport, parts: PlanParts, start_node: str | None
     ) -> Plan | None:
+        """Build the plan from its parts, and run the checks that need the whole plan."""
         self.schedules = parts.schedules
         self.paths = parts.paths
         self.caption = parts.caption
@@ -616,10 +633,11 @@ class _Planner:
                 at, "unknown-start", f"there is no task '{shortened(start)}' to start at", f"the tasks are {names}"
             )
             return parts.tasks
-        # A `todo` still fails if an approval may come before the start. Its task has lost its own
-        # dependencies and `approve`, so `check_start` could not tell whether the start skips one.
         upstream = upstream_of(start, parts.needs)
-        if parts.with_approve - {start} - set(dependents_of([start], parts.needs)):
+        # A task with a `todo` has lost its dependencies and its `approve`, so `check_start` cannot tell whether
+        # skipping it bypasses an approval. If one may come before the start, such tasks are not skipped, and fail.
+        possibly_earlier_approvals = parts.with_approve - {start} - set(dependents_of([start], parts.needs))
+        if possibly_earlier_approvals:
             upstream -= {task.name for task in parts.tasks if task.has_todo}
         upstream -= tasks_within({start}, {task.name: task.called_by for task in parts.tasks})
         check_start(parts.tasks, upstream, start, report, at)
@@ -650,9 +668,9 @@ def _guarded(planner: _Planner, plan: Plan, actions: Actions, *, has_fingerprint
     """
     plan = settle_optional_secrets(plan, actions, planner.lint_report.for_document())
     commit = planner.library.commit
-    code = next((one for one in planner.renderer.scripts.injected if one.giver is not ValueSupplier.CALLER), None)
-    if code is not None:  # never treat the run as a registered action, even if this source is registered later
-        why = f"the value of '{shortened(code.name, 40)}' is code: shell syntax in a script, or an image"
+    injected = next((one for one in planner.renderer.scripts.injected if one.giver is not ValueSupplier.CALLER), None)
+    if injected is not None:  # never treat the run as a registered action, even if this source is registered later
+        why = f"the value of '{shortened(injected.name, 40)}' is code: shell syntax in a script, or an image"
         plan = with_exposed_secrets(plan if actions(plan.name) is None else without_caches(plan), why)
     if has_fingerprints and commit is not None and _has_path_filters(commit.git):
         plan = replace(
@@ -662,7 +680,10 @@ def _guarded(planner: _Planner, plan: Plan, actions: Actions, *, has_fingerprint
 
 
 def _has_path_filters(git: GitFacts) -> bool:
-    return git.remote is not None if git.event is GitEvent.LOCAL else not git.is_of_tag
+    """Return whether path filters apply to a run. They do not to a tag, or to a working tree that runs locally."""
+    if git.event is GitEvent.LOCAL:
+        return git.remote is not None
+    return not git.is_of_tag
 
 
 def _with_newer_fields(
@@ -679,6 +700,7 @@ def _with_newer_fields(
 
 
 def _planned(planner: _Planner, plan: Plan, unsettled: Plan) -> PlanningResult:
+    """Build the result. `unsettled` is the plan before its optional secrets were settled."""
     return PlanningResult(
         plan=planner.dated(plan),
         findings=planner.lint_report.warnings,

@@ -23,7 +23,8 @@ from pistage.core.plans.variants import with_each_task
 from pistage.core.plans.withheld import Withheld, WithheldNeed
 from pistage.value import replace
 
-#: The tasks after these test or use something outside the run, which the run has not provided.
+#: If a task is skipped for one of these causes, the tasks after it are skipped too. They would test a deployment that
+#: has not happened, or use the results of runs that were not awaited.
 _OUTSIDE: Final = frozenset({WithheldNeed.DEPLOYMENT, WithheldNeed.WAIT})
 
 
@@ -39,7 +40,8 @@ def for_remote_run(planned: PlanningResult, secrets: Container[str], agents: Seq
     plan = skipper.without_dependents(plan, DataFlow.of(planned.plan))
     skipper.note_pushes(plan)
     withheld = skipper.withheld_in(plan)
-    kept = tuple(one for one in plan.fingerprints if one.relies_on)  # only to tell why those tasks are skipped
+    # Keep only the fingerprints of tasks that are skipped because they passed in an earlier run, to show that reason.
+    kept = tuple(one for one in plan.fingerprints if one.relies_on)
     plan = replace(plan, tasks=with_needs_past_skipped(plan.tasks), withheld=withheld, fingerprints=kept, notify=())
     refuse_skipped_choices(plan)
     return replace(
@@ -55,7 +57,7 @@ class _Skipper:
     def __init__(self, secrets: Container[str], agents: Sequence[AgentInfo]) -> None:
         self._secrets = secrets
         self._agents = agents
-        self._causes: dict[Withheld, None] = {}
+        self._causes: dict[Withheld, None] = {}  # used as an ordered set
 
     def withheld_in(self, plan: Plan) -> tuple[Withheld, ...]:
         """Return the causes in the order of the plan's tasks."""
@@ -125,10 +127,11 @@ class _Skipper:
         tasks = {task.name: task for task in plan.tasks}
         needs = {task.name: task.needs for task in plan.tasks}
         outside = [one.task for one in self._causes if one.need in _OUTSIDE]
+        # Maps each task that comes after a skipped deployment or wait to that deployment or wait.
         after = {test: name for name in outside for test in tests_of(name, needs, outside, plan.callers)}
-        gone = {one.task for one in self._causes if _is_skipped(tasks[one.task])}
-        while found := dict(_dependents(flow, after, gone)):
-            gone |= found.keys()
+        skipped = {one.task for one in self._causes if _is_skipped(tasks[one.task])}
+        while found := dict(_dependents(flow, after, skipped)):
+            skipped |= found.keys()
             tasks |= {name: self._skipped(tasks[name], WithheldNeed.TASK, source) for name, source in found.items()}
         return replace(plan, tasks=tuple(tasks.values()))
 
@@ -146,11 +149,14 @@ class _Skipper:
         return replace(task, skip_reason=cause.sentence, late=(), constraints=constraints)
 
 
-def _dependents(flow: DataFlow, after: dict[str, str], gone: set[str]) -> Iterator[tuple[str, str]]:
-    """Yield each further task that cannot do without one of the tasks in `gone`, with that task."""
+def _dependents(flow: DataFlow, after: dict[str, str], skipped: set[str]) -> Iterator[tuple[str, str]]:
+    """Yield the name of each further task to skip, and the name of the skipped task that it depends on.
+
+    `skipped` has the tasks that are skipped so far. A task depends on one if `after` says so, or if it uses its data.
+    """
     for name, sources in flow.sources.items():
-        source = after.get(name) or min(gone.intersection(sources), default="")
-        if source and name not in gone and flow.tasks[name].when is When.SUCCESS:
+        source = after.get(name) or min(skipped.intersection(sources), default="")
+        if source and name not in skipped and flow.tasks[name].when is When.SUCCESS:
             yield name, source
 
 
@@ -169,7 +175,8 @@ def _is_skipped(task: Task) -> bool:
 def _must_run_steps(planned: PlanningResult, withheld: Sequence[Withheld]) -> bool:
     """Return whether the run fails if no step runs and nothing is reused.
 
-    An edit that affects no task may pass without a step, although its deployment is skipped too.
+    It does if skipping could hide that nothing was tested. The exception is an edit that leaves tasks unchanged: that
+    run may pass without a step, provided that only deployments and their dependents were withheld.
     """
     if any(one.need not in {WithheldNeed.DEPLOYMENT, WithheldNeed.TASK} for one in withheld):
         return True

@@ -38,7 +38,8 @@ def _held(node: Node, weights: dict[str, int]) -> frozenset[str]:
     Only containers that have an entry in `weights` are included.
     """
     if isinstance(node, Step):
-        return frozenset({node.context} & weights.keys() if node.skip_reason is None else ())
+        is_counted = node.skip_reason is None and node.context in weights
+        return frozenset({node.context}) if is_counted else frozenset()
     return frozenset().union(*(_held(child, weights) for child in node.children))
 
 
@@ -57,8 +58,9 @@ def _peak(node: Node, weights: dict[str, int]) -> frozenset[str]:
 
 
 def _peak_in_order(node: Block, weights: dict[str, int]) -> frozenset[str]:
+    """Return the heaviest set of containers that exist while any one child of the sequence `node` runs."""
     uses = [_held(child, weights) for child in node.children]
-    last = {name: index for index, names in enumerate(uses) for name in names}
+    last = {name: index for index, names in enumerate(uses) for name in names}  # the last child to use each container
     worst: frozenset[str] = frozenset()
     reused: frozenset[str] = frozenset()  # containers used earlier and needed again later
     running: frozenset[str] = frozenset()  # containers of async steps, which last until the sequence ends

@@ -1,4 +1,8 @@
-"""Evaluation of a task's runtime expressions and matrix jobs, once all of its dependencies have finished."""
+"""Evaluation of a task's runtime expressions and matrix jobs, once all of its dependencies have finished.
+
+`task.late` lists the runtime expressions as `LateValue`s. The field `at` of each is the id of the step or container
+that it belongs to, or "" for the whole task. A leg is a matrix job.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +44,7 @@ from pistage.core.values.parameters import loads
 from pistage.core.values.text import strip_invisible
 from pistage.value import Frozen, replace
 
+_WHOLE_TASK = ""  # in place of a step id
 _WITHOUT_VALUE = frozenset({LateKind.MATRIX, LateKind.SHARE})  # `SplitResolver` fills in the share
 
 
@@ -146,9 +151,11 @@ def _exported(needed: NeededTask, call: Call) -> Iterator[tuple[str, Value]]:
 
 
 def _with_legs(task: Task, matrix: Matrix, evaluation: RuntimeEvaluator, needed: Sequence[NeededTask]) -> ResolvedTask:
+    """Expand a task's matrix into jobs, and evaluate each job's expressions. If all are skipped, so is the task."""
     conditions = (one for one in task.late if one.kind is LateKind.WHEN and not one.at)  # those of the whole task
     of_all_legs = [one for one in conditions if not _reads_matrix(one)]
-    if reason := _reasons_to_skip(of_all_legs, {}, evaluation, needed).get(""):
+    reason = _reasons_to_skip(of_all_legs, {}, evaluation, needed).get(_WHOLE_TASK)
+    if reason:
         return ResolvedTask(skip_reason=reason)
     lists, skipped = _lists_of(task, evaluation, needed)
     if skipped is not None:
@@ -167,7 +174,8 @@ def _with_legs(task: Task, matrix: Matrix, evaluation: RuntimeEvaluator, needed:
     unchanged = set(task.unchanged_jobs.patterns if task.unchanged_jobs else ())
     variant_of = variant_finder(task)
     for leg in legs:
-        if (variant := variant_of(leg.values)) is None and task.variants:
+        variant = variant_of(leg.values)
+        if variant is None and task.variants:
             raise ResolutionError(f"the job {leg.label!r} merges items of 'include' by an output: write them as one")
         job = task_of_job(task, variant)
         texts = texts_of(leg.values)
@@ -221,15 +229,16 @@ def _list(one: LateValue, evaluation: RuntimeEvaluator, needed: Sequence[NeededT
 
 
 def _skipped_source(one: LateValue, needed: Sequence[NeededTask]) -> str | None:
-    """Return a skipped task whose outputs a template reads, unless it also reads a task that did not succeed."""
+    """Return a skipped task whose outputs a template reads, if all others that it reads succeeded or were skipped."""
     tasks = {task.name: task for task in needed}
     sources = []
     for path in paths_read_by(one.text):  # such as (needs, TASK, outputs, NAME)
         if path[0] == NEEDS and len(path) > 1 and path[1] in tasks:
             output = path[3] if len(path) > 3 else ""
             sources.append(_source_of(tasks[path[1]], output))
-    others = {source.name: source.state for source in sources if source.state is not State.SUCCEEDED}
-    return min(others) if set(others.values()) == {State.SKIPPED} else None
+    unsuccessful = {source.name: source.state for source in sources if source.state is not State.SUCCEEDED}
+    were_all_skipped = set(unsuccessful.values()) == {State.SKIPPED}
+    return min(unsuccessful) if were_all_skipped else None
 
 
 def _source_of(task: NeededTask, output: str) -> NeededTask:
@@ -250,12 +259,12 @@ def _reasons_to_skip(
 ) -> dict[str, str]:
     """Evaluate the `when` conditions that had to wait for the run, and return why each step is skipped.
 
-    The result is keyed by step id, and the key "" represents the whole task. The result includes the reasons in
+    The result is keyed by step id, and `_WHOLE_TASK` for the task. The result includes the reasons in
     `known`. If a step has several false conditions, the first one provides the reason.
     """
     reasons = dict(known)
     for one in late:
-        is_open = one.kind is LateKind.WHEN and one.at not in reasons and "" not in reasons
+        is_open = one.kind is LateKind.WHEN and one.at not in reasons and _WHOLE_TASK not in reasons
         if is_open and not _holds(_evaluated(one, evaluation, needed)):
             reasons[one.at] = f"its condition is false: {shortened(one.text.template.strip('{} '))}"
     return reasons
@@ -270,13 +279,15 @@ def _resolved(
     """
     planned = {step.id: step.skip_reason for step in task.steps() if step.skip_reason is not None}
     skipped = _reasons_to_skip(task.late, planned, evaluation, needed)
-    if "" in skipped:
-        return ResolvedTask(skip_reason=skipped[""])
+    if _WHOLE_TASK in skipped:
+        return ResolvedTask(skip_reason=skipped[_WHOLE_TASK])
     running = [step for step in task.steps() if step.id not in skipped]
     first = next(task.steps(), None)
+    # A task whose steps are all skipped still transfers its files, in the container of its first step. That needs an
+    # image: neither a runtime expression, which would stay unevaluated, nor a placeholder such as `<template>`.
     if not running and task.has_files and first is not None:
         is_late = any(one.kind is LateKind.IMAGE and one.at == first.context for one in task.late)
-        if is_late or task.context_of(first).image.startswith("<"):  # no container could handle the files
+        if is_late or task.context_of(first).image.startswith("<"):
             return ResolvedTask(skip_reason=skipped[first.id])
     contexts = {step.context for step in running}
     is_shared = any(step.shares_parameters for step in running)
@@ -323,7 +334,9 @@ def _checked(one: LateValue, text: str) -> str:
         raise ResolutionError(f"the name of its concurrency group {problem}: {shortened(text)!r}")
     if one.kind is LateKind.CACHE and (problem := cache_key_problem(text)):
         raise ResolutionError(f"the key of its cache {problem}: {shortened(text)!r}")
-    return _pattern(text, may_be_anywhere=bool(one.at)) if one.kind is LateKind.PATTERN else text
+    if one.kind is LateKind.PATTERN:
+        return _pattern(text, may_be_anywhere=bool(one.at))  # only a step's cache may be outside the workspace
+    return text
 
 
 def _evaluated(one: LateValue, evaluation: RuntimeEvaluator, needed: Sequence[NeededTask]) -> Value:
@@ -344,9 +357,11 @@ def _holds(value: Value) -> bool:
 
 
 def _constraints(one: LateValue, text: str) -> list[Constraint]:
+    """Parse the evaluated `text`: the allowed values of the agent label `one.name`, or without a name, selectors."""
     if one.name:
         values = tuple(text_of(item, Fuel()) for item in loads(text)) if one.text.is_structure else (text,)
-        if (wrong := next(filterfalse(is_label_value, values), None)) is not None:
+        wrong = next(filterfalse(is_label_value, values), None)
+        if wrong is not None:
             raise ResolutionError(f"{shortened(wrong)!r} is not a valid value for the agent label {one.name!r}")
         return [Constraint(key=one.name, operator="in", values=values)]
     found = [constraint_of(part) for part in constraints_in(text)]

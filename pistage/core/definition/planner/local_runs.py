@@ -46,7 +46,7 @@ def skip_steps_without_secrets(
         for name in lacking.values():
             warnings[name] = _warning(name, task, reserved)
         reasons = {step_id: _reason(name, reserved) for step_id, name in lacking.items()}
-        return _without(task, reasons, is_all=len(lacking) == len(live)) if lacking else task
+        return _with_skipped_steps(task, reasons, is_all=len(lacking) == len(live)) if lacking else task
 
     tasks = with_each_task(planned.plan, narrowed).tasks
     plan = replace(planned.plan, tasks=with_needs_past_skipped(tasks))
@@ -59,7 +59,7 @@ def skip_steps_without_secrets(
 def refuse_skipped_choices(plan: Plan) -> None:
     """Raise PistageError `invalid` if a task that `--only` selects is skipped, since the run would pass without it."""
     for name in plan.only:
-        _chosen(plan, with_plain_spaces(name))
+        _chosen(plan, with_plain_spaces(name))  # called only for its checks
 
 
 def with_only(plan: Plan, names: Sequence[str]) -> Plan:
@@ -95,18 +95,19 @@ def _chosen(plan: Plan, name: str) -> tuple[Task, str | None]:
     """
     with_jobs = {one.name for one in plan.tasks if one.matrix or one.has_todo}  # a `todo` replaces all jobs of its task
     names = {name, *(one for one in with_jobs if name.startswith(f"{one}:"))}
+    # Both `test` and `test:3.12` may be names of tasks. The longest name wins.
     found = (one for one in plan.tasks if one.name in names)
     task = max(found, key=lambda one: len(one.name), default=None)
     if task is None:
         more = ", …" if len(plan.tasks) > 20 else ""
         hint = f"the tasks are {', '.join(one.name for one in plan.tasks[:20])}{more}"
         raise PistageError(Code.INVALID, f"--only: there is no task {name[:100]!r}", hint=hint)
-    label = None if name == task.name or task.has_todo else name[len(task.name) + 1 :]
-    problem = task.skip_reason and f"it is skipped: {displayed(task.skip_reason)}"
+    label = None if name == task.name or task.has_todo else name.removeprefix(f"{task.name}:")
+    problem = f"it is skipped: {displayed(task.skip_reason)}" if task.skip_reason else None
     jobs = task.variants
     has_late_matrix = any(one.kind is LateKind.MATRIX for one in task.late)
     if label is not None and task.matrix and not has_late_matrix:
-        legs = legs_of(task.matrix, {})[0]
+        legs, _ = legs_of(task.matrix, {})
         variant_of = variant_finder(task)
         problem = problem or problem_of_labels([label], legs)
         jobs = tuple(task_of_job(task, variant_of(leg.values)) for leg in legs if leg.label == label)
@@ -121,13 +122,14 @@ def with_known_logins(task: Task, known: Container[str]) -> Task:
     """Remove the logins of builds whose password is unavailable. A working tree is then built, but not pushed."""
 
     def narrowed(step: Step) -> Step:
-        if (own := step.build or step.publish) is None:
+        own = step.build or step.publish
+        if own is None:
             return step
         lacking = {use.variable for use in step.secrets if use.name not in known}
-        lacking &= {login.password for login in own.logins}
+        lacking &= {login.password for login in own.logins}  # `password` is the name of the variable that holds it
         logins = tuple(one for one in own.logins if one.password not in lacking)
-        build = step.build and replace(step.build, logins=logins)
-        publish = step.publish and replace(step.publish, logins=logins)
+        build = replace(step.build, logins=logins) if step.build else None
+        publish = replace(step.publish, logins=logins) if step.publish else None
         secrets = tuple(use for use in step.secrets if use.variable not in lacking)
         return replace(step, build=build, publish=publish, secrets=secrets)
 
@@ -141,7 +143,9 @@ def lacking_secret(step: Step, task: Task, known: Container[str]) -> str | None:
     return next((name for name in names if name not in known), None)
 
 
-def _without(task: Task, reasons: dict[str, str], *, is_all: bool) -> Task:
+def _with_skipped_steps(task: Task, reasons: dict[str, str], *, is_all: bool) -> Task:
+    """Skip the steps whose ids are in `reasons`. With `is_all`, no step remains, so skip the whole task too."""
+
     def skipped(step: Step) -> Step:
         return replace(step, skip_reason=reasons[step.id]) if step.id in reasons else step
 

@@ -1,6 +1,7 @@
 """Checks of a task's matrix during planning.
 
 Matrix jobs are created only when their task is ready to start, so these checks cover only what is known in advance.
+In identifiers, a "leg" is a matrix job, and a "late" value is a runtime expression.
 """
 
 from __future__ import annotations
@@ -33,24 +34,29 @@ def check_legs(
             late = _late_lists(task)
             if late is not None:
                 matrices.append((task, task.matrix, late))
-    most = [_legs_at_most(matrix, late) for _, matrix, late in matrices]
-    if not tries_values and max(most, default=0) <= limits.LEGS_MAX and len(tasks) + sum(most) <= limits.RUN_TASKS_MAX:
+    # An upper bound is cheap to compute. An exact count visits every combination, so the bound is also its cost.
+    bounds = [_legs_at_most(matrix, late) for _, matrix, late in matrices]
+    surely_fits = max(bounds, default=0) <= limits.LEGS_MAX and len(tasks) + sum(bounds) <= limits.RUN_TASKS_MAX
+    if surely_fits and not tries_values:
         return
     total = len(tasks)
-    for (task, matrix, late), work in zip(matrices, accumulate(most), strict=True):
+    for (task, matrix, late), cost_so_far in zip(matrices, accumulate(bounds), strict=True):
         at = places.get(task.name, SourcePosition())
         name = shortened(task.name, 40)
-        count = legs_of(matrix, late)[1]
+        _, count = legs_of(matrix, late)
+        is_in_total = count <= limits.LEGS_MAX and _runs_in_any_case(task)
+        if is_in_total:
+            total += count
         if count > limits.LEGS_MAX:
             message = f"the matrix of '{name}' has {count} jobs; the limit is {limits.LEGS_MAX}"
             report.slip(at, "matrix-too-large", message, "let each matrix job handle several values", effect="")
-        elif _runs_in_any_case(task) and (total := total + count) > limits.RUN_TASKS_MAX:
+        elif is_in_total and total > limits.RUN_TASKS_MAX:
             message = f"with the {count} matrix jobs of '{name}' the run has more than {limits.RUN_TASKS_MAX} tasks"
             report.slip(at, "matrix-too-large", message, "split the work into several runs", effect="")
             return
-        elif tries_values and work <= 2 * limits.RUN_TASKS_MAX:
+        elif tries_values and cost_so_far <= 2 * limits.RUN_TASKS_MAX:
             _try_values(task, at, report)
-        if work > COMBINATIONS_MAX:  # counting would take too long; the run reports the rest
+        if cost_so_far > COMBINATIONS_MAX:  # counting would take too long; the run reports the rest
             return
 
 
@@ -74,11 +80,13 @@ def _legs_at_most(matrix: Matrix, late: Mapping[str, Sequence[str]]) -> int:
 
 
 def _runs_in_any_case(task: Task) -> bool:
+    # `at` names the step that an expression belongs to, and is empty for the task's own condition.
     has_condition = any(one.kind is LateKind.WHEN and not one.at for one in task.late)
     return task.when is not When.FAILURE and not has_condition
 
 
 def _try_values(task: Task, at: SourcePosition, report: DocumentReport) -> None:
+    """Evaluate a task's runtime expressions now and warn if that fails, unless they depend on other tasks."""
     paths = (path for one in task.late for path in paths_read_by(one.text))
     if task.is_template or any(path[0] == NEEDS for path in paths):
         return

@@ -58,7 +58,8 @@ def check_nested_group(
     if group.wait is not None:
         message = f"the action '{name}' has 'wait', which has no effect on a step"
         is_delay = group.steps and not (has_key(group.wait, "runs") or has_key(group.wait, "every"))
-        (report.warn if is_delay else report.error)(at, "nested-wait", message, "use 'call' instead of 'dep'")
+        add_finding = report.warn if is_delay else report.error  # the steps still work without a mere delay
+        add_finding(at, "nested-wait", message, "use 'call' instead of 'dep'")
     if group.split is not None:
         message = f"the action '{name}' has 'split', which has no effect when it is called from a task"
         report.slip(at, "no-effect", message, f"move 'split' to the calling task, or {USE_CALL}")

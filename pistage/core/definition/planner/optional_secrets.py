@@ -39,7 +39,9 @@ def settle_optional_secrets(plan: Plan, actions: Actions, report: DocumentReport
         return False
 
     def settled(user: _User, environment: str | None) -> _User:
-        if not (optional := _optional_in(user)):
+        """Turn each optional secret of a step or service into a required secret, or else into an empty variable."""
+        optional = _optional_in(user)
+        if not optional:
             return user
         empty = {one.variable: "" for one in optional if not is_offered(one.name, environment)}
         kept = tuple(StepSecret(**asdict(one)) for one in user.secrets if one.variable not in empty)
@@ -70,9 +72,12 @@ def _optional_in(user: Step | Service) -> list[OptionalSecret]:
 
 
 def _is_for(rule: SecretRule, git: GitFacts | None, environment: str | None) -> bool:
+    """Return whether a secret's rule allows a run's repository and ref, and a task's environment."""
     if rule.environments and environment not in rule.environments:
         return False
-    if git is None or not rule.repositories:
-        return not rule.repositories
+    if not rule.repositories:
+        return True
+    if git is None:
+        return False
     is_of_ref = not (rule.branches or rule.tags) or is_among(git.ref, rule.branches, rule.tags)
     return git.repository in rule.repositories and is_of_ref

@@ -10,6 +10,7 @@ from pistage.core.definition.source.parsing import Definition
 from pistage.core.plans.plan import Task, When
 from pistage.core.values.nodes import MapNode, Node, ScalarNode
 
+#: Matches the start of a comparison, such as `.branch == …`, `not .tag in …` or `{{ .git.event != …`.
 _LIKE_A_CONDITION: Final = re.compile(r"(?:not |\{\{ ?)?\.[^\W\d][\w.]*\s+(?:[=!]=|(?:not )?in\b)")
 
 
@@ -30,6 +31,7 @@ def check_indentation(definition: Definition) -> None:
 
 
 def _is_own_key(key: str, value: Node | None, groups: set[str], *, is_variable: bool) -> bool:
+    """Return whether a value looks meant for a task's or step's `needs` or `when`, not for a variable or parameter."""
     if not isinstance(value, ScalarNode):
         return False
     if key == "needs":

@@ -1,4 +1,12 @@
-"""Path filters (`paths`): a task is skipped only if its last run passed with the same definition and the same files."""
+"""Path filters (`paths`): a task is skipped only if its last run passed with the same definition and the same files.
+
+A task's fingerprint is a hash of its definition, with its patterns. `WHOLE_FILE` takes the place of a task name for the
+filter of the whole pipeline. A task's sources are the tasks from which it gets files or outputs. An earlier result
+holds if neither the task nor its sources have changed since, in their definitions or their files.
+
+For example, `test` gets an artifact from `build`. If only the files of `test` change, the result of `build` holds, but
+`build` runs anyway, because `test` needs the artifact. If the files of `build` change, neither result holds.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +68,7 @@ def fingerprints_of(plan: Plan, paths: Mapping[str, NameFilter]) -> tuple[Finger
     candidates = [name for name in flow.tasks if name in paths or flow.outputs[name]]
     for name in candidates:
         sources = sorted(flow.all_sources_of([name]))
-        if name in paths or not paths.keys().isdisjoint(sources):
+        if name in paths or any(source in paths for source in sources):
             # Earlier releases ignored the files of upstream tasks that have no `paths`. Change the digest, so that
             # results from those releases do not match.
             unfiltered = (f"files of {one}" for one in sources if one not in paths)
@@ -75,7 +83,8 @@ def fingerprints_of(plan: Plan, paths: Mapping[str, NameFilter]) -> tuple[Finger
 def with_changed_tasks(plan: Plan, found: Sequence[Fingerprint], names: Container[str]) -> tuple[Fingerprint, ...]:
     """Add a fingerprint for each task in `names` that has to run, so that `changed` finds the task's last result.
 
-    A task that only waits for an earlier result gets none, because it would replace that result.
+    A task whose `unchanged_since` names an earlier commit only waits for the result of that commit. It gets no
+    fingerprint, because it would otherwise replace that result.
     """
     assert plan.git is not None, "only the plan of a commit has fingerprints"
     waiting = {task.name for task in plan.tasks if task.unchanged_since not in {"", plan.git.commit}}
@@ -114,7 +123,9 @@ def with_skips(plan: Plan, results: Mapping[str, LastResult], since: Mapping[str
     holding, unchanged_jobs = _holding(plan, flow, filters, results, since)
     passed = {name for name in holding.keys() & filters.keys() if holding[name].has_passed}
     tests = _tests_by_deployment(flow.tasks)
-    while True:  # a test that has to run may need another deployment, which has tests too
+    # A deployment that runs forces its tests to run, and a task of a call forces the call's other tasks. Their results
+    # are dropped, which may force further deployments to run, so repeat until nothing changes.
+    while True:
         skipped = {name: holding[name] for name in _unneeded(plan, flow, filters, holding, passed)}
         retested = {test for name in tests.keys() - skipped for test in tests[name]}
         due = {name for name in filters.keys() - skipped if name not in holding or holding[name].has_passed}
@@ -125,11 +136,11 @@ def with_skips(plan: Plan, results: Mapping[str, LastResult], since: Mapping[str
         holding = {name: holding[name] for name in holding.keys() - retested}
         passed = passed - retested
     reasons = {one.task: skip_reason_of(one, skipped[one.task]) for one in plan.fingerprints if one.task in skipped}
-    # An earlier result of a test may be about another release than the one that a skipped deployment has left there.
+    # The tests of a skipped deployment must not reuse a result, which may be about a release that is no longer there.
     fresh = {test for name in tests.keys() & skipped for test in tests[name]}
     tasks = [_without_reuse(one) if one.name in fresh else one for one in plan.tasks]
     tasks = [replace(one, skip_reason=reasons[one.name]) if one.name in reasons else one for one in tasks]
-    # Another task's data, a release and the test of a release all need every job of a matrix.
+    # A matrix must run all its jobs if another task gets its data, or if it is a deployment or the test of one.
     whole = flow.all_sources_of(flow.tasks).union(tests, *tests.values())
     tasks = [one if one.name in whole else replace(one, unchanged_jobs=unchanged_jobs.get(one.name)) for one in tasks]
     marked = (
@@ -139,7 +150,10 @@ def with_skips(plan: Plan, results: Mapping[str, LastResult], since: Mapping[str
 
 
 def _called_with(plan: Plan, due: set[str]) -> set[str]:
-    """Return the tasks that share the `paths` of a call with a task in `due`, which may need their setup or cleanup."""
+    """Return all tasks of the calls that have `paths` and contain a task in `due`, the tasks that have to run.
+
+    A task that runs may need the other tasks of its call for setup or cleanup.
+    """
     callers = plan.callers
     calls = {one.name for one in plan.tasks if one.call and one.call.has_paths}
     running = (one.name for one in plan.tasks if one.name in due and one.when is not When.FAILURE)
@@ -151,10 +165,13 @@ def _unneeded(
 ) -> set[str]:
     """Return the tasks in `passed` whose files and outputs are not needed by any task that will run."""
     needed = {one.task for one in plan.fingerprints} - holding.keys() - {WHOLE_FILE}
-    taken = (
+    # A task that is not in `passed` may run, so the tasks that give it files are needed too.
+    file_transfers = (
         (flow.tasks[source], flow.tasks[name]) for name in flow.tasks.keys() - passed for source in flow.files[name]
     )
-    needed |= {source.name for source, user in taken if source.name in filters or _may_run_without(user, source)}
+    for source, user in file_transfers:
+        if source.name in filters or _may_run_without(user, source):
+            needed.add(source.name)
     return passed - needed - flow.all_sources_of(needed)
 
 
@@ -193,6 +210,7 @@ def _holding(
 
     @cache
     def changed_lists(commit: str, name: str) -> frozenset[Patterns]:
+        """Return a task's lists of patterns that match a file changed since `commit`. An unknown answer counts too."""
         lists = filters[name] if name in filters else _files_without_paths(flow.tasks[name])
         return frozenset(one for one in lists if changes[commit].matches(NameFilter(one)) is not False)
 
@@ -212,7 +230,8 @@ def _holding(
         last = _of_same_definition(one, results)
         if last is None or not last.unsuccessful.isdisjoint(required_for(one.task)):
             continue
-        if any(changed_lists(last.commit, name) for name in sorted(flow.all_sources_of({one.task} - {WHOLE_FILE}))):
+        sources = flow.all_sources_of({one.task} - {WHOLE_FILE})
+        if any(changed_lists(last.commit, name) for name in sorted(sources)):
             continue
         changed = changed_lists(last.commit, one.task) if one.paths else frozenset()
         if not changed:
@@ -259,7 +278,7 @@ def _digest(plan: Plan, task: Task, *paths: NameFilter | None) -> str:
         codec.to_json(Task, replace(task, gang=None)),
         *(codec.to_json(Volume, one) for one in plan.volumes if one.name in volumes_of(task)),
         *(codec.to_json(Network, one) for one in plan.networks if _joins(task, one.name)),
-        codec.canonical_json([one and one.patterns for one in paths]),
+        codec.canonical_json([None if one is None else one.patterns for one in paths]),
     )
     return _hashed(mask_commit("\n".join(definition), commit))
 
@@ -298,6 +317,7 @@ class DataFlow(Frozen):
         files = {name: tuple(_files_from(task, tasks, plan.volumes)) for name, task in tasks.items()}
         read = {task.name: _read_by(task.late) & tasks.keys() for task in plan.tasks}
         callers = plan.callers
+        # A task also depends on the outputs that the calls around it read.
         outputs = {name: tuple(read[name].union(*(read[one] for one in calls_around(name, callers)))) for name in tasks}
         files = _past_calls(files, tasks, "artifacts")
         outputs = _past_calls(outputs, tasks, "outputs")
@@ -310,7 +330,7 @@ class DataFlow(Frozen):
 
 
 def _past_calls(sources: Needs, tasks: Mapping[str, Task], kind: str) -> dict[str, tuple[str, ...]]:
-    """Replace each call among `sources` with the tasks in it that have data of this kind.
+    """Replace each call among `sources` with the tasks in it that have data of this kind: "artifacts" or "outputs".
 
     A call stays if its own runtime expressions decide what runs.
     """
@@ -343,9 +363,10 @@ def _files_from(task: Task, tasks: Mapping[str, Task], volumes: Sequence[Volume]
     for volume in volumes_of(task) - {one.name for one in volumes if one.is_external}:
         names.update(_last_with(volume, task, tasks))
     # Leave out the tasks that this task's condition reads, since the condition can check whether they ran.
-    asked = _read_by([one for one in task.late if one.kind is LateKind.WHEN and not one.at])
+    # An expression with an empty `at` belongs to the task itself, not to one of its steps.
+    in_condition = _read_by([one for one in task.late if one.kind is LateKind.WHEN and not one.at])
     if task.when is not When.FAILURE:
-        yield from (names - asked) & tasks.keys()
+        yield from (names - in_condition) & tasks.keys()
 
 
 def _last_with(volume: str, task: Task, tasks: Mapping[str, Task]) -> Iterator[str]:
@@ -380,5 +401,6 @@ def _selectors_of(task: Task) -> set[str]:
 
 
 def _read_by(late: Sequence[LateValue]) -> set[str]:
+    """Return the tasks whose results the runtime expressions `late` read."""
     paths = (path for one in late for path in paths_read_by(one.text))
     return {path[1] for path in paths if path[0] == NEEDS}

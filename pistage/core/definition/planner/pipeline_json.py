@@ -1,4 +1,8 @@
-"""Planner for pipeline JSON, the dialect with `pipelineTasks` in which each step has its own container."""
+"""Planner for pipeline JSON, the dialect with `pipelineTasks` in which each step has its own container.
+
+Some short names recur. `given` holds the run's parameters. `own` holds the settings of a task or step, and `far` those
+that it inherits. `late` lists what runtime expressions may read, and is None if a task can have no such expressions.
+"""
 
 from __future__ import annotations
 
@@ -84,13 +88,15 @@ def plan_pipeline(
 ) -> PlanParts | None:
     """Plan a pipeline JSON file. It has no templates: steps get inputs and parameters only as variables.
 
-    A caller passes its budget, and has validated the parameters. With `gets_files`, its call has `files`.
+    If another pipeline calls the file, `of_caller` is that pipeline's budget, and the parameters are already validated.
+    `gets_files` tells that the call has `files`.
     """
     root = with_canonical_keys(report, root, PIPELINE_SPELLINGS)
     pipeline_name = _name(root, report)
     check_keys(report, root, PIPELINE)
     inputs = inputs_field(report, root.get("inputs"))
-    given = given if of_caller else validate_run_inputs(inputs, given, report, renderer)
+    if not of_caller:
+        given = validate_run_inputs(inputs, given, report, renderer)
     check_names(given, report, None)
     far = read_settings(root, report, SETTINGS_AT[KeyPlacement.JSON_PIPELINE])
     nodes = _task_nodes(root, report)
@@ -109,9 +115,10 @@ def plan_pipeline(
         late = names_of_group(needed, with_legs, names_in_matrix(node.get("matrix")))
         # Without outputs or a matrix, braces are literal.
         has_late = any(needed.values()) or late.with_legs or late.matrix
-        made = planner.task(name, node, needs[name], far, late if has_late else None)
-        there = {need: artifacts[need] for need in needs[name]}
-        made = planner.with_files(made, node, there, late if has_late else None)
+        readable = late if has_late else None
+        made = planner.task(name, node, needs[name], far, readable)
+        needed_artifacts = {need: artifacts[need] for need in needs[name]}
+        made = planner.with_files(made, node, needed_artifacts, readable)
         tasks.append(replace(made, outputs=outputs[name]))
     schedule = crontab_field(root, report)
     return PlanParts(
@@ -195,9 +202,11 @@ class _Pipeline(Frozen, kw_only=False):
         matrix, lists = self._matrix(node, late)
         node = self._with_late_texts(node, ("agent",), late)
         own = read_settings(node, report, _TASK_SETTINGS).over(far)
-        own = replace(own, workspace=workspace_in_call(own.workspace, node, report)) if self.gets_files else own
+        if self.gets_files:
+            own = replace(own, workspace=workspace_in_call(own.workspace, node, report))
         has_plugin = any(isinstance(step, MapNode) and step.get("settings") is not None for step in _items(node))
-        own = own if own.workspace or not has_plugin else replace(own, workspace=Workspace.SHARED)
+        if has_plugin and not own.workspace:
+            own = replace(own, workspace=Workspace.SHARED)
         own = replace(own, workspace=workspace_with_files(own.workspace, _files_of(node), report))
         builder = TaskBuilder(self.budget, parameter_names=parameter_names(node.get("reuse"), self.given, report))
         builder.add_constraints(own.constraints)
@@ -257,15 +266,20 @@ class _Pipeline(Frozen, kw_only=False):
         return FilesReader(self.report, self.renderer, self.given, has_templates=False)
 
     def _matrix(self, node: MapNode, late: RuntimeNames | None) -> tuple[Matrix | None, tuple[LateValue, ...]]:
-        scope = replace(self.given, late=late and replace(late, matrix=frozenset()))
+        """Return a task's matrix, and the runtime expressions that compute its lists."""
+        without_matrix = replace(late, matrix=frozenset()) if late else None  # a matrix cannot read its own values
+        scope = replace(self.given, late=without_matrix)
         matrix, lists = MatrixReader(self.report, self.renderer, scope).read(node.get("matrix"))
         at_once = count_field(self.report, node.get("maxParallel"), "maxParallel", limits.LEGS_MAX, 1)
         fail_fast = boolean_field(self.report, node.get("failFast"), "failFast")
         if node.get("matrix") is None and (at_once or fail_fast):
             self.report.error(node, "no-effect", "'maxParallel' and 'failFast' require a 'matrix'", "add one")
-        return matrix and replace(matrix, max_parallel=at_once, fail_fast=fail_fast), lists
+        if matrix:
+            matrix = replace(matrix, max_parallel=at_once, fail_fast=fail_fast)
+        return matrix, lists
 
     def _with_late_texts(self, node: MapNode, keys: Iterable[str], late: RuntimeNames | None) -> MapNode:
+        """Parse the runtime expressions in the values of `keys`, and in the node's services."""
         if late is None:
             return node
         scope = replace(self.given, late=late)
@@ -382,6 +396,7 @@ def _auth(node: Node | None, report: DocumentReport) -> RegistryAuth | None:
     for key, item in mapping.entries.items():
         name = key.replace("_", "").lower()
         if name not in known:
+            # A probable mistake is an error in a new file. Any other unknown key is only a warning.
             is_slip = name in WORK | GUARDS or closest_match(name, known) or find_work(report, mapping.keys[key], item)
             note = report.slip if is_slip else report.warn
             note(

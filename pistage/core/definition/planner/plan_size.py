@@ -27,7 +27,10 @@ class ExpansionSize(Frozen, kw_only=False):
 
 
 class PlanSizeCounter(Mutable, kw_only=False):
-    """Counts the steps that a pipeline file expands to, caching the count of each action."""
+    """Counts the steps that a pipeline file expands to, caching the count of each action.
+
+    A `chain` lists the actions that are being expanded, from the outermost one, so that recursion can be detected.
+    """
 
     library: Library
     _counts: dict[str, ExpansionSize] = field(default_factory=dict)
@@ -37,9 +40,12 @@ class PlanSizeCounter(Mutable, kw_only=False):
     def add_call(
         self, callee: Definition | None, chain: tuple[str, ...], report: DocumentReport, at: SourcePosition
     ) -> None:
-        """Count one `call` or item, as `check` counts the root file."""
-        self._called_tasks += 1 + (sum(group.call is None for group in callee.groups) if callee else 0)
-        self._total = ExpansionSize(self._total.steps, self._total.nodes + (callee.node_count if callee else 0))
+        """Add one `call`, or one item of a call, to the totals. Raise StopError if the plan becomes too large."""
+        self._called_tasks += 1
+        if callee is not None:
+            # The calls within `callee` are counted when they are added themselves.
+            self._called_tasks += sum(group.call is None for group in callee.groups)
+            self._total = ExpansionSize(self._total.steps, self._total.nodes + callee.node_count)
         if self._called_tasks > limits.PLAN_TASKS_MAX or self._total.nodes > NODES_MAX:
             message = f"the calls expand to more than {limits.PLAN_TASKS_MAX} tasks or {NODES_MAX} values"
             report.error(at, "plan-too-large", message, "split the work into several runs")
@@ -62,6 +68,7 @@ class PlanSizeCounter(Mutable, kw_only=False):
             raise StopError
 
     def _step(self, caller: StepSource, definition: Definition, chain: tuple[str, ...]) -> ExpansionSize:
+        """Return the size that one step expands to. A count that exceeds its limit is capped just above that limit."""
         if (dep := caller.dep) is None:
             return ExpansionSize(1, 0)
         if dep.text in self._counts and dep.text not in chain:

@@ -1,4 +1,9 @@
-"""Builder for a task's containers, step ids and services, and the budget that limits the size of a plan."""
+"""Builder for a task's containers, step ids and services, and the budget that limits the size of a plan.
+
+"Late" means evaluated during the run. The renderer returns such a template as a `RuntimeString`. The builder stores it
+as a plain string, and adds a `LateValue` to the task. Its `at` is the id of the step, container, service or conditional
+constraint that the value belongs to, or "" for the task itself.
+"""
 
 from __future__ import annotations
 
@@ -49,6 +54,7 @@ class ArgumentSizeChecker(Mutable, kw_only=False):
     It caches the size of each set of parameters, because many steps share the same set.
     """
 
+    # Sizes by the `id` of a tuple of parameters. The tuple is kept too, so that its id cannot be reused.
     _measured: dict[int, tuple[tuple[Parameter, ...], int]] = field(default_factory=dict)
 
     def check(self, step: Step, report: DocumentReport, at: SourcePosition) -> None:
@@ -66,6 +72,7 @@ class ArgumentSizeChecker(Mutable, kw_only=False):
         texts = (*texts, *step.reentry, *step.failed, step.program.text if step.program else "")
         for parameter in omitted_parameters(step):
             variable = variable_of(parameter.name)
+            # The step reads the variable if a text has its name, other than as the start of a longer name.
             if any(compile_regex(rf"{variable}(?![A-Za-z0-9_])").search(text) for text in texts if variable in text):
                 name = shortened(parameter.name, 40)
                 size = bytes_of(parameter.value)
@@ -114,7 +121,7 @@ class PlanBudget(Mutable, kw_only=False):
             *(one.name + one.text for one in (step.as_build.values if step.as_build else ())),
             step.publish.image.text if step.publish else "",
         )
-        size = sum(len(text) for text in texts) + _size_of(step.env)
+        size = sum(len(text) for text in texts) + _env_size(step.env)
         size += size_of(step.parameters)
         self.bytes -= size + _STEP_BYTES
         if self.steps < 0:
@@ -128,7 +135,8 @@ class PlanBudget(Mutable, kw_only=False):
 _SPLIT = "split the work into several runs"
 
 
-def _size_of(env: Mapping[str, str]) -> int:
+def _env_size(env: Mapping[str, str]) -> int:
+    """Estimate the size of variables in a plan. In JSON, each also takes four quotes, a colon and a comma."""
     return sum(len(name) + len(value) + 6 for name, value in env.items())
 
 
@@ -172,7 +180,9 @@ class TaskBuilder(Mutable, kw_only=False):
     _deploys: str | None = None
     _is_retirement: bool = False
     _steps: int = 0
-    _named: Scope | None = None  # kept, because steps share parameters only if they have the same scope
+    # The file's parameters that `reuse.parameters` names. Cached, because steps share parameters only if they have the
+    # same scope.
+    _inherited: Scope | None = None
     _conditional: list[tuple[_Constraints, tuple[RuntimeString, ...]]] = field(default_factory=list)
 
     @property
@@ -193,12 +203,12 @@ class TaskBuilder(Mutable, kw_only=False):
         """
         if (names := self.parameter_names) is None:
             return scope
-        if self._named is None:
-            self._named = replace(
+        if self._inherited is None:
+            self._inherited = replace(
                 of_file, entries={name: one for name, one in of_file.entries.items() if name in names}
             )
         own = {name: one for name, one in scope.entries.items() if one is not of_file.entries.get(name)}
-        return self._named.with_entries(own)
+        return self._inherited.with_entries(own)
 
     def sharing(self, step: Step, around: tuple[Parameter, ...], report: DocumentReport, at: SourcePosition) -> Step:
         """Return `step` without the parameters that all steps of its task share, and store those on the task.
@@ -208,9 +218,9 @@ class TaskBuilder(Mutable, kw_only=False):
         self.budget.arguments.check(step, report, at)
         if not self.budget.may_share:
             return step
-        had = self.shared.size
+        size_before = self.shared.size
         step = self.shared.kept(step, around)
-        self.budget.bytes -= self.shared.size - had
+        self.budget.bytes -= self.shared.size - size_before
         if self.shared.spread_bytes > limits.PARAMETERS_SPREAD_BYTES_MAX:
             message = f"the steps of this task are given {self.shared.spread_bytes // limits.MIB} MiB of parameters"
             report.error(
@@ -223,14 +233,13 @@ class TaskBuilder(Mutable, kw_only=False):
         """Return the constructor arguments for `Task` that come from the task's settings, such as `retry` and
         `timeout_s`.
         """
-        fields = {"cleanup_s": _fitting(limits.CLEANUP_S, _written_s(body, is_counted=False))} | settings.fields_of(
-            Task
-        )
+        cleanup_s = _time_limit_s(limits.CLEANUP_S, _step_timeouts_s(body, is_counted=False))
+        fields = {"cleanup_s": cleanup_s} | settings.fields_of(Task)
         if not self.budget.may_share:  # the first release has one fixed timeout for all cleanups
             fields.pop("cleanup_s", None)
         return fields | {
             "retry": settings.retry.task if settings.retry else self.retry,
-            "timeout_s": settings.timeout_s or _fitting(limits.TASK_TIMEOUT_DEFAULT_S, _written_s(body)),
+            "timeout_s": settings.timeout_s or _time_limit_s(limits.TASK_TIMEOUT_DEFAULT_S, _step_timeouts_s(body)),
             "shares_workspace": settings.workspace is Workspace.SHARED,
             "approval": self._approval,
             "deploys": self._deploys,
@@ -270,7 +279,7 @@ class TaskBuilder(Mutable, kw_only=False):
         self.late += [LateValue(kind=LateKind.WHEN, at=step.id, text=condition.late) for condition in conditions]
         self.late += _late_in(LateKind.ENV, step.id, step.env)
         env = {name: str(value) for name, value in step.env.items()}
-        cache = step.cache and self._with_plain_key(step.cache, step.id)
+        cache = None if step.cache is None else self._with_plain_key(step.cache, step.id)
         return replace(step, env=env, parameters=self._with_plain_texts(step.parameters, step.id), cache=cache)
 
     def _with_plain_key(self, cache: Cache, at: str) -> Cache:
@@ -307,7 +316,8 @@ class TaskBuilder(Mutable, kw_only=False):
                 self.constraints[one] = None
             else:
                 value = _late_agent(one)
-                self.late += [] if value in self.late else [value]
+                if value not in self.late:
+                    self.late.append(value)
 
     def settle_constraints(self) -> None:
         """Add to the task the agent label requirements of steps whose `when` is decided during the run.
@@ -325,7 +335,7 @@ class TaskBuilder(Mutable, kw_only=False):
             if is_bound:
                 self.add_constraints(constraints)
                 continue
-            at = f"a{number}"
+            at = f"a{number}"  # an id that ties the constraints to their conditions
             self.late += [LateValue(kind=LateKind.WHEN, at=at, text=condition.late) for condition in conditions]
             self.late += [_late_agent(one, at) for one in constraints]
 
@@ -383,17 +393,17 @@ class TaskBuilder(Mutable, kw_only=False):
         self.services[service.name] = replace(service, image=str(service.image), env=env)
 
 
-def _written_s(node: Block | Step, *, is_counted: bool = True) -> float:
+def _step_timeouts_s(node: Block | Step, *, is_counted: bool = True) -> float:
     """Add up the timeouts of the steps that can run. Without `is_counted`, only cleanup counts."""
     is_counted = is_counted or node.when is When.ALWAYS
     if isinstance(node, Block):
-        return sum(_written_s(child, is_counted=is_counted) for child in node.children)
+        return sum(_step_timeouts_s(child, is_counted=is_counted) for child in node.children)
     if not is_counted or node.skip_reason is not None:
         return 0
     tries = 1 + node.retries if FailureClass.TIMEOUT in node.retried else 1
     return tries * (node.timeout_s or 0)
 
 
-def _fitting(default_s: float, written_s: float) -> float:
+def _time_limit_s(default_s: float, steps_s: float) -> float:
     """Return a task's default time limit, extended by its steps' timeouts if it would cut them short."""
-    return default_s if written_s <= default_s else min(default_s + written_s, float(limits.TASK_TIMEOUT_MAX_S))
+    return default_s if steps_s <= default_s else min(default_s + steps_s, float(limits.TASK_TIMEOUT_MAX_S))

@@ -37,4 +37,6 @@ def with_concurrency(
     if isinstance(group, ScalarNode) and isinstance(group.text, RuntimeString) and task.skip_reason is None:
         task = replace(task, late=(*task.late, LateValue(kind=LateKind.GROUP, text=group.text.late)))
     found = concurrency_field(report, node, default_group, TASK_CONCURRENCY)
-    return replace(task, concurrency=found and replace(found, group=str(found.group)))
+    if found is not None:
+        found = replace(found, group=str(found.group))  # a runtime expression is stored as a plain string
+    return replace(task, concurrency=found)

@@ -2,6 +2,10 @@
 
 Tasks run in parallel unless `needs` orders them. The steps of a task run in order, and a failed step ends its task. The
 other tasks then continue, and the run fails.
+
+In this module, a `group` is a task as its file writes it (`TaskSource`), and a `task` is the planned result. A group
+with `call` yields several tasks: first the call itself, and then the tasks of the called file. `use` is the context in
+which a file is planned (`CallSite`), and `needed` holds the groups that a group lists in `needs`.
 """
 
 from __future__ import annotations
@@ -174,6 +178,7 @@ def _plan_calls(
     """Plan the calls of a file, and note in `group_of` which outputs and artifacts each of them exports."""
     planned = {}
     library = calls.expander.library
+    # Dependencies come first, because a call may read what the calls that it needs export.
     layers = layers_of(needs) if any(group.call for group in group_of.values()) else []
     ordered = [group_of[name] for layer in layers for name in layer]
     for group in ordered:
@@ -181,8 +186,9 @@ def _plan_calls(
             continue
         needed = [group_of[one] for one in needs[group.name]]
         site = _in_group(use, group, needed)
-        _with_limits(None, group, use.definition.report)
-        tasks = planned[group.name] = calls.plan(site, group, _enclosing(calls.expander, site, group, needed))
+        _with_limits(None, group, use.definition.report)  # only to report limits that lack a matrix
+        tasks = calls.plan(site, group, _enclosing(calls.expander, site, group, needed))
+        planned[group.name] = tasks
         is_known = all(one.call.pipeline not in library.missing for one in tasks if one.call)
         exported = frozenset(tasks[0].call.artifacts) if tasks[0].call and is_known else None
         group_of[group.name] = replace(group, outputs=tasks[0].outputs, exported_artifacts=exported)
@@ -207,10 +213,12 @@ def _enclosing(expander: Expander, use: CallSite, group: TaskSource, needed: Seq
 
 
 def _artifacts_of(needed: Sequence[TaskSource]) -> dict[str, frozenset[str] | None]:
+    """Return the names of each task's artifacts, or None for a call whose pipeline could not be loaded."""
     return {one.name: one.exported_artifacts if one.call else names_of_artifacts(one.artifacts) for one in needed}
 
 
 def _with_paths(group: TaskSource, use: CallSite) -> TaskSource:
+    """Give a task the `paths` of the call that it belongs to, if that call has any."""
     if use.call.paths is None:
         return group
     if group.paths is not None:
@@ -263,6 +271,7 @@ def _with_action(group: TaskSource, library: Library, report: DocumentReport) ->
 
 
 def _unless_unchanged(use: CallSite, group: TaskSource, changed: ChangedFiles) -> CallSite:
+    """Mark `use` as skipped if no changed file matches the task's `paths`, unless those depend on its matrix."""
     paths = None if group.paths is None or has_matrix_values(group.paths.patterns) else group.paths
     return use.skipped(use.skip_reason or changed.reason_to_skip(paths))
 
@@ -287,7 +296,8 @@ def _changed_filter(group: TaskSource, use: CallSite, renderer: Renderer) -> Nam
         message = "'unless' must be a condition that is known before the run"
         hint = "move the rest to 'when'"
         use.definition.report.error(group.changed.unless, "bad-condition", message, hint)
-    return None if verdict.skip_reason is None else group.changed.files
+    is_unless_true = verdict.skip_reason is None
+    return None if is_unless_true else group.changed.files
 
 
 def _task_if_changed(
@@ -306,14 +316,16 @@ def _task_if_changed(
     is_changed = matcher.matches(files)
     if is_changed:
         return _task(expander, use, group, needed, when)
-    if is_changed is None:
+    if is_changed is None:  # the changed files are unknown, so the task can be neither run nor skipped
         task = _task(expander, use, group, needed, when)
         return task if task.skip_reason or task.refusal else replace(task, refusal=UNKNOWN_CHANGES)
+    # No file matches, so the task is skipped. If that is the only reason, the skip must not hide an earlier failure.
     own = evaluate_when(group.when, _in_group(use, group, needed).scope, expander.renderer, use.definition.report)
-    reason = use.skip_reason or own.skip_reason
-    expander.renderer.skips_unchanged |= not reason
-    task = _task(expander, use.skipped(reason or matcher.reason_to_skip(files)), group, needed, when)
-    return task if reason or task.refusal else matcher.guarded(task, files)
+    other_reason = use.skip_reason or own.skip_reason
+    if not other_reason:
+        expander.renderer.skips_unchanged = True
+    task = _task(expander, use.skipped(other_reason or matcher.reason_to_skip(files)), group, needed, when)
+    return task if other_reason or task.refusal else matcher.guarded(task, files)
 
 
 def _blocked_by_todos(tasks: Sequence[Task], needs: Needs) -> tuple[Task, ...]:
@@ -323,8 +335,10 @@ def _blocked_by_todos(tasks: Sequence[Task], needs: Needs) -> tuple[Task, ...]:
 
 
 def _checkout(use: CallSite, group: TaskSource, library: Library) -> Checkout | None:
+    """Return a task's `checkout`, with the defaults of its file and its call. Only a repository's file gets one."""
     definition = use.definition
-    # Such a file is not from a commit, and may have been stored by a release that ignored `checkout`.
+    # Do not even validate the key in a stored file that is not from a commit. It may have been stored by a release
+    # that ignored `checkout`.
     if definition.report.forgives_slips and not library.is_of_repository:
         return None
     of_file = checkout_field(definition.report, definition.node.get("checkout"), use.call.checkout)
@@ -345,7 +359,7 @@ def _in_group(use: CallSite, group: TaskSource, needed: Sequence[TaskSource]) ->
     `use` holds the parameters and settings with which the pipeline file is expanded. `needed` holds the task's
     dependencies, whose outputs appear under `.needs`.
     """
-    may_split = not use.definition.report.lint_report.is_stored  # see `_checkout`
+    may_split = not use.definition.report.lint_report.is_stored  # the release that stored it may have ignored `split`
     names = names_of_group(
         {one.name: one.outputs for one in needed},
         (one.name for one in needed if _has_jobs(one, may_split=may_split)),
@@ -357,8 +371,8 @@ def _in_group(use: CallSite, group: TaskSource, needed: Sequence[TaskSource]) ->
     names = replace(names, unknown_calls=frozenset(name for name, one in _artifacts_of(needed).items() if one is None))
     if use.scope.has_given_text:
         outputs = ((one.name, output) for one in needed for output in one.outputs)
-        closed = ((task, "outputs", one.name) for task, one in outputs if not input_of(one).domain.is_free_text)
-        names = replace(names, closed=frozenset(closed))
+        not_free_text = ((task, "outputs", one.name) for task, one in outputs if not input_of(one).domain.is_free_text)
+        names = replace(names, closed=frozenset(not_free_text))
     return replace(use, scope=replace(use.scope, late=replace(names, versions=versions_in_matrix(group.matrix))))
 
 
@@ -377,6 +391,7 @@ def _task(
 def _one_task(
     expander: Expander, use: CallSite, group: TaskSource, needed: Sequence[TaskSource], when: When | None
 ) -> Task:
+    """Plan a task, or one variant of it: expand its steps, assemble the `Task`, and apply its remaining keys."""
     use = _in_group(use, group, needed)
     builder = _builder_of(expander, use, group)
     expanded = expander.group(use, group, builder)
@@ -391,7 +406,8 @@ def _one_task(
     contexts = with_default_for_tools(builder.contexts, body.steps())
     # In lint the memory limit may still come from a parameter, an action or a caller that is not known yet.
     unknown = (expander.renderer.needed, expander.library.missing, expander.images_missing)
-    if (expander.renderer.is_strict or not any(unknown)) and not expander.renderer.matrix.is_needed:
+    knows_memory_limit = expander.renderer.is_strict or not any(unknown)
+    if knows_memory_limit and not expander.renderer.matrix.is_needed:
         check_growth(use.definition.report, expanded.settings.retry, group.name, contexts)
     steps = () if expander.library.missing else tuple(body.steps())
     kept = FilesReader(use.definition.report, expander.renderer, scope, steps=steps).of_group(
@@ -453,7 +469,7 @@ def _builder_of(expander: Expander, use: CallSite, group: TaskSource) -> TaskBui
 
 def _skipped_without_an_image(task: Task) -> Task:
     """Skip a task whose steps are all skipped, if the image in which it would handle its files is a placeholder."""
-    unknown = {one.id for one in task.contexts if one.image.startswith("<")}
+    unknown = {one.id for one in task.contexts if one.image.startswith("<")}  # a placeholder is `<TEMPLATE>`
     if task.skip_reason or not unknown or not task.has_files:
         return task
     first = task.first_step()
@@ -469,7 +485,8 @@ def _with_files(
     knows_matrix = expander.renderer.is_strict or not (expander.renderer.needed or expander.library.missing)
     if group.paths is not None and knows_matrix:
         check_job_paths(task, group.paths.patterns, "paths", group.node, report)
-    effects = [] if expander.renderer.matrix.is_needed else builder.actions_with_effects  # the variants know better
+    # A task with variants still has placeholders. The effects of its actions are checked when each variant is planned.
+    effects = [] if expander.renderer.matrix.is_needed else builder.actions_with_effects
     names = builder.parameter_names
     task = with_reuse(
         task, group.reuse, report, actions_with_effects=effects, knows_matrix=knows_matrix, parameters=names

@@ -27,29 +27,35 @@ _Planner = Callable[[CallSite, TaskSource], Task]
 
 
 def plan_with_variants(expander: Expander, use: CallSite, group: TaskSource, plan: _Planner) -> Task:
-    """Plan a task with `plan`, and add variants if it uses `.matrix` where a runtime expression is too late."""
+    """Plan a task with `plan`, and add variants if it uses `.matrix` where a runtime expression is too late.
+
+    The task is first planned as a whole, which records in `whole` whether a template had to be left to the variants.
+    Each variant is then planned with one combination of values, which its key holds as JSON.
+    """
     renderer = expander.renderer
     report = use.definition.report
-    whole = renderer.matrix = LiteralMatrix(may_defer=group.matrix is not None or bool(group.has_matrix_of_action))
+    whole = LiteralMatrix(may_defer=group.matrix is not None or bool(group.has_matrix_of_action))
+    renderer.matrix = whole
     task = plan(use, group)
     variants = list[Task]()
     keys = _keys_of(task, whole.names) if whole.is_needed else []
     for key in keys:
         errors = report.lint_report.errors_count
         first_use = len(expander.action_uses)
-        made = _variant(expander, use, group, plan, loads(key)[0])
+        variant = _variant(expander, use, group, plan, loads(key)[0])
+        # Mark the action uses that this variant has added with its index.
         expander.action_uses[first_use:] = [
             replace(one, variant=len(variants)) for one in expander.action_uses[first_use:]
         ]
         matrix = Matrix(lists=(), include=key, split_jobs=task.matrix.split_jobs if task.matrix else 0)
-        variants.append(replace(made, matrix=matrix))
-        if made.when is not task.when:
-            message = f"all matrix jobs share 'when: {made.when}', so it cannot come from '.matrix'"
+        variants.append(replace(variant, matrix=matrix))
+        if variant.when is not task.when:
+            message = f"all matrix jobs share 'when: {variant.when}', so it cannot come from '.matrix'"
             report.error(group.when or group.node, "late-value", message, "write the keyword itself")
         if task.skip_reason or report.lint_report.errors_count > errors:
             break
     renderer.matrix = LiteralMatrix()
-    if variants and variants[0].wait and not task.contexts:
+    if variants and variants[0].wait and not task.contexts:  # the task only waits, so it has no container to extend
         return replace(task, variants=tuple(variants))
     if whole.is_needed and not variants:  # if there are jobs after all, they must not run the placeholders
         return replace(task, refusal=task.refusal or "its matrix has too many combinations: shorten its lists")
@@ -68,15 +74,17 @@ def _keys_of(task: Task, names: frozenset[str]) -> list[str]:
 
 
 def _variant(expander: Expander, use: CallSite, group: TaskSource, plan: _Planner, values: Mapping[str, Value]) -> Task:
-    own = expander.renderer.matrix = LiteralMatrix(parameter=ScopedParameter(values, "the matrix"))
+    """Plan a task with the matrix `values` as parameters, and charge the variant's full size to the plan's budget."""
+    own = LiteralMatrix(parameter=ScopedParameter(values, "the matrix"))
+    expander.renderer.matrix = own
     if group.matrix is not None:  # reading the whole matrix for each variant would take quadratic time
         row = {name: values.get(name, _UNKNOWN) for name in names_in_matrix(group.matrix)}
         group = replace(group, matrix=read_json(dumps({"include": [row]})))
         use = replace(use, scope=own.bound(use.scope))
     bytes_left = expander.budget.bytes
-    made = plan(use, group)
-    expander.budget.bytes = bytes_left - sparse_size(made)
-    return made
+    variant = plan(use, group)
+    expander.budget.bytes = bytes_left - sparse_size(variant)
+    return variant
 
 
 def _covering(task: Task, variants: tuple[Task, ...]) -> Task:

@@ -22,7 +22,8 @@ def with_wait(task: Task, group: TaskSource, scope: Scope, expander: Expander, r
     renderer.is_dated |= has_key(node, "runs") or has_key(node, "until")
     rendered = renderer.node(node, scope, report)
     wait = None if rendered is None else wait_field(report, rendered, renderer.time or SAMPLE_TIME)
-    wait = wait and replace(wait, siblings=tuple(filter(expander.library.is_scheduled, wait.runs)))
+    if wait is not None:
+        wait = replace(wait, siblings=tuple(filter(expander.library.is_scheduled, wait.runs)))
     if wait and group.when is None and isinstance(node, MapNode):
         _check_own_time(node, wait.runs, expander.library, report)
     if task.deploys is not None:

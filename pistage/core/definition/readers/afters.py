@@ -54,7 +54,7 @@ def afters_field(report: DocumentReport, node: Node | None, name: str | None) ->
 
 
 def _after(report: DocumentReport, node: Node, name: str | None) -> After | None:
-    after = _written(report, node)
+    after = _read_item(report, node)
     if after is not None and after.pipeline == name:
         report.error(
             node,
@@ -65,7 +65,7 @@ def _after(report: DocumentReport, node: Node, name: str | None) -> After | None
     return after
 
 
-def _written(report: DocumentReport, node: Node) -> After | None:
+def _read_item(report: DocumentReport, node: Node) -> After | None:
     match node:
         case MapNode():
             check_keys(report, node, AFTER)

@@ -41,16 +41,16 @@ def constraints_field(report: DocumentReport, node: Node | None) -> tuple[Constr
         case ScalarNode(text=RuntimeString() as late):
             return (RuntimeConstraint("", late.late),)
         case MapNode():
-            return tuple(filter(None, (_mapped(report, node, key) for key in node.entries)))
+            return tuple(filter(None, (_constraint_of_entry(report, node, key) for key in node.entries)))
         case ListNode():
             of_items = [constraints_field(report, item) or () for item in node.items]
             return tuple(constraint for constraints in of_items for constraint in constraints)
         case ScalarNode():
             text = text_field(report, node, "agent")
-            return tuple(filter(None, (_demanded(report, node, part) for part in constraints_in(text or ""))))
+            return tuple(filter(None, (_parse_selector(report, node, part) for part in constraints_in(text or ""))))
 
 
-def _demanded(report: DocumentReport, node: Node, text: str) -> Constraint | None:
+def _parse_selector(report: DocumentReport, node: Node, text: str) -> Constraint | None:
     constraint = constraint_of(text)
     if constraint is None:
         report.error(
@@ -62,7 +62,8 @@ def _demanded(report: DocumentReport, node: Node, text: str) -> Constraint | Non
     return constraint
 
 
-def _mapped(report: DocumentReport, node: MapNode, key: str) -> Constraint | RuntimeConstraint | None:
+def _constraint_of_entry(report: DocumentReport, node: MapNode, key: str) -> Constraint | RuntimeConstraint | None:
+    """Read one `label: value` entry. A null value only requires the label, and a list accepts any of its values."""
     item = node.entries[key]
     if not is_label(key):
         report.error(
@@ -99,5 +100,7 @@ def _one_of(label: str, values: list[str]) -> Constraint | RuntimeConstraint | N
 def _label_value(node: Node) -> str | None:
     if not isinstance(node, ScalarNode):
         return None
-    text = ("true" if is_true(node) else "false") if node.kind is ScalarKind.BOOLEAN else node.text
+    text = node.text
+    if node.kind is ScalarKind.BOOLEAN:
+        text = "true" if is_true(node) else "false"
     return text if isinstance(text, RuntimeString) or is_label_value(text) else None

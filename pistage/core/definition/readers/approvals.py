@@ -99,7 +99,8 @@ def _check_keys(report: DocumentReport, node: MapNode) -> None:
 
 def _approvers(report: DocumentReport, approve: MapNode) -> tuple[str, ...]:
     node = approve.get("by")
-    items = node.items if isinstance(node, ListNode) else () if node is None else (node,)
+    single = () if node is None else (node,)
+    items = node.items if isinstance(node, ListNode) else single
     if "by" in approve.entries and not 0 < len(items) <= limits.APPROVERS_MAX:
         message = f"approve.by must have 1 to {limits.APPROVERS_MAX} items, not {len(items)}"
         report.error(approve.keys["by"], "bad-approver", message, "name a role or a group, or remove 'by'")
@@ -135,6 +136,7 @@ def _timeout_s(report: DocumentReport, node: Node | None) -> float | None:
 
 
 def _declared(report: DocumentReport, node: Node | None) -> str:
+    """Validate `approve.inputs`, and return the declaration as JSON, for `declared_inputs` to parse."""
     inputs = inputs_field(report, node)
     if node is None or inputs is None or not inputs.is_sound:
         return "{}"

@@ -167,7 +167,9 @@ def lines_of(node: Node) -> Node:
 
 def quoted(text: str) -> str:
     """Quote `text` if necessary, so that it is valid as a YAML value."""
-    return json.dumps(text, ensure_ascii=False) if re.search(r"^['\"\[{*&!|>%@`]|: | #", text) else text
+    # YAML gives a meaning to some first characters, to ": " (a mapping) and to " #" (a comment).
+    has_yaml_syntax = re.search(r"^['\"\[{*&!|>%@`]|: | #", text)
+    return json.dumps(text, ensure_ascii=False) if has_yaml_syntax else text
 
 
 def listed(texts: Iterable[str]) -> str:
@@ -213,7 +215,10 @@ def workdir(key: ForeignKey) -> Entries:
 
     A path relative to the repository root becomes an absolute path under /workspace.
     """
-    path = key.text if key.text.startswith("/") else f"/workspace/{key.text.removeprefix('./')}".removesuffix("/.")
+    path = key.text
+    if not path.startswith("/"):
+        relative = path.removeprefix("./")
+        path = f"/workspace/{relative}".removesuffix("/.")
     if "$" in path:
         return key.is_called(
             "workdir", "write it with an absolute path: workdir: /workspace/…", text_node(key.value, path)

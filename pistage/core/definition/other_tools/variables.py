@@ -8,7 +8,7 @@ from typing import Final
 from pistage.core.definition.document.foreign_expressions import EVENT_OR_PUSH, OWNER, SHORT_REF, of_pull_request
 
 #: For each property of the commit: its variables in other tools, its Pistage expression, and the suffix of its
-#: PISTAGE_GIT_ variable.
+#: PISTAGE_GIT_ variable, or "" if it has none.
 _OF_COMMIT: Final = (
     ("GITHUB_SHA CI_COMMIT_SHA CI_BUILD_REF DRONE_COMMIT DRONE_COMMIT_SHA", ".git.commit", "COMMIT"),
     ("CI_COMMIT_SHORT_SHA", ".git.short_commit", ""),
@@ -55,6 +55,7 @@ _OF_RUN: Final = (
     ("CI_STEP_NAME DRONE_STEP_NAME DAG_RUN_STEP_NAME", "$PISTAGE_STEP"),
     ("GITHUB_RUN_ATTEMPT", "$PISTAGE_ATTEMPT"),
 )
+#: Variables without a direct equivalent, with a hint on what to do instead.
 _OTHERS: Final = (
     (
         "GITHUB_OUTPUT",
@@ -69,16 +70,18 @@ _OTHERS: Final = (
         "there is no token for the Git provider: store one with pistage secret set, and name it in 'secrets'",
     ),
 )
-_ANY: Final = re.compile(
+#: The names of further variables that other tools set, such as CIRCLE_JOB or GITHUB_API_URL. They get a general hint.
+_OF_OTHER_TOOLS: Final = re.compile(
     r"(?:CI|DRONE|CIRCLE|BUILDKITE|TRAVIS)_\w+|GITLAB_USER_\w+|DAG_(?:RUN|EXECUTION|SCHEDULER)_\w+"
     r"|RUNNER_(?:ARCH|NAME|TOOL_CACHE|DEBUG)|GITHUB_(?:ACTION|ACTOR|API_URL|BASE_REF|EVENT_|GRAPHQL_URL|HEAD_REF|REF_"
     r"|REPOSITORY_|SERVER_URL|TRIGGERING_ACTOR|WORKFLOW_)\w*"
 )
+#: The variables that the shell or the system sets, such as HOME, OLDPWD or BASH_SOURCE.
 _OF_SYSTEM: Final = re.compile(
     r"_|HOME|PATH|(?:OLD)?PWD|E?UID|PPID|HOSTNAME|SHELL|RANDOM|SECONDS|LINENO|IFS|LANG|TERM|REPLY|OPT(?:ARG|IND)|OSTYPE"
     r"|PIPESTATUS|FUNCNAME|BASH(?:PID|_(?:SOURCE|REMATCH|VERSION|COMMAND|LINENO))?"
 )
-_FACT_OF: Final = {name: expression for names, expression, _ in _OF_COMMIT for name in names.split()}
+_EXPRESSION_OF: Final = {name: expression for names, expression, _ in _OF_COMMIT for name in names.split()}
 _VARIABLE_OF: Final = {expression: f"PISTAGE_GIT_{name}" for _, expression, name in _OF_COMMIT if name}
 _VALUE_OF: Final = {name: value for names, value in _OF_RUN for name in names.split()}
 _HINT_OF: Final = {name: hint for names, hint in _OTHERS for name in names.split()}
@@ -89,7 +92,7 @@ def hint_for_variable(name: str, *, is_literal: bool = False) -> str | None:
 
     `is_literal` means that the variable is used in a value that no shell expands.
     """
-    if expression := _FACT_OF.get(name):
+    if expression := _EXPRESSION_OF.get(name):
         if is_literal:
             return f"write {{{{ {expression} }}}}, which is set for files in .pistage/"
         variable = variable_for(expression)
@@ -100,7 +103,7 @@ def hint_for_variable(name: str, *, is_literal: bool = False) -> str | None:
     if name in _HINT_OF:
         return _HINT_OF[name]
     how = "write the value literally" if is_literal else "set it in 'env'"
-    return f"{how}, or make it a parameter, with its value in 'with'" if _ANY.fullmatch(name) else None
+    return f"{how}, or make it a parameter, with its value in 'with'" if _OF_OTHER_TOOLS.fullmatch(name) else None
 
 
 def variable_for(expression: str) -> str | None:

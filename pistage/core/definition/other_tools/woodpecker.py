@@ -45,6 +45,7 @@ _EVENTS: Final = {
     "manual": ".git.event == 'manual'",
 }
 _BASE_OR_BRANCH: Final = "(.git.pull_request.base if .git.pull_request else .git.branch)"
+#: Maps the sorted values of a `status` filter to Pistage's `when`.
 _STATES: Final = {("success",): "success", ("failure",): "failure", ("failure", "success"): "always"}
 
 
@@ -62,7 +63,9 @@ def _steps(key: ForeignKey) -> Entries:
     is_named = isinstance(key.value, MapNode)
     written = key.value.entries.values() if isinstance(key.value, MapNode) else items_of(key.value)
     steps = list_node(key.value, [_step(one, key.report) for one in written])
-    group: Entries = {"steps": steps} | ({"matrix": matrix} if (matrix := key.owner.get("matrix")) else {})
+    group: Entries = {"steps": steps}
+    if matrix := key.owner.get("matrix"):
+        group["matrix"] = matrix
     hint = "write tasks: {main: […]}, with the steps in it" + (" as a list, each with its 'name'" if is_named else "")
     return key.is_called("tasks", hint, map_node(key.value, {"main": map_node(key.value, group)}))
 
@@ -83,8 +86,8 @@ def _environment(key: ForeignKey) -> Entries:
         return key.is_called("env", "write env: {NAME: value}")
     sources = {name: text_at(value, "from_secret") for name, value in key.value.entries.items()}
     secret = {name: source for name, source in sources.items() if source}
-    for name, kept in secret.items():
-        hint = f"write secrets: {{{shortened(name)}: {shortened(kept)}}}, and store it with pistage secret set"
+    for name, source in secret.items():
+        hint = f"write secrets: {{{shortened(name)}: {shortened(source)}}}, and store it with pistage secret set"
         key.report.error(key.value.keys[name], "secret-value", "a secret belongs in 'secrets' here", hint)
     return key.is_called("env", "write env: {NAME: value}", key.value.without(*secret))
 
@@ -95,39 +98,45 @@ def _secrets(key: ForeignKey) -> Entries:
         variable = text_at(item) or text_at(item, "target")
         name = text_at(item) or text_at(item, "source")
         pairs.append(f"{variable.upper()}: {name}")
-    said = ", ".join(pairs)
-    return key.changes(f"write secrets: {{{said}}}, and store them with pistage secret set", "is a mapping here")
+    mapping = ", ".join(pairs)
+    return key.changes(f"write secrets: {{{mapping}}}, and store them with pistage secret set", "is a mapping here")
 
 
 def _when(key: ForeignKey) -> Entries:
-    ways = [way for way in items_of(key.value) if isinstance(way, MapNode)]
-    if len(ways) == 1 and ways[0].entries.keys() == {"status"}:
-        return key.is_condition(_STATES.get(tuple(sorted(texts_of(ways[0].get("status"))))))
+    alternatives = [entry for entry in items_of(key.value) if isinstance(entry, MapNode)]
+    if len(alternatives) == 1 and alternatives[0].entries.keys() == {"status"}:
+        statuses = sorted(texts_of(alternatives[0].get("status")))
+        return key.is_condition(_STATES.get(tuple(statuses)))
     is_of_file = work_key_of(key.owner) is not None
-    filters = {name for way in ways for name in way.entries}
+    filters = {name for entry in alternatives for name in entry.entries}
     notes = ["'when' is either a condition or one of failure and always"] if "status" in filters else []
     notes += ["prefer listing events and branches in 'on', so that other events start no run"] if is_of_file else []
     notes += [f"for 'path' {BY_PATHS}"] if "path" in filters else []
     notes += ["for 'cron' write schedule: '30 2 * * *'"] if "cron" in filters else []
-    return key.is_condition(any_of(map(_way, ways)), notes)
+    return key.is_condition(any_of(map(_condition_of, alternatives)), notes)
 
 
-def _way(way: MapNode) -> str | None:
+def _condition_of(entry: MapNode) -> str | None:
     """Convert one entry of a Woodpecker `when` list to a Pistage condition.
 
     If the entry covers pull requests, its `branch` filter is applied to their target branch.
     """
-    filters = {name: _filter(name, node) for name, node in way.entries.items()}
-    if (branch := filters.get("branch")) and "pull_request" in texts_of(way.get("event")):
+    filters = {name: _filter(name, node) for name, node in entry.entries.items()}
+    if (branch := filters.get("branch")) and "pull_request" in texts_of(entry.get("event")):
         filters["branch"] = branch.replace(".git.branch", _BASE_OR_BRANCH)
     return all_of(filters.values())
 
 
 def _filter(name: str, node: Node) -> str | None:
+    """Convert one filter, such as `branch: {exclude: main}`, to a condition. Return None if that is not possible."""
     if isinstance(node, MapNode) and name != "matrix":
-        denied = _filter(name, node.entries["exclude"]) if "exclude" in node.entries else "false"
-        parts = [_filter(name, node.entries["include"])] if "include" in node.entries else []
-        return all_of([*parts, *([] if denied == "false" else [denied and f"not ({denied})"])])
+        parts: list[str | None] = []
+        if "include" in node.entries:
+            parts.append(_filter(name, node.entries["include"]))
+        if "exclude" in node.entries:
+            excluded = _filter(name, node.entries["exclude"])
+            parts.append(None if excluded is None else f"not ({excluded})")
+        return all_of(parts)
     if isinstance(node, MapNode):
         return all_of(f".matrix.{inner} == {text_at(one)!r}" for inner, one in node.entries.items())
     if name == "event":
@@ -162,7 +171,7 @@ def _order(key: ForeignKey) -> Entries:
     return key.changes(hint, "is not needed: the steps of a task run in order")
 
 
-_TAKE_OUT: Final = unsupported_key("remove it")
+_REMOVE: Final = unsupported_key("remove it")
 _TOP: Final[Mapping[str, Rule]] = {
     "steps": _steps,
     "pipeline": _steps,
@@ -173,7 +182,7 @@ _TOP: Final[Mapping[str, Rule]] = {
     "environment": _environment,
     "variables": lambda key: key.is_called("x-variables", "keys that start with x- are notes, and may have anchors"),
     "clone": unsupported_key("for example, write checkout: {depth: 0, submodules: true, lfs: true}"),
-    "skip_clone": _TAKE_OUT,
+    "skip_clone": _REMOVE,
     "workspace": unsupported_key("remove it: the steps of a task share the checkout in /workspace"),
     "volumes": unsupported_key("write volumes: ['name:/path'] in the steps that mount it"),
     "depends_on": unsupported_key("merge both files into one, as tasks with 'needs'"),

@@ -18,14 +18,16 @@ def check_agent_expressions(
     """Report an error if tasks that must share an agent select it with different `agent` templates.
 
     Tasks that share volumes or networks all run on the first task's agent, so the other templates would be ignored.
+    Such a group is a "gang", and `gangs` maps each task's name to its gang.
     """
-    chosen: dict[str, list[LateValue]] = {}
+    chosen: dict[str, list[LateValue]] = {}  # for each gang, the `agent` templates of its first task
     for task in tasks:
         if (gang := gangs.get(task.name)) is None or task.skip_reason is not None:
             continue
         own = [one for one in task.late if one.kind is LateKind.AGENT]
         name = shortened(task.name, 40)
-        if own != chosen.setdefault(gang, own):
+        of_first_task = chosen.setdefault(gang, own)
+        if own != of_first_task:
             message = f"'{name}' shares volumes or networks with tasks that select their agent differently"
             hint = "they all run on the first task's agent: give each the same 'agent'"
             report.error(at, "late-value", message, hint)
@@ -41,12 +43,14 @@ def check_agent_labels(tasks: Sequence[Task], report: DocumentReport, at: Source
     Without `is_certain`, only warn: a condition that lint cannot evaluate may skip one of the tasks.
     """
     note = report.error if is_certain else report.warn
+    # For each group that runs on one agent: its constraints, each with the name of a task that asks for it.
     groups: dict[object, dict[Constraint, str]] = {}
     for position, task in enumerate(tasks):
         if task.skip_reason is not None:
             continue
         for index, job in enumerate(task.variants or [task]):
-            groups.setdefault(task.gang or (position, index), {}).update(dict.fromkeys(job.constraints, task.name))
+            group_key = task.gang or (position, index)  # without a gang, each job is a group of its own
+            groups.setdefault(group_key, {}).update(dict.fromkeys(job.constraints, task.name))
     for askers in groups.values():
         if found := contradiction_in(askers):
             asked = " and ".join(f"{constraint_text(one)} (task '{shortened(askers[one], 40)}')" for one in found)

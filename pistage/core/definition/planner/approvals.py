@@ -33,13 +33,14 @@ def check_deployments(plan: Plan, report: DocumentReport, at: SourcePosition) ->
     A deployment must also stop when its agent loses contact with the masters. Otherwise two deployments to one
     environment could overlap despite its lock.
     """
-    first: dict[str, Task] = {}
+    first: dict[str, Task] = {}  # the first task that deploys to each environment
     for task in plan.tasks:
         if task.deploys is None or task.skip_reason is not None:
             continue
         name = shortened(task.name, 40)
         environment = shortened(task.deploys)
-        if (other := first.setdefault(task.deploys, task)) is not task:
+        other = first.setdefault(task.deploys, task)
+        if other is not task:
             message = f"the tasks '{shortened(other.name, 40)}' and '{name}' both deploy to '{environment}'"
             hint = f"make them steps of one task, or name the parts, as in {environment}/api"
             if task.is_retirement != other.is_retirement:

@@ -1,6 +1,8 @@
 """The template value `.needs.TASK.runs`, and the JSON in which a waiting task stores it.
 
-Outputs that could not be stored are marked, so that reading them is an error which `default` does not hide.
+The JSON maps each awaited pipeline to `{"run": ..., "tasks": {NAME: ...}}`. Outputs that are too large to store are
+marked in two ways: a single task becomes null, or all of `tasks` becomes a string with the reason. Reading a marked
+value is an error, which the `default` filter does not hide.
 """
 
 from __future__ import annotations

@@ -24,8 +24,11 @@ def check_caches_are_stored(definition: Definition, tasks: Sequence[Task], commi
         others = [text for path, text in commit.files.items() if path != commit.git.file]
     steps = (step for task in tasks for step in task.steps())
     for cache in dict.fromkeys(step.cache for step in steps if step.cache is not None):
-        words = [word.encode() for word in ("cache", cache.key.partition("{{")[0], *cache.paths)]
-        if not any(all(word in text for word in words) for text in others):
+        # The other files are not parsed. One appears to store the cache if its text has all of these words.
+        literal_key_prefix, _, _ = cache.key.partition("{{")
+        words = [word.encode() for word in ("cache", literal_key_prefix, *cache.paths)]
+        is_stored_elsewhere = any(all(word in text for word in words) for text in others)
+        if not is_stored_elsewhere:
             paths = shortened(", ".join(cache.paths))
             message = f"this pipeline never stores its cache of '{paths}': a manual run only restores caches"
             hint = "use the same cache in a pipeline that a push or a schedule starts, or remove 'cache'"

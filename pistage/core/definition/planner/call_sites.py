@@ -33,11 +33,17 @@ class EnclosingCall(Frozen):
     paths: NameFilter | None = None
     checkout: Checkout | None = Checkout()
     has_events: bool = False  # a caller has events in `on`, so failures are not retried by default
-    is_template: bool = False
+    is_template: bool = False  # the tasks are copied for each item of the call's matrix, once the run knows the items
 
     def needs_of_member(self, declared: Sequence[str]) -> tuple[str, ...]:
-        """Add the dependencies of the call to those of a member that comes first, or that gets an item's values."""
-        return (*declared, *(self.needs if self.is_template or not declared else ()))
+        """Return the dependencies of a task of the called pipeline, given those that it declares.
+
+        A task that declares none needs what the call needs. So does every task of a template, which gets an item's
+        values.
+        """
+        if self.is_template or not declared:
+            return (*declared, *self.needs)
+        return tuple(declared)
 
 
 class CallSite(Frozen):
@@ -52,7 +58,7 @@ class CallSite(Frozen):
     scope: Scope
     far: SharedSettings = _NO_SETTINGS  # settings of the caller's task and file, which have the lowest precedence
     own: SharedSettings = _NO_SETTINGS  # the file's own settings, filled in by `Expander.settled`
-    chain: tuple[str, ...] = ()
+    chain: tuple[str, ...] = ()  # the names in each `call` or `dep` that leads here, outermost first
     images: InheritedImages = _NO_IMAGES
     beside: SharedSettings = _NO_SETTINGS  # settings on the calling `dep` step
     reactions: FailureHooks = _NO_REACTIONS
@@ -67,7 +73,7 @@ class CallSite(Frozen):
     @property
     def is_root(self) -> bool:
         """Return whether the file's tasks become tasks of the run, rather than steps of a `dep`."""
-        return len(self.chain) == self.call.depth
+        return len(self.chain) == self.call.depth  # every link of the chain is a `call`
 
     def skipped(self, reason: str | None) -> CallSite:
         """Return a copy in which everything is skipped, if there is a `reason`. An earlier reason wins."""

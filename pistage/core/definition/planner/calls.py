@@ -1,4 +1,12 @@
-"""Planner for tasks with `call`: plans the called pipeline as if it ran alone, and adds its tasks to the run."""
+"""Planner for tasks with `call`: plans the called pipeline as if it ran alone, and adds its tasks to the run.
+
+The tasks of the called pipeline become the call's "members": in a call `ci`, the task `test` is named `ci/test`. The
+members of a call with a matrix are "items", such as `ci:linux`, each of which is a call without a matrix. If the items
+are known only during the run, or are too many, the plan has one "template" item, `ci:*`, which is copied for each.
+
+Throughout, `use` is the calling file, `group` is the calling task as it is written there, and `inner` is what the
+call's members inherit. A "late" value is an expression that is evaluated during the run.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +61,12 @@ class CallPlanner(Frozen, kw_only=False):
 
     def plan(self, use: CallSite, group: TaskSource, inner: EnclosingCall) -> list[Task]:
         """Plan the task `group` of the file `use`. `inner` is what its members inherit."""
-        tasks = self._each(use, group, inner) if group.matrix else self._once(use, group, inner, use.call.name)
+        tasks = (
+            self._plan_matrix(use, group, inner)
+            if group.matrix
+            else self._plan_single(use, group, inner, use.call.name)
+        )
+        # Check the tasks within calls that may fail. Those are "tolerant", as are all calls if a matrix row may fail.
         rows = loads(tasks[0].matrix.include) if tasks[0].matrix else []
         has_tolerant_row = any("may_fail" in row for row in rows)
         calls = (one for one in tasks if one.call)
@@ -67,24 +80,26 @@ class CallPlanner(Frozen, kw_only=False):
                 use.definition.report.error(group.node, "conflicting-keys", message, "move it to the called tasks")
         return tasks
 
-    def _each(self, use: CallSite, group: TaskSource, inner: EnclosingCall) -> list[Task]:
+    def _plan_matrix(self, use: CallSite, group: TaskSource, inner: EnclosingCall) -> list[Task]:
+        """Plan a call with a matrix. The calling task is derived from its first item, which has the same exports."""
         report = use.definition.report
         renderer = self.expander.renderer
         if not renderer.reads(MATRIX, group.when):  # a skipped call must not evaluate its lists
-            use = use.skipped(self._verdict(use, group).skip_reason)
-        matrix, lists = matrix_of(group, use.scope, report, renderer)
-        legs, count = legs_of(matrix, {}) if matrix and not lists else ([], 0)
+            use = use.skipped(self._decide_when(use, group).skip_reason)
+        matrix, late_lists = matrix_of(group, use.scope, report, renderer)
+        legs, count = legs_of(matrix, {}) if matrix and not late_lists else ([], 0)
         self._check_values_are_passed(use, group)
-        if not lists and count <= limits.PLANNED_ITEMS_MAX:
+        if not late_lists and count <= limits.PLANNED_ITEMS_MAX:
             if matrix and legs:
                 for message in merged_items(matrix, {}):
                     report.warn(group.node, "merged-items", message, "add a field that tells them apart, such as an id")
             members = self._items(use, group, inner, legs)
             task = replace(members[0], late=(), skip_reason=_common_skip(members, inner.name))
         else:
-            verdict = self._verdict(use, group)
+            verdict = self._decide_when(use, group)
             members = self._templates(use, group, inner)
-            late = (replace(one, text=written_in(use.call.name, one.text)) for one in (*lists, *_conditions(verdict)))
+            expressions = (*late_lists, *_conditions(verdict))
+            late = (replace(one, text=written_in(use.call.name, one.text)) for one in expressions)
             task = replace(members[0], matrix=matrix, late=tuple(late), when=verdict.when or members[0].when)
         assert task.call is not None, "an item is a call"
         call = replace(
@@ -99,7 +114,9 @@ class CallPlanner(Frozen, kw_only=False):
             called_by=use.call.name or None,
             is_template=use.call.is_template,
         )
-        return [task, *(replace(one, when=When.SUCCESS) if one.called_by == task.name else one for one in members)]
+        # The calling task now has the `when`, so its items get the default.
+        members = [replace(one, when=When.SUCCESS) if one.called_by == task.name else one for one in members]
+        return [task, *members]
 
     def _check_values_are_passed(self, use: CallSite, group: TaskSource) -> None:
         """Warn about a matrix whose items would all be equal, because a called pipeline does not see `.matrix`."""
@@ -126,13 +143,15 @@ class CallPlanner(Frozen, kw_only=False):
             own = replace(entry, value=leg.values, is_unknown=entry.is_unknown or not legs)
             item = replace(inner, name=name, paths=None if own.is_unknown else _paths_of(use, group, inner, leg))
             with_values = replace(use, scope=replace(use.scope, entries={MATRIX: own, **use.scope.entries}))
-            tasks += self._once(with_values, replace(group, may_fail=leg.may_fail), item, inner.name, dumps(leg.values))
+            tasks += self._plan_single(
+                with_values, replace(group, may_fail=leg.may_fail), item, inner.name, dumps(leg.values)
+            )
         return tasks
 
     def _templates(self, use: CallSite, group: TaskSource, inner: EnclosingCall) -> list[Task]:
         """Plan the item that the state machine copies once the values of the matrix are known."""
         item = replace(inner, name=f"{inner.name}:{TEMPLATE_LABEL}", is_template=True)
-        tasks = self._once(use, replace(group, when=None, may_fail=False), item, inner.name)
+        tasks = self._plan_single(use, replace(group, when=None, may_fail=False), item, inner.name)
         for task in tasks:
             if task.skip_reason is not None:
                 continue
@@ -147,14 +166,14 @@ class CallPlanner(Frozen, kw_only=False):
                     use.definition.report.error(group.node, "late-value", f"{message} {what}", _PER_ITEM_HINT)
         return tasks
 
-    def _once(
+    def _plan_single(
         self, use: CallSite, group: TaskSource, inner: EnclosingCall, called_by: str, values: str = ""
     ) -> list[Task]:
         """Plan a call without a matrix, or one item."""
         assert group.call is not None and group.call.dep is not None, "the task has no call"
         report = use.definition.report
         name = group.call.dep.text
-        verdict = self._verdict(use, group)
+        verdict = self._decide_when(use, group)
         use = use.skipped(verdict.skip_reason)
         definition = self.expander.library.pipeline_of(group.call.dep, report, use.chain, group.call.remote)
         self.sizes.add_call(definition, (*use.chain, name), report, group.node)
@@ -169,6 +188,7 @@ class CallPlanner(Frozen, kw_only=False):
             site = CallSite(definition=definition, scope=scope, chain=chain, when=own.when, is_file=is_file, call=inner)
             members = self._members(site.skipped(use.skip_reason or own.skip_reason))
         _check_deployments(use, group, members)
+        # The call's direct members, by their names without the prefix `CALL/`.
         direct = {one.name[len(inner.name) + 1 :]: one for one in members if one.called_by == inner.name}
         outputs = exports_of({key: [one.name for one in task.outputs] for key, task in direct.items()})
         artifacts = exports_of({key: _artifact_names(task) for key, task in direct.items()})
@@ -190,7 +210,7 @@ class CallPlanner(Frozen, kw_only=False):
         )
         return [task, *members]
 
-    def _verdict(self, use: CallSite, group: TaskSource) -> ConditionResult:
+    def _decide_when(self, use: CallSite, group: TaskSource) -> ConditionResult:
         return decide_when(group.when, use.scope, self.expander.renderer, use.definition.report, may_be_list=True)
 
     def _scope(
@@ -212,17 +232,27 @@ class CallPlanner(Frozen, kw_only=False):
     def _members(self, site: CallSite) -> list[Task]:
         """Plan the called pipeline, and note whether it is isolated enough for the secrets that are bound to it."""
         injected = self.expander.renderer.scripts.injected
-        count = len(injected)
+        earlier_count = len(injected)
         action = site.chain[-1]
         tasks = self.plan_file(self, site) if site.definition.groups else self._plan_json(site)
-        code = f"shell syntax or an image in '{shortened(injected[count].name, 40)}'" if injected[count:] else ""
-        given = "'files'" if site.call.files else code or shared_with_caller(and_variants(tasks), action)
+        newly_injected = injected[earlier_count:]  # values from the caller that became code in the called pipeline
+        # Describe what the caller passes in that breaks the isolation. It is "" if there is nothing.
+        if site.call.files:
+            given = "'files'"
+        elif newly_injected:
+            given = f"shell syntax or an image in '{shortened(newly_injected[0].name, 40)}'"
+        else:
+            given = shared_with_caller(and_variants(tasks), action)
         for task in tasks:
             use = ActionUse(action=action, task=task.name, steps=range(1, len([*task.steps()]) + 1), given=given)
-            self.graph.action_uses += [replace(use, variant=index) for index in range(len(task.variants))] or [use]
+            if task.variants:
+                self.graph.action_uses += [replace(use, variant=index) for index in range(len(task.variants))]
+            else:
+                self.graph.action_uses += [use]
         return tasks
 
     def _plan_json(self, site: CallSite) -> list[Task]:
+        """Plan a called file that is in the pipeline JSON dialect."""
         definition = site.definition
         given = replace(site.scope, late=None)
         parts = plan_pipeline(
@@ -280,7 +310,10 @@ def _paths_of(use: CallSite, group: TaskSource, inner: EnclosingCall, leg: LegVa
 
 
 def _check_deployments(use: CallSite, group: TaskSource, members: Sequence[Task]) -> None:
-    """Keep those who can move a ref of another repository from deploying with the rights of the run's ref."""
+    """Reject a deployment in a file of another repository, unless the call names a full commit ID.
+
+    Otherwise anyone who can move that branch or tag could deploy with the rights of this run's ref.
+    """
     remote = group.call.remote if group.call else None
     if not remote or is_commit_id(remote.ref):
         return

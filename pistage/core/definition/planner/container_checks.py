@@ -14,6 +14,7 @@ from pistage.core.plans.service_steps import is_service_step
 from pistage.core.values.nodes import SourcePosition, shortened
 from pistage.value import replace
 
+#: `localhost` or `127.0.0.1` as a whole host name. Captures the port, if one follows.
 _LOOPBACK: Final = re.compile(r"(?<![\w.-])(?:localhost|127\.0\.0\.1)(?![\w.-])(?::([0-9]{1,5}))?")
 
 
@@ -45,7 +46,7 @@ def without_containers(task: Task, report: DocumentReport, at: SourcePosition, *
 
 def check_containers(task: Task, report: DocumentReport, at: SourcePosition) -> None:
     """Report container settings that no agent could satisfy, and warn about services addressed at the wrong host."""
-    if any(one.shm_bytes > (one.resources.memory_bytes or one.shm_bytes) for one in task.containers):
+    if any(one.resources.memory_bytes and one.shm_bytes > one.resources.memory_bytes for one in task.containers):
         hint = "shared memory counts against 'memory': raise that, or lower 'shm_size'"
         report.error(at, "shm-too-large", "'shm_size' is larger than the 'memory' of its container", hint)
     if len(task.services) > limits.SERVICES_MAX:

@@ -1,4 +1,8 @@
-"""Warnings for keys whose meaning changes when `dep` turns the tasks of an action into steps of one task."""
+"""Warnings for keys whose meaning changes when `dep` turns the tasks of an action into steps of one task.
+
+`group` is a task of the action, and `own` has its settings. `task` is the calling task, which `outer` and `retry`
+describe. The helpers yield pairs of a change and its remedy. The remedy is "" if only `call` can avoid the change.
+"""
 
 from __future__ import annotations
 
@@ -44,11 +48,16 @@ def _retries_and_timeouts(
     group: TaskSource, own: SharedSettings, outer: SharedSettings, retry: Retry
 ) -> Iterator[tuple[str, str]]:
     if own.retry is not None:
+        # The action's `retry` becomes a retry of its steps, which covers only the failures in `in_place`. For all other
+        # failures, the calling task's limits replace those of the action.
         others = (kind for kind in FailureClass if kind not in own.retry.in_place)
-        is_other = any(retry.limits.get(kind, 0) != own.retry.task.limits.get(kind, 0) for kind in others)
-        if is_other or any(retry.limits.get(kind) for kind in own.retry.in_place):
-            yield "this task's retries apply on top of its 'retry'", "" if is_other else "write retry: 0 in this task"
-        if own.retry.limit and (len(group.steps) > 1 or own.retry.task != Retry(limits=own.retry.task.limits)):
+        has_other_limits = any(retry.limits.get(kind, 0) != own.retry.task.limits.get(kind, 0) for kind in others)
+        is_retried_twice = any(retry.limits.get(kind) for kind in own.retry.in_place)
+        if has_other_limits or is_retried_twice:
+            remedy = "" if has_other_limits else "write retry: 0 in this task"
+            yield "this task's retries apply on top of its 'retry'", remedy
+        has_more_than_limits = own.retry.task != Retry(limits=own.retry.task.limits)
+        if own.retry.limit and (len(group.steps) > 1 or has_more_than_limits):
             yield "its 'retry' repeats a single step, without 'backoff' or 'memory'", "move 'retry' to its steps"
     if own.timeout_s and outer.timeout_s and outer.timeout_s < own.timeout_s:
         yield "this task's 'timeout' is shorter than its own", "raise this task's 'timeout'"
@@ -59,6 +68,7 @@ def _retries_and_timeouts(
 def _ignored_keys(
     definition: Definition, group: TaskSource, own: SharedSettings, task: TaskBuilder
 ) -> Iterator[tuple[str, str]]:
+    """Yield the action's keys for a whole task or run, which `dep` ignores, unless the caller has them too."""
     keys = [
         _OF_TASKS[key]
         for key, value in own.fields.items()
@@ -66,7 +76,8 @@ def _ignored_keys(
     ]
     written: dict[str, object] = {key: definition.node.get(key) for key in OF_WHOLE_RUNS}
     written |= {"may_fail": group.may_fail, "paths": group.paths}
-    written["checkout"] = task.checkout and (group.checkout or definition.node.get("checkout"))
+    if task.checkout:
+        written["checkout"] = group.checkout or definition.node.get("checkout")
     keys += [key for key, value in written.items() if value and key not in task.written_keys]
     for key in keys:
         yield f"its '{key}' is ignored", f"write '{key}' in this {'pipeline' if key in OF_WHOLE_RUNS else 'task'}"
@@ -79,19 +90,22 @@ def _merged_tasks(
     for key, value in {**shared, "agent": group.settings.get("agent")}.items():
         if value:
             yield f"all its tasks share the '{key}' of each", ""
-    if group.name != definition.groups[0].name:
+    if group.name != definition.groups[0].name:  # the rest concerns the whole action, and is reported only once
         return
     if retry.limits.get(FailureClass.FAILURE):
         yield "if one of its tasks fails, the others run again too", "write retry: 0 in this task"
     needs = needs_of(definition.groups, definition.report, definition.invalid_tasks)
     layers = layers_of(needs)
-    if any(not set(before) <= set(needs[name]) for before, layer in pairwise(layers) for name in layer):
+    # The layers run in sequence, so each task depends on the whole layer before it, whatever it declares.
+    needs_whole_layer = (set(before).issubset(needs[name]) for before, layer in pairwise(layers) for name in layer)
+    if not all(needs_whole_layer):
         yield "a failed task also stops tasks that do not need it", ""
 
 
 class StorageUsers(Mutable):
     """Finds the volumes and networks that several calls with `dep` share, although their caller does not name them."""
 
+    # For each volume or network: the distinct calls that use it, each with the place at which to warn.
     _calls: dict[Storage, dict[object, tuple[DocumentReport, SourcePosition]]] = field(default_factory=dict)
     _of_caller: set[Storage] = field(default_factory=set)
 
@@ -110,7 +124,7 @@ class StorageUsers(Mutable):
         """Warn about each of them, except those that are `meant` to be shared."""
         for (kind, name), calls in self._calls.items():
             if len(calls) > 1 and (kind, name) not in meant and (kind, name) not in self._of_caller:
-                report, at = [*calls.values()][1]
+                report, at = [*calls.values()][1]  # warn at the second call
                 message = f"several calls with 'dep' share the {kind} '{shortened(name, 40)}'"
                 hint = f"{USE_CALL}; or, to share it, declare it under '{kind}s' in this pipeline"
                 report.warn(at, "changed-meaning", message, hint)

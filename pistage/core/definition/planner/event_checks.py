@@ -26,6 +26,7 @@ from pistage.core.values.nodes import ScalarNode, shortened
 from pistage.errors import PistageError
 from pistage.value import Frozen, replace
 
+#: A wildcard of a ref pattern: `*`, `**`, `?` or a class. Captures the first character of a class that is not negated.
 _WILDCARD: Final = re.compile(r"\*+|\?|\[(?:!|(.))[^\]]*\]")
 _PLANS_MAX: Final = 5  # for each kind of event
 _OF_REF: Final = frozenset({"branch", "tag", "ref"})
@@ -42,7 +43,11 @@ _NO_PARAMETERS: Final = (
 
 
 class _Sample(Frozen, kw_only=False):
-    """An event that stands for one pattern in `on`. The fields `certain` of `.git` are the same for the others."""
+    """An example of the events that match one pattern in `on`, such as a push to `release/1.0.0` for `release/*`.
+
+    `name` is the example's branch or tag. `certain` names the fields of `.git` that are equal in all matching events,
+    so a condition that reads only those has the same result for them all.
+    """
 
     event: SimulatedEvent
     certain: frozenset[str]
@@ -62,7 +67,7 @@ def event_warnings(checked: Lint, commit: Commit, actions: Actions, *, now_ms: i
             planned += [one.event for one in of_kind if filters[kind].takes(one.name)][:_PLANS_MAX]
     if checked.actions_missing:
         planned = []
-    found: dict[object, Finding] = {}
+    found: dict[object, Finding] = {}  # a problem that several events have is reported for the first
     for event in planned:
         for one in _rejections(replace(commit, git=replace(git, simulated=event)), actions, now_ms):
             message = f"the event {event} would be rejected: {one.message}"
@@ -72,11 +77,11 @@ def event_warnings(checked: Lint, commit: Commit, actions: Actions, *, now_ms: i
             )
     events = [one for some in samples.values() for one in some]
     if events and checked.schedules:
-        events.append(_any(GitEvent.SCHEDULE))
+        events.append(_sample_of_kind(GitEvent.SCHEDULE))
     return [*found.values(), *_never_true(checked.conditions if events else (), events, git)]
 
 
-def _any(kind: GitEvent) -> _Sample:
+def _sample_of_kind(kind: GitEvent) -> _Sample:
     return _Sample(SimulatedEvent(event=kind), frozenset({"event"}), "")
 
 
@@ -86,15 +91,19 @@ def _samples_of(events: Events, kind: GitEvent, git: GitFacts) -> Iterator[_Samp
     if patterns[0].startswith(NOT):  # such a list implicitly starts with `**`
         included = ["**"]
     for pattern in included:
-        usual = "v1.0.0" if kind is GitEvent.TAG else git.default_branch
-        name = usual if pattern == "**" else _WILDCARD.sub(_example_of, pattern)
+        typical_name = "v1.0.0" if kind is GitEvent.TAG else git.default_branch
+        name = typical_name if pattern == "**" else _WILDCARD.sub(_example_of, pattern)
         has_ref = kind in {GitEvent.PUSH, GitEvent.TAG} and not _WILDCARD.search(pattern)
         certain = frozenset({"event", *_EMPTY.get(kind, ()), *(_OF_REF if has_ref else ())})
         yield _Sample(SimulatedEvent.of(kind, name, git), certain, name)
 
 
 def _example_of(wildcard: re.Match[str]) -> str:
-    return "1.0.0" if wildcard[0].startswith("*") else wildcard[1] or "1"
+    """Return a text to put in place of a wildcard."""
+    if wildcard[0].startswith("*"):
+        return "1.0.0"
+    first_of_class = wildcard[1]
+    return first_of_class or "1"
 
 
 def _rejections(commit: Commit, actions: Actions, now_ms: int) -> list[Finding]:
@@ -107,6 +116,7 @@ def _rejections(commit: Commit, actions: Actions, now_ms: int) -> list[Finding]:
 
 
 def _never_true(conditions: Sequence[ScalarNode], events: Sequence[_Sample], git: GitFacts) -> Sequence[Finding]:
+    """Warn about each condition that is false for all `events`, unless it seems to be meant for local runs."""
     report = LintReport()
     renderer = Renderer(True)
     for node in conditions:
@@ -116,7 +126,7 @@ def _never_true(conditions: Sequence[ScalarNode], events: Sequence[_Sample], git
             continue
         is_about_event = set(paths_of({GIT}, condition.tree)) == {(GIT, "event")}
         is_about_event |= nodes.Const(GitEvent.LOCAL.value) in walk(condition.tree)
-        is_for_local_runs = is_about_event and not _is_false(condition, _any(GitEvent.LOCAL), git, renderer)
+        is_for_local_runs = is_about_event and not _is_false(condition, _sample_of_kind(GitEvent.LOCAL), git, renderer)
         if not is_for_local_runs and all(_is_false(condition, one, git, renderer) for one in events):
             message = f"the condition {shortened(node.text)} is false for every event in 'on'"
             hint = "add the branch, tag or event to 'on'; the branch of a pull request is .git.pull_request.branch"
@@ -128,8 +138,10 @@ def _is_false(condition: Expression, sample: _Sample, git: GitFacts, renderer: R
     """Return whether an operand of `a and b …` is false, and reads only what is certain in `sample`."""
     values = {GIT: git_parameter(replace(git, simulated=sample.event)).value}
     for operand in conjuncts_of(condition):
-        read = {"".join(path[1:2]) for path in paths_of({GIT}, operand.tree)}
-        if operand.names | operand.guarded == {GIT} and read <= sample.certain:
+        # A path is ("git", FIELD, ...). A use of `.git` as a whole counts as the field "", which is never certain.
+        fields_read = {"".join(path[1:2]) for path in paths_of({GIT}, operand.tree)}
+        reads_only_git = (operand.names | operand.guarded) == {GIT}
+        if reads_only_git and fields_read <= sample.certain:
             with suppress(TemplateError):
                 if not is_truthy(value_of_expression(operand, values, renderer.fuel)):
                     return True

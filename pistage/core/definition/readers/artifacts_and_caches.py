@@ -47,8 +47,9 @@ from pistage.value import Frozen
 FOREVER: Final = "forever"
 #: Keys whose values may be runtime expressions. `key` is the key of a `cache`.
 _LATE: Final = ("paths", "exclude", "files", "key")
+#: A cache path that ends in a directory of installed dependencies, such as `web/node_modules` or `.venv/**`.
 _INSTALLED_TREE: Final = re.compile(r"(?:^|/)(?:\.?venv|\.tox|node_modules|site-packages)[/*]*$")
-_SOURCE: Final = "write it as TASK.ARTIFACT, for example dist/: build.dist"
+_SOURCE_HINT: Final = "write it as TASK.ARTIFACT, for example dist/: build.dist"
 
 
 class CacheSpan(StrEnum):
@@ -69,6 +70,7 @@ def _paths_schema(one: Schema) -> Schema:
     return schemas.any_of(one, schemas.list_of(one, least=1, most=limits.ARTIFACT_PATTERNS_MAX))
 
 
+#: Relative paths: the first character is neither `/` nor `!`. After leading whitespace, any text passes.
 _PATHS: Final = _paths_schema(schemas.text(r"^[^/!\s]|^\s+\S"))
 _ANYWHERE: Final = _paths_schema(schemas.text())
 ARTIFACT: Final = level_of(
@@ -164,10 +166,15 @@ CACHE: Final = level_of(
         example="make",
     ),
 )
+#: The names that other tools have for `keep`.
+_RETENTION_KEYS: Final = frozenset({"retention-days", "expire_in"})
 #: If `artifacts` has one of these keys next to `paths`, it is a single unnamed artifact in another tool's syntax, not a
 #: mapping of artifact names.
-_RETENTION_KEYS: Final = frozenset({"retention-days", "expire_in"})
-_OF_ONE_ARTIFACT: Final = (ARTIFACT.keys | {"expire_in", "name", "untracked", "expose_as"}) - {"paths", "touch", "step"}
+_OPTIONS_OF_ONE_ARTIFACT: Final = (ARTIFACT.keys | {"expire_in", "name", "untracked", "expose_as"}) - {
+    "paths",
+    "touch",
+    "step",
+}
 
 
 def artifact_schema() -> Schema:
@@ -254,10 +261,10 @@ class FilesReader(Frozen, kw_only=False):
         """
         self._check_saving_steps()
         late: dict[str, LateValue] = {}
-        kept = self._artifacts(artifacts, late)
-        read = self._reports(reports, late)
+        task_artifacts = self._artifacts(artifacts, late)
+        report_paths = self._reports(reports, late)
         return TaskFileSettings(
-            artifacts=kept, files=self._files(files, needed), reports=read, late=tuple(late.values())
+            artifacts=task_artifacts, files=self._files(files, needed), reports=report_paths, late=tuple(late.values())
         )
 
     def of_step(self, node: Node | None) -> Cache | None:
@@ -292,9 +299,11 @@ class FilesReader(Frozen, kw_only=False):
         )
 
     def _check_saving_steps(self) -> None:
+        """Report each `cache.step` that names neither the cache's own step nor a later one in the same container."""
         for number, step in enumerate(self.steps):
-            if step.cache is None or not (name := step.cache.saving_step):
+            if step.cache is None or not step.cache.saving_step:
                 continue
+            name = step.cache.saving_step
             if not any(one.name == name and one.context == step.context for one in self.steps[number:]):
                 message = (
                     f"cache.step of '{shortened(step.name)}': no later step in its container is '{shortened(name)}'"
@@ -302,7 +311,9 @@ class FilesReader(Frozen, kw_only=False):
                 self.report.error(NOT_IN_THE_DOCUMENT, "unknown-step", message, "give such a step that 'name'")
 
     def _has_fallback(self, cache: MapNode, paths: Iterable[str]) -> bool:
-        if (node := cache.get("fallback")) is None:
+        """Read `cache.fallback`. If it is absent, warn about paths for which the default, true, is risky."""
+        node = cache.get("fallback")
+        if node is None:
             if path := next(filter(_INSTALLED_TREE.search, paths), None):
                 message = f"an older cache of '{shortened(path)}' can bring back a dependency that was removed"
                 hint = "add 'fallback: false' with the lock file in 'files', or 'fallback: true' if the step prunes it"
@@ -318,7 +329,7 @@ class FilesReader(Frozen, kw_only=False):
     def _artifacts(self, node: Node | None, late: dict[str, LateValue]) -> tuple[Artifact, ...]:
         mapping = map_field(self.report, node, "artifacts", "a mapping of names to paths")
         found: dict[str, Artifact] = {}
-        if mapping is not None and "paths" in mapping.entries and mapping.entries.keys() & _OF_ONE_ARTIFACT:
+        if mapping is not None and "paths" in mapping.entries and mapping.entries.keys() & _OPTIONS_OF_ONE_ARTIFACT:
             message = "each artifact needs a name, but these are an artifact's options"
             hint = "write artifacts: {site: {paths: public/, keep: 7d}}"
             self.report.slip(mapping, "unnamed-artifact", message, hint, effect="; each is treated as an artifact")
@@ -328,9 +339,11 @@ class FilesReader(Frozen, kw_only=False):
             message = "this declares artifacts that are called 'name' and 'path'"
             self.report.warn(mapping, "unnamed-artifact", message, "write artifacts: {NAME: PATH}, as in {dist: dist/}")
         for name, at, item in _entries_of(mapping):
-            same = _as_file_name(name)
-            if same in found:
-                message = f"the artifacts '{found[same].name}' and '{shortened(name)}' collide on some file systems"
+            file_name = _as_file_name(name)
+            if file_name in found:
+                message = (
+                    f"the artifacts '{found[file_name].name}' and '{shortened(name)}' collide on some file systems"
+                )
                 self.report.error(at, "repeated-name", message, "rename one of them")
             elif name == "touch" and isinstance(item, ScalarNode) and item.kind is ScalarKind.BOOLEAN:
                 hint = "write artifacts: {modules: {paths: node_modules, touch: false}}"
@@ -342,7 +355,7 @@ class FilesReader(Frozen, kw_only=False):
                 hint = "write artifacts: {dist: {paths: dist/, keep: 7d}}"
                 self.report.error(at, "unnamed-artifact", f"'{name}' is called 'keep', an option of one artifact", hint)
             elif _is_artifact_name(self.report, at, name):
-                found[same] = self._artifact(with_plain_spaces(name), at, item, late)
+                found[file_name] = self._artifact(with_plain_spaces(name), at, item, late)
         if len(found) > limits.ARTIFACTS_MAX and mapping is not None:
             message = f"a task has at most {limits.ARTIFACTS_MAX} artifacts"
             self.report.error(mapping, "too-many-files", message, "combine files into fewer artifacts")
@@ -375,6 +388,7 @@ class FilesReader(Frozen, kw_only=False):
         return artifact
 
     def _steps_named(self, artifact: MapNode, label: str) -> tuple[str, ...]:
+        """Read an artifact's `step`, and return the ids of the steps with that name."""
         node = artifact.get("step")
         name = text_field(self.report, node, label)
         if name is None or not isinstance(node, ScalarNode):
@@ -416,6 +430,7 @@ class FilesReader(Frozen, kw_only=False):
         return ReportPaths(junit=junit, coverage=coverage, is_strict=is_strict) if junit or coverage else None
 
     def _files(self, node: Node | None, needed: Mapping[str, frozenset[str] | None]) -> tuple[FilesFrom, ...]:
+        """Read `files`: a list of artifacts that keep their paths, or a mapping of directories to artifacts."""
         if isinstance(node, ListNode):
             sources = dict.fromkeys(filter(None, (self._source(item, needed) for item in node.items)))
             return tuple(FilesFrom(directory="", task=task, artifact=name, keeps_paths=True) for task, name in sources)
@@ -449,7 +464,9 @@ class FilesReader(Frozen, kw_only=False):
             return None
         group, dot, artifact = normalised_reference(node).text.rpartition(".")
         if not dot or not group or not artifact:
-            self.report.error(node, "bad-artifact", f"'{shortened(text)}' does not name a task's artifact", _SOURCE)
+            self.report.error(
+                node, "bad-artifact", f"'{shortened(text)}' does not name a task's artifact", _SOURCE_HINT
+            )
         elif group not in needed:
             known = ", ".join(shortened(name, 40) for name in list(needed)[:20]) or "nothing"
             hint = f"it needs {known}: add the task to 'needs'"
@@ -479,7 +496,7 @@ class FilesReader(Frozen, kw_only=False):
         if not items or len(items) > limits.ARTIFACT_PATTERNS_MAX:
             message = f"{label} has {len(items) or 'no'} paths"
             self.report.error(node, "empty", message, f"write one to {limits.ARTIFACT_PATTERNS_MAX}")
-        found: dict[str, None] = {}
+        found: dict[str, None] = {}  # an ordered set
         for item in items[: limits.ARTIFACT_PATTERNS_MAX]:
             text = text_field(self.report, item, f"a path of {label}")
             try:

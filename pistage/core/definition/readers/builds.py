@@ -111,7 +111,8 @@ _PUBLISH: Final = level_of(
     KeySpec("tags", "The names that the image gets.", _VALUES, example=["registry.example.com/shop:stable"]),
     _LOGINS,
 )
-#: A relative path depends on the step's working directory, so only the agent checks it.
+#: For each key, a function that raises PistageError if a literal value is invalid. Its result is ignored. A relative
+#: path depends on the step's working directory, so only absolute paths are checked here.
 _LITERAL_CHECKS: Final[dict[str, Callable[[str], object]]] = {
     "tags": lambda text: [*map(checked_tag, entries_in(text))],
     "cache": lambda text: [*map(checked_tag, entries_in(text))],
@@ -189,13 +190,14 @@ class BuildReader(Mutable, kw_only=False):
         default = Build()
         push = self._push(node.get("push")) or default.push
         cache = self._value(node.get("cache"), "cache") if node.get("cache") is not None else default.cache
-        if push != default.push and node.get("tags") is None:
+        may_push = push != default.push  # the default is "false"
+        if may_push and node.get("tags") is None:
             self.report.error(node.keys["push"], "no-tags", "'push' needs 'tags'", "write tags: ['HOST/NAME:TAG']")
         logins = tuple(self._logins(node.get("login")))
         # If a condition rules the push out, the build must work without the password: a fork would not get it.
         written = node.get("push")
         is_condition = isinstance(written, ScalarNode) and written.kind is ScalarKind.TEXT
-        if is_condition and push == default.push:
+        if is_condition and not may_push:
             self.secrets.clear()
             logins = ()
         return Build(
@@ -218,9 +220,11 @@ class BuildReader(Mutable, kw_only=False):
         if (mapping := map_field(self.report, node, "publish", hint=hint)) is None:
             return Publication()
         check_keys(self.report, mapping, _PUBLISH)
-        for key in sorted(mapping.keys.keys() & BUILD.keys - _PUBLISH.keys):  # ignoring `push: false` would publish
-            way = "put the condition in the step's 'when'" if key == "push" else "move it to 'build'"
-            self.report.error(mapping.keys[key], "no-effect", f"'{key}' has no effect in 'publish'", way)
+        # Keys of `build` are errors here. If `push: false` were merely ignored, the image would be published.
+        only_for_build = BUILD.keys - _PUBLISH.keys
+        for key in sorted(mapping.keys.keys() & only_for_build):
+            advice = "put the condition in the step's 'when'" if key == "push" else "move it to 'build'"
+            self.report.error(mapping.keys[key], "no-effect", f"'{key}' has no effect in 'publish'", advice)
         self._check_literals(mapping)
         image = mapping.get("image")
         tags = self._tags(mapping)
@@ -246,6 +250,7 @@ class BuildReader(Mutable, kw_only=False):
                         self.report.error(one, "bad-build", error.message, error.hint)
 
     def _value(self, node: Node | None, label: str, may_have: SpecialValues = SpecialValues.LATE) -> BuildValue:
+        """Read one string of a build: a literal, a template, or `{from_env: NAME}`."""
         if isinstance(node, MapNode) and "from_env" in node.entries:
             check_keys(self.report, node, _FROM_ENV)
             variable = text_field(self.report, node.entries["from_env"], "from_env") or ""
@@ -254,9 +259,9 @@ class BuildReader(Mutable, kw_only=False):
                 self.report.error(node, "bad-variable", message, "write the name without '$', as in {from_env: TAG}")
             return BuildValue(variable=variable)
         rendered = node and self.renderer.node(node, self.scope, self.report, may_have)
-        return self._plain(scalar_field(self.report, rendered, label) or "")
+        return self._literal_or_variable(scalar_field(self.report, rendered, label) or "")
 
-    def _plain(self, text: str) -> BuildValue:
+    def _literal_or_variable(self, text: str) -> BuildValue:
         if not isinstance(text, RuntimeString):
             return BuildValue(text=text)
         variable = f"BUILD_VALUE_{len(self.env) + 1}"
@@ -264,10 +269,14 @@ class BuildReader(Mutable, kw_only=False):
         return BuildValue(variable=variable)
 
     def _items(self, node: Node | None, label: str) -> tuple[Node, ...]:
-        items = node.items if isinstance(node, ListNode) else () if node is None else (node,)
-        return items if node is None or self._is_short(node, label, len(items)) else ()
+        """Return the items of a list, or a single value as one item. Return nothing if there are too many."""
+        if node is None:
+            return ()
+        items = node.items if isinstance(node, ListNode) else (node,)
+        return items if self._check_count(node, label, len(items)) else ()
 
-    def _is_short(self, node: Node, label: str, count: int) -> bool:
+    def _check_count(self, node: Node, label: str, count: int) -> bool:
+        """Return whether `count` entries are within the limit, and report an error if they are not."""
         if count > limits.BUILD_ENTRIES_MAX:
             message = f"'{label}' has {count} entries; the limit is {limits.BUILD_ENTRIES_MAX}"
             self.report.error(node, "too-many-entries", message, "remove some")
@@ -278,7 +287,7 @@ class BuildReader(Mutable, kw_only=False):
         if isinstance(node, ListNode):
             return tuple(self._value(one, f"an entry of {label}") for one in self._items(node, label))
         mapping = map_field(self.report, node, label, "a mapping, or a list of NAME=VALUE")
-        if mapping is None or not self._is_short(mapping, label, len(mapping.entries)):
+        if mapping is None or not self._check_count(mapping, label, len(mapping.entries)):
             return ()
         for name in mapping.entries:
             if not name or "=" in name:
@@ -311,7 +320,7 @@ class BuildReader(Mutable, kw_only=False):
         if verdict.when is not None:
             wrong_kind(self.report, node, "push", "true, false or a condition", "for example, write push: true")
         if verdict.late is not None:
-            return self._plain(as_boolean(verdict.late))
+            return self._literal_or_variable(as_boolean(verdict.late))
         return BuildValue(text="true" if verdict.skip_reason is None else "false")
 
     def _secret(self, node: Node, label: str) -> str:
@@ -325,7 +334,7 @@ class BuildReader(Mutable, kw_only=False):
 
     def _build_secrets(self, node: Node | None) -> Iterator[tuple[str, str]]:
         mapping = map_field(self.report, node, "secrets", "a mapping of ids to names of secrets")
-        if mapping is None or not self._is_short(mapping, "secrets", len(mapping.entries)):
+        if mapping is None or not self._check_count(mapping, "secrets", len(mapping.entries)):
             return
         for name, item in mapping.entries.items():
             if not re.fullmatch(_SECRET_ID, name):

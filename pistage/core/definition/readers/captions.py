@@ -26,7 +26,7 @@ def caption_field(report: DocumentReport, title: Node | None, scope: Scope, rend
 
     A title that contains a secret is rejected.
     """
-    with report.of_former_note() as lenient:
+    with report.of_former_note() as lenient:  # older releases ignored `title`, so its errors become warnings
         rendered = (
             renderer.scalar(title, scope, lenient, SpecialValues.TEXT) if isinstance(title, ScalarNode) else title
         )
@@ -47,12 +47,15 @@ def supplied_parameters(tasks: Iterable[Task]) -> dict[str, object]:
     """
     given: dict[str, object] = {}
     for step in (step for task in tasks for step in task.steps()):
+        # The name of the secret in each variable. The prefix SECRET_GIVEN marks a value that came with the run instead
+        # of a stored secret. Such parameters are omitted.
         secrets = {secret.variable: secret.name for secret in step.secrets}
-        # Omit parameters that embed a secret.
+        # A secret inside a list or mapping has a variable such as `VARIABLE/path`. Omit that whole parameter too.
         secrets |= {name.partition(INSIDE)[0]: SECRET_GIVEN for name in secrets if INSIDE in name}
         for one in step.parameters:
             name = secrets.get(variable_of(one.name))
-            if one.origin == GIVEN_TO_RUN and not (name or "").startswith(SECRET_GIVEN):
+            is_omitted = name is not None and name.startswith(SECRET_GIVEN)
+            if one.origin == GIVEN_TO_RUN and not is_omitted:
                 given[one.name] = one.value if name is None else {FROM_SECRET: name}
     return given
 

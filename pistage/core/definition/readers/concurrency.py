@@ -52,7 +52,7 @@ def concurrency_field(
         case None:
             return None
         case MapNode():
-            return _mapped(report, node, name, level)
+            return _read_mapping(report, node, name, level)
         case ScalarNode(kind=ScalarKind.TEXT):
             group = name_field(report, node, node, "concurrency")
             return None if group is None else Concurrency(group=group)
@@ -72,7 +72,7 @@ def concurrency_field(
             return None
 
 
-def _mapped(report: DocumentReport, node: MapNode, name: str, level: Level) -> Concurrency:
+def _read_mapping(report: DocumentReport, node: MapNode, name: str, level: Level) -> Concurrency:
     """Read `concurrency` when it is written as a mapping with `group`, `limit` and `overflow`.
 
     An invalid or not yet known value is replaced with its default. This is harmless, because no plan is produced in

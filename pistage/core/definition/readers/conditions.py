@@ -26,6 +26,7 @@ from pistage.errors import closest_match
 from pistage.value import Frozen, replace
 
 _WORDS = frozenset(When)
+#: GitHub Actions' `failure()`, optionally followed by `&& CONDITION`. The groups are the keyword and the condition.
 _STATUS_FUNCTION = re.compile(r"(success|failure|always)\(\)(?:\s*(?:&&|and\b)\s*(.+))?", re.DOTALL)
 _DENIALS = frozenset({"no", "off", "n", "0", "null", "none"})  # strings that a user may have intended as false
 _EXPECTED = "success, failure, always or a condition"
@@ -69,9 +70,11 @@ def evaluate_when(  # noqa: PLR0911  # one return for each form of `when`
         case ScalarNode() if renderer.is_late(node, scope):
             late = renderer.late_condition(node, scope, report)
             return ConditionResult(late=as_when(late) if late and is_template(node.text) else late)
+        # A condition in the syntax of another CI tool.
         case ScalarNode() if (hint := hint_for_condition(node.text)) and node.text not in scope.entries:
             wrong_kind(report, node, "when", _EXPECTED, hint)
             return ConditionResult()
+        # A bare word that is no parameter: a misspelled keyword, or a name that can never get a value.
         case ScalarNode() if (
             node.text.isidentifier()
             and node.text not in scope.entries
@@ -111,7 +114,8 @@ def decide_when(
 ) -> ConditionResult:
     """Evaluate the `when` of a file, task or step, and note in `renderer` if the Git context may cause a skip."""
     node = _with_keyword(node, renderer)
-    result = (evaluate_when_list if may_be_list else evaluate_when)(node, scope, renderer, report)
+    evaluate = evaluate_when_list if may_be_list else evaluate_when
+    result = evaluate(node, scope, renderer, report)
     condition = node.items[-1] if isinstance(node, ListNode) and node.items else node
     if isinstance(condition, ScalarNode) and report.action is None:
         renderer.conditions[condition.line, condition.column] = condition
@@ -119,6 +123,7 @@ def decide_when(
     may_skip = result.skip_reason is not None or result.late is not None or result.when is When.FAILURE
     is_decisive = may_skip and not is_keyword and not scope.is_skipped
     if is_decisive and renderer.reads_git(node, scope, is_condition=True):
+        # Git does not matter if the condition is already false because of ordinary parameters.
         renderer.skips_by_git |= not _is_false_without_git(condition, scope, renderer)
     return result
 
@@ -143,14 +148,19 @@ def evaluate_effects(node: Node | None, scope: Scope, renderer: Renderer, report
 
 def _with_keyword(node: Node | None, renderer: Renderer) -> Node | None:
     """Rewrite `failure()` of GitHub Actions as `failure`, and `failure() && .x` as `[failure, .x]`."""
-    if not isinstance(node, ScalarNode) or not (found := _STATUS_FUNCTION.fullmatch(node.text.strip())):
+    if not isinstance(node, ScalarNode):
+        return node
+    found = _STATUS_FUNCTION.fullmatch(node.text.strip())
+    if found is None:
         return node
     if found[2] is None:
         return replace(node, text=found[1])
     from pistage.core.definition.templates.expressions import conjuncts_of  # noqa: PLC0415 - Jinja2 takes long to import
 
+    # Parse it with `true` in place of the function. The rewrite is valid only if `and` is the outermost operator, which
+    # it is not in `failure() && .x || .y`.
     match renderer.segments_of(f"true and {found[2]}"):
-        case [Expression() as whole] if len(list(conjuncts_of(whole))) > 1:  # unlike `failure() && .x || .y`
+        case [Expression() as whole] if len(list(conjuncts_of(whole))) > 1:
             items = tuple(replace(node, text=text) for text in found.groups())
             return ListNode(items=items, line=node.line, column=node.column, path=node.path)
     return node
@@ -166,7 +176,7 @@ def _is_false_without_git(node: Node | None, scope: Scope, renderer: Renderer) -
     for operand in conjuncts_of(segments[0]):
         names = operand.names | operand.guarded
         if not scope.reads_git(names) and not scope.late_names_in(names):
-            with suppress(TemplateError):  # an earlier operand guards this one
+            with suppress(TemplateError):  # evaluated alone, an operand may fail because it relies on an earlier one
                 value = value_of_expression(operand, scope.values, renderer.fuel)
                 if not is_truthy(value):
                     return True
@@ -190,11 +200,11 @@ def _check_its_meaning(node: ScalarNode, scope: Scope, renderer: Renderer, repor
         hint = "write it without braces, as in when: .branch == 'main'"
         report.slip(node, "odd-condition", message, hint, effect="")
         return
-    problems = [odd for one in expressions for odd in condition_problems(node.text, one.tree, scope)]
+    problems = [problem for one in expressions for problem in condition_problems(node.text, one.tree, scope)]
     if problems:
-        odd = max(problems, key=lambda one: one.is_slip)
-        tell = partial(report.slip, effect="") if odd.is_slip else report.warn
-        tell(node, "odd-condition", f"in the condition {shortened(node.text)} {odd.what}", odd.hint)
+        problem = max(problems, key=lambda one: one.is_slip)
+        add_finding = partial(report.slip, effect="") if problem.is_slip else report.warn
+        add_finding(node, "odd-condition", f"in the condition {shortened(node.text)} {problem.what}", problem.hint)
 
 
 def _suggestion(text: str) -> str:

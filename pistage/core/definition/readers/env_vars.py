@@ -14,6 +14,7 @@ RESERVED = "PISTAGE_"  # only Pistage sets these, so that programs can trust the
 
 def variables_schema(value: Schema | None = None) -> Schema:
     """Return the schema of a mapping of environment variables, excluding the names reserved for Pistage."""
+    # JSON Schema patterns have no flag to ignore case, so spell it out: `[Pp][Ii][Ss]…`.
     reserved = "".join(f"[{char}{char.lower()}]" if char.isalpha() else char for char in RESERVED)
     return schemas.map_of(schemas.absent_or(value or schemas.word()), names=f"(?!{reserved}){VARIABLE}")
 

@@ -62,7 +62,9 @@ def container_left_by(exits: Mapping[str, PreviousContainer]) -> PreviousContain
 
     `exits` maps each task of the action to its last container.
     """
-    chosen = exits.get("main") or (next(iter(exits.values())) if len(exits) == 1 else None)
+    chosen = exits.get("main")
+    if chosen is None and len(exits) == 1:
+        chosen = next(iter(exits.values()))
     return PreviousContainer(context=chosen.context if chosen is not None else None, choices=exits)
 
 
@@ -88,6 +90,7 @@ def inherited_context(previous: PreviousContainer, node: MapNode, report: Docume
 
 
 def _chosen(previous: PreviousContainer, wanted: Node, report: DocumentReport) -> str:
+    """Return the id of the container that `from` selects, or UNKNOWN after an error."""
     if not isinstance(wanted, ScalarNode):
         wrong_kind(report, wanted, "from", "the name of a task", "for example, write from: main")
         return UNKNOWN
@@ -95,7 +98,7 @@ def _chosen(previous: PreviousContainer, wanted: Node, report: DocumentReport) -
     if found is not None and found.context:
         return found.context
     if not previous.choices:
-        if previous.context != UNKNOWN:
+        if previous.context != UNKNOWN:  # otherwise an error has already been reported
             report.error(
                 wanted,
                 "bad-from",
@@ -158,12 +161,14 @@ def check_images_in_use(task: Task, report: DocumentReport, at: SourcePosition) 
 
     This happens if a step without an image follows a skipped step whose image template could not be rendered.
     """
-    unmade = {one.id: one.image for one in task.contexts if one.image.startswith("<")}
-    if not unmade:
+    placeholders = {one.id: one.image for one in task.contexts if one.image.startswith("<")}
+    if not placeholders:
         return
     for step in task.steps():
-        if step.skip_reason is None and step.context in unmade:
-            message = f"'{step.name}' runs in the container of a skipped step, whose image is {unmade[step.context]}"
+        if step.skip_reason is None and step.context in placeholders:
+            message = (
+                f"'{step.name}' runs in the container of a skipped step, whose image is {placeholders[step.context]}"
+            )
             report.error(at, "bad-image", message, "give it an 'image' of its own")
 
 

@@ -2,6 +2,17 @@
 
 A `dep` is replaced by the steps of the action that it names. Keys on the `dep` step, including `with` and `image`,
 override the action's own. Settings of the caller's task and file apply where the action has none.
+
+Terms in this module:
+
+- `use` is the `CallSite` of the file being expanded: one use of a pipeline or action, with what its caller passes.
+- A "group" is a task as it is written in that file. `task` builds the task of the plan, into which the groups of called
+  actions are inlined.
+- A "context" is a container of the plan. The "exit" of a step or group is the container that the next step inherits.
+- A "verdict" is an evaluated `when`. It is "late" if it can only be decided during the run.
+- "Reactions" are the failure hooks in a step's `on` key.
+- Settings apply in this order of precedence, where `a.over(b)` lets `a` win: `use.beside` (on the calling `dep` step),
+  the step's, the group's, `use.own` (the file's), and `use.far` (the caller's task and file).
 """
 
 from __future__ import annotations
@@ -79,7 +90,10 @@ from pistage.core.values.text import with_newlines
 from pistage.value import Frozen, Mutable, field, replace
 
 #: Keys that are not valid on a `dep` step, each with a hint on what to do instead.
-_ALONE = {"cache": "write it in the steps of the action", "settings": "pass parameters to the action in 'with'"}
+_NOT_BESIDE_DEP = {
+    "cache": "write it in the steps of the action",
+    "settings": "pass parameters to the action in 'with'",
+}
 
 
 class StepSurroundings(Frozen, kw_only=False):
@@ -125,9 +139,11 @@ class Expander(Mutable, kw_only=False):
 
     def check_shared_storage(self, use: CallSite) -> None:
         """Warn about volumes and networks that the actions of the file `use` share by accident."""
-        meant = {one for one, chain in self.declared_in.items() if chain == use.chain}
-        meant |= {("volume", name) for name, one in self.volumes.items() if one.is_external}
-        self.storage_users.check(meant | {("network", name) for name, one in self.networks.items() if one.is_external})
+        intended = {one for one, chain in self.declared_in.items() if chain == use.chain}
+        intended |= {("volume", name) for name, one in self.volumes.items() if one.is_external}
+        self.storage_users.check(
+            intended | {("network", name) for name, one in self.networks.items() if one.is_external}
+        )
 
     def settled(self, use: CallSite) -> CallSite:
         """Read the top-level settings of a pipeline file or action, and return a copy of `use` that includes them.
@@ -154,7 +170,8 @@ class Expander(Mutable, kw_only=False):
         """
         report = use.definition.report
         task.todos += group.todos
-        if task.takes_matrix and len(use.chain) == use.call.depth + 1:
+        is_called_directly = len(use.chain) == use.call.depth + 1  # by a `dep` in a task of the run
+        if task.takes_matrix and is_called_directly:
             names = RuntimeNames(needs={}, matrix=names_in_matrix(group.matrix))
             task.matrix = matrix_of(group, use.scope, report, self.renderer)
             scope = self.renderer.matrix.bound(replace(use.scope, late=names))
@@ -173,7 +190,7 @@ class Expander(Mutable, kw_only=False):
         check_meaning(use, group, own, task)
         if not use.is_root and use.caller is not None:
             check_nested_group(group, own, use.far, use.caller, action=use.definition.name, task=task)
-            use = replace(use, conditions=_with(use.conditions, verdict))
+            use = replace(use, conditions=_with_condition(use.conditions, verdict))
         if use.skip_reason is None:
             task.add_constraints(own.constraints, use.conditions)
             task.has_docker |= own.fields_of(Task).get("has_docker", False)
@@ -187,8 +204,9 @@ class Expander(Mutable, kw_only=False):
             else:
                 check_unused_text(report, name, key)
         settings = own.over(use.far)
+        # The timeout and retries of a task of the run apply to the whole task, so its steps do not inherit them.
         base = replace(settings, timeout_s=None, retry=None) if use.is_root else settings
-        images = first = self._images_of(use, group)
+        images = first_images = self._images_of(use, group)
         previous = use.entry
         children: list[PlanNode] = []
         for step in group.steps:
@@ -199,7 +217,7 @@ class Expander(Mutable, kw_only=False):
             if node is not None:
                 children.append(node)
         exit_ = previous or (NO_CONTAINER if children else PreviousContainer(context=UNKNOWN))
-        return ExpandedTask(tuple(children), exit_, settings, verdict, first.fallback)
+        return ExpandedTask(tuple(children), exit_, settings, verdict, first_images.fallback)
 
     def _ask_for_approval(self, use: CallSite, group: TaskSource, task: TaskBuilder) -> None:
         """Make the task being built wait for a manual approval if `group`, the task as written in the file, has an
@@ -239,40 +257,40 @@ class Expander(Mutable, kw_only=False):
         return image_field(report, self.renderer.node(node, scope, report, SpecialValues.LATE))
 
     def _step(
-        self, use: CallSite, step: StepSource, spot: StepSurroundings
+        self, use: CallSite, step: StepSource, surroundings: StepSurroundings
     ) -> tuple[PlanNode | None, PreviousContainer]:
         if step.dep is not None:
-            return self._dep(use, step, spot)
-        return self._run(use, step, spot)
+            return self._dep(use, step, surroundings)
+        return self._run(use, step, surroundings)
 
     # --- steps that run a command ---
 
     def _run(
-        self, use: CallSite, step: StepSource, spot: StepSurroundings
+        self, use: CallSite, step: StepSource, surroundings: StepSurroundings
     ) -> tuple[PlanNode | None, PreviousContainer]:
         report = use.definition.report
+        task = surroundings.task
         verdict = self._verdict(use, step)
-        scope = replace(use.scope, is_skipped=use.scope.is_skipped or verdict.skip_reason is not None)
-        origin = "with of the step" if use.is_root else f"with of a step of action {use.definition.name}"
-        scope = scope.with_entries(self.renderer.entries(step.with_, scope, report, origin))
+        scope = self._scope_of_step(use, step, verdict)
         own = self._settings_of(step, scope, use)
-        self.storage_users.add(use, own, spot.task)
-        settings = use.beside.over(own.over(spot.base.without_step_fields("tools") if step.is_plugin else spot.base))
+        self.storage_users.add(use, own, task)
+        base = surroundings.base.without_step_fields("tools") if step.is_plugin else surroundings.base
+        settings = use.beside.over(own.over(base))
         build, publish, settings = self._build(step, scope, use, settings)
         own_image = self._image(step.node.get("image"), scope, use)
-        image = ENGINE_IMAGE if build else (spot.images.replacement or own_image or spot.images.fallback)
+        images = surroundings.images
+        image = ENGINE_IMAGE if build else (images.replacement or own_image or images.fallback)
         program = None if step.node.get("script") is None else program_of(step.node, report, self.library.languages)
-        context = self._context(use, step, spot, image, settings, program=program)
-        if step.with_ is not None:
-            check_names(scope, report, step.with_)
-            self._check_usage(report, step.with_, used_in(step.node.without("with"), self.renderer))
+        context = self._context(use, step, surroundings, image, settings, program=program)
+        self._check_own_parameters(step, scope, report)
         if not scope.is_skipped:
-            spot.task.add_services(settings.services, report, step.node)
-            spot.task.add_constraints(own.constraints, _with(use.conditions, verdict))
+            task.add_services(settings.services, report, step.node)
+            task.add_constraints(own.constraints, _with_condition(use.conditions, verdict))
         reactions = use.reactions.over(self._reactions(step, scope, use))
-        exported, inherited = (spot.task.exported(one, use.scope) if use.is_root else one for one in (scope, use.scope))
-        made = Step(
-            id=spot.task.next_id(),
+        exported = task.exported(scope, use.scope) if use.is_root else scope
+        inherited = task.exported(use.scope, use.scope) if use.is_root else use.scope
+        planned = Step(
+            id=task.next_id(),
             name=_written_name(step, scope, is_program=program is not None),
             context=context,
             script=self._script(step, scope, use),
@@ -300,13 +318,24 @@ class Expander(Mutable, kw_only=False):
             compat=step.shell.compat,
             **settings.fields_of(Step),
         )
-        check_requirements(made, report, step.node)
-        made = made if made.name else replace(made, name=default_name(made))
-        made = spot.task.sharing(made, self.renderer.parameters(inherited, report, step.node), report, step.node)
-        made = self.renderer.hide_secrets(made, exported)
-        made = spot.task.add_late_values(made, _with(use.conditions, verdict))
-        self.budget.spend_step(made, report, step.node)
-        return made, NO_CONTAINER if build or publish else PreviousContainer(context=context)
+        check_requirements(planned, report, step.node)
+        planned = planned if planned.name else replace(planned, name=default_name(planned))
+        planned = task.sharing(planned, self.renderer.parameters(inherited, report, step.node), report, step.node)
+        planned = self.renderer.hide_secrets(planned, exported)
+        planned = task.add_late_values(planned, _with_condition(use.conditions, verdict))
+        self.budget.spend_step(planned, report, step.node)
+        return planned, NO_CONTAINER if build or publish else PreviousContainer(context=context)
+
+    def _scope_of_step(self, use: CallSite, step: StepSource, verdict: ConditionResult) -> Scope:
+        """Return the file's parameters, extended by the step's own `with`."""
+        scope = replace(use.scope, is_skipped=use.scope.is_skipped or verdict.skip_reason is not None)
+        origin = "with of the step" if use.is_root else f"with of a step of action {use.definition.name}"
+        return scope.with_entries(self.renderer.entries(step.with_, scope, use.definition.report, origin))
+
+    def _check_own_parameters(self, step: StepSource, scope: Scope, report: DocumentReport) -> None:
+        if step.with_ is not None:
+            check_names(scope, report, step.with_)
+            self._check_usage(report, step.with_, used_in(step.node.without("with"), self.renderer))
 
     def _build(
         self, step: StepSource, scope: Scope, use: CallSite, settings: SharedSettings
@@ -334,14 +363,15 @@ class Expander(Mutable, kw_only=False):
         self,
         use: CallSite,
         step: StepSource,
-        spot: StepSurroundings,
+        surroundings: StepSurroundings,
         image: str | None,
         settings: SharedSettings,
         *,
         program: Program | None,
     ) -> str:
+        """Return the id of the step's container: a new one, or the previous step's if this step has no image."""
         if step.publish is not None:
-            return spot.task.new_context("", SharedSettings())
+            return surroundings.task.new_context("", SharedSettings())
         report = use.definition.report
         if image is None and step.node.get("settings") is not None and not _has_command(step):
             message = "a step with only 'settings' runs a plugin image, but it has no image"
@@ -354,21 +384,21 @@ class Expander(Mutable, kw_only=False):
                     "'from' has no effect on a step with an image",
                     "remove one of them",
                 )
-            return spot.task.new_context(image, settings)
-        if spot.previous is not None:
+            return surroundings.task.new_context(image, settings)
+        if surroundings.previous is not None:
             check_inherits(step.node, report)
-            return inherited_context(spot.previous, step.node, report)
+            return inherited_context(surroundings.previous, step.node, report)
         if step.node.get("from") is not None:
             self._refuse_from(step, report)
         if program is not None:
             language = self.library.languages.get(program.language)
             image = "" if language is None else language.image
-            return spot.task.new_context(image, settings, language=program.language)
+            return surroundings.task.new_context(image, settings, language=program.language)
         if step.node.get("script") is not None:
             return UNKNOWN  # already reported for the script
         _, at = use.caller or (report, step.node)
         self.images_missing.append(str(at.path))
-        return spot.task.new_context(self.library.default_image, settings, language=SHELL)
+        return surroundings.task.new_context(self.library.default_image, settings, language=SHELL)
 
     def _script(self, step: StepSource, scope: Scope, use: CallSite) -> str | None:
         node = step.node.get("run")
@@ -412,20 +442,20 @@ class Expander(Mutable, kw_only=False):
     # --- steps that call an action ---
 
     def _dep(
-        self, use: CallSite, step: StepSource, spot: StepSurroundings
+        self, use: CallSite, step: StepSource, surroundings: StepSurroundings
     ) -> tuple[PlanNode | None, PreviousContainer]:
         assert step.dep is not None, "a step without a dep was expanded as one"
         report = use.definition.report
         verdict = self._verdict(use, step)
-        for key, hint in _ALONE.items():
+        for key, hint in _NOT_BESIDE_DEP.items():
             if step.node.get(key) is not None:
                 message = f"'{key}' has no effect on a step with 'dep'"
                 report.error(step.node.keys[key], "no-effect", message, hint)
         definition = self.library.definition_of(step.dep, report, use.chain, step.remote)
-        inner = self._use_of(use, step, spot, definition, verdict)
+        inner = self._use_of(use, step, surroundings, definition, verdict)
         if definition is None or inner is None:
             return None, PreviousContainer(context=UNKNOWN)
-        node, exit_ = self._body(inner, spot.task)
+        node, exit_ = self._body(inner, surroundings.task)
         return (
             replace(
                 node,
@@ -443,7 +473,7 @@ class Expander(Mutable, kw_only=False):
         Return those steps and the container in which the caller's next step can continue.
         """
         injected = self.renderer.scripts.injected
-        count = len(injected)
+        injected_before = len(injected)
         use = self.settled(use)
         definition = use.definition
         first = task.next_number
@@ -452,7 +482,9 @@ class Expander(Mutable, kw_only=False):
         if has_own_images(definition, self.actions_with_images):
             self.actions_with_images.add(use.chain[-1])
             use = replace(use, images=replace(use.images, fallback=None))
-        code = f"shell syntax or an image in '{shortened(injected[count].name, 40)}'" if injected[count:] else ""
+        # The caller also breaks the action's isolation if one of its values became code while the action was expanded.
+        newly_injected = injected[injected_before:]
+        code = f"shell syntax or an image in '{shortened(newly_injected[0].name, 40)}'" if newly_injected else ""
         given = use.given_by_caller or code
         self.action_uses.append(ActionUse(action=use.chain[-1], task=task.name, steps=steps, given=given))
         exit_ = container_left_by({name: group.exit for name, group in groups.items()})
@@ -466,7 +498,7 @@ class Expander(Mutable, kw_only=False):
         self,
         use: CallSite,
         step: StepSource,
-        spot: StepSurroundings,
+        surroundings: StepSurroundings,
         definition: Definition | None,
         verdict: ConditionResult,
     ) -> CallSite | None:
@@ -477,28 +509,28 @@ class Expander(Mutable, kw_only=False):
         name = step.dep.text
         binding = self.arguments(use, step, scope, f"with beside dep {name}")
         beside = self._settings_of(step, scope, use)
-        self.storage_users.add(use, beside, spot.task)
-        image = spot.images.replacement or self._image(step.node.get("image"), scope, use)
+        self.storage_users.add(use, beside, surroundings.task)
+        image = surroundings.images.replacement or self._image(step.node.get("image"), scope, use)
         reactions = self._reactions(step, scope, use)
         if definition is None:
             return None
         inner_scope = self.scope_of_callee(use, step, scope, definition, binding)
         own = decide_when(definition.when, inner_scope, self.renderer, definition.report)
         skip_reason = use.skip_reason or verdict.skip_reason or own.skip_reason
-        conditions = _with(_with(use.conditions, verdict), own)
-        effects = definition.node.get("effects") if spot.task.has_reuse and not skip_reason else None
+        conditions = _with_condition(_with_condition(use.conditions, verdict), own)
+        effects = definition.node.get("effects") if surroundings.task.has_reuse and not skip_reason else None
         if evaluate_effects(effects, inner_scope, self.renderer, definition.report):
-            spot.task.actions_with_effects.append(definition.name)
-        spot.task.add_constraints(None if skip_reason else beside.constraints, conditions)
+            surroundings.task.actions_with_effects.append(definition.name)
+        surroundings.task.add_constraints(None if skip_reason else beside.constraints, conditions)
         return CallSite(
             definition=definition,
             scope=replace(inner_scope, is_skipped=skip_reason is not None),
-            far=spot.base.without_step_fields("tools") if has_own_images(definition, ()) else spot.base,
+            far=surroundings.base.without_step_fields("tools") if has_own_images(definition, ()) else surroundings.base,
             chain=(*use.chain, step.dep.text),
-            images=InheritedImages(replacement=image, fallback=spot.images.fallback),
+            images=InheritedImages(replacement=image, fallback=surroundings.images.fallback),
             beside=use.beside.over(beside),
             reactions=use.reactions.over(reactions),
-            entry=self._entry(step, spot.previous, report),
+            entry=self._entry(step, surroundings.previous, report),
             skip_reason=skip_reason,
             conditions=conditions,
             when=own.when,
@@ -586,6 +618,7 @@ class Expander(Mutable, kw_only=False):
     def _entry(
         self, step: StepSource, previous: PreviousContainer | None, report: DocumentReport
     ) -> PreviousContainer | None:
+        """Return the container in which the action that `step` calls can continue, taking `from` into account."""
         if step.node.get("from") is None:
             return previous
         if previous is None:
@@ -609,10 +642,13 @@ def matrix_of(
     The matrix is None if the task has none, or after an error.
     """
     # A list cannot refer to the matrix.
-    scope = replace(scope, late=scope.late and replace(scope.late, matrix=frozenset()))
+    scope = replace(scope, late=replace(scope.late, matrix=frozenset()) if scope.late else None)
     matrix, lists = MatrixReader(report, renderer, scope).read(group.matrix)
-    renderer.skips_by_git |= not scope.is_skipped and renderer.reads_git(group.matrix, scope)  # it may have no jobs
-    return matrix and replace(matrix, max_parallel=group.max_parallel, fail_fast=group.fail_fast), lists
+    # A matrix that reads the Git context may have no jobs for some commits, which skips the task.
+    renderer.skips_by_git |= not scope.is_skipped and renderer.reads_git(group.matrix, scope)
+    if matrix is None:
+        return None, lists
+    return replace(matrix, max_parallel=group.max_parallel, fail_fast=group.fail_fast), lists
 
 
 def _workspace_of(
@@ -628,7 +664,7 @@ def _workspace_of(
 
 
 def _env_of(step: StepSource, own: SharedSettings, settings: SharedSettings) -> Mapping[str, str]:
-    """Return a step's variables. With tools, they also record which of them stand beside its command."""
+    """Return a step's variables. With `tools`, they also record which ones are set on the step itself."""
     if not settings.fields_of(Step).get("tools"):
         return settings.env
     beside = step.env_beside.entries if isinstance(step.env_beside, MapNode) else {}
@@ -637,14 +673,17 @@ def _env_of(step: StepSource, own: SharedSettings, settings: SharedSettings) -> 
 
 
 def _name_of(step: StepSource, scope: Scope) -> str | None:
-    return step.name and step_name_for(step.name, None if scope.has_secret(MATRIX) else scope.values.get(MATRIX))
+    if not step.name:
+        return step.name
+    matrix_values = None if scope.has_secret(MATRIX) else scope.values.get(MATRIX)
+    return step_name_for(step.name, matrix_values)
 
 
 def _has_command(step: StepSource) -> bool:
     return any(step.node.get(key) is not None for key in ("run", "script", "command", "entrypoint"))
 
 
-def _with(conditions: tuple[RuntimeString, ...], verdict: ConditionResult) -> tuple[RuntimeString, ...]:
+def _with_condition(conditions: tuple[RuntimeString, ...], verdict: ConditionResult) -> tuple[RuntimeString, ...]:
     return conditions if verdict.late is None else (*conditions, verdict.late)
 
 

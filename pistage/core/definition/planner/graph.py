@@ -43,27 +43,28 @@ def checked_needs(
                     f"the other {what}s are: {names}",
                 )
         needs[name] = tuple(dict.fromkeys(known))
-    circle = _circle(needs)
-    if not circle:
+    cycle = _find_cycle(needs)
+    if not cycle:
         return needs
-    at = next(node for node in asked[circle[0]] if node.text == circle[1])
-    chain = " -> ".join(shortened(name, 40) for name in circle)
+    at = next(node for node in asked[cycle[0]] if node.text == cycle[1])
+    chain = " -> ".join(shortened(name, 40) for name in cycle)
     report.error(at, "needs-cycle", f"{what}s have a circular dependency: {chain}", "remove one of the dependencies")
     return dict.fromkeys(needs, ())
 
 
-def _circle(needs: Needs) -> list[str] | None:
+def _find_cycle(needs: Needs) -> list[str] | None:
     """Return the names in a dependency cycle, with the first repeated at the end, or None.
 
     The search is iterative, since graphs may be deep.
     """
     done: set[str] = set()
     for start in needs:
-        path: dict[str, list[str]] = {}
+        path: dict[str, list[str]] = {}  # an ordered set of the tasks from `start` to here; the values are unused
+        # Each task is pushed twice: to enter it, and to leave it after all its dependencies have been visited.
         pending: list[tuple[str, bool]] = [(start, False)]
         while pending:
-            name, is_left = pending.pop()
-            if is_left:
+            name, is_leaving = pending.pop()
+            if is_leaving:
                 path.popitem()
                 done.add(name)
             elif name in path:
@@ -138,28 +139,29 @@ def colocation_groups(tasks: Sequence[Task]) -> dict[str, str]:
 
     Tasks, or the matrix jobs of one task, that share networks or volumes must run on the same agent.
     """
-    owner = {task.name: task.name for task in tasks}
+    # Union-find: each task is merged with the first task that uses the same network or volume.
+    parent = {task.name: task.name for task in tasks}
 
     def root(name: str) -> str:
-        while owner[name] != name:
-            owner[name] = owner[owner[name]]
-            name = owner[name]
+        while parent[name] != name:
+            parent[name] = parent[parent[name]]
+            name = parent[name]
         return name
 
-    first: dict[tuple[str, str], str] = {}
+    first_user: dict[tuple[str, str], str] = {}
     for task in tasks:
-        for shared in _shared_of(task):
-            owner[root(task.name)] = root(first.setdefault(shared, task.name))
+        for shared in _networks_and_volumes_of(task):
+            parent[root(task.name)] = root(first_user.setdefault(shared, task.name))
     members: dict[str, list[str]] = {}
     for task in tasks:
         members.setdefault(root(task.name), []).append(task.name)
     with_jobs = (task for task in tasks if task.matrix is not None or task.is_template)
-    with_sharing_jobs = {task.name for task in with_jobs if _shared_of(task)}
+    with_sharing_jobs = {task.name for task in with_jobs if _networks_and_volumes_of(task)}
     together = [names for names in members.values() if len(names) > 1 or with_sharing_jobs.intersection(names)]
     return {name: f"g{number}" for number, names in enumerate(together, 1) for name in names}
 
 
-def _shared_of(task: Task) -> set[tuple[str, str]]:
+def _networks_and_volumes_of(task: Task) -> set[tuple[str, str]]:
     networks = {("network", joined.network) for context in task.contexts for joined in context.networks}
     mounts = (mount for container in task.containers for mount in container.mounts)
     volumes = {("volume", mount.source) for mount in mounts if mount.kind == "volume"}

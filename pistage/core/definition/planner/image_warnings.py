@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import pairwise
 from typing import Final
 
 from pistage.core.definition.document.findings import DocumentReport
@@ -48,15 +49,14 @@ def check_clone_is_seen(group: TaskSource, task: Task, report: DocumentReport) -
     if task.shares_workspace or len(group.steps) != len(task.body.children):
         return
     contexts = {context.id: context for context in task.contexts}
-    for before, node, source, after in zip(
-        group.steps, task.body.children, group.steps[1:], task.body.children[1:], strict=False
-    ):
-        if before.dep is not None and before.dep.text == _CLONE:
-            own = {step.context for step in _steps_in(node)}
-            has_mounts = any(contexts[one].mounts for one in own)
-            if not has_mounts and own.isdisjoint(step.context for step in _steps_in(after)):
+    written_and_planned = zip(group.steps, task.body.children, strict=True)
+    for (source, node), (next_source, next_node) in pairwise(written_and_planned):
+        if source.dep is not None and source.dep.text == _CLONE:
+            clone_contexts = {step.context for step in _steps_in(node)}
+            has_mounts = any(contexts[one].mounts for one in clone_contexts)
+            if not has_mounts and clone_contexts.isdisjoint(step.context for step in _steps_in(next_node)):
                 message = "this step starts a container of its own, without the files that were cloned before it"
-                report.warn(source.node, "own-workspace", message, "write 'workspace: shared' in the task")
+                report.warn(next_source.node, "own-workspace", message, "write 'workspace: shared' in the task")
 
 
 def _steps_in(node: Node) -> Iterable[Step]:

@@ -2,6 +2,9 @@
 
 A file without `inputs` accepts any parameters. Errors are reported where the value was supplied. An invalid value then
 counts as unknown, so that one mistake causes only one diagnostic.
+
+`given` is a scope with the parameters as they were supplied. `admitted` is the scope after validation, with converted
+values and defaults. `whose` is a phrase for messages, such as " of the action 'Deploy'".
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ def validate_run_inputs(inputs: Inputs | None, given: Scope, report: DocumentRep
     inputs = inputs.for_manual_run() if renderer.is_manual else inputs
     declared = inputs.entries
 
-    def tell(fault: InputFault) -> None:
+    def on_fault(fault: InputFault) -> None:
         name = str(fault.at[0]) if fault.at else ""
         near = declared[name].place if name in declared else inputs.place
         _report_fault(report, SourcePosition(line=near.line, column=near.column, path=_path(_GIVEN, fault)), fault)
@@ -55,10 +58,12 @@ def validate_run_inputs(inputs: Inputs | None, given: Scope, report: DocumentRep
         if renderer.time is not None:
             given = given.with_entries(dict.fromkeys(dates, schedule_parameter(renderer.time, "date")))
     given = _with_times(inputs, given, renderer)
-    admitted = _admitted(inputs, given, renderer.fuel, tell, origin="default of the input", later=needed)
+    admitted = _admitted(inputs, given, renderer.fuel, on_fault, origin="default of the input", later=needed)
     if renderer.keeps_parameters:
         why = ", but a schedule's parameters are stored where others can read them"
-        _refuse_plain_secrets(inputs, given, tell, why, f"store it with pistage secret set NAME, and pass {_STORED}")
+        _refuse_plain_secrets(
+            inputs, given, on_fault, why, f"store it with pistage secret set NAME, and pass {_STORED}"
+        )
     options = {name: _text_options(one) for name, one in declared.items()}
     open_names = frozenset(name for name, one in declared.items() if _takes_any_text(one))
     return _with_hidden_secrets(inputs, replace(admitted, options=options, open_names=open_names))
@@ -159,28 +164,30 @@ def validate_action_inputs(
     if inputs is None:
         return given
 
-    def tell(fault: InputFault) -> None:
+    def on_fault(fault: InputFault) -> None:
         at = _place_in(with_, fault) if with_ is not None else dep
-        if not (given.is_skipped and fault.code == WRONG and has_template(at)):
+        # A step that is skipped may compute invalid values, since they are never used.
+        is_tolerated = given.is_skipped and fault.code == WRONG and has_template(at)
+        if not is_tolerated:
             _report_fault(report, at, fault)
 
     whose = f" of the action '{shortened(name, 40)}'"
-    _refuse_plain_secrets(inputs, given, tell, f"{whose}, but anyone who can see a run could read this value")
+    _refuse_plain_secrets(inputs, given, on_fault, f"{whose}, but anyone who can see a run could read this value")
     given = _with_times(inputs, given, renderer)
-    admitted = _admitted(inputs, given, renderer.fuel, tell, origin=f"default of the input{whose}", whose=whose)
+    admitted = _admitted(inputs, given, renderer.fuel, on_fault, origin=f"default of the input{whose}", whose=whose)
     return _with_hidden_secrets(inputs, admitted)
 
 
 def _refuse_plain_secrets(
     inputs: Inputs,
     given: Scope,
-    tell: Callable[[InputFault], None],
+    on_fault: Callable[[InputFault], None],
     why: str,
     hint: str = f"write {_STORED} for a stored secret, or take it from a secret input",
 ) -> None:
     """Report an error for each secret input whose value was supplied as plain text instead of as a secret.
 
-    Other users could read such a value. Each error is passed to the callback `tell`, with `why` appended to its
+    Other users could read such a value. Each error is passed to the callback `on_fault`, with `why` appended to its
     message.
     """
     for name, one in inputs.entries.items():
@@ -189,7 +196,7 @@ def _refuse_plain_secrets(
             continue
         if not isinstance(entry.value, SecretText):
             message = f"the input '{shortened(name)}' is secret{why}"
-            tell(InputFault((name,), "secret-value", message, hint))
+            on_fault(InputFault((name,), "secret-value", message, hint))
 
 
 def _with_hidden_secrets(inputs: Inputs, admitted: Scope) -> Scope:
@@ -219,33 +226,38 @@ def check_scheduled(inputs: Inputs | None, node: Node | None, report: DocumentRe
         if not isinstance(with_, MapNode):
             continue
 
-        def tell(fault: InputFault, with_: MapNode = with_) -> None:
+        def on_fault(fault: InputFault, with_: MapNode = with_) -> None:
             _report_fault(report, _place_in(with_, fault), fault)
 
-        said = {name: value for name, value in with_.entries.items() if not is_null(value)}
-        values = {name: with_stored_secrets(value_of(value)) for name, value in said.items()}
+        written = {name: value for name, value in with_.entries.items() if not is_null(value)}
+        values = {name: with_stored_secrets(value_of(value)) for name, value in written.items()}
         given = Scope({name: ScopedParameter(value, "with of the schedule") for name, value in values.items()})
-        _refuse_plain_secrets(inputs, given, tell, ", but anyone who can see the pipeline could read this value")
+        _refuse_plain_secrets(inputs, given, on_fault, ", but anyone who can see the pipeline could read this value")
         known = {name: value for name, value in values.items() if not isinstance(value, SecretText)}
-        _valid_values(inputs, known, {*inputs.entries, *values}, renderer.fuel, tell)
+        _valid_values(inputs, known, {*inputs.entries, *values}, renderer.fuel, on_fault)
 
 
 def _admitted(
     inputs: Inputs,
     given: Scope,
     fuel: Fuel,
-    tell: Callable[[InputFault], None],
+    on_fault: Callable[[InputFault], None],
     *,
     origin: str,
     whose: str = "",
     later: list[Input] | None = None,
 ) -> Scope:
+    """Validate `given`, and return a scope with the converted values and the defaults.
+
+    A runtime expression is wrapped so that it is validated during the run. An invalid or missing value becomes unknown.
+    `origin` describes where a default comes from. `later` lists required inputs that do not count as missing yet.
+    """
     late = {name for name, entry in given.entries.items() if _is_known_only_later(entry.value)}
     unknown = {name for name, entry in given.entries.items() if entry.is_unknown}
     without_value = late | unknown
     coming = without_value | {one.name for one in later or ()}
     known = {name: entry.value for name, entry in given.entries.items() if name not in without_value}
-    values = _valid_values(inputs, known, coming, fuel, tell, whose=whose)
+    values = _valid_values(inputs, known, coming, fuel, on_fault, whose=whose)
     entries: dict[str, ScopedParameter] = {}
     for name, one in inputs.entries.items():
         was_given = given.entries.get(name)
@@ -253,7 +265,8 @@ def _admitted(
             entries[name] = (
                 replace(was_given, value=values[name]) if was_given else ScopedParameter(values[name], origin)
             )
-            # A value chosen by the author is trusted.
+            # `foreign` holds the untrusted parts of a value. A default or one of the `options` has none, because the
+            # author chose it.
             if values[name] == one.default or (one.domain.items or one.domain).options:
                 entries[name] = replace(entries[name], foreign=())
             elif not _takes_any_text(one):
@@ -276,14 +289,14 @@ def _valid_values(
     known: Mapping[str, Value],
     coming: set[str],
     fuel: Fuel,
-    tell: Callable[[InputFault], None],
+    on_fault: Callable[[InputFault], None],
     *,
     whose: str = "",
 ) -> Mapping[str, Value]:
     """Validate the input values in `known`, and return the valid ones plus the defaults of omitted inputs.
 
     `coming` names the inputs whose values may arrive later, which do not count as missing. Each error is passed to the
-    callback `tell`.
+    callback `on_fault`.
     """
     if not inputs.is_sound:
         return {}
@@ -291,12 +304,12 @@ def _valid_values(
         fuel.burn(FUEL_PER_CHAR * min(_chars_to_match(inputs, known), limits.INPUTS_BYTES_MAX))
     except TemplateError:
         message = "matching these values against the patterns of inputs would take too long"
-        tell(InputFault((), "inputs-too-large", message, "use shorter or fewer strings"))
+        on_fault(InputFault((), "inputs-too-large", message, "use shorter or fewer strings"))
         coming = coming | known.keys()
         known = {}
     checked = check_inputs(inputs, known, pending=coming, whose=whose)
     for fault in checked.faults:
-        tell(fault)
+        on_fault(fault)
     return checked.values
 
 

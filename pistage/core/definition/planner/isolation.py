@@ -43,7 +43,8 @@ def with_isolation_checked(
 
     `declared_in` maps each declared volume and network to the chain of actions that declared it.
     """
-    # Each variant counts as a task of its own.
+    # Each variant of a task (see `core.plans.variants`) is checked as a task of its own, under a temporary name: the
+    # task's name, a NUL and the variant's index. The index is None for a task without variants.
     jobs = {f"{task.name}\0{index}": one for task in tasks for index, one in _jobs_of(task)}
     of_jobs = (replace(use, task=f"{use.task}\0{use.variant}") for use in uses)
     calls = [use for use in of_jobs if use.task in jobs]
@@ -56,23 +57,27 @@ def with_isolation_checked(
 
 
 def _jobs_of(task: Task) -> Sequence[tuple[int | None, Task]]:
-    return list(enumerate(task.variants)) or [(None, task)]
+    """Return each variant of the task with its index, or else the task itself with None."""
+    if task.variants:
+        return list(enumerate(task.variants))
+    return [(None, task)]
 
 
 def _checked(
     tasks: Sequence[Task], uses: Sequence[ActionUse], declared_in: Mapping[Storage, tuple[str, ...]]
 ) -> tuple[Task, ...]:
-    shared: dict[str, dict[tuple[str, str], str]] = {}  # keyed by task, then by (step, action)
+    # Why a step is not isolated, keyed by task, then by (step, action).
+    shared: dict[str, dict[tuple[str, str], str]] = {}
     steps = (step for task in tasks for step in task.steps())
     asking = {secret.action for step in steps for secret in step.secrets}
-    for action in asking - {""}:
+    for action in asking - {""}:  # "" labels a secret that no action requests
         own = [use for use in uses if use.action == action]
         others = _Others(tasks, own, {storage for storage, chain in declared_in.items() if action not in chain})
         for use in own:
             what = f"gets {use.given} from its caller" if use.given else others.shared_with(use)
             if what:
-                said = f"{shortened(action, 40)} {what}"
-                shared.setdefault(use.task, {}).update({(str(number), action): said for number in use.steps})
+                reason = f"{shortened(action, 40)} {what}"
+                shared.setdefault(use.task, {}).update({(str(number), action): reason for number in use.steps})
     return tuple(
         replace(task, body=with_steps(task.body, partial(_unbound, shared[task.name]))) if task.name in shared else task
         for task in tasks
@@ -97,6 +102,7 @@ def shared_with_caller(tasks: Sequence[Task], action: str) -> str:
 
 
 def _unbound(shared: Mapping[tuple[str, str], str], step: Step) -> Step:
+    """Remove the action's label from each secret of the step for which `shared` has a reason, and record the reason."""
     secrets = []
     for secret in step.secrets:
         reason = shared.get((step.id, secret.action))
@@ -138,7 +144,7 @@ class _Others:
         step_of = self._steps[use.task]
         steps = [step_of[step_id] for step_id in map(str, use.steps) if step_id in step_of]
         contexts = {step.context for step in steps}
-        if not contexts.isdisjoint(self._entered[use.task]):
+        if contexts & self._entered[use.task]:
             return "shares its container with a step of its caller"
         if self._tasks[use.task].services and self._entered[use.task]:
             return "shares the services of its task with a step of its caller"

@@ -1,4 +1,9 @@
-"""Joins the root pipeline and the pipelines that it calls, each planned with its own names, into one run."""
+"""Joins the root pipeline and the pipelines that it calls, each planned with its own names, into one run.
+
+The tasks of a called pipeline are the "members" of the call. In the run, they and the pipeline's own volumes and
+networks get names that include the call's name, so that two calls of one pipeline do not collide. The root pipeline has
+the empty call name, and keeps its names.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +29,8 @@ class JoinedPipelines(Mutable):
     volumes: dict[str, Volume] = field(default_factory=dict)
     networks: dict[str, Network] = field(default_factory=dict)
     paths: dict[str, NameFilter] = field(default_factory=dict)
-    with_changed: set[str] = field(default_factory=set)
-    with_approve: set[str] = field(default_factory=set)
+    with_changed: set[str] = field(default_factory=set)  # the tasks that have the key `changed`
+    with_approve: set[str] = field(default_factory=set)  # the tasks that have the key `approve`
     action_uses: list[ActionUse] = field(default_factory=list)
     declared_in: dict[Storage, tuple[str, ...]] = field(default_factory=dict)
 
@@ -53,6 +58,7 @@ class JoinedPipelines(Mutable):
         added: Sequence[S],
         declared_in: Mapping[Storage, tuple[str, ...]],
     ) -> None:
+        """Add a pipeline's volumes or networks to `known` by their names in the run. Only external ones may repeat."""
         for written in added:
             one = private_to(site.call.name, written)
             if (chain := declared_in.get((kind, written.name))) is not None:
@@ -84,5 +90,5 @@ def with_sources_needed(task: Task) -> Task:
         return task
     late = [one for job in (task, *task.variants) for one in job.late]
     paths = [path for one in late for path in paths_read_by(one.text)]
-    read = [path[1] for path in paths if path[0] == NEEDS]
+    read = [path[1] for path in paths if path[0] == NEEDS]  # a path is like ("needs", TASK, "outputs", NAME)
     return replace(task, needs=tuple(dict.fromkeys((*task.needs, *read, *(one.task for one in task.files)))))

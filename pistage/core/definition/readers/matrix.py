@@ -54,6 +54,7 @@ def matrix_schema() -> Schema:
     leg = values | {"properties": dict.fromkeys(_MAY_FAIL_SPELLINGS, schemas.absent_or(schemas.boolean()))}
     include = schemas.absent_or(schemas.list_of(leg)) | {"examples": [[{"python": "3.14", "db": "postgres"}]]}
     exclude = schemas.absent_or(schemas.list_of(values)) | {"examples": [[{"python": "3.12", "db": "mysql"}]]}
+    # A matrix without any list needs an item in `include` that has a value besides `may_fail`.
     has_list: Schema = {"not": {"propertyNames": {"enum": [_INCLUDE, _EXCLUDE]}}}
     has_value: Schema = {"type": "object", "not": {"propertyNames": {"enum": list(_MAY_FAIL_SPELLINGS)}}}
     return {
@@ -73,7 +74,8 @@ def names_in_matrix(node: Node | None) -> frozenset[str]:
     if not isinstance(node, MapNode):
         return frozenset()
     added = {name for row in _mappings_in(node.get(_INCLUDE)) for name in row.entries}
-    return frozenset(node.entries.keys() - {_INCLUDE, _EXCLUDE} | added.difference(_MAY_FAIL_SPELLINGS))
+    list_names = node.entries.keys() - {_INCLUDE, _EXCLUDE}
+    return frozenset(list_names | added.difference(_MAY_FAIL_SPELLINGS))
 
 
 def versions_in_matrix(node: Node | None) -> dict[str, str]:
@@ -145,6 +147,7 @@ class MatrixReader(Frozen, kw_only=False):
         return replace(matrix, computed=tuple(computed)), tuple(late)
 
     def _value(self, node: Node) -> tuple[Value, bool]:
+        """Render a node, and return its value and whether that is known. In a skipped scope, no template is known."""
         value, is_known = self.renderer.value(node, self.scope, self.report, SpecialValues.LATE)
         return ("", False) if self.scope.is_skipped and has_template(node) else (value, is_known)
 
@@ -192,30 +195,34 @@ class MatrixReader(Frozen, kw_only=False):
                 continue
             if key == _INCLUDE:
                 row = with_canonical_keys(self.report, row, [_MAY_FAIL_SPELLINGS])
-            given = row.entries.keys() - ({_MAY_FAIL} if key == _INCLUDE else set())
-            if key == _INCLUDE and (missing := names - given):
+            row_names = row.entries.keys() - ({_MAY_FAIL} if key == _INCLUDE else set())
+            missing = names - row_names
+            unknown = row_names - names
+            if key == _INCLUDE and missing:
                 message = f"an item of {label} has no value for '{sorted(missing)[0]}', which other matrix jobs have"
                 self.report.error(row, "missing-value", message, "give it a value for each list")
-            elif key == _EXCLUDE and (strange := given - names):
+            elif key == _EXCLUDE and unknown:
                 known = ", ".join(sorted(names)) or "none"
-                message = f"the matrix has no list '{shortened(sorted(strange)[0], 40)}'"
+                message = f"the matrix has no list '{shortened(sorted(unknown)[0], 40)}'"
                 self.report.error(row, "unknown-name", message, f"its lists are {known}")
-            given = {name for name in given if name in names or self._is_name(row.keys[name], name)}
+            row_names = {name for name in row_names if name in names or self._is_name(row.keys[name], name)}
             may_fail = key == _INCLUDE and boolean_field(self.report, row.get(_MAY_FAIL), f"{label}.{_MAY_FAIL}")
-            made = {name: self._value(row.entries[name])[0] for name in sorted(given)}
-            for name in given:
-                if not is_matrix_value(made[name]):
+            values = {name: self._value(row.entries[name])[0] for name in sorted(row_names)}
+            for name in row_names:
+                if not is_matrix_value(values[name]):
                     self.report.error(
                         row.entries[name], "wrong-kind", f"{label}.{name} must be {VALUE_KINDS}", _OF_MAPPINGS
                     )
-            rows.append({**made, _MAY_FAIL: True} if may_fail else made)
+            rows.append({**values, _MAY_FAIL: True} if may_fail else values)
         return rows
 
 
 def _may_shrink_to_one(written: Node, items: Any, *, has_exclude: bool) -> bool:
     """Return whether all jobs may have one value of a list, although the file does not list just that value."""
-    has_one_value = len({_key({"": item}) for item in items}) == 1
-    return not isinstance(written, ListNode) if has_one_value else has_exclude
+    distinct_values = {_key({"": item}) for item in items}
+    if len(distinct_values) == 1:
+        return not isinstance(written, ListNode)  # a template has produced the list
+    return has_exclude  # `exclude` may remove all values but one
 
 
 def _literal_names(matrix: MapNode) -> frozenset[str]:
@@ -276,10 +283,13 @@ class JobRecord(dict[str, Value]):
     """An item of `.needs.TASK.legs`. As a matrix value, it gives its job the label of the job that it describes."""
 
 
-def _labelling(value: Value) -> Iterator[Value]:
-    if isinstance(value, Mapping):
-        for one in [value["matrix"]] if isinstance(value, JobRecord) else value.values():
-            yield from _labelling(one)
+def _label_parts(value: Value) -> Iterator[Value]:
+    """Yield the scalars that make up a job's label. Of a `JobRecord`, only its own matrix values count."""
+    if isinstance(value, JobRecord):
+        yield from _label_parts(value["matrix"])
+    elif isinstance(value, Mapping):
+        for one in value.values():
+            yield from _label_parts(one)
     else:
         yield value
 
@@ -293,7 +303,7 @@ class LegValues(Frozen):
     @property
     def label(self) -> str:
         """Return a short label for the job: its values in order, separated by commas."""
-        values = _labelling(self.values)
+        values = _label_parts(self.values)
         texts = [_printable(_text(one)) for one in values]
         while len(texts) > 1 and not texts[-1]:  # drop values that only other jobs have
             texts.pop()
@@ -316,16 +326,20 @@ def legs_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tuple[list[L
     """
     if not matrix.split_jobs:
         return _combinations_of(matrix, late)
-    whole, count = (
-        _combinations_of(matrix, late) if matrix.lists or loads(matrix.include) else ([LegValues(values={})], 1)
-    )
-    if (count := count * matrix.split_jobs) > COMBINATIONS_MAX:
+    if matrix.lists or loads(matrix.include):
+        unsplit, count = _combinations_of(matrix, late)
+    else:  # the task has only `split`
+        unsplit = [LegValues(values={})]
+        count = 1
+    count *= matrix.split_jobs
+    if count > COMBINATIONS_MAX:
         return [], count
     numbers = range(1, matrix.split_jobs + 1)
-    return [replace(one, values={**one.values, SPLIT_NUMBER: str(at)}) for one in whole for at in numbers], count
+    return [replace(one, values={**one.values, SPLIT_NUMBER: str(at)}) for one in unsplit for at in numbers], count
 
 
 def _combinations_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tuple[list[LegValues], int]:
+    """Expand a matrix without regard to `split`. The arguments and the result are as for `legs_of`."""
     written = (*matrix.lists, (_INCLUDE, matrix.include), (_EXCLUDE, matrix.exclude))
     lists: dict[str, Any] = {name: late[name] if name in late else loads(text) for name, text in written}
     rows = lists.pop(_INCLUDE)
@@ -336,21 +350,24 @@ def _combinations_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tup
     excluded = [texts_of(row) for row in left_out]
     row_names = (name for row in rows for name in row)
     names = dict.fromkeys((*lists, *(name for name in row_names if name != _MAY_FAIL)))
-    kept = (one for one in _combined(lists) if not _is_among(one, excluded))
-    of_combination = {_key(one): [(one, dict[str, str]())] for one in kept}  # each job with its extra values as strings
-    found = [one for ((one, _),) in of_combination.values()]
+    kept = {_key(one): one for one in _combined(lists) if not _is_among(one, excluded)}
+    jobs = list(kept.values())
+    # The jobs of each combination of the lists, each paired with its "extras": the values from `include` that belong to
+    # no list, as strings. A row of `include` extends the jobs of its combination whose extras it does not contradict.
+    # If there is none, the row becomes a new job.
+    jobs_by_combination = {key: [(job, dict[str, str]())] for key, job in kept.items()}
     for row in rows:
-        values = {name: row.get(name, "") for name in lists or names}
-        alike = of_combination.setdefault(_key(values), [])
-        texts = {name: _text(value) for name, value in row.items() if name not in lists}
-        agreeing = [(one, own) for one, own in alike if _agrees(own, texts)]
-        for one, own in agreeing:
-            one.update(row)
-            own.update(texts)
+        combination = {name: row.get(name, "") for name in lists or names}  # without lists, all names identify a job
+        candidates = jobs_by_combination.setdefault(_key(combination), [])
+        row_extras = {name: _text(value) for name, value in row.items() if name not in lists}
+        agreeing = [(job, extras) for job, extras in candidates if _agrees(extras, row_extras)]
+        for job, extras in agreeing:
+            job.update(row)
+            extras.update(row_extras)
         if not agreeing:
-            alike.append((row, texts))
-            found.append(row)
-    legs = [LegValues(values={name: one.get(name, "") for name in names}, may_fail=_MAY_FAIL in one) for one in found]
+            candidates.append((row, row_extras))
+            jobs.append(row)
+    legs = [LegValues(values={name: one.get(name, "") for name in names}, may_fail=_MAY_FAIL in one) for one in jobs]
     return legs, len(legs)
 
 
@@ -380,6 +397,7 @@ def problem_of_labels(labels: Sequence[str], legs: Sequence[LegValues]) -> str |
 
 
 def _agrees(leg: Mapping[str, str], row: Mapping[str, str]) -> bool:
+    """Return whether each value of `row` is absent or empty in `leg`, or the same there."""
     return all(leg.get(name, "") in {"", text} for name, text in row.items())
 
 
@@ -392,6 +410,7 @@ def _combined(lists: Mapping[str, Sequence[Value]]) -> Iterator[dict[str, Value]
 
 
 def _is_among(values: Mapping[str, Value], excluded: Sequence[Mapping[str, str]]) -> bool:
+    """Return whether a combination has all the values of some row of `exclude`."""
     texts = texts_of(values).items() if excluded else ()
     return any(all(one in texts for one in row.items()) for row in excluded)
 

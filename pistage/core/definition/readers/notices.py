@@ -115,14 +115,14 @@ def _notify(report: DocumentReport, item: Node) -> Notify | None:
     rest = {key: at for key, at in item.keys.items() if key not in _OF_RECEIVERS}
     check_keys(report, replace(item, keys=rest), NOTIFY)
     to = item.get("to")
-    place = item.get("url")
-    if (to is None) == (place is None):
+    url_node = item.get("url")
+    if (to is None) == (url_node is None):  # neither or both
         report.error(
             item, "no-receiver", "expected either 'to' or 'url'", "name a notification channel, or write a URL"
         )
         return None
     name = "" if to is None else name_field(report, to, item, "notify.to")
-    url = "" if place is None else _url(report, place)
+    url = "" if url_node is None else _url(report, url_node)
     words = _on(report, item.get("on"))
     body = _body(report, item.get("body"))
     if name is None or url is None:
@@ -143,7 +143,9 @@ def _url(report: DocumentReport, node: Node) -> str | None:
 
 
 def _on(report: DocumentReport, node: Node | None) -> list[_When | None]:
-    items = node.items if isinstance(node, ListNode) else () if node is None else (node,)
+    if node is None:
+        return []
+    items = node.items if isinstance(node, ListNode) else (node,)
     words = [choice_field(report, item, "notify.on", _When) for item in items]
     if isinstance(node, ListNode) and not items:
         report.error(node, "empty", "notify.on is empty", "list some results, or remove 'on'")

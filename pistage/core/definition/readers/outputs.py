@@ -90,9 +90,9 @@ def values_in(outputs: Sequence[Output], files: Mapping[str, bytes]) -> OutputVa
     if not problems and size > limits.OUTPUTS_BYTES_MAX:
         problem = f"its outputs have {size} bytes; the limit is {limits.OUTPUTS_BYTES_MAX}: pass large data in files"
         return OutputValues(text="{}", problems=(problem,))
-    left = sorted(files.keys() - {one.name for one in outputs})
-    if problems and left:
-        problems.append(f"there are files for {', '.join(shortened(name, 40) for name in left[:10])}")
+    undeclared = sorted(files.keys() - {one.name for one in outputs})
+    if problems and undeclared:  # one of them may be a misspelled output
+        problems.append(f"there are files for {', '.join(shortened(name, 40) for name in undeclared[:10])}")
     return OutputValues(text=json_of(values, Fuel()), problems=tuple(problems))
 
 
@@ -113,11 +113,12 @@ def _value(output: Output, data: bytes | None) -> Value:
         if declared.default is None:
             raise ValueError(f"{label} is missing: a step must write it to $PISTAGE_OUTPUTS/{output.name}")
         return declared.default
-    given = _given(declared.domain, text_of(data, label))
+    parsed = _parsed(declared.domain, text_of(data, label))
+    # A list may contain mappings ("records") only if its declaration does not constrain the items.
     takes_records = declared.domain.items in (None, InputDomain())
-    if takes_records and isinstance(given, list) and any(isinstance(one, Mapping) for one in given):
-        return _records(declared.domain, given, label)
-    return _converted(declared.domain, given, label)
+    if takes_records and isinstance(parsed, list) and any(isinstance(one, Mapping) for one in parsed):
+        return _records(declared.domain, parsed, label)
+    return _converted(declared.domain, parsed, label)
 
 
 def _records(domain: InputDomain, items: list[Value], label: str) -> Value:
@@ -136,14 +137,14 @@ def _records(domain: InputDomain, items: list[Value], label: str) -> Value:
     return items
 
 
-def _converted(domain: InputDomain, given: object, label: str) -> Value:
-    value, faults = convert_input_value(domain, given, label)
+def _converted(domain: InputDomain, parsed: object, label: str) -> Value:
+    value, faults = convert_input_value(domain, parsed, label)
     if faults:
         raise ValueError("; ".join(fault.message for fault in faults[:3]))
     return value
 
 
-def _given(domain: InputDomain, text: str) -> object:
+def _parsed(domain: InputDomain, text: str) -> object:
     """Parse the content of an output file. A list is either JSON or has one item per line."""
     if domain.type is not InputType.LIST:
         return text

@@ -47,7 +47,8 @@ def plugin_settings(
     names: dict[str, str] = {}
     found: dict[str, str] = {}
     secrets: dict[str, StepSecret] = {}
-    for name, item in mapping.entries.items() if mapping is not None else ():
+    entries = mapping.entries if mapping is not None else {}
+    for name, item in entries.items():
         assert mapping is not None, "it has entries"
         variable = PREFIX + "".join("_" if char in "-. " else char for char in name).upper()
         if is_null(item) or not is_variable(report, mapping.keys[name], variable):
@@ -61,7 +62,7 @@ def plugin_settings(
         for place, node_of_name in named.items():
             rendered = renderer.node(node_of_name, scope, report) if has_templates else node_of_name
             secrets |= _secret(report, place, rendered)
-        if variable in named:
+        if variable in named:  # the whole setting is one secret
             continue
         value = _packed_value_of(rest)
         is_known = True
@@ -110,7 +111,9 @@ def _packed_value_of(node: Node) -> Value:
     the run. The whole list or mapping is then wrapped, to be evaluated during the run as one value.
     """
     value: Value = value_of(node)
-    return value if isinstance(node, ScalarNode) else runtime_structure(value) or value
+    if isinstance(node, ScalarNode):
+        return value
+    return runtime_structure(value) or value
 
 
 def _text(value: Value, fuel: Fuel, *, has_secrets: bool) -> str:

@@ -50,8 +50,12 @@ def provider_token_schema() -> Schema:
 
 
 def provider_token_field(report: DocumentReport, node: Node | None) -> Mapping[str, StepSecret]:
-    """Read `provider_token`, keyed by environment variable. A step receives it as a secret that the masters fetch."""
+    """Read `provider_token`, keyed by environment variable. A step receives it as a secret that the masters fetch.
+
+    The secret's name is `PROVIDER_TOKEN` followed by the permissions, such as "contents=read,issues=write".
+    """
     if not isinstance(node, MapNode):
+        # Older releases ignored this key, so in a stored file or a called action, a wrong value is only a warning.
         with report.of_former_note() if report.forgives_slips else nullcontext(report) as lenient:
             is_asked = boolean_field(lenient, node, "provider_token")
         return {_VARIABLE: StepSecret(variable=_VARIABLE, name=PROVIDER_TOKEN + _READ_ONLY)} if is_asked else {}

@@ -131,6 +131,7 @@ def _mapped(report: DocumentReport, node: MapNode) -> RetrySetting:
 
 
 def _limits(limit: int, classes: list[FailureClass] | None) -> dict[FailureClass, int]:
+    """Return the retries for each kind of failure: only the `classes` of `on`, or without `on`, on top of defaults."""
     if classes is not None:
         return dict.fromkeys(classes, limit)
     return {**Retry().limits, **dict.fromkeys(RETRIED_DEFAULT, limit)}
@@ -159,7 +160,9 @@ def _backoff(report: DocumentReport, node: Node | None) -> Backoff:
     most = duration_field(report, mapping.get("max"), "retry.backoff.max")
     factor = _number(report, mapping.get("factor"), "retry.backoff.factor", (1, 10))
     jitter = _number(report, mapping.get("jitter"), "retry.backoff.jitter", (0, 1))
-    if most is None and initial is not None:  # the default must not cancel a written delay, or its written growth
+    if most is None and initial is not None:
+        # The default `max` would cut off a long `initial`, so raise it to `initial`. If `factor` is also set, leave as
+        # much room for growth as the defaults have: 60 times `initial`.
         grown = initial if factor is None else initial * default.max_s / default.initial_s
         most = max(default.max_s, min(grown, limits.TASK_TIMEOUT_MAX_S))
     return Backoff(
@@ -249,10 +252,10 @@ def check_growth(report: DocumentReport, asked: RetrySetting | None, name: str, 
     """
     if asked is None or asked.memory_at is None or asked.task.memory is None:
         return
-    held = [context.resources.memory_bytes for context in contexts]
-    bounded = [size for size in held if size is not None]
+    memory_limits = [context.resources.memory_bytes for context in contexts]
+    bounded = [size for size in memory_limits if size is not None]
     most = asked.task.memory.most
-    if held and not bounded:
+    if memory_limits and not bounded:
         report.warn(
             asked.memory_at,
             "no-growth",

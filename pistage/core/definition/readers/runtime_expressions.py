@@ -36,7 +36,7 @@ def as_input(text: RuntimeString, label: str, declared: str) -> RuntimeString:
     This is for templates that cannot be evaluated earlier, such as those that read another task's output. The result is
     validated and converted according to `declared`, the input's declaration as JSON.
     """
-    return _noted(text, _INPUT, [label, declared])
+    return _marked(text, _INPUT, [label, declared])
 
 
 def as_setting(text: RuntimeString) -> RuntimeString:
@@ -44,7 +44,7 @@ def as_setting(text: RuntimeString) -> RuntimeString:
 
     Its result is then formatted by `setting_of`, which for example joins a list with commas.
     """
-    return _noted(text, _SETTING, True)
+    return _marked(text, _SETTING, True)
 
 
 def as_when(text: RuntimeString) -> RuntimeString:
@@ -53,15 +53,16 @@ def as_when(text: RuntimeString) -> RuntimeString:
     The evaluation of a marked template fails if the result is `failure` or `always`. Those `when` keywords must be
     known before the run starts.
     """
-    return _noted(text, _WHEN, True)
+    return _marked(text, _WHEN, True)
 
 
 def as_boolean(text: RuntimeString) -> RuntimeString:
     """Mark a condition that is evaluated during the run, so that its result is true or false, whatever its type."""
-    return _noted(text, _BOOLEAN, True)
+    return _marked(text, _BOOLEAN, True)
 
 
-def _noted(text: RuntimeString, name: str, note: Value) -> RuntimeString:
+def _marked(text: RuntimeString, name: str, note: Value) -> RuntimeString:
+    """Return a copy of `text` whose parameters (`given`, a JSON object) also have `name`."""
     return RuntimeString(replace(text.late, given=dumps({**loads(text.late.given), name: note})))
 
 
@@ -96,7 +97,7 @@ class RuntimeEvaluator(Mutable, kw_only=False):
         else:
             value = self._rendered(late.template, {**self._values_in(late.call), **given, **inner})
         if _INPUT in given:
-            value = self._admitted(value, *given[_INPUT])
+            value = self._as_input_value(value, *given[_INPUT])
         if _WHEN in given and isinstance(value, str) and value.strip() in {When.FAILURE, When.ALWAYS}:
             raise TemplateError(f"'when: {value.strip()}' has to be known before the run starts")
         if _BOOLEAN in given:
@@ -108,7 +109,8 @@ class RuntimeEvaluator(Mutable, kw_only=False):
         needs = self.values.get(NEEDS) if call else None
         if not call or not isinstance(needs, Mapping):
             return self.values
-        own = {name[len(call) + 1 :]: one for name, one in needs.items() if name.startswith(f"{call}/")}
+        prefix = f"{call}/"
+        own = {name.removeprefix(prefix): one for name, one in needs.items() if name.startswith(prefix)}
         return {**self.values, NEEDS: own}
 
     def _rendered(self, source: str, names: Mapping[str, Value]) -> Value:
@@ -119,14 +121,15 @@ class RuntimeEvaluator(Mutable, kw_only=False):
             return render(template, names, self.fuel)
         return value_of_expression(template.expression, names, self.fuel)
 
-    def _admitted(self, value: Value, label: str, declared: str) -> Value:
+    def _as_input_value(self, value: Value, label: str, declared: str) -> Value:
+        """Convert `value` to the type of the input declaration `declared`. Raise TemplateError if it is invalid."""
         if declared not in self._domains:
             self._domains[declared] = input_of(Output(name="value", declared=declared)).domain
         domain = self._domains[declared]
         if domain.type is InputType.STRING:
             value = text_of(value, self.fuel)  # a list, such as a task's matrix jobs, is passed as JSON
         self.fuel.burn(FUEL_PER_CHAR * chars_in(value) if domain.is_matched else 0)
-        made, faults = convert_input_value(domain, value, label)
+        converted, faults = convert_input_value(domain, value, label)
         if faults:
             raise TemplateError("; ".join(fault.message for fault in faults[:3]), code=faults[0].code)
-        return made
+        return converted

@@ -214,16 +214,18 @@ def _mapped(report: DocumentReport, node: MapNode, has_group: bool) -> Schedule 
     overlap = choice_field(report, node.get("overlap"), "schedule.overlap", Overlap)
     catch_up, limit, window_ms = _catch_up(report, node.get("catch_up"))
     jitter_ms = _ms_field(report, node.get("jitter"), "schedule.jitter", JITTER_MAX_MS) or 0
-    given = map_field(report, node.get("with"), "schedule.with")
-    parameters = {} if given is None else {name: value_of(value) for name, value in given.entries.items()}
-    if given is not None and (problem := problem_of_stored(parameters)) is not None:
-        report.error(given, "bad-number", f"in schedule.with, {problem}", "put it in quotes")
-    if given is not None and reads_schedule(given):
+    with_node = map_field(report, node.get("with"), "schedule.with")
+    parameters = {} if with_node is None else {name: value_of(value) for name, value in with_node.entries.items()}
+    if with_node is not None and (problem := problem_of_stored(parameters)) is not None:
+        report.error(with_node, "bad-number", f"in schedule.with, {problem}", "put it in quotes")
+    if with_node is not None and reads_schedule(with_node):
         message = "schedule.with is used literally: the template in it is not rendered"
-        report.warn(given, "literal-template", message, "move it to the pipeline's 'with', or to an input's default")
-    if given is not None and len(dumps(parameters)) > limits.SCHEDULE_WITH_BYTES_MAX:
+        report.warn(
+            with_node, "literal-template", message, "move it to the pipeline's 'with', or to an input's default"
+        )
+    if with_node is not None and len(dumps(parameters)) > limits.SCHEDULE_WITH_BYTES_MAX:
         report.error(
-            given,
+            with_node,
             "too-large",
             f"schedule.with has more than {limits.SCHEDULE_WITH_BYTES_MAX} bytes of JSON",
             "let the run fetch its data itself",
@@ -259,10 +261,10 @@ def _timed(
     """
     written = text_field(report, cron, label)
     zone = text_field(report, timezone, "timezone") or "UTC"
-    is_zone = _is_read(report, timezone, "bad-timezone", zone_named, zone)
+    is_zone = _is_valid(report, timezone, "bad-timezone", zone_named, zone)
     if cron is None or written is None:
         return None
-    is_cron = _is_read(report, cron, "bad-cron", parse_cron, written)
+    is_cron = _is_valid(report, cron, "bad-cron", parse_cron, written)
     if not is_cron or not is_zone:
         return None
     if next_after(parse_cron(written), zone_named(zone), 0) is None:
@@ -272,7 +274,8 @@ def _timed(
     return made(written, zone)
 
 
-def _is_read(report: DocumentReport, node: Node | None, code: str, read: Callable[[str], object], text: str) -> bool:
+def _is_valid(report: DocumentReport, node: Node | None, code: str, read: Callable[[str], object], text: str) -> bool:
+    """Return whether the parser `read` accepts `text`, and report its error at `node`. An absent node is valid."""
     if node is None:
         return True
     try:
@@ -284,12 +287,13 @@ def _is_read(report: DocumentReport, node: Node | None, code: str, read: Callabl
 
 
 def _catch_up(report: DocumentReport, node: Node | None) -> tuple[CatchUp, int, int]:
+    """Read `catch_up`. Return the mode, the maximum number of missed runs, and their maximum age in milliseconds."""
     if isinstance(node, MapNode):
         check_keys(report, node, CATCH_UP)
         mode = choice_field(report, node.get("mode"), "catch_up.mode", CatchUp) or CatchUp.LAST
         limit = count_field(report, node.get("limit"), "catch_up.limit", CAUGHT_UP_MAX, least=1)
         window_ms = _ms_field(report, node.get("window"), "catch_up.window", WINDOW_MAX_MS)
-        if node.get("mode") is None and (limit or 1) > 1:
+        if node.get("mode") is None and limit is not None and limit > 1:
             message = "'limit' has no effect: without 'mode', only the last missed time runs"
             report.warn(node.keys["limit"], "no-effect", message, "add mode: all")
         default_limit, default_ms = default_bounds(mode)

@@ -34,7 +34,9 @@ _SHELLS = frozenset({"sh", "bash"})  # these treat a trailing carriage return as
 
 #: Matches one package specification, but nothing that the installer would read as an option or a file.
 _REQUIREMENTS: Mapping[Installer, re.Pattern[str]] = {
+    # A name, optional extras and optional version bounds: `uvicorn[standard]>=0.30`.
     Installer.PIP: re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*(?:\[[A-Za-z0-9._, -]*\])?(?:\s*[=<>!~][^@/\\]*)?"),
+    # An optional scope, a name and an optional version range: `@types/node@^22`.
     Installer.NPM: re.compile(r"(?:@[a-z0-9~-][a-z0-9._~-]*/)?[a-z0-9~-][a-z0-9._~-]*(?:@[A-Za-z0-9.^~<>=*|+ -]+)?"),
 }
 _SAMPLES = {Installer.PIP: "requests==2.32.3", Installer.NPM: "zod@3.23.8"}
@@ -77,10 +79,11 @@ def program_of(node: MapNode, report: DocumentReport, known: Mapping[str, Langua
     if name is None:
         return None
     language = known.get(name, Language(command=()))
+    default_ending = next(iter(language.endings), "")
     return Program(
         language=name,
         text=with_newlines(text) if name in _SHELLS else text,
-        ending=languages.ending_of(file or "") or next(iter(language.endings), ""),
+        ending=languages.ending_of(file or "") or default_ending,
         command=language.command,
         args=args,
         stdin=stdin,
@@ -96,12 +99,12 @@ def title_of(node: MapNode) -> str | None:
 
 
 def _file(report: DocumentReport, node: MapNode) -> str | None:
-    given = node.get("file")
-    file = text_field(report, given, "file")
-    if file is None or given is None:
+    value_node = node.get("file")
+    file = text_field(report, value_node, "file")
+    if file is None or value_node is None:
         return file
     if problem := problem_of_name(file):
-        report.error(given, "bad-name", f"file {problem}", "a file's name is one line of printable characters")
+        report.error(value_node, "bad-name", f"file {problem}", "a file's name is one line of printable characters")
         return None
     return file
 
@@ -109,8 +112,9 @@ def _file(report: DocumentReport, node: MapNode) -> str | None:
 def _language(
     report: DocumentReport, node: MapNode, text: str, file: str | None, known: Mapping[str, Language]
 ) -> str | None:
-    given = node.get("language")
-    if given is None:
+    """Read `language`, or detect it from the script's text and file name. Return None after an error."""
+    value_node = node.get("language")
+    if value_node is None:
         name = languages.detected(text, file, known)
         if name is None:
             report.error(
@@ -121,17 +125,17 @@ def _language(
                 f" {', '.join(known)}",
             )
         return name
-    name = text_field(report, given, "language")
+    name = text_field(report, value_node, "language")
     if name is None or name in known:
         return name
     if not languages.is_name(name):
         report.error(
-            given, "bad-language", f"'{shortened(name)}' is not a valid language name", "write it in lower case"
+            value_node, "bad-language", f"'{shortened(name)}' is not a valid language name", "write it in lower case"
         )
         return None
     near = closest_match(name, known)
     report.warn(
-        given,
+        value_node,
         "unknown-language",
         f"no image is known for the language '{name}': only agents that have an interpreter of their own can run it",
         f"did you mean '{near}'?" if near else "add an image for it to the master's `languages` setting",
@@ -158,12 +162,14 @@ def _stdin(report: DocumentReport, node: Node | None) -> str:
         return ""
     if isinstance(node, MapNode):
         check_keys(report, node, STDIN)
-        given = node.get("base64")
-        text = text_field(report, given, "stdin.base64")
+        encoded = node.get("base64")
+        text = text_field(report, encoded, "stdin.base64")
         try:
             data = base64.b64decode((text or "").encode(), validate=True)
         except (binascii.Error, ValueError):
-            report.error(given or node, "bad-base64", "stdin.base64 is not base64", "or write 'stdin: …' with a string")
+            report.error(
+                encoded or node, "bad-base64", "stdin.base64 is not base64", "or write 'stdin: …' with a string"
+            )
             return ""
     elif isinstance(node, ScalarNode) and node.kind is ScalarKind.TEXT:
         data = node.text.encode()
@@ -219,16 +225,18 @@ def script_document(script: str, keys: Mapping[str, Any]) -> str:
     Templates in `env` are escaped. The pipeline is named after the script's file. `retry` defaults to 0, so that a
     failed script is not repeated unless the user requests it.
     """
-    given = {key: value for key, value in keys.items() if value not in (None, [], {})}
-    env = given.pop("env", None)
+    entries = {key: value for key, value in keys.items() if value not in (None, [], {})}
+    env = entries.pop("env", None)
     if isinstance(env, Mapping):
-        given["env"] = {name: escaped(value) if isinstance(value, str) else _text(value) for name, value in env.items()}
-    if isinstance(given.get("args"), list):
-        given["args"] = [_text(word) for word in given["args"]]
-    name = given.pop("name", None) or _name_of(given.get("file"))
-    document = {"name": name, "script": script, "retry": 0, **given}
+        entries["env"] = {
+            name: escaped(value) if isinstance(value, str) else _text(value) for name, value in env.items()
+        }
+    if isinstance(entries.get("args"), list):
+        entries["args"] = [_text(word) for word in entries["args"]]
+    name = entries.pop("name", None) or _name_of(entries.get("file"))
+    document = {"name": name, "script": script, "retry": 0, **entries}
     text = json.dumps(document, ensure_ascii=False, indent=2)
-    return _UNSEEN.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+    return _NEEDS_ESCAPE.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
 def _text(value: Any) -> Any:
@@ -246,9 +254,10 @@ def _name_of(file: object) -> str:
 
 
 #: Characters that a pipeline file may contain only as escapes.
-_UNSEEN = re.compile("[\x7f-\x9f\ud800-\udfff\ufeff\ufffe\uffff]")
+_NEEDS_ESCAPE = re.compile("[\x7f-\x9f\ud800-\udfff\ufeff\ufffe\uffff]")
 
 
 def escaped(text: str) -> str:
     """Escape the template braces in `text`, so that it renders as itself."""
+    # Replace the first brace of each `{{` and `{%` with an expression that prints a brace.
     return re.sub(r"\{(?=[{%])", "{{ '{' }}", text) if is_template(text) else text

@@ -16,7 +16,7 @@ from pistage.core.plans.plan import StepSecret
 from pistage.core.plans.secrets import ID_TOKEN, SECRET_NAME
 from pistage.core.values.nodes import MapNode, Node, ScalarNode, is_null, shortened
 
-#: The syntax of an identity token's audience.
+#: The syntax of an identity token's audience: printable ASCII without spaces.
 AUDIENCE: Final = r"[!-~]{1,200}"
 
 
@@ -31,6 +31,7 @@ class OptionalSecret(StepSecret):
     """A request with `optional: true`. Planning removes it or makes it an ordinary one, so no stored plan has it."""
 
 
+#: Accepts a valid name, or any string with `{{` or `{%`, which is a template. The audience's schema does the same.
 SECRET_NAME_SCHEMA: Final = schemas.text(rf"^{SECRET_NAME}$|\{{[{{%]")
 SECRET: Final = level_of(
     "a secret",
@@ -96,18 +97,18 @@ def id_tokens_field(report: DocumentReport, node: Node | None) -> Mapping[str, S
         if not is_variable(report, mapping.keys[variable], variable) or is_null(item):
             continue
         label = f"the identity token '{shortened(variable, 40)}'"
-        told = map_field(report, item, label, "{audience: …}")
-        if told is None:
+        token = map_field(report, item, label, "{audience: …}")
+        if token is None:
             continue
-        check_keys(report, told, ID_TOKEN_KEYS)
-        form = choice_field(report, told.get("as"), "as", SecretForm)
-        audience = text_field(report, told.get("audience"), f"the audience of {label}")
+        check_keys(report, token, ID_TOKEN_KEYS)
+        form = choice_field(report, token.get("as"), "as", SecretForm)
+        audience = text_field(report, token.get("audience"), f"the audience of {label}")
         if audience is None:
-            if told.get("audience") is None:
+            if token.get("audience") is None:
                 report.error(item, "no-audience", f"{label} has no 'audience'", "add one, such as sts.amazonaws.com")
         elif not re.fullmatch(AUDIENCE, audience):
             message = f"{label} has the invalid audience '{shortened(audience)}'"
-            report.error(told.entries["audience"], "bad-audience", message, "write a name or a URL without spaces")
+            report.error(token.entries["audience"], "bad-audience", message, "write a name or a URL without spaces")
         else:
             found[variable] = StepSecret(variable=variable, name=ID_TOKEN + audience, is_file=form is SecretForm.FILE)
     return found
@@ -118,7 +119,7 @@ def secret_field(
 ) -> StepSecret | None:
     """Read the secret for one variable, written as a name or as a mapping with `name`."""
     form = SecretForm.VARIABLE
-    named = item
+    name_node = item
     kind = StepSecret
     if isinstance(item, MapNode):
         check_keys(report, item, SECRET)
@@ -131,12 +132,14 @@ def secret_field(
         if found is None:
             report.error(item, "no-name", f"the secret for '{shortened(variable)}' has no 'name'", "name the secret")
             return None
-        named = found
-    name = text_field(report, named, f"the secret for '{shortened(variable)}'")
-    if name is None or (isinstance(named, ScalarNode) and named.is_unknown):
+        name_node = found
+    name = text_field(report, name_node, f"the secret for '{shortened(variable)}'")
+    if name is None or (isinstance(name_node, ScalarNode) and name_node.is_unknown):
         return None
     if not re.fullmatch(SECRET_NAME, name):
         message = "this is not a valid secret name"  # never quote the value: it may be the secret itself
-        report.error(named, "bad-secret", message, "store the secret with pistage secret set NAME, and write that name")
+        report.error(
+            name_node, "bad-secret", message, "store the secret with pistage secret set NAME, and write that name"
+        )
         return None
     return kind(variable=variable, name=name, is_file=form is SecretForm.FILE)

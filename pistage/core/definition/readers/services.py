@@ -33,11 +33,15 @@ from pistage.core.runtimes import PullPolicy
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, shortened
 from pistage.value import replace
 
+#: One label of a host name: at most 63 characters, with no `-` at either end.
 _NAME = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
+#: `5432` or `5433:5432`, optionally with `/tcp`. Group 1 is the local port, and group 2 the service's.
 _PORT = re.compile(r"(?:([0-9]{1,5}):)?([0-9]{1,5})(?:/tcp)?")
 _PORT_MAX: Final = 65_535
 _LINKS_MAX: Final = 50
 _LAST_CHECK_S: Final = 10.0  # the first check runs after one interval and must finish within the time limit
+#: A link, which gives a service a path of the checkout: `./seed:/seed` or `.:/src`, optionally with `:ro`. Group 1 is
+#: the source, and group 2 the target.
 _LINK = re.compile(r"(\.|\./[^:]*):([^:]+)(?::ro)?")
 
 HEALTH: Final = level_of(
@@ -188,7 +192,8 @@ def _ports(report: DocumentReport, node: Node | None) -> tuple[ServicePort, ...]
 
 
 def _port_of(text: str) -> ServicePort | None:
-    if (found := _PORT.fullmatch(text)) is None:
+    found = _PORT.fullmatch(text)
+    if found is None:
         return None
     local = int(found[1] or found[2])
     target = int(found[2])
@@ -196,16 +201,20 @@ def _port_of(text: str) -> ServicePort | None:
 
 
 def _volumes(report: DocumentReport, node: Node | None) -> tuple[tuple[Mount, ...], tuple[WorkspaceLink, ...]]:
+    """Read a service's `volumes`. Items that start with `./` or `.:` are links, and all others are mounts."""
     if not isinstance(node, ListNode):
         return mounts_field(report, node), ()
-    own = {id(one): one for one in node.items if isinstance(one, ScalarNode) and one.text.startswith(("./", ".:"))}
-    mounts = mounts_field(report, replace(node, items=tuple(one for one in node.items if id(one) not in own)))
-    if len(own) > _LINKS_MAX:
+    link_items = {
+        id(one): one for one in node.items if isinstance(one, ScalarNode) and one.text.startswith(("./", ".:"))
+    }
+    mounts = mounts_field(report, replace(node, items=tuple(one for one in node.items if id(one) not in link_items)))
+    if len(link_items) > _LINKS_MAX:
         report.error(node, "bad-volume", f"a service has at most {_LINKS_MAX} ./PATH volumes", "mount their directory")
         return mounts, ()
     links: list[WorkspaceLink] = []
-    for item in own.values():
-        if (found := _LINK.fullmatch(item.text)) is None or ".." in found[1].split("/"):
+    for item in link_items.values():
+        found = _LINK.fullmatch(item.text)
+        if found is None or ".." in found[1].split("/"):
             message = f"'{shortened(item.text)}' is not ./PATH:/target, with a PATH inside of the checkout"
             report.error(item, "bad-volume", message, "for example, write ./seed:/seed; it is always read-only")
         elif is_path(report, item, found[2], "a volume's path"):
@@ -221,6 +230,7 @@ def _volumes(report: DocumentReport, node: Node | None) -> tuple[tuple[Mount, ..
 
 
 def _resources(report: DocumentReport, node: Node | None) -> tuple[int | None, int | None]:
+    """Read a service's `resources`, and return its CPUs in thousandths and its memory in bytes."""
     if node is None:
         return None, None
     cpus_milli, memory_bytes, gpus = resources_field(report, node, "resources") or (None, None, None)
@@ -250,7 +260,8 @@ def _check(command: str, interval_s: float | None, retries: int | None) -> Healt
 
     If `retries` is None, the check repeats until the service's startup time limit.
     """
-    interval_s = interval_s or HealthCheck(command=command).interval_s
+    default_interval_s = HealthCheck(command=command).interval_s
+    interval_s = interval_s or default_interval_s
     interval_s = min(interval_s, limits.SERVICE_READY_TIMEOUT_S - _LAST_CHECK_S)
     if retries is None:
         retries = math.ceil(limits.SERVICE_READY_TIMEOUT_S / interval_s) + 1

@@ -32,6 +32,10 @@ def read_shell_setting(node: MapNode, report: DocumentReport) -> ShellSetting:
 
 
 def _shell_field(report: DocumentReport, node: Node | None) -> tuple[str, ...]:
+    """Read `shell` as a command line, adding the shell's default options if it has none. Return () if it is unusable.
+
+    GitHub Actions writes the script's path as a final `{0}`, as in `bash -e {0}`. That is accepted and dropped.
+    """
     if node is None:
         return ()
     words = node.text.removesuffix(" {0}").split() if isinstance(node, ScalarNode) else []

@@ -79,6 +79,7 @@ def mounts_schema() -> Schema:
 
 
 def mount_schema() -> Schema:
+    """Return the schema of a mount written as a mapping, which needs `target`, and either `name` or `source`."""
     return schemas.mapping(VOLUME, "target") | {"if": {"required": ["name"]}, "else": {"required": ["source"]}}
 
 
@@ -253,9 +254,9 @@ def _mount(report: DocumentReport, at: SourcePosition, source: str, target: str,
     are_valid = [is_path(report, at, path, "a volume's path") for path in paths]  # reports every invalid one
     if not all(are_valid):
         return None
-    odd = [path for path in paths if not Alphabet.MOUNT_PATH.allows(path)]
-    if odd:
-        message = f"'{shortened(odd[0])}' cannot be mounted, since an engine could read a part of it as options"
+    unsafe = [path for path in paths if not Alphabet.MOUNT_PATH.allows(path)]
+    if unsafe:
+        message = f"'{shortened(unsafe[0])}' cannot be mounted, since an engine could read a part of it as options"
         report.error(at, "bad-path", message, f"use {Alphabet.MOUNT_PATH.expected}")
         return None
     if posixpath.normpath(target) == "/":
@@ -281,7 +282,8 @@ def workdir_field(report: DocumentReport, node: Node | None, label: str) -> str 
     """Read a working directory inside a container. A relative path is resolved against /workspace."""
     if isinstance(node, ScalarNode) and node.text.isspace():
         report.warn(node, "empty", f"{label} has only white space", f"write a directory, or remove '{label}'")
-    if isinstance(node, ScalarNode) and node.text[:1] not in {"", "/", "~", "$"}:
+    # `~` and `$` are not expanded, so such a path is left as it is, to be rejected as not absolute.
+    if isinstance(node, ScalarNode) and node.text and not node.text.startswith(("/", "~", "$")):
         parts = (part for part in node.text.split("/") if part not in {"", "."})
         node = replace(node, text="/".join(("/workspace", *parts)))
     return directory_field(report, node, label)
@@ -338,5 +340,9 @@ def _attachment(report: DocumentReport, item: Node) -> Attachment | None:
 
 
 def _position_of(item: MapNode) -> SourcePosition:
-    """Return where to report an invalid value in `item`. Reports at a template of a skipped step are dropped."""
+    """Return where to report an invalid value in `item`, which is normally `item` itself.
+
+    The templates of a step that does not run are not validated: they are marked `is_skipped`, and a report at such a
+    node is dropped. If `item` contains one, return that node, so that the report about `item` is dropped too.
+    """
     return next((one for one in walk_nodes(item) if isinstance(one, ScalarNode) and one.is_skipped), item)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from contextlib import nullcontext
 from typing import Final
 
 from pistage.core.definition.document import schemas
@@ -16,9 +15,12 @@ from pistage.core.plans.tools import ToolSet, package_of
 from pistage.core.values.nodes import MapNode, Node, ScalarNode, shortened
 from pistage.value import replace
 
+#: A package name. It may not end like a package file, in `.conda` or `.bz2`.
 _NAME: Final = r"(?!.*\.(?:conda|bz2)$)[a-z0-9_][a-z0-9_.-]{0,63}"
+#: Up to six parts that each start with a digit: `22`, `3.12.4` or `1.1.1w`.
 _NUMBER: Final = r"[0-9][0-9a-z_]{0,15}(?:\.[0-9][0-9a-z_]{0,15}){0,5}"
 _BOUND: Final = rf"(?:[<>]=?|[=!]=){_NUMBER}"
+#: `*`, a number such as `3.12` or `3.12.*`, or up to four bounds such as `>=20,<23`.
 _VERSION: Final = re.compile(rf"\*|{_NUMBER}(?:\.\*)?|{_BOUND}(?:, ?{_BOUND}){{0,3}}")
 _TOOLS_MAX: Final = 100
 _INTERPRETERS: Final = {Installer.PIP: "python", Installer.NPM: "nodejs"}
@@ -33,9 +35,12 @@ def tools_field(report: DocumentReport, node: Node, label: str) -> ToolSet | Non
             message = f"'{label}' is not a mapping of names to versions and is ignored"
             report.warn(node, "unknown-key", message, "write tools: {node: 22, jq: '*'}")
         return None
-    with report.of_former_note() if report.forgives_slips else nullcontext(report) as lenient:
+    if not report.forgives_slips:
+        return _read(report, node, label)
+    # In a stored file or an action, errors become warnings, and any error makes the whole key ignored.
+    with report.of_former_note() as lenient:
         tools = _read(lenient, node, label)
-        return None if report.forgives_slips and lenient.lint_report.errors else tools
+        return None if lenient.lint_report.errors else tools
 
 
 def check_requirements(step: Step, report: DocumentReport, at: Node) -> None:

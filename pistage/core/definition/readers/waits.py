@@ -70,9 +70,11 @@ def wait_field(report: DocumentReport, node: Node, logical: ScheduledTime) -> Wa
     timeout_s = _seconds(report, node.get("timeout"), "wait.timeout")
     runs = _pipelines(report, node.get("runs"))
     every_s = _seconds(report, node.get("every"), "wait.every")
-    if timeout_s and every_s and not 1 < timeout_s / every_s <= limits.WAIT_PROBES_MAX:
-        message = f"wait.timeout must be longer than wait.every, and at most {limits.WAIT_PROBES_MAX} times as long"
-        report.error(node, "bad-wait", message, "change one of them")
+    if timeout_s and every_s:
+        probe_count = timeout_s / every_s
+        if not 1 < probe_count <= limits.WAIT_PROBES_MAX:
+            message = f"wait.timeout must be longer than wait.every, and at most {limits.WAIT_PROBES_MAX} times as long"
+            report.error(node, "bad-wait", message, "change one of them")
     date = _date(report, node.get("date"))
     if not timeout_s or not (runs or every_s):
         return None
@@ -106,7 +108,8 @@ def _pipelines(report: DocumentReport, node: Node | None) -> tuple[str, ...]:
         report.error(node, "bad-wait", message, "for example, write runs: [Orders, Customers]")
         return ()
     known = (one for one in items if not (isinstance(one, ScalarNode) and one.is_unknown))
-    return tuple(dict.fromkeys(filter(None, (name_field(report, one, node, "wait.runs") for one in known))))
+    names = (name_field(report, one, node, "wait.runs") for one in known)
+    return tuple(dict.fromkeys(name for name in names if name))
 
 
 def _for_time(report: DocumentReport, node: MapNode, logical: ScheduledTime) -> Wait | None:
@@ -123,10 +126,13 @@ def _for_time(report: DocumentReport, node: MapNode, logical: ScheduledTime) -> 
 def _instant(text: str, logical: ScheduledTime) -> int | None:
     """Convert a time to ms UTC. A time of day means its first occurrence from the logical time on."""
     try:
-        if found := re.fullmatch(r"([0-9]{1,2}):([0-9]{2})(?::([0-9]{2}))?", text):
+        time_of_day = re.fullmatch(r"([0-9]{1,2}):([0-9]{2})(?::([0-9]{2}))?", text)  # 6:00 or 06:00:30
+        if time_of_day:
+            hour, minute, second = time_of_day.groups("0")
             start = datetime.fromisoformat(logical.at).replace(tzinfo=None)
-            moment = datetime.combine(start, time(int(found[1]), int(found[2]), int(found[3] or 0)))
-            moment += timedelta(days=moment < start)
+            moment = datetime.combine(start, time(int(hour), int(minute), int(second)))
+            if moment < start:
+                moment += timedelta(days=1)
         else:
             moment = datetime.fromisoformat(text)
     except ValueError:
@@ -135,4 +141,6 @@ def _instant(text: str, logical: ScheduledTime) -> int | None:
         return None
     if moment.tzinfo is not None:
         return round(moment.timestamp() * 1000)
-    return 1000 * first_instant_at(zone_named(logical.timezone), int(moment.replace(tzinfo=UTC).timestamp()))
+    # The time is local to the schedule's zone. `first_instant_at` takes it as seconds, counted as if it were UTC.
+    wall_clock_s = int(moment.replace(tzinfo=UTC).timestamp())
+    return 1000 * first_instant_at(zone_named(logical.timezone), wall_clock_s)

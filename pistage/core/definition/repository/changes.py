@@ -59,7 +59,10 @@ class PushMatcher:
         self._missed = ChangedFiles(replace(commit, changed=commit.pushed.missed))
 
     def matches(self, files: NameFilter | None) -> bool | None:
-        """Return whether the event passes the filter, or None if that is unknown. Events without changes pass."""
+        """Return whether the event passes the filter, or None if that is unknown.
+
+        Only pushes, pull requests, and remote runs whose changed paths are known are filtered. All others pass.
+        """
         commit = self._commit
         is_compared_tree = commit.git.remote is not None and commit.pushed.paths is not None
         if files is None or not (is_compared_tree or has_changes(commit.git)):
@@ -75,16 +78,22 @@ class PushMatcher:
     def guarded(self, task: Task, files: NameFilter) -> Task:
         """Prevent a task that `changed` skips from hiding a failure, or a change that it has never run on.
 
-        The steps stay skipped in any case. If the skip is in doubt, the leader either skips or fails the task later.
+        A skip is unsafe if an earlier push that started no run may have changed a matching file, or if the task did not
+        pass in its last run on the branch. The task then gets a `refusal` instead of its `skip_reason`. The leader
+        skips it if it has meanwhile passed at the commit `unchanged_since` or at the run's commit, and otherwise fails
+        it. Its steps never run.
         """
-        if self._missed.matches(files) is not False:
+        may_have_missed_change = self._missed.matches(files) is not False  # None means unknown
+        unpassed_commit = self._commit.pushed.unpassed.get(task.name, "")
+        if may_have_missed_change:
             since = self._commit.git.commit
-            doubt = "an earlier push may have changed one without running the task; start a manual run, then retry"
-        elif since := self._commit.pushed.unpassed.get(task.name, ""):
-            doubt = f"the task has not passed since {since[:10]}; retry that commit's run, then this one"
+            problem = "an earlier push may have changed one without running the task; start a manual run, then retry"
+        elif unpassed_commit:
+            since = unpassed_commit
+            problem = f"the task has not passed since {since[:10]}; retry that commit's run, then this one"
         else:
             return task
-        refusal = f"{task.skip_reason}, but {doubt}"
+        refusal = f"{task.skip_reason}, but {problem}"
         return replace(task, skip_reason=None, refusal=refusal, unchanged_since=since, when=When.SUCCESS, reuse=None)
 
 
@@ -101,7 +110,9 @@ def changed_schema(*, is_by_event: bool = False) -> Schema:
 def changed_field(report: DocumentReport, node: Node | None) -> ChangeCondition | None:
     """Read a task's `changed`. Return None if it is absent or invalid."""
     unless = None
-    if report.forgives_slips:  # such a file has no commit, and an earlier release may have stored it with any value
+    # Ignore the key in a stored file or an action. These have no commit, and an earlier release may have stored them
+    # with any value for the key.
+    if report.forgives_slips:
         if node is not None and report.is_of_action:
             report.warn(node, "no-effect", "'changed' has no effect in an action", "move it to the calling task")
         return None

@@ -40,9 +40,9 @@ def checkout_field(report: DocumentReport, node: Node | None, far: Checkout | No
     """
     if node is None:
         return far
-    made = far or Checkout()
+    inherited = far or Checkout()
     if isinstance(node, ScalarNode) and node.kind is ScalarKind.BOOLEAN:
-        return made if is_true(node) else None
+        return inherited if is_true(node) else None
     if not isinstance(node, MapNode):
         expected = "true, false, or a mapping with 'depth', 'submodules' and 'lfs'"
         wrong_kind(report, node, "checkout", expected, "for example, write checkout: {depth: 0}")
@@ -50,8 +50,8 @@ def checkout_field(report: DocumentReport, node: Node | None, far: Checkout | No
     check_keys(report, node, CHECKOUT)
     depth = count_field(report, node.get("depth"), "checkout.depth", limits.CHECKOUT_DEPTH_MAX)
     return replace(
-        made,
-        depth=made.depth if depth is None else depth,
-        has_submodules=boolean_field(report, node.get("submodules"), "checkout.submodules", made.has_submodules),
-        has_lfs=boolean_field(report, node.get("lfs"), "checkout.lfs", made.has_lfs),
+        inherited,
+        depth=inherited.depth if depth is None else depth,
+        has_submodules=boolean_field(report, node.get("submodules"), "checkout.submodules", inherited.has_submodules),
+        has_lfs=boolean_field(report, node.get("lfs"), "checkout.lfs", inherited.has_lfs),
     )

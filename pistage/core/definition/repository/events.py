@@ -31,8 +31,8 @@ _REFS: Final = schemas.any_of(schemas.boolean(), patterns_schema())
 #: The nested filters of GitHub Actions that have an exact equivalent, with its key in `on`.
 _NESTED: Final = {"push": {"branches": "push", "tags": "tag"}, "pull_request": {"branches": "pull_request"}}
 _REFS_OR_NESTED: Final = {
-    event: schemas.any_of(_REFS, schemas.map_of(_REFS, names="|".join(homes), least=1))
-    for event, homes in _NESTED.items()
+    event: schemas.any_of(_REFS, schemas.map_of(_REFS, names="|".join(equivalents), least=1))
+    for event, equivalents in _NESTED.items()
 }
 EVENTS: Final = level_of(
     "on",
@@ -75,6 +75,7 @@ EVENTS: Final = level_of(
         example=["migrations"],
     ),
 )
+#: The markers in a commit message that suppress runs, such as `[skip ci]`, `[no ci]`, `[ci skip]` and `***NO_CI***`.
 _SKIP: Final = re.compile(
     r"\[(?:(?:skip|no)[ _-](?:ci|actions|pistage)|(?:ci|actions|pistage)[ _-]skip)\]|\*\*\*NO_CI\*\*\*", re.IGNORECASE
 )
@@ -123,7 +124,11 @@ class Events(Frozen):
         return ChangedFiles(commit).reason_to_skip(self.paths)
 
     def reason_to_skip_tree(self, commit: Commit) -> str | None:
-        """Return why `on.changed` lets neither a push nor a pull request of a remote run's tree start the file."""
+        """Return why `on.changed` skips the file in a remote run, or None if it does not.
+
+        The uploaded tree could become a push or a pull request. The file is skipped only if each of these two events
+        that `on` lists has a `changed` filter, and the tree's changes match none of them.
+        """
         if commit.git.remote is None:
             return None
         filters = [self.changed.get(one) for one in (GitEvent.PUSH, GitEvent.PULL_REQUEST) if one in self.filters]
@@ -137,9 +142,8 @@ def skip_ci_marker(git: GitFacts) -> str | None:
 
     Markers apply only to pushes and pull requests.
     """
-    may_skip = (
-        git.event in {GitEvent.PUSH, GitEvent.PULL_REQUEST} and not git.queue_branch
-    )  # never in a merge queue, which would wait forever for the skipped run
+    # Never skip in a merge queue, which would wait forever for the run.
+    may_skip = git.event in {GitEvent.PUSH, GitEvent.PULL_REQUEST} and not git.queue_branch
     found = _SKIP.search(git.message) if may_skip else None
     return None if found is None else found[0]
 
@@ -159,10 +163,12 @@ def parts_of_on(root: MapNode) -> tuple[Node | None, Node | None]:
     node = root.get("on")
     if root.get("uses") is not None or tasks_key_of(root) == "tasks" or not isinstance(node, MapNode):
         return _flattened(node), None
-    if not any(map(_is_of_events, node.entries.keys() - ON.keys)):
+    other_keys = node.entries.keys() - ON.keys  # `ON` declares the failure hooks
+    if not any(map(_is_of_events, other_keys)):
         return None, node
-    of_step = _only(node, ON.keys)
-    return _flattened(_only(node, node.entries.keys() - ON.keys)), of_step if of_step.entries else None
+    hooks = _only(node, ON.keys)
+    triggers = _flattened(_only(node, other_keys))
+    return triggers, (hooks if hooks.entries else None)
 
 
 def events_field(report: DocumentReport, node: Node | None) -> Events | None:
@@ -175,18 +181,18 @@ def events_field(report: DocumentReport, node: Node | None) -> Events | None:
     if isinstance(node, ListNode) and not all(isinstance(item, ScalarNode) for item in node.items):
         report.slip(node, "wrong-kind", "a list in 'on' can contain only event names", f"remove the '-': {_EXAMPLE}")
         return None
-    said = _as_mapping(node)
-    unknown = [key for key in said.entries if key not in EVENTS.keys and not re.match(NOTE, key)]
+    mapping = _as_mapping(node)
+    unknown = [key for key in mapping.entries if key not in EVENTS.keys and not re.match(NOTE, key)]
     for key in unknown:
         report.slip(
-            said.keys[key], "unknown-key", f"'{shortened(key)}' is not recognized in 'on'", _hint_for(key, said)
+            mapping.keys[key], "unknown-key", f"'{shortened(key)}' is not recognized in 'on'", _hint_for(key, mapping)
         )
-    if not unknown and said.entries.keys().isdisjoint(_KINDS):
+    if not unknown and mapping.entries.keys().isdisjoint(_KINDS):
         report.slip(node, "no-event", "'on' names no event", _EXAMPLE)
-    asked = {kind: _filter_of(report, kind, said) for kind in _KINDS if kind in said.entries}
-    paths = paths_field(report, said.get("paths"), "on.paths")
+    asked = {kind: _filter_of(report, kind, mapping) for kind in _KINDS if kind in mapping.entries}
+    paths = paths_field(report, mapping.get("paths"), "on.paths")
     filters = {kind: one for kind, one in asked.items() if one is not None}
-    changed = changed_by_event_field(report, said.get("changed"))
+    changed = changed_by_event_field(report, mapping.get("changed"))
     return Events(filters=filters, paths=paths, changed=changed) if asked else None
 
 
@@ -194,27 +200,30 @@ def _flattened(on: Node | None) -> Node | None:
     """Rewrite `push: {branches: A, tags: B}` of GitHub Actions as `push: A, tag: B`, and `pull_request` likewise."""
     if not isinstance(on, MapNode):
         return on
-    for event, homes in _NESTED.items():
+    for event, equivalents in _NESTED.items():
         inner = on.get(event)
         if not isinstance(inner, MapNode) or not inner.entries:
             continue
-        if not inner.entries.keys() <= homes.keys():
+        if any(key not in equivalents for key in inner.entries):
             continue
         others = on.without(event)
-        moved = {homes[key]: node for key, node in inner.entries.items()}
-        if others.entries.keys().isdisjoint(moved) and not any(map(is_null, moved.values())):
+        moved = {equivalents[key]: node for key, node in inner.entries.items()}
+        would_overwrite = any(key in others.entries for key in moved)
+        if not would_overwrite and not any(map(is_null, moved.values())):
             keys = {**others.keys, **dict.fromkeys(moved, on.keys[event])}
             on = replace(on, entries={**others.entries, **moved}, keys=keys)
     return on
 
 
 def _name_of(git: GitFacts) -> str:
+    """Return the name that an event's filter is matched against: a pull request's base branch, a tag or a branch."""
     if git.is_of_pull_request and git.pull_request is not None:
         return git.pull_request.base
     return git.tag if git.is_of_tag else git.branch
 
 
 def _is_of_events(key: str) -> bool:
+    """Return whether a key of `on` is meant as a trigger, even if it is misspelled or comes from another tool."""
     return key in {*EVENTS.keys, *_FOREIGN, *_IGNORING} or closest_match(key, EVENTS.keys | ON.keys) in EVENTS.keys
 
 
@@ -234,6 +243,7 @@ def _as_mapping(node: Node) -> MapNode:
 
 
 def _filter_of(report: DocumentReport, kind: GitEvent, on: MapNode) -> NameFilter | None:
+    """Read one event's filter. Return None if it is off or invalid. An empty `NameFilter()` matches every name."""
     node = on.entries[kind]
     if is_null(node):
         return NameFilter()

@@ -52,5 +52,5 @@ def name_by_file(file: str) -> str | None:
 
 def run_name(git: GitFacts, name: str) -> str:
     """Return the name for runs of a pipeline, prefixed with its repository or working tree."""
-    home = (git.repository or git.tree) if git.remote is None else REMOTE_PREFIX + git.remote.repository
-    return f"{home}/{name}"[: limits.NAME_CHARS_MAX].rstrip() if home else name
+    prefix = (git.repository or git.tree) if git.remote is None else REMOTE_PREFIX + git.remote.repository
+    return f"{prefix}/{name}"[: limits.NAME_CHARS_MAX].rstrip() if prefix else name

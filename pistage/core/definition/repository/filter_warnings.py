@@ -43,8 +43,10 @@ _OF_NAMES: Final[Sequence[_Rule]] = (
     (r"heads/(.+)", "is a ref, not a name", "write push: '{1}'"),
     (r"refs/.*", "is a ref, not a name", "write only the name, or {key}: true for all"),
     (r"HEAD|@", "is not a branch or a tag", "write the name, such as main"),
+    # Contains `.+`, parentheses or `.*`. After a digit or a wildcard, `.*` is a normal glob, as in `v1.*`.
     (r".*(?:(?<![\d*?\]])\.\*|\.\+|\(.*\)).*", "looks like a regular expression", "write * for any characters"),
     (
+        # Starts with `-`, has a part that starts with `.` or ends in `.lock`, ends in `.`, or contains `@{`.
         r"-.*|(?:.*/)?\..*|.*\.lock(?:/.*)?|.*\.|.*@\{.*",
         "is not a valid Git branch or tag name",
         "write a name such as main",
@@ -57,6 +59,7 @@ _RULES: Final[dict[str, Sequence[_Rule]]] = {
     GitEvent.PUSH: (
         (r"tags?", "is read as the name of a branch", "write tag: true"),
         (r"tags/(.+)", _TAG_EVENT, "write tag: '{1}'"),
+        # A version pattern, such as `v*.*.*` or `[0-9]*.[0-9]*.[0-9]*`.
         (r"(v?(?:(?:\[0-9\])?\*\.){2}(?:\[0-9\])?\*)", _TAG_EVENT, "write tag: '{1}'"),
         (r"(?:merge|pull)_requests?", "is read as the name of a branch", "write pull_request: true"),
         *_OF_NAMES,
@@ -132,13 +135,15 @@ def check_paths(
 
 
 def _check_patterns(report: DocumentReport, node: Node, names: NameFilter, key: str, label: str) -> None:
+    """Warn about each pattern that one of the rules `_RULES[key]` matches. Only the first such rule is reported."""
     for item, pattern in _written(node, names):
         text = MATRIX_VALUE.sub("NAME", pattern.removeprefix(_NOT))
-        # These are literal inside a character class.
+        # Inside a character class, these characters are meant literally. Hide them, so that no rule reacts to them.
         plain = CHARACTER_CLASS.sub(lambda found: re.sub(r"[,;\s$()]", "_", found[0]), text)
         for expression, message, hint in _RULES[key]:
             if found := re.fullmatch(expression, plain):
                 parts = [one for one in _SEPARATORS.split(item.text) if one not in {"", "-"}]
+                # The empty argument fills `{0}`, so that `{1}` is the first group.
                 problem, fix = (one.format("", *found.groups(), key=key, parts=parts) for one in (message, hint))
                 report.warn(item, NEVER_MATCHES, f"'{shortened(item.text)}' in {label} {problem}", fix)
                 break
@@ -149,10 +154,13 @@ def _check_exclusions(report: DocumentReport, node: Node, names: NameFilter, key
 
     A list that starts with `!` implicitly starts with `**`.
     """
-    later: list[tuple[str, re.Pattern[str]]] = []
-    is_alive = False
-    written = _written(node, names)
-    for item, pattern in reversed([(None, "**"), *written] if names.patterns[0].startswith(_NOT) else written):
+    later: list[tuple[str, re.Pattern[str]]] = []  # the exclusions after the current pattern; the loop goes backwards
+    matches_anything = False
+    # Each pattern with its node. The implicit `**` has none.
+    patterns: list[tuple[ScalarNode | None, str]] = [*_written(node, names)]
+    if names.patterns[0].startswith(_NOT):
+        patterns.insert(0, (None, "**"))
+    for item, pattern in reversed(patterns):
         if pattern.startswith(_NOT):
             later.append((pattern, expression_of(pattern.removeprefix(_NOT), is_whole=key != "paths")))
             continue
@@ -160,11 +168,11 @@ def _check_exclusions(report: DocumentReport, node: Node, names: NameFilter, key
         is_directory = is_plain_path and any(one.startswith(f"{_NOT}{pattern}/") for one, _ in later)
         samples = _samples_of(f"{pattern}/**" if is_directory else pattern)
         if not later or not _excludes_all([rule for _, rule in later], samples):
-            is_alive = True
+            matches_anything = True
         elif item is not None:
             message = f"everything that '{shortened(pattern)}' in on.{key} matches is excluded by a later pattern"
             report.warn(item, NEVER_MATCHES, message, "the last match decides: put it after the '!', or narrow that")
-        elif not is_alive:
+        elif not matches_anything:
             report.warn(node, NEVER_MATCHES, f"on.{key} excludes everything", "exclude less, or add what should match")
 
 
@@ -201,10 +209,16 @@ def _with_members(pattern: str, members: dict[str, list[str]], pick: int) -> str
 
     `pick` selects the character, from 0 for the first to 3 for the last.
     """
-    return CHARACTER_CLASS.sub(lambda found: members[found[0]][(len(members[found[0]]) - 1) * pick // 3], pattern)
+
+    def chosen(found: re.Match[str]) -> str:
+        characters = members[found[0]]
+        return characters[(len(characters) - 1) * pick // 3]
+
+    return CHARACTER_CLASS.sub(chosen, pattern)
 
 
 def _written(node: Node, names: NameFilter) -> list[tuple[ScalarNode, str]]:
+    """Pair each pattern's node, as the user wrote it, with its normalized text in `names`."""
     items = pattern_nodes(node)
     return [(item, one) for item, one in zip(items, names.patterns, strict=True) if isinstance(item, ScalarNode)]
 

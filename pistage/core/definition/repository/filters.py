@@ -21,11 +21,13 @@ from pistage.core.values.nodes import ListNode, Node, ScalarNode, shortened
 from pistage.core.values.scalars import ScalarKind
 from pistage.value import Frozen, replace
 
-CHARACTER_CLASS: Final = re.compile(r"\[!?\]?[^\]/]*\]")
-# Without spaces or character classes, and unlike the repetition `{1,3}` of a regular expression after a class.
+CHARACTER_CLASS: Final = re.compile(r"\[!?\]?[^\]/]*\]")  # such as `[a-z]` or `[!0-9]`; a leading `]` is a member
+# Matches alternatives such as `{ts,tsx}`, which may not contain spaces or character classes. It does not match right
+# after a bracket or brace, so the regular expression `[0-9]{1,3}` and the template `{{a,b}}` are not expanded.
 _ALTERNATIVES: Final = re.compile(r"(?<![{\[\]])\{([^{}\[\]\s,]*,[^{}\[\]\s]*)\}")
 _NOT_IN_NAMES: Final = re.compile(r"[\x00-\x20\x7f~^:\\]|\.\.|//|^/|/$")  # see git-check-ref-format(1)
-_OF_EXPRESSIONS: Final = re.compile(r"^\^|\$$|\]\+|\\|\|")
+# Signs of a regular expression: a leading `^`, a final `$`, `]+`, a backslash, or `|`.
+_REGEX_SYNTAX: Final = re.compile(r"^\^|\$$|\]\+|\\|\|")
 # Limit on the matching work per pipeline file, in pattern characters times path characters. It takes about a second at
 # worst.
 _MATCHING_MAX: Final = 200_000_000
@@ -111,9 +113,11 @@ def pattern_nodes(node: Node) -> list[Node]:
     waiting: list[Node] = list(reversed(node.items)) if isinstance(node, ListNode) else [node]
     while waiting and len(found) + len(waiting) <= limits.FILTER_PATTERNS_MAX:
         one = waiting.pop()
-        if isinstance(one, ScalarNode) and (
-            group := _ALTERNATIVES.search(one.text, 0, limits.FILTER_PATTERN_CHARS_MAX)
-        ):
+        if not isinstance(one, ScalarNode):
+            found.append(one)
+            continue
+        group = _ALTERNATIVES.search(one.text, 0, limits.FILTER_PATTERN_CHARS_MAX)
+        if group:
             head = one.text[: group.start()]
             tail = one.text[group.end() :]
             waiting += (replace(one, text=head + part + tail) for part in reversed(group[1].split(",")))
@@ -146,14 +150,14 @@ def _pattern(report: DocumentReport, node: Node, label: str, clean: Callable[[st
         return None
 
 
-def _with_known_signs(text: str) -> str:
+def _checked_glob(text: str) -> str:
     """Normalize `**.md` to `**/*.md`. Raise PathPatternError for syntax from other pattern languages."""
     if not 0 < len(text) <= limits.FILTER_PATTERN_CHARS_MAX:
         most = limits.FILTER_PATTERN_CHARS_MAX
         raise PathPatternError("is empty or too long", f"a pattern has 1 to {most} characters")
     if is_template(text):
         raise PathPatternError("has a template", "write a plain pattern; a condition belongs in 'when'")
-    if _OF_EXPRESSIONS.search(text):
+    if _REGEX_SYNTAX.search(text):
         raise PathPatternError("is a regular expression", "write it with *, ?, [0-9] and **, as in 'v[0-9]*'")
     if re.search(r"\{[^{}]*,", text) or ", " in text:
         raise PathPatternError("contains several patterns", "write a list, with a pattern for each")
@@ -166,11 +170,12 @@ def _with_known_signs(text: str) -> str:
 
 
 def _with_split_stars(text: str) -> str:
+    """Rewrite a `**` that starts a longer name, so that `docs/**.md` becomes `docs/**/*.md`."""
     return re.sub(r"(?<![^/])\*\*(?=[^/*])", "**/*", text)
 
 
 def _ref_pattern(text: str) -> str:
-    text = _with_known_signs(text)
+    text = _checked_glob(text)
     for prefix, key in ((BRANCHES, "push"), (TAGS, "tag")):
         if text.startswith(prefix):
             name = shortened(text.removeprefix(prefix))
@@ -188,12 +193,12 @@ def _task_path_pattern(text: str) -> str:
         raise PathPatternError("has a matrix value between '[' and ']'", "write [[] for a literal '['")
     if plain == text:
         return _path_pattern(text)
-    _path_pattern(plain)
+    _path_pattern(plain)  # raises if the pattern would be invalid with its values filled in
     return clean_pattern(_with_split_stars(text), may_be_anywhere=True)
 
 
 def _path_pattern(text: str) -> str:
-    text = _with_known_signs(text)
+    text = _checked_glob(text)
     if text.startswith("/"):
         hint = f"write it from the root of the repository: '{shortened(text.lstrip('/')) or '**'}'"
         raise PathPatternError("is absolute", hint)

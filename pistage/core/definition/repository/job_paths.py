@@ -21,9 +21,9 @@ _ALL: Final = (("**",),)
 
 
 def patterns_of_jobs(task: Task, patterns: Patterns) -> tuple[Patterns, ...]:
-    """Return the distinct lists that `patterns` gives the jobs of a planned task.
+    """Fill each job's matrix values into `patterns`, and return the distinct lists of patterns that result.
 
-    If the jobs are unknown before the run, or invalid, the only list selects every file.
+    If the jobs are unknown before the run, or a result is invalid, return a single list that selects every file.
     """
     if not has_matrix_values(patterns):
         return (patterns,)
@@ -59,7 +59,8 @@ def _is_dynamic(task: Task) -> bool:
 def _known_jobs(task: Task) -> list[Mapping[str, str]]:
     if task.matrix is None or task.skip_reason is not None or _is_dynamic(task):
         return []
-    return [texts_of(job.values) for job in legs_of(task.matrix, {})[0]]
+    jobs, _ = legs_of(task.matrix, {})
+    return [texts_of(job.values) for job in jobs]
 
 
 def _lists_of(patterns: Patterns, jobs: Sequence[Mapping[str, str]]) -> tuple[Patterns, ...]:

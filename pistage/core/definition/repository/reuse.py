@@ -63,7 +63,8 @@ def reuse_schema() -> Schema:
 
 def parameter_names(node: Node | None, scope: Scope, report: DocumentReport) -> frozenset[str] | None:
     """Read `reuse.parameters` from the value of `reuse`. Return None if the task gets all parameters."""
-    if not isinstance(node, MapNode) or (written := node.get("parameters")) is None:
+    written = node.get("parameters") if isinstance(node, MapNode) else None
+    if written is None:
         return None
     names = set()
     for item in list_field(report, written, "reuse.parameters", "a list of names, which may be empty"):
@@ -92,7 +93,10 @@ def with_reuse(
     `knows_matrix` is false if the matrix may depend on a parameter or an action that is missing. `parameters` is
     the result of `parameter_names`.
     """
-    if node is None or (reuse := _reuse_field(report, node)) is None:
+    if node is None:
+        return task
+    reuse = _reuse_field(report, node)
+    if reuse is None:
         return task
     name = shortened(task.name, 40)
     if actions_with_effects:
@@ -110,7 +114,8 @@ def with_reuse(
         for variable in absent_parameters(task, parameters):
             message = f"the task '{name}' reads {shortened(variable)}, which is not in its reuse.parameters"
             report.error(node, "not-reusable", message, "add the parameter's name to the list")
-    if isinstance(node, MapNode) and (paths := node.get("paths")) is not None:
+    paths = node.get("paths") if isinstance(node, MapNode) else None
+    if paths is not None:
         _check_files(task, reuse, paths, report)
         if knows_matrix:
             check_job_paths(task, reuse.paths, "reuse.paths", paths, report)
@@ -129,16 +134,16 @@ def _check_files(task: Task, reuse: Reuse, at: Node, report: DocumentReport) -> 
     passes = expression_of_list([MATRIX_VALUE.sub("*", one) for one in reuse.paths]).fullmatch
     for path in _files_of_cache_keys(task):
         name = path.removeprefix("/workspace/")
-        is_in_workspace = name != path and name[0] != "~"
+        is_in_workspace = name != path and name[0] != "~"  # `/workspace/~/x` stands for the home directory
         if is_in_workspace and not passes(name):
             message = f"'{shortened(name)}' selects a cache, but the task does not get it"
             report.warn(at, "not-in-paths", message, "add it to reuse.paths")
 
 
 def _reuse_field(report: DocumentReport, node: Node) -> Reuse | None:
-    usual = Reuse()
+    default = Reuse()
     if isinstance(node, ScalarNode) and node.kind is ScalarKind.BOOLEAN:
-        return usual if is_true(node) else None
+        return default if is_true(node) else None
     if not isinstance(node, MapNode):
         expected = "true, false, or a mapping with 'paths' and 'for'"
         wrong_kind(report, node, "reuse", expected, "for example, write reuse: {paths: [src, go.sum]}")
@@ -146,7 +151,7 @@ def _reuse_field(report: DocumentReport, node: Node) -> Reuse | None:
     check_keys(report, node, REUSE)
     paths = check_paths(report, node.get("paths"), task_paths_field(report, node.get("paths"), "reuse.paths"))
     for_s = retention_field(report, node.get("for"), "reuse.for")
-    return Reuse(paths=usual.paths if paths is None else paths.patterns, for_s=for_s or usual.for_s)
+    return Reuse(paths=default.paths if paths is None else paths.patterns, for_s=for_s or default.for_s)
 
 
 def _files_of_cache_keys(task: Task) -> list[str]:

@@ -86,7 +86,8 @@ def with_split(task: Task, node: Node | None, matrix: Matrix, report: DocumentRe
     choice_field(report, node.get("retry"), "split.retry", _Repeated)
     if task.deploys is not None:
         report.error(node, "bad-split", "a task with 'deploys' cannot have 'split'", "run the tests in another task")
-    if any(SPLIT_NUMBER in names for names in (dict(matrix.lists), *loads(matrix.include))):
+    matrix_mappings = (dict(matrix.lists), *loads(matrix.include))  # their keys are the names of matrix values
+    if any(SPLIT_NUMBER in mapping for mapping in matrix_mappings):
         report.error(node, "bad-split", f"'split' adds the matrix value '{SPLIT_NUMBER}'", "rename that of the matrix")
     for step in task.steps():
         if posixpath.normpath(step.workdir) != "/workspace" and any(map(_NAMES_SPLIT.search, texts_in(step))):

@@ -66,9 +66,11 @@ def suggest_action(actions: Actions | None, name: str) -> str | None:
 
 
 _COMPARED_MAX = 10  # maximum number of missing actions that get a suggestion; each is compared with all names
-_PISTAGES = ("uses", "run", "script")
-_PIPELINE = ("pipelineTasks", "pipeline")
-_RUNS = ("command", "entrypoint", "dep", "settings")
+# Top-level keys that reveal the format of a file.
+_PISTAGES = ("uses", "run", "script")  # the YAML syntax
+_PIPELINE = ("pipelineTasks", "pipeline")  # pipeline JSON
+_RUNS = ("command", "entrypoint", "dep", "settings")  # the YAML syntax, for a file that is a single step
+# Pistage's keys that hold tasks or steps, and all that define work. Another tool's key for one of them gets a hint.
 _GROUPS = frozenset({"tasks", "uses", "steps"})
 _WORK = _GROUPS | {"run", "dep"}
 
@@ -84,7 +86,9 @@ def dialect_of(root: MapNode, report: DocumentReport) -> str | None:
         message = "'tasks' cannot be combined with 'uses', its older name"
         report.slip(root.keys["tasks"], "two-dialects", message, "move all tasks under 'tasks', and remove 'uses'")
     keys = [key for key in (*_PISTAGES, *_PIPELINE) if key in root.entries]
-    present = [key for key in keys if root.get(key) is not None] or keys[:1]
+    present = [key for key in keys if root.get(key) is not None]
+    if not present:  # if all of these keys are null, the first one still decides the format
+        present = keys[:1]
     if len(present) > 1:
         report.error(
             root.keys[present[1]],
@@ -113,12 +117,12 @@ def _note_no_dialect(root: MapNode, report: DocumentReport) -> None:
             return
     if note_resource(root, report):
         return
-    said = {key: explain_unknown_key(key, DEFINITION, homes=HOMES) for key in root.keys if key not in LEAF.keys}
-    found = [key for key, one in said.items() if key in UNSUPPORTED_KEYS or one.called in _WORK]
+    explanations = {key: explain_unknown_key(key, DEFINITION, homes=HOMES) for key in root.keys if key not in LEAF.keys}
+    found = [key for key, one in explanations.items() if key in UNSUPPORTED_KEYS or one.called in _WORK]
     if found:
-        work = next((key for key in found if said[key].called in _GROUPS), found[0])
-        code = said[work].code if work in UNSUPPORTED_KEYS else "no-dialect"
-        report.error(root.keys[work], code, said[work].message, said[work].hint)
+        work = next((key for key in found if explanations[key].called in _GROUPS), found[0])
+        code = explanations[work].code if work in UNSUPPORTED_KEYS else "no-dialect"
+        report.error(root.keys[work], code, explanations[work].message, explanations[work].hint)
         return
     if typo := misspelt_run(root.keys):
         report.error(
@@ -150,9 +154,10 @@ class Library(Mutable, kw_only=False):
     root_text: str | bytes = ""
     pins: dict[str, Pin] = field(default_factory=dict)
     has_private_files: bool = False
-    missing: dict[str, None] = field(default_factory=dict)
+    missing: dict[str, None] = field(default_factory=dict)  # the names that were not found, as an ordered set
     _definitions: dict[str, Definition | None] = field(default_factory=dict)
     _scheduled_names: set[str] | None = None
+    # For each called name, the file of another repository that it means, or None for an action or a local file.
     _remotes: dict[str, RemoteFile | None] = field(default_factory=dict)
     _is_root_accepted: bool | None = None
     parse: TreeReader = read_tree
@@ -204,9 +209,8 @@ class Library(Mutable, kw_only=False):
         if self._remotes.setdefault(name, remote) != remote:
             report.error(dep, "repeated-name", f"'{shortened(name)}' names an action and a file", "rename the action")
             return None
-        if (
-            remote is None and self.is_file(name) and report.is_of_action
-        ):  # the file would run with the action's secrets
+        # An action must not call a file of its caller, which would then run with the action's secrets.
+        if remote is None and self.is_file(name) and report.is_of_action:
             message = f"a registered action cannot use the file '{shortened(name)}' of its caller"
             report.error(dep, "file-in-action", message, "register that file as an action too")
             return None
@@ -286,6 +290,7 @@ class Library(Mutable, kw_only=False):
         return self._parse(path, self.commit.files[path], file=path)
 
     def _load_remote(self, dep: ScalarNode, report: DocumentReport, remote: RemoteFile) -> Definition | None:
+        """Load a file of another repository. `found` is its commit, a reason for refusal, or None outside a master."""
         commits = self.actions.commits if isinstance(self.actions, Catalogue) else None
         found = commits(remote.repository, remote.ref) if commits else None
         place = f"{remote.repository}@{remote.ref}"
@@ -350,18 +355,18 @@ class Library(Mutable, kw_only=False):
             return
         via = f" (needed by {_chained(chain)})" if chain else ""
         near = suggest_action(self.actions, name) if len(self.missing) <= _COMPARED_MAX else None
-        known = hint_for_action(name) or (self.actions.advice if isinstance(self.actions, Catalogue) else "")
+        advice = hint_for_action(name) or (self.actions.advice if isinstance(self.actions, Catalogue) else "")
         if self.is_of_repository and name.endswith(ENDINGS):
-            known = f"for a file write dep: ./{shortened(name.removeprefix(f'{DIRECTORY}/'))}"
+            advice = f"for a file write dep: ./{shortened(name.removeprefix(f'{DIRECTORY}/'))}"
         hint = (
             f"did you mean '{shortened(near, 40)}'?"
             if near
-            else known or "register it with pistage action put FILE, or correct the name"
+            else advice or "register it with pistage action put FILE, or correct the name"
         )
         if self.is_strict:
             report.error(dep, "unknown-action", f"there is no action '{shortened(name)}'{via}", hint)
         else:
-            hint = hint if near or known else "register it before the run"
+            hint = hint if near or advice else "register it before the run"
             report.warn(dep, "unknown-action", f"the action '{shortened(name)}' was not found{via}", hint)
 
     def _refuse_cycle(self, dep: ScalarNode, report: DocumentReport, chain: tuple[str, ...]) -> None:

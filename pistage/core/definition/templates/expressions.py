@@ -21,13 +21,15 @@ _NESTING_MAX = 16
 _PARSE_FUEL_BYTES = 128  # per character; the budget allows about half a second of parsing
 _ENVIRONMENT = ImmutableSandboxedEnvironment(undefined=StrictUndefined, autoescape=False)
 QUOTED_TEXT = r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*\""""
+# One token: a quoted string, a name or keyword, a number, whitespace, or else `&&`, `||` or any single character.
 _TOKEN = re.compile(
     rf"(?P<text>{QUOTED_TEXT})|(?P<word>[^\W\d]\w*)|(?P<number>\d[\w.]*)|(?P<space>\s+)|(?P<sign>&&|\|\||.)", re.DOTALL
 )
-_ESCAPE = re.compile(r"\\(?![\\'\"nrt])", re.DOTALL)
+_ESCAPE = re.compile(r"\\(?![\\'\"nrt])", re.DOTALL)  # a backslash that starts no supported escape
 _OPERATORS = frozenset({"not", "and", "or", "if", "else", "in", "is"})
 _SIGNS = {"&&": " and ", "||": " or "}
 _RESERVED = _OPERATORS | {"true", "false", "none", "True", "False", "None"}
+# An expression that is only a dotted name, such as `.git.branch` or `version`.
 _NAME = re.compile(r"\s*(?P<dot>\.?)(?P<path>[^\W\d]\w*(?:\.[^\W\d]\w*){0,16})\s*")
 _ALLOWED = (
     nodes.Const,
@@ -143,7 +145,8 @@ def _without_dots(source: str) -> str:
     """Remove the leading dots of operands (`.a.b` becomes `a.b`) outside strings, and check length and nesting."""
     pieces: list[str] = []
     is_operand_before = False
-    depth = count = 0
+    depth = 0
+    count = 0
     for found in _TOKEN.finditer(source):
         kind = found.lastgroup
         token = found.group()
@@ -156,7 +159,8 @@ def _without_dots(source: str) -> str:
         elif token in (")", "]", "}"):
             depth -= 1
         _check_token(kind, token, count, depth, source)
-        is_root_dot = token == "." and not is_operand_before and source[found.end() : found.end() + 1].isidentifier()
+        next_char = source[found.end() : found.end() + 1]
+        is_root_dot = token == "." and not is_operand_before and next_char.isidentifier()
         pieces.append("" if is_root_dot else _SIGNS.get(token, token))
         is_name = kind == "word" and token not in _OPERATORS
         is_operand_before = is_name or kind in ("text", "number") or token in (")", "]", "}")

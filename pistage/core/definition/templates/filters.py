@@ -130,7 +130,7 @@ def _on_text(change: Callable[[str], str], growth: int = 3) -> Filter:
         text = text_of(value, fuel)
         fuel.spend(len(text))
         changed = change(text)
-        assert len(changed) <= growth * len(text) + 2
+        assert len(changed) <= growth * len(text) + 2  # quoting also adds two enclosing quotes
         fuel.spend(len(changed))
         return changed
 
@@ -139,7 +139,7 @@ def _on_text(change: Callable[[str], str], growth: int = 3) -> Filter:
 
 #: `default` is implemented in `evaluation`, because it is the only filter that accepts a missing parameter.
 FILTERS: Mapping[str, Filter] = {
-    "q": _on_text(shlex.quote, 5),
+    "q": _on_text(shlex.quote, 5),  # each ' becomes the five characters '"'"'
     "quote": _on_text(shlex.quote, 5),
     "upper": _on_text(str.upper),
     "lower": _on_text(str.lower),

@@ -24,14 +24,15 @@ _ORIGIN: Final = "the commit"
 _PULL_REQUEST: Final = "pull_request"
 _SHORT_COMMIT_CHARS: Final = 7
 #: The fields of `.git` that contain only hashes, numbers or fixed words, and so are safe in scripts.
-_FIXED: Final = frozenset(
+_SAFE_FIELDS: Final = frozenset(
     {("event",), ("commit",), ("short_commit",)}
     | {(_PULL_REQUEST, one) for one in ("number", "is_fork", "is_merged", "is_draft", "base_commit")}
 )
+#: The fields of `.git` that have no PISTAGE_GIT_* environment variable.
 _WITHOUT_VARIABLES: Final = frozenset({("commit_url",), *((_PULL_REQUEST, one) for one in ("author", "url", "labels"))})
 #: The fields of a pull request that can change while its commit and its base branch stay the same.
 _CHANGING: Final = frozenset({"title", "is_draft", "labels", "base_commit"})
-_TO_NUMBERS: Final = frozenset({"length", "count", "int", "float"})
+_TO_NUMBERS: Final = frozenset({"length", "count", "int", "float"})  # filters through which no free text passes
 _QUOTING: Final = frozenset({"q", "quote"})
 
 
@@ -57,7 +58,7 @@ def unknown_git_fields(segments: Sequence[Segment]) -> Iterator[tuple[str, str]]
     from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain text does not need
 
     for path in (path for one in expressions_in(segments) for path in paths_of({GIT}, one.tree)):
-        known: Value = _ALL
+        known: Value = _ALL_FIELDS
         for count, name in enumerate(path[1:], 1):
             if isinstance(known, list) and name.isdigit():
                 break
@@ -81,18 +82,21 @@ def git_fields_read_by(segments: Sequence[Segment], facts: Value) -> Value:
     from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - see `unknown_git_fields`
 
     trees = [one.tree for one in expressions_in(segments)]
+    # Each path has up to two names below `.git`, such as ("pull_request", "title"). The path () is all of `.git`.
     paths = [path[1:3] for tree in trees for path in paths_of({GIT}, tree)]
     if () in paths or not isinstance(facts, dict):
         return facts
     names_read = {path[0] for path in paths}
     read = {name: value for name, value in facts.items() if name in names_read}
+    # Of a pull request, also drop the unread fields that an edit can change. Keep them if the template uses
+    # `.git.pull_request` as a whole, other than to test whether there is one.
     printed = {id(one.tree) for one in printed_in(segments)}
     tested = [path[1:] for tree in trees for path in _tested_by(tree, is_tested=id(tree) not in printed)]
     is_whole = paths.count((_PULL_REQUEST,)) > tested.count((_PULL_REQUEST,))
-    about = read.get(_PULL_REQUEST)
-    if isinstance(about, dict) and not is_whole:
+    pull = read.get(_PULL_REQUEST)
+    if isinstance(pull, dict) and not is_whole:
         unread = {name for name in _CHANGING if (_PULL_REQUEST, name) not in paths}
-        read[_PULL_REQUEST] = {name: value for name, value in about.items() if name not in unread}
+        read[_PULL_REQUEST] = {name: value for name, value in pull.items() if name not in unread}
     return read
 
 
@@ -106,7 +110,7 @@ def free_texts_in(
     """
     for one in printed_in(segments):
         if not (trusts_quoting and _is_quoted(one.tree)):
-            yield from (path for path in _printed_by(one.tree) if _is_free(path, scope))
+            yield from (path for path in _printed_by(one.tree) if _is_free_text(path, scope))
 
 
 def paths_printed_in(segments: Sequence[Segment]) -> Iterator[tuple[str, ...]]:
@@ -131,7 +135,7 @@ def how_scripts_read_text(path: tuple[str, ...]) -> str:
     """
     if path[0] == GIT and path[1:] and path[1:3] not in _WITHOUT_VARIABLES:
         return f'write "$PISTAGE_{"_".join(path).upper()}"'
-    path = path[:3] if path[0] == GIT else path  # all labels instead of one
+    path = path[:3] if path[0] == GIT else path  # for `.git.pull_request.labels[0]`, suggest the whole list
     variable = shortened(path[-1], 40).upper()
     return f"write env: {{{variable}: '{{{{ .{shortened('.'.join(path))} }}}}'}}, and read \"${variable}\""
 
@@ -152,14 +156,15 @@ def _values_of(git: GitFacts) -> dict[str, Value]:
         "url": git.url,
         "commit_url": git.commit_url,
     }
-    about = git.pull_request
-    return _for_commands(texts) | {_PULL_REQUEST: about is not None and _values_of_pull(about, git.event)}
+    pull: Value = False if git.pull_request is None else _values_of_pull(git.pull_request, git.event)
+    return _without_nuls(texts) | {_PULL_REQUEST: pull}
 
 
 def _values_of_pull(about: PullRequest, event: GitEvent) -> dict[str, Value]:
     texts = {"title": about.title, "author": about.author, "branch": about.branch, "base": about.base, "url": about.url}
-    values = {"number": about.number, **_for_commands(texts), "is_fork": about.is_fork, "is_merged": about.is_merged}
-    # No edit repeats a push, so a result that depended on these two would stay after they change.
+    values = {"number": about.number, **_without_nuls(texts), "is_fork": about.is_fork, "is_merged": about.is_merged}
+    # A push sees no labels and no draft state. Editing a pull request does not repeat the run of a push, so a result
+    # that depended on them would become stale.
     is_push = event is GitEvent.PUSH
     labels: list[Value] = [] if is_push else [one.replace("\0", "") for one in about.labels]
     values |= {"is_draft": about.is_draft and not is_push, "labels": labels}
@@ -168,7 +173,7 @@ def _values_of_pull(about: PullRequest, event: GitEvent) -> dict[str, Value]:
     return values | {"base_commit": about.base_commit} if is_known else values
 
 
-def _for_commands(texts: dict[str, str]) -> dict[str, Value]:
+def _without_nuls(texts: dict[str, str]) -> dict[str, Value]:
     return {name: text.replace("\0", "") for name, text in texts.items()}
 
 
@@ -179,13 +184,14 @@ def expressions_in(segments: Sequence[Segment]) -> Iterator[Expression]:
             yield segment
         elif isinstance(segment, Branching):
             for condition, body in segment.branches:
-                yield from () if condition is None else (condition,)
+                if condition is not None:
+                    yield condition
                 yield from expressions_in(body)
 
 
-def _is_free(path: tuple[str, ...], scope: Scope) -> bool:
+def _is_free_text(path: tuple[str, ...], scope: Scope) -> bool:
     if path[0] == GIT:
-        return path[1:] not in _FIXED
+        return path[1:] not in _SAFE_FIELDS
     return path[0] in scope.entries and scope.entries[path[0]].is_free_text
 
 
@@ -196,6 +202,7 @@ def _is_quoted(tree: nodes.Node) -> bool:
 
 
 def _unquoted_parts(tree: nodes.Node) -> list[nodes.Node]:
+    """Split an expression into the operands that can form its result, and omit those that end in a quoting filter."""
     from jinja2 import nodes  # noqa: PLC0415 - see `unknown_git_fields`
 
     if isinstance(tree, nodes.CondExpr | nodes.Concat | nodes.And | nodes.Or):
@@ -204,7 +211,10 @@ def _unquoted_parts(tree: nodes.Node) -> list[nodes.Node]:
 
 
 def _tested_by(tree: nodes.Node, *, is_tested: bool) -> Iterator[tuple[str, ...]]:
-    """Yield each reference to `.git` of which only the truth counts, as in `.git.pull_request and …`."""
+    """Yield each reference to `.git` that is only tested for truth, as in `.git.pull_request and …`.
+
+    `is_tested` says whether `tree` itself is only tested, like the condition of an `if`.
+    """
     from jinja2 import nodes  # noqa: PLC0415 - see `unknown_git_fields`
 
     from pistage.core.definition.templates.expressions import is_path, paths_of  # noqa: PLC0415 - as above
@@ -240,9 +250,8 @@ def _printed_by(tree: nodes.Node) -> Iterator[tuple[str, ...]]:
         case nodes.CondExpr():
             parts: list[nodes.Node] = [one for one in (tree.expr1, tree.expr2) if one is not None]
         case _ if is_path(tree):
-            yield from paths_of(
-                {one.name for one in (tree, *tree.find_all(nodes.Name)) if isinstance(one, nodes.Name)}, tree
-            )
+            root_names = {one.name for one in (tree, *tree.find_all(nodes.Name)) if isinstance(one, nodes.Name)}
+            yield from paths_of(root_names, tree)
             return
         case nodes.Getitem():
             parts = [tree.node]
@@ -253,7 +262,7 @@ def _printed_by(tree: nodes.Node) -> Iterator[tuple[str, ...]]:
 
 
 #: A sample with every field that `.git` can have.
-_ALL: Final = _values_of(
+_ALL_FIELDS: Final = _values_of(
     GitFacts(
         repository="",
         event=GitEvent.PUSH,

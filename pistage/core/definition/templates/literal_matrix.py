@@ -19,11 +19,16 @@ class LiteralMatrix(Mutable):
     parameter: ScopedParameter | None = None  # `.matrix` of the variant that is being planned
 
     def defer(self, late: frozenset[str], scope: Scope) -> bool:
-        """Leave a template to the variants, if its runtime values `late` all come from the matrix."""
+        """Leave a template to the variants if all its runtime values come from the matrix, and return whether it was.
+
+        `late` has the names of those values. Each is either a built-in name, such as `matrix` or `needs`, or a
+        parameter in `scope` that is itself a runtime expression. For a parameter, what that expression reads counts.
+        """
         values = (scope.entries[name].value for name in late if name in scope.entries)
         templates = (value.late for value in values if isinstance(value, RuntimeString))
-        roots = {path[0] for template in templates for path in paths_read_by(template)}
-        is_deferred = self.may_defer and roots.union(late - scope.entries.keys()) == {MATRIX}
+        read_by_parameters = {path[0] for template in templates for path in paths_read_by(template)}
+        read_directly = late - scope.entries.keys()
+        is_deferred = self.may_defer and read_by_parameters.union(read_directly) == {MATRIX}
         self.is_needed |= is_deferred
         return is_deferred
 

@@ -62,13 +62,14 @@ def problem_of_body(template: str) -> str | None:
         return f"is not a valid template: {error.message}"
     if "git" in names:
         return "uses 'git'; in a notification, write .run.git"
-    if strange := sorted(names - _NAMES):
-        return f"uses '{strange[0][:40]}', but the only names are {', '.join(sorted(_NAMES))}"
+    if unknown := sorted(names - _NAMES):
+        return f"uses '{unknown[0][:40]}', but the only names are {', '.join(sorted(_NAMES))}"
     return None
 
 
 def mistake_in_body(template: str) -> str | None:
     """Return a warning if a valid body template would not produce what its author expects, otherwise None."""
+    # Extend the sample with the optional parts, so that it has every field that a notification can have.
     sample = sample_notice("", "", "").to_plain()
     git = codec.to_jsonable(GitFacts, replace(_SAMPLE_PUSH, pull_request=PullRequest(number=1, branch="", base="")))
     run = {**sample_notice("", "", "").run, "git": git, "debugged": {"by": [""], "at": "", "run": "", "task": ""}}

@@ -25,14 +25,30 @@ def message_of(content: Mapping[str, Any]) -> ChatMessage:
     elif content.get("event") == DEPLOYMENT_PAUSED:
         headline = f"{run['name']}#{run['number']} waits for a paused environment"
     else:
-        how = "needs approval" if approval else "is fixed" if run["is_fixed"] else run["state"]
-        headline = f"{run['name']}#{run['number']} {'was lost' if how == 'lost' else how}"
+        outcome = "needs approval" if approval else _outcome_of(run)
+        headline = f"{run['name']}#{run['number']} {outcome}"
     return ChatMessage(
         headline=headline, lines=(run["reason"], approval.get("message", ""), *_about(run)), url=run["url"]
     )
 
 
+def _outcome_of(run: Mapping[str, Any]) -> str:
+    if run["is_fixed"]:
+        return "is fixed"
+    return "was lost" if run["state"] == "lost" else f"{run['state']}"
+
+
+def _ref_of(git: Mapping[str, Any]) -> str:
+    """Name the pull request, branch or tag that a run is for."""
+    pull = git["pull_request"] if git["event"] in {"pull_request", "pull_request_closed"} else None
+    if not pull:
+        return f"{git['branch'] or git['tag']}"
+    fork = " of a fork" if pull["is_fork"] else ""
+    return f"pull request #{pull['number']}{fork}"
+
+
 def _about(run: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the lines that describe a run. Some may be empty."""
     yield run.get("problems") or ""
     yield run.get("title", "")
     git = run.get("git")
@@ -40,8 +56,7 @@ def _about(run: Mapping[str, Any]) -> Iterator[str]:
     trigger = run.get("started_by") or {}
     is_pushed = git and git["event"] in _PUSHED
     if git:
-        pull = git["pull_request"] if git["event"] in {"pull_request", "pull_request_closed"} else None
-        ref = f"pull request #{pull['number']}{' of a fork' * pull['is_fork']}" if pull else git["branch"] or git["tag"]
+        ref = _ref_of(git)
         subject = git["message"].partition("\n")[0]
         by = f" by {actor}" if actor else f", written by {git['author']}"
         yield f"{ref} at {git['commit'][:7]}{by if is_pushed else ''}: {subject}"

@@ -31,7 +31,8 @@ def rendered_body(template: str, content: Mapping[str, Any]) -> bytes:
         fuel = Fuel(FUEL_BYTES)
         try:
             names = {name: given_value(_cut(value, length)) for name, value in content.items()}
-            names["tasks_left_out"] = given_value(content["tasks_left_out"] + len(content["tasks"][length // 10 :]))
+            cut_tasks = content["tasks"][length // 10 :]
+            names["tasks_left_out"] = given_value(content["tasks_left_out"] + len(cut_tasks))
             body = "".join(_pieces(parse_template(template, fuel).segments, names, fuel)).encode("utf-8", "replace")
         except TemplateError as error:
             problem = f"cannot be rendered: {error.message}"
@@ -61,8 +62,8 @@ def unknown_field_in(template: str, sample: Mapping[str, object]) -> str | None:
             else:
                 names = list(known) if isinstance(known, dict) else []
                 near = closest_match(name, names)
-                meant = f"; did you mean {near!r}?" if near else ""
-                return f"uses '{'.'.join(path[: count + 1])[:80]}', which no notification has{meant}"
+                suggestion = f"; did you mean {near!r}?" if near else ""
+                return f"uses '{'.'.join(path[: count + 1])[:80]}', which no notification has{suggestion}"
     return None
 
 
@@ -95,10 +96,15 @@ def _value_of(expression: Expression, names: Mapping[str, Value], fuel: Fuel) ->
     except TemplateError as error:
         if error.code == "template-too-large":
             raise
-        return '""' if getattr(expression.tree, "name", "") == "tojson" else ""
+        is_json = getattr(expression.tree, "name", "") == "tojson"  # the last filter, whose output must stay valid JSON
+        return '""' if is_json else ""
 
 
 def _with_field(value: Any, path: Sequence[str]) -> Any:
+    """Return a copy of `value` in which `path` exists, with "" if it was missing or null.
+
+    A list on the way becomes a mapping from its indexes, as strings, to its items.
+    """
     if not path:
         return "" if value is None else value
     fields = {str(number): one for number, one in enumerate(value)} if isinstance(value, list) else value
@@ -113,6 +119,7 @@ def _paths_of(expression: Expression) -> Iterator[tuple[str, ...]]:
 
 
 def _cut(value: object, length: int) -> object:
+    """Shorten strings to `length` and lists to a tenth of it, and replace invalid characters. A `url` stays whole."""
     match value:
         case str():
             return value[:length].replace("\0", "\ufffd").encode("utf-8", "replace").decode()

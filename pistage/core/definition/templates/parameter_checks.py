@@ -35,12 +35,14 @@ def check_names(scope: Scope, report: DocumentReport, node: MapNode | None) -> f
             report.error(at, "bad-parameter", problem, "a parameter's name is one short line")
             unusable.add(name)
         elif variable in seen and name.isascii() and seen[variable].isascii():  # non-ASCII names may collide
-            is_given = scope.entries[seen[variable]].origin == GIVEN_TO_RUN != scope.entries[name].origin
+            # If only the other name was given to the run, the user has probably misspelled this one.
+            other = scope.entries[seen[variable]]
+            is_misspelled = other.origin == GIVEN_TO_RUN and scope.entries[name].origin != GIVEN_TO_RUN
             report.error(
                 at,
                 "parameter-collision",
                 f"the parameters '{seen[variable]}' and '{name}' are both {variable} in the environment",
-                f"did you mean to give '{name}'?" if is_given else "rename one of them",
+                f"did you mean to give '{name}'?" if is_misspelled else "rename one of them",
             )
             unusable.add(name)
         seen.setdefault(variable, name)

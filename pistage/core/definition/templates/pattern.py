@@ -65,8 +65,8 @@ class InputPattern:
         return f"Pattern({self.text!r})"
 
 
-def _refused(told: bytes | str) -> PatternError:
-    reason = told.decode("utf-8", "replace") if isinstance(told, bytes) else told
+def _refused(message: bytes | str) -> PatternError:
+    reason = message.decode("utf-8", "replace") if isinstance(message, bytes) else message
     if "too large" in reason:
         return PatternError("is too large once its repetitions are expanded", "use smaller repetitions")
     hint = "the syntax is that of RE2: https://github.com/google/re2/wiki/Syntax"

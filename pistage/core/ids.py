@@ -6,9 +6,9 @@ import re
 
 from pistage.core import limits
 
-_ALPHABET = "0123456789abcdefghjkmnpqrstvwxyz"
-_PAIRS = [first + second for first in _ALPHABET for second in _ALPHABET]
-_PATTERN = re.compile(r"[0-7][0-9a-hjkmnp-tv-z]{25}")
+_ALPHABET = "0123456789abcdefghjkmnpqrstvwxyz"  # Crockford's base 32: each character encodes 5 bits
+_PAIRS = [first + second for first in _ALPHABET for second in _ALPHABET]  # the two characters for each 10-bit number
+_PATTERN = re.compile(r"[0-7][0-9a-hjkmnp-tv-z]{25}")  # an ID has 128 bits, so its first character encodes only 3
 
 
 def make_id(at_ms: int, entropy: bytes) -> str:
@@ -30,7 +30,9 @@ def next_id(last: str, at_ms: int, entropy: bytes) -> str:
     fresh = make_id(at_ms, entropy)
     if fresh > last or time_of(last) > at_ms + limits.ID_AHEAD_MAX_MS:
         return fresh
-    return from_bytes((int.from_bytes(to_bytes(last)) + 1 + int.from_bytes(entropy[1:])).to_bytes(16))
+    last_number = int.from_bytes(to_bytes(last))
+    increment = 1 + int.from_bytes(entropy[1:])
+    return from_bytes((last_number + increment).to_bytes(16))
 
 
 def to_bytes(text: str) -> bytes:
@@ -46,6 +48,7 @@ def to_bytes(text: str) -> bytes:
 def from_bytes(raw: bytes) -> str:
     """Convert the 16-byte form of an ID to its string form."""
     number = int.from_bytes(raw, "big")
+    # Encode 10 bits at a time, the most significant first.
     return "".join([_PAIRS[(number >> shift) & 1023] for shift in range(120, -1, -10)])
 
 

@@ -9,7 +9,8 @@ from pistage.value import Frozen
 _WEEK_MS: Final = 7 * 86_400_000
 #: The longest time before an expiry at which a warning starts.
 NOTICE_MS: Final = 2 * _WEEK_MS
-#: Programs such as certbot renew a certificate when a third of its lifetime is left, which must not cause a warning.
+#: A lifetime up to this long gets only a week's notice. Programs such as certbot renew a certificate when a third of
+#: its lifetime is left, and the full notice would start before that renewal.
 _SHORT_MS: Final = 3 * NOTICE_MS
 
 

@@ -2,6 +2,10 @@
 
 A limit that only one module uses is a constant in that module. Limits that cluster administrators can change are
 configuration settings; see `config`.
+
+In a name, `_S` means seconds and `_MS` milliseconds. `_KEPT` limits how many items, or for how long, something is
+retained. `_AT_ONCE` limits a batch or the concurrent operations. docs/reference/glossary.md defines terms such as leg,
+fire, hold, notice, receiver, forge and head.
 """
 
 from __future__ import annotations

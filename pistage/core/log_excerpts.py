@@ -14,8 +14,11 @@ _LAST_LINES: Final = 15
 _ERROR_LINES: Final = 5
 _LINE_CHARS_MAX: Final = 300
 _GAP: Final = "…"
+#: A word that suggests an error, also as the end of a name such as `ValueError`, or npm's `ERR!`. A file name such as
+#: `error.log` does not match.
 _ERROR: Final = re.compile(r"(?i)(?:error|exception|\bfatal|\bpanic|\bfailed)\b(?!\.\w)|\bERR!")
-#: Group markers, and workflow commands, of which the annotations are listed as problems.
+#: The start of a workflow command such as `::group::` or `::error file=a::`, or of a GitLab section marker. Errors and
+#: warnings in this form are dropped too, because they are listed separately as the run's problems.
 _MARKER: Final = re.compile(r"::(?:group|endgroup|error|warning|notice|add-mask)\b.*::|section_(?:start|end):\d+:")
 
 
@@ -24,6 +27,7 @@ def relevant_lines(log: Iterable[str]) -> list[str]:
 
     Blank lines and markers are dropped, and a redrawn line keeps its final text. "…" stands for other omitted lines.
     """
+    # Plain text has a newline wherever a line was redrawn, so the final text follows the last one.
     final = (to_plain_text(line).rstrip().rpartition("\n")[2] for line in log)
     lines = [truncate_end(line, _LINE_CHARS_MAX) for line in final if line and not _MARKER.match(line.lstrip())]
     start = max(0, len(lines) - _LAST_LINES)

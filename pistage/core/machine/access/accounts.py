@@ -27,7 +27,7 @@ INSERT OR REPLACE INTO member (user, project, is_by_group, role, owner, at) VALU
 """
 _SET_GROUPS: Final = "UPDATE user SET groups = ?, is_operator_by_group = ? WHERE name = ?"
 _PUT_BY_GROUP: Final = "INSERT INTO member (user, project, is_by_group, role, owner, at) VALUES (?, ?, 1, ?, ?, ?)"
-_IS_MADE: Final = "SELECT 1 FROM token WHERE id = ? AND user = ? AND owner = ?"
+_IS_TOKEN_CREATED: Final = "SELECT 1 FROM token WHERE id = ? AND user = ? AND owner = ?"
 _CREATE_TOKEN: Final = """
 INSERT INTO token (digest, id, user, project, role, owner, made_at, ends_at, name, known_by, scope)
 VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, NULLIF(?, '[]'), ?)
@@ -62,8 +62,8 @@ def carry_out(tx: Transaction, command: c.AccountCommand) -> dict[str, object]:
                 tx.db.execute("UPDATE token SET used_at = ? WHERE digest = ?", (tx.at, digest))
                 rows.announce_token(tx, digest)
         case c.RevokeClusterToken():
-            closed = {rows.CLOSED_TOKEN: command.agents_digest} if command.agents_digest else {}
-            meta.put(tx.db, {rows.REVOKED_TOKEN: command.digest} | closed)
+            closed_to_new_agents = {rows.CLOSED_TOKEN: command.agents_digest} if command.agents_digest else {}
+            meta.put(tx.db, {rows.REVOKED_TOKEN: command.digest} | closed_to_new_agents)
             tx.access.append(AccessChange("revoked_token", command.digest))
             end_invitations_unless_operator(tx, CLUSTER)
         case _:
@@ -116,7 +116,9 @@ def claim_name(tx: Transaction, name: str) -> None:
     if rows.account_of(tx.db, name) is not None:
         hint = "choose another name; `pistage user invite` and `pistage user set` are for a user who exists"
         raise PistageError(Code.CONFLICT, f"there is a user {name!r} already; nothing was changed", hint=hint)
-    if row := tx.db.execute("SELECT user FROM former_user WHERE name = ? AND user IS NOT NULL", (name,)).fetchone():
+    # `former_user.user` is the current name of a renamed user, '' once that user is removed, and NULL without a rename.
+    row = tx.db.execute("SELECT user FROM former_user WHERE name = ? AND user IS NOT NULL", (name,)).fetchone()
+    if row:
         message = f"{name!r} was the name of {row[0] or 'a removed user'} before a rename, and is given to nobody else"
         raise PistageError(Code.CONFLICT, message, hint="choose another name: pipeline files may still use this one")
     _remove_logins(tx, name)  # a session may have been created while an earlier user with this name was being removed
@@ -151,7 +153,8 @@ def set_groups(
     """Replace a user's single sign-on groups and the roles that they grant."""
     tx.db.execute(_SET_GROUPS, (json.dumps(groups), is_operator, name))
     tx.db.execute("DELETE FROM member WHERE user = ? AND is_by_group = 1", (name,))
-    tx.db.executemany(_PUT_BY_GROUP, [(name, *given, SSO_OWNER, tx.at) for given in sorted(roles.items())])
+    members = [(name, project, role, SSO_OWNER, tx.at) for project, role in sorted(roles.items())]
+    tx.db.executemany(_PUT_BY_GROUP, members)
     end_invitations_unless_operator(tx, name)
     rows.announce_account(tx, name)
 
@@ -185,7 +188,7 @@ def _remove_member(tx: Transaction, command: c.RemoveMember) -> None:
 def _create_token(tx: Transaction, command: c.CreateToken) -> int:
     user = require_account(tx, command.user).name
     rows.remove_tokens(tx, "user = ? AND ends_at <= ?", (user, tx.at))
-    if tx.db.execute(_IS_MADE, (command.id, user, command.owner)).fetchone():
+    if tx.db.execute(_IS_TOKEN_CREATED, (command.id, user, command.owner)).fetchone():
         message = f"this request has made the token {command.id} already, whose secret is shown only once"
         raise PistageError(
             Code.CONFLICT, message, hint="revoke it and create another", details={"token_id": command.id}
@@ -197,7 +200,7 @@ def _create_token(tx: Transaction, command: c.CreateToken) -> int:
         raise PistageError(Code.CONFLICT, "there is such a token already", hint="try again")
     ends_at = group_expiry.token_end(tx.db, user, command.project, command.ends_at)
     rights = (user, command.project, command.role)
-    scope = command.scope and codec.to_json(TokenScope, command.scope)
+    scope = None if command.scope is None else codec.to_json(TokenScope, command.scope)
     about = (command.owner, tx.at, ends_at, command.name, json.dumps(command.known_by))
     tx.db.execute(_CREATE_TOKEN, (command.digest, command.id, *rights, *about, scope))
     rows.announce_token(tx, command.digest)

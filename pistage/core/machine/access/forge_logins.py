@@ -1,4 +1,8 @@
-"""Ends the doubt about the redirect URI of a Git provider's login when somebody has logged in."""
+"""Clears a Git provider's `needs_redirect_uri` flag when somebody logs in through that provider.
+
+The flag means that the provider's OAuth application may lack the masters' current address as a redirect URI. A user who
+arrives back at the masters proves that the application has it.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ from pistage.core.machine.outcome import Transaction
 from pistage.core.repositories.settings import Forge
 from pistage.value import replace
 
-_IN_DOUBT: Final = """
+_WITH_UNCONFIRMED_REDIRECT: Final = """
 SELECT project, name, spec FROM forge
 WHERE json_extract(spec, '$.login.needs_redirect_uri') AND json_extract(spec, '$.url') = ? ORDER BY project, name
 """
@@ -19,7 +23,7 @@ _UPDATE: Final = "UPDATE forge SET spec = ? WHERE project = ? AND name = ?"
 
 def note_login(tx: Transaction, issuer: str) -> None:
     """Record that the provider at `issuer` has sent a user back to the masters."""
-    for project, name, spec in tx.db.execute(_IN_DOUBT, (issuer.removesuffix("/"),)).fetchall():
+    for project, name, spec in tx.db.execute(_WITH_UNCONFIRMED_REDIRECT, (issuer.removesuffix("/"),)).fetchall():
         forge = without_redirect_problem(codec.from_json(Forge, spec))
         tx.db.execute(_UPDATE, (codec.to_json(Forge, forge), project, name))
         tx.subjects.append(Subject("forge", project, name))
@@ -27,4 +31,5 @@ def note_login(tx: Transaction, issuer: str) -> None:
 
 def without_redirect_problem(forge: Forge) -> Forge:
     """Return a provider whose login is believed to have the right redirect URI."""
-    return replace(forge, login=forge.login and replace(forge.login, needs_redirect_uri=False))
+    login = None if forge.login is None else replace(forge.login, needs_redirect_uri=False)
+    return replace(forge, login=login)

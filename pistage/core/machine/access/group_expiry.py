@@ -18,17 +18,20 @@ _AT_ONCE: Final = 500  # users per command, limited because applying a command b
 _STRICT: Final = "SELECT name FROM project WHERE is_strict AND (?1 IS NULL OR name = ?1)"
 #: SQL expression: whether a user has a group-based role in a strict project. A cluster administrator is an admin of
 #: every project.
-_RELIES: Final = f"""(
+_RELIES_ON_GROUPS: Final = f"""(
   (is_operator_by_group AND EXISTS ({_STRICT}))
   OR EXISTS (SELECT 1 FROM member WHERE member.user = user.name AND is_by_group AND project IN ({_STRICT}))
 )"""
 #: Selects a batch of users whose group-based roles have expired at time ?2. Pass None for ?1.
 DUE: Final = f"""
-SELECT name FROM user WHERE EXISTS ({_STRICT}) AND {rows.GROUPS_UNTIL} <= ?2 AND {_RELIES}
+SELECT name FROM user WHERE EXISTS ({_STRICT}) AND {rows.GROUPS_UNTIL} <= ?2 AND {_RELIES_ON_GROUPS}
 ORDER BY name LIMIT {_AT_ONCE}
 """
-_TOKEN_END: Final = f"SELECT {rows.GROUPS_UNTIL} FROM user WHERE name = ?2 AND {_RELIES}"
+#: Selects when the groups of the user ?2 expire, if the user relies on them in the project ?1 (NULL: in any project).
+_TOKEN_END: Final = f"SELECT {rows.GROUPS_UNTIL} FROM user WHERE name = ?2 AND {_RELIES_ON_GROUPS}"
+#: Removes the group-based roles of the user ?2 in strict projects. Pass None for ?1.
 _END_ROLES: Final = f"DELETE FROM member WHERE user = ?2 AND is_by_group AND project IN ({_STRICT})"
+#: A condition on `token`: the tokens of the user ?1 for strict projects in which that user has no role.
 _WITHOUT_ROLE: Final = """
 user = ?1 AND project IN (SELECT name FROM project WHERE is_strict)
 AND project NOT IN (SELECT project FROM member WHERE user = ?1)

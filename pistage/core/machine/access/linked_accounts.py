@@ -3,6 +3,9 @@ account.
 
 A user can link an account by logging in at the provider (`is_self`). Such a link shows that the account with this id is
 theirs, and nothing else: the user may have chosen a spare account, and may give its login away.
+
+A "login" is an account's user name at its provider. A "place" is a provider's URL without the scheme. A user's
+"subject" is the one account with which they log in by single sign-on, stored as "ISSUER_URL ACCOUNT_ID".
 """
 
 from __future__ import annotations
@@ -19,7 +22,11 @@ from pistage.core.machine.outcome import Transaction
 from pistage.errors import Code, PistageError
 from pistage.remedies import RemedyCode
 
-_MAY_BE: Final = """
+#: The query of `users_of`. An empty :id or :login is unknown and matches nothing. The three parts select users:
+#: 1. with a link to :id at this provider, or a link at any provider whose login is :login or `:login@domain`;
+#: 2. whose subject is this account (`replace` drops a trailing slash of the issuer's URL);
+#: 3. whose current or former name is :login, `:login@domain`, or for single sign-on users a form like `:login-2`.
+_POSSIBLE_OWNERS: Final = """
 SELECT user FROM linked_account
 WHERE (:id != '' AND account_id = :id AND provider IN ('https://' || :place, 'http://' || :place))
   OR (:login != '' AND (login = :login OR instr(login, :login || '@') = 1))
@@ -32,13 +39,15 @@ UNION SELECT user FROM (
 WHERE :login != '' AND (name = :login OR instr(name, :login || '@') = 1
   OR (kind = 'sso' AND name GLOB '*[0-9]' AND rtrim(name, '0123456789') = :login || '-'))
 """
+#: Selects the user named :login, and the users with a link to :login at this provider that they did not make.
 _HAS_LOGIN: Final = """
 SELECT user FROM linked_account
 WHERE login = :login AND NOT is_self AND provider IN ('https://' || :place, 'http://' || :place)
 UNION SELECT name FROM user WHERE name = :login
 """
 #: Selects the users of the JSON list ?4 whose links at the provider ?1 (see `place_of`) prove that the account with the
-#: id ?2 and the lowercase login ?3 is not theirs.
+#: id ?2 and the lowercase login ?3 is not theirs. `MAX(condition)` means "for any of the user's links": one link has an
+#: id and was not made by the user, and no link names this account.
 WITH_OTHER_ACCOUNT: Final = """
 SELECT user FROM linked_account
 WHERE user IN (SELECT value FROM json_each(?4)) AND provider IN ('https://' || ?1, 'http://' || ?1) AND ?2 != ''
@@ -53,6 +62,7 @@ _LINKS_OF_ACCOUNT: Final = "SELECT is_self FROM linked_account WHERE user = ? AN
 _LINK: Final = """
 INSERT OR IGNORE INTO linked_account (user, provider, account_id, login, is_self, at) VALUES (?, ?, ?, ?, ?, ?)
 """
+#: The last two parameters are an account id and a login. An empty one matches every link.
 _UNLINK: Final = """
 DELETE FROM linked_account WHERE user = ? AND provider = ? AND ? IN ('', account_id) AND ? IN ('', login)
 RETURNING account_id, is_self
@@ -73,14 +83,14 @@ def users_of(db: sqlite3.Connection, *, forge_url: str, account_id: str | int | 
     """
     place = place_of(forge_url)
     known_id = str(account_id or "")
-    asked = {"place": place, "id": known_id, "subject": f"{place} {known_id}".lower(), "login": login.lower()}
-    return frozenset(name for (name,) in db.execute(_MAY_BE, asked))
+    parameters = {"place": place, "id": known_id, "subject": f"{place} {known_id}".lower(), "login": login.lower()}
+    return frozenset(name for (name,) in db.execute(_POSSIBLE_OWNERS, parameters))
 
 
 def owners_of(db: sqlite3.Connection, *, forge_url: str, account_id: str, login: str) -> frozenset[str]:
     """Return the users who are linked to an account at this Git provider, or whose name is exactly its login."""
-    asked = {"place": place_of(forge_url), "login": login.lower()}
-    by_login = {name for (name,) in db.execute(_HAS_LOGIN, asked)} if login else set()
+    parameters = {"place": place_of(forge_url), "login": login.lower()}
+    by_login = {name for (name,) in db.execute(_HAS_LOGIN, parameters)} if login else set()
     return users_of(db, forge_url=forge_url, account_id=account_id, login="") | by_login
 
 
@@ -90,8 +100,8 @@ def has_other_account(db: sqlite3.Connection, user: str, *, forge_url: str, acco
     In that case the account must not be attributed to the user, even if its login matches the user's name. Links that
     the user made are no such proof.
     """
-    asked = (place_of(forge_url), account_id, login.lower(), json.dumps([user]))
-    return db.execute(WITH_OTHER_ACCOUNT, asked).fetchone() is not None
+    parameters = (place_of(forge_url), account_id, login.lower(), json.dumps([user]))
+    return db.execute(WITH_OTHER_ACCOUNT, parameters).fetchone() is not None
 
 
 def origins_of(db: sqlite3.Connection, user: str, provider: str, account_id: str) -> set[bool]:
@@ -152,18 +162,19 @@ def unlink(tx: Transaction, command: c.UnlinkAccount) -> None:
     """
     name = accounts.require_account(tx, command.user).name
     provider = provider_of(command.provider)
-    issuer, _, sub = _subject_of(tx, name).partition(" ")
+    issuer, _, sso_id = _subject_of(tx, name).partition(" ")
     logs_in_there = bool(issuer) and provider_of(issuer) == provider
     if command.keeps_link:
-        if logs_in_there and command.account_id == sub:
+        if logs_in_there and command.account_id == sso_id:
             _end_login(tx, name)
         return
     removed = tx.db.execute(_UNLINK, (name, provider, command.account_id, command.login.lower())).fetchall()
-    # A user's own link goes as a whole. If its login remained, the next login would store it as a trusted link.
+    # A link that the user made is removed completely: all its rows, and the ability to log in with that account.
+    # Otherwise the next sign-on with the account would store it again, as a trusted link.
     own_ids = sorted({account_id for account_id, is_self in removed if is_self})
     tx.db.executemany(_UNLINK_SELF, [(name, provider, account_id) for account_id in own_ids])
-    names_subject = command.account_id in {"", sub} and not command.login
-    if logs_in_there and (names_subject or sub in own_ids):
+    selects_sso_account = command.account_id in {"", sso_id} and not command.login  # "" selects all accounts
+    if logs_in_there and (selects_sso_account or sso_id in own_ids):
         _end_login(tx, name)
     elif not removed:
         message = f"{name} has no such account at {provider[:200]}"
@@ -171,15 +182,18 @@ def unlink(tx: Transaction, command: c.UnlinkAccount) -> None:
 
 
 def _allow_login(tx: Transaction, command: c.LinkAccount) -> None:
-    """Let a user log in with an account that they have linked. It replaces no other account, and takes none away."""
-    if True not in origins_of(tx.db, command.user, command.provider, command.account_id):
+    """Let a user log in with an account that they have linked themselves.
+
+    Raise PistageError `conflict` if the user already logs in with another account, or another user with this one.
+    """
+    is_self_linked = any(origins_of(tx.db, command.user, command.provider, command.account_id))
+    if not is_self_linked:
         raise PistageError(Code.NOT_FOUND, "you have not linked this account", remedy=RemedyCode.LINK_OWN_ACCOUNT.of())
     subject = f"{command.provider} {command.account_id}"
     if _subject_of(tx, command.user) not in {"", subject}:
         raise PistageError(Code.CONFLICT, "you already log in with another account, and only one can log you in")
-    if other := tx.db.execute(
-        "SELECT name FROM user WHERE subject = ? AND name != ?", (subject, command.user)
-    ).fetchone():
+    other = tx.db.execute("SELECT name FROM user WHERE subject = ? AND name != ?", (subject, command.user)).fetchone()
+    if other:
         message = f"this account already logs in as the user {other[0]}"
         raise PistageError(
             Code.CONFLICT, message, remedy=RemedyCode.UNLINK_ACCOUNT.of(user=other[0], subject=command.account_id)

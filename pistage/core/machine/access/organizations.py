@@ -10,8 +10,10 @@ from __future__ import annotations
 import sqlite3
 from typing import Final
 
-#: SQL: joins each repository of an organization with the provider whose login names that organization, under the name
-#: and ID that the repository has at the same server.
+#: SQL after FROM: the repositories of organizations whose members can log in. `login_forge` is the Git provider through
+#: which they log in, and `forge` is the repository's provider; both must have the same URL. The login's
+#: `organization_ids` maps names to IDs. One entry must have the repository's organization ID, and a name that starts
+#: the repository's path, as `acme` starts `acme/shop`. A repository that was replaced or transferred does not count.
 _OF_ORGANIZATION: Final = """
 forge AS login_forge
 CROSS JOIN repository ON repository.project = login_forge.project
@@ -26,7 +28,8 @@ WHERE repository.organization_id != '' AND repository.standing IN ('same', 'unco
 #: Selects a row if the repository ?2 of the project ?1 belongs to an organization that can log in.
 IS_OF_ORGANIZATION: Final = f"SELECT 1 FROM {_OF_ORGANIZATION} AND repository.project = ?1 AND repository.name = ?2"
 #: SQL: the repositories that do not need the role of the user ?1. They belong to an organization that can log in, and
-#: the user's groups at their last login grant the editor role.
+#: the user's groups at their last login grant the editor role. The `INSTR` test checks that the user logs in at
+#: `login_forge`: `user.subject` is "ISSUER_URL ACCOUNT_ID", and the URL may have a trailing slash.
 KEPT: Final = f"""
 SELECT repository.id FROM user CROSS JOIN {_OF_ORGANIZATION}
   AND user.name = ?1 AND repository.project NOT IN (SELECT value FROM json_each(user.demoted_in))
@@ -37,13 +40,15 @@ SELECT repository.id FROM user CROSS JOIN {_OF_ORGANIZATION}
 """
 #: Selects a row if the repository ?3 of the project ?2 does not need the role of the user ?1.
 IS_KEPT: Final = f"{KEPT} AND repository.project = ?2 AND repository.name = ?3"
-#: Selects the ids of `KEPT`, and of the unfinished runs that their events and schedules have started.
+#: Selects the ids of `KEPT`, and of the unfinished runs that their events and schedules have started. The unary `+`
+#: keeps SQLite from using an index on `repository_id`, which would visit all finished runs too.
 KEPT_WITH_RUNS: Final = f"""
 WITH kept AS ({KEPT})
 SELECT id FROM kept
 UNION ALL SELECT id FROM run WHERE state IN ('pending', 'queued', 'running') AND +repository_id IN kept
   AND IIF(json_valid(started_by), json_extract(started_by, '$.kind') IN ('repository', 'schedule'), 0)
 """
+#: Appends the project ?2 to the JSON list `demoted_in` of the user ?1, unless it is there already.
 _NOTE_DEMOTION: Final = """
 UPDATE user SET demoted_in = json_insert(demoted_in, '$[#]', ?2)
 WHERE name = ?1 AND ?2 NOT IN (SELECT value FROM json_each(demoted_in))
@@ -61,5 +66,5 @@ def kept_ids(db: sqlite3.Connection, user: str) -> set[str]:
 
 
 def note_demotion(db: sqlite3.Connection, user: str, project: str) -> None:
-    """Record that a user's role was lowered. No repository of the project outlasts it until their next login."""
+    """Record that a user's role was lowered. Until they log in again, `KEPT` omits this project for them."""
     db.execute(_NOTE_DEMOTION, (user, project))

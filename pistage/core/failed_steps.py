@@ -16,7 +16,8 @@ class _Row(Protocol):
 def first_failed_step_of(task: Task, attempt: _Row, steps: Mapping[str, _Row]) -> Step | None:
     """Return the step to show for a failed attempt. That is `failed_step_of`, unless another one failed before it.
 
-    A task times out after a step has failed if a background step never ends. The timeout is then only a consequence.
+    The two differ only after a timeout. If one step fails while a background step never ends, the task times out. The
+    earlier failure is then the cause, and the timeout only a consequence.
     """
     decided = failed_step_of(task, attempt, steps)
     if decided is None or attempt["failure"] != FailureClass.TIMEOUT:
@@ -33,7 +34,7 @@ def failed_step_of(task: Task, attempt: _Row, steps: Mapping[str, _Row]) -> Step
     result must not change between releases.
     """
     ended = (State.FAILED, attempt["failure"], attempt["exit_code"])
-    times = {
+    times = {  # when each step with the attempt's outcome finished, by step id
         key: row["finished_at"]
         for key, row in steps.items()
         if (row["state"], row["failure"], row["exit_code"]) == ended
@@ -48,5 +49,11 @@ def failed_step_of(task: Task, attempt: _Row, steps: Mapping[str, _Row]) -> Step
 
 
 def _decisive(block: Block) -> Iterator[Step]:
-    for child in (one for one in block.children if not one.may_fail):
-        yield from _decisive(child) if isinstance(child, Block) else [child]
+    """Yield the steps whose failure fails the task: those without `may_fail` on themselves or an enclosing block."""
+    for child in block.children:
+        if child.may_fail:
+            continue
+        if isinstance(child, Block):
+            yield from _decisive(child)
+        else:
+            yield child

@@ -91,9 +91,11 @@ def packed(structure: list[Value] | dict[str, Value], fuel: Fuel | None = None) 
     if not any(isinstance(item, SecretText | RuntimeString) for item in items):
         return structure
     if fuel is not None:
-        text_of(structure, fuel)
+        text_of(structure, fuel)  # called only to charge the budget
     value = with_leaves(structure, {place: unpacked(leaf) for place, leaf in leaves_of(structure)})
-    return SecretStructure(value) if secrets_inside(value) else runtime_structure(value) or value
+    if secrets_inside(value):
+        return SecretStructure(value)
+    return runtime_structure(value) or value
 
 
 def unpacked(value: Value) -> Value:
@@ -134,7 +136,8 @@ class SecretNames(Mutable, kw_only=False):
     """Gives each secret value in a plan a name, so that the plan can hold the name instead of the value.
 
     `values` maps the generated names to the values that were supplied directly. The masters must store these as
-    secrets.
+    secrets. `suffix_of` derives the unique part of such a name from the value. Its default gives every value the name
+    "given:preview".
     """
 
     suffix_of: Callable[[str], str] = _unnamed
@@ -157,9 +160,8 @@ class SecretNames(Mutable, kw_only=False):
 
         This covers the step's environment variables and `parameters`, the step's secret parameters.
         """
-        variables = dict(self._secrets_in(step.env)) | dict(
-            self._secrets_in({variable_of(name): value for name, value in parameters.items()})
-        )
+        parameter_env = {variable_of(name): value for name, value in parameters.items()}
+        variables = dict(self._secrets_in(step.env)) | dict(self._secrets_in(parameter_env))
         if not variables:
             return step
         env = {name: _public(value) for name, value in step.env.items() if name not in variables}
@@ -167,6 +169,7 @@ class SecretNames(Mutable, kw_only=False):
         return replace(step, env=env, secrets=(*others, *variables.values()))
 
     def _secrets_in(self, variables: Mapping[str, object]) -> Iterator[tuple[str, StepSecret]]:
+        """Yield each secret with its variable. A nested secret's variable includes its position, as in `NAME/0/1`."""
         for name, value in variables.items():
             if not isinstance(value, SecretText):
                 continue

@@ -3,6 +3,9 @@
 A value is tainted if the script's author did not choose it. If a tainted value would become code, the outcome depends
 on who supplied the value. A value from a webhook payload or a user with the runner role is rejected. A value from a
 user with the editor role is allowed, but the run then gets no bound secrets that are restricted to the action.
+
+The field `foreign` of a parameter lists the untrusted strings (`TaintedText`) in its value. For each, `text` is the
+string as it was supplied, `printed` is what a template made of it, and `at` is the offset of `printed` in the result.
 """
 
 from __future__ import annotations
@@ -26,7 +29,8 @@ def mark_tainted(name: str, entry: ScopedParameter, giver: ValueSupplier) -> Sco
     The script injection checks can then trace the value into scripts. `giver` identifies who supplied the value, such
     as a webhook payload.
     """
-    if not (text := " ".join(texts_in(entry.value))):
+    text = " ".join(texts_in(entry.value))
+    if not text:
         return entry
     own = TaintedText(name=name, giver=giver, text=text, has_syntax=bool(SYNTAX_IN_FRONT.search(text)))
     return replace(entry, foreign=(*entry.foreign, own))
@@ -54,15 +58,17 @@ def render_with_taint(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> 
     found = []
     at = 0
     for expression, piece in _parts_of(segments, scope, fuel):
-        bare = names_printed_by(expression, but_quoted=True) if expression else ()
+        unquoted_names = names_printed_by(expression, but_quoted=True) if expression else ()
         for name in names_printed_by(expression) if expression else ():
-            entry = scope.entries.get(name, ScopedParameter("", ""))
+            entry = scope.entries.get(name, ScopedParameter("", ""))  # an unknown name has nothing tainted
             fuel.burn(_PLACE_FUEL_BYTES * len(entry.foreign))
             for one in entry.foreign:
                 if one.printed is not None and piece == entry.value:
+                    # The parameter is inserted unchanged, so the string's known offset in it only shifts.
                     found.append(replace(one, at=at + one.at))
                 else:
-                    found.append(replace(one, at=at, printed=piece, is_quoted=name not in bare))
+                    # The string could be anywhere in this piece, so all of the piece counts as tainted.
+                    found.append(replace(one, at=at, printed=piece, is_quoted=name not in unquoted_names))
         pieces.append(piece)
         at += len(piece)
     return "".join(pieces), list(dict.fromkeys(found))
@@ -120,5 +126,6 @@ def texts_in(value: Value) -> Iterator[str]:
     if isinstance(value, str):
         yield value
     elif isinstance(value, Mapping | Sequence):
-        for item in (*value, *value.values()) if isinstance(value, Mapping) else value:
+        items = (*value, *value.values()) if isinstance(value, Mapping) else value
+        for item in items:
             yield from texts_in(item)

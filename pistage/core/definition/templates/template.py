@@ -26,10 +26,12 @@ from pistage.value import Frozen, Mutable, field
 
 #: Jinja2's tag names, which make `{%` start a tag. Only `if`, `elif`, `else`, `endif` and `raw` are allowed.
 _TAGS = "if|elif|else|import|from|include|extends|(?:end)?(?:if|raw|for|set|macro|call|filter|block|with|autoescape)"
+#: The start of a template: `{{`, or `{%` before one of these tags.
 _OPEN = re.compile(r"\{\{|\{%(?=[-+]?\s*(?:" + _TAGS + r")\b)")
+#: One token between the braces: a quoted string, in which `}}` closes nothing, other text, or a single `%` or `}`.
 _PART = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|[^'"%}]+|[%}]""", re.DOTALL)
-_ENDRAW = re.compile(r"\{%(-?)\s*endraw\s*(-?)%\}")
-_BRANCHES_MAX = 16
+_ENDRAW = re.compile(r"\{%(-?)\s*endraw\s*(-?)%\}")  # the groups strip the whitespace before and after the tag
+_BRANCHES_MAX = 16  # the nesting depth of `if`
 
 
 class Branching(Frozen, kw_only=False):
@@ -128,6 +130,8 @@ def _evaluated(expression: Expression, names: Mapping[str, Value], fuel: Fuel) -
 
 
 class _Parser(Mutable, kw_only=False):
+    """Splits a template into segments. `_open` is the stack of `if` blocks that have not ended yet."""
+
     text: str
     fuel: Fuel
     names: set[str] = field(default_factory=set)
@@ -137,14 +141,14 @@ class _Parser(Mutable, kw_only=False):
 
     def parse(self) -> Template:
         at = 0
-        eats_blanks = False
+        strips_following = False
         while True:
             found = _OPEN.search(self.text, at)
             literal = self.text[at : found.start() if found else len(self.text)]
-            self._literal(literal.lstrip() if eats_blanks else literal, found)
+            self._literal(literal.lstrip() if strips_following else literal, found)
             if found is None:
                 break
-            at, eats_blanks = self._braces(found)
+            at, strips_following = self._braces(found)
         if self._open:
             raise TemplateError("a '{% if %}' has no '{% endif %}'", "end it with {% endif %}")
         return Template(self.segments, frozenset(self.names - self.guarded), frozenset(self.guarded))
@@ -157,24 +161,31 @@ class _Parser(Mutable, kw_only=False):
 
     @property
     def _target(self) -> list[Segment]:
-        return self._open[-1].branches[-1][1] if self._open else self.segments
+        """Return the list that gets the next segment: the latest branch of the innermost `if`, or the top level."""
+        if not self._open:
+            return self.segments
+        _, body = self._open[-1].branches[-1]
+        return body
 
     def _braces(self, found: re.Match[str]) -> tuple[int, bool]:
         """Parse one `{{ … }}` or `{% … %}`. Return its end offset and whether to strip the following whitespace."""
         is_tag = found.group() != "{{"
         end = self._end_of(found.end(), "%}" if is_tag else "}}")
         inner = self.text[found.end() : end]
-        eats_blanks = inner.endswith("-") and len(inner) > 1
-        inner = inner[1:] if inner.startswith(("-", "+") if is_tag else "-") else inner
-        inner = inner[:-1] if eats_blanks else inner
+        strips_following = inner.endswith("-") and len(inner) > 1
+        whitespace_controls = ("-", "+") if is_tag else ("-",)
+        if inner.startswith(whitespace_controls):
+            inner = inner[1:]
+        if strips_following:
+            inner = inner[:-1]
         if is_tag:
             word, _, rest = inner.strip().partition(" ")
             if word == "raw":
-                return self._raw(end + 2, eats_blanks)
+                return self._raw(end + 2, strips_following)
             self._tag(word, rest)
         else:
             self._target.append(self._expression(inner, "{{ }}"))
-        return end + 2, eats_blanks
+        return end + 2, strips_following
 
     def _end_of(self, start: int, closer: str) -> int:
         at = start
@@ -185,15 +196,15 @@ class _Parser(Mutable, kw_only=False):
             if found is None:
                 break
             at = found.end()
-        begun = self.text[start - 2 : start + 30].split("\n")[0]
-        raise TemplateError(f"the template that starts with '{begun}' does not end with '{closer}'", RAW_HINT)
+        excerpt = self.text[start - 2 : start + 30].split("\n")[0]
+        raise TemplateError(f"the template that starts with '{excerpt}' does not end with '{closer}'", RAW_HINT)
 
-    def _raw(self, start: int, eats_blanks: bool) -> tuple[int, bool]:
+    def _raw(self, start: int, strips_following: bool) -> tuple[int, bool]:
         end = _ENDRAW.search(self.text, start)
         if end is None:
             raise TemplateError("a '{% raw %}' has no '{% endraw %}'", "end it with {% endraw %}")
         literal = self.text[start : end.start()]
-        literal = literal.lstrip() if eats_blanks else literal
+        literal = literal.lstrip() if strips_following else literal
         self._target.append(literal.rstrip() if end.group(1) else literal)
         return end.end(), bool(end.group(2))
 
@@ -210,7 +221,8 @@ class _Parser(Mutable, kw_only=False):
             case "elif" | "else":
                 condition = self._expression(rest, "{% elif %}") if word == "elif" else None
                 branches = self._innermost(word).branches
-                if branches[-1][0] is None:
+                previous_condition, _ = branches[-1]
+                if previous_condition is None:
                     raise TemplateError(f"'{{% {word} %}}' comes after '{{% else %}}'", "put it before {% else %}")
                 branches.append((condition, []))
             case "endif":

@@ -28,17 +28,23 @@ _TOOLS: Final = (
 )
 #: Variables that control what shells, loaders, interpreters and package managers run, or where they send credentials.
 _CHOOSES_CODE: Final = re.compile(
+    # Anything with a program's prefix: NODE_OPTIONS, LD_PRELOAD.
     rf"(?:{_TOOLS}|LD|DYLD|BASH|LESS|SUDO|XDG|PLUGIN|TF_CLI|CLOUDSDK)_.*"
+    # Prefixes without an underscore: PYTHONSTARTUP, PGHOST (but not PGP_KEY), RUBYOPT, LESSOPEN, GOROOT.
     r"|(?:PYTHON|PG(?!P(?:_|$))|PERL(?:5|LIB|IO|DB|DOC)|RUBY(?:OPT|LIB|GEMS)|MAKE(?:FILE|OVERRIDES)).*|PERL|RUBY|MAKE"
     r"|LESS(?:OPEN|CLOSE|EDIT|ECHO|KEY.*|GLOBALTAGS)?|GO(?:ROOT|BIN|TOOLCHAIN|SUMDB|WORK|CACHEPROG)"
+    # Typical suffixes of any program: CLASSPATH, CFLAGS, KUBECONFIG, AWS_CA_BUNDLE, SVN_EDITOR.
     r"|.*(?:PATH|OPTS|OPTIONS|FLAGS|ARGS|PROXY|CONFIG|HOME|COMMAND|CMD|PAGER|ASKPASS|_RSH)"
     r"|.*(?:ENDPOINT|_BUNDLE|CONFIG_FILE|CONFIG_DIR|REGISTRY|IMAGE|ENDPOINT_URL_.*|_PLUGINS|_SETTINGS_MODULE)"
     r"|(?:.*_|SVN|HG|CVS)?(?:OPT|SHELL|SCRIPT|EDITOR)"
+    # Addresses and accounts: DATABASE_URL, VAULT_ADDR.
     r"|(?:.*_)?(?:URL|URI|DSN|HOST|SERVER|ADDR|ADDRESS|CREDENTIALS(?:_FILE)?)|AWS_PROFILE"
+    # Single variables of shells, compilers and other programs.
     r"|ENV|IFS|PS[0-4]|ZDOTDIR|CC|CXX|CPP|LD|AR|RUSTC|VISUAL|BROWSER|TMPDIR|PHPRC|PSQLRC|WGETRC|NETRC",
     re.IGNORECASE,
 )
-#: Variables that resemble those above, but only hold a label or a link for people to read.
+#: Variables that resemble those above, but only hold a label or a link for people to read, such as NODE_VERSION,
+#: TICKET_URL and EMAIL_ADDRESS.
 _DESCRIBES: Final = re.compile(
     rf"(?:{_TOOLS})_(?:VERSION|TAG|ID|NAME|BRANCH|REF|SHA|COMMIT|(?:COMMIT_|TAG_)?MESSAGE)"
     r"|(?:.*_)?(?:TICKET|ISSUE|BUG|STORY|INCIDENT|PR|MR|(?:PULL|MERGE|CHANGE)_REQUEST|REVIEW|DOCS?|DOCUMENTATION"
@@ -63,6 +69,7 @@ def input_texts_in(segments: Sequence[Segment], scope: Scope) -> Iterator[str]:
             yield path[0]
         elif path[0] == NEEDS and scope.has_given_text:
             # Every step gets the inputs as variables, and may copy them into an output that takes free text.
+            # `closed` lists the outputs whose declaration rules out free text.
             is_restricted = scope.late and path[1:] in scope.late.closed
             if not is_restricted:
                 yield ".".join(path)
@@ -82,11 +89,11 @@ def problem_of_text(name: str, place: str = "here") -> tuple[str, str]:
     if name == UPSTREAM_TEXT:
         message = f"text from '{name}' is chosen by the upstream run, and could select code {place}"
         return message, "put it in a variable of your own under 'env', and read that in a script"
-    closed = "give it 'options', or a type such as version, date or integer; a 'pattern' is not enough"
+    restrict_hint = "give it 'options', or a type such as version, date or integer; a 'pattern' is not enough"
     if name.startswith(f"{NEEDS}."):
         message = f"'.{shortened(name)}' may contain free text given to this run, and could select code {place}"
-        return message, f"start the run without free text; or where the output is declared, {closed}"
+        return message, f"start the run without free text; or where the output is declared, {restrict_hint}"
     message = (
         f"the input '{shortened(name)}' is free text from the user who starts the run, and could select code {place}"
     )
-    return message, f'read "${variable_of(shortened(name, 40))}" in a script; or {closed}'
+    return message, f'read "${variable_of(shortened(name, 40))}" in a script; or {restrict_hint}'

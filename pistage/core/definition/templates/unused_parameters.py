@@ -45,10 +45,10 @@ class UsedParameters(Frozen, kw_only=False):
 
         A suggested name is one that is used but was not supplied.
         """
-        strange = [name for name in given if name not in self.names and variable_of(name) not in self.variables]
+        unused_names = [name for name in given if name not in self.names and variable_of(name) not in self.variables]
         known = self.names | {variable.removeprefix(PARAMETER_PREFIX).lower() for variable in self.variables}
-        wanted = sorted(known.difference(given)) if strange else []
-        for number, name in enumerate(strange[: limits.FINDINGS_MAX]):
+        wanted = sorted(known.difference(given)) if unused_names else []
+        for number, name in enumerate(unused_names[: limits.FINDINGS_MAX]):
             yield name, closest_match(name, wanted) if number < _COMPARED_MAX else None
 
 
@@ -64,8 +64,10 @@ def used_in(node: MapNode, renderer: Renderer) -> UsedParameters:
         variables.update(_VARIABLE.findall(text))
         if is_template(text):
             is_code = key == "script" and outer_key != "with"
-            names |= frozenset() if is_code else renderer.names_in(text)
+            if not is_code:
+                names |= renderer.names_in(text)
         elif (key or outer_key) == "when" and text not in _WORDS:
+            # A condition is an expression without braces. As an item of a list, it has no key of its own.
             names |= renderer.names_in("{{" + text + "}}")
     return UsedParameters(frozenset(names), frozenset(variables))
 
@@ -89,13 +91,15 @@ def _texts_below(root: Node) -> Iterator[tuple[str, str, str]]:
 
 
 def check_given(node: MapNode, given: Collection[str], renderer: Renderer, refuse: Note, warn: Note) -> None:
-    """Report the run parameters in `given` that the pipeline file `node` does not use."""
+    """Report the run parameters in `given` that the pipeline file `node` does not use.
+
+    A name that resembles a used one is probably a typo, and is reported with `refuse`. Any other gets `warn`.
+    """
     if not given:
         return
     used = used_in(node, renderer)
-    scheduled = {
-        name for with_ in _parameters_of_schedules(node) for name in with_.entries
-    }  # reported by `check_schedules`
+    # The parameters of schedules are reported by `check_schedules`.
+    scheduled = {name for with_ in _parameters_of_schedules(node) for name in with_.entries}
     for name, near in used.unused([name for name in given if name not in scheduled]):
         report_unused(replace(NOT_IN_THE_DOCUMENT, path=Path() / "with" / name), name, near, refuse if near else warn)
 

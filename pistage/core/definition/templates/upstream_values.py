@@ -24,7 +24,7 @@ AFTER: Final = "after"
 UPSTREAM_TEXT: Final = ".after"
 _ORIGIN: Final = "the upstream run"
 _NAMES: Final = ("run", "pipeline", "number", "state", "with", "tasks")
-_READS: Final = re.compile(rf"\b{AFTER}(\.\w|\[)")
+_READS: Final = re.compile(rf"\b{AFTER}(\.\w|\[)")  # as in `after.state` or `after['with']`
 
 
 def may_read_upstream(text: str) -> bool:
@@ -46,12 +46,13 @@ def problems_of_upstream(segments: Sequence[Segment]) -> Iterator[tuple[str, str
     from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain text does not need
 
     for path in (path for one in expressions_in(segments) for path in paths_of({AFTER}, one.tree)):
-        if path[1:] and path[1] not in _NAMES:
+        if len(path) > 1 and path[1] not in _NAMES:
             yield f"there is no '{shortened('.' + '.'.join(path))}'", f".{AFTER} has {', '.join(_NAMES)}"
 
 
 def public_parameters(scope: Scope, tasks: Iterable[Task], secrets: Iterable[str]) -> dict[str, str]:
     """Return what downstream runs read as `.after.with`: no secrets, registry passwords or long values."""
+    # These three names are omitted if they hold the built-in value, but not if an ordinary parameter has the name.
     built_in = {GIT: has_git_context(scope), SCHEDULE: has_time(scope), AFTER: has_upstream(scope)}
     passwords = {one for task in tasks for one in task.credentials()}.union(filter(None, secrets))
     found = {}

@@ -17,6 +17,7 @@ from pistage.value import Frozen
 
 #: `read_tree`, or a caching wrapper around it.
 TreeReader = Callable[[str], YamlText]
+#: The error codes of YAML features that Pistage rejects, but that other CI tools accept.
 _READ_BY_OTHERS = frozenset({"tag", "merge-key", "repeated-key", "several-documents"})
 
 
@@ -73,6 +74,7 @@ def read_document(
 
 
 def _foreign(text: str, report: DocumentReport) -> Document | None:
+    """Parse another tool's pipeline, and report the YAML features that Pistage rejects. Return None for other files."""
     try:
         nodes, faults = read_all_yaml(with_newlines(text.removeprefix("\ufeff")))
     except UnreadableError:
@@ -107,14 +109,14 @@ def _text_in(text: str | bytes, bytes_max: int) -> str:
 def _root(node: Node | None) -> MapNode:
     if isinstance(node, MapNode) and node.entries:
         return node
-    if node is None or (isinstance(node, MapNode | ScalarNode) and not getattr(node, "text", "")):
+    if node is None or isinstance(node, MapNode) or (isinstance(node, ScalarNode) and not node.text):
         raise UnreadableError(
             "empty", "the file is empty", "a pipeline file has at least 'name' and 'run'", SourcePosition()
         )
-    came = "a list" if isinstance(node, ListNode) else "a string"
+    actual = "a list" if isinstance(node, ListNode) else "a string"
     raise UnreadableError(
         "not-a-mapping",
-        f"a pipeline file must be a mapping, not {came}",
+        f"a pipeline file must be a mapping, not {actual}",
         "start it with 'name: …'",
         SourcePosition(line=node.line),
     )

@@ -37,7 +37,7 @@ def inputs_schema(text: str | bytes) -> dict[str, object]:
     root, inputs = _read(text)
     ignored = LintReport().for_document()
     name, description = (scalar_field(ignored, root.get(key), key) or "" for key in ("name", "description"))
-    return schema_of(name, description, inputs and inputs.for_manual_run())
+    return schema_of(name, description, inputs.for_manual_run() if inputs else None)
 
 
 def form_schema(text: str | bytes) -> dict[str, object]:
@@ -47,8 +47,9 @@ def form_schema(text: str | bytes) -> dict[str, object]:
     lists the parameters in its `with` key instead.
     """
     schema = inputs_schema(text)
-    if said := file_description(text if isinstance(text, str) else text.decode(errors="replace")):
-        schema["description"] = said
+    description = file_description(text if isinstance(text, str) else text.decode(errors="replace"))
+    if description:
+        schema["description"] = description
     document = read_document(text, LintReport(is_stored=True))
     with_ = None if document is None else document.root.get("with")
     if "properties" in schema or not isinstance(with_, MapNode):
@@ -62,12 +63,17 @@ def form_schema(text: str | bytes) -> dict[str, object]:
 
 def file_description(text: str) -> str:
     """Return a file's `description`, or else the first sentence of its leading comment."""
-    if "description" in text and (document := read_document(text, LintReport(is_stored=True))) is not None:
-        said = scalar_field(LintReport().for_document(), document.root.get("description"), "description")
-        if said:
-            return said
+    document = read_document(text, LintReport(is_stored=True)) if "description" in text else None
+    if document is not None:
+        description = scalar_field(LintReport().for_document(), document.root.get("description"), "description")
+        if description:
+            return description
     comment = _COMMENT.match(_EDITOR_LINE.sub("", text))
-    return "" if comment is None else " ".join(comment[0].replace("#", " ").split()).partition(". ")[0].rstrip(".")
+    if comment is None:
+        return ""
+    words = comment[0].replace("#", " ").split()
+    first_sentence, _, _ = " ".join(words).partition(". ")
+    return first_sentence.rstrip(".")
 
 
 def name_and_notify(text: str | bytes) -> tuple[str | None, tuple[Notify, ...]]:

@@ -1,6 +1,10 @@
 """Parser that turns a pipeline file with `run` or `tasks` into unrendered tasks ("groups") and steps.
 
 Actions and templates are resolved later, by the planner.
+
+A file either has a mapping of tasks, or is itself a single step (a "leaf"). A task is written as a list of steps, as a
+mapping with `steps`, as a mapping with the command of its only step, or as a mapping with `call` or only `wait`.
+`report.slip` marks a probable mistake, which is an error in a new file but only a warning in a stored one.
 """
 
 from __future__ import annotations
@@ -68,7 +72,8 @@ from pistage.value import Frozen, field, replace
 _NO_SETTINGS = MapNode(entries={}, keys={})
 #: In a single-step file, these keys apply to the implicit task rather than to the step.
 _OF_ONLY_TASK = ("artifacts", "reports", "approve", "deploys", "retires", "reuse")
-_NOT_OF_ONLY_STEP = DEFINITION.keys - {*TASKS_KEYS, "image", "description"} | {*_OF_ONLY_TASK}
+#: In a single-step file, these keys belong to the file or its implicit task. All others belong to the step.
+_NOT_OF_ONLY_STEP = (DEFINITION.keys - {*TASKS_KEYS, "image", "description"}) | {*_OF_ONLY_TASK}
 
 #: The steps whose container a pipeline cannot configure, with the reason.
 _WITHOUT_CONTAINER = {
@@ -90,7 +95,8 @@ class StepSource(Frozen):
     remote: RemoteFile | None = None  # set if `dep` is the name of a file of another repository
     may_fail: bool = False
     shell: ShellSetting = field(default_factory=ShellSetting)  # merged with the shell of its task and its file
-    env_beside: Node | None = None  # of the task or file that has this step's command instead of `steps`
+    # If a task or file has this step's command directly, instead of `steps`: the `env` written next to that command.
+    env_beside: Node | None = None
 
     @property
     def is_plugin(self) -> bool:
@@ -194,7 +200,7 @@ def parse_pistages(
         name=name,
         node=root,
         report=report,
-        groups=tuple(_with_files_spelt_once(group, file, remote) for group in groups) if file else groups,
+        groups=tuple(_with_normalized_paths(group, file, remote) for group in groups) if file else groups,
         inputs=inputs,
         with_=with_,
         is_async=is_async,
@@ -235,11 +241,11 @@ def _blocking_todos(node: MapNode, report: DocumentReport, *, has_work: bool) ->
         return ()
     items = todo.items if isinstance(todo, ListNode) and todo.items else (todo,)
     messages = []
-    tell = report.warn if has_work or report.lint_report.defers_todos else report.error
+    add_finding = report.warn if has_work or report.lint_report.defers_todos else report.error
     for one in items:
-        said = shortened(one.text, 400) if isinstance(one, ScalarNode) else ""
-        messages.append(f"{TODO}{said or 'something is left to do here'}")
-        tell(one, "todo", messages[-1], "make the change, then remove this 'todo'")
+        text = shortened(one.text, 400) if isinstance(one, ScalarNode) else ""
+        messages.append(f"{TODO}{text or 'something is left to do here'}")
+        add_finding(one, "todo", messages[-1], "make the change, then remove this 'todo'")
     return () if has_work else tuple(messages)
 
 
@@ -257,15 +263,19 @@ def _with_shell(steps: tuple[StepSource, ...], far: ShellSetting, report: Docume
     return made
 
 
-def _with_files_spelt_once(group: TaskSource, file: str, remote: RemoteFile | None) -> TaskSource:
+def _with_normalized_paths(group: TaskSource, file: str, remote: RemoteFile | None) -> TaskSource:
+    """Normalize each `dep` or `call` that is a path relative to `file`, so that a file always has the same name."""
+
     def normalized(step: StepSource) -> StepSource:
         if step.dep is None or step.remote or not names_a_file(step.dep.text):
             return step
         text = normalize_file_dep(step.dep.text, file)
-        sibling = remote and replace(remote, path=path_of(text))
+        # In a file of another repository, a path refers to that repository too.
+        sibling = replace(remote, path=path_of(text)) if remote else None
         return replace(step, dep=replace(step.dep, text=sibling.name if sibling else text), remote=sibling)
 
-    return replace(group, steps=tuple(map(normalized, group.steps)), call=group.call and normalized(group.call))
+    steps = tuple(map(normalized, group.steps))
+    return replace(group, steps=steps, call=normalized(group.call) if group.call else None)
 
 
 def _leaf(root: MapNode, on: Node | None, report: DocumentReport) -> tuple[TaskSource, ...]:
@@ -287,16 +297,16 @@ def _groups(root: MapNode, key: str, report: DocumentReport) -> tuple[TaskSource
     if is_null(node):
         report.error(root.keys[key], "empty", f"{key} is empty", "add a task, such as 'main:' with a list of steps")
         return ()
-    uses = map_field(report, node, key, "a mapping of tasks")
-    if uses is None:
+    tasks = map_field(report, node, key, "a mapping of tasks")
+    if tasks is None:
         return ()
-    if not uses.entries:
-        report.error(uses, "empty", f"{key} is empty", "add a task, such as 'main:' with a list of steps")
-    parsed = [_group(name, uses, report) for name in uses.entries]
+    if not tasks.entries:
+        report.error(tasks, "empty", f"{key} is empty", "add a task, such as 'main:' with a list of steps")
+    parsed = [_group(name, tasks, report) for name in tasks.entries]
     groups = [group for group in parsed if group is not None]
-    named = {group.name: group for group in reversed(groups)}
+    first_by_name = {group.name: group for group in reversed(groups)}
     for group in groups:
-        if named[group.name] is not group:  # the keys differ only in their kind of space
+        if first_by_name[group.name] is not group:  # the keys differ only in their kind of space
             report.error(group.node, "repeated-name", f"two tasks are called '{group.name}'", "rename one of them")
     return tuple(groups)
 
@@ -307,10 +317,10 @@ def _invalid_tasks(tasks: Node | None, groups: tuple[TaskSource, ...]) -> tuple[
     return tuple(name for name in written if name not in parsed)
 
 
-def _group(name: str, uses: MapNode, report: DocumentReport) -> TaskSource | None:
+def _group(name: str, tasks: MapNode, report: DocumentReport) -> TaskSource | None:
     if problem := problem_of_name(name):
-        report.error(uses.keys[name], "bad-name", f"the name of a task {problem}", HINT)
-    node = uses.entries[name]
+        report.error(tasks.keys[name], "bad-name", f"the name of a task {problem}", HINT)
+    node = tasks.entries[name]
     match node:
         case ListNode():
             return _group_of(name, node, node, report, _NO_SETTINGS)
@@ -320,18 +330,16 @@ def _group(name: str, uses: MapNode, report: DocumentReport) -> TaskSource | Non
             if node.get("call") is not None:
                 message = "'call' has no effect in a task with steps"
                 hint = "give the call a task of its own"
-                tell = report.slip if find_work(report, node.keys["call"], node.entries["call"]) else report.warn
-                tell(node.keys["call"], "misplaced-key", message, hint)  # earlier releases ignored the key
-            return _described_group(name, node, uses.keys[name], report)
+                add_finding = report.slip if find_work(report, node.keys["call"], node.entries["call"]) else report.warn
+                add_finding(node.keys["call"], "misplaced-key", message, hint)  # earlier releases ignored the key
+            return _group_from_mapping(name, node, tasks.keys[name], report)
         case _:
-            report.error(
-                uses.keys[name] if node.text == "" else node,
-                "empty" if node.text == "" else "wrong-kind",
-                f"the task '{name}' is empty"
-                if node.text == ""
-                else f"a task must be a list of steps or a mapping with 'steps', not {describe_node(node)}",
-                "give it a list of steps: '- run: …' or '- dep: …'",
-            )
+            hint = "give it a list of steps: '- run: …' or '- dep: …'"
+            if node.text == "":
+                report.error(tasks.keys[name], "empty", f"the task '{name}' is empty", hint)
+            else:
+                message = f"a task must be a list of steps or a mapping with 'steps', not {describe_node(node)}"
+                report.error(node, "wrong-kind", message, hint)
             return None
 
 
@@ -348,6 +356,7 @@ def _calling_group(name: str, node: MapNode, report: DocumentReport) -> TaskSour
     if isinstance(callee, MapNode):
         if (remote := remote_file_field(report, callee)) is None:
             return None
+        # From here on, the remote file is treated like a name that was written at the key `repository`.
         callee = replace(callee.keys["repository"], text=remote.name)
     if text_field(report, callee, "call") is None or not isinstance(callee, ScalarNode):
         return None
@@ -357,13 +366,15 @@ def _calling_group(name: str, node: MapNode, report: DocumentReport) -> TaskSour
     return replace(_group_with(name, (), node, report, node.without(*others)), call=replace(call, remote=remote))
 
 
-def _described_group(name: str, node: MapNode, at: SourcePosition, report: DocumentReport) -> TaskSource | None:
+def _group_from_mapping(name: str, node: MapNode, at: SourcePosition, report: DocumentReport) -> TaskSource | None:
     """Parse a task written as a mapping, which has either `steps` or the command of its only step."""
-    if todos := _blocking_todos(node, report, has_work=any(node.get(key) is not None for key in ("steps", *COMMANDS))):
+    has_work = any(node.get(key) is not None for key in ("steps", *COMMANDS))
+    if todos := _blocking_todos(node, report, has_work=has_work):
         return replace(_group_with(name, (), node, report, node), todos=todos)
     if "steps" not in node.entries and any(node.get(key) is not None for key in COMMANDS):
         check_keys(report, node, SHORT_GROUP)
-        step = _step(node.without(*(GROUP.keys - {"image", "cache"})), report)
+        keys_of_task = GROUP.keys - {"image", "cache"}  # these two go to the only step
+        step = _step(node.without(*keys_of_task), report)
         if step is None:
             return None
         return _group_with(name, (replace(step, env_beside=node.get("env")),), node, report, node)
@@ -379,6 +390,7 @@ def _described_group(name: str, node: MapNode, at: SourcePosition, report: Docum
 
 
 def _group_of(name: str, steps: Node, node: SourcePosition, report: DocumentReport, keys: MapNode) -> TaskSource | None:
+    """Parse a task that has a list of `steps`. `keys` holds the task's other keys."""
     items = list_field(report, steps, f"the task '{name}'", "a list of steps")
     if not items:
         if isinstance(steps, ListNode):
@@ -395,6 +407,7 @@ def _group_of(name: str, steps: Node, node: SourcePosition, report: DocumentRepo
 def _group_with(
     name: str, steps: tuple[StepSource, ...], node: SourcePosition, report: DocumentReport, keys: MapNode
 ) -> TaskSource:
+    """Build a task from its parsed `steps` and its own `keys`. `node` is its position in the file."""
     needs = [need for need in _needs(keys, report) if text_field(report, need, "needs") is not None]
     shell = read_shell_setting(keys, report)
     return TaskSource(
@@ -451,8 +464,10 @@ def _listed_step(node: Node, report: DocumentReport) -> StepSource | str | None:
     keys_of_run = [key for key in ("shell", "compat") if node.get(key)]
     if keys_of_run and node.get("run") is None:
         key = keys_of_run[0]
-        tell = report.slip if key == "shell" else report.warn
-        tell(node.keys[key], "no-effect", f"'{key}' applies only to 'run', which this step does not have", "remove it")
+        add_finding = report.slip if key == "shell" else report.warn
+        add_finding(
+            node.keys[key], "no-effect", f"'{key}' applies only to 'run', which this step does not have", "remove it"
+        )
     return _step(node, report)
 
 
@@ -460,7 +475,8 @@ def _step(node: MapNode, report: DocumentReport) -> StepSource | None:
     """Parse one step. This checks only the types of its values; their content is checked after rendering."""
     dep = node.get("dep")
     name = name_field(report, node.get("name"), node) if node.get("name") is not None else None
-    is_sound = all([_check_texts(node, report), _check_command(node, report)])
+    has_valid_texts = _check_texts(node, report)
+    has_valid_command = _check_command(node, report)
     if dep is not None and text_field(report, dep, "dep") is None:
         return None
     step = StepSource(
@@ -474,7 +490,7 @@ def _step(node: MapNode, report: DocumentReport) -> StepSource | None:
         may_fail=boolean_field(report, node.get("may_fail"), "may_fail"),
         shell=read_shell_setting(node, report) if node.get("run") else ShellSetting(),
     )
-    return step if is_sound else None
+    return step if has_valid_texts and has_valid_command else None
 
 
 def _on(node: Node | None, report: DocumentReport) -> MapNode | None:
@@ -493,6 +509,7 @@ def _check_texts(node: MapNode, report: DocumentReport) -> bool:
 
 
 def _command_keys(node: MapNode) -> list[str]:
+    """Return the keys that say what a step runs, in the order of `COMMANDS`. The first one takes effect."""
     return [key for key in COMMANDS if node.get(key) is not None]
 
 
@@ -505,12 +522,13 @@ def _check_build(node: MapNode, report: DocumentReport) -> None:
         # Earlier releases ignored the key, so it is a mistake only if it names an image or is a misplaced task.
         build = node.entries[key]
         is_task = key == "publish" and find_work(report, node.keys[key], build) is not None
-        tell = report.slip if is_task or names_tags(build) else report.warn
+        add_finding = report.slip if is_task or names_tags(build) else report.warn
         message = f"'{key}' has no effect in a step with '{first}'"
-        # Below a mapping, the likely cause is a dash that is missing on the line of the command.
+        # If the command follows a `build` or `publish` mapping, its line probably lacks the dash that starts a new
+        # step, so the diagnostic points to that line.
         is_joined = isinstance(build, MapNode) and node.keys[first].line > node.keys[key].line
         hint = "give each its own step, starting with '- '"
-        tell(node.keys[first if is_joined else key], "misplaced-key", message, hint)
+        add_finding(node.keys[first if is_joined else key], "misplaced-key", message, hint)
     if first not in _WITHOUT_CONTAINER:
         return
     for key in NOT_WITH_BUILD:
@@ -520,6 +538,7 @@ def _check_build(node: MapNode, report: DocumentReport) -> None:
 
 
 def _check_command(node: MapNode, report: DocumentReport) -> bool:
+    """Check that a step says what to run, and in only one way. Return whether the step can be planned."""
     _check_build(node, report)
     present = [key for key in _command_keys(node) if key not in {"settings", *_WITHOUT_CONTAINER}]
     if not present and _command_keys(node):

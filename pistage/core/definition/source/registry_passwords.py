@@ -21,6 +21,8 @@ _KEY: Final = re.compile("auth_?config", re.IGNORECASE)
 _SECRET_KEY: Final = re.compile(
     "|".join(f"{'_*'.join(key)}_*" for key in ("password", "auth", "identitytoken", "registrytoken")), re.IGNORECASE
 )
+#: Matches such a key in the source, unless its value already is the name of a secret (`password: "KEPT_PASSWORD…"`).
+#: The lookbehind skips the word "password" within that name itself.
 _PLAIN: Final = re.compile(
     rf"(?<!{SECRET_GIVEN})(?:{_SECRET_KEY.pattern})\b(?!['\"]?\s*:\s*['\"]?{KEPT_PASSWORD})", re.IGNORECASE
 )
@@ -52,16 +54,18 @@ def without_passwords(text: str, name_of: Callable[[str], str]) -> str:
     passwords = sorted(_passwords_in(root), key=lambda node: (node.line, node.column))
     if not passwords:
         return text
-    rows = [len(text) - len(text.removeprefix("\ufeff")), *(found.end() for found in _LINE_END.finditer(text))]
+    bom_length = len(text) - len(text.removeprefix("\ufeff"))
+    line_starts = [bom_length, *(found.end() for found in _LINE_END.finditer(text))]
     parts = []
     end = 0
     for node in passwords:
-        start = rows[node.line - 1] + node.column - 1
+        start = line_starts[node.line - 1] + node.column - 1
         name = name_of(node.text)
         parts += [text[end:start], f'"{name}"']
         end = _end_of(node, text, start)
         force_setattr(node, "text", name)  # safe, because this tree is not shared
     changed = "".join([*parts, text[end:]])
+    # `root` now has the new names too, so the rewritten source must parse to the same values.
     try:
         read = read_tree(changed).root
     except UnreadableError:
@@ -92,6 +96,7 @@ def _passwords_in(root: Node) -> list[ScalarNode]:
     """
     passwords: dict[int, ScalarNode] = {}  # keyed by identity, since an alias shares its anchor's node
     others: set[int] = set()
+    # Each item is a key, its node, whether the key is directly in an `authConfig`, and whether it is below an `x-` key.
     pending = [("", root, False, False)]
     while pending:
         key, node, is_login, is_note = pending.pop()
@@ -121,7 +126,8 @@ def _end_of(node: ScalarNode, text: str, start: int) -> int:
     head = _HEAD_OF_BLOCK.match(text, start)
     end = head.end() if head else start
     for word in node.text.split():
-        if (at := text.find(word, end)) < 0:
+        at = text.find(word, end)
+        if at < 0:
             break
         end = at + len(word)
     return end

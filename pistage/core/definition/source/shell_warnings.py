@@ -11,17 +11,20 @@ from pistage.core.plans.languages import SHELL, interpreter_of
 from pistage.core.values.nodes import ListNode, Node, ScalarNode, shortened
 from pistage.core.values.text import INVISIBLE, describe_character
 
+#: Matches a line up to its first template that ends in the filter `q`, such as `{{ .name | q }}`.
 _QUOTED: Final = re.compile(r"^.*?(?P<value>\{\{[^{}]*\|\s*q\s*\}\})", re.MULTILINE)
 # Sh can run simple scripts written for these shells.
 _LIKE_SHELL: Final = frozenset({"bash", "ksh", "zsh", "mksh", "busybox"})
 #: A line continues the previous command if it starts with an option or operator, or if that command is incomplete.
 _GOES_ON: Final = re.compile(r"[-|&<>;]|\d>|\{\{")
 _IS_OPEN: Final = re.compile(r"(?:[\\|&,;(]|\bthen|\bdo|\belse|=)$")
+#: A shell operator between spaces: `&&`, `||`, `|`, `>` or `>>`.
 _OPERATOR: Final = re.compile(r"(?<=\s)(?:&&|\|\|?|>>?)(?=\s)")
 _IN_QUOTES: Final = re.compile(r"'[^']*'|\"[^\"]*\"|\{\{[^{}]*\}\}")
+#: A redirection to one of these directories itself, such as `>> "$PISTAGE_ENV"`, instead of to a file in it.
 _INTO_DIRECTORY: Final = re.compile(r'> *"?\$\{?(PISTAGE_ENV|PISTAGE_OUTPUTS)\}?"?(?![^\s;&|)])')
 #: Typographic dashes and quotes where a shell expects an option or a quote, with their effect and a hint.
-_OFFICE: Final = (
+_TYPOGRAPHIC: Final = (
     (re.compile("(?:^|\\s)([\u2010-\u2015\u2212])(?=\\w)"), "does not start an option", "write '-' or '--'"),
     (re.compile("(?:^|[\\s=])([\u201c\u201e\u201f\u2018\u201a])(?=\\S)"), "is not a quote", "write \" or '"),
 )
@@ -32,6 +35,7 @@ def check_shell_text(run: Node, lines: Sequence[str], report: DocumentReport, *,
 
     Mistakes are warnings, but a script written for another interpreter is an error.
     """
+    # If the step chooses its shell (`has_shell`), a first line such as `#!/bin/bash` is no mistake.
     if not has_shell or interpreter_of(lines[0].lstrip()) not in _LIKE_SHELL:
         _check_interpreter(run, lines[0], report)
     _check_quotes(run, lines, report)
@@ -72,7 +76,7 @@ def _check_characters(run: Node, text: str, report: DocumentReport) -> None:
             f"{describe_character(unseen)} is not a space to a shell, but part of a word",
             "write a space",
         )
-    for expression, effect, hint in _OFFICE:
+    for expression, effect, hint in _TYPOGRAPHIC:
         if found := expression.search(text):
             report.warn(run, "odd-character", f"{describe_character(found[1])} {effect} in a shell", hint)
 
@@ -80,7 +84,8 @@ def _check_characters(run: Node, text: str, report: DocumentReport) -> None:
 def _check_quotes(run: Node, lines: Sequence[str], report: DocumentReport) -> None:
     """Warn about `| q` inside quotes. The filter adds its own quotes, so the shell could run the value as code."""
     for quoted in _QUOTED.finditer("\n".join(lines)):
-        before = quoted[0][: quoted.start("value") - quoted.start()].rpartition("$(")[2]  # quoting restarts inside `$(`
+        line_start = quoted[0].removesuffix(quoted["value"])
+        _, _, before = line_start.rpartition("$(")  # quoting restarts inside `$(`
         if before.count('"') % 2 or before.count("'") % 2:
             value = quoted["value"]
             message = (

@@ -1,4 +1,8 @@
-"""Tells a task's `wait` from a note with that key, which releases up to 0.5.0 ignored with a warning."""
+"""Decides whether the key `wait` in a task with steps is a real wait.
+
+Releases up to 0.5.0 ignored that key with a warning, so an older file may use it for a note, such as `wait: for Bob`.
+Such a file must keep working.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ def wait_before_steps(task: MapNode, report: DocumentReport) -> Node | None:
     hint = "for a delay, write wait: 10m; to keep it as a note, start its name with 'x-'"
     time = node.get("until") if isinstance(node, MapNode) else node
     has_time = isinstance(time, ScalarNode) and (time.text[:1].isdigit() or has_template(time))
-    trial = LintReport().for_document()
+    trial = LintReport().for_document()  # collects the errors of a trial parse, without reporting them
     is_invalid = wait_field(trial, node, SAMPLE_TIME) is None
     looks_like_wait = has_time or has_key(node, "runs") or has_key(node, "every")
     if is_invalid and not looks_like_wait:
@@ -36,6 +40,7 @@ def wait_before_steps(task: MapNode, report: DocumentReport) -> Node | None:
 
 
 def _excludes_wait(task: MapNode) -> bool:
+    """Return whether a task has a key that cannot be combined with `wait`."""
     reuse = task.get("reuse")
     has_reuse = is_true(reuse) if isinstance(reuse, ScalarNode) else reuse is not None
     return bool(task.get("deploys") or task.get("retires") or has_reuse)

@@ -75,6 +75,7 @@ def payload_of(message: ChatMessage, chat: NoticeFormat) -> Mapping[str, object]
 
 
 def _harmless(text: str, chars_max: int) -> str:
+    """Shorten `text` to one line that starts no mention or link. A zero-width space breaks up `@name` and `://`."""
     return short_line(text, chars_max).translate(_DEFUSED).replace("://", ":\u200b//")[:chars_max]
 
 
@@ -83,16 +84,18 @@ def _units(text: str) -> int:
 
 
 def _markdown(message: ChatMessage) -> str:
-    headline = re.sub(r"[!-/:-@\[-`{-~]", r"\\\g<0>", message.headline)
+    headline = re.sub(r"[!-/:-@\[-`{-~]", r"\\\g<0>", message.headline)  # escapes all ASCII punctuation
+    code_block = "\n".join(["\n```", *message.lines, "```"]) if message.lines else ""
     link = f"\n[{_OPEN}]({message.url})" if message.url else ""
-    return f"**{headline}**" + ("\n".join(["\n```", *message.lines, "```"]) if message.lines else "") + link
+    return f"**{headline}**" + code_block + link
 
 
 def _slack(message: ChatMessage) -> Mapping[str, object]:
     texts: list[dict[str, object]] = [
         {"type": "plain_text", "text": "\n".join([message.headline, *message.lines]), "emoji": False}
     ]
-    texts += [{"type": "mrkdwn", "text": f"<{message.url}|{_OPEN}>", "verbatim": True}] if message.url else []
+    if message.url:
+        texts.append({"type": "mrkdwn", "text": f"<{message.url}|{_OPEN}>", "verbatim": True})
     blocks = [{"type": "section", "text": text} for text in texts]
     return {"text": message.headline, "mrkdwn": False, "unfurl_links": False, "blocks": blocks}
 

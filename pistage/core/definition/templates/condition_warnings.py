@@ -22,6 +22,7 @@ _AS_LIST: Final = "for example, write .branch in ['main', 'master']"
 _AS_NO_LIST: Final = "for example, write .branch not in ['main', 'master']"
 _REF_NAMES: Final = frozenset({"branch", "tag", "base", "default_branch"})
 _QUOTED: Final = re.compile(QUOTED_TEXT, re.DOTALL)
+#: Matches a string that starts with a parameter, such as `.branch`, or that contains `==` or `!=`.
 _LIKE_A_CONDITION: Final = re.compile(r"^\s*(?:not )?\.\w|[=!]=")
 
 
@@ -46,7 +47,8 @@ def condition_problems(text: str, tree: nodes.Node, scope: Scope) -> Iterator[Co
     for node in walk(tree):
         if isinstance(node, nodes.Or | nodes.And):
             inner |= {id(one) for one in (node.left, node.right) if type(one) is type(node)}
-            yield from () if id(node) in inner else _of_alternatives(node)
+            if id(node) not in inner:
+                yield from _of_alternatives(node)
         elif isinstance(node, nodes.Compare) and node.ops[0].op in {"eq", "ne", "in", "notin"}:
             yield from _of_comparison(node.expr, node.ops[0], scope)
         if isinstance(node, nodes.Compare) and scope.late is not None and scope.late.versions:
@@ -59,7 +61,8 @@ def _of_version(node: nodes.Compare, versions: Mapping[str, str]) -> Iterator[Co
     numbers = [str(one.value) for one in walk(node) if isinstance(one, nodes.Const) and isinstance(one.value, float)]
     for name in names:
         version = versions[name]
-        if any(compile_regex(rf"{version.partition('.')[0]}\.\d").fullmatch(number) for number in numbers):
+        major = version.partition(".")[0]
+        if any(compile_regex(rf"{major}\.\d").fullmatch(number) for number in numbers):
             hint = f"compare a version as a string: == '{version}', or in ['{version}', …]"
             yield ConditionProblem(
                 f"{version} is read as a decimal number, so 3.10 is 3.1 and less than 3.9", hint, is_slip=False
@@ -67,6 +70,7 @@ def _of_version(node: nodes.Compare, versions: Mapping[str, str]) -> Iterator[Co
 
 
 def _of_alternatives(node: nodes.Or | nodes.And) -> Iterator[ConditionProblem]:
+    """Yield the problems in a chain of `or` or of `and`, such as `.branch == 'main' or 'master'`."""
     is_or = isinstance(node, nodes.Or)
     parts = list(_parts_of(node, type(node)))
     if is_or and any(isinstance(one, nodes.Compare) and _is_compared_value(other) for one, other in pairwise(parts)):
@@ -92,21 +96,22 @@ def _compares_with_two_strings(parts: list[nodes.Node], operator: str) -> bool:
 
 
 def _of_comparison(left: nodes.Node, right: nodes.Operand, scope: Scope) -> Iterator[ConditionProblem]:
+    """Yield the problems in a comparison with `==`, `!=`, `in` or `not in`. `right` includes the operator."""
     name = left.name if isinstance(left, nodes.Name) else ""
-    is_denial = right.op in {"ne", "notin"}
-    is_of_many = right.op in {"in", "notin"}
-    hint = _AS_NO_LIST if is_denial else _AS_LIST
+    is_negated = right.op in {"ne", "notin"}
+    is_membership = right.op in {"in", "notin"}
+    hint = _AS_NO_LIST if is_negated else _AS_LIST
     if isinstance(right.expr, nodes.Or) and _is_compared_value(right.expr.left):
         yield ConditionProblem("only the first of the values in parentheses is compared", hint)
     if isinstance(right.expr, nodes.List | nodes.Tuple):
-        items = right.expr.items if is_of_many else []
-        if not is_of_many and isinstance(scope.values.get(name), str):
-            effect = "is always true" if is_denial else "is never true"
-            yield ConditionProblem(f"a string is compared to a list, which {effect}", hint, is_slip=is_denial)
+        items = right.expr.items if is_membership else []
+        if not is_membership and isinstance(scope.values.get(name), str):
+            effect = "is always true" if is_negated else "is never true"
+            yield ConditionProblem(f"a string is compared to a list, which {effect}", hint, is_slip=is_negated)
     else:
-        items = [] if is_of_many else [right.expr]
+        items = [] if is_membership else [right.expr]
     texts = [one.value for one in items if isinstance(one, nodes.Const) and isinstance(one.value, str)]
-    if is_of_many and len(items) == len(texts) == 1 and "," in texts[0]:
+    if is_membership and len(items) == len(texts) == 1 and "," in texts[0]:
         yield ConditionProblem("the list has a single string, with a comma in it", hint, is_slip=False)
     yield from _of_fact(left, texts, scope)
     for text in texts:
@@ -118,7 +123,7 @@ def _of_comparison(left: nodes.Node, right: nodes.Operand, scope: Scope) -> Iter
         if options and text not in options:
             what = f"'{shortened(text, 40)}' is not a valid value of '{shortened(name, 40)}'"
             yield ConditionProblem(
-                what, f"its values are {shortened(', '.join(options))}", is_slip=is_denial and not is_of_many
+                what, f"its values are {shortened(', '.join(options))}", is_slip=is_negated and not is_membership
             )
 
 
@@ -131,7 +136,7 @@ def _of_fact(left: nodes.Node, texts: list[str], scope: Scope) -> Iterator[Condi
         return
     for text in texts:
         if path[-1] in _REF_NAMES and text.startswith((BRANCHES, TAGS)):
-            name = shortened(text.split("/", 2)[2], 40)
+            name = shortened(text.split("/", 2)[2], 40)  # "main" for "refs/heads/main"
             yield ConditionProblem(
                 f".{'.'.join(path)} has a name without 'refs/…/'", f"write '{name}', or compare .git.ref"
             )
@@ -161,6 +166,7 @@ def _parts_of(node: nodes.Node, kind: type[nodes.BinExpr]) -> Iterator[nodes.Nod
 
 
 def _is_compared_value(node: nodes.Node) -> bool:
+    """Return whether `node` is a truthy literal that is probably meant for a comparison, unlike `true` or 'always'."""
     if not isinstance(node, nodes.Const) or not node.value:
         return False
     return node.value is not True and node.value not in set(When)

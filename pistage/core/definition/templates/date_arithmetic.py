@@ -9,6 +9,7 @@ from typing import Final
 from pistage.core.cron.days import parse_iso_date
 from pistage.core.definition.templates.values import Number, TemplateError, Value
 
+#: What may follow the ten characters of a date: nothing, or a time such as `T08:00:00Z` or `T08:00:00+02:00`.
 _CLOCK: Final = re.compile(r"(?:T[0-9]{2}:[0-9]{2}:[0-9]{2}(?:Z|[-+][0-9:]{5,8}))?")
 _HINT: Final = "add or subtract a whole number of days, as in .schedule.date - 1; '~' joins strings"
 

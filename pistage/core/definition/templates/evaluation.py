@@ -1,6 +1,9 @@
 """Interpreter for parsed and validated template expressions.
 
 Each operation is charged to a budget (`Fuel`), which limits time and memory.
+
+A `Number` or `Boolean` comes from a pipeline file or a parameter, and keeps its spelling, such as `3.10`. Python's own
+`int`, `float` and `bool` are literals of the expression, or results of its operations.
 """
 
 from __future__ import annotations
@@ -61,7 +64,7 @@ def _operation(  # noqa: PLR0911  # one return for each operation
             return not is_truthy(evaluate(tree.node, names, fuel))
         case nodes.And() | nodes.Or():
             left = evaluate(tree.left, names, fuel)
-            is_decided = is_truthy(left) is isinstance(tree, nodes.Or)
+            is_decided = is_truthy(left) if isinstance(tree, nodes.Or) else not is_truthy(left)
             return left if is_decided else _present(evaluate(tree.right, names, fuel))
         case nodes.Compare():
             return _compared(tree, names, fuel)
@@ -80,6 +83,7 @@ def _operation(  # noqa: PLR0911  # one return for each operation
 
 
 def _item(tree: nodes.Expr, owner: Value, key: Value) -> Value:
+    """Look up `key` in the mapping or list `owner`. `tree` is the expression that produced `owner`, for messages."""
     name = key.text if isinstance(key, Number) else str(key)
     missing = MissingParameter(f"{_spelled(tree)}.{name}")
     match owner:
@@ -117,6 +121,7 @@ def _spelled(tree: nodes.Node) -> str:
 
 
 def _present(value: Value) -> Value:
+    """Return `value`, or raise TemplateError if it is a missing parameter."""
     if isinstance(value, MissingParameter):
         raise TemplateError(f"the parameter '{value.name}' has no value", code="missing-parameter")
     return value
@@ -170,7 +175,7 @@ def _holds(operator: str, left: Value, right: Value, fuel: Fuel) -> bool:  # noq
             return _is_in(left, right, fuel)
         case "notin":
             return not _is_in(left, right, fuel)
-    one, other = _paired(left, right, fuel)
+    one, other = _comparable_pair(left, right, fuel)
     match operator:
         case "lt":
             return one < other  # type: ignore[operator]  # the caller turns a TypeError into a TemplateError
@@ -189,7 +194,7 @@ def _is_equal(left: Value, right: Value, fuel: Fuel) -> bool:
     if _is_list(left) and _is_list(right):
         pairs = zip(left, right, strict=False)  # type: ignore[arg-type]  # both are lists
         return len(left) == len(right) and all(_is_equal(one, other, fuel) for one, other in pairs)  # type: ignore[arg-type]
-    one, other = _paired(left, right, fuel)
+    one, other = _comparable_pair(left, right, fuel)
     return one == other
 
 
@@ -205,7 +210,7 @@ def _is_list(value: Value) -> bool:
     return isinstance(value, Sequence) and not isinstance(value, str)
 
 
-def _paired(left: Value, right: Value, fuel: Fuel) -> tuple[Value, Value]:
+def _comparable_pair(left: Value, right: Value, fuel: Fuel) -> tuple[Value, Value]:
     """Convert the two operands of a comparison in a template to types that Python can compare.
 
     When a string is compared with a number or boolean, the number or boolean normally becomes a string, spelled as the
@@ -215,18 +220,22 @@ def _paired(left: Value, right: Value, fuel: Fuel) -> tuple[Value, Value]:
     if isinstance(left, str) and isinstance(right, str):
         fuel.spend(len(left) + len(right))
         return left, right
-    return _beside(left, right, fuel), _beside(right, left, fuel)
+    return _comparable(left, right, fuel), _comparable(right, left, fuel)
 
 
-def _beside(value: Value, other: Value, fuel: Fuel) -> Value:
+def _comparable(value: Value, other: Value, fuel: Fuel) -> Value:
+    """Convert one operand, `value`, for its comparison with `other`, by the rules of `_comparable_pair`."""
     match value:
         case str() as text:
             fuel.spend(len(text))
-            if isinstance(other, bool | Boolean) and (spelled := boolean_in(text)) is not None:
-                return spelled
+            as_boolean = boolean_in(text) if isinstance(other, bool | Boolean) else None
+            if as_boolean is not None:
+                return as_boolean
             kind = kind_of(text)
-            is_counted = isinstance(other, int | float) and not isinstance(other, bool | Number)
-            return Number(text).value if is_counted and kind in (ScalarKind.INTEGER, ScalarKind.FLOAT) else text
+            is_other_plain_number = isinstance(other, int | float) and not isinstance(other, bool | Number)
+            return (
+                Number(text).value if is_other_plain_number and kind in (ScalarKind.INTEGER, ScalarKind.FLOAT) else text
+            )
         case bool() | Boolean():
             if isinstance(other, str) and boolean_in(other) is None:
                 return text_of(value, fuel)

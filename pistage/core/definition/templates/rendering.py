@@ -1,4 +1,15 @@
-"""Rendering of the templates in a pipeline file with the parameters in scope, and diagnostics for missing ones."""
+"""Rendering of the templates in a pipeline file with the parameters in scope, and diagnostics for missing ones.
+
+A template has one of four results:
+
+- A plain value.
+- A `RuntimeString`, if it reads a "late" value, which exists only during the run, such as `.needs.build.outputs.tag`.
+- A `SecretText`, if it reads a secret parameter.
+- An "unknown" placeholder, after an error or for a value that lint cannot know. Planning continues with it.
+
+"Free text" is a string that an outsider chooses, such as a commit message or an unrestricted input. It is rejected
+wherever it could become code.
+"""
 
 from __future__ import annotations
 
@@ -91,13 +102,14 @@ class SpecialValues(Flag):
     """
 
     NONE = 0
-    LATE = auto()  # a runtime expression: a LateString
+    LATE = auto()  # a runtime expression: a RuntimeString
     SECRET = auto()  # a value that must not appear in a plan: a SecretText
     TEXT = auto()  # a free-text input in a manual run of a repository's file; see `untrusted_inputs`
 
 
 #: Settings whose values may be runtime expressions.
 LATE_SETTINGS: Final = frozenset({"env", "agent"})
+#: The restricted values that each setting may use.
 _IN_SETTINGS: Final = dict.fromkeys(LATE_SETTINGS, SpecialValues.LATE) | {
     "env": SpecialValues.LATE | SpecialValues.SECRET | SpecialValues.TEXT
 }
@@ -140,7 +152,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
     secrets: SecretNames = field(default_factory=SecretNames)
     git: ScopedParameter | None = None  # `.git` for every scope, if the file belongs to a repository
     time: ScheduledTime | None = None  # the logical date; None in lint
-    is_latest: bool = True  # no later time of its schedule has come
+    is_latest: bool = True  # `time` is the most recent occurrence of the run's schedule
     upstream: ScopedParameter | None = None  # `.after`, if the run has it
     is_dated: bool = False  # a file may have read the logical date
     skips_by_git: bool = False  # a condition or a matrix that reads the Git context may skip steps
@@ -220,8 +232,9 @@ class Renderer(Mutable, kw_only=False, dict=True):
         if not node.entries:
             return node
         node = with_each_service(node, lambda service: self._service(service, scope, report))
-        is_wrong = isinstance(node.entries.get("env"), ScalarNode)  # the type error would quote any secret in the value
-        may_have = dict.fromkeys(LATE_SETTINGS, SpecialValues.LATE) if is_wrong else _IN_SETTINGS
+        # A scalar `env` is invalid, and the error about it quotes the value. It therefore must not contain secrets.
+        is_env_scalar = isinstance(node.entries.get("env"), ScalarNode)
+        may_have = dict.fromkeys(LATE_SETTINGS, SpecialValues.LATE) if is_env_scalar else _IN_SETTINGS
         others = self.map(node.without("services"), scope, report, may_have)
         return replace(node, entries={**node.entries, **others.entries})
 
@@ -412,10 +425,18 @@ class Renderer(Mutable, kw_only=False, dict=True):
             node, scope, report, SpecialValues.LATE | SpecialValues.SECRET | SpecialValues.TEXT
         )
         foreign = self.scripts.foreign_in(node, scope, report, is_strict=self.is_strict)
-        is_free = any(self._free_texts(node, scope))
-        text = next((n for _, n in self._input_texts(node, scope)), "")
-        is_from_git = self.reads_git(node, scope)
-        return ScopedParameter(value, origin, is_binding, not is_known, is_free, foreign, text, is_from_git)
+        is_free_text = any(self._free_texts(node, scope))
+        input_name = next((name for _, name in self._input_texts(node, scope)), "")
+        return ScopedParameter(
+            value,
+            origin,
+            is_binding=is_binding,
+            is_unknown=not is_known,
+            is_free_text=is_free_text,
+            foreign=foreign,
+            input_text=input_name,
+            is_from_git=self.reads_git(node, scope),
+        )
 
     def _refuse_own_git(self, with_: MapNode | None, report: DocumentReport) -> None:
         if self.git is not None and with_ is not None and GIT in with_.entries:
@@ -504,8 +525,8 @@ class Renderer(Mutable, kw_only=False, dict=True):
         The result is cached, so steps with the same scope share it.
         """
         made = self._parameters.get(id(scope.entries))
-        if made is None or made.entries is not scope.entries:
-            made = _ParametersOfSteps(scope.entries, self._written(scope, report, at), secret_texts_in(scope))
+        if made is None or made.entries is not scope.entries:  # an `id` is unique only among live objects
+            made = _ParametersOfSteps(scope.entries, self._plan_parameters(scope, report, at), secret_texts_in(scope))
             self._parameters[id(scope.entries)] = made
         return made.written
 
@@ -517,7 +538,8 @@ class Renderer(Mutable, kw_only=False, dict=True):
         """
         return self.secrets.hide(step, self._parameters[id(scope.entries)].secret)
 
-    def _written(self, scope: Scope, report: DocumentReport, at: SourcePosition) -> tuple[Parameter, ...]:
+    def _plan_parameters(self, scope: Scope, report: DocumentReport, at: SourcePosition) -> tuple[Parameter, ...]:
+        """Convert the known parameters of `scope`, except the built-in `.git`, `.matrix`, `.after` and `.schedule`."""
         parameters = []
         try:
             for name, entry in sorted(scope.entries.items()):
@@ -535,6 +557,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def _lone_value(
         self, node: ScalarNode, scope: Scope, report: DocumentReport, may_have: SpecialValues = SpecialValues.NONE
     ) -> tuple[Value, bool]:
+        """Render one string as (value, is_known). If it consists of a single expression, the value keeps its type."""
         try:
             template = self._template(node.text)
             if special := self._special_text(node, template, scope, report, may_have):
@@ -562,9 +585,13 @@ class Renderer(Mutable, kw_only=False, dict=True):
         Return None if the template uses neither kind. The caller then renders it normally.
         """
         names = template.names | template.optional
-        problems = list(unknown_git_fields(template.segments)) if self.git is not None and GIT in names else []
-        problems += problems_of_schedule(template.segments) if SCHEDULE in names and has_time(scope) else ()
-        problems += problems_of_upstream(template.segments) if AFTER in names and has_upstream(scope) else ()
+        problems: list[tuple[str, str]] = []
+        if self.git is not None and GIT in names:
+            problems += unknown_git_fields(template.segments)
+        if SCHEDULE in names and has_time(scope):
+            problems += problems_of_schedule(template.segments)
+        if AFTER in names and has_upstream(scope):
+            problems += problems_of_upstream(template.segments)
         if problems:
             for problem, hint in problems:
                 report.error(node, "unknown-fact", problem, hint)
@@ -575,6 +602,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
         if late := scope.late_names_in(names):
             if SpecialValues.LATE in may_have:
                 return self._late_text(node, template, late, scope, report)
+            # A template that reads only matrix values is no error if it can be rendered later, once for each job.
             if not self.matrix.defer(late, scope):
                 report.error(node, "late-value", *_too_late(template, late, scope))
             return _unknown(node)
@@ -599,10 +627,11 @@ class Renderer(Mutable, kw_only=False, dict=True):
         """
         unknown = _unknown(node)
         problems = list(problems_of(template, scope.late)) if scope.late is not None and late & LATE_NAMES else []
-        if template.names - late - scope.entries.keys():
+        missing = template.names - late - scope.entries.keys()
+        if missing:
             for message, hint in problems:  # they may be the cause, as when `.needs.a-b` subtracts the parameter `b`
                 report.warn(node, "late-value", message, hint)
-            return self._without_parameters(node, unknown, template.names - late, scope, report)
+            return self._report_missing(node, unknown, template.names - late, scope, report)
         if scope.secret_names_in(template.names | template.optional):
             if not self.matrix.defer(late, scope):
                 message = "a template cannot combine a secret parameter with a runtime expression"
@@ -644,16 +673,15 @@ class Renderer(Mutable, kw_only=False, dict=True):
         Expected failures are not reported, such as that of a well-formed template in a skipped step.
         """
         unknown = _unknown(node)
-        if scope.is_skipped and node.text in self._templates and error.code != "template-too-large":
+        has_valid_syntax = node.text in self._templates  # only a template that was parsed is cached
+        if scope.is_skipped and has_valid_syntax and error.code != "template-too-large":
             return unknown  # the step is skipped and the template's syntax is valid, so the failure does not matter
         if error.code != "missing-parameter":
             report.error(node, error.code, error.message, error.hint or "correct the template")
             return unknown
-        return self._without_parameters(
-            node, unknown, self._template(node.text).names, scope, report, reason=error.message
-        )
+        return self._report_missing(node, unknown, self._template(node.text).names, scope, report, reason=error.message)
 
-    def _without_parameters(
+    def _report_missing(
         self,
         node: ScalarNode,
         unknown: ScalarNode,
@@ -726,7 +754,8 @@ def _unknown(node: ScalarNode) -> ScalarNode:
 
 def _too_late(template: Template, late: frozenset[str], scope: Scope) -> tuple[str, str]:
     """Return the error message and hint for a runtime expression in a key that is read during planning."""
-    name = min(late - {MATRIX} or late)
+    other_names = late - {MATRIX}
+    name = min(other_names) if other_names else min(late)  # blame `.matrix` only if it is the only runtime value
     message = f"'{name}' is known only during the run, which is too late for this key"
     if name == MATRIX and scope.late is not None:
         if problem := next(problems_of(template, scope.late), None):
@@ -747,9 +776,9 @@ def _hint_for_missing(missing: Sequence[str], scope: Scope) -> str:
         return "'.after' is set only in runs that 'after' starts; add | default(…), or pass a parameter of that name"
     if SCHEDULE in missing:
         return f"{SCHEDULE_HINT}; a parameter of that name needs a value"
-    strange = [name for name in missing if not scope.may_take(name)]
-    if strange:
-        return f"declare '{shortened(strange[0], 40)}' in 'inputs', or derive it from inputs in 'with'"
+    undeclared = [name for name in missing if not scope.may_take(name)]
+    if undeclared:
+        return f"declare '{shortened(undeclared[0], 40)}' in 'inputs', or derive it from inputs in 'with'"
     name = shortened(missing[0], 40) if missing else ""  # empty if only a part of a supplied value is missing
     how = "pass it to the run" if scope.is_root else "pass it in the 'with' beside 'dep' or 'call'"
     how += f": --with {name}=…" if scope.is_root and name else ""

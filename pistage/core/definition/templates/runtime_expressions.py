@@ -28,7 +28,7 @@ WHERE: Final = (
     "runtime expressions work in 'env', 'when', 'image', 'with', 'agent', 'cache', 'settings', 'build', 'publish' and"
     " file paths"
 )
-_RESULTS: Final = (("state",), ("exit_code",))
+_RESULTS: Final = (("state",), ("exit_code",))  # the paths below `.needs.TASK` that describe how the task ended
 
 
 class RuntimeString(str):
@@ -60,7 +60,7 @@ class RuntimeNames(Frozen):
     may_have_legs: frozenset[str] = frozenset()  # dependencies that call an action that is not yet known
     unknown_calls: frozenset[str] = frozenset()  # dependencies that call a pipeline that is not yet known
     matrix: frozenset[str] = frozenset()
-    # For each matrix list that has one, a version such as 3.10, which is misleading as a number.
+    # Maps a matrix variable to one of its values that is misleading as a number, such as the version 3.10.
     versions: Mapping[str, str] = field(default_factory=dict)
     closed: frozenset[tuple[str, ...]] = frozenset()  # the outputs that cannot hold free text, as paths below `.needs`
 
@@ -129,9 +129,10 @@ def paths_read_by(late: LateText) -> Iterator[tuple[str, ...]]:
     if late.is_structure:
         return
     for path in paths_in(parse_template(late.template, Fuel()).segments):
-        if path[0] == NEEDS and late.call and path[1:]:
+        is_of_call_item = path[0] == MATRIX and late.reads_item  # not the task's own matrix, so it is left out
+        if path[0] == NEEDS and late.call and len(path) > 1:
             yield NEEDS, member_name(late.call, path[1]), *path[2:]
-        elif path[0] != MATRIX or not late.reads_item:
+        elif not is_of_call_item:
             yield path
     for inner in late.late.values():
         yield from paths_read_by(inner)
@@ -145,29 +146,43 @@ def _problems_of_matrix(path: tuple[str, ...], names: RuntimeNames) -> Iterator[
 
 
 def _problems_of_need(path: tuple[str, ...], names: RuntimeNames) -> Iterator[tuple[str, str]]:
+    """Yield a message and a hint if `path`, a reference to `.needs`, is invalid. These are the valid forms:
+
+        .needs.TASK.state
+        .needs.TASK.exit_code                      not for a matrix or a call
+        .needs.TASK.outputs.NAME                   not for a matrix
+        .needs.TASK.legs                           for a matrix
+        .needs.TASK.runs.PIPELINE.run, or .tasks   for a task with `wait.runs`
+
+    So `path[1]` is the task, and `path[3]` is an output or an awaited pipeline. The path may end at any point.
+    """
     spelled = shortened("." + ".".join(path), 60)
+    below_task = path[2:]
+    attribute = below_task[0] if below_task else None
+    is_result = below_task in _RESULTS
+    is_output = attribute == "outputs" and len(path) >= 4
     meant = _tasks_with_hyphen(path, names)
     if names.needs is None:
         yield f"'{spelled}' has a value only in a task", "move it into a task that lists the other task in 'needs'"
     elif meant:
         yield f"'{spelled}' does not name an output", f"'-' subtracts: write .needs['{shortened(meant[0], 40)}']"
-    elif path[2:] == ("exit_code",) and path[1] in names.with_legs | names.calls:
+    elif below_task == ("exit_code",) and path[1] in names.with_legs | names.calls:
         yield "a matrix or a call has no exit code", f"read .needs.{shortened(path[1], 40)}.state"
-    elif path[2:] in _RESULTS and path[1] in names.needs:
+    elif is_result and path[1] in names.needs:
         return
     elif len(path) > 1 and path[1] in names.with_legs:
-        if len(path) < 3 or path[2] != "legs":
+        if attribute != "legs":
             name = shortened(path[1], 40)
             yield (
                 f"each matrix job of '{name}' has outputs of its own",
                 f"write .needs.{name}.legs, a list with all of them",
             )
-    elif path[2:3] == ("runs",) and path[1] in names.with_runs:
-        if path[4:5] not in {(), ("run",), ("tasks",)}:
+    elif attribute == "runs" and path[1] in names.with_runs:
+        if len(path) > 4 and path[4] not in {"run", "tasks"}:
             yield f"there is no '{spelled}'", "an awaited pipeline has 'run' and 'tasks'"
-    elif len(path) > 2 and path[2] == "legs" and path[1] in names.may_have_legs:
+    elif attribute == "legs" and path[1] in names.may_have_legs:
         return
-    elif path[2:] not in _RESULTS and (len(path) < 4 or path[2] != "outputs"):
+    elif not is_result and not is_output:
         yield f"'{spelled}' does not name an output", "write .needs.TASK.outputs.NAME"
     elif path[1] not in names.needs:
         known = ", ".join(shortened(name, 40) for name in list(names.needs)[:20]) or "nothing"
@@ -193,7 +208,8 @@ def paths_in(segments: Sequence[Segment]) -> Iterator[tuple[str, ...]]:
                 yield from paths_of(LATE_NAMES, segment.tree)
             case Branching():
                 for condition, body in segment.branches:
-                    yield from () if condition is None else paths_of(LATE_NAMES, condition.tree)
+                    if condition is not None:
+                        yield from paths_of(LATE_NAMES, condition.tree)
                     yield from paths_in(body)
 
 

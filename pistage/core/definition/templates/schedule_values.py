@@ -22,7 +22,10 @@ _FIELDS: Final = (*SCHEDULE_NAMES, "weekday", "is_latest")
 _WEEKDAYS: Final = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 SCHEDULE_HINT: Final = f".{SCHEDULE} has {', '.join(_FIELDS)}"
 _ORIGIN: Final = "the logical date"
+#: A use of a field anywhere in a string, such as `schedule.date`.
 _READS: Final = re.compile(rf"\b{SCHEDULE}\.({'|'.join(_FIELDS)})\b")
+#: A template with only one field and an optional offset in days, such as `{{ .schedule.date - 1 }}`. Captures the
+#: field, the sign and the number.
 _ALONE: Final = re.compile(rf"\{{\{{ *\.?{SCHEDULE}\.({'|'.join(SCHEDULE_NAMES)}) *(?:([-+]) *([0-9]{{1,5}}) *)?\}}\}}")
 #: Lint tries templates with this date.
 SAMPLE_TIME: Final = ScheduledTime(at="2026-03-01T02:30:00+01:00", previous="2026-02-28T02:30:00+01:00")
@@ -43,7 +46,7 @@ def schedule_parameter(
         return ScopedParameter({**time.values, "weekday": weekday, "is_latest": is_latest}, _ORIGIN)
     text = time.date if is_date and name == "at" else time.values[name]
     text = shifted(text, days) if text and days else text
-    return ScopedParameter(text[:10] if is_date else text, _ORIGIN)
+    return ScopedParameter(text[: len("YYYY-MM-DD")] if is_date else text, _ORIGIN)
 
 
 def has_time(scope: Scope) -> bool:
@@ -78,6 +81,7 @@ def problems_of_schedule(segments: Sequence[Segment]) -> Iterator[tuple[str, str
     """Yield a message and a hint for each field of `.schedule` that a template reads but that does not exist."""
     from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain text does not need
 
-    for path in (path for one in expressions_in(segments) for path in paths_of({SCHEDULE}, one.tree)):
-        if path[1:] and path[1] not in _FIELDS:
-            yield f"there is no '{shortened('.' + '.'.join(path))}'", SCHEDULE_HINT
+    for expression in expressions_in(segments):
+        for path in paths_of({SCHEDULE}, expression.tree):
+            if len(path) > 1 and path[1] not in _FIELDS:
+                yield f"there is no '{shortened('.' + '.'.join(path))}'", SCHEDULE_HINT

@@ -63,7 +63,7 @@ class ScopedParameter(Frozen, kw_only=False):
     is_binding: bool = False
     is_unknown: bool = False  # in lint: the value will exist but is not known yet
     is_free_text: bool = False  # derived from text that the commit's author controls; see `git_values`
-    foreign: tuple[TaintedText, ...] = ()
+    foreign: tuple[TaintedText, ...] = ()  # the untrusted strings within the value
     input_text: str = ""  # name of the free-text input that it is derived from; see `untrusted_inputs`
     is_from_git: bool = False  # is the Git context, or is derived from it
 
@@ -101,7 +101,9 @@ class Scope(Frozen, kw_only=False):
 
     def _is_late(self, name: str) -> bool:
         entry = self.entries.get(name)
-        return self.late is not None and name in LATE_NAMES if entry is None else isinstance(entry.value, RuntimeString)
+        if entry is not None:  # a parameter hides `.needs` or `.matrix` of the same name
+            return isinstance(entry.value, RuntimeString)
+        return self.late is not None and name in LATE_NAMES
 
     def reads_git(self, names: Iterable[str]) -> bool:
         """Return whether one of `names` is the Git context, or a parameter that is derived from it."""

@@ -37,12 +37,15 @@ class ScriptChecks(Mutable, kw_only=False):
         `node` defines the parameter. The script injection check uses the result if a script later reads that parameter.
         """
         lines = _scalars_in(node)
-        if not is_strict:
+        if not is_strict:  # in lint, inputs have no values yet
             return tuple(
                 dict.fromkeys(one for line in lines for one in unquoted_inputs_in(self._segments(line), scope))
             )
         _, found = self._traced(lines, scope, report)
-        return tuple(found if isinstance(node, ScalarNode) else (replace(one, printed=None) for one in found))
+        if isinstance(node, ScalarNode):
+            return tuple(found)
+        # The offsets refer to the joined lines, and so are unknown within a list or a mapping.
+        return tuple(replace(one, printed=None) for one in found)
 
     def warn(self, node: Node, scope: Scope, report: DocumentReport, words_before: Sequence[str] | None) -> None:
         """Warn in lint if a script inserts a free-text input without the shell-quoting filter `q`.
@@ -109,6 +112,10 @@ class ScriptChecks(Mutable, kw_only=False):
     def _traced(
         self, lines: Sequence[ScalarNode], scope: Scope, report: DocumentReport, script: str = ""
     ) -> tuple[str, list[TaintedText]]:
+        """Render `lines` and append them to `script`. Return the text, and the untrusted strings with their offsets.
+
+        If no line can contain an untrusted string, nothing is rendered and the text is "".
+        """
         found: list[TaintedText] = []
         has_template = any(is_template(line.text) for line in lines)
         if not has_template or not any(one.foreign for one in scope.entries.values()):
@@ -141,8 +148,12 @@ def _scripts_in(node: Node, words_before: Sequence[str] | None) -> Iterator[tupl
         return
     words = list(words_before)
     for word in _scalars_in(node):
-        is_for_image = not words and " " in word.text.partition("{{")[0]  # the image's entrypoint may be a shell
-        if (prefix := "" if is_for_image else script_for(words[-20:])) is not None:
+        # The first word goes to the image's own entrypoint, which may be a shell. If it has a space before any
+        # template, it is probably a script.
+        literal_start, _, _ = word.text.partition("{{")
+        is_script_for_image = not words and " " in literal_start
+        prefix = "" if is_script_for_image else script_for(words[-20:])
+        if prefix is not None:
             yield prefix, [word]
         words.append(word.text)
 

@@ -45,14 +45,21 @@ def _passed_on(template: Template, used: Mapping[str, Value], fuel: Fuel) -> str
     value = value_of_expression(template.expression, used, fuel)
     if isinstance(value, SecretText):
         return value
-    if secrets_inside(value) and any(value is one for one in used.values()):
+    is_whole_parameter = any(value is one for one in used.values())
+    if secrets_inside(value) and is_whole_parameter:
         return SecretStructure(value)
-    if not is_path(template.expression.tree):
-        return None
+    return _selected_text(value, fuel) if is_path(template.expression.tree) else None
+
+
+def _selected_text(value: Value, fuel: Fuel) -> str:
+    """Convert the value of a path, such as `.database.host`, to a string that keeps its secrets and runtime values."""
     if isinstance(value, str):
         return value
-    return SecretStructure(value) if secrets_inside(value) else runtime_structure(value) or text_of(value, fuel)
+    if secrets_inside(value):
+        return SecretStructure(value)
+    return runtime_structure(value) or text_of(value, fuel)  # the first is None if all of the value is known
 
 
 def _is_known(leaf: Value) -> bool:
+    """Return False for the placeholder of a stored secret and for a runtime expression, which get values later."""
     return leaf.is_value if isinstance(leaf, SecretText) else not isinstance(leaf, RuntimeString)

@@ -21,7 +21,7 @@ def put(tx: Transaction, command: c.PutAction) -> dict[str, object]:
     """Register an action, and record whether untrusted runs may use it."""
     key = (command.project, command.name)
     is_open = command.allows_untrusted
-    if is_open is None:
+    if is_open is None:  # keep the current setting; while an old master cannot enforce it, every action is open
         is_open = bool(tx.db.execute(_IS_OPEN, key).fetchone()[0]) or not has_allow_list(tx.db)
     answer = _put_version(tx, command)
     tx.db.execute(_SET_OPEN, (is_open, *key))

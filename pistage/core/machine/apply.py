@@ -173,7 +173,10 @@ def _carry_out_for_agents(tx: Transaction, command: c.AgentCommand) -> dict[str,
 def _carry_out_for_masters(
     tx: Transaction, command: c.FoundCluster | c.RegisterMaster | c.RaiseVersion | c.ConfirmRestore | c.RecordBackup
 ) -> dict[str, object]:
-    """Apply the command, and after a new version migrate the deployments, whose modules `masters` cannot import."""
+    """Apply a command for the masters. If it raises the command version to `PAUSES_SINCE`, migrate the deployments.
+
+    The migration is started here because the module `masters` cannot import the modules for deployments.
+    """
     before = masters.command_version(tx.db)
     result = masters.carry_out(tx, command)
     if before < versions.PAUSES_SINCE <= masters.command_version(tx.db):

@@ -72,11 +72,13 @@ def record_change(
         changes = dict(audited_settings.changes_between(before, audited_settings.settings_of(tx.db, command)))
         if isinstance(command, c.RegisterAgent) and not changes:
             return  # the agent only reconnected
-        if lost := cast("list[list[Any]]", value.get(LOST)):
+        lost = cast("list[list[Any]]", value.get(LOST))
+        if lost:
             changes["dependents"] = names_of(lost)
         entry = replace(entry, details={**entry.details, **changes})
-    if isinstance(found := value.get("audited"), dict):  # details that only the state machine knows
-        entry = replace(entry, details={**entry.details, **found})
+    extra_details = value.get("audited")  # details that only the state machine knows
+    if isinstance(extra_details, dict):
+        entry = replace(entry, details={**entry.details, **extra_details})
     # For a login link, only the state machine knows the user.
     _put(tx, entry, entry.user or str(value.get("owner", "")), 0)
 
@@ -92,11 +94,13 @@ def record_decisions(tx: Transaction) -> None:
 
 
 def _put(tx: Transaction, entry: c.AuditEntry, user: str, number: int) -> None:
-    row_id = entry.replaces << _ROW_BITS if entry.replaces else tx.index << _ROW_BITS | number
+    """Write `entry` as the row `number` of this command, or over row 0 of the earlier command that it replaces."""
+    row_id = (entry.replaces << _ROW_BITS) if entry.replaces else ((tx.index << _ROW_BITS) | number)
     counted = (row_id, tx.at, entry.first_at, entry.count, entry.outcome.value)
     named = (user, entry.project, entry.action, entry.credential, entry.address, entry.target)
     details = dict(entry.details)
-    if entry.replaces and (earlier := tx.db.execute("SELECT details FROM audit WHERE id = ?", (row_id,)).fetchone()):
+    earlier = tx.db.execute("SELECT details FROM audit WHERE id = ?", (row_id,)).fetchone() if entry.replaces else None
+    if earlier:
         # The row being replaced is the only record of the request's earlier changes, so merge them into the new entry.
         details = audited_settings.merged(json.loads(earlier[0]), details)
     tx.db.execute(_PUT, (*counted, *named, codec.canonical_json(details)))

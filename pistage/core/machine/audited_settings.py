@@ -3,6 +3,10 @@
 The settings are read from the tables, so an entry shows what actually changed, not what was requested. Only the
 settings listed here are recorded, which keeps secret values out of the audit log. A test fails if a command, column or
 field has not been classified.
+
+`ROWS_OF` says which rows a command may change, and `SHOWN` which of their values are recorded. A setting is named after
+its column or JSON field, with the row's label from `_LABELS` in front. For example, a new role in the project `web`
+gives the details `before.web.role` and `after.web.role`.
 """
 
 from __future__ import annotations
@@ -111,6 +115,7 @@ _ROWS: Final[dict[tuple[type, ...], tuple[str, ...]]] = {
 #: The rows that each kind of command may change: a table and a condition, with fields of the command in braces.
 ROWS_OF: Final = {kind: rows for kinds, rows in _ROWS.items() for kind in kinds}
 _FIELD: Final = re.compile(r"\{([\w.]+)\}")
+#: The prefixes of boolean columns, which SQLite stores as 0 or 1.
 _FLAGS: Final = ("is_", "uses_", "has_", "allows_")
 _CHARS_MAX: Final = 2_000
 
@@ -120,12 +125,14 @@ def settings_of(db: sqlite3.Connection, command: c.Command) -> Settings:
     found: Settings = {}
     for rows in ROWS_OF.get(type(command), ()):
         table = rows.partition(" ")[0]
-        paths = [path.partition(".")[::2] for path in SHOWN[table].split()]
+        paths = [_column_and_field(path) for path in SHOWN[table].split()]
         columns = ", ".join((_LABELS.get(table, "''"), *(column for column, _ in paths)))
-        given = [attrgetter(name)(command) for name in _FIELD.findall(rows)]
-        for label, *values in db.execute(f"SELECT {columns} FROM {_FIELD.sub('?', rows)}", given).fetchall():
+        # Each `{name}` becomes an SQL parameter, whose value is that field of the command.
+        parameters = [attrgetter(name)(command) for name in _FIELD.findall(rows)]
+        for label, *values in db.execute(f"SELECT {columns} FROM {_FIELD.sub('?', rows)}", parameters).fetchall():
+            prefix = label + "." if label else label
             for (column, field), value in zip(paths, values, strict=True):
-                found[f"{label and label + '.'}{field or column}"] = _read(table, column, field, value)
+                found[f"{prefix}{field or column}"] = _read(table, column, field, value)
     return found
 
 
@@ -135,16 +142,22 @@ def changes_between(before: Settings, after: Settings) -> Iterator[tuple[str, st
     Empty settings of an added or removed object are omitted.
     """
     for name in sorted(before.keys() | after.keys()):
-        sides = [(side, one[name]) for side, one in ((BEFORE, before), (AFTER, after)) if name in one]
-        if before.get(name) != after.get(name) and (len(sides) > 1 or not _is_empty(sides[0][1])):
-            yield from ((side + str(detail_of(name)), detail_of(value)) for side, value in sides)
+        if before.get(name) == after.get(name):
+            continue
+        value_by_side = {side: one[name] for side, one in ((BEFORE, before), (AFTER, after)) if name in one}
+        is_added_or_removed = len(value_by_side) == 1
+        if is_added_or_removed and all(map(_is_empty, value_by_side.values())):
+            continue
+        for side, value in value_by_side.items():
+            yield side + str(detail_of(name)), detail_of(value)
 
 
 def merged(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[str, Any]:
     """Merge the changes of two commands in one request, keeping each setting's first old value and last new value."""
     kept = {name: value for name, value in earlier.items() if name.startswith((BEFORE, AFTER))}
-    known = {BEFORE + name.partition(".")[2] for name in kept}
-    return kept | {name: value for name, value in later.items() if name not in known}
+    changed_earlier = {name.partition(".")[2] for name in kept}  # the names without "before." or "after."
+    ignored = {BEFORE + setting for setting in changed_earlier}
+    return kept | {name: value for name, value in later.items() if name not in ignored}
 
 
 def detail_of(value: Any) -> str | int | bool:
@@ -157,7 +170,14 @@ def detail_of(value: Any) -> str | int | bool:
     return text if len(text) <= _CHARS_MAX else text[: _CHARS_MAX - 1] + "…"
 
 
+def _column_and_field(path: str) -> tuple[str, str]:
+    """Split an entry of `SHOWN`. The field is "" for a plain column."""
+    column, _, field = path.partition(".")
+    return column, field
+
+
 def _read(table: str, column: str, field: str, value: Any) -> Any:
+    """Return the setting in a column's `value`, or in its JSON `field` if one is named."""
     if not field:
         return bool(value) if column.startswith(_FLAGS) else value
     with suppress(ValueError, AttributeError):  # a corrupt row must not crash every master

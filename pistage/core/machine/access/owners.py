@@ -85,6 +85,11 @@ HAS_SEEN: Final = "(?1 = {0}.owner OR ?1 IN (SELECT value FROM json_each({0}.kno
 #: Selects the fields of each `Dependent` of user ?1 at time ?2. A repository's schedules count as part of the
 #: repository. A notification channel is not transferable: its URL may belong to the departing user, and only a human
 #: can replace it.
+#:
+#: The columns are kind, project, name, id, needs and is_transferable, and the order is project, kind, name, id.
+#: An unfinished run is transferable only if it was started neither through the API nor as a retry. A token is one that
+#: ?1 has seen but that belongs to another user, and only that of a service account is transferable. It needs an admin
+#: if it is limited to a project and its service account is no cluster administrator, and otherwise the operator role.
 DEPENDENTS: Final = f"""
 SELECT 'repository', project, name, id, 'editor', 1 FROM repository WHERE {HAS_SEEN.format("repository")}
 UNION ALL SELECT 'schedule', project, name, id, 'editor', 1 FROM schedule WHERE repository_id IS NULL
@@ -110,6 +115,7 @@ KNOWN_BY: Final = {
     DependentKind.AFTER: "SELECT known_by FROM after_rule WHERE project = ? AND definition = ?",
     DependentKind.RECEIVER: "SELECT known_by FROM receiver WHERE project = ? AND name = ?",
 }
+#: Selects the Git providers whose `followed` list mentions a user name, which is passed as a JSON string.
 _FOLLOWING: Final = """
 SELECT spec FROM forge WHERE json_valid(spec) AND INSTR(json_extract(spec, '$.followed'), ?) ORDER BY spec
 """
@@ -188,7 +194,9 @@ def stop_cause(maker: str, *, is_removed: bool) -> str:
 def stop_reason(tx: Transaction, project: str, maker: str, kind: DependentKind, name: str) -> str:
     """Return the reason why a trigger or notification channel may not act on its creator's behalf, or "" if it may."""
     leaver = first_to_stop(tx, project, maker, kind, name)
-    return leaver and stop_message(kind, name, leaver, is_removed=rows.account_of(tx.db, leaver) is None)
+    if not leaver:
+        return ""
+    return stop_message(kind, name, leaver, is_removed=rows.account_of(tx.db, leaver) is None)
 
 
 def first_to_stop(tx: Transaction, project: str, maker: str, kind: DependentKind, name: str) -> str:
@@ -246,6 +254,7 @@ def move(tx: Transaction, name: str, new: str, also: Sequence[str] = ()) -> None
     for table, column in (one.split(".") for one in (*OF_DEPENDENT, *OF_SETTING, *also)):
         tx.db.execute(f"UPDATE {table} SET {column} = ? WHERE {column} = ?", (new, name))
     for table, column in (one.split(".") for one in OF_CREDENTIAL):
+        # The names are replaced with their JSON quotes, so that "ann" does not match a part of "anna".
         sql = f"UPDATE {table} SET {column} = REPLACE({column}, ?1, ?2) WHERE INSTR({column}, ?1)"
         tx.db.execute(sql, (json.dumps(name), json.dumps(new)))
     for table, kind in _DEMANDING.items():

@@ -19,6 +19,7 @@ from pistage.value import replace
 
 _APPROVERS: Final = "SELECT run_id, position, approver FROM approval WHERE decided_by = ? ORDER BY run_id, position"
 _TOKENS: Final = f"SELECT digest FROM token WHERE user = ?1 OR {owners.HAS_SEEN.format('token')} ORDER BY digest"
+#: Replaces the JSON string ?1 with ?2 in the `known_by` lists of unfinished runs.
 _KNOWN_RUNS: Final = """
 UPDATE run SET known_by = REPLACE(known_by, ?1, ?2)
 WHERE state IN ('pending', 'queued', 'running') AND INSTR(known_by, ?1)
@@ -38,6 +39,7 @@ def rename(tx: Transaction, command: c.RenameUser) -> None:
     if old in rows.former_names(tx.db, new):
         return  # a retry after the first response was lost
     account = accounts.require_account(tx, old)
+    # A user may take back one of their own former names.
     tx.db.execute("DELETE FROM former_user WHERE name = ? AND user = ?", (new, old))
     accounts.claim_name(tx, new)
     for run_id, position, text in tx.db.execute(_APPROVERS, (old,)).fetchall():

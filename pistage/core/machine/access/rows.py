@@ -21,8 +21,9 @@ REVOKED_TOKEN: Final = "revoked_token"
 #: The `meta` key for the digest of the cluster token that new agents may not join with.
 CLOSED_TOKEN: Final = "closed_token"
 IS_NAME_OF_USER: Final = "SELECT 1 FROM user WHERE name = ?1 UNION ALL SELECT 1 FROM former_user WHERE name = ?1"
-#: SQL expression: when the groups of a `user` row expire. For a login before command version 5, the login time is
-#: derived from the roles that it granted.
+#: SQL expression: when the groups of a `user` row expire, or NULL for a user without single sign-on (`subject`).
+#: They expire a fixed time after the last login, `groups_at`. Before command version 5, that column was not set, so the
+#: time of the newest role from a group stands in for it, or else the time of the `user` row.
 GROUPS_UNTIL: Final = f"""IIF(subject IS NULL, NULL, {limits.GROUPS_AGE_MS} + COALESCE(
   groups_at, (SELECT MAX(member.at) FROM member WHERE member.user = user.name AND is_by_group), user.at
 ))"""
@@ -119,9 +120,9 @@ def remove_sessions(tx: Transaction, where: str, parameters: Sequence[object]) -
 
 def _account(db: sqlite3.Connection, row: Sequence[Any]) -> Account:
     name, kind, is_operator, groups, until = row
-    given = db.execute("SELECT project, role FROM member WHERE user = ? ORDER BY project", (name,))
+    memberships = db.execute("SELECT project, role FROM member WHERE user = ? ORDER BY project", (name,))
     roles: dict[str, Role] = {}
-    for project, role in given:
+    for project, role in memberships:  # a user may have a role both directly and from a group; the higher one counts
         if project not in roles or Role(role).includes(roles[project]):
             roles[project] = Role(role)
     return Account(

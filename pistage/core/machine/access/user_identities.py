@@ -34,24 +34,28 @@ def carry_out(tx: Transaction, command: c.PersonCommand | c.SyncSsoUser) -> dict
 
 def sync(tx: Transaction, command: c.SyncSsoUser) -> dict[str, object]:
     """Record a single sign-on login, creating the user if needed. The result contains the user's `name`."""
-    issuer, _, sub = command.subject.partition(" ")
+    issuer, _, sub = command.subject.partition(" ")  # the OIDC claims `iss` and `sub`
     forge_logins.note_login(tx, issuer)
     row = tx.db.execute("SELECT name FROM user WHERE subject = ?", (command.subject,)).fetchone()
     if row is not None:
         return _sync(tx, command, str(row[0]))
-    if owner := tx.db.execute(linked_accounts.SELF_LINKED_BY, (linked_accounts.provider_of(issuer), sub)).fetchone():
+    owner = tx.db.execute(linked_accounts.SELF_LINKED_BY, (linked_accounts.provider_of(issuer), sub)).fetchone()
+    if owner:  # a user has linked this account, but has not chosen it for logging in
         raise linked_accounts.login_not_chosen(owner[0])  # a second user would give one person two approvals
     return _sync(tx, command, _add(tx, command))
 
 
 def _sync(tx: Transaction, command: c.SyncSsoUser, name: str) -> dict[str, object]:
+    """Update the groups, roles and linked accounts of the user `name` from a login."""
     if command_version(tx.db) >= versions.LINKED_ACCOUNTS_SINCE:
         tx.db.execute("UPDATE user SET groups_at = ?, demoted_in = '[]' WHERE name = ?", (tx.at, name))
-    # A user who chose this login also has a password, and would keep the roles of groups that they have left.
+    # A user who added this login to their account themselves (`is_own_subject`) gets no roles from groups. They can
+    # also log in with a password, so they would keep the roles of groups that they have left.
     if not tx.db.execute("SELECT is_own_subject FROM user WHERE name = ?", (name,)).fetchone()[0]:
         accounts.set_groups(tx, name, groups=command.groups, roles=command.roles, is_operator=command.is_operator)
     issuer, _, sub = command.subject.partition(" ")
-    is_self = True in linked_accounts.origins_of(tx.db, name, issuer, sub)  # a login adds no trust to such a link
+    # If the user has linked this account themselves, the link stays marked that way: a login adds no trust to it.
+    is_self = any(linked_accounts.origins_of(tx.db, name, issuer, sub))
     for login in command.logins:
         linked_accounts.note(tx, name, issuer, sub, login, is_self=is_self)
     return {"name": name}

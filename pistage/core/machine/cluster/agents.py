@@ -24,7 +24,8 @@ from pistage.errors import Code, PistageError
 
 _EPOCHS_GONE = "epochs_gone"  # the highest epoch of all removed agents
 _IS_NEEDED = f"SELECT 1 FROM agent WHERE id = ? AND drain_phase IS NOT 'released' AND {IS_NEEDED}"
-#: Selects the agents for which `AdvanceDrains` is due at a given time, with their next phases.
+#: Selects the agents for which `AdvanceDrains` is due at a given time, with their next phases. After the deadline, the
+#: phase is NULL while the agent is still busy, and then 'released'. An agent that is already in that phase is not due.
 DUE_DRAINS = f"""
 SELECT id, name, IIF({IS_BUSY}, NULL, 'released') AS phase FROM agent
 WHERE drain_until <= ? AND drain_phase IS NOT phase ORDER BY id
@@ -54,10 +55,12 @@ def register(tx: Transaction, command: c.RegisterAgent) -> dict[str, object]:
         incarnation, epoch, state = known
         if incarnation != info.incarnation or state != "up":
             epoch += 1
-    room = info.capacity
+    capacity = info.capacity
     text = codec.to_json(AgentInfo, info)
     row = (info.id, info.name, info.incarnation, epoch, text)
-    tx.db.execute(_UPSERT, (*row, room.cpus_milli, room.memory_bytes, room.gpus, room.slots, command.at))
+    tx.db.execute(
+        _UPSERT, (*row, capacity.cpus_milli, capacity.memory_bytes, capacity.gpus, capacity.slots, command.at)
+    )
     _announce(tx, info.id)
     return {"epoch": epoch}
 
@@ -170,7 +173,8 @@ def remove(tx: Transaction, command: c.RemoveAgent) -> dict[str, object]:
         _lose_attempts(tx, command.agent_id, f"agent {name} was removed")
     tx.db.execute("DELETE FROM agent WHERE id = ?", (command.agent_id,))
     one_task_agents.revoke(tx.db, command.agent_id, tx.at)
-    meta.put(tx.db, {_EPOCHS_GONE: str(max(epoch, int(meta.get(tx.db, _EPOCHS_GONE) or 0)))})
+    highest_epoch = max(epoch, int(meta.get(tx.db, _EPOCHS_GONE) or 0))
+    meta.put(tx.db, {_EPOCHS_GONE: str(highest_epoch)})
     tx.changes.append(AgentRemoved(command.agent_id))
     return {"lost": live}
 
@@ -205,6 +209,7 @@ def _info_in(text: str) -> AgentInfo:
 
 
 def _announce(tx: Transaction, agent_id: str) -> None:
+    """Pass an agent's current row on to the scheduler."""
     row = tx.db.execute(f"{AGENTS} WHERE id = ?", (agent_id,)).fetchone()
     try:
         tx.changes.append(agent_in(row))

@@ -10,7 +10,8 @@ from pistage.core.machine.access import rows
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs.waits import WAIT
 
-#: Statements that shift deadlines, so that the remaining time stays the same.
+#: Statements that shift deadlines, so that the remaining time stays the same. `:at` is the corrected time, and `:by` is
+#: how far the clock was ahead, in milliseconds. A start time after `:at` was set by the wrong clock, and becomes `:at`.
 _WAITS: Final = (
     "UPDATE task SET ready_at = MAX(:at, ready_at - :by) WHERE state = 'queued' AND ready_at > :at",
     "UPDATE task SET cleanup_until = MAX(:at, cleanup_until - :by) WHERE cleanup_until > :at AND finished_at IS NULL",
@@ -50,15 +51,17 @@ _PAUSED: Final = "losses_paused_until"
 
 def turn_back(tx: Transaction, command: TurnBack) -> dict[str, object]:
     """Move the Raft log's clock back from `was` to `at`. Past events retain their recorded times."""
-    given = {"at": command.at, "by": command.was - command.at}
+    parameters = {"at": command.at, "by": command.was - command.at}
     tx.schedules += [
-        schedule_id for (schedule_id,) in tx.db.execute("SELECT id FROM schedule WHERE decided_until > :at", given)
+        schedule_id for (schedule_id,) in tx.db.execute("SELECT id FROM schedule WHERE decided_until > :at", parameters)
     ]
     for statement in (*_WAITS, *_SCHEDULES):
-        tx.db.execute(statement, given)
+        tx.db.execute(statement, parameters)
     tx.access += rows.all_access_changes(tx.db)
-    if (paused := int(meta.get(tx.db, _PAUSED) or 0)) > command.at:
-        meta.put(tx.db, {_PAUSED: str(max(command.at, paused - given["by"]))})
-    if (backup_at := int(meta.get(tx.db, meta.BACKUP_AT) or 0)) > command.at:
-        meta.put(tx.db, {meta.BACKUP_AT: str(backup_at - given["by"])})
+    paused = int(meta.get(tx.db, _PAUSED) or 0)
+    if paused > command.at:
+        meta.put(tx.db, {_PAUSED: str(max(command.at, paused - parameters["by"]))})
+    backup_at = int(meta.get(tx.db, meta.BACKUP_AT) or 0)
+    if backup_at > command.at:
+        meta.put(tx.db, {meta.BACKUP_AT: str(backup_at - parameters["by"])})
     return {}

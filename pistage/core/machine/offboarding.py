@@ -2,6 +2,9 @@
 
 Stopping a trigger or notification channel needs no change to the state, because the creator's role is checked whenever
 the object is used.
+
+A "dependent" is such an object. The "leaver" is the user who loses the role, and the "heir" is the successor who takes
+over the leaver's dependents.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from pistage.value import astuple
 
 #: The key in a command's result that lists the fields of each `Dependent` that was stopped or transferred.
 LOST: Final = "lost"
-_FOR_OTHERS: Final = """
+_TOKENS_FOR_OTHERS: Final = """
 SELECT id, user, COALESCE(project, ''), owner FROM token WHERE owner != user AND ends_at > ? ORDER BY id
 """
 _RETRIED: Final = "SELECT project, owner, known_by, repository_id IS NULL FROM run WHERE id = ?"
@@ -46,11 +49,13 @@ def apply_with_offboarding(
     before = _accounts_changed_by(tx, command)
     if not before or command_version(tx.db) < versions.OFFBOARDING_SINCE:
         return carry_out(tx, command)
+    # Read each user's dependents before the command changes anything, to compare them with the roles afterwards.
+    # `kept` has the repositories and runs that outlast a lapse of the user's roles.
     found = {one.name: tx.db.execute(owners.DEPENDENTS, (one.name, tx.at)).fetchall() for one in before}
     kept = {one.name: organizations.kept_ids(tx.db, one.name) for one in before}
     value = carry_out(tx, command)
     heir = command.heir if isinstance(command, c.RemoveUser | c.RemoveMember) else ""
-    every: list[Dependent] = []
+    all_lost: list[Dependent] = []
     for account in before:
         after = rows.account_of(tx.db, account.name)
         if after is not None and command_version(tx.db) >= versions.ORGANIZATIONS_SINCE:
@@ -61,8 +66,8 @@ def apply_with_offboarding(
             found[account.name], account, after, kept_before=kept[account.name], kept_after=still_kept
         )
         if heir:
-            _refuse_unfit(tx, heir, account.name, lost)
-        every += lost
+            _refuse_unfit_heir(tx, heir, account.name, lost)
+        all_lost += lost
         if isinstance(command, c.LapseGroups) and after is not None:
             _note_lapse(tx, account, after, lost)
         reason = f"{account.name} was removed" if after is None else f"{account.name} has lost their role"
@@ -72,8 +77,8 @@ def apply_with_offboarding(
             else:
                 _end(tx, one, reason)
     extra: dict[str, object] = {}
-    if every or heir:
-        extra[LOST] = [list(astuple(one)) for one in every]
+    if all_lost or heir:
+        extra[LOST] = [list(astuple(one)) for one in all_lost]
     return value | extra
 
 
@@ -82,10 +87,11 @@ def names_of(lost: Iterable[Sequence[Any]]) -> str | int | bool:
 
     Each item of `lost` holds the fields of a `Dependent`.
     """
-    return detail_of([" ".join(filter(None, one[:3])) for one in lost])
+    return detail_of([" ".join(filter(None, one[:3])) for one in lost])  # the kind, project and name
 
 
 def _prepare_version(tx: Transaction, version: int) -> None:
+    """Update the state once for each offboarding rule that the rise to the command version `version` introduces."""
     before = command_version(tx.db)
     if before < versions.OFFBOARDING_SINCE <= version:
         _revoke_left_behind(tx)
@@ -106,7 +112,7 @@ def _revoke_left_behind(tx: Transaction) -> None:
 
     Older masters left such tokens valid, so this runs once when the cluster is upgraded.
     """
-    for token_id, user, project, maker in tx.db.execute(_FOR_OTHERS, (tx.at,)).fetchall():
+    for token_id, user, project, maker in tx.db.execute(_TOKENS_FOR_OTHERS, (tx.at,)).fetchall():
         if not owners.has_role(tx, maker, project, Role.ADMIN):
             rows.remove_tokens(tx, "id = ?", (token_id,))
             tx.decide("tokens.remove", project, token_id, user=user, reason=f"its maker {maker} has lost their role")
@@ -126,6 +132,7 @@ def _demoted_in(command: c.Command, after: Account, found: Iterable[Sequence[Any
 
 
 def _note_lapse(tx: Transaction, before: Account, after: Account, lost: list[Dependent]) -> None:
+    """Add an audit log entry for each role that a user has lost because their groups expired."""
     if before.is_operator != after.is_operator:
         tx.decide("members.lapse", "", before.name, role=owners.OPERATOR, dependents=names_of(map(astuple, lost)))
     for project, role in before.roles.items():
@@ -172,6 +179,7 @@ def _refuse_for_leaver(tx: Transaction, command: c.Command) -> None:
 
 
 def _lacks(tx: Transaction, owner: str, project: str, role: Role) -> bool:
+    """Return whether a user lacks a role. This is never so for a reserved name, or before masters have offboarding."""
     if owner in RESERVED_NAMES or owners.has_role(tx, owner, project, role):
         return False
     return command_version(tx.db) >= versions.OFFBOARDING_SINCE
@@ -194,7 +202,8 @@ def _accounts_changed_by(tx: Transaction, command: c.Command) -> list[Account]:
     return [account for account in accounts if account is not None]
 
 
-def _refuse_unfit(tx: Transaction, heir: str, leaver: str, lost: list[Dependent]) -> None:
+def _refuse_unfit_heir(tx: Transaction, heir: str, leaver: str, lost: list[Dependent]) -> None:
+    """Raise PistageError unless `heir` is another user, with the roles that all transferable dependents need."""
     if heir == leaver:
         raise PistageError(Code.INVALID, f"{leaver} cannot take over from themselves", hint="name another user")
     account = accounts.require_account(tx, heir)

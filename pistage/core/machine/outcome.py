@@ -206,7 +206,8 @@ class Transaction:
         self.runs[run_id] = None
         if self._events >= 1 << _EVENT_BITS:
             return  # the tables are complete without events, so truncate the history instead of crashing
-        self._rows.append(((self.index << _EVENT_BITS) | self._events, run_id, self.at, kind, fields))
+        event_id = first_event_id(self.index) | self._events
+        self._rows.append((event_id, run_id, self.at, kind, fields))
         self._events += 1
 
     def write_events(self) -> None:

@@ -80,7 +80,7 @@ _LEFTOVERS: Final = (
     "DELETE FROM request WHERE key >= ?1 || '/' AND key < ?1 || '0'",
     "DELETE FROM project WHERE name = ?",
 )
-_NAMING: Final = "WHERE EXISTS (SELECT 1 FROM json_each(projects) WHERE value = ?) ORDER BY 1"
+_LISTS_PROJECT: Final = "WHERE EXISTS (SELECT 1 FROM json_each(projects) WHERE value = ?) ORDER BY 1"
 
 
 def carry_out(tx: Transaction, command: c.ProjectCommand) -> dict[str, object]:
@@ -128,6 +128,11 @@ def _put(tx: Transaction, command: c.PutProject) -> dict[str, object]:
 
 
 def _remove(tx: Transaction, command: c.RemoveProject) -> dict[str, object]:
+    """Remove a project and its contents.
+
+    One command removes at most `REMOVALS_MAX` runs. If more are left, `is_removed` in the result is false, and the
+    command must be repeated.
+    """
     name = command.name
     if name == DEFAULT_PROJECT:
         raise PistageError(Code.CONFLICT, f"project {name} cannot be removed", hint="every cluster has it")
@@ -201,17 +206,18 @@ def _names(tx: Transaction, select: str, project: str) -> list[str]:
 
 
 def _remove_rest(tx: Transaction, name: str) -> None:
+    """Delete a project that has no runs left, with its remaining rows, and remember its removal for a while."""
     tx.bundles.extend(bundle for (bundle,) in tx.db.execute("SELECT bundle FROM cache WHERE project = ?", (name,)))
     for sql in _LEFTOVERS:
         tx.db.execute(sql, (name,))
     stored_bytes.forget(tx, name)
     # An agent that loses its last project does not become shared. It takes no work until an administrator reassigns it.
     for agent_id, projects in tx.db.execute(
-        f"SELECT agent_id, projects FROM agent_projects {_NAMING}", (name,)
+        f"SELECT agent_id, projects FROM agent_projects {_LISTS_PROJECT}", (name,)
     ).fetchall():
         agents.set_agent_projects(tx, agent_id, _without(projects, name))
     for digest, projects in tx.db.execute(
-        f"SELECT digest, projects FROM agent_invitation {_NAMING}", (name,)
+        f"SELECT digest, projects FROM agent_invitation {_LISTS_PROJECT}", (name,)
     ).fetchall():
         left = codec.canonical_json(_without(projects, name))
         tx.db.execute("UPDATE agent_invitation SET projects = ? WHERE digest = ?", (left, digest))

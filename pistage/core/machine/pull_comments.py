@@ -1,4 +1,9 @@
-"""Tracks which pull requests need their comment updated. The leader derives the comment's text from the runs."""
+"""Tracks which pull requests need their comment updated. The leader derives the comment's text from the runs.
+
+A comment is due until `is_final` is set in its `pull_comment` row. Each change clears that flag, and stores its log
+index as `fence`. The leader reports the fence that it has read, so a change during the posting keeps the comment due.
+In the queries, ?1 is the repository's id.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +16,8 @@ from pistage.core.machine.outcome import Transaction
 from pistage.core.plans.git import PULL_REQUESTS
 
 _IS_ENABLED: Final = "(SELECT json_extract(spec, '$.has_comments') FROM repository WHERE id = ?1)"
+# Copies the pull requests whose head is the commit ?2 from `head`, and makes their comments due. ?3 is the only ref to
+# copy, or '' for all. ?4 and ?5 are the log index and the time of the change.
 _MARK: Final = f"""
 INSERT INTO pull_comment (repository_id, ref, commit_id, pull_request, files, skips, fence, at, is_final, problem)
 SELECT repository_id, ref, commit_id, pull_request, files, skips, ?4, ?5, 0, '' FROM head
@@ -35,7 +42,7 @@ def mark_outdated(tx: Transaction, repository_id: str, commit: str, ref: str = "
 
 def record_move(tx: Transaction, repository_id: str, move: c.HeadMove) -> None:
     """Follow a pull request to its new head. If it was closed, a comment that is not final yet is still completed."""
-    if not move.after:
+    if not move.after:  # the pull request was closed
         tx.db.execute(_FORGET_CLOSED, (repository_id, move.ref))
     elif move.pull_request is not None:
         mark_outdated(tx, repository_id, move.after, move.ref)
@@ -44,7 +51,9 @@ def record_move(tx: Transaction, repository_id: str, move: c.HeadMove) -> None:
 def record(tx: Transaction, command: c.RecordComment) -> dict[str, object]:
     """Record the outcome of posting a comment."""
     key = (command.repository_id, command.ref)
-    if tx.db.execute(_SET_PROBLEM, (*key, command.problem[: limits.REASON_CHARS_MAX])).rowcount or command.problem:
+    problem = command.problem[: limits.REASON_CHARS_MAX]
+    has_changed = tx.db.execute(_SET_PROBLEM, (*key, problem)).rowcount
+    if has_changed or command.problem:
         tx.subjects += [Subject("repository", *row) for row in tx.db.execute(_NAME, (command.repository_id,))]
     if command.is_final:
         tx.db.execute(f"UPDATE pull_comment SET is_final = 1 WHERE {_OF_REF} AND fence = ?3", (*key, command.fence))

@@ -1,6 +1,13 @@
 """Determines which Git provider accounts pushed a commit, and so caused the commit's runs.
 
 All pushes to the ref since the ref's last run are taken into account.
+
+The result is a `Causes`. Each of its spans is one move of a ref, and is "traced" once the reported pushes form a chain
+from its old commit to its new one. For example, a move from A to C is traced by the pushes A to B and B to C.
+
+A row of the table `push` says that an account moved a ref from `former_id` to `commit_id`. `former_id` is "" if the ref
+was new, and `UNTOLD` if the provider did not report it. With `is_author`, the account did not push, but opened the pull
+request that contained the commit.
 """
 
 from __future__ import annotations
@@ -31,17 +38,21 @@ _FORGE_URL: Final = """
 SELECT json_extract(forge.spec, '$.url') FROM repository
 JOIN forge ON forge.project = repository.project AND forge.name = repository.forge WHERE id = ?
 """
+# Selects the present URL of each Git provider that used to be at ?1. `_OWN_MOVED_TO` takes only the provider of the
+# repository ?2.
 _MOVED_TO: Final = """
 SELECT json_extract(spec, '$.url') FROM forge WHERE ?1 IN (SELECT value FROM json_each(spec, '$.former_urls'))
 """
 _OWN_MOVED_TO: Final = f"{_MOVED_TO} AND (project, name) = (SELECT project, forge FROM repository WHERE id = ?2)"
 _ANY_MOVED_TO: Final = f"{_MOVED_TO} ORDER BY project, name LIMIT 1"
 _HEAD: Final = "SELECT commit_id, causes FROM head WHERE repository_id = ? AND ref = ?"
+# The runs of the repository ?1 for the ref ?2 at the commit ?3, except manual ones.
 _RUNS: Final = """
 FROM run WHERE project = (SELECT project FROM repository WHERE id = ?1)
 AND repository_id = ?1 AND git_ref = ?2 AND git_commit = ?3 AND git_event != 'manual'
 """
 _HAS_RUN: Final = f"SELECT 1 {_RUNS} LIMIT 1"
+# The unary `+` keeps SQLite from choosing an index for the order of ids, instead of one for the conditions.
 _LAST_CAUSES: Final = f"SELECT causes {_RUNS} AND causes IS NOT NULL ORDER BY +id DESC LIMIT 1"
 _PUSHES: Final = "SELECT former_id, account, is_author FROM push WHERE repository_id = ? AND ref = ? AND commit_id = ?"
 _MERGES: Final = """
@@ -62,7 +73,7 @@ def of_commit(
     this move adds.
     """
     former, text = db.execute(_HEAD, (repository_id, ref)).fetchone() or ("", None)
-    before: Causes | None = text and codec.from_json(Causes, text)
+    before: Causes | None = text and codec.from_json(Causes, text)  # those of the ref's current commit, if recorded
     if former == commit:
         return of_past_commit(db, repository_id, ref, commit)
     # Git providers report a tag's previous value as the tag object, not the commit.
@@ -70,11 +81,10 @@ def of_commit(
     # The push that first moved the ref to this commit does not reveal who moved it back there.
     span = RefSpan(ref=ref, before=since, after=commit, is_repeat=_has_run(db, repository_id, ref, commit))
     own = _of_span(db, repository_id, replace(span, commits=between) if between else span, at)
-    return (
-        own
-        if before is None or _has_run(db, repository_id, ref, former)
-        else merge_causes(own, trace_causes(db, before))
-    )
+    if before is None or _has_run(db, repository_id, ref, former):
+        return own
+    # The former commit has had no run, so those who pushed it are also behind this one.
+    return merge_causes(own, trace_causes(db, before))
 
 
 def of_past_commit(db: sqlite3.Connection, repository_id: str, ref: str, commit: str) -> Causes:
@@ -94,9 +104,9 @@ def of_pull_request(db: sqlite3.Connection, repository_id: str, about: PullReque
     For a pull request from a fork, pushes to the branch are not included, because that branch is in another repository.
     """
     own = of_last_push(db, repository_id, about.ref, commit, at)
-    return (
-        own if about.is_fork else merge_causes(own, of_commit(db, repository_id, BRANCHES + about.branch, commit, at))
-    )
+    if about.is_fork:
+        return own
+    return merge_causes(own, of_commit(db, repository_id, BRANCHES + about.branch, commit, at))
 
 
 def of_close(db: sqlite3.Connection, repository_id: str, git: GitFacts, at: int) -> Causes:
@@ -211,13 +221,17 @@ def _trace(
         is_traced = bool(opened_by)
     if span.commits:  # one push can merge several pull requests, as a merge queue does
         for account, is_author, _ in db.execute(_MERGES, (repository_id, span.ref, json.dumps(span.commits))):
-            (authors if is_author else accounts).add(codec.from_json(ForgeAccount, account))
+            target = authors if is_author else accounts
+            target.add(codec.from_json(ForgeAccount, account))
     commits = [span.after]
     for commit in commits:  # the list grows during iteration
         for former, account, is_author in db.execute(_PUSHES, (repository_id, span.ref, commit)).fetchall():
-            (authors if is_author and not is_pull_request else accounts).add(codec.from_json(ForgeAccount, account))
+            # On a pull request's own ref, its author counts like a pusher.
+            target = authors if is_author and not is_pull_request else accounts
+            target.add(codec.from_json(ForgeAccount, account))
             if is_author or is_pull_request:
                 continue
+            # The chain ends at the span's start or the ref's creation. If the start is unknown, one push is enough.
             if former in {"", span.before} or span.before == UNTOLD:
                 is_traced = True
             elif former != UNTOLD and former not in commits and len(commits) < _STEPS_MAX:

@@ -8,6 +8,7 @@ from pistage.core.machine.masters import has_allow_list
 from pistage.core.machine.outcome import Transaction
 from pistage.errors import Code, PistageError
 
+# If ?5 is NULL, an existing queue keeps its `allows_untrusted`, and a new queue does not allow untrusted runs.
 _PUT = """
 INSERT INTO queue (name, priority, run_limit, placing, allows_untrusted) VALUES (?1, ?2, ?3, ?4, COALESCE(?5, 0))
 ON CONFLICT (name) DO UPDATE
@@ -24,8 +25,9 @@ def carry_out(tx: Transaction, command: c.QueueCommand) -> dict[str, object]:
 def _put(tx: Transaction, command: c.PutQueue) -> dict[str, object]:
     """Change the settings of a queue. Runs that have started are not affected."""
     queue = command.queue
-    is_open = command.allows_untrusted if has_allow_list(tx.db) else True
-    tx.db.execute(_PUT, (queue.name, queue.priority, queue.limit, queue.placing, is_open))
+    # Until all masters restrict untrusted runs by an allow-list, every queue accepts them.
+    allows_untrusted = command.allows_untrusted if has_allow_list(tx.db) else True
+    tx.db.execute(_PUT, (queue.name, queue.priority, queue.limit, queue.placing, allows_untrusted))
     tx.changes.append(QueueChanged(queue))
     return {}
 

@@ -22,6 +22,13 @@ PINS_TASKS: Final = "(agent.state = 'up' AND agent.drain_phase IS NOT 'released'
 #: SQL expression: whether unfinished tasks need networks or volumes on the agent in an `agent` row. It has two forms,
 #: for speed. For a one-task agent it reads that agent's few attempts, since such agents are removed very often. For
 #: other agents, which may have a long history of attempts, it reads the running runs instead.
+#:
+#: - First form, for an ordinary agent: take each gang of a running run that has an unfinished task, and test whether
+#:   this is the agent of one of them.
+#: - Second form, for a one-task agent: take each gang for which this agent has had an attempt, and test whether one of
+#:   them is still on this agent and has an unfinished task.
+#:
+#: Both name their gangs `task`, because `COLOCATION_AGENT` reads `task.run_id` and `task.gang`.
 IS_NEEDED: Final = f"""IIF({ONCE} IS NULL,
 agent.id IN (SELECT COALESCE({COLOCATION_AGENT}, '') FROM (
   SELECT DISTINCT task.run_id, task.gang FROM run CROSS JOIN task ON task.run_id = run.id

@@ -12,7 +12,11 @@ from pistage.core import codec, limits
 from pistage.core.attempt_events import ImageResolved
 from pistage.core.machine.outcome import Transaction
 
-# Jobs carried over by a retry count too. Reused results do not, because they can be arbitrarily old.
+# Given an attempt's id and an image name, selects the shared digest that a job of the same matrix has recorded.
+# `attempt.images` is JSON that maps each image name to [digest, whether the matrix shares it].
+#
+# Jobs carried over by a retry count too, with the attempts of their original run, `kept_from`. Reused results, which
+# have a `kept_position`, do not count, because they can be arbitrarily old.
 _OF_MATRIX: Final = """
 SELECT json_extract(image.value, '$[0]')
 FROM attempt AS asking JOIN task AS own USING (run_id, position)
@@ -33,7 +37,8 @@ def record_image(tx: Transaction, event: ImageResolved) -> str:
     first = tx.db.execute(_OF_MATRIX, (event.attempt_id, event.name)).fetchone() if event.is_shared else None
     digest: str = event.digest if first is None else first[0]
     (stored,) = tx.db.execute("SELECT images FROM attempt WHERE id = ?", (event.attempt_id,)).fetchone()
-    images = json.loads(stored or "{}") | {event.name: [digest, event.is_shared and bool(digest)]}
+    is_shared = event.is_shared and bool(digest)
+    images = json.loads(stored or "{}") | {event.name: [digest, is_shared]}
     if len(images) <= limits.PLAN_STEPS_MAX + limits.SERVICES_MAX:
         tx.db.execute("UPDATE attempt SET images = ? WHERE id = ?", (codec.canonical_json(images), event.attempt_id))
     return digest

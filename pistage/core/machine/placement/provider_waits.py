@@ -13,7 +13,9 @@ from pistage.core.plans.plan import Backoff
 #: Every try is an attempt that starts containers, so half an hour should take no more than about twenty.
 BACKOFF: Final = Backoff(initial_s=5.0, max_s=120.0, jitter=0.2)
 
-# The outage began with the first such attempt after the last one that got past the provider or spent a retry.
+# For the task ?1, ?2 (its run and position) and its current attempt ?3, selects when the outage began, how many
+# attempts it has returned, and whether the current attempt has started a step. Those attempts have the failure `pull`.
+# They count only since the last attempt that was not returned, which got past the provider or spent a retry.
 _OUTAGE: Final = """
 SELECT MIN(finished_at), COUNT(*),
   EXISTS (SELECT 1 FROM step WHERE attempt_id = ?3 AND started_at IS NOT NULL)
@@ -26,4 +28,7 @@ FROM attempt WHERE run_id = ?1 AND position = ?2 AND is_returned AND failure = '
 def deadline_and_tries(tx: Transaction, key: TaskKey, attempt_id: str, wait_ms: int) -> tuple[int, int] | None:
     """Return when a task stops waiting, and the number of its earlier tries. Return None if a step has started."""
     since, tries, has_begun = tx.db.execute(_OUTAGE, (*key.id, attempt_id)).fetchone()
-    return None if has_begun else (min(since or tx.at, tx.at) + wait_ms, tries)
+    if has_begun:
+        return None
+    outage_began_at = min(since, tx.at) if since else tx.at
+    return outage_began_at + wait_ms, tries

@@ -16,9 +16,12 @@ from pistage.core.plans.plan import FailureClass
 #: How often agents may give back the same task, by failure class. After that, it counts as a failure. The limit is
 #: needed because the task is requeued without backoff, and most rejections would recur on every agent.
 RETURNS_MAX: Final[dict[FailureClass | None, int]] = {FailureClass.LOST: 20, FailureClass.REFUSED: 2}
-# Delay before rescheduling: the task would go to the same agent until that also gives back its co-located tasks.
+# The delay before a task with co-located tasks (a "gang") is rescheduled. Without it, the task would go straight back
+# to the same agent, until that agent has given back the other tasks too.
 _GANG_WAIT_MS: Final = 3_000
 
+# For the task ?1, ?2 (its run and position), also selects how often it was returned with the failure class ?3, and
+# whether its current attempt has started a step.
 _RETURNED: Final = """
 SELECT gang, ready_at,
   (SELECT COUNT(*) FROM attempt WHERE run_id = ?1 AND position = ?2 AND is_returned AND failure = ?3),
@@ -38,7 +41,9 @@ def mark_returned(tx: Transaction, key: TaskKey, attempt_id: str, result: Result
     gang, ready_at, count, has_begun = tx.db.execute(_RETURNED, (*key.id, result.failure)).fetchone()
     if has_begun or count >= RETURNS_MAX.get(result.failure, 0):
         return None
-    return ready_at, tx.at + _GANG_WAIT_MS if release(tx, key, attempt_id, gang) else 0
+    is_still_bound = release(tx, key, attempt_id, gang)
+    not_before = tx.at + _GANG_WAIT_MS if is_still_bound else 0
+    return ready_at, not_before
 
 
 def release(tx: Transaction, key: TaskKey, attempt_id: str, gang: str | None) -> bool:

@@ -1,4 +1,7 @@
-"""Creates, configures, freezes and deletes deployment environments."""
+"""Creates, configures, freezes and deletes deployment environments.
+
+In the queries, ?1 to ?3 are the project, name and scope of an `EnvironmentKey`.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +28,8 @@ IS_PAUSED: Final = "freeze_reason || rollback_run || lost_run != ''"
 _CREATE: Final = """
 INSERT INTO environment (project, name, scope, fence, is_known, rule, created_index) VALUES (?, ?, ?, 0, ?, '{}', ?)
 """
+# Selects the project's environments that have a rule or are paused, and that a task in the scope ?3 may have meant:
+# those of that scope and the shared ones. The scope `SUBMITTED`, on either side, matches every other.
 _PROTECTED: Final = f"""
 SELECT name FROM environment WHERE project = ?1 AND (scope IN (?3, '{SHARED}') OR '{SUBMITTED}' IN (scope, ?3))
 AND (json_array_length(rule, '$.repositories') OR {IS_PAUSED}) ORDER BY name
@@ -52,8 +57,9 @@ def put(tx: Transaction, command: c.PutEnvironment) -> dict[str, object]:
     old = codec.from_json(EnvironmentRule, stored)  # masters of different releases have stored different defaults
     if begin_creation(tx, command.create_key) and old.repositories:
         raise already_exists("rule of the environment", command.name)
-    # Cloud providers may trust the subject that the tokens had before environments had their own. An environment of
-    # that time therefore keeps the old subject until it gets approvers.
+    # Identity tokens did not always have a subject of their environment's own, and cloud providers may still trust the
+    # old subject. An environment from that time, whose `created_index` is 0, therefore keeps the old subject until it
+    # gets approvers.
     is_own = bool(created_index or rule.approved_by or old.owns_subject)
     text = codec.to_json(EnvironmentRule, replace(rule, repository_ids=tuple(ids), owns_subject=is_own and bool(ids)))
     tx.db.execute(f"UPDATE environment SET rule = ?4, fence = ?5 WHERE {NAMED}", (*key, text, tx.index))
@@ -65,13 +71,15 @@ def put(tx: Transaction, command: c.PutEnvironment) -> dict[str, object]:
 def freeze(tx: Transaction, command: c.FreezeEnvironment) -> None:
     """Freeze or unfreeze an environment."""
     key = environment_scopes.find(tx.db, command.project, command.name, command.repository)
-    values = (*key, command.reason, command.reason and command.owner)
+    frozen_by = command.owner if command.reason else ""  # an empty reason ends the freeze
+    values = (*key, command.reason, frozen_by)
     tx.db.execute(f"UPDATE environment SET freeze_reason = ?4, frozen_by = ?5 WHERE {NAMED}", values)
     pauses.revoke(tx, key, PauseKind.FREEZE)
     _decide_again(tx, key)
 
 
 def _decide_again(tx: Transaction, key: EnvironmentKey) -> None:
+    """Make the leader reconsider the deployments that wait for an environment."""
     sql = f"UPDATE deployment SET is_stale = 1 WHERE project = ? AND environment = ? AND state IN {WAITING}"
     tx.db.execute(sql, (key.project, key.name))  # in all scopes, because `reassign_all` may have moved some
     tx.has_due_tasks = True
@@ -95,6 +103,7 @@ def create(tx: Transaction, key: EnvironmentKey) -> str:
         (count,) = tx.db.execute("SELECT COUNT(*) FROM environment WHERE project = ?", (key.project,)).fetchone()
         if count >= limits.ENVIRONMENTS_MAX:
             return f"the project has {count:,} environments, which is the limit: remove some by pistage environment rm"
+        # After a restore, the environment may have had deployments that the backup does not know.
         is_known = meta.get(tx.db, meta.WAS_RESTORED) is None
         tx.db.execute(_CREATE, (*key, is_known, tx.index if environment_scopes.is_scoped(tx.db) else 0))
     return ""

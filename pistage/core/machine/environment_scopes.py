@@ -1,7 +1,8 @@
 """Determines which environment a name refers to, since each repository of a project can have its own `production`.
 
 An environment is identified by its project, name and scope. A name is either shared by the project, or used by any
-number of repositories for their own environments.
+number of repositories for their own environments. An orphan is an environment whose scope names no existing
+repository, for example after the repository was renamed.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ JOIN environment ON {OF_DEPLOYMENT} WHERE task.run_id = ? AND task.position = ?
 """
 #: Selects the scopes in which a project has an environment with a given name.
 SCOPES: Final = "SELECT scope FROM environment WHERE project = ? AND name = ? ORDER BY scope"
+# Selects the most recently changed orphan with the name ?2 in the project ?1.
 _ORPHAN: Final = """
 SELECT scope, rule, home_id FROM environment WHERE project = ?1 AND name = ?2
 AND NOT EXISTS (SELECT 1 FROM repository WHERE repository.project = ?1 AND repository.name = scope)
@@ -86,9 +88,9 @@ def assign(tx: Transaction, task_id: tuple[str, int], *, may_adopt: bool = False
     """
     if not is_scoped(tx.db):
         return
-    project, name, old, repository = tx.db.execute(_TARGET, task_id).fetchone()
+    project, name, current_scope, repository = tx.db.execute(_TARGET, task_id).fetchone()
     scopes = _scopes(tx.db, project, name)
-    wanted = (repository, SHARED) if repository else (SHARED, old, *scopes)
+    wanted = (repository, SHARED) if repository else (SHARED, current_scope, *scopes)  # in order of preference
     existing = [one for one in wanted if one in scopes]
     scope = existing[0] if existing else (repository or SUBMITTED)
     orphan = None if scope in scopes else tx.db.execute(_ORPHAN, (project, name)).fetchone()
@@ -113,6 +115,8 @@ def prepare_for_rule(
     """Return the environment that an admin configures for `repositories`, and change its scope if necessary.
 
     The environment may not exist yet. An existing shared environment stays shared unless `is_shared` is false.
+    A rule for several repositories makes it shared. A single repository without an environment of its own takes over
+    the shared one or an orphan. Below, `key` is the resulting environment, and `source` is the scope that it has now.
     """
     scopes = _scopes(tx.db, project, name)
     if not is_scoped(tx.db):
@@ -147,6 +151,7 @@ def _scopes(db: sqlite3.Connection, project: str, name: str) -> list[str]:
 
 def _move(tx: Transaction, key: EnvironmentKey, scope: str, *, is_new_owner: bool) -> None:
     """Move an environment and its history to another scope. A new owner does not inherit its secrets."""
+    # A new `created_index` gives the environment a new `IDENTITY`, to which the old secrets are not bound.
     move = f"UPDATE environment SET scope = ?4, fence = ?5, created_index = IIF(?6, ?5, created_index) WHERE {NAMED}"
     tx.db.execute(move, (*key, scope, tx.index, is_new_owner))
     tx.db.execute(f"UPDATE deployment SET scope = ?4 WHERE {HERE}", (*key, scope))

@@ -13,6 +13,8 @@ from pistage.core.machine.outcome import Transaction
 #: pipeline file without notice, so its failure must expire.
 IS_CURRENT: Final = """(failing_notice.at > ?1 OR EXISTS (
   SELECT 1 FROM receiver WHERE receiver.project = failing_notice.project AND name = failing_notice.receiver))"""
+# The first four columns identify the destination: (project, channel, '', 0) for a channel, and (project, '', pipeline,
+# index in `notify`) for a URL in a pipeline file.
 _RESULT: Final = """
 SELECT project, COALESCE(receiver, ''), IIF(receiver IS NULL, pipeline, ''), IIF(receiver IS NULL, notify, 0),
   state = 'delivered', reason

@@ -9,12 +9,14 @@ from typing import Final
 from pistage.core.machine.outcome import Transaction
 from pistage.core.model import State
 
+# The unary `+` keeps SQLite from using an index on `state`, so that it looks the rows up by `run_id`.
 _IS_ASKING: Final = "SELECT 1 FROM approval WHERE run_id = ? AND +state = 'waiting'"
 _END: Final = """
 UPDATE run SET idle_since = NULL, idle_ms = idle_ms + IIF(started_at IS NULL, 0, :ms),
   idle_before_start_ms = idle_before_start_ms + IIF(started_at IS NULL, :ms, 0)
 WHERE id = :run_id
 """
+# A run became idle when its first pending approval was requested, or when its last task finished, whichever is later.
 _BEGIN_ALL: Final = """
 UPDATE run SET idle_since = MAX(
   (SELECT MIN(asked_at) FROM approval WHERE run_id = run.id AND +state = 'waiting'),

@@ -3,6 +3,11 @@ patterns.
 
 A pattern is stale if it matched files in that run and matches none now, for example because a directory has moved. The
 record outlives its run, so that neither retention nor a series of failures can hide this.
+
+A row of `last_pass` is identified by its repository, ref, project, pipeline, task and key. The key is `paths` or
+`reuse.paths`. The task "" stands for the whole file, whose `paths` are in `on`. A run of a working tree has "" as its
+repository and ref, and its name as the pipeline. In the SQL, `planned` is the matrix if `task` is one of its jobs, and
+otherwise `task` itself.
 """
 
 from __future__ import annotations
@@ -19,7 +24,8 @@ ANY_REF: Final = "*"
 #: SQL expression: the name under which the passes of `task` with `reuse` are recorded. A matrix job counts for its
 #: matrix, `planned`, unless it has patterns of its own.
 REUSE_NAME: Final = "IIF(instr(json_extract(planned.spec, '$.reuse.paths'), '{{'), task.name, planned.name)"
-# `{key}` and `{task}` are SQL expressions.
+# The template for recording a pass, unless a later run has one. `{task}`, `{commit}` and `{patterns}` are SQL
+# expressions, and `{source}` is a FROM clause with its conditions.
 _RECORD: Final = """
 INSERT INTO last_pass (project, repository_id, ref, pipeline, task, key, run_id, commit_id, patterns)
 SELECT run.project, COALESCE(run.repository_id, ''), IIF(run.repository_id IS NULL, '', run.git_ref),
@@ -52,6 +58,7 @@ ON (result.repository_id, result.ref, result.file, result.key) = (run.repository
 AND result.task IN (planned.name, '')
 WHERE task.run_id = ? AND task.position = ? AND run.git_event IN ('push', 'pull_request') AND {_IS_LATEST}""",
 )
+# Records a pass for a task with `reuse`, except in a manual or remote run.
 _FOR_REUSE: Final = _RECORD.format(
     key="reuse.paths",
     task=REUSE_NAME,
@@ -61,6 +68,7 @@ _FOR_REUSE: Final = _RECORD.format(
 WHERE task.run_id = ? AND task.position = ? AND run.git_event != 'manual' AND NOT {IS_REMOTE}
 AND IIF(run.repository_id IS NULL, task_key.patterns != '[]', {_IS_LATEST})""",
 )
+# Copies the records that a trusted run has just written to the pseudo-ref `ANY_REF`.
 _FOR_ANY_REF: Final = f"""
 INSERT INTO last_pass (project, repository_id, ref, pipeline, task, key, run_id, commit_id, patterns)
 SELECT pass.project, pass.repository_id, '{ANY_REF}', pass.pipeline, pass.task, pass.key, run.id, pass.commit_id,
@@ -74,6 +82,9 @@ SET run_id = excluded.run_id, commit_id = excluded.commit_id, patterns = exclude
 WHERE excluded.run_id > last_pass.run_id
 """
 # The jobs of a dynamic matrix may have new names in every run, so only the newest records of a matrix are kept.
+# ?1 and ?2 are the matrix's run and position, and ?3 is a ref, or NULL for the run's own. A job's name starts with that
+# of its matrix and a colon. `;` is the next character after `:`, so the range selects exactly those names.
+# `LIMIT -1 OFFSET n` selects all rows after the first n.
 _OLDEST_JOBS: Final = f"""
 DELETE FROM last_pass WHERE (repository_id, ref, project, pipeline, task, key) IN (
   SELECT pass.repository_id, pass.ref, pass.project, pass.pipeline, pass.task, pass.key
@@ -84,6 +95,8 @@ DELETE FROM last_pass WHERE (repository_id, ref, project, pipeline, task, key) I
   AND pass.task > task.name || ':' AND pass.task < task.name || ';'
   ORDER BY pass.run_id DESC, pass.task, pass.key LIMIT -1 OFFSET {2 * limits.LEGS_MAX})
 """
+# For the upgrade: the successful results that earlier releases stored. `{}` completes the condition on the result's
+# key, which is '' for `paths`.
 _FROM_RESULTS: Final = """
 task_result AS result JOIN run ON run.id = result.run_id
 LEFT JOIN task ON task.run_id = result.run_id AND task.position = result.position
@@ -113,7 +126,9 @@ def record(tx: Transaction, task: TaskKey) -> None:
     A file pattern of the task is outdated if it matched files in the baseline run and later matches none. Reusing an
     earlier result counts as passing. Only tasks that run on a commit or in a local run are recorded.
     """
-    if sum(tx.db.execute(statement, task.id).rowcount for statement in (_FOR_PATHS, _FOR_REUSE)):
+    recorded = tx.db.execute(_FOR_PATHS, task.id).rowcount
+    recorded += tx.db.execute(_FOR_REUSE, task.id).rowcount
+    if recorded:
         tx.db.execute(_FOR_ANY_REF, task.id)
 
 

@@ -2,7 +2,7 @@
 
 The result is tracked separately for each Git ref, event type and schedule. It comes from the run that was created last,
 which is not always the run that finished last. A retry takes the position of the original run in that order, because
-both have the same commit.
+both have the same commit. Each such combination of a pipeline, ref, event type and schedule is called a lane.
 """
 
 from __future__ import annotations
@@ -43,6 +43,8 @@ def note_result(db: sqlite3.Connection, run_id: str) -> bool:
 def _first_number(db: sqlite3.Connection, run_id: str, last_id: str, last_number: int) -> int:
     """Return the number of the original run in the chain of retries that leads to `run_id`, or 0 if that run was
     deleted.
+
+    The search can stop at `last_id`, the lane's latest run, whose original number `last_number` is already known.
     """
     while run_id != last_id:
         if (row := db.execute("SELECT retry_of, number FROM run WHERE id = ?", (run_id,)).fetchone()) is None:

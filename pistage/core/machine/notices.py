@@ -1,6 +1,7 @@
 """Stores notifications ("notices"), notification channels ("receivers") and delivery attempts.
 
-A notification is created in the same transaction as the event that causes it, so none can be lost.
+A notification is created in the same transaction as the event that causes it, so none can be lost. Each is a row of
+`delivery`. For missed occurrences of a schedule, the column `run_id` holds the id of the schedule.
 """
 
 from __future__ import annotations
@@ -65,6 +66,7 @@ VALUES (?, ?, ?, ?, ?, ?, ?, 0, ?, ?, ?, NULL, ?, ?, ?, ?, ?)
 _LAST = "SELECT COALESCE(MAX(position), 0) FROM delivery WHERE run_id = ?"
 _SCHEDULE = "SELECT project, owner, repository_id FROM schedule WHERE id = ?"
 _RUN_SINCE = "SELECT 1 FROM run WHERE schedule_id = ? AND nominal > ? LIMIT 1"
+# Whether none of a schedule's last three occurrences has started a run.
 _IS_STALLED = """
 SELECT SUM(run_id IS NULL) = 3 FROM (SELECT run_id FROM fire WHERE schedule_id = ? ORDER BY nominal DESC LIMIT 3)
 """
@@ -76,11 +78,13 @@ _FORGET_MISSED = """
 DELETE FROM delivery WHERE run_id = ?1 AND state != 'waiting'
 AND position < (SELECT MAX(position) FROM delivery WHERE run_id = ?1)
 """
+# Selects the pending notifications beyond the newest ?. `LIMIT -1` means no limit.
 _OLDEST = """
 SELECT run_id, position FROM delivery WHERE state = 'waiting'
 ORDER BY created_at DESC, run_id DESC, position DESC LIMIT -1 OFFSET ?
 """
-# Drop notifications from the project that has the most, starting with those of untrusted runs.
+# Drop notifications from the project that has the most, starting with those of untrusted runs. Each project's
+# notifications are numbered, trusted and new ones first. Sorting by that number puts the longest list's tail last.
 _OLDEST_OF_FULLEST = """
 SELECT run_id, position FROM delivery LEFT JOIN run ON run.id = run_id WHERE delivery.state = 'waiting'
 ORDER BY ROW_NUMBER() OVER (
@@ -229,21 +233,26 @@ def times_missed(tx: Transaction, schedule_id: str, missed: MissedTimes) -> None
     """
     if command_version(tx.db) < versions.CHATS_SINCE:
         return
-    told_at, text = tx.db.execute(_LAST_MISSED, (schedule_id,)).fetchone() or (0, "")
-    told: MissedTimes | None = codec.from_json_or_none(MissedTimes, text)
+    previous_at, text = tx.db.execute(_LAST_MISSED, (schedule_id,)).fetchone() or (0, "")
+    previous: MissedTimes | None = codec.from_json_or_none(MissedTimes, text)
     occasions: frozenset[str] = frozenset({NoticeEvent.MISSED})
     knows_stalls = command_version(tx.db) >= versions.STALLED_SCHEDULES_SINCE
     if knows_stalls and tx.db.execute(_IS_STALLED, (schedule_id,)).fetchone()[0]:
         missed = replace(missed, is_stalled=True)
         occasions = occasions | {State.FAILED}
-    if told is not None and told_at == tx.at:  # created by the same command, so not sent yet
-        both = replace(told, last=missed.last, count=told.count and missed.count and told.count + missed.count)
-        tx.db.execute(_EXTEND_MISSED, (codec.to_json(MissedTimes, both), schedule_id, told_at))
+    if previous is not None and previous_at == tx.at:  # created by the same command, so not sent yet
+        # A count of None means too many to count, and then so is the sum.
+        total = previous.count and missed.count and previous.count + missed.count
+        both = replace(previous, last=missed.last, count=total)
+        tx.db.execute(_EXTEND_MISSED, (codec.to_json(MissedTimes, both), schedule_id, previous_at))
         return
-    if told is not None:
-        has_run = tx.db.execute(_RUN_SINCE, (schedule_id, told.last)).fetchone() is not None
-        if 0 <= tx.at - told_at < (limits.MISSED_QUIET_MS if has_run else limits.MISSED_REMINDER_MS):
-            if told.is_stalled or not missed.is_stalled:
+    if previous is not None:
+        has_run = tx.db.execute(_RUN_SINCE, (schedule_id, previous.last)).fetchone() is not None
+        quiet_ms = limits.MISSED_QUIET_MS if has_run else limits.MISSED_REMINDER_MS
+        if 0 <= tx.at - previous_at < quiet_ms:
+            # During the quiet time, only a new stall is reported, and only to those who follow failures.
+            is_newly_stalled = missed.is_stalled and not previous.is_stalled
+            if not is_newly_stalled:
                 return
             occasions -= {NoticeEvent.MISSED}
     project, owner, repository_id = tx.db.execute(_SCHEDULE, (schedule_id,)).fetchone()
@@ -280,13 +289,16 @@ def _create(tx: Transaction, about: _Subject) -> None:
     if command_version(tx.db) >= versions.OFFBOARDING_SINCE:
         due = [replace(one, problem=one.problem or _stop_reason(tx, about, one.receiver)) for one in due]
     (last,) = tx.db.execute(_LAST, (about.id,)).fetchone()
-    missed = about.missed and codec.to_json(MissedTimes, about.missed)
+    missed = None if about.missed is None else codec.to_json(MissedTimes, about.missed)
+    is_fixed = True if NoticeEvent.FIXED in about.occasions else None  # the column is NULL instead of 0
     for position, one in enumerate(due, last + 1):
         is_over = bool(one.problem)
         verdict = NoticeState.GIVEN_UP if is_over else NoticeState.WAITING
-        times = (None if is_over else tx.at, tx.at, tx.at if is_over else None)
+        due_at = None if is_over else tx.at
+        ended_at = tx.at if is_over else None
+        times = (due_at, tx.at, ended_at)
         head = (about.id, position, about.project, about.pipeline, one.receiver, one.notify, verdict)
-        details = (about.approval, NoticeEvent.FIXED in about.occasions or None, missed, about.pause)
+        details = (about.approval, is_fixed, missed, about.pause)
         tx.db.execute(_INSERT, (*head, *times, one.problem, *details))
         tx.deliveries.append((about.id, position))
         if is_over:
@@ -304,14 +316,16 @@ def _is_meant(tx: Transaction, about: _Subject) -> bool:
     if about.missed is None:
         return matches_pipeline_rule(tx.db, about.id)
     named = repository_named_in(tx.db, about.project, about.pipeline)
-    return (named and named[0]) == about.repository_id
+    named_repository_id = None if named is None else named[0]
+    return named_repository_id == about.repository_id
 
 
 def _due(pipeline: str, about: _Subject, receivers: dict[str, Receiver]) -> Iterator[_Due]:
     """Yield the notifications to send about a run or schedule.
 
     Those that the pipeline file requests come first. Then each notification channel that subscribes to the pipeline
-    gets a notification, unless the file has already named that channel.
+    gets a notification, unless the file has already named that channel. If `pipeline` is "", the event is not meant for
+    subscriptions to the pipeline's full name.
     """
     told: set[str] = set()
     for number, notify in enumerate(about.notifies):
@@ -337,12 +351,12 @@ def _stop_reason(tx: Transaction, about: _Subject, receiver: str | None) -> str:
     if receiver is not None:
         (maker,) = tx.db.execute(_MAKER, (about.project, receiver)).fetchone()
         reason = owners.stop_reason(tx, about.project, maker, owners.DependentKind.RECEIVER, receiver)
-        return reason and f"its receiver has stopped: {reason}"
+        return f"its receiver has stopped: {reason}" if reason else reason
     if about.repository_id is not None:
         return ""
     holders = rows.credential_holders(about.owner, tx.db.execute(_KNOWN_BY, (about.id,)).fetchone()[0])
     leaver = owners.first_without_role(tx, holders, about.project, Role.VIEWER)
-    return leaver and f"its address is from {leaver}, who has no role in the project any more"
+    return f"its address is from {leaver}, who has no role in the project any more" if leaver else leaver
 
 
 def _give_up_excess(tx: Transaction) -> None:

@@ -1,4 +1,9 @@
-"""Decides which deployments and runs are retained for rollbacks and for the history of an environment."""
+"""Decides which deployments and runs are retained for rollbacks and for the history of an environment.
+
+`begun` numbers the deployments of an environment in the order in which they took its lock. Deployments of the same
+contents have the same `release`. `is_kept` protects a deployment's run from deletion. In `_KEEP` and `_TARGETS`, ?1 to
+?3 identify the environment, and ?4 is `begun` of the deployment that has just succeeded.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +29,7 @@ IS_RELEASE: Final = f"""
 (EXISTS (SELECT 1 FROM deployment WHERE deployment.run_id = run.id AND {_IS_KEPT})
  OR EXISTS (SELECT 1 FROM kept_task JOIN deployment USING (run_id) WHERE kept_from = run.id AND {_IS_KEPT}))
 """
+# Of the kept deployments and the new one, keeps only the latest deployment of each of the most recent releases.
 _KEEP: Final = f"""
 UPDATE deployment SET is_kept = begun IN (
   SELECT MAX(begun) FROM deployment WHERE {HERE} AND (is_kept OR begun = ?4)
@@ -31,7 +37,9 @@ UPDATE deployment SET is_kept = begun IN (
 WHERE {HERE} AND (is_kept OR begun = ?4)
 """
 # Selects each task's current release and the targets of two rollbacks. `_KEEP` alone would drop these if other tasks
-# deploy more often, or after many rollbacks.
+# deploy more often, or after many rollbacks. The inner query ranks each task's releases from the newest. It leaves out
+# deployments whose tests have not passed, and those that the very next deployment rolled back. In command versions
+# before HELD_DEPLOYMENTS_SINCE, a rollback of any pipeline counts for that.
 _TARGETS: Final = f"""
 SELECT last FROM (
   SELECT MAX(begun) AS last, ROW_NUMBER() OVER (PARTITION BY pipeline, task ORDER BY MAX(begun) DESC) AS rank

@@ -1,4 +1,8 @@
-"""Holds deployments back, and asks the leader for a new verdict whenever their situation changes."""
+"""Holds deployments back, and asks the leader for a new verdict whenever their situation changes.
+
+`is_stale = 1` marks a deployment that awaits a verdict. `age` orders deployments by their creation, so a lower value
+is an older deployment. An environment's `fence` changes whenever its history or rule does.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +19,8 @@ from pistage.core.repositories.environments import DeploymentState
 
 _STATE: Final = "SELECT state FROM deployment WHERE run_id = ? AND position = ?"
 _MAKE_DUE: Final = "UPDATE deployment SET state = 'due', is_stale = 1 WHERE run_id = ? AND position = ?"
+# Records who approved the deployment at run ?1 and position ?2. If the approval is an admin's confirmation of the
+# deployment order, it also records the environment's fence at that moment.
 _CONFIRM: Final = f"""
 UPDATE deployment SET approved_by = (SELECT decided_by FROM approval WHERE run_id = ?1 AND position = ?2),
   confirmed_fence = IIF(state != 'confirming', confirmed_fence, (
@@ -22,10 +28,12 @@ UPDATE deployment SET approved_by = (SELECT decided_by FROM approval WHERE run_i
 WHERE run_id = ?1 AND position = ?2
 """
 # Newer deployments that wait for the lock are excluded, because they are checked when their turn comes.
+# ?1 to ?3 identify the environment, and ?4 is the age of the lock's holder. With ?5, rollbacks are never excluded.
 _COMPARE_AGAIN: Final = f"""
 UPDATE deployment SET is_stale = 1 WHERE {HERE} AND state IN {WAITING}
 AND (state != 'queued' OR age < ?4 OR is_rollback AND ?5)
 """
+# Selects the deployment that an attempt belongs to, if exactly one step of the attempt has started.
 _OF_ATTEMPT: Final = """
 SELECT project, environment, scope, age FROM attempt JOIN task USING (run_id, position)
 JOIN deployment ON deployment.run_id = task.run_id AND deployment.position = COALESCE(task.leg_of, task.position)
@@ -33,6 +41,7 @@ WHERE attempt.id = ? AND (SELECT COUNT(*) FROM step WHERE attempt_id = attempt.i
 """
 _AFTER_RESTORE: Final = (
     "UPDATE environment SET is_known = 0",
+    # `allowed` concatenates the kinds of pauses that a deployment may pass. The new restore needs a new permission.
     "UPDATE deployment SET allowed = replace(allowed, 'restore', '') WHERE instr(allowed, 'restore')",
     f"""DELETE FROM approval WHERE (run_id, position) IN (
           SELECT run_id, position FROM deployment WHERE state IN {WAITING})""",
@@ -75,19 +84,23 @@ def note_approval(tx: Transaction, key: TaskKey) -> bool:
 
 def set_wait_reason(tx: Transaction, key: TaskKey, reason: Reason | str) -> bool:
     """Set the reason that is shown for a waiting task, and return whether it has changed."""
-    tx.runs[key.run_id] = None
+    tx.runs[key.run_id] = None  # adds the run to the ordered set of changed runs
     sql = "UPDATE task SET reason = ?3 WHERE run_id = ?1 AND position = ?2 AND reason != ?3"
     return tx.db.execute(sql, (*key.id, stored_reason(tx, reason))).rowcount > 0
 
 
 def compare_again(tx: Transaction, place: Sequence[str], age: int) -> None:
-    """Ask the leader which waiting deployments the holder of an environment's lock, whose age is `age`, supersedes."""
+    """Ask the leader to check which waiting deployments are superseded by the one that holds the environment's lock.
+
+    `place` is the environment's project, name and scope, and `age` is that of the lock's holder.
+    """
     tx.has_due_tasks |= tx.db.execute(_COMPARE_AGAIN, (*place, age, environment_scopes.is_scoped(tx.db))).rowcount > 0
 
 
 def note_step(tx: Transaction, attempt_id: str) -> None:
     """Record that a step has started. The first step of a deployment supersedes the older deployments."""
-    if (row := tx.db.execute(_OF_ATTEMPT, (attempt_id,)).fetchone()) and environment_scopes.is_scoped(tx.db):
+    row = tx.db.execute(_OF_ATTEMPT, (attempt_id,)).fetchone()
+    if row and environment_scopes.is_scoped(tx.db):
         project, environment, scope, age = row
         compare_again(tx, (project, environment, scope), age)
 

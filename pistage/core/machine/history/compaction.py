@@ -16,11 +16,14 @@ from pistage.core.machine.outcome import Transaction
 from pistage.core.model import INSTANT_MAX, State
 from pistage.core.plans.secrets import KEPT_PASSWORD
 
-# The counts come from indexes, without reading the task rows. A matrix counts as one task until its jobs are created,
-# and then only the jobs count. So does a call with its members.
+# The number of tasks that are assigned to an agent, but still wait for capacity there. Their stored state is `running`,
+# but they count as `queued`.
 _UNPLACED: Final = (
     "(SELECT COUNT(*) FROM task INDEXED BY task_unplaced WHERE unplaced_at IS NOT NULL AND run_id = run.id)"
 )
+# The arguments of `json_object`: each state, then the number of tasks in it. The counts come from indexes, without
+# reading the task rows. A matrix counts as one task until its jobs are created, and then only the jobs count, so the
+# second query subtracts the matrices that have jobs. The same applies to a call and its members.
 _COUNTED: Final = ", ".join(
     f"'{state}', (SELECT COUNT(*) FROM task INDEXED BY task_by_state WHERE state = '{state}' AND run_id = run.id)"
     f" - (SELECT COUNT(*) FROM task AS matrix WHERE state = '{state}' AND run_id = run.id AND legs_max IS NOT NULL"
@@ -32,7 +35,8 @@ _COUNTED: Final = ", ".join(
 #: SQL expression: the number of tasks of `run` in each state, as a JSON object.
 TASK_COUNTS: Final = f"COALESCE(run.task_counts, json_object({_COUNTED}))"
 _EVENT_BYTES: Final = 160  # the estimate for an event, with its share of the rows of attempts and steps
-#: SQL expression: the approximate size in bytes of the details of `run`, which must not be compacted.
+#: SQL expression: the approximate size in bytes of the details of `run`. It is valid only before the run is compacted.
+#: Events are counted only until they alone exceed the size limit.
 DETAILS_BYTES: Final = f"""
 (LENGTH(run.source)
  + (SELECT TOTAL(LENGTH(spec) + LENGTH(needs) + LENGTH(demand)) FROM task WHERE run_id = run.id)
@@ -52,16 +56,19 @@ SELECT 1 FROM task WHERE run_id = ? AND instr(spec, '"password":"') AND EXISTS (
   SELECT 1 FROM json_tree(IIF(json_valid(spec), spec, '{{}}'))
   WHERE key = 'password' AND path GLOB '*auth' AND atom != '' AND atom NOT GLOB '{KEPT_PASSWORD}*')
 """
+# Selects the runs that the query `{}` selects, and all earlier runs in their chains of retries.
 _RETRIED: Final = """
 WITH RECURSIVE retried (id) AS (
   {} UNION SELECT retry_of FROM retried JOIN run USING (id) WHERE retry_of IS NOT NULL)
 SELECT id FROM retried
 """
 _UNFINISHED: Final = "SELECT {} FROM run WHERE state IN ('pending', 'queued', 'running')"
+# Selects the runs that unfinished runs read: those that they retry, and those whose tasks they have taken over.
 _IN_USE: Final = f"""
 {_RETRIED.format(_UNFINISHED.format("retry_of") + " AND retry_of IS NOT NULL")}
 UNION SELECT kept_from FROM kept_task WHERE run_id IN ({_UNFINISHED.format("id")})
 """
+# Selects the runs that a retry of the run ?1 will read.
 _READ_BY_RETRY: Final = f"""
 {_RETRIED.format("SELECT ?1")} UNION SELECT kept_from FROM kept_task WHERE run_id = ?1 ORDER BY 1
 """
@@ -101,4 +108,5 @@ def reconsider(tx: Transaction, run_id: str) -> None:
 
 
 def _postpone(tx: Transaction, run_id: str, to: int) -> None:
+    """Restart the wait before a run is compacted at the time `to`. INSTANT_MAX postpones it until `reconsider`."""
     tx.db.execute("UPDATE run SET postponed_to = ? WHERE id = ?", (to, run_id))

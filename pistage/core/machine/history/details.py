@@ -2,6 +2,9 @@
 
 The details are the run's rows in `TABLES`, and its pipeline file. Commands read only the tables. A command that needs
 the details of a finished run therefore calls `unpack` first, and the leader compacts that run again later.
+
+The pipeline file and the tasks' `spec` column are often the same in many runs. They are therefore stored apart, in the
+table `definition`, once for each distinct text.
 """
 
 from __future__ import annotations
@@ -63,10 +66,12 @@ class CompactedRun:
 
     def insert(self, db: sqlite3.Connection, table: str, *, schema: str = "main") -> None:
         """Insert the run's rows of `table` into the table of that name in `schema`."""
-        if not (columns := self.columns_of(table)):
+        columns = self.columns_of(table)
+        if not columns:
             return
-        if table != "step":
-            columns["run_id"] = [self._run_id] * len(next(iter(columns.values())))
+        if table != "step":  # the only table without `run_id`
+            row_count = len(next(iter(columns.values())))
+            columns["run_id"] = [self._run_id] * row_count
         if table == "task":
             columns["spec"] = json.loads(text_of(self._specs))
         sql = f"INSERT INTO {schema}.{table} ({', '.join(columns)}) VALUES ({', '.join('?' * len(columns))})"
@@ -102,7 +107,7 @@ def unpack(db: sqlite3.Connection, run_id: str) -> None:
         run.insert(db, table)
     (source,) = db.execute(f"SELECT {PACKED_SOURCE} FROM run WHERE id = ?", (run_id,)).fetchone()
     sql = "UPDATE run SET task_counts = NULL, source = COALESCE(?, source) WHERE id = ?"
-    db.execute(sql, (source and text_of(source), run_id))
+    db.execute(sql, (text_of(source) if source else source, run_id))
     _delete_packed(db, run_id, run)
 
 
@@ -118,7 +123,7 @@ def load_rows(db: sqlite3.Connection, run_id: str, *tables: str) -> list[list[di
     may_be_compacted = db.execute("SELECT 1 FROM sqlite_master WHERE name = 'compacted_run'").fetchone()
     run = CompactedRun.load(db, run_id) if may_be_compacted else None
     found = [_select(db, table, run_id) if run is None else run.columns_of(table) for table in tables]
-    return [[dict(zip(one, row, strict=True)) for row in zip(*one.values(), strict=True)] for one in found]
+    return [_as_rows(columns) for columns in found]
 
 
 def text_of(packed: bytes) -> str:
@@ -126,11 +131,15 @@ def text_of(packed: bytes) -> str:
     return zlib.decompress(packed).decode()
 
 
+def _as_rows(columns: Columns) -> list[dict[str, Any]]:
+    return [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)]
+
+
 def _select(db: sqlite3.Connection, table: str, run_id: str) -> Columns:
     """Return the rows of a run that are in `table` itself. The run's id is left out."""
     condition, order = TABLES[table]
     cursor = db.execute(f"SELECT * FROM {table} WHERE {condition} ORDER BY {order}", (run_id,))
-    values = zip(*cursor.fetchall(), strict=True)
+    values = zip(*cursor.fetchall(), strict=True)  # transposes rows into columns; empty if there are no rows
     return {name: one for (name, *_), one in zip(cursor.description, values, strict=False) if name != "run_id"}
 
 
@@ -140,7 +149,9 @@ def _delete_rows(db: sqlite3.Connection, run_id: str) -> None:
 
 
 def _store_definition(db: sqlite3.Connection, text: str) -> int:
-    digest = hashlib.sha256(encoded := text.encode()).digest()
+    """Return the id of the row of `definition` with this text, and add the row if there is none."""
+    encoded = text.encode()
+    digest = hashlib.sha256(encoded).digest()
     row = db.execute("SELECT id FROM definition WHERE sha256 = ?", (digest,)).fetchone()
     if row is None:
         secret_inputs = " ".join(sorted(set(GIVEN_NAME.findall(text))))

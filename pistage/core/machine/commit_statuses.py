@@ -2,6 +2,13 @@
 
 Several refs can point to the same commit, and each of them contributes one run to the commit's status. A run is
 recorded here in the transaction that creates it.
+
+A status is identified by its repository, commit and `context`, which is its name at the provider. It has one row in
+`commit_status` for each ref and event, and a new run "claims" that row. For example, a push to a branch and the
+branch's pull request have one row each. `posted` describes what was last posted, and `is_final = 0` marks a row whose
+status still has to be posted.
+
+Comparisons with `versions` keep the behavior of older masters until every master supports the newer one.
 """
 
 from __future__ import annotations
@@ -31,11 +38,13 @@ from pistage.core.wording import UNCHANGED_IN_TEXT
 #: SQL expression: whether the ref of a `commit_status` row still points to that row's commit.
 IS_AT_HEAD: Final = """EXISTS (SELECT 1 FROM head WHERE (head.repository_id, head.ref, head.commit_id)
   = (commit_status.repository_id, commit_status.ref, commit_status.commit_id))"""
-#: SQL expression: the value of `posted` that has every status posted again. The lines after the first describe
-#: deployments, and stay so that pending ones are ended. The question mark makes them differ from any real status.
+#: SQL expression: a new value for `posted` that causes every status to be posted again. It drops the first line, which
+#: is the run's own status. The other lines describe deployments. They are kept so that pending ones can still be ended,
+#: but get a question mark, so that they differ from any real status.
 UNPOSTED: Final = f"""IIF({COMMAND_VERSION} < {versions.HELD_DEPLOYMENTS_SINCE}, '',
   replace(substr(posted, instr(posted || char(10), char(10))), ': Pistage', ': ?Pistage'))"""
-#: SQL expression: whether `paths` has skipped `task`.
+#: SQL expression: whether `paths` has skipped `task`. A reason is stored as a marker character followed by JSON, or by
+#: earlier releases as plain text.
 IS_UNCHANGED: Final = f"""IIF(json_valid(substr(task.reason, 2)),
   json_extract(substr(task.reason, 2), '$.code') IS '{ReasonCode.UNCHANGED}', {UNCHANGED_IN_TEXT})"""
 #: Selects the `CheckedTask` fields of a run's tasks. A matrix task represents all of its jobs. The failure of a
@@ -68,6 +77,7 @@ WHERE task.run_id = ? AND task.leg_of IS NULL ORDER BY task.position
 """
 #: SQL expression: whether a `run` row is a trusted run with deployments, whose status depends on its tasks.
 HAS_DEPLOYMENTS: Final = "(run.is_untrusted IS NULL AND EXISTS (SELECT 1 FROM deployment WHERE run_id = run.id))"
+#: Selects the id of a run's repository, if that is at a Git provider.
 _AT_FORGE: Final = """
 SELECT repository.id FROM run JOIN repository ON repository.id = repository_id WHERE run.id = ? AND forge != ''
 """
@@ -89,7 +99,9 @@ SET base = :base, source_ref = :source_ref, run_id = :run_id, rank = :rank, is_f
 WHERE NOT :is_retry OR base = :base
 """
 _OF_STATUS: Final = "repository_id = :repository_id AND commit_id = :commit AND context = :context"
-# If the run that provides a failed status was deleted, the pull request's current values stand in for its own.
+#: Selects, as JSON, the pull request as seen by the run that currently holds a `commit_status` row. If that run was
+#: deleted, it selects the current state of the pull request, whose ref is ?6. ?1 to ?5 are the row's repository id,
+#: commit, context, ref and event. `claim_key` builds the parameters.
 CLAIMED_FOR: Final = """
 SELECT IIF(run.id IS NULL, (SELECT head.pull_request FROM head WHERE head.repository_id = ?1 AND head.ref = ?6),
   json_extract(run.plan, '$.git.pull_request'))
@@ -102,7 +114,9 @@ WHERE run_id = ? AND commit_status.problem != ?
 """
 _RECORD: Final = "UPDATE commit_status SET posted = COALESCE(?, posted), problem = ?, is_final = ? WHERE run_id = ?"
 _HAS_RUN: Final = "EXISTS (SELECT 1 FROM run WHERE run.id = run_id)"
+#: Matches the rows of a ref for the commit that the ref has moved away from.
 _LEFT: Final = "repository_id = ? AND commit_id = ? AND ref = ?"
+#: Has such a row's status posted again if its run did not succeed and another run contributes to the same status.
 _POST_AGAIN: Final = f"""
 UPDATE commit_status SET is_final = 0, posted = {UNPOSTED} WHERE {_LEFT}
 AND EXISTS (SELECT 1 FROM run WHERE run.id = run_id AND state != 'succeeded')
@@ -115,15 +129,19 @@ DELETE FROM commit_status WHERE run_id = :run_id AND (:forgets_failures OR NOT {
   OR (SELECT (state = 'succeeded' OR is_undeployed) AND debugged IS NULL FROM run WHERE id = :run_id))
 """
 _WITH_DEPLOYMENTS: Final = f"SELECT failed_before FROM run WHERE id = ? AND {HAS_DEPLOYMENTS}"
+#: Selects the other runs with the same commit, pipeline file, ref and event as the new run ?1. It selects none if the
+#: project has no deployments.
 _RUNS_BEFORE: Final = """
 SELECT run.id FROM run AS new JOIN run INDEXED BY run_by_commit
 USING (project, git_commit, git_file, repository_id, git_ref, git_event)
 WHERE new.id = ?1 AND run.id != ?1 AND EXISTS (SELECT 1 FROM deployment WHERE deployment.project = new.project)
 """
+#: Records that any task may have failed before the run ?1, unless one of those runs passed without a debug shell.
 _NEVER_PASSED: Final = f"""
 UPDATE run SET failed_before = '["{approval_gates.ANY_TASK}"]' WHERE id = ?1
 AND NOT EXISTS ({_RUNS_BEFORE} AND (run.state = 'succeeded' OR run.is_undeployed) AND run.debugged IS NULL)
 """
+#: Records the same if the run takes over the row of a deleted run, because only a run that did not pass leaves its row.
 _FOLLOWS_REMOVED: Final = f"""
 UPDATE run SET failed_before = '["{approval_gates.ANY_TASK}"]' WHERE id = :run_id AND EXISTS (
   SELECT 1 FROM commit_status WHERE {_OF_STATUS} AND ref = :ref AND event = :event AND NOT {_HAS_RUN})
@@ -152,7 +170,8 @@ def claim(
         return
     if _is_by_ref(tx) and git.event is not GitEvent.SCHEDULE:
         _inherit_failures(tx, run_id)
-    if (repository := tx.db.execute(_AT_FORGE, (run_id,)).fetchone()) is None:
+    repository = tx.db.execute(_AT_FORGE, (run_id,)).fetchone()
+    if repository is None:
         return
     (repository_id,) = repository
     if git.event in {GitEvent.PUSH, GitEvent.PULL_REQUEST}:
@@ -174,7 +193,8 @@ def precedes_edit(tx: Transaction, repository_id: str, git: GitFacts) -> bool:
 
     Its retry would replace that result again, for example with the pass of a draft.
     """
-    if (own := git.pull_request) is None or command_version(tx.db) < versions.PULL_REQUEST_EDITS_SINCE:
+    own = git.pull_request
+    if own is None or command_version(tx.db) < versions.PULL_REQUEST_EDITS_SINCE:
         return False
     (text,) = tx.db.execute(CLAIMED_FOR, claim_key(repository_id, git, own)).fetchone() or (None,)
     return is_edited_since(own, text)
@@ -205,15 +225,20 @@ def note_cancelled(tx: Transaction, run_id: str) -> None:
     The status that is posted to the Git provider ignores such deployments. Storing the flag lets run lists show the
     same result without loading each run's tasks.
     """
-    if (found := _checked_tasks(tx, run_id)) and approval_gates.check_without_gates(*found) == (State.SUCCEEDED, ""):
+    found = _checked_tasks(tx, run_id)
+    if found is None:
+        return
+    tasks, failed_before = found
+    if approval_gates.check_without_gates(tasks, failed_before) == (State.SUCCEEDED, ""):
         tx.db.execute("UPDATE run SET is_undeployed = 1 WHERE id = ?", (run_id,))
 
 
 def record(tx: Transaction, command: c.RecordStatus) -> dict[str, object]:
     """Record whether a run's commit status was posted to the Git provider, with the error if posting failed."""
     problem = command.problem[: limits.REASON_CHARS_MAX]
-    if (shown := tx.db.execute(_WITH_OTHER_PROBLEM, (command.run_id, problem)).fetchone()) is not None:
-        tx.subjects.append(Subject("repository", *shown))
+    changed_repository = tx.db.execute(_WITH_OTHER_PROBLEM, (command.run_id, problem)).fetchone()
+    if changed_repository is not None:
+        tx.subjects.append(Subject("repository", *changed_repository))
     tx.db.execute(_RECORD, (command.posted, problem, command.is_final, command.run_id))
     return {}
 
@@ -260,13 +285,17 @@ def _is_withheld(tx: Transaction, repository_id: str, git: GitFacts, retry: c.Re
     if is_rollback and command_version(tx.db) >= versions.PAUSES_SINCE:
         return True
     is_ambiguous = git.is_of_tag and tx.db.execute(_HEAD, (repository_id, BRANCHES + git.tag)).fetchone()
-    is_informative = git.event is GitEvent.MANUAL or bool(is_rollback or is_ambiguous)
-    return is_informative and tx.db.execute(_AT_GITLAB, (repository_id,)).fetchone() is not None
+    must_not_decide_merge = git.event is GitEvent.MANUAL or bool(is_rollback or is_ambiguous)
+    return must_not_decide_merge and tx.db.execute(_AT_GITLAB, (repository_id,)).fetchone() is not None
 
 
 def _inherit_failures(tx: Transaction, run_id: str) -> None:
+    """Set a new run's `failed_before` to the tasks that remained failed after the previous run of the same commit."""
     before = tx.db.execute(f"{_RUNS_BEFORE} ORDER BY run.id DESC LIMIT 1", (run_id,)).fetchone()
-    if before is not None and (found := _checked_tasks(tx, before[0])):
+    if before is None:
+        return
+    found = _checked_tasks(tx, before[0])
+    if found is not None:
         tx.db.execute(
             "UPDATE run SET failed_before = ? WHERE id = ?", (json.dumps(approval_gates.failed_after(*found)), run_id)
         )
@@ -278,7 +307,8 @@ def _checked_tasks(tx: Transaction, run_id: str) -> tuple[list[approval_gates.Ch
     Return the run's tasks, and the names of the tasks that failed in earlier runs of the same commit. Return None if
     the run has no deployments.
     """
-    if (row := tx.db.execute(_WITH_DEPLOYMENTS, (run_id,)).fetchone()) is None:
+    row = tx.db.execute(_WITH_DEPLOYMENTS, (run_id,)).fetchone()
+    if row is None:
         return None
     details.unpack(tx.db, run_id)
     tasks = [approval_gates.CheckedTask(*one) for one in tx.db.execute(CHECKED_TASKS, (run_id,))]
@@ -287,6 +317,7 @@ def _checked_tasks(tx: Transaction, run_id: str) -> tuple[list[approval_gates.Ch
 
 
 def _is_by_ref(tx: Transaction) -> bool:
+    """Return whether each ref contributes its own run to a status. For older masters, see `_claim_alone`."""
     return command_version(tx.db) >= versions.RESULTS_SINCE
 
 

@@ -22,6 +22,7 @@ _FIND: Final = {
     "schedule": "SELECT 1 FROM schedule WHERE project = ? AND name = ?",
     "webhook": "SELECT 1 FROM webhook WHERE project = ? AND name = ?",
 }
+#: The table also holds the idempotency keys of submissions. `sha256` and `runs` are only for those.
 _RECORD_REQUEST: Final = "INSERT OR IGNORE INTO request (key, sha256, at, runs) VALUES (?, '', ?, '[]')"
 _FORGET_REQUESTS: Final = """
 DELETE FROM request WHERE key IN (SELECT key FROM request WHERE at < ? ORDER BY at, key LIMIT 10)

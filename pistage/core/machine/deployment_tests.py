@@ -3,6 +3,9 @@
 A test that has begun keeps its deployment's lock, also during its `wait`. A test that has not begun, because it waits
 for a person or for another task, does not block the environment. It is superseded when the next deployment takes the
 lock.
+
+`tests_of` decides which of the tasks after a deployment are its tests. The column `deployment.tests` stores their
+positions between commas, as in ",3,4,". It is NULL if there are none, or once the deployment has been replaced.
 """
 
 from __future__ import annotations
@@ -31,7 +34,10 @@ _IS_IN_WAIT: Final = f"""
 task.state = 'pending' AND task.wait_until IS NOT NULL AND {COMMAND_VERSION} >= {versions.TEST_WAITS_SINCE}
 """
 #: SQL expression: whether the tests of `deployment` hold the lock. The queued tests of a run that has not started do
-#: not, because that run may be waiting for the run that wants the lock. A `wait` has a deadline.
+#: not, because that run may be waiting for the run that wants the lock. A test in a `wait` always holds it,
+#: because a `wait` has a deadline. In a running run, so does a test that is queued or running, or that is `due`: it
+#: waits only for the leader to resolve its expressions or its reuse key. A test within a call counts while any call of
+#: the run is due.
 IS_BEING_TESTED: Final = f"""
 (deployment.tests IS NOT NULL AND EXISTS (
   SELECT 1 FROM run AS tester JOIN task ON task.run_id = tester.id
@@ -45,7 +51,9 @@ _TASKS: Final = """
 SELECT name, position, needs, run_when, deployment.state, task.finished_at IS NULL, call_of
 FROM task LEFT JOIN deployment USING (run_id, position) WHERE run_id = ? AND leg_of IS NULL ORDER BY position
 """
+#: Finds a deployment that a run relies on without repeating it. The unary `+` stops SQLite using an index on `state`.
 _HAS_KEPT: Final = "SELECT 1 FROM deployment WHERE run_id = ? AND +state = 'kept'"
+#: Selects the unfinished tests of some deployments. The caller replaces `{}` with the condition that selects these.
 _UNFINISHED: Final = f"""
 SELECT task.run_id, task.position, task.name FROM deployment JOIN task ON {IS_TEST}
 WHERE {{}} AND tests IS NOT NULL AND leg_of IS NULL AND task.finished_at IS NULL ORDER BY task.run_id, task.position
@@ -77,10 +85,10 @@ def record_for_kept(tx: Transaction, run_id: str) -> list[TaskKey]:
     if not is_scoped(tx.db) or not tx.db.execute(_HAS_KEPT, (run_id,)).fetchone():
         return []
     tasks, needs = _load(tx, run_id)
-    before = all_needs_of([one.name for one in tasks if one.is_unfinished], needs)
+    needed_by_unfinished = all_needs_of([one.name for one in tasks if one.is_unfinished], needs)
     keys = []
     for task in tasks:
-        if task.deployment_state == DeploymentState.KEPT and task.name in before:
+        if task.deployment_state == DeploymentState.KEPT and task.name in needed_by_unfinished:
             key = TaskKey(run_id, task.position, task.name)
             if _record(tx, key, tasks, needs):
                 keys.append(key)
@@ -88,6 +96,7 @@ def record_for_kept(tx: Transaction, run_id: str) -> list[TaskKey]:
 
 
 def _load(tx: Transaction, run_id: str) -> tuple[list[_Task], dict[str, list[str]]]:
+    """Return a run's tasks without matrix jobs, and the names of the tasks that each one needs."""
     tasks = [_Task(*row) for row in tx.db.execute(_TASKS, (run_id,)).fetchall()]
     return tasks, {one.name: json.loads(one.needs) for one in tasks}
 
@@ -97,11 +106,13 @@ def _record(tx: Transaction, key: TaskKey, tasks: Sequence[_Task], needs: Mappin
     name_at: dict[int | None, str] = {one.position: one.name for one in tasks}
     callers = {one.name: name_at.get(one.call_of) for one in tasks}
     tests = tests_of(key.name, needs, deployments, callers)
-    reports = {one.name for one in tasks if one.when != When.SUCCESS}
-    reports = (reports | tasks_within(reports, callers)) & tests
+    # A "report" is a test with `when: always` or `when: failure`, or one within a call that has either.
+    runs_after_failure = {one.name for one in tasks if one.when != When.SUCCESS}
+    reports = (runs_after_failure | tasks_within(runs_after_failure, callers)) & tests
     if reports:
         # A final report or cleanup often needs all deployments of a run. It belongs to the last one.
-        tests -= reports & dependents_of(dependents_of([key.name], needs) & deployments, needs)
+        later_deployments = dependents_of([key.name], needs) & deployments
+        tests -= reports & dependents_of(later_deployments, needs)
     positions = "".join(f",{one.position}" for one in tasks if one.name in tests)
     text = f"{positions}," if tests else None  # such as ",3,4,", so that SQL can search for ",3,"
     tx.db.execute("UPDATE deployment SET tests = ? WHERE run_id = ? AND position = ?", (text, *key.id))

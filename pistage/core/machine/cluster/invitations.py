@@ -1,4 +1,9 @@
-"""Stores agent join tokens ("invitations" in identifiers), and the credentials of the agents that joined with them."""
+"""Stores agent join tokens ("invitations" in identifiers), and the credentials of the agents that joined with them.
+
+Secrets are stored only as digests. In `agent_invitation`, `token` is the cluster token at the time of creation, and
+`maker` is the session or API token that created the join token, or NULL if the cluster token did. In both tables,
+`once` is NULL unless the agents run only one task each; it then starts as 'fresh'.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +37,7 @@ _ADMIT: Final = """
 INSERT INTO agent_credential (digest, agent_id, invitation, at, granted_from, granted_name, labels, once)
 VALUES (?, ?, ?, ?, ?, ?, ?, ?)
 """
+#: Grants the agents that older masters enrolled the name and labels that they currently have.
 _ADOPT_CREDENTIALS: Final = """
 UPDATE agent_credential SET granted_from = ?,
   name = COALESCE(name, (SELECT name FROM agent WHERE id = agent_id)),
@@ -52,6 +58,7 @@ RETURNING agent_id
 _END_ITS_INVITATION: Final = """
 DELETE FROM agent_invitation WHERE digest IN (SELECT invitation FROM agent_credential WHERE agent_id = ?)
 """
+#: Keeps only the given number of join tokens, those that expire last. `LIMIT -1` means no limit.
 _REMOVE_SURPLUS: Final = """
 DELETE FROM agent_invitation
 WHERE digest IN (SELECT digest FROM agent_invitation ORDER BY ends_at DESC, digest DESC LIMIT -1 OFFSET ?)
@@ -93,6 +100,7 @@ def _invite(tx: Transaction, command: c.InviteAgents) -> dict[str, object]:
     tx.db.execute("DELETE FROM agent_invitation WHERE ends_at <= ?", (tx.at,))
     tx.db.execute(_REMOVE_SURPLUS, (limits.INVITATIONS_MAX - 1,))
     ends_at = tx.at + command.age_ms
+    # The commands of older masters have no `token`. Their rows have NULL labels until `_adopt` upgrades them.
     labels = json.dumps(dict(command.labels), sort_keys=True) if command.token else None
     about = (command.digest, command.owner, ends_at, command.agents_max, command.token, command.maker)
     projects = json.dumps(sorted(set(command.projects))) if command.projects else None
@@ -134,6 +142,10 @@ def _adopt(tx: Transaction, command: c.AdoptAdmissions) -> dict[str, object]:
 
 
 def _admit(tx: Transaction, command: c.AdmitAgent) -> dict[str, object]:
+    """Store the credential of an agent that joins with a valid join token. A revoked credential cannot join again.
+
+    `command.former` is the digest of the agent's previous secret, "" for a new agent, or None if its id is not checked.
+    """
     known = tx.db.execute("SELECT revoked_at FROM agent_credential WHERE digest = ?", (command.digest,)).fetchone()
     if known is not None and known[0] is None:
         return {}  # a retry after the first response was lost
@@ -147,7 +159,7 @@ def _admit(tx: Transaction, command: c.AdmitAgent) -> dict[str, object]:
     # agent does not inherit the projects of an earlier agent with the same id.
     if projects is not None or command.former == "":
         agents.set_agent_projects(tx, command.agent_id, None if projects is None else json.loads(projects))
-    granted_from = None if labels is None else tx.index
+    granted_from = None if labels is None else tx.index  # None marks the credential for `_adopt` to upgrade
     tx.db.execute(
         _ADMIT, (command.digest, command.agent_id, command.invitation, tx.at, granted_from, name, labels, once)
     )

@@ -16,13 +16,16 @@ _LOG_IN: Final = """
 INSERT OR REPLACE INTO login (digest, owner, made_at, used_at, ends_at, is_invited)
 VALUES (:digest, :owner, :at, :at, :ends_at, :is_invited)
 """
+#: Finds a session or login link with the digest ?1 that belongs to the user ?2 and is still valid at the time ?3.
 _IS_OPEN: Final = """
 SELECT 1 FROM login WHERE digest = ?1 AND owner = ?2 AND ends_at > ?3
 UNION ALL SELECT 1 FROM login_link WHERE digest = ?1 AND owner = ?2 AND ends_at > ?3
 """
+#: Extends a session by its idle timeout, but never beyond its maximum age.
 _USE: Final = """
 UPDATE login SET used_at = :at, ends_at = MIN(:at + :idle_ms, made_at + :age_ms) WHERE digest = :digest
 """
+#: Matches all but the given number of most recently used sessions. `LIMIT -1` means no limit.
 _IS_SURPLUS: Final = "digest IN (SELECT digest FROM login ORDER BY used_at DESC, digest DESC LIMIT -1 OFFSET ?)"
 _IS_SURPLUS_OF_USER: Final = """
 digest IN (SELECT digest FROM login WHERE owner = ? ORDER BY used_at DESC, digest DESC LIMIT -1 OFFSET ?)
@@ -107,8 +110,9 @@ def used_link() -> PistageError:
 
 
 def _set_password(tx: Transaction, command: c.SetPassword) -> dict[str, object]:
+    """Set a password, and end the user's login links and all their sessions except the one that made the request."""
     user = command.user
-    by = command.by
+    by = command.by  # the digest of the requesting session or login link, if any
     if by and tx.db.execute(_IS_OPEN, (by, user, tx.at)).fetchone() is None:
         raise PistageError(Code.UNAUTHENTICATED, "this session or invitation has ended", hint="log in again")
     _refuse_unless_local(tx, user)
@@ -122,7 +126,8 @@ def _set_password(tx: Transaction, command: c.SetPassword) -> dict[str, object]:
 
 
 def _refuse_unless_local(tx: Transaction, user: str) -> None:
-    if (kind := require_account(tx, user).kind) is not UserKind.LOCAL:
+    kind = require_account(tx, user).kind
+    if kind is not UserKind.LOCAL:
         hint = (
             "a service account has only tokens" if kind is UserKind.SERVICE else "this user logs in with single sign-on"
         )

@@ -22,12 +22,16 @@ from pistage.core.plans.plan import FailureClass, Task
 from pistage.core.retention import Drop
 from pistage.value import Frozen
 
+#: Selects the highest value of all counters: run numbers, versions of actions and secrets, agent epochs, and the two
+#: lower bounds in `meta`.
 _HIGHEST: Final = f"""
 SELECT COALESCE(MAX(number), 0) FROM (
   SELECT MAX(last_number) AS number FROM pipeline UNION ALL SELECT MAX(version) FROM action
   UNION ALL SELECT MAX(version) FROM secret UNION ALL SELECT MAX(epoch) FROM agent
   UNION ALL SELECT CAST(value AS INTEGER) FROM meta WHERE key IN ('epochs_gone', '{meta.COUNTED_FROM}'))
 """
+#: Selects all unfinished runs if the parameter is true. Otherwise it selects those in which a task with volumes has
+#: succeeded, while another task with volumes in the same gang (a group of co-located tasks) has not finished.
 _UNFINISHED: Final = """
 SELECT id FROM run WHERE finished_at IS NULL AND (? OR EXISTS (
   SELECT 1 FROM task AS done JOIN task ON task.run_id = done.run_id AND task.gang = done.gang
@@ -39,6 +43,7 @@ _RUNNING: Final = f"""
 SELECT task.attempt_id, {matrix.SPEC} FROM task JOIN attempt ON attempt.id = task.attempt_id
 WHERE task.state = 'running' AND attempt.state IN ('queued', 'running') ORDER BY task.attempt_id
 """
+#: Selects the runs that reuse a result of one of the runs in a JSON list.
 _REUSING: Final = """
 SELECT DISTINCT run_id FROM kept_task WHERE kept_from IN (SELECT value FROM json_each(?)) AND kept_position IS NOT NULL
 """

@@ -1,4 +1,8 @@
-"""SQL conditions on the `deployment` table that commands and queries share."""
+"""SQL conditions on the `deployment` table that commands and queries share.
+
+`begun` numbers the deployments of an environment in the order in which they took its lock, and is NULL until then. A
+unary `+`, as in `+earlier.state`, keeps SQLite from choosing an index on that column.
+"""
 
 from __future__ import annotations
 
@@ -24,13 +28,16 @@ EXISTS (SELECT 1 FROM deployment WHERE deployment.position = COALESCE(task.leg_o
         AND task.kept_position IS NULL
         AND deployment.run_id = COALESCE(task.kept_from, task.run_id) AND deployment.begun < {LAST_STARTED})
 """
-#: SQL expression: the kinds of pauses that hold `deployment` back, separated by spaces.
+#: SQL expression: the kinds of pauses that hold `deployment` back, separated by spaces, such as "freeze lost ". A pause
+#: applies if the environment has it and the deployment's `allowed` does not list it. `NOT is_known` means that nothing
+#: has been deployed since a restore. A rollback passes a freeze, and the pause of an earlier rollback.
 PAUSES: Final = f"""
 COALESCE((SELECT IIF(NOT is_known AND NOT instr(allowed, 'restore'), 'restore ', '')
   || IIF(freeze_reason != '' AND NOT is_rollback AND NOT instr(allowed, 'freeze'), 'freeze ', '')
   || IIF(rollback_run != '' AND NOT is_rollback AND NOT instr(allowed, 'rollback'), 'rollback ', '')
   || IIF(lost_run != '' AND NOT instr(allowed, 'lost'), 'lost ', '') FROM environment WHERE {OF_DEPLOYMENT}), '')
 """
+#: SQL expression: whether a rollback of the same environment was created after the deployment `earlier` had finished.
 _IS_BEFORE_ROLLBACK: Final = """
 EXISTS (SELECT 1 FROM deployment AS back WHERE back.project = earlier.project AND back.environment = earlier.environment
         AND back.scope = earlier.scope AND back.id > earlier.id AND back.is_rollback

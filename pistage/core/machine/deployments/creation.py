@@ -15,6 +15,8 @@ from pistage.core.plans.plan import Plan
 from pistage.core.repositories.environments import DeploymentState
 from pistage.errors import Code, PistageError
 
+#: Inserts a deployment with the next id, which is also its `age` and its `release` if those parameters are NULL. It is
+#: attributed to the run's owner, or to the pull request if closing that started the run.
 _ADD: Final = """
 INSERT INTO deployment (id, run_id, position, project, environment, state, age, release, is_rollback, is_protected,
                         is_stale, is_kept, problem, pipeline, number, task, repository_id, repository, ref, commit_id,
@@ -26,12 +28,15 @@ SELECT new.id, run.id, :position, project, :environment, :state, COALESCE(:age, 
   '', created_at, :scope, :contents, :watched_contents, :is_retirement
 FROM run, (SELECT COALESCE(MAX(id), 0) + 1 AS id FROM deployment) AS new WHERE run.id = :run_id
 """
+#: Attributes the deployments of the run ?1 to the Git provider's login ?2.
 _PUSHED_BY: Final = """
 UPDATE deployment SET started_by = '@' || ?2
 WHERE run_id = (SELECT id FROM run WHERE id = ?1 AND retry_of IS NULL AND git_event NOT IN ('manual', 'schedule'))
 """
 _UNKNOWN_CONTENTS: Final = {"contents": "", "watched_contents": ""}
+#: The parameters of `_ADD` for a deployment that is not a copy of an earlier one.
 _FIRST: Final = {"age": None, "release": None, "is_rollback": 0, "is_protected": 0, "scope": "", **_UNKNOWN_CONTENTS}
+#: The columns that a retry reads from the original run's deployments.
 _COPIED: Final = ("position", "task", "environment", "state", "is_retirement", *_FIRST)
 _OF_RUN: Final = f"SELECT {', '.join(_COPIED)} FROM deployment WHERE run_id = ? ORDER BY position"
 _OPEN_ROLLBACK: Final = f"""
@@ -44,6 +49,7 @@ _MAY_FAIL_AGAIN: Final = """
 UPDATE task SET may_fail = IIF(json_valid(spec), NULLIF(json_extract(spec, '$.may_fail'), 0), NULL)
 WHERE run_id = ? AND position = ?
 """
+#: Finds the task with a run id and a name, or one of its matrix jobs, if its deployment has been replaced.
 _IS_TASK_REPLACED: Final = f"""
 SELECT 1 FROM task AS own JOIN task ON task.run_id = own.run_id AND own.position IN (task.position, task.leg_of)
 WHERE own.run_id = ? AND own.name = ? AND {IS_REPLACED}
@@ -91,6 +97,7 @@ def note_retry(tx: Transaction, command: c.RetryRun) -> tuple[TaskKey | None, li
     tasks whose results the retry does not carry over.
     """
     rows = [dict(zip(_COPIED, row, strict=True)) for row in tx.db.execute(_OF_RUN, (command.retry_of,)).fetchall()]
+    # `target` is the environment to roll back, or "" if there is none. The retry of a rollback is a rollback too.
     target = command.rolls_back or next((row["environment"] for row in rows if row["is_rollback"]), "")
     if command.rolls_back:
         _refuse_unless_rollback(tx, command, next((row for row in rows if row["environment"] == target), {}))
@@ -103,7 +110,10 @@ def note_retry(tx: Transaction, command: c.RetryRun) -> tuple[TaskKey | None, li
         state = DeploymentState.KEPT if is_kept else DeploymentState.PLANNED
         age = None if command.rolls_back and is_target else row["age"]
         new = {"run_id": key.run_id, "state": state, "age": age, "is_rollback": is_target}
-        tx.db.execute(_ADD, row | new | ({} if command.rolls_back else _UNKNOWN_CONTENTS))  # a retry may rebuild them
+        parameters = row | new
+        if not command.rolls_back:
+            parameters.update(_UNKNOWN_CONTENTS)  # a retry may rebuild what it deploys
+        tx.db.execute(_ADD, parameters)
         if not is_kept:
             environment_scopes.assign(tx, key.id)
             note_created(tx, key.id)
@@ -132,6 +142,7 @@ def tie_tests_to_kept(tx: Transaction, run_id: str, plan: Plan) -> list[TaskKey]
 
 
 def _refuse_unless_rollback(tx: Transaction, command: c.RetryRun, target: dict[str, object]) -> None:
+    """Raise PistageError `conflict` unless a rollback can repeat `target`, which is `{}` if the run has no such row."""
     if target.get("state") != State.SUCCEEDED or target["is_retirement"]:
         raise PistageError(Code.CONFLICT, f"that run has not deployed to {command.rolls_back!r}")
     other = tx.db.execute(_OPEN_ROLLBACK, (command.retry_of, command.rolls_back, target["scope"])).fetchone()

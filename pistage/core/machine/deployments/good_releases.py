@@ -1,4 +1,9 @@
-"""Records whether the tests of a deployment have passed, which makes its release good."""
+"""Records whether the tests of a deployment have passed, which makes its release good.
+
+The result is the column `is_untested`. Two different things are called "kept" here. The state 'kept' means that a run
+relies on an earlier deployment without repeating it, so that its tests are a retest. The column `is_kept` means that
+the deployment is one of the latest successes, which are retained.
+"""
 
 from __future__ import annotations
 
@@ -13,19 +18,23 @@ from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.model import State
 from pistage.core.plans.dependents import all_needs_of, dependents_of
 
+#: The unary `+` keeps SQLite from choosing an index on `state`.
 _WITH_TESTS: Final = f"""
 SELECT position, task, tests, state = 'kept', {IS_BEING_TESTED}, project, environment, scope FROM deployment
 WHERE run_id = ? AND tests IS NOT NULL AND +state IN ('succeeded', 'kept') ORDER BY position
 """
+#: Selects `_TaskRow`s. A failure that `may_fail` allows counts as a success.
 _TASKS: Final = """
 SELECT name, position, needs, instr(spec, '"approval":{'),
   IIF(may_fail IS 1 AND state IN ('failed', 'lost'), 'succeeded', state)
 FROM task WHERE run_id = ? AND leg_of IS NULL
 """
 _SET: Final = "UPDATE deployment SET is_untested = ? WHERE run_id = ? AND position = ?"
+#: Marks the latest started deployment of an environment as tested.
 _RETESTED: Final = f"""
 UPDATE deployment SET is_untested = 0 WHERE id = (SELECT id FROM deployment WHERE {HERE} ORDER BY begun DESC LIMIT 1)
 """
+#: Selects the successful deployments of runs that have not succeeded, whose tests may therefore have failed.
 _IN_DOUBT: Final = """
 SELECT run_id, position, task, tests, is_kept, run.state IN ('failed', 'lost')
 FROM deployment JOIN run ON run.id = run_id
@@ -34,9 +43,9 @@ WHERE deployment.state = 'succeeded' AND run.state != 'succeeded' ORDER BY deplo
 
 
 def update(tx: Transaction, run_id: str) -> None:
-    """Judge the deployments of a run whose tasks have changed."""
+    """Recompute `is_untested` for the deployments of a run whose tasks have changed."""
     rows = tx.db.execute(_WITH_TESTS, (run_id,)).fetchall()
-    if not rows or not has_pauses(tx.db):
+    if not rows or not has_pauses(tx.db):  # older masters, which have no pauses, do not track this either
         return
     for position, task, tests, is_kept, is_being_tested, *place in rows:
         is_untested = is_being_tested or not _have_passed(tx, TaskKey(run_id, position, task), tests, is_retest=is_kept)
@@ -46,13 +55,17 @@ def update(tx: Transaction, run_id: str) -> None:
 
 
 def adopt(tx: Transaction) -> None:
-    """Judge the deployments of earlier versions. To bound the cost, only retained ones have their tasks read."""
+    """Compute `is_untested` for the deployments of earlier Pistage versions.
+
+    To bound the cost, only retained deployments have their tasks read. The others are untested if their run failed.
+    """
     for run_id, position, task, tests, is_kept, has_failed in tx.db.execute(_IN_DOUBT).fetchall():
         key = TaskKey(run_id, position, task)
         is_untested = has_failed
         if is_kept:
             details.unpack(tx.db, run_id)
             is_untested = not _have_passed(tx, key, deployment_tests.record(tx, key) or "")
+            # `record` has overwritten the column `tests`, so restore it.
             tx.db.execute("UPDATE deployment SET tests = ? WHERE run_id = ? AND position = ?", (tests, *key.id))
         tx.db.execute(_SET, (is_untested, *key.id))
 
@@ -70,7 +83,8 @@ class _TaskRow(NamedTuple):
 def _have_passed(tx: Transaction, key: TaskKey, tests: str, *, is_retest: bool = False) -> bool:
     """Return whether the tests and what they need have passed.
 
-    Tests behind an approval only have to not fail, except in a retest, which may overrule their failure.
+    `tests` holds their positions, as in ",3,4,". A test that needs an approval, or depends on such a test, may be left
+    unrun, but must not fail. In a retest it must pass too, because a retest can overrule its earlier failure.
     """
     tasks = [_TaskRow(*row) for row in tx.db.execute(_TASKS, (key.run_id,)).fetchall()]
     positions = set(tests.split(","))
@@ -79,6 +93,7 @@ def _have_passed(tx: Transaction, key: TaskKey, tests: str, *, is_retest: bool =
     names = {task.name for task in tasks if str(task.position) in positions}
     with_approval = {task.name for task in tasks if task.has_approval}
     gates = set() if is_retest else names & with_approval
-    due = all_needs_of(names - gates - dependents_of(gates, needs), needs) - all_needs_of([key.name], needs)
+    required_tests = names - gates - dependents_of(gates, needs)
+    must_pass = all_needs_of(required_tests, needs) - all_needs_of([key.name], needs)
     has_failed = any(states[name] in {State.FAILED, State.LOST} for name in names)
-    return not has_failed and all(states[name] in {State.SUCCEEDED, State.SKIPPED} for name in due)
+    return not has_failed and all(states[name] in {State.SUCCEEDED, State.SKIPPED} for name in must_pass)

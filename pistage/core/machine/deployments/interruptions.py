@@ -13,17 +13,21 @@ from pistage.core.machine.meta import COMMAND_VERSION
 from pistage.core.machine.outcome import Transaction
 from pistage.errors import Code, PistageError
 
+#: Selects the deployments of the run ?1 that are being tested, or are running and have had an attempt.
 _DEPLOYING: Final = f"""
 SELECT position, tests FROM deployment WHERE run_id = ?1
 AND ({deployment_tests.IS_BEING_TESTED} OR state = 'running'
   AND EXISTS (SELECT 1 FROM task WHERE run_id = ?1 AND deployment.position IN (position, leg_of) AND attempts > 0))
 """
+#: Selects for each unfinished task: its position, its position in the plan (for a matrix job, that of its matrix), and
+#: whether it lacks an approval. For older masters, every task with `approve` counts as lacking it.
 _UNFINISHED_TASKS: Final = f"""
 SELECT position, COALESCE(leg_of, position), instr(spec, '"approval":{{') AND NOT EXISTS (
   SELECT 1 FROM approval WHERE (approval.run_id, approval.position) = (task.run_id, task.position)
   AND approval.state = '{ApprovalState.APPROVED}' AND {COMMAND_VERSION} >= {versions.TEST_WAITS_SINCE})
 FROM task WHERE run_id = ? AND finished_at IS NULL ORDER BY position
 """
+#: The unary `+` keeps SQLite from choosing an index on `state`.
 _IS_ROLLING_BACK: Final = f"""
 SELECT 1 FROM deployment WHERE run_id = ? AND is_rollback AND (+state IN {WAITING} OR +state IN ('planned', 'running'))
 """
@@ -50,7 +54,7 @@ def uninterruptible_tasks(tx: Transaction, run_id: str) -> set[int]:
         return {position for position, _, _ in tasks}
     tests: set[int] = set()
     for _, text in holders:
-        positions = (text or "").split(",")
+        positions = (text or "").split(",")  # `text` is NULL, or looks like ",3,4,"
         tests.update(int(one) for one in positions if one)
     tests -= {position for position, _, needs_approval in tasks if needs_approval}
     spared = tests | {position for position, _ in holders}
@@ -63,6 +67,7 @@ def refuse_to_abandon(tx: Transaction, agent: str, attempt_ids: list[str]) -> No
     `attempt_ids` lists the agent's running attempts. A removed agent keeps running its tasks until its lease expires,
     so the deployment could continue.
     """
-    if (row := tx.db.execute(_ON_AGENT, (json.dumps(attempt_ids),)).fetchone()) is not None:
+    row = tx.db.execute(_ON_AGENT, (json.dumps(attempt_ids),)).fetchone()
+    if row is not None:
         hint = "cancel that task, or stop the agent and wait until it is lost; then remove the agent"
         raise PistageError(Code.CONFLICT, f"agent {agent} may still be deploying to {row[0]!r}", hint=hint)

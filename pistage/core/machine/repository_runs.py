@@ -1,6 +1,9 @@
 """Determines which repository a run belongs to.
 
 This uses the plan's Git context, never the run's name, which any user can choose.
+
+A "remote run" runs a working tree that a user has uploaded with `pistage run --remote`. It belongs to no repository,
+but reads the caches and results of the repository that the tree is a clone of: its "home".
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ IS_PARTIAL: Final = "(IIF(json_valid(run.plan), json_extract(run.plan, '$.only[0
 SHORT_NAME: Final = (
     "(SELECT short_name FROM pipeline WHERE pipeline.project = run.project AND pipeline.name = run.name)"
 )
+# A template for `CLONED_FROM`, in which {0} is the alias of the `run` table.
 # The event is tested first, so that the plans of other runs are not read.
 _CLONED_FROM: Final = """(CASE WHEN {0}.git_event = 'local' AND json_valid({0}.plan)
   THEN json_extract({0}.plan, '$.git.remote.repository_id') END)"""
@@ -36,7 +40,7 @@ CLONED_FROM: Final = _CLONED_FROM.format("run")
 #: SQL expression: whether `run` is a remote run.
 IS_REMOTE: Final = f"({CLONED_FROM} IS NOT NULL)"
 _RUN: Final = "SELECT project, name, repository_id, git_ref FROM run WHERE id = ?"
-_LONGEST: Final = """
+_WITH_LONGEST_NAME: Final = """
 SELECT id, default_branch FROM repository WHERE project = ? AND name IN (SELECT value FROM json_each(?))
 ORDER BY length(name) DESC LIMIT 1
 """
@@ -95,5 +99,5 @@ def repository_named_in(db: sqlite3.Connection, project: str, name: str) -> tupl
 
     Return the repository's id and default branch, or None if there is none. If several match, the longest name wins.
     """
-    beginnings = [name[:at] for at, char in enumerate(name) if char == "/"]
-    return db.execute(_LONGEST, (project, json.dumps(beginnings))).fetchone() if beginnings else None
+    prefixes = [name[:at] for at, char in enumerate(name) if char == "/"]
+    return db.execute(_WITH_LONGEST_NAME, (project, json.dumps(prefixes))).fetchone() if prefixes else None

@@ -35,6 +35,7 @@ INSERT INTO task_values (run_id, position, late, outputs)
 SELECT :run_id, :position, '[]', outputs FROM task_values WHERE run_id = :source_id AND position = :source_position
 ON CONFLICT (run_id, position) DO UPDATE SET outputs = excluded.outputs
 """
+# The notes of a run that start with a given prefix. A task's notes start with "TASK: ".
 _NOTES: Final = "SELECT value FROM run, json_each(run.notes) WHERE run.id = ? AND instr(value, ?) = 1 ORDER BY key"
 # An artifact's `keep` period restarts with each run that reuses it.
 _KEEP_LONGER: Final = f"""
@@ -49,7 +50,7 @@ def decide(tx: Transaction, command: c.DecideReuse) -> dict[str, object]:
 
     Tasks that were cancelled or decided in the meantime are left unchanged.
     """
-    changed: dict[str, None] = {}
+    changed: dict[str, None] = {}  # run ids, as an ordered set
     for one in command.decisions:
         if (row := tx.db.execute(_DUE, (one.run_id, one.position)).fetchone()) is None:
             continue
@@ -58,7 +59,7 @@ def decide(tx: Transaction, command: c.DecideReuse) -> dict[str, object]:
         changed[one.run_id] = None
         if one.source_id and _take_result(tx, task, one):
             continue
-        _keep_key(tx, one, "its result was removed just now" if one.source_id else one.reason)
+        _store_key(tx, one, "its result was removed just now" if one.source_id else one.reason)
         tx.db.execute(_MISS, task.id)
         if one.failure:
             states.end_task(tx, task, State.PENDING, State.FAILED, ReasonCode.REFUSED.of(message=one.failure))
@@ -74,16 +75,16 @@ def _take_result(tx: Transaction, task: TaskKey, decision: c.ReuseDecision) -> b
 
     Return False if the result was deleted or this run may not read it.
     """
-    about = {"run_id": task.run_id, "position": task.position, "at": tx.at}
+    parameters = {"run_id": task.run_id, "position": task.position, "at": tx.at}
     if decision.is_merged:
         task_results.accept_merged(tx, task.run_id, decision.key, decision.source_id)
     for source_id, source_position, title in tx.db.execute(REUSABLE, (task.run_id, decision.key, tx.at)).fetchall():
         if source_id == decision.source_id:
             details.unpack(tx.db, source_id)
-            about |= {"source_id": source_id, "source_position": source_position}
+            parameters |= {"source_id": source_id, "source_position": source_position}
             for sql in (_HIT, _COPY_OUTPUTS, _KEEP_LONGER):
-                tx.db.execute(sql, about)
-            _keep_key(tx, decision, "")
+                tx.db.execute(sql, parameters)
+            _store_key(tx, decision, "")
             notes = tuple(note for (note,) in tx.db.execute(_NOTES, (source_id, f"{task.name}: "))) + decision.notes
             attempts.add_notes(tx, task.run_id, notes)
             tx.record(task.run_id, "task_reused", task=task.name, run=source_id, notes=list(notes))
@@ -93,7 +94,17 @@ def _take_result(tx: Transaction, task: TaskKey, decision: c.ReuseDecision) -> b
     return False
 
 
-def _keep_key(tx: Transaction, decision: c.ReuseDecision, reason: str) -> None:
-    told = (reason[: limits.REASON_CHARS_MAX], codec.canonical_json(decision.inputs))
-    head = (decision.run_id, decision.position, decision.key, decision.files, tx.index)
-    tx.db.execute(_KEEP_KEY, (*head, *told, decision.files_key, codec.canonical_json(decision.patterns)))
+def _store_key(tx: Transaction, decision: c.ReuseDecision, reason: str) -> None:
+    """Store a task's reuse key and what it was computed from. `reason` explains a miss, and is "" for a hit."""
+    row = (
+        decision.run_id,
+        decision.position,
+        decision.key,
+        decision.files,
+        tx.index,
+        reason[: limits.REASON_CHARS_MAX],
+        codec.canonical_json(decision.inputs),
+        decision.files_key,
+        codec.canonical_json(decision.patterns),
+    )
+    tx.db.execute(_KEEP_KEY, row)

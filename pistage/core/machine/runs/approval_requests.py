@@ -1,4 +1,12 @@
-"""Requests approval for a task once nothing else blocks it. The task stays pending until the approval is decided."""
+"""Requests approval for a task once nothing else blocks it. The task stays pending until the approval is decided.
+
+- The "terms" of a request say who may approve according to the pipeline file, and which secrets the task uses.
+- The "demands" are further rules, from those secrets and from the task's environment. Each lists allowed approvers.
+- The "starters" caused the run, for example by pushing its commit, and are not independent approvers. If a starter is
+  unknown, any approver might be that person, so the task may need two approvers.
+
+A check of `command_version` enables a behavior only once all masters have it, so that they all store the same rows.
+"""
 
 from __future__ import annotations
 
@@ -53,6 +61,7 @@ _PUSH_LOGINS: Final = f"SELECT name FROM secret WHERE project = ? AND name GLOB 
 #: Selects the rows for `demands_in`, given a project, a JSON list of secret names, and a task's run id and position.
 RULES: Final = f"SELECT asked.value, rule FROM {values_for_task('?1', '?2', '?3', '?4')} ORDER BY 1"
 _STATE: Final = "SELECT state FROM approval WHERE run_id = ? AND position = ?"
+# The task's definition, but only if its JSON has an approval or an environment. Other tasks need not be decoded.
 _SPEC: Final = """
 SELECT spec FROM task WHERE run_id = ? AND position = ? AND (instr(spec, '"approval":{') OR instr(spec, '"deploys":"'))
 """
@@ -63,6 +72,7 @@ SELECT {APPROVERS} FROM deployment WHERE run_id = ? AND position = ? AND (state 
 _REQUEST: Final = """
 SELECT state, COALESCE(environment_approvers, '[]'), approver FROM approval WHERE run_id = ? AND position = ?
 """
+# For a task with `may_fail`, the position that holds its approval: that of its matrix, or else its own.
 _MAY_FAIL: Final = "SELECT COALESCE(leg_of, position) FROM task WHERE run_id = ? AND position = ? AND may_fail"
 _RUN: Final = "SELECT project, name, number FROM run WHERE id = ?"
 #: SQL from FROM onwards: the approvals in `:state` of all runs for the same fork commit as `:run_id`.
@@ -72,6 +82,7 @@ FROM run AS one JOIN run ON run.project = one.project AND run.git_commit = one.g
 JOIN approval ON approval.run_id = run.id AND approval.position = {APPROVAL_POSITION}
 WHERE one.id = :run_id AND approval.state = :state ORDER BY run.id
 """
+# Copies the approval of a fork's commit from another run of that commit.
 _TAKE_OVER: Final = f"""
 INSERT INTO approval (run_id, position, project, task, state, asked_at, until, decided_at, decided_by, approver,
                       comment, message, terms, inputs)
@@ -93,6 +104,8 @@ _COVER: Final = """
 UPDATE approval SET environment_approvers = COALESCE(environment_approvers, '[]') WHERE run_id = ? AND position = ?
 """
 _REVIEW: Final = "UPDATE approval SET terms = ?, unknown_starter = ? WHERE run_id = ? AND position = ?"
+# The waiting and granted approvals of the unfinished runs in project ?1 that belong to the repository ?2, or name it in
+# their causes. A unary `+` keeps SQLite from using an index on that column.
 _IN_FORCE: Final = """
 SELECT run.id, position, task, causes FROM run JOIN approval ON approval.run_id = run.id
 WHERE run.project = ?1 AND run.state IN ('pending', 'queued', 'running') AND approval.state IN ('waiting', 'approved')
@@ -129,17 +142,21 @@ def hold_back(tx: Transaction, key: TaskKey, first: TaskKey) -> bool:
     """
     approvers = _environment_approvers(tx.db, key.id)
     change = ""
-    if (known := tx.db.execute(_REQUEST, key.id).fetchone()) is not None:
-        if approvers is None or not (change := _outdated_by(tx, key, approvers, known)):
-            return bool(known[0] != ApprovalState.APPROVED)
+    request = tx.db.execute(_REQUEST, key.id).fetchone()
+    if request is not None:
+        if approvers is not None:
+            change = _outdated_by(tx, key, approvers, request)
+        if not change:  # the existing request still stands
+            state = request[0]
+            return bool(state != ApprovalState.APPROVED)
         change = "; ".join(filter(None, (change, secret_versions.change_of(tx.db, key))))
         tx.db.execute(_FORGET, key.id).fetchall()
     task = _planned(tx.db, key.id)
     if task is None or (task.approval is None and not approvers):
         return False
     approval = task.approval or Approval()
-    same = {"run_id": key.run_id, "task": key.name, "state": ApprovalState.APPROVED}
-    if approval.is_of_fork and tx.db.execute(_TAKE_OVER, same).rowcount:
+    of_same_commit = {"run_id": key.run_id, "task": key.name, "state": ApprovalState.APPROVED}
+    if approval.is_of_fork and tx.db.execute(_TAKE_OVER, of_same_commit).rowcount:
         return False
     message = _late_message(tx.db, task, first) or approval.message
     _ask(tx, key, task, approval, f"Asked again: {change}. {message}".strip() if change else message)
@@ -218,14 +235,15 @@ def _planned(db: sqlite3.Connection, task_id: tuple[str, int]) -> Task | None:
     task is never assigned to an agent.
     """
     row = db.execute(_SPEC, task_id).fetchone()
-    task: Task | None = row and codec.from_json_or_none(Task, row[0])
+    task: Task | None = None if row is None else codec.from_json_or_none(Task, row[0])
     return task
 
 
 def _ask(tx: Transaction, key: TaskKey, task: Task | None, approval: Approval, message: str) -> None:
+    """Store a new approval request, record its event and send notifications. `task` is None for `ask_admin`."""
     project, pipeline, number = tx.db.execute(_RUN, (key.run_id,)).fetchone()
     secrets = _secrets_of(tx, project, task) if task else set()
-    mark = load_mark(tx.db, key.run_id)
+    mark = load_mark(tx.db, key.run_id)  # users who opened a debug shell in the run count as its starters
     terms = ApprovalTerms(
         by=approval.by,
         allows_self=approval.allows_self,
@@ -254,7 +272,7 @@ def _secrets_of(tx: Transaction, project: str, task: Task) -> set[str]:
     """Return the stored secrets that a task or its variants use, including the logins with which they push images."""
     jobs = task.variants or (task,)
     names = {stored_name_of(use.name) for job in jobs for use in job.secret_uses()}
-    names = {name for name in names if ":" not in name}
+    names = {name for name in names if ":" not in name}  # internal secrets have a prefix such as `given:`
     for job in jobs:
         if job.has_build or job.has_publish:
             names.update(push_logins_of(job, _push_logins(tx.db, project)))
@@ -277,21 +295,24 @@ def review(tx: Transaction, key: TaskKey) -> ApprovalReview:
     demands = demands_of(tx.db, key, project, terms)
     are_there_people = has_people(tx.db)
     if not (are_there_people and needs_second_person(terms, demands)):
-        starters = Starters(starters.names)
+        starters = Starters(starters.names)  # no independent approver is needed, so unknown starters do not matter
     tx.db.execute(_REVIEW, (codec.to_json(ApprovalTerms, terms), starters.unknown, *key.id))
     takes_two = bool(starters.unknown) and (is_strict(tx.db, project) or _needs_proof(tx.db, starters, terms, demands))
-    two = f", so it takes two approvers{f', and {first} is the first' if first else ''}" if takes_two else ""
-    if takes_two and not is_strict(tx.db, project):
-        two += " (an admin can waive the second: --waive-second-approval of `pistage repo add`)"
+    about_starters = starters.unknown
+    if takes_two:
+        about_starters += f", so it takes two approvers{f', and {first} is the first' if first else ''}"
+        if not is_strict(tx.db, project):
+            about_starters += " (an admin can waive the second: --waive-second-approval of `pistage repo add`)"
     reason = waiting_text(terms, demands, has_people=are_there_people)
     mark = load_mark(tx.db, key.run_id)
-    for remark in filter(
-        None, (starters.unknown + two, takes_two and _how_to_link(tx.db, starters), mark and mark.text)
-    ):
+    about_linking = _how_to_link(tx.db, starters) if takes_two else ""
+    about_debugging = mark.text if mark else ""
+    for remark in filter(None, (about_starters, about_linking, about_debugging)):
         reason = shortened(f"{reason}; {remark}", limits.REASON_CHARS_MAX)
     if state == ApprovalState.WAITING:
         unlinked = _unlinked_fields(tx.db, starters) if takes_two else {}
-        stored = stored_reason(tx, ReasonCode.APPROVAL_PENDING.of(message=reason, approvals=1 + takes_two, **unlinked))
+        approvals = 2 if takes_two else 1
+        stored = stored_reason(tx, ReasonCode.APPROVAL_PENDING.of(message=reason, approvals=approvals, **unlinked))
         tx.db.execute("UPDATE task SET reason = ? WHERE run_id = ? AND position = ?", (stored, *key.id))
     return ApprovalReview(terms, starters, takes_two, reason, demands)
 
@@ -301,12 +322,16 @@ def _needs_proof(
 ) -> bool:
     """Return whether an unknown starter calls for a second approver in a project that is not strict.
 
-    A pusher chooses `by` and the task's secrets, so one rule with a single user does not excuse the other rules.
+    It does not if the repository waives the second approval, or if every rule names just one user. One such rule is not
+    enough, because a pusher could add it by choosing the task's `by` or its secrets.
     """
     if command_version(db) < versions.POSITIVE_ANSWERS_SINCE or not starters.causes.forge_url:
         return False
     is_waived = db.execute(_IS_WAIVED, (starters.causes.repository_id,)).fetchone() is not None
-    return not (is_waived or all(map(names_one_user, demands.values() or [terms.by])))
+    if is_waived:
+        return False
+    rules = list(demands.values()) if demands else [terms.by]
+    return not all(map(names_one_user, rules))
 
 
 def _unlinked_fields(db: sqlite3.Connection, starters: Starters) -> dict[str, object]:

@@ -71,16 +71,18 @@ def decide(tx: Transaction, command: c.DecideApproval) -> dict[str, object]:
     asked = _Asked(*row)
     inputs = codec.canonical_json(dict(command.inputs))
     verdict = ApprovalState.APPROVED if command.is_approved else ApprovalState.REJECTED
-    if (asked.state, asked.decided_by, asked.inputs) == (verdict, command.owner, inputs):
+    is_repeated = (asked.state, asked.decided_by, asked.inputs) == (verdict, command.owner, inputs)
+    if is_repeated:
         return {"is_new": False}
     _refuse_unless_open(asked, command.task, tx.at)
     task = TaskKey(command.run_id, asked.position, command.task)
     review = None
-    if command_version(tx.db) >= versions.PUSHES_SINCE:
+    if command_version(tx.db) >= versions.PUSHES_SINCE:  # only then do runs record who pushed
         review = approval_requests.review(tx, task)
         asked = asked._replace(terms=codec.to_json(ApprovalTerms, review.terms))
-    who = _stored(_approver(tx, command, asked, review))
-    if command.is_approved and (change := secret_versions.change_of(tx.db, task)):
+    who = _approver_json(_approver(tx, command, asked, review))
+    change = secret_versions.change_of(tx.db, task) if command.is_approved else ""
+    if change:
         approval_requests.ask_again(tx, task, change)
         return {"is_new": False, "change": change, "audited": {"asked_again": change}}
     audited = {"unknown_starter": review.starters.unknown} if review and review.starters.unknown else {}
@@ -103,8 +105,8 @@ def _lacks_another(
 ) -> bool:
     """Return whether a task must wait for a second approver after the approval in `command`.
 
-    Two people approve if the approver may be an unknown starter. At least one of the two then did not
-    cause the run. Either approver could be the independent one, so both must approve the same inputs.
+    A "starter" is someone who caused the run. If a starter is unknown, the approver might be that person. Two people
+    must then approve, so that at least one is independent. That could be either, so both must approve the same inputs.
     """
     if tx.at < review.starters.awaited_until:
         raise PistageError(Code.CONFLICT, "the forge has not told yet who pushed", hint="try again in a few seconds")
@@ -112,6 +114,7 @@ def _lacks_another(
         return False
     if not is_strict(tx.db, asked.project) and review.starters.are_other_than(tx.db, command.owner):
         return False
+    # This is the first approval that counts if there was none before, or only one by this user or by a known starter.
     if asked.first_approver in {None, command.owner, *review.terms.starters}:
         return True
     if asked.inputs != codec.canonical_json(dict(command.inputs)):
@@ -121,6 +124,7 @@ def _lacks_another(
 
 
 def _decided_together(tx: Transaction, key: TaskKey, asked: _Asked) -> list[TaskKey]:
+    """Return the tasks that a decision covers: `key`, or for a fork's commit, the waiting approvals of all its runs."""
     if not codec.from_json(ApprovalTerms, asked.terms).is_of_fork:
         return [key]
     rows = tx.db.execute(_OF_SAME_COMMIT, {"run_id": key.run_id, "state": ApprovalState.WAITING}).fetchall()
@@ -149,13 +153,16 @@ def _approver(
     demands = approval_requests.demands_of(
         tx.db, TaskKey(command.run_id, asked.position, command.task), asked.project, terms
     )
-    if (refusal := refusal_of(who, terms, demands, has_people=approval_requests.has_people(tx.db))) is not None:
-        refusal.hint = (review and approval_requests.shortage_of(tx, asked.project, review)) or refusal.hint
+    refusal = refusal_of(who, terms, demands, has_people=approval_requests.has_people(tx.db))
+    if refusal is not None:
+        shortage = "" if review is None else approval_requests.shortage_of(tx, asked.project, review)
+        if shortage:
+            refusal.hint = shortage
         raise refusal
     return who
 
 
-def _stored(who: Approver) -> str:
+def _approver_json(who: Approver) -> str:
     """Serialize an approver to JSON.
 
     An empty `former_names` is omitted, to match what masters of command version 4 store.

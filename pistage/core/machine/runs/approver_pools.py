@@ -12,7 +12,8 @@ from pistage.core.machine.access.rows import GROUPS_UNTIL
 from pistage.core.machine.strictness import strict_sql
 
 #: Selects the rows for `approvers_in`: the users with a role in the project ?1, or named in the JSON list ?2. Groups
-#: that have expired at the time ?3 are omitted.
+#: that have expired at the time ?3 are omitted if the project is strict. The columns are the name, the kind, whether
+#: the user is a cluster administrator, the roles separated by commas, and JSON lists of the groups and former names.
 USERS: Final = f"""
 SELECT name, kind, is_operator OR is_operator_by_group,
   (SELECT group_concat(role) FROM member WHERE member.user = user.name AND project = ?1),

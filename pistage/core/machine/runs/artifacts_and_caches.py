@@ -23,11 +23,13 @@ from pistage.value import astuple
 IS_CHECKOUT: Final = f"artifact.name GLOB '{STORED_CHECKOUT}*'"
 #: SQL condition: `artifact` is a built image. It is hidden too, because it may hold secrets and private base images.
 IS_IMAGE: Final = f"artifact.name GLOB '{IMAGE_ARTIFACT}*'"
+# Copies the stored checkouts of the run ?2 to the run ?1, if that is a rollback.
 _COPY_CHECKOUTS: Final = f"""
 INSERT INTO artifact (run_id, position, name, attempt_id, bundle, files, size, at, kept_until, task_name)
 SELECT ?1, position, name, attempt_id, bundle, files, size, at, kept_until, {ARTIFACT_TASK} FROM artifact
 WHERE run_id = ?2 AND {IS_CHECKOUT} AND EXISTS (SELECT 1 FROM deployment WHERE run_id = ?1 AND is_rollback)
 """
+# `keep_ms` is stored only for a task with `reuse`, because each reuse restarts that period.
 _PUT_ARTIFACT: Final = """
 INSERT INTO artifact (run_id, position, name, attempt_id, bundle, files, size, at, kept_until, keep_ms)
 SELECT run_id, position, ?, id, ?, ?, ?, ?, ?, IIF(reuse_state IS NULL, NULL, ?)
@@ -40,6 +42,7 @@ _REPLACED_ARTIFACT: Final = """
 SELECT size, bundle FROM artifact
 WHERE (run_id, position) = (SELECT run_id, position FROM attempt WHERE id = ?) AND name = ?
 """
+# ?4 is the time by which the artifact must have expired, or 0 to remove it regardless.
 _REMOVE_ARTIFACT: Final = f"""
 DELETE FROM artifact WHERE run_id = ? AND position = ? AND name = ? AND (?4 = 0 OR kept_until <= ?4)
 RETURNING size, bundle, {ARTIFACT_TASK}
@@ -56,8 +59,9 @@ SET run_id = excluded.run_id, bundle = excluded.bundle, files = excluded.files, 
 _CACHE: Final = f"WHERE ({CACHE_KEY}) = (?, ?, ?, ?, ?, ?, ?, ?, ?)"
 _IS_MANUAL: Final = "SELECT 1 FROM run WHERE id = ? AND git_event = 'manual'"
 _MARK_HEAD: Final = "UPDATE head SET may_have_caches = 1 WHERE repository_id = ? AND ref = ?"
+# Makes agents discard their own copies of the build layers of a ref.
 _DISCARD_DATA_ROOTS: Final = "UPDATE head SET layers_removed_at = ? WHERE repository_id = ? AND ref = ?"
-# The caches of a remote run have no ref.
+# Whether the ref ?2 of the repository ?1 exists. A remote run's caches have the ref '', and need only the repository.
 _STILL_EXISTS: Final = """
 SELECT 1 FROM head WHERE repository_id = ?1 AND ref = ?2 UNION ALL SELECT 1 FROM repository WHERE id = ?1 AND ?2 = ''
 """
@@ -104,10 +108,12 @@ def store_cache(tx: Transaction, event: c.CacheStored, *, run_id: str) -> None:
     owner = cache_owner(tx.db.execute(OWNER_OF_ATTEMPT, (event.attempt_id,)).fetchone())
     if owner.repository_id and not tx.db.execute(_STILL_EXISTS, (owner.repository_id, owner.git_ref)).fetchone():
         return
-    about = (event.key, event.files_hash, run_id, event.bundle, event.files, event.size, tx.at, tx.at)
-    replaced = _release(tx, tx.db.execute(f"SELECT size, bundle FROM cache {_CACHE}", (*astuple(owner), *about[:2])))
-    tx.db.execute(_PUT_CACHE, (*astuple(owner), *about))
-    if not _is_layers(tx, event.files_hash):  # they reach a reusable result only through a digest in its key
+    cache_key = (*astuple(owner), event.key, event.files_hash)
+    replaced = _release(tx, tx.db.execute(f"SELECT size, bundle FROM cache {_CACHE}", cache_key))
+    tx.db.execute(_PUT_CACHE, (*cache_key, run_id, event.bundle, event.files, event.size, tx.at, tx.at))
+    # Record that the ref has caches, which can influence reusable results. Build layers do not count: they influence a
+    # result only through an image digest, and that is part of the result's key.
+    if not _is_layers(tx, event.files_hash):
         tx.db.execute(_MARK_HEAD, (owner.repository_id, owner.git_ref))
     tx.bundles.append(event.bundle)
     stored_bytes.count(tx, owner.project, event.size - replaced, is_untrusted=owner.is_untrusted)
@@ -117,16 +123,16 @@ def remove_caches_of(tx: Transaction, project: str, repository_id: str, ref: str
     """Remove the caches of a repository, or of one of its refs."""
     sql = "DELETE FROM cache WHERE repository_id = ? AND git_ref = COALESCE(?, git_ref) AND is_untrusted = ?"
     for is_untrusted in (False, True):
-        gone = tx.db.execute(f"{sql} RETURNING size, bundle", (repository_id, ref, is_untrusted))
-        stored_bytes.count(tx, project, -_release(tx, gone), is_untrusted=is_untrusted)
+        deleted = tx.db.execute(f"{sql} RETURNING size, bundle", (repository_id, ref, is_untrusted))
+        stored_bytes.count(tx, project, -_release(tx, deleted), is_untrusted=is_untrusted)
 
 
 def delete_artifacts_with_logs(tx: Transaction, run_id: str) -> None:
     """Delete the artifacts of a run whose logs are being deleted, except those with their own `keep` period."""
-    gone = tx.db.execute(
+    deleted = tx.db.execute(
         "DELETE FROM artifact WHERE run_id = ? AND kept_until IS NULL RETURNING size, bundle", (run_id,)
     )
-    stored_bytes.count_for_run(tx, run_id, -_release(tx, gone))
+    stored_bytes.count_for_run(tx, run_id, -_release(tx, deleted))
     task_results.forget_incomplete(tx, run_id)
 
 
@@ -148,8 +154,8 @@ def carry_out(tx: Transaction, command: c.FileCommand) -> dict[str, object]:
 def _remove_artifacts(tx: Transaction, command: c.RemoveArtifacts) -> dict[str, object]:
     removed = 0
     for key in command.keys:
-        gone = tx.db.execute(_REMOVE_ARTIFACT, (key.run_id, key.position, key.name, command.expired_by)).fetchall()
-        for size, bundle, task in gone:
+        deleted = tx.db.execute(_REMOVE_ARTIFACT, (key.run_id, key.position, key.name, command.expired_by)).fetchall()
+        for size, bundle, task in deleted:
             tx.bundles.append(bundle)
             removed += 1
             if _is_checkout(tx, key.name):
@@ -161,24 +167,26 @@ def _remove_artifacts(tx: Transaction, command: c.RemoveArtifacts) -> dict[str, 
 
 
 def _is_checkout(tx: Transaction, name: str) -> bool:
+    """Return whether an artifact is a stored checkout. Until all masters know those, it is an ordinary artifact."""
     return name.startswith(STORED_CHECKOUT) and command_version(tx.db) >= versions.STORED_CHECKOUTS_SINCE
 
 
 def _is_layers(tx: Transaction, files_hash: str) -> bool:
+    """Return whether a cache holds a build's layers. Until all masters know those, it is an ordinary cache."""
     return files_hash.startswith(LAYERS_KEY) and command_version(tx.db) >= versions.STORED_IMAGES_SINCE
 
 
 def _remove_caches(tx: Transaction, command: c.RemoveCaches) -> dict[str, object]:
     removed = 0
     for key in command.keys:
-        if key.is_result:
+        if key.is_result:  # a reusable task result, whose reuse key is in `files_hash`
             removed += task_results.forget_key(tx, key.files_hash, key.git_ref)
             continue
-        gone = tx.db.execute(f"DELETE FROM cache {_CACHE} RETURNING size, bundle", _cache_key(key)).fetchall()
-        removed += len(gone)
+        deleted = tx.db.execute(f"DELETE FROM cache {_CACHE} RETURNING size, bundle", _cache_key(key)).fetchall()
+        removed += len(deleted)
         if _is_layers(tx, key.files_hash):
             tx.db.execute(_DISCARD_DATA_ROOTS, (tx.at, key.repository_id, key.git_ref))
-        stored_bytes.count(tx, key.project, -_release(tx, gone), is_untrusted=key.is_untrusted)
+        stored_bytes.count(tx, key.project, -_release(tx, deleted), is_untrusted=key.is_untrusted)
     return {"removed": removed}
 
 

@@ -1,4 +1,8 @@
-"""Assigns queued tasks to agents, after rechecking every condition that the scheduler relied on."""
+"""Assigns queued tasks to agents, after rechecking every condition that the scheduler relied on.
+
+A "gang" is a group of tasks that must run on one agent, because they share networks or volumes. Once a gang has an
+agent, its other tasks are "pinned" there, and may start even while that agent drains.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,8 @@ from pistage.core.machine.runs.untrusted import IS_COUNTED_SEPARATELY
 from pistage.core.model import State
 from pistage.errors import Code, PistageError
 
-# A parked run needs a slot like a run that has not started, but it has kept its concurrency group.
+# A parked run only waits, and has given up its slot in its queue and project. It needs a new one, so it is selected as
+# 'queued'. It has kept its concurrency group, so that is selected as NULL and not checked again.
 _TASK = f"""
 SELECT task.name, task.state, task.ready_at, task.attempts, task.gang, task.cpus_milli, task.memory_bytes, task.gpus,
   IIF(run.is_parked, 'queued', run.state), run.owner, run.project, run.queue,
@@ -33,11 +38,14 @@ FROM attempt JOIN task ON task.run_id = attempt.run_id AND task.position = attem
 WHERE attempt.agent_id = ? AND attempt.state IN ('queued', 'running')
 """
 _AGENT = "SELECT epoch, state, is_draining, cpus_milli, memory_bytes, gpus, slots, drain_phase FROM agent WHERE id = ?"
+# The projects that the agent ?1 is dedicated to, and whether it may run only one task (see `_Room`).
 _GRANTED = f"""
 SELECT (SELECT projects FROM agent_projects WHERE agent_id = ?1),
        (SELECT {one_task_agents.ONCE} FROM agent WHERE id = ?1)
 """
 _IN_GROUP = "SELECT COUNT(*) FROM run WHERE concurrency = ? AND state = 'running'"
+# Counts the running runs of a queue. The second parameter is a project, or NULL for all. The third says whether the new
+# run is untrusted or part of a backfill. Such runs count against each other, but do not hold back an ordinary run.
 _IN_QUEUE = f"""
 SELECT COUNT(*) FROM run WHERE queue = ? AND state = 'running' AND is_parked IS NULL AND COALESCE(project = ?, 1)
 AND (? OR NOT {IS_COUNTED_SEPARATELY})
@@ -55,7 +63,7 @@ def assign(tx: Transaction, command: c.AssignTasks) -> dict[str, object]:
     In the result, `refused` maps the attempt id of each rejected assignment to the reason.
     """
     rooms: dict[str, _Room] = {}
-    gangs: dict[tuple[str, str], str | None] = {}
+    gangs: dict[tuple[str, str], str | None] = {}  # the agent of each (run id, gang), or None if it has none yet
     projects: dict[str, RemainingQuota] = {}
     refused: dict[str, str] = {}
     slots = FreeSlots(tx.db)
@@ -106,13 +114,16 @@ class _AgentRow(NamedTuple):
 
     @property
     def is_past_drain(self) -> bool:
+        """Return whether the agent drains and takes no task at all. While "finishing", it still takes pinned ones."""
         return bool(self.is_draining) and self.drain_phase != "finishing"
 
 
 class _Room:
     """Checks that the tasks which one command assigns to an agent do not exceed the agent's free resources.
 
-    The agent's state is read from the database only once per command.
+    The agent's state is read from the database only once per command. `given_to` lists the projects that the agent is
+    dedicated to, or is None if it is shared. `once` is None for an ordinary agent. For an agent that runs only one
+    task, it is "fresh" before that task and "spent" afterwards.
     """
 
     def __init__(self, db: sqlite3.Connection, agent_id: str) -> None:
@@ -121,7 +132,7 @@ class _Room:
         row = db.execute(_AGENT, (agent_id,)).fetchone()
         self._agent = None if row is None else _AgentRow(*row)
         self.is_draining = bool(self._agent and self._agent.is_draining)
-        self._used = list(db.execute(_USED, (agent_id,)).fetchone())
+        self._used = list(db.execute(_USED, (agent_id,)).fetchone())  # millicores, memory, GPUs and task slots
         projects, self.once = db.execute(_GRANTED, (agent_id,)).fetchone()
         self.given_to: list[str] | None = None if projects is None else json.loads(projects)
 
@@ -231,7 +242,7 @@ def _refuse_unless_with_its_gang(
     key = (assignment.run_id, gang)
     if key not in gangs:
         bound = db.execute(_GANG_AGENT, key).fetchone()
-        gangs[key] = bound and bound[0]
+        gangs[key] = None if bound is None else bound[0]
     if gangs[key] not in {None, assignment.agent_id}:
         raise PistageError(Code.CONFLICT, f"the run's networks and volumes are on agent {gangs[key]}")
 

@@ -1,4 +1,9 @@
-"""Retries a finished run by creating a new run with the same plan, optionally carrying over tasks that succeeded."""
+"""Retries a finished run by creating a new run with the same plan, optionally carrying over tasks that succeeded.
+
+In the SQL, `:source` is the original run and `:run_id` is the retry. A task that is "kept" does not run again: it gets
+its result from the original run. A "leg" is a matrix job. A rollback is a retry of an older run that deploys to only
+one environment. The columns are described in schema.sql.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +47,7 @@ from pistage.errors import Code, PistageError
 from pistage.value import replace
 
 _SOURCE = "SELECT name, number, state, plan, started_by, repository_id FROM run WHERE id = ?"
+# The retry of an external contributor's run (`:stranger`) gets priority 0 and the contributor's concurrency group.
 _COPY_RUN = """
 INSERT INTO run (id, project, name, number, owner, started_by, nominal, state, reason, priority, queue, concurrency,
                  concurrency_limit, retry_of, notes, is_pinned, output_dropped_reason, created_at, is_untrusted,
@@ -54,6 +60,8 @@ SELECT :run_id, project, name, :number, :owner, :trigger, nominal, 'queued', '',
        needs_approval, repository_id, timezone, caption, is_backfill, identity
 FROM run WHERE id = :source
 """
+# Every task starts as pending, unless the plan skips it (`is_skip_planned = 1`). `:split` is a JSON list of matrices
+# whose jobs are copied too, so their runtime expressions are already 'known'. All others are evaluated again.
 _COPY_TASKS = """
 INSERT INTO task (run_id, position, name, state, reason, needs, run_when, is_skip_planned, gang, has_volumes,
                   demand, queue_timeout_ms, cpus_milli, memory_bytes, gpus, ready_at, attempts, failures, finished_at,
@@ -73,12 +81,14 @@ INSERT INTO task_values (run_id, position, late, matrix, outputs)
 SELECT :run_id, position, late, matrix, '' FROM task_values WHERE run_id = :source AND position IN (
   SELECT position FROM task WHERE run_id = :run_id AND leg_of IS NOT NULL)
 """
+# Selects the matrices of a run that were expanded into jobs.
 _MATRICES = """
 SELECT position, needs FROM task AS matrix WHERE run_id = ? AND legs_max IS NOT NULL AND EXISTS (
   SELECT 1 FROM task WHERE run_id = matrix.run_id AND leg_of = matrix.position)
 ORDER BY position
 """
-# Most matrix jobs have no plan of their own, but they do have the agent requirements of their matrix.
+# Selects all tasks if `:hold_s` is set, and otherwise those that paused on failure in the original run. It tests
+# `demand`, because most matrix jobs have no `spec` of their own, but do have the agent requirements of their matrix.
 _HELD_OR_ALL = """
 SELECT position, spec, demand FROM task WHERE run_id = :run_id AND (:hold_s OR EXISTS (
   SELECT 1 FROM json_each(IIF(json_valid(demand), demand, '{}'), '$.features') WHERE value = 'hold'))
@@ -93,13 +103,16 @@ _IS_ROLLBACK = "SELECT 1 FROM deployment WHERE run_id = ? AND is_rollback"
 _GO_FIRST = (
     f"UPDATE run SET priority = {4 * limits.PRIORITY_MAX}, concurrency = NULL, concurrency_limit = 0 WHERE id = ?"
 )
+# Selects the tasks that did not succeed, without matrix jobs. The `+` keeps SQLite from using an index on `state`.
 _LEFT_BEHIND = """
 SELECT position, name FROM task WHERE run_id = ? AND leg_of IS NULL AND +state != 'succeeded' ORDER BY position
 """
+# Selects the tasks whose results a retry may keep. The second parameter says whether that includes failures.
 _KEEPABLE = """
 SELECT name, position, state, legs_max FROM task
 WHERE run_id = ? AND (state = 'succeeded' OR ? AND state IN ('failed', 'lost', 'cancelled'))
 """
+# Gives a task its earlier result. `kept_from` names the run that really executed it, even across several retries.
 _KEEP = """
 UPDATE task SET state = :state, reason = :reason, finished_at = :at, (kept_from, kept_position) = (
   SELECT COALESCE(other.kept_from, other.run_id), other.kept_position FROM task AS other
@@ -120,13 +133,15 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     """Create the retry of a run. A repeated request returns the original result and creates no second run."""
     known = load_idempotent_result(tx, command)
     if known is not None:
-        return {"run_id": known[0][0], "number": known[0][1], "is_new": False}
+        run_id, number = known[0]
+        return {"run_id": run_id, "number": number, "is_new": False}
     source = tx.db.execute(_SOURCE, (command.retry_of,)).fetchone()
     if source is None:
         raise PistageError(Code.NOT_FOUND, f"no run {command.retry_of}", hint="see pistage ps")
     name, old_number, state, head, started_by, repository_id = source
-    is_apart = environment_scopes.has_pauses(tx.db) and _is_rollback(tx, command)
-    if not State(state).is_terminal and not (is_apart and command.rolls_back):
+    # Once all masters support it, a rollback is exempt from the concurrency group and from two checks below.
+    is_exempt = environment_scopes.has_pauses(tx.db) and _is_rollback(tx, command)
+    if not State(state).is_terminal and not (is_exempt and command.rolls_back):
         raise PistageError(
             Code.CONFLICT,
             f"{name}#{old_number} is {state}: only a run that has ended is retried",
@@ -134,10 +149,10 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
         )
     plan: Plan = codec.from_json(Plan, head)
     _refuse_unless_repeatable(tx, command.retry_of, plan, f"{name}#{old_number}", repository_id)
-    if plan.git is not None and not is_apart and commit_statuses.precedes_edit(tx, repository_id, plan.git):
+    if plan.git is not None and not is_exempt and commit_statuses.precedes_edit(tx, repository_id, plan.git):
         message = f"{name}#{old_number} was planned before its pull request was edited"
         raise PistageError(Code.CONFLICT, message, hint="retry the newest run of its commit, or push a new commit")
-    plan = replace(plan, concurrency=None) if is_apart else plan
+    plan = replace(plan, concurrency=None) if is_exempt else plan
     origin, draft = admit_retry(tx, command, plan)
     number = take_numbers(tx, origin.project, name, 1)
     depth = codec.from_json(Trigger, started_by).depth  # a retry must not reset the length of an `after` chain
@@ -197,6 +212,11 @@ def _admitted_columns(origin: Origin, draft: Draft, original: Plan) -> dict[str,
 
 
 def _copy_deployments(tx: Transaction, command: c.RetryRun, plan: Plan) -> None:
+    """Copy the deployment records to a retry, and end the tasks that must not run in it.
+
+    An ordinary retry cancels the tests whose deployment has been replaced (`stale`). A rollback skips the deployments
+    to other environments, and the stale tests that it does not need.
+    """
     rollback, others = deployments.note_retry(tx, command)
     stale = deployments.tie_tests_to_kept(tx, command.run_id, plan)
     if environment_scopes.has_pauses(tx.db):  # a kept matrix or call is pending until the run is settled
@@ -206,6 +226,7 @@ def _copy_deployments(tx: Transaction, command: c.RetryRun, plan: Plan) -> None:
         return
     needs = {name: json.loads(text) for name, text in tx.db.execute(_NEEDS, (command.run_id,))}
     callers = calls.callers_in(tx, command.run_id)
+    # `own` is the rollback task with the tasks that follow it, and `involved` adds everything that those need.
     own = dependents_of([rollback.name], needs).difference(calls_around(rollback.name, callers)) | {rollback.name}
     involved = all_needs_of(own, needs)
     others += (one for one in stale if one.name not in involved)
@@ -213,6 +234,8 @@ def _copy_deployments(tx: Transaction, command: c.RetryRun, plan: Plan) -> None:
         tx.db.execute(_GO_FIRST, (command.run_id,))
         if rollback.name not in command.kept:
             pauses.note_rollback(tx, rollback)
+        # Also skip the tasks that did not succeed in the original run, unless the rollback needs them. Its followers
+        # that are skipped anyway (`later`), and their dependents, need nothing.
         later = own & {one.name for one in others}
         involved = all_needs_of(own - later - dependents_of(later, needs), needs)
         involved |= {call for name in involved for call in calls_around(name, callers)}
@@ -232,7 +255,7 @@ def _skip_beside_rollback(tx: Transaction, rollback: TaskKey, others: list[TaskK
     needs = {name: json.loads(text) for name, text in tx.db.execute(_NEEDS, (rollback.run_id,))}
     before = all_needs_of(needs[rollback.name], needs)
     for other in others:
-        if other.name in before:
+        if other.name in before:  # 2 marks a skip at run time that does not block dependent tasks
             tx.db.execute("UPDATE task SET is_skip_planned = 2 WHERE run_id = ? AND position = ?", other.id)
         for position, name, leg_of in rows:
             if other.position in {position, leg_of}:
@@ -277,6 +300,7 @@ def _split_again(tx: Transaction, command: c.RetryRun) -> list[int]:
 
 
 def _keep(tx: Transaction, command: c.RetryRun, reason: str) -> None:
+    """Give the tasks in `command.kept` their results from the original run."""
     # A rollback also keeps failures, because another attempt might give the deployment other contents.
     keeps_failures = _is_rollback(tx, command) and environment_scopes.is_scoped(tx.db)
     rows = {name: row for name, *row in tx.db.execute(_KEEPABLE, (command.retry_of, keeps_failures)).fetchall()}
@@ -286,7 +310,9 @@ def _keep(tx: Transaction, command: c.RetryRun, reason: str) -> None:
         position, state, legs_max = rows[task]
         about = {"reason": reason, "at": tx.at, "source": command.retry_of}
         about |= {"run_id": command.run_id, "position": position, "state": state}
-        if legs_max is not None or tx.db.execute(_KEEP, about).rowcount == 0:  # a matrix finishes when its jobs do
+        if legs_max is not None:  # a matrix finishes when its jobs do
+            continue
+        if tx.db.execute(_KEEP, about).rowcount == 0:  # a matrix job that was not copied
             continue
         tx.db.execute(_KEEP_VALUES, about)
         tx.record(command.run_id, "task_finished", task=task, state=state, reason=reason)

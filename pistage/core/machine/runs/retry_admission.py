@@ -23,6 +23,7 @@ from pistage.errors import Code, PistageError
 from pistage.value import replace
 
 _ORIGIN: Final = "SELECT project, source, is_untrusted, stranger, needs_approval, repository_id FROM run WHERE id = ?"
+#: Follows `retry_of` back from a run, and selects the trigger of the run that is not itself a retry.
 _FIRST_TRIGGER: Final = """
 WITH RECURSIVE chain (id) AS (SELECT ? UNION SELECT retry_of FROM run JOIN chain USING (id))
 SELECT started_by FROM run JOIN chain USING (id) WHERE retry_of IS NULL
@@ -43,18 +44,22 @@ def admit_retry(tx: Transaction, command: c.RetryRun, head: Plan) -> tuple[Origi
         # One user wrote the code and another starts it, so its caches and concurrency groups serve neither of them.
         origin = replace(origin, stranger=f"run {command.run_id}")
     if command_version(tx.db) < versions.ENVIRONMENT_RULES_SINCE:
-        # Older masters take every pipeline file outside a repository for the project's own, as for `after`.
+        # Older masters treat every pipeline file outside a repository as the project's own, like that of a run that
+        # `after` has started (`Starter.RUN`). All masters must decide alike, so do the same.
         origin = replace(origin, trigger=Trigger(kind=Starter.REPOSITORY if origin.repository_id else Starter.RUN))
-    elif head.git is not None and (row := tx.db.execute(_SETTINGS, (origin.repository_id,)).fetchone()):
-        settings: Repository = codec.from_json(Repository, row[0])
-        _refuse_closed_fork(origin, head.git, settings.forks)
-        rules = UntrustedRules.of(settings, is_strict=is_strict(tx.db, origin.project))
-        git = _marked(tx, origin, head.git, rules)
-        origin = replace(origin, is_untrusted=origin.is_untrusted or git.is_untrusted)
-        head = replace(head, git=git)
+    elif head.git is not None:
+        row = tx.db.execute(_SETTINGS, (origin.repository_id,)).fetchone()
+        if row:
+            settings: Repository = codec.from_json(Repository, row[0])
+            _refuse_closed_fork(origin, head.git, settings.forks)
+            rules = UntrustedRules.of(settings, is_strict=is_strict(tx.db, origin.project))
+            git = _marked(tx, origin, head.git, rules)
+            origin = replace(origin, is_untrusted=origin.is_untrusted or git.is_untrusted)
+            head = replace(head, git=git)
     if not command.rolls_back or command_version(tx.db) < versions.PAUSES_SINCE:
         schedule_results.refuse_if_running(tx, head.scheduled)
-    origin, ((_, draft),) = admit(tx, origin, [(command.retry_of, draft_of(tx, head))])
+    origin, admitted = admit(tx, origin, [(command.retry_of, draft_of(tx, head))])
+    _, draft = admitted[0]
     if draft.plan.refusal:
         hint = "start a new run without it, or open it with pistage action put FILE --untrusted"
         raise PistageError(Code.FORBIDDEN, f"{head.name} cannot be retried: {draft.plan.refusal}", hint=hint)
@@ -87,7 +92,9 @@ def _marked(tx: Transaction, origin: Origin, git: GitFacts, rules: UntrustedRule
     if git.event is not GitEvent.MANUAL:
         return rules.marked(git)
     (pusher,) = tx.db.execute(PUSHER, (origin.repository_id, git.ref, git.commit, None)).fetchone() or ("",)
-    return replace(rules.marked(replace(git, sender=pusher or "")), sender=git.sender)  # `sender` started the run
+    # In a manual run, `sender` is the user who started it. The rules must judge the pusher instead.
+    marked = rules.marked(replace(git, sender=pusher or ""))
+    return replace(marked, sender=git.sender)
 
 
 def _refuse_closed_fork(origin: Origin, git: GitFacts, forks: ForkRule) -> None:

@@ -11,11 +11,14 @@ from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey
 from pistage.core.machine.secret_values import values_for_task
 
+# SQL expression: a string that changes whenever a secret gets a new value.
 # Do not use `version`: it also counts changes to the rule, and restarts after the secret is deleted.
 _MARK: Final = "secret.name || ' ' || secret.value_index"
+# SQL join: each secret name in an approval's terms (`asked.value`), with the row of `secret` that its task would get.
 _OF_TASK: Final = values_for_task(
     "approval.project", "approval.terms, '$.secrets'", "approval.run_id", "approval.position"
 )
+# Stores the marks of a task's secrets in its approval, as a JSON list.
 _FIX: Final = f"""
 UPDATE approval SET secret_versions = (
   SELECT json_group_array(mark) FROM (
@@ -51,4 +54,4 @@ def change_in(rows: Iterable[Iterable[str]]) -> str:
     `rows` are the (secret, user) pairs of the `CHANGED` query. Return "" if there are none.
     """
     changes = ", ".join(f"{setter} set the secret {secret!r}" for secret, setter in rows)
-    return changes and f"{changes} after the approval was asked"
+    return f"{changes} after the approval was asked" if changes else ""

@@ -1,5 +1,7 @@
 """Stores what `split` learns from runs: the durations of files, and partitions.
 
+A partition assigns each file to a job, and a share is the files of one job.
+
 Durations and partitions only affect which job gets a file, never whether it runs. The column `rerun` is read only by
 masters of 0.5.0, and is written so that every master has the same state.
 """
@@ -26,6 +28,8 @@ COALESCE({home_repository_sql()}, ''), run.project, IIF({home_repository_sql()} 
 """
 #: Selects the durations for a pipeline and the title of a share.
 TIMES: Final = "SELECT times_ms FROM split_timing WHERE (repository_id, project, pipeline, title) = (?, ?, ?, ?)"
+# Selects the job of an attempt. The fifth column says whether its durations count: the run must be trusted, must not
+# have been debugged, and must be of the default branch if it has a repository.
 _JOB: Final = f"""
 SELECT task.run_id, task.position, {SPEC}, task_values.late,
   run.is_untrusted IS NULL AND run.debugged IS NULL AND (run.repository_id IS NULL
@@ -40,7 +44,7 @@ INSERT OR REPLACE INTO split_timing (repository_id, project, pipeline, title, ti
 _PUT_PARTITION: Final = """
 INSERT OR REPLACE INTO split_partition (key, numbers, at) SELECT ?, ?, ? FROM run WHERE id = ? AND is_untrusted IS NULL
 """
-# What a user did in a debug shell must not count in a run that has no mark of it.
+# Nothing is copied from a run that was debugged, because a user could have changed its results in the debug shell.
 _COPY_RERUNS: Final = """
 UPDATE task_values SET rerun = (
   SELECT rerun FROM task_values AS earlier WHERE earlier.run_id = :source AND earlier.position = task_values.position)

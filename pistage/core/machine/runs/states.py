@@ -1,4 +1,17 @@
-"""Performs the state transitions of runs and tasks, and updates a run whenever one of its tasks changes."""
+"""Performs the state transitions of runs and tasks, and updates a run whenever one of its tasks changes.
+
+To "settle" is to make every transition that the current states allow. Tasks form a tree:
+
+- A matrix has jobs ("legs", `leg_of`), and stays pending until they have finished.
+- A call has members (`call_of`), and likewise stays pending. They are the tasks of the called pipeline or, if the call
+  is repeated for several values, its "items", each of which is a call itself.
+
+Before a ready task is queued, the leader may have to evaluate its runtime expressions (`late_state`) or compute its
+reuse key (`reuse_state`). Setting either column to 'due' asks for that.
+
+A skipped task normally blocks its dependents. It does not if `is_skip_planned` is 1 (skipped by the plan) or 2 (skipped
+during the run, which a retry decides again). In SQL, a unary `+` keeps SQLite from using an index on that column.
+"""
 
 from __future__ import annotations
 
@@ -77,10 +90,12 @@ def settle(tx: Transaction, run_id: str, changed: Sequence[int] = ()) -> None:
     are read, so that the cost does not grow with the number of items.
     """
     # Read all tasks only if one is pending, so that finishing one of 2,000 independent tasks does not read 2,000 rows.
-    if State.PENDING in (states := _states_in(tx, run_id)):
-        is_done = [_settle_upward(tx, run_id, position) for position in changed]
-        while not (changed and all(is_done)) and _settle_tasks(tx, run_id):
-            pass
+    states = _states_in(tx, run_id)
+    if State.PENDING in states:
+        is_contained = [_settle_upward(tx, run_id, position) for position in changed]
+        needs_pass = not changed or not all(is_contained)
+        while needs_pass:
+            needs_pass = _settle_tasks(tx, run_id)
         states = _states_in(tx, run_id)
     # A late command may name a run that has been compacted or removed.
     if states or tx.db.execute("SELECT 1 FROM run WHERE id = ? AND task_counts IS NULL", (run_id,)).fetchone():
@@ -88,9 +103,11 @@ def settle(tx: Transaction, run_id: str, changed: Sequence[int] = ()) -> None:
 
 
 def _states_in(tx: Transaction, run_id: str) -> set[State]:
+    """Return the states in which a run has at least one task."""
     return set(compress(State, tx.db.execute(_STATES_IN, {"run_id": run_id}).fetchone()))
 
 
+# Selects one boolean for each `State`, in order: whether the run has a task in that state.
 # Tasks that failed with `may_fail` are left out: they count as successes, which do not change the run's state.
 _STATES_IN = "SELECT " + ", ".join(
     f"EXISTS (SELECT 1 FROM task WHERE state = '{state}' AND run_id = :run_id"
@@ -142,7 +159,11 @@ _UNAPPROVED = ReasonCode.COMMIT_NOT_APPROVED.of()
 
 
 def _settle_upward(tx: Transaction, run_id: str, position: int) -> bool:
-    """Settle the calls around a changed task. Return whether one of them continues, which hides the change."""
+    """Settle the calls around a changed task, from the innermost outward.
+
+    Return True if the change cannot affect the tasks of the root pipeline, for example because one of those calls has
+    not finished.
+    """
     found = tx.db.execute(_ROW, (run_id, position)).fetchone()
     if found is None:
         return False
@@ -151,11 +172,14 @@ def _settle_upward(tx: Transaction, run_id: str, position: int) -> bool:
         return True
     if row.call_of is None:
         return False
-    while row.call_kind is None or _settle_call(tx, run_id, row, is_deep=row.position == position).is_terminal:
+    while True:
+        if row.call_kind is not None:
+            state = _settle_call(tx, run_id, row, is_deep=row.position == position)
+            if not state.is_terminal:
+                return True
         if row.call_of is None:
             return False
         row = _TaskRow(*tx.db.execute(_ROW, (run_id, row.call_of)).fetchone())
-    return True
 
 
 def _settle_call(tx: Transaction, run_id: str, row: _TaskRow, *, is_deep: bool = True) -> State:
@@ -204,6 +228,7 @@ def _end_members(tx: Transaction, call: TaskKey, state: State) -> None:
         end_task(tx, key, old, new, ReasonCode.CALL_ENDED.of(task=call.name, state=state))
 
 
+# If the skip of the call ?3 does not block its dependents, then neither does the skip of its member ?2.
 _INHERIT_SKIP = """
 UPDATE task SET is_skip_planned = 2 WHERE run_id = ?1 AND position = ?2
 AND (SELECT is_skip_planned FROM task WHERE run_id = ?1 AND position = ?3)
@@ -235,6 +260,8 @@ def _settle_tasks(tx: Transaction, run_id: str, call: int | None = None) -> bool
         for row in rows
         if row.awaits_needs
     ]
+    # `transitions_of` needs the whole dependency graph only for a cancelled task or `when: failure`. Masters of the
+    # first command version never used the graph.
     is_plain = State.CANCELLED not in states.values() and all(task.run_when is not When.FAILURE for task in pending)
     is_plain = is_plain or command_version(tx.db) == versions.FIRST
     losses = {row.position: row.fatal_volume_loss for row in rows}
@@ -252,6 +279,7 @@ def _settle_tasks(tx: Transaction, run_id: str, call: int | None = None) -> bool
             queue_task(tx, key)
         else:
             end_task(tx, key, State.PENDING, move.to, move.reason)
+    # `transitions_of` has updated `states`. The members of a call that it has just skipped end in the next pass.
     has_skipped_call = any(states[row.name] is State.SKIPPED and row.state != State.SKIPPED for row in call_rows)
     return has_failed or has_skipped_call
 
@@ -323,7 +351,8 @@ def start(tx: Transaction, run_id: str) -> None:
 
 
 def _settle_run(tx: Transaction, run_id: str, states: Collection[State]) -> None:
-    has_ended = all(one.is_terminal for one in states)  # the plan is parsed only in this case
+    """Update a run's idle time and its own state, given the `states` in which it has tasks."""
+    has_ended = all(one.is_terminal for one in states)  # `_RUN` parses the plan only in this case
     state, cancel_reason, idle_since, must_run_steps, deploys = tx.db.execute(_RUN, (has_ended, run_id)).fetchone()
     if deploys:
         good_releases.update(tx, run_id)
@@ -350,6 +379,11 @@ def _settle_run(tx: Transaction, run_id: str, states: Collection[State]) -> None
 
 
 def _run_reason(tx: Transaction, run_id: str, new: State, cancel_reason: str | None) -> Reason | str:
+    """Return the reason to record for a run that moves to the state `new`.
+
+    For a cancelled run, that is `cancel_reason`, or else the reason of the task that explains it. For a failed run, it
+    is that of the first task that failed. Otherwise it lists the allowed failures, if any.
+    """
     if new is State.CANCELLED:
         row = None if cancel_reason else tx.db.execute(_NOT_APPROVED, (run_id,)).fetchone()
         if row is None and command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE:
@@ -372,12 +406,14 @@ _RUN = f"""
 SELECT state, cancel_reason, idle_since, IIF(?, {empty_runs.MUST_RUN_STEPS}, NULL),
   EXISTS (SELECT 1 FROM deployment WHERE run_id = run.id) FROM run WHERE id = ?
 """
+# Selects the first task whose approval was rejected or has expired, or whose deployment was superseded.
 _NOT_APPROVED = """
 SELECT name, reason FROM task WHERE run_id = ?1 AND position IN (
   SELECT position FROM approval WHERE run_id = ?1 AND state IN ('rejected', 'expired')
   UNION ALL SELECT position FROM deployment WHERE run_id = ?1 AND +state = 'superseded')
 ORDER BY position LIMIT 1
 """
+# Selects the first cancelled task, if the run has begun a deployment or has kept one from an earlier run.
 _CANCELLED_AFTER_DEPLOYING = """
 SELECT name, reason FROM task WHERE run_id = ?1 AND state = 'cancelled'
 AND EXISTS (SELECT 1 FROM deployment WHERE run_id = ?1 AND (begun IS NOT NULL OR state = 'kept'))
@@ -483,6 +519,7 @@ def skip_task(tx: Transaction, key: TaskKey, reason: Reason) -> None:
     end_task(tx, key, State.PENDING, State.SKIPPED, reason)
 
 
+# Finds a dependency in the same call that would have blocked the task, if its `when` were `success`.
 _UNMET_NEED = """
 SELECT 1 FROM task AS own JOIN task AS need USING (run_id)
 WHERE run_id = ? AND own.position = ? AND own.run_when != 'success' AND need.state != 'succeeded'

@@ -20,6 +20,7 @@ _OF_RUN: Final = f"""
 SELECT output_bytes FROM run WHERE id = ?1 AND output_dropped_at IS NULL AND output_bytes IS NOT NULL
 UNION ALL SELECT size FROM artifact WHERE run_id = ?1 AND {_COUNTS}
 """
+# Selects the bytes of each project. The parameter says whether to count everything, or only what untrusted runs stored.
 _SUMS: Final = f"""
 SELECT project, CAST(MIN(TOTAL(size), {COUNT_MAX}) AS INTEGER) FROM (
   SELECT project, output_bytes AS size, is_untrusted FROM run WHERE output_dropped_at IS NULL
@@ -68,6 +69,7 @@ def count_again(db: sqlite3.Connection) -> None:
 
 
 def _add(db: sqlite3.Connection, table: str, project: str, added_bytes: int) -> int:
+    """Add to a project's total in `table`, within 0 and `COUNT_MAX`, and return the new total. Zero has no row."""
     row = db.execute(f"SELECT stored_bytes FROM {table} WHERE project = ?", (project,)).fetchone()
     total = max(0, min(COUNT_MAX, added_bytes + (0 if row is None else int(row[0]))))
     if added_bytes and total:

@@ -2,6 +2,13 @@
 
 A decision ("verdict" in identifiers) stops a deployment, makes it wait, or lets it start. A starting deployment
 acquires its environment's lock, so that only one deployment runs there at a time.
+
+`own` is the deployment that a verdict is about, and `last` is the one that acquired the environment's lock most
+recently. A deployment is "stale" while it awaits a verdict. Its `age` is its position in the order of creation, so a
+higher `age` means newer. Its `place` is the key of its environment, which fills ?1 to ?3 of `HERE` and `NAMED`.
+
+`is_scoped`, `has_pauses` and the checks of `command_version` are true once all masters support a rule. Until then the
+older rule must apply, because all masters must compute the same state.
 """
 
 from __future__ import annotations
@@ -49,10 +56,14 @@ _LAST: Final = f"{_SELECT} WHERE {HERE} AND begun IS NOT NULL ORDER BY begun DES
 _TESTED: Final = f"{_SELECT} WHERE {HERE} AND {deployment_tests.IS_BEING_TESTED} ORDER BY deployment.id"
 _SET: Final = "UPDATE deployment SET state = ?, is_stale = ?, problem = ? WHERE run_id = ? AND position = ?"
 _SET_CONTENTS: Final = "UPDATE deployment SET contents = ?, watched_contents = ? WHERE run_id = ? AND position = ?"
+#: Gives a starting deployment the environment's next sequence number, `begun`. Returns that number, its repository if
+#: it is protected, and whether it was allowed to pass the pause after a restore.
 _BEGIN: Final = f"""
 UPDATE deployment SET begun = COALESCE({LAST_STARTED}, 0) + 1, begun_at = ?, is_protected = ?
 WHERE run_id = ? AND position = ? RETURNING begun, IIF(is_protected, repository_id, NULL), instr(allowed, 'restore')
 """
+#: Gives the deployment (?4, ?5) the release of the latest retained deployment with the same contents. If there is none,
+#: a rollback keeps its release, and any other deployment becomes a new release with its own id.
 _IDENTIFY_RELEASE: Final = f"""
 UPDATE deployment AS own SET release = COALESCE((
   SELECT release FROM deployment WHERE {HERE} AND contents = own.contents AND begun < own.begun
@@ -60,10 +71,13 @@ UPDATE deployment AS own SET release = COALESCE((
   IIF(is_rollback, release, id))
 WHERE run_id = ?4 AND position = ?5 AND contents != ''
 """
+#: Records that the lock was acquired at the log index ?4. ?5 and ?6 are the last two results of `_BEGIN`. `is_known` is
+#: 0 after a restore, 2 after the first deployment since then, and otherwise 1. With ?6, it stays 0.
 _TAKE: Final = f"""
 UPDATE environment SET fence = ?4, is_known = IIF(is_known, 1, IIF(?6, 0, 2)), home_id = COALESCE(?5, home_id)
 WHERE {NAMED}
 """
+#: Deletes the deployment that the sequence number ?4 pushes out of the history, unless its run still exists.
 _TRIM: Final = f"DELETE FROM deployment WHERE {HERE} AND begun = ?4 - {limits.DEPLOYMENTS_KEPT} AND {HAS_NO_RUN}"
 _NAME_HOLDER: Final = f"""
 UPDATE task SET reason = ?4
@@ -129,7 +143,9 @@ def _load(tx: Transaction, sql: str, values: tuple[object, ...]) -> _Deployment 
 
 
 def _apply(tx: Transaction, verdict: c.DeploymentVerdict) -> None:
-    if (own := _load(tx, _STALE_OR_QUEUED, (verdict.run_id, verdict.position))) is None:
+    """Apply one verdict, unless its deployment awaits none or the environment has changed since it was reached."""
+    own = _load(tx, _STALE_OR_QUEUED, (verdict.run_id, verdict.position))
+    if own is None:
         return
     fence = tx.db.execute(f"SELECT fence FROM environment WHERE {NAMED}", own.place).fetchone()
     if verdict.fence != (fence[0] if fence else 0):
@@ -139,6 +155,7 @@ def _apply(tx: Transaction, verdict: c.DeploymentVerdict) -> None:
     last = _load(tx, _LAST, own.place)
     if not verdict.refusal and (misspelt := environment_settings.misspelling(tx, own.place)):
         _refuse(tx, own.key, misspelt)
+    # `create` adds a missing environment, and returns a refusal if it cannot.
     elif refusal := verdict.refusal or environment_settings.create(tx, own.place):
         advice = {"problem": verdict.refusal_problem} if verdict.refusal_problem else {}
         _refuse(tx, own.key, ReasonCode.REFUSED.of(message=refusal[: limits.REASON_CHARS_MAX], **advice))
@@ -147,7 +164,11 @@ def _apply(tx: Transaction, verdict: c.DeploymentVerdict) -> None:
     elif verdict.superseded:
         message = verdict.superseded[: limits.REASON_CHARS_MAX]
         newer = _load(tx, f"{_SELECT} WHERE run_id = ? AND +environment = ?", (verdict.superseded_by, own.environment))
-        about = {"environment": own.environment, "run": newer and newer.title, "run_id": newer and newer.run_id}
+        about = {
+            "environment": own.environment,
+            "run": newer.title if newer else None,
+            "run_id": newer.run_id if newer else None,
+        }
         reason = ReasonCode.DEPLOYMENT_SUPERSEDED.of(**about, message=message)
         _stop(tx, own.key, DeploymentState.SUPERSEDED, reason)
     elif last is not None and _blocks_rollback(tx, last, own):
@@ -164,15 +185,21 @@ def _apply(tx: Transaction, verdict: c.DeploymentVerdict) -> None:
 
 
 def _may_yet_withdraw(tx: Transaction, last: _Deployment, own: _Deployment) -> bool:
-    """Return whether `last` holds the lock but may still end without a step, and must not supersede `own` yet."""
+    """Return whether `last` must not supersede `own` yet, because it holds the lock but has not started a step.
+
+    If `last` is cancelled before its first step, it has deployed nothing, and `own` is still needed.
+    """
     if own.state == DeploymentState.QUEUED and not last.is_rollback and has_pauses(tx.db):
-        return False  # it was ready and passed over, so it must not follow automatically
+        return False  # `own` was ready when `last` got the lock instead, so it must not start automatically afterwards
     is_idle = last.state == DeploymentState.RUNNING and not deployments.has_started(tx.db, last.key)
     return is_idle and is_scoped(tx.db) and not _waits_for_slot(tx, last, own)
 
 
 def _await_first_step(tx: Transaction, last: _Deployment, own: _Deployment) -> str:
-    """Make `own` wait until `last` supersedes it, and return its state. A pause outlasts `last`, so it is named."""
+    """Make `own` wait until `last` starts a step and supersedes it, and return the state of `own`.
+
+    If the environment is paused, the pause is given as the reason, because it will still apply after `last` has ended.
+    """
     if own.state in {DeploymentState.CONFIRMING, DeploymentState.ASKING}:
         return own.state
     kinds = [kind for kind in pauses.holding(tx, own.key) if kind != PauseKind.RESTORE]
@@ -183,13 +210,15 @@ def _await_first_step(tx: Transaction, last: _Deployment, own: _Deployment) -> s
 def _blocks_rollback(tx: Transaction, last: _Deployment, own: _Deployment) -> bool:
     """Return whether a rollback has the lock, but cannot start while the run of `own` waits.
 
-    Even a newer deployment then gives way. It may need an approval, or never start, and leave the bad release deployed.
+    `own` is then cancelled, even if it is the newer deployment. If the rollback gave way instead, the bad release could
+    stay deployed, because `own` may need an approval or never start.
     """
     is_holding = last.is_rollback and last.state == DeploymentState.RUNNING
     return bool(is_holding) and is_scoped(tx.db) and _waits_for_slot(tx, last, own)
 
 
 def _waits_for_slot(tx: Transaction, holder: _Deployment, own: _Deployment) -> bool:
+    """Return whether the run of `holder`, which has the lock, is queued behind the run of `own`."""
     if not is_scoped(tx.db):
         return (holder.run_state, own.run_state) == (State.QUEUED, State.RUNNING)
     sql = f"SELECT {WAITS_FOR_SLOT} FROM run, run AS own WHERE run.id = ? AND own.id = ?"
@@ -263,9 +292,16 @@ def _hold(tx: Transaction, own: _Deployment, kinds: list[str]) -> DeploymentStat
 
 
 def _ask_to_confirm(tx: Transaction, own: _Deployment, doubt: str, question: str) -> None:
-    """Ask an admin about a `doubt`, or a runner about a `question`. An open request is replaced if it is outdated."""
+    """Request a confirmation before the deployment starts. An open request is replaced if it is outdated.
+
+    `doubt` says why the deployment may be older than what is deployed, and needs an admin. `question` says what the
+    deployment would undo, and on its own needs only a runner.
+    """
     advice = f"Approve only if nothing is deploying there, and {own.title} is not older than what is there."
-    message = shortened(" ".join(filter(None, (doubt, doubt and advice, question))), limits.APPROVAL_TEXT_CHARS_MAX)
+    sentences = [doubt, advice] if doubt else []
+    if question:
+        sentences.append(question)
+    message = shortened(" ".join(sentences), limits.APPROVAL_TEXT_CHARS_MAX)
     is_outdated = is_scoped(tx.db) and tx.db.execute(_QUESTION, own.key.id).fetchone() != (message,)
     if own.state != DeploymentState.CONFIRMING or is_outdated:
         approval_requests.ask_admin(tx, own.key, message, by=("role:admin" if doubt else "role:runner",))
@@ -281,7 +317,8 @@ def _take_lock(tx: Transaction, own: _Deployment, *, is_protected: bool) -> None
         cancellation.cancel_unstarted(tx, tests, own.reason(ReasonCode.TEST_SUPERSEDED))
         states.settle(tx, run_id)
     tests_text = deployment_tests.record(tx, own.key)
-    # A pause remains the reason why the others wait, but one of them may block this rollback.
+    # In a paused environment, the queued deployments keep the pause as their reason. They need a new verdict, because
+    # this may be a rollback that one of them blocks; see `_blocks_rollback`.
     if tx.db.execute(f"SELECT 1 FROM environment WHERE {NAMED} AND {IS_PAUSED}", own.place).fetchone():
         tx.db.execute(f"UPDATE deployment SET is_stale = 1 WHERE {HERE} AND state = 'queued'", own.place)
     else:

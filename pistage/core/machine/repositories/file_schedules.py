@@ -22,7 +22,7 @@ from pistage.core.repositories.pushes import Causes
 from pistage.errors import Code, PistageError
 from pistage.value import replace
 
-_OWN: Final = "SELECT definition, id, name, file, spec FROM schedule WHERE repository_id = ? ORDER BY id"
+_OF_REPOSITORY: Final = "SELECT definition, id, name, file, spec FROM schedule WHERE repository_id = ? ORDER BY id"
 _IS_TAKEN: Final = "SELECT 1 FROM schedule WHERE project = ? AND name = ?"
 _MARK: Final = "UPDATE schedule SET repository_id = ?, file = ? WHERE project = ? AND name = ?"
 _CAUSES: Final = "SELECT id, name, causes FROM schedule WHERE repository_id = ? ORDER BY id"
@@ -40,9 +40,9 @@ def follow(tx: Transaction, command: c.FollowSchedules) -> dict[str, object]:
     repository = repository_with_id(tx, command.repository_id)
     wanted = {_definition_of(repository, one): one for one in command.schedules}
     if command_version(tx.db) >= versions.RESULTS_SINCE:
-        _follow_endings(tx, repository, wanted)
-    known: dict[str, tuple[str, str]] = {}
-    for definition, schedule_id, name, file, spec in tx.db.execute(_OWN, (repository.id,)).fetchall():
+        _follow_renamed_files(tx, repository, wanted)
+    known: dict[str, tuple[str, str]] = {}  # the (name, spec) of each stored schedule that stays, by its definition
+    for definition, schedule_id, name, file, spec in tx.db.execute(_OF_REPOSITORY, (repository.id,)).fetchall():
         if definition in wanted or file in command.broken:
             known[definition] = (name, spec)
         else:
@@ -56,15 +56,16 @@ def follow(tx: Transaction, command: c.FollowSchedules) -> dict[str, object]:
             problems.append(f"{one.file}: a schedule is not set: {refusal.message}")
     if problems:
         heads.carry_out(tx, c.NoteRepository(repository_id=repository.id, cause="its schedules", reason=problems[0]))
-    _keep(tx, repository, command.commit)
+    _store_commit(tx, repository, command.commit)
     if command.commit is not None and command_version(tx.db) >= versions.PUSHES_SINCE:
-        _note_causes(tx, repository, command.commit, {name for name, _ in set(known.values()) - former})
+        changed_names = {name for name, _ in set(known.values()) - former}
+        _note_causes(tx, repository, command.commit, changed_names)
     return {}
 
 
 def delete_all(tx: Transaction, repository_id: str) -> None:
     """Delete the schedules of a repository that is being removed."""
-    for _, schedule_id, *_ in tx.db.execute(_OWN, (repository_id,)).fetchall():
+    for _, schedule_id, *_ in tx.db.execute(_OF_REPOSITORY, (repository_id,)).fetchall():
         schedules.drop(tx, schedule_id)
     tx.db.execute(_DELETE_COMMIT, (repository_id,))
 
@@ -78,12 +79,12 @@ def _definition_of(repository: StoredRepository, one: c.FileSchedule) -> str:
     return f" {codec.canonical_json([repository.id, one.file, one.key])}"
 
 
-def _follow_endings(tx: Transaction, repository: StoredRepository, wanted: dict[str, c.FileSchedule]) -> None:
+def _follow_renamed_files(tx: Transaction, repository: StoredRepository, wanted: dict[str, c.FileSchedule]) -> None:
     """Preserve schedules when their pipeline file is renamed from `.yaml` to `.yml`, or the reverse.
 
     Each schedule retains its history, and stays paused if it was paused.
     """
-    ids = {definition: schedule_id for definition, schedule_id, *_ in tx.db.execute(_OWN, (repository.id,))}
+    ids = {definition: schedule_id for definition, schedule_id, *_ in tx.db.execute(_OF_REPOSITORY, (repository.id,))}
     for definition, one in wanted.items():
         for ending in ENDINGS:
             former = _definition_of(repository, replace(one, file=splitext(one.file)[0] + ending))
@@ -98,10 +99,12 @@ def _put(
     known: dict[str, tuple[str, str]],
     command: c.FollowSchedules,
 ) -> None:
+    """Create or update one schedule, and record its new name and spec in `known`."""
     definition = _definition_of(repository, one)
     if definition in known:
         name, spec = known[definition]
-        if codec.from_json_or_none(Schedule, spec) == one.schedule:  # a one-time schedule that has run stays paused
+        # Leave an unchanged schedule alone, so that a one-time schedule that has run stays paused.
+        if codec.from_json_or_none(Schedule, spec) == one.schedule:
             return
     elif len(known) >= limits.REPOSITORY_SCHEDULES_MAX:
         raise PistageError(Code.CONFLICT, f"a repository has at most {limits.REPOSITORY_SCHEDULES_MAX}")
@@ -122,7 +125,7 @@ def _note_causes(tx: Transaction, repository: StoredRepository, commit: StoredCo
     """Record the accounts that pushed `commit` as responsible for the schedules that the commit added or changed.
 
     `changed` holds the names of these schedules. No accounts are recorded for schedules that already existed when the
-    repository was added to Pistage.
+    repository was added to Pistage. The causes of unchanged schedules are updated with pushes that were reported late.
     """
     own = push_attribution.of_commit(tx.db, repository.id, commit.git.ref, commit.git.commit, tx.at)
     for schedule_id, name, text in tx.db.execute(_CAUSES, (repository.id,)).fetchall():
@@ -138,8 +141,9 @@ def _free_name(tx: Transaction, repository: StoredRepository, name: str) -> str:
     return next(one for one in names if tx.db.execute(_IS_TAKEN, (repository.project, one)).fetchone() is None)
 
 
-def _keep(tx: Transaction, repository: StoredRepository, commit: StoredCommit | None) -> None:
-    files = {file for _, _, _, file, _ in tx.db.execute(_OWN, (repository.id,))}
+def _store_commit(tx: Transaction, repository: StoredRepository, commit: StoredCommit | None) -> None:
+    """Store the commit that the repository's schedules run, and each schedule's file. Without schedules, delete it."""
+    files = {file for _, _, _, file, _ in tx.db.execute(_OF_REPOSITORY, (repository.id,))}
     if commit is None or not files:
         tx.db.execute(_DELETE_COMMIT, (repository.id,))
         return

@@ -21,12 +21,13 @@ _OTHERS: Final = "SELECT spec FROM forge WHERE (project, name) != (?, ?) ORDER B
 # A link counts under both schemes. ?1 is the former URL without its scheme, and ?2 the new URL.
 _AT_FORMER_URL: Final = "provider IN ('https://' || ?1, 'http://' || ?1) AND provider != ?2"
 _DELETE_LINKS: Final = f"DELETE FROM linked_account WHERE {_AT_FORMER_URL}"
-# Both skip a row whose new key is taken: that account is known at the new address already.
+# The next two statements skip a row whose new key is taken: that account is known at the new address already.
 _COPY_LINKS: Final = f"""
 INSERT OR IGNORE INTO linked_account (user, provider, account_id, login, at, is_self)
 SELECT user, ?2, account_id, login, at, is_self FROM linked_account WHERE {_AT_FORMER_URL}
 ORDER BY user, provider, account_id, login, is_self
 """
+# A user's subject is "ISSUER_URL ACCOUNT_ID". This replaces the URL ?1, which may have a trailing slash there, with ?2.
 _MOVE_SUBJECTS: Final = """
 UPDATE OR IGNORE user SET subject = ?2 || SUBSTR(subject, LENGTH(?1) + 1)
 WHERE INSTR(subject, ?1 || ' ') = 1 OR INSTR(subject, ?1 || '/ ') = 1

@@ -51,6 +51,8 @@ def make_runs_of(
 
     Superseded runs of the ref are cancelled, and a deleted ref loses its caches. A run that is not allowed is still
     created, but in the failed state.
+
+    `move.before` is "" for a new ref or a reopened pull request. `move.after` is "" for a deleted ref or a closed one.
     """
     if move.before not in {"", move.after}:
         _cancel_older(tx, repository, move)
@@ -107,9 +109,8 @@ def _make(tx: Transaction, repository: StoredRepository, run: c.FileRun, causes:
     initiators.note_causes(tx, run.run_id, causes)
     if repository.is_restored:
         cancellation.cancel(tx, c.CancelRun(run_id=run.run_id, owner="restore", reason=_RESTORED, is_final=True))
-    elif (
-        origin.needs_approval and draft.has_due_tasks
-    ):  # request approval immediately, so that one decision covers all runs of the commit
+    elif origin.needs_approval and draft.has_due_tasks:
+        # Request approval immediately, so that one decision covers all runs of the commit.
         first = c.Resolution(run_id=run.run_id, position=APPROVAL_POSITION)
         runtime_expressions.resolve(tx, c.ResolveTasks(resolutions=(first,)))
 
@@ -124,6 +125,7 @@ def _question(git: GitFacts) -> str:
 def _origin_of(repository: StoredRepository, run: c.FileRun) -> Origin:
     git = run.plan.git
     fork = git.pull_request if git is not None and git.is_of_fork else None
+    # `stranger` describes where an untrusted run came from. It is None for a trusted run.
     if fork is not None:
         stranger = untrusted.of_pull_request(f"repository {repository.name}", fork.number)
     else:

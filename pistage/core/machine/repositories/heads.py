@@ -1,6 +1,10 @@
 """Stores the refs ("heads") of repositories: branches, tags and pull requests, each with its latest commit.
 
 Each ref update is applied exactly once, in the transaction that creates its runs.
+
+An update ("move") goes from the commit `before` to the commit `after`. "" means that the ref does not exist. The column
+`skips` maps each pipeline file that needs no run to the id of the earlier run that it relies on, or to "" if it relies
+on none. The "causes" of a commit are the accounts that brought it to the ref.
 """
 
 from __future__ import annotations
@@ -25,7 +29,9 @@ from pistage.core.repositories.pushes import Causes
 from pistage.errors import Code, PistageError
 from pistage.value import replace
 
-_PLACE: Final = "SELECT commit_id, json_extract(pull_request, '$.base') FROM head WHERE repository_id = ? AND ref = ?"
+_COMMIT_AND_BASE: Final = (
+    "SELECT commit_id, json_extract(pull_request, '$.base') FROM head WHERE repository_id = ? AND ref = ?"
+)
 _CREATED_AT: Final = "SELECT created_at, may_have_caches FROM head WHERE repository_id = ? AND ref = ?"
 _PUT: Final = """
 INSERT OR REPLACE INTO head (
@@ -71,7 +77,9 @@ def carry_out(tx: Transaction, command: c.HeadCommand) -> dict[str, object]:
             if command.has_caught_up and repository.is_restored:
                 _claim_skips(tx, repository)
             if command.cause:
-                _record(tx, repository, command.cause, c.HeadMove(ref="", before="", after="", reason=command.reason))
+                _record_event(
+                    tx, repository, command.cause, c.HeadMove(ref="", before="", after="", reason=command.reason)
+                )
         case _:
             assert_never(command)
     tx.subjects.append(Subject("repository", repository.project, repository.name))
@@ -80,7 +88,7 @@ def carry_out(tx: Transaction, command: c.HeadCommand) -> dict[str, object]:
 
 def _begin(tx: Transaction, repository: StoredRepository, command: c.BeginHeads) -> None:
     if repository.has_heads or repository.fence != command.fence:
-        raise _changed()
+        raise _stale_fence_error()
     for head in command.heads:
         _put(tx, repository, head)
     begun = (command.default_branch, repository.id)
@@ -89,17 +97,18 @@ def _begin(tx: Transaction, repository: StoredRepository, command: c.BeginHeads)
 
 def _move(tx: Transaction, repository: StoredRepository, command: c.MoveHeads) -> None:
     if not repository.has_heads or repository.fence != command.fence:
-        raise _changed()
+        raise _stale_fence_error()
     for move in command.moves:
         if move.edited_from is not None:
             _edit(tx, repository, move, command.cause)
             continue
-        commit, base = tx.db.execute(_PLACE, (repository.id, move.ref)).fetchone() or ("", None)
+        commit, base = tx.db.execute(_COMMIT_AND_BASE, (repository.id, move.ref)).fetchone() or ("", None)
+        # A pull request that only gets a new base keeps its commit, so `before` cannot show that this move was applied.
         is_repeat = (
             move.skips is not None and move.pull_request and (commit, base) == (move.after, move.pull_request.base)
         )
         if commit != move.before or is_repeat:
-            raise _changed()
+            raise _stale_fence_error()
         found = _causes_of(tx, repository, move)
         _put(tx, repository, move)
         if found is not None:
@@ -109,15 +118,15 @@ def _move(tx: Transaction, repository: StoredRepository, command: c.MoveHeads) -
         pull_comments.record_move(tx, repository.id, move)
         made = make_runs_of(tx, repository, move, found)
         if made or move.reason:
-            _record(tx, repository, command.cause, move, made)
+            _record_event(tx, repository, command.cause, move, made)
 
 
 def _edit(tx: Transaction, repository: StoredRepository, move: c.HeadMove, cause: str) -> None:
-    """Apply the edit of a pull request to its ref. The runs have the causes of the first ones."""
+    """Apply the edit of a pull request to its ref. New runs get the same causes as the commit's earlier runs."""
     key = (repository.id, move.ref)
     commit, stored, skips, causes = tx.db.execute(_BEFORE_EDIT, key).fetchone() or ("", None, None, None)
     if commit != move.after or (stored and codec.from_json(PullRequest, stored) != move.edited_from):
-        raise _changed()
+        raise _stale_fence_error()
     files = {run.plan.git.file for run in move.runs if run.plan.git is not None}
     if skips:
         remaining = {file: one for file, one in json.loads(skips).items() if file not in files}
@@ -126,10 +135,11 @@ def _edit(tx: Transaction, repository: StoredRepository, move: c.HeadMove, cause
     tx.db.execute(_EDIT, (pull_request, skips, *key))
     if move.runs:
         found = push_attribution.of_past_commit(tx.db, *key, commit) if causes else _causes_of(tx, repository, move)
-        _record(tx, repository, cause, move, make_runs_of(tx, repository, move, found))
+        _record_event(tx, repository, cause, move, make_runs_of(tx, repository, move, found))
 
 
 def _causes_of(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> Causes | None:
+    """Return who caused a move: by closing a pull request, by a push, or through a pull request. None means unknown."""
     if not move.after:
         git = move.runs[0].plan.git if move.runs else None
         return None if git is None else push_attribution.of_close(tx.db, repository.id, git, tx.at)
@@ -178,13 +188,13 @@ def _claim_skips(tx: Transaction, repository: StoredRepository) -> None:
             event=kind_of(ref),
             commit=commit,
             branch=ref.removeprefix(BRANCHES) if pull_request is None else "",
-            pull_request=pull_request and codec.from_json(PullRequest, pull_request),
+            pull_request=codec.from_json(PullRequest, pull_request) if pull_request else None,
             file=file,
         )
         commit_statuses.claim(tx, repository.project, run_id, git)
 
 
-def _record(
+def _record_event(
     tx: Transaction, repository: StoredRepository, cause: str, move: c.HeadMove, run_ids: Sequence[str] = ()
 ) -> None:
     number = tx.db.execute(_LAST_EVENT, (repository.id,)).fetchone()[0] + 1
@@ -193,5 +203,5 @@ def _record(
     tx.db.execute(_FORGET_EVENTS, (repository.id, number - limits.REPOSITORY_EVENTS_KEPT))
 
 
-def _changed() -> PistageError:
+def _stale_fence_error() -> PistageError:
     return PistageError(Code.STALE_FENCE, "the repository or its heads were changed just now")

@@ -1,7 +1,8 @@
 """Records whether the webhooks of repositories deliver.
 
 A GitHub App has one webhook for all its repositories. What happens to one of them therefore also counts for the others,
-except that a missed push is forgiven only by a delivery for the same repository.
+except that a repository leaves the state `MISSED` only through a delivery for that repository. A Git provider has a
+`hook_url` if it is such an App.
 """
 
 from __future__ import annotations
@@ -55,7 +56,8 @@ def _note_app(tx: Transaction, command: c.NoteWebhook, forge: Forge) -> None:
 
 
 def _next_state(before: HookState, command: c.NoteWebhook, *, is_named: bool) -> HookState:
-    if HookState.DUE in {before, command.state}:  # only a renewal ends it
+    """Return a repository's new webhook state. `is_named` means that the command is about this very repository."""
+    if HookState.DUE in {before, command.state}:  # only creating the webhook again ends this state
         return HookState.DUE
     if is_named:
         return command.state

@@ -1,4 +1,12 @@
-"""Records identity data from Git providers: a repository's id, who pushed to its refs, and deleted branches."""
+"""Records identity data from Git providers: a repository's id, who pushed to its refs, and deleted branches.
+
+A ref that is deleted and created again is a different ref, possibly someone else's. It must not inherit the old one's
+rights, caches or reusable results. Reports of deletions can arrive late, twice or not at all, so their times are
+compared with the time at which the ref's current commit arrived.
+
+In the table `push`, a row with an empty `commit_id` is the ref's last deletion. An empty `former_id` means that the ref
+did not exist before, and is also stored for that deletion.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +40,7 @@ _ADD: Final = """
 INSERT OR IGNORE INTO push (repository_id, ref, commit_id, former_id, account, is_author, at)
 VALUES (?, ?, ?, ?, ?, ?, ?)
 """
+#: Deletes the pushes of the repository ?1 beyond about the newest ?2.
 _FORGET: Final = """
 DELETE FROM push WHERE repository_id = ?1 AND at < (
   SELECT at FROM push WHERE repository_id = ?1 ORDER BY at DESC LIMIT 1 OFFSET ?2)
@@ -41,12 +50,20 @@ SELECT id, plan FROM run WHERE project = ? AND git_commit = ? AND repository_id 
 AND git_event != 'schedule' AND json_valid(plan) AND json_extract(plan, '$.git.sender') = '' ORDER BY id
 """
 _HEAD_AT: Final = "SELECT at FROM head WHERE repository_id = ? AND ref = ?"
-_IS_NEWS: Final = f"""
+#: Selects a row if the deletion of the ref ?2 at the time ?3 is not older than the ref's current commit, and no
+#: deletion is recorded for that time or later. Both comparisons allow for clock skew.
+_IS_NEW_DELETION: Final = f"""
 SELECT 1 FROM head WHERE repository_id = ?1 AND ref = ?2 AND at <= ?3 + {_CLOCKS_DIFFER_MS} AND NOT EXISTS (
   SELECT 1 FROM push WHERE repository_id = ?1 AND ref = ?2 AND commit_id = '' AND at >= ?3 - {_CLOCKS_DIFFER_MS})
 """
-# Selects a row if the creation of a ref, at the time ?3 and the commit ?4 by the account ?5, is not the one that
-# brought the known ref. The clocks decide, and in case of doubt, whether another account has created it too.
+# Selects a row if a reported creation of the ref ?2, at the time ?3 and the commit ?4 by the account ?5, shows that the
+# ref was deleted and created again.
+# - `creation` holds the ref's recorded creations, and its last deletion.
+# - The inner union holds times at which the ref is known to have existed: when its current commit arrived, unless that
+#   arrival was this very creation, and the times of its unconfirmed moves.
+# - One of those times must be before ?3. A time within the clock skew counts only if another account created the ref
+#   too.
+# - The last condition skips what is already recorded: a deletion at that time or later, or this same creation.
 _IS_RECREATED: Final = f"""
 WITH creation AS (
   SELECT commit_id, at, ?5 != '' AND COALESCE(json_extract(NULLIF(account, ''), '$.id'), '') NOT IN ('', ?5)
@@ -75,7 +92,7 @@ def carry_out(tx: Transaction, command: c.IdentityCommand) -> dict[str, object]:
         case c.IdentifyRepository():
             return {"standing": _identify(tx, repository, command)}
         case c.NotePushes():
-            refs = {push.ref for push in command.pushes if _note(tx, repository, push)}
+            refs = {push.ref for push in command.pushes if _note_push(tx, repository, push)}
             if command.completes_run:
                 refs |= initiators.note_merges_read(tx, command.completes_run)
             if refs:
@@ -103,8 +120,8 @@ def note_deletion(tx: Transaction, repository: StoredRepository, ref: str, at: i
     Pass the deletion time `at` if the deletion was found in the Git provider's history. Such a deletion invalidates
     nothing if it is already known, or happened before the ref's current commit arrived.
     """
-    if at is None or tx.db.execute(_IS_NEWS, (repository.id, ref, at)).fetchone() is not None:
-        _disinherit(tx, repository, ref, at)
+    if at is None or tx.db.execute(_IS_NEW_DELETION, (repository.id, ref, at)).fetchone() is not None:
+        _invalidate_ref(tx, repository, ref, at)
     tx.db.execute(_DELETED, (repository.id, ref, tx.at if at is None else at))
 
 
@@ -125,7 +142,8 @@ def note_default_branch(tx: Transaction, repository: StoredRepository, name: str
         note_deletion(tx, repository, BRANCHES + former)
 
 
-def _disinherit(tx: Transaction, repository: StoredRepository, ref: str, at: int | None) -> None:
+def _invalidate_ref(tx: Transaction, repository: StoredRepository, ref: str, at: int | None) -> None:
+    """Suspend a deleted ref, and discard its results and caches. `at` is the provider's time of deletion, if known."""
     trusted_until = tx.at - 1 if at is None else at - _CLOCKS_DIFFER_MS
     suspensions.suspend(tx, repository.id, ref, f"{ref_text(ref)} was deleted or renamed", trusted_until)
     task_results.forget_reusable(tx, repository.id, ref)
@@ -133,27 +151,28 @@ def _disinherit(tx: Transaction, repository: StoredRepository, ref: str, at: int
     note_creation(tx, repository, ref, tx.at)
 
 
-def _note_creation(tx: Transaction, repository: StoredRepository, push: Push, at: int) -> None:
+def _detect_recreation(tx: Transaction, repository: StoredRepository, push: Push, at: int) -> None:
     """Infer a deletion that the Git provider does not report, from the creation of a branch that existed already."""
     creation = (repository.id, push.ref, min(at, tx.at), push.after, push.account.id)
     if tx.db.execute(_IS_RECREATED, creation).fetchone() is not None:
-        _disinherit(tx, repository, push.ref, at)
+        _invalidate_ref(tx, repository, push.ref, at)
         tx.db.execute(_DELETED, (repository.id, push.ref, at))
 
 
 def _identify(tx: Transaction, repository: StoredRepository, command: c.IdentifyRepository) -> RepositoryStanding:
+    """Update and return the repository's standing, given the id that the provider now reports for its URL.
+
+    `command.forge_id` is "" if the provider reported none. `command.path` is set if the repository has a new path.
+    """
     if repository.fence != command.fence:
         raise PistageError(Code.STALE_FENCE, "the repository was changed just now")
     if command.forge_id:
-        standing = (
-            RepositoryStanding.SAME if repository.forge_id in {"", command.forge_id} else RepositoryStanding.REPLACED
-        )
+        has_same_id = repository.forge_id in {"", command.forge_id}  # the first reported id is accepted
+        standing = RepositoryStanding.SAME if has_same_id else RepositoryStanding.REPLACED
+    elif repository.standing is RepositoryStanding.REPLACED:
+        standing = RepositoryStanding.REPLACED
     else:
-        standing = (
-            RepositoryStanding.REPLACED
-            if repository.standing is RepositoryStanding.REPLACED
-            else RepositoryStanding.UNCONFIRMED
-        )
+        standing = RepositoryStanding.UNCONFIRMED
     if standing is not RepositoryStanding.SAME:
         standing = repository.standing if repository.standing is RepositoryStanding.TRANSFERRED else standing
     elif command.path and has_same_owner(command.path, repository.settings.path):
@@ -181,7 +200,7 @@ def _rename(tx: Transaction, repository: StoredRepository, path: str) -> None:
     commit_statuses.try_again(tx, repository.id)
 
 
-def _note(tx: Transaction, repository: StoredRepository, push: Push) -> bool:
+def _note_push(tx: Transaction, repository: StoredRepository, push: Push) -> bool:
     """Record which account pushed a commit to a ref, and return whether this information is new.
 
     If runs of the commit already exist without a known pusher, the account's login is added to those runs. If the push
@@ -191,7 +210,7 @@ def _note(tx: Transaction, repository: StoredRepository, push: Push) -> bool:
         note_deletion(tx, repository, push.ref, push.at)
         return False
     if not push.before and push.at is not None and command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE:
-        _note_creation(tx, repository, push, push.at)
+        _detect_recreation(tx, repository, push, push.at)
     row = (repository.id, push.ref, push.after, push.before, codec.to_json(ForgeAccount, push.account))
     is_new = tx.db.execute(_ADD, (*row, push.is_author, tx.at)).rowcount > 0
     if is_new and not push.is_author:

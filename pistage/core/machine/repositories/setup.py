@@ -27,11 +27,13 @@ INSERT INTO forge (project, name, owner, at, spec) VALUES (?, ?, ?, ?, ?)
 ON CONFLICT (project, name) DO UPDATE SET owner = excluded.owner, at = excluded.at, spec = excluded.spec
 """
 _UPDATE_FORGE: Final = "UPDATE forge SET spec = ? WHERE project = ? AND name = ?"
+#: Selects a repository's id at its Git provider, or else its lowercase path, and that provider's settings and key.
 _FORGE_OF: Final = """
 SELECT IIF(forge_id = '', LOWER(json_extract(repository.spec, '$.path')), forge_id),
   forge.spec, forge.project, forge.name FROM repository
 JOIN forge ON (forge.project, forge.name) = (repository.project, repository.forge) WHERE repository.id = ?
 """
+#: Selects the users who log in at the URL ?1. A subject is "ISSUER_URL ACCOUNT_ID"; the URL may have a trailing slash.
 _USERS_OF_ISSUER: Final = """
 SELECT name FROM user WHERE INSTR(subject, ?1 || ' ') = 1 OR INSTR(subject, ?1 || '/ ') = 1 ORDER BY name
 """
@@ -103,11 +105,13 @@ def _put_forge(tx: Transaction, command: c.PutForge) -> dict[str, object]:
         if before.kind != command.forge.kind or not is_same_server:
             # Git would send the new credentials to the old URL.
             _refuse_with_repositories(tx, *key, "its kind and its address cannot change: ")
-        else:  # a repository may have been removed since the leader read the settings
+        else:
+            # Keep the stored `removed_ids`: a repository may have been removed since the leader read the settings.
             former_urls = forge_moves.former_urls_of(before, command.forge.url)
             forge = replace(command.forge, removed_ids=before.removed_ids, former_urls=former_urls)
             command = replace(command, forge=forge)
-        if not (command.forge.login and command.forge.login.groups) or not is_same_server:
+        grants_group_roles = command.forge.login is not None and bool(command.forge.login.groups)
+        if not grants_group_roles or not is_same_server:
             _end_group_roles(tx, before)
         if is_same_server and before.url != command.forge.url:
             moved = before
@@ -170,7 +174,7 @@ def delete_forge(tx: Transaction, command: c.DeleteForge) -> dict[str, object]:
 
 
 def _end_group_roles(tx: Transaction, forge: Forge) -> None:
-    """Remove the groups and roles that a provider's login has granted, because no later login would."""
+    """Remove the groups and roles that a provider's login has granted, since no later login will update them."""
     if forge.login and forge.login.groups:
         for (name,) in tx.db.execute(_USERS_OF_ISSUER, (forge.url,)).fetchall():
             accounts.set_groups(tx, name, groups=(), roles={}, is_operator=False)
@@ -183,7 +187,7 @@ def _put_repository(tx: Transaction, command: c.PutRepository) -> dict[str, obje
     if repository.forge and not _has_forge(tx, project, repository.forge):
         raise _no_forge(repository.forge)
     known = tx.db.execute("SELECT id, spec FROM repository WHERE project = ? AND name = ?", (project, name)).fetchone()
-    before: Repository | None = known and codec.from_json(Repository, known[1])
+    before: Repository | None = None if known is None else codec.from_json(Repository, known[1])
     if before is None:
         _LIMIT.refuse_unless_room(tx, project, most=limits.REPOSITORIES_MAX)
     elif not command.is_move:
@@ -201,8 +205,8 @@ def _put_repository(tx: Transaction, command: c.PutRepository) -> dict[str, obje
     if known is not None:
         schedules.hand_over(tx, repository_id, command.owner)
         commit_statuses.try_again(tx, repository_id)
-    is_elsewhere = before is None or command.is_move or not before.forge
-    if is_elsewhere and repository.forge and command_version(tx.db) >= versions.RESULTS_SINCE:
+    is_new_at_provider = before is None or command.is_move or not before.forge
+    if is_new_at_provider and repository.forge and command_version(tx.db) >= versions.RESULTS_SINCE:
         status_scopes.assign(tx.db, repository_id)
     tx.subjects.append(Subject("repository", project, name))
     return {"id": repository_id, "is_new": known is None}
@@ -253,8 +257,10 @@ def delete_repository(tx: Transaction, command: c.DeleteRepository) -> dict[str,
 
 
 def _exclude_from_patterns(tx: Transaction, repository_id: str) -> None:
+    """Keep the provider's `followed` patterns, which add repositories automatically, from adding this one again."""
     for forge_id, spec, *key in tx.db.execute(_FORGE_OF, (repository_id,)).fetchall():
-        if (forge := codec.from_json(Forge, spec)).followed and forge_id not in forge.removed_ids:
+        forge = codec.from_json(Forge, spec)
+        if forge.followed and forge_id not in forge.removed_ids:
             forge = replace(forge, removed_ids=(*forge.removed_ids, forge_id)[-limits.REPOSITORIES_MAX :])
             tx.db.execute(_UPDATE_FORGE, (codec.to_json(Forge, forge), *key))
 

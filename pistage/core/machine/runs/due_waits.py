@@ -1,4 +1,9 @@
-"""Applies the leader's checks of waiting tasks: releases them, queues their next probe, or fails them."""
+"""Applies the leader's checks of waiting tasks: releases them, queues their next probe, or fails them.
+
+A task waits for a time, for the runs of other pipelines, or for a probe, which runs repeatedly until it succeeds.
+`wait_until` is the end or the deadline of the wait. The task is "due" from `wait_due_at`, when the leader checks it
+next.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +26,7 @@ WHERE run_id = ? AND position = ? AND wait_due_at <= ? AND finished_at IS NULL
 _OVERDUE_RUNS: Final = f"{waits.RUN_DEADLINES} AND deadline <= ? ORDER BY deadline, id LIMIT ?"
 _WATCH: Final = "UPDATE task SET wait_schedules = ? WHERE run_id = ? AND position = ?"
 _KEEP_RUNS: Final = "UPDATE task_values SET awaited = ? WHERE run_id = ? AND position = ?"
+# Also returns the number of the task's containers, which is 0 for a task without steps.
 _CLEAR_REASON: Final = f"""
 UPDATE task SET reason = '' WHERE run_id = ? AND position = ? RETURNING json_array_length({matrix.SPEC}, '$.contexts')
 """
@@ -31,24 +37,31 @@ def advance(tx: Transaction, command: c.AdvanceWaits) -> dict[str, object]:
     overdue = tx.db.execute(_OVERDUE_RUNS, (command.read_at, limits.WAITS_AT_ONCE)).fetchall()
     for run_id, started_at, deadline in overdue:
         cancellation.cancel_overdue(tx, run_id, ReasonCode.RUN_DEADLINE.of(timeout_s=(deadline - started_at) / 1000))
-    for run_id in dict.fromkeys([one.run_id for one in command.waits if _advance(tx, one, command.read_at)]):
+    advanced_runs = []
+    for due in command.waits:
+        if _advance(tx, due, command.read_at):
+            advanced_runs.append(due.run_id)
+    for run_id in dict.fromkeys(advanced_runs):
         states.settle(tx, run_id, [one.position for one in command.waits if one.run_id == run_id])
     return {}
 
 
 def _advance(tx: Transaction, due: DueWait, now: int) -> bool:
+    """Advance one waiting task. Return False, and change nothing, if it has finished or is not due."""
     if (row := tx.db.execute(_DUE, (due.run_id, due.position, now)).fetchone()) is None:
         return False
     name, state, attempts, until, version = row
     key = TaskKey(due.run_id, due.position, name)
     if due.runs is not None:
-        # If a result has changed since the leader read it, the task stays due.
-        waits.set_due(tx, key, until if version == due.version else 0)
         if version == due.version:
+            waits.set_due(tx, key, until)
             _apply_runs(tx, key, due.runs, until, now)
-    elif not (waits.load_wait(tx.db, key) or Wait()).every_s:
+        else:  # an awaited result has changed since the leader read it, so the task is due again at once
+            waits.set_due(tx, key, 0)
+    elif not _is_probe(tx, key):
         _release(tx, key, due_at=None)
-    elif state == State.RUNNING:  # it may finish, but its agent could still return it to the queue
+    elif state == State.RUNNING:
+        # The probe may finish despite its deadline. Check again later, in case its agent returns it to the queue.
         waits.set_due(tx, key, now + limits.OVERDUE_PROBE_CHECK_MS)
     elif until <= now:
         reason = ReasonCode.PROBE_TIMEOUT.of(until=waits.time_text(until), attempts=attempts)
@@ -56,6 +69,11 @@ def _advance(tx: Transaction, due: DueWait, now: int) -> bool:
     else:
         _release(tx, key, due_at=until)
     return True
+
+
+def _is_probe(tx: Transaction, key: TaskKey) -> bool:
+    wait = waits.load_wait(tx.db, key) or Wait()
+    return bool(wait.every_s)
 
 
 def _apply_runs(tx: Transaction, key: TaskKey, runs: AwaitedRuns, until: int, now: int) -> None:

@@ -13,14 +13,16 @@ from pistage.core import limits
 from pistage.core.machine.stored_reasons import loaded_reason
 from pistage.core.reasons import Reason, ReasonCode
 
-#: SQL expression: whether `run` is a local run with such skips.
+#: SQL expression: whether `run` is a local run in which a missing secret or the Git context may have skipped steps.
 MUST_RUN_STEPS: Final = "IIF(json_valid(plan), json_extract(plan, '$.must_run_steps'), NULL)"
-# The ids of services are above those of all steps.
+# Whether the run ?1 has reused a successful task, or has run a step. Services have rows in `step` too, but their ids
+# are above `PLAN_STEPS_MAX`.
 _HAS_WORK: Final = f"""
 SELECT EXISTS (SELECT 1 FROM task WHERE run_id = ?1 AND kept_from IS NOT NULL AND state = 'succeeded')
   OR EXISTS (SELECT 1 FROM attempt JOIN step ON step.attempt_id = attempt.id WHERE attempt.run_id = ?1
     AND step.state != 'skipped' AND CAST(step.id AS INTEGER) <= {limits.PLAN_STEPS_MAX})
 """
+# Each task of a run with its own reason, or else that of its first step, or else ''.
 _TASKS: Final = """
 SELECT name, COALESCE(NULLIF(reason, ''), (
   SELECT step.reason FROM step WHERE step.attempt_id = task.attempt_id ORDER BY step.id LIMIT 1), '')
@@ -34,7 +36,8 @@ def find_reason(db: sqlite3.Connection, run_id: str) -> Reason | str:
     """Return why a finished run executed no step, or "" if a step ran or a result was reused."""
     if db.execute(_HAS_WORK, (run_id,)).fetchone()[0]:
         return ""
-    return describe((name, text and loaded_reason(db, text)) for name, text in db.execute(_TASKS, (run_id,)))
+    rows = db.execute(_TASKS, (run_id,))
+    return describe((name, loaded_reason(db, stored) if stored else "") for name, stored in rows)
 
 
 def describe(reasons: Iterable[tuple[str, Reason | str]]) -> Reason:

@@ -94,7 +94,7 @@ def end_with_attempt(tx: Transaction, attempt_id: str) -> None:
 def drain(tx: Transaction, agent_id: str) -> None:
     """Fail the steps that are paused for debugging on an agent, because the agent is being drained."""
     for hold in _holds(tx, _OF_AGENT, agent_id):
-        _order(tx, hold, HoldOutcome.DRAINED)
+        _decide_and_send(tx, hold, HoldOutcome.DRAINED)
 
 
 def resume(tx: Transaction, command: c.ResumeTask) -> dict[str, object]:
@@ -118,7 +118,7 @@ def resume(tx: Transaction, command: c.ResumeTask) -> dict[str, object]:
         raise PistageError(Code.CONFLICT, message, hint=f"paused steps: {', '.join(hold.step for hold in held)}")
     outcome = HoldOutcome.FAILED if command.is_failed else HoldOutcome.RESUMED
     for hold in chosen:
-        _order(tx, hold, outcome, by=command.owner, request_key=command.request_key or None)
+        _decide_and_send(tx, hold, outcome, by=command.owner, request_key=command.request_key or None)
     return {"is_new": True}
 
 
@@ -137,10 +137,10 @@ def _holds(tx: Transaction, sql: str, *values: str) -> list[_Hold]:
     return [_Hold(*row) for row in tx.db.execute(sql, values).fetchall()]
 
 
-def _order(
+def _decide_and_send(
     tx: Transaction, hold: _Hold, outcome: HoldOutcome, *, by: str | None = None, request_key: str | None = None
 ) -> None:
-    _decide(tx, hold, outcome, by, request_key)
+    _record_outcome(tx, hold, outcome, by, request_key)
     tx.effects.append(
         SendHoldOutcome(
             attempt_id=hold.attempt_id, agent_id=hold.agent_id, number=hold.number, outcome=outcome, by=by or ""
@@ -150,11 +150,13 @@ def _order(
 
 def _end(tx: Transaction, hold: _Hold, outcome: HoldOutcome, at: int) -> None:
     if outcome != hold.outcome:
-        _decide(tx, hold, outcome, None, None)
+        _record_outcome(tx, hold, outcome, None, None)
     tx.db.execute(_END, (at, *hold.key))
 
 
-def _decide(tx: Transaction, hold: _Hold, outcome: HoldOutcome, by: str | None, request_key: str | None) -> None:
+def _record_outcome(
+    tx: Transaction, hold: _Hold, outcome: HoldOutcome, by: str | None, request_key: str | None
+) -> None:
     tx.db.execute(_DECIDE, (outcome, by, request_key, *hold.key))
     tx.record(
         hold.run_id, "hold_ended", task=hold.task, attempt=hold.attempt_id, step=hold.step, outcome=outcome, by=by

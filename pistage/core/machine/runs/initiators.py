@@ -1,6 +1,12 @@
 """Determines a run's initiators ("starters"): everyone who caused it in any way.
 
-An initiator does not count as the independent second person for the run's approvals.
+An initiator does not count as the independent second person for the run's approvals. Naming too many is therefore
+safe, and naming too few is not.
+
+Initiators come from two sources. The run's row names Pistage users: its `owner`, the others who have seen the owner's
+credential (`known_by`), and the initiators of the runs that it retries or follows (`earlier_owners`). Its `Causes` name
+the accounts at the Git provider that pushed, and the authors of the pull requests that those merged. Accounts are
+mapped to users, and one that maps to no user is a "stranger".
 """
 
 from __future__ import annotations
@@ -34,7 +40,11 @@ _SCHEDULE: Final = """
 SELECT schedule.owner, schedule.known_by, schedule.causes, run.repository_id, git_ref, git_commit
 FROM run JOIN schedule ON schedule.project = run.project WHERE run.id = ? AND schedule.name = ?
 """
-# Follows the retries of a rollback back to the run that asked for it, whose deployment has its own id as its age.
+# ?1 is a rollback's run, and ?2 a task's position. `chain` follows the run's retries back to the first rollback run,
+# which a user asked for. `is_first` marks it: a deployment's `age` is the id of the first one in its chain of retries.
+# That run's `retry_of` is the "original" run, whose release is restored.
+# Returns the owners of each run in the chain, plus the original run's id in the first run's row. Returns no rows unless
+# the task succeeded in the original run.
 _ROLLBACK: Final = """
 WITH RECURSIVE chain (retry_of, owner, known_by, is_first) AS (
   SELECT retry_of, owner, known_by, age = deployment.id FROM run
@@ -45,11 +55,13 @@ WITH RECURSIVE chain (retry_of, owner, known_by, is_first) AS (
 SELECT owner, known_by, IIF(is_first, retry_of, NULL) FROM chain WHERE EXISTS (
   SELECT 1 FROM chain JOIN task ON run_id = retry_of WHERE is_first AND position = ?2 AND state = 'succeeded')
 """
-# With inputs, the approver would choose new contents.
+# The approval of the task at position ?2 in the original run ?3, if that task is a rollback in the run ?1. An approval
+# with inputs does not count, because its next approver would choose new contents.
 _EARLIER_APPROVAL: Final = """
 SELECT approver, terms FROM approval WHERE run_id = ?3 AND position = ?2 AND state = 'approved' AND inputs = '{}'
 AND EXISTS (SELECT 1 FROM deployment WHERE run_id = ?1 AND position = ?2 AND is_rollback)
 """
+# Stores the creators of a schedule, unless its only creator owns the run anyway.
 _ADD_MAKER: Final = "UPDATE run SET earlier_owners = ? WHERE id = ? AND (owner != ? OR ?)"
 
 
@@ -83,7 +95,7 @@ def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: boo
     owner, known_by, earlier_owners, kind, facts = db.execute(_STARTED, (run_id,)).fetchone()
     names = {*credential_holders(owner, known_by), *json.loads(earlier_owners or "[]")}
     logins = set()
-    git: GitFacts | None = facts and codec.from_json_or_none(GitFacts, facts)
+    git: GitFacts | None = codec.from_json_or_none(GitFacts, facts) if facts else None
     if git is not None and (is_of_fork or kind in {Starter.REPOSITORY, Starter.SCHEDULE}):
         logins = _logins_of(git, is_of_fork=is_of_fork)
         names = logins
@@ -97,17 +109,20 @@ def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: boo
         accounts += causes.authors  # they must be known too
     unmatched = _unmatched(db, causes, accounts)
     strangers = sorted({one.login or "(deleted)" for one in unmatched})
-    unknown = "" if is_of_fork else _unknown_closer(git) or _unknown_text(causes, strangers)
+    unknown = ""
+    if not is_of_fork:
+        unknown = _unknown_closer(git) or _unknown_text(causes, strangers)
     # The user who merges a pull request is an initiator. If a bot or an unknown account merged it, the author counts
-    # too, because they may have triggered the merge. Only a link can remove an initiator again, so an account counts
-    # as unknown only after the wait for the Git provider's report has expired.
+    # too, because they may have triggered the merge. Once added, an initiator is removed only when an account is linked
+    # to a user. So for an unknown account, the authors are added only after the wait for the provider's report.
     if is_of_bot or (unknown and at >= causes.awaited_until):
         accounts += causes.authors
     guessed = _users_by_alias(db, causes, logins, accounts)
     found = frozenset(names - {""}).union(*(_users_of(db, causes, one) for one in accounts), guessed)
     if _unknown_closer(git) or _unknown_text(causes, []):  # more is unknown than the users of these accounts
         unmatched = ()
-    return Starters(found, unknown, 0 if is_of_fork else causes.awaited_until, causes, unmatched)
+    awaited_until = 0 if is_of_fork else causes.awaited_until
+    return Starters(found, unknown=unknown, awaited_until=awaited_until, causes=causes, strangers=unmatched)
 
 
 def starters_of_rollback(db: sqlite3.Connection, task_id: tuple[str, int]) -> Starters | None:
@@ -210,7 +225,7 @@ def _logins_of(git: GitFacts, *, is_of_fork: bool) -> set[str]:
 def _unmatched(db: sqlite3.Connection, causes: Causes, accounts: Sequence[ForgeAccount]) -> tuple[ForgeAccount, ...]:
     """Return the accounts that belong to no known user. Records with the same id count as one account."""
     known = [one for one in accounts if _is_known(db, causes, one)]
-    keys = {one.id or one for one in known}
+    keys = {one.id or one for one in known}  # a record without an id matches only an equal record
     return tuple(one for one in accounts if (one.id or one) not in keys)
 
 
@@ -236,6 +251,7 @@ def _users_of(db: sqlite3.Connection, causes: Causes, account: ForgeAccount) -> 
 
 
 def _is_known(db: sqlite3.Connection, causes: Causes, account: ForgeAccount) -> bool:
+    """Return whether the account belongs to a user, which requires that the user has no other linked account there."""
     find = owners_of if command_version(db) >= versions.POSITIVE_ANSWERS_SINCE else users_of
     return any(
         not has_other_account(db, user, forge_url=causes.forge_url, account_id=account.id, login=account.login)
@@ -244,12 +260,14 @@ def _is_known(db: sqlite3.Connection, causes: Causes, account: ForgeAccount) -> 
 
 
 def _unknown_closer(git: GitFacts | None) -> str:
+    """Return an explanation if the run is for a closed pull request whose closer is unknown, or else ""."""
     if git is None or git.event is not GitEvent.PULL_REQUEST_CLOSED or git.pull_request is None:
         return ""
     return "" if git.pull_request.is_merged and git.sender else "it is not known who closed the pull request"
 
 
 def _unknown_text(causes: Causes, strangers: list[str]) -> str:
+    """Return why the initiators may be incomplete, or "" if all are known. `strangers` are the unmatched logins."""
     if causes.has_gap or not causes.is_traced:
         return f"it is not known who {'pushed' if causes.repository_id else 'had the webhook called'}"
     if causes.lacks_authors and not strangers:

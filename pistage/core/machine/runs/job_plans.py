@@ -27,7 +27,10 @@ WHERE run_id = ? AND position = ?
 
 
 def rows_of(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg], first: int) -> list[tuple[object, ...]] | None:
-    """Return the parameters of `SET` for jobs with positions from `first`, or None if their variants are too large."""
+    """Return the parameters of `SET` for each of the jobs `legs`, whose positions start at `first`.
+
+    Return an empty list if the jobs use the plan of their matrix, and None if their variants are too large.
+    """
     spec, demand = tx.db.execute("SELECT spec, demand FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()
     task: Task | None = codec.from_json_or_none(Task, spec)
     if task is None or command_version(tx.db) < versions.JOB_PLANS_SINCE:
@@ -38,12 +41,16 @@ def rows_of(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg], first: int) ->
     size = 0
     for position, leg in enumerate(legs, first):
         job = _with_step_names(task_of_job(task, leg.variant), loads(leg.matrix))
-        if (size := size + len(text := codec.to_json(Task, job))) > limits.JOB_PLANS_CHARS_MAX:
-            return None if task.variants else []  # names alone are no reason to fail
-        own = demands.demand_of_variant(job, leg.constraints, demands.from_json(demand)) if task.variants else None
+        text = codec.to_json(Task, job)
+        size += len(text)
+        if size > limits.JOB_PLANS_CHARS_MAX:
+            return None if task.variants else []  # jobs that differ only in step names can share the matrix's plan
+        own_demand = None  # `SET` then keeps the job's current demand
+        if task.variants:
+            own_demand = demands.to_json(demands.demand_of_variant(job, leg.constraints, demands.from_json(demand)))
         timeout_ms = None if job.queue_timeout_s is None else round(job.queue_timeout_s * 1000)
-        room = (job.resources.cpus_milli or 0, job.resources.memory_bytes or 0, job.resources.gpus)
-        rows.append((text, own and demands.to_json(own), timeout_ms, *room, slot_column(job), key.run_id, position))
+        resources = (job.resources.cpus_milli or 0, job.resources.memory_bytes or 0, job.resources.gpus)
+        rows.append((text, own_demand, timeout_ms, *resources, slot_column(job), key.run_id, position))
     return rows
 
 

@@ -28,11 +28,13 @@ EXISTS (SELECT 1 FROM kept_task JOIN run AS reader ON reader.id = kept_task.run_
 """
 #: SQL condition for the runs that retention applies to. A partial index has the same condition.
 IS_SUBJECT_TO_RETENTION: Final = "run.finished_at IS NOT NULL AND run.output_dropped_at IS NULL AND run.is_pinned = 0"
-# TOTAL instead of SUM: reported sizes could overflow an integer, and an error here would crash every master.
+#: SQL aggregate over `step`: the stored bytes of stdout and stderr, which are their lengths minus what is missing.
+#: It uses TOTAL instead of SUM: reported sizes could overflow an integer, and an error here would crash every master.
 STEP_LOG_BYTES: Final = """
 TOTAL(MAX(0, COALESCE(step.stdout_bytes, 0) - COALESCE(step.stdout_missing, 0))
     + MAX(0, COALESCE(step.stderr_bytes, 0) - COALESCE(step.stderr_missing, 0)))
 """
+# The log size of the run ?1. `probe_log_bytes` counts the logs of old probes, whose steps have been deleted.
 _TOTAL = f"""
 SELECT {STEP_LOG_BYTES} + (SELECT TOTAL(probe_log_bytes) FROM run WHERE id = ?1)
 FROM attempt JOIN step ON step.attempt_id = attempt.id WHERE attempt.run_id = ?1
@@ -123,8 +125,8 @@ def archive(tx: Transaction, command: c.ArchiveOutput) -> dict[str, object]:
         ended = tx.db.execute("SELECT 1 FROM run WHERE id = ? AND finished_at IS NOT NULL", (run_id,)).fetchone()
         if removed or ended:
             added = tx.db.execute(_ARCHIVED, place)
-        if ended and added.rowcount:
-            tx.record(run_id, "output_archived", url=command.url)
+            if ended and added.rowcount:
+                tx.record(run_id, "output_archived", url=command.url)
     return {}
 
 

@@ -1,6 +1,10 @@
 """Handles the loss of volumes that finished tasks have mounted.
 
-The unfinished tasks that share them are marked in `task.volume_loss`. They fail in their turn, except cleanup tasks.
+Tasks that share volumes form a "gang", which runs on one agent. The gang's unfinished tasks are marked in
+`task.volume_loss`. Each fails when it would start, except cleanup tasks.
+
+Before command version `VOLUME_CHECKS_SINCE`, tasks are not marked, and fail at once. That behavior must stay, because
+a released command never changes its meaning.
 """
 
 from __future__ import annotations
@@ -15,6 +19,8 @@ from pistage.core.machine.runs import states
 from pistage.core.model import State
 from pistage.core.reasons import Reason, ReasonCode
 
+# The gangs of running runs that have used volumes on the agent ?1. A finished task has used them if it succeeded or,
+# if tasks are marked (?2), if any of its steps has started.
 _ON_AGENT: Final = f"""
 SELECT run_id, gang FROM (
   SELECT DISTINCT task.run_id, task.gang FROM run CROSS JOIN task ON task.run_id = run.id
@@ -26,7 +32,10 @@ WHERE ?1 = {COLOCATION_AGENT} ORDER BY run_id, gang
 _MARK: Final = """
 UPDATE task SET volume_loss = ? WHERE run_id = ? AND gang = ? AND has_volumes AND finished_at IS NULL
 """
-# Other pending tasks fail once their dependencies have finished, so that no cleanup overtakes those.
+# The tasks of a run that fail at once. The second parameter says whether tasks are marked:
+# - If so, the queued tasks and the matrix jobs for which the loss is fatal. Other pending tasks fail only once their
+#   dependencies have finished, so that no cleanup task starts before those.
+# - If not, all of them, except a matrix whose jobs already exist.
 _TO_FAIL: Final = f"""
 SELECT position, name, state, gang FROM task
 WHERE run_id = ? AND has_volumes AND state IN ('pending', 'queued') AND IIF(?,
@@ -42,13 +51,15 @@ def lose_with_agent(tx: Transaction, agent_id: str, cause: Reason) -> None:
     for run_id, gang in tx.db.execute(_ON_AGENT, (agent_id, _marks_tasks(tx))).fetchall():
         gangs.setdefault(run_id, []).append(gang)
     why = ReasonCode.VOLUMES_LOST.of(agent_id=agent_id, cause=cause)
-    for run_id in [run_id for run_id, some in gangs.items() if lose(tx, run_id, some, why)]:
+    changed_runs = [run_id for run_id, gangs_of_run in gangs.items() if lose(tx, run_id, gangs_of_run, why)]
+    for run_id in changed_runs:
         states.settle(tx, run_id)
 
 
 def lose(tx: Transaction, run_id: str, gangs: list[str], why: Reason) -> bool:
     """Give up the volumes of groups of co-located tasks. Return whether the caller must call `settle`."""
-    if marks_tasks := _marks_tasks(tx):
+    marks_tasks = _marks_tasks(tx)
+    if marks_tasks:
         tx.db.executemany(_MARK, [(why.dump(), run_id, gang) for gang in gangs])
     rows = tx.db.execute(_TO_FAIL, (run_id, marks_tasks))
     failing = [(position, name, state) for position, name, state, gang in rows if gang in gangs]

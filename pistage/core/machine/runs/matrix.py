@@ -1,6 +1,9 @@
 """Expands a matrix into matrix jobs ("legs" in identifiers) during a run, and derives its result from theirs.
 
 The matrix task stays pending while its jobs run, so its dependents wait. A job's result affects only its matrix.
+
+The matrix and its jobs are rows of `task`. Only a matrix has `legs_max`, its `max_parallel`. Only a job has `leg_of`,
+the position of its matrix.
 """
 
 from __future__ import annotations
@@ -34,6 +37,7 @@ MATRIX_NAME: Final = """
 #: SQL expression for queries on `task`: the run and position that hold the task's attempts and artifacts. For a task
 #: that was carried over or reused, these are the original task's.
 ORIGINAL_TASK: Final = "(COALESCE(task.kept_from, task.run_id), COALESCE(task.kept_position, task.position))"
+# Creates a job as a copy of its matrix's row. Its `spec` is empty, so that it uses the matrix's plan (see `SPEC`).
 _MAKE: Final = """
 INSERT INTO task (run_id, position, name, state, reason, needs, run_when, is_skip_planned, gang, has_volumes, demand,
                   queue_timeout_ms, cancel_reason, cleanup_until, cpus_milli, memory_bytes, gpus, ready_at, attempts,
@@ -45,6 +49,8 @@ FROM task WHERE run_id = :run_id AND position = :matrix
 """
 _KEEP_VALUES: Final = "INSERT INTO task_values (run_id, position, late, matrix, outputs) VALUES (?, ?, ?, ?, '')"
 _TAKEN: Final = "SELECT name, position FROM task WHERE run_id = ?"
+# What a task's demand takes from its run: the commit, the event, whether it needs the agent feature `dates`, and
+# whether the run is remote.
 _OF_RUN: Final = f"""
 SELECT git_commit, git_event,
   EXISTS (SELECT 1 FROM json_each(IIF(json_valid(demand), demand, '{{}}'), '$.features') WHERE value = 'dates'),
@@ -64,6 +70,8 @@ SELECT matrix.position, matrix.name, matrix.fails_fast, leg.may_fail IS 1,
 FROM task AS leg JOIN task AS matrix ON matrix.run_id = leg.run_id AND matrix.position = leg.leg_of
 WHERE leg.run_id = ? AND leg.position = ?
 """
+# How many more jobs of a matrix may start: its limit, minus the jobs that are queued or running, minus those in a
+# `wait`.
 _ROOM: Final = """
 SELECT matrix.legs_max - (
   SELECT COUNT(*) FROM task
@@ -72,6 +80,7 @@ SELECT matrix.legs_max - (
   WHERE run_id = matrix.run_id AND leg_of = matrix.position AND state = 'pending' AND wait_until IS NOT NULL)
 FROM task AS matrix WHERE matrix.run_id = ? AND matrix.position = ?
 """
+# The next jobs to start. A job with `reuse` starts only once it is known that there is no result to reuse.
 _NEXT: Final = """
 SELECT position, name FROM task WHERE run_id = ? AND leg_of = ? AND state = 'pending' AND wait_until IS NULL
 AND COALESCE(reuse_state, 'miss') = 'miss' ORDER BY position LIMIT ?
@@ -108,6 +117,7 @@ def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
                 "reason": stored_reason(tx, ReasonCode.SKIPPED.of(message=leg.skip_reason) if leg.skip_reason else ""),
                 "is_skipped": int(is_skipped),
                 "finished_at": tx.at if is_skipped else None,
+                # The demand of a variant is set below, with `own_plans`.
                 "demand": demand_of(leg.constraints if leg.variant is None else ()),
                 "may_fail": 1 if leg.may_fail else demand_of.may_fail,
             }
@@ -132,7 +142,7 @@ class _Demands:
         self._db = db
         self._key = key
         self._demand, self.may_fail = row
-        self._known: dict[tuple[Constraint, ...], str] = {(): row[0]}
+        self._known: dict[tuple[Constraint, ...], str] = {(): self._demand}  # by the job's own constraints
 
     def __call__(self, constraints: tuple[Constraint, ...]) -> str:
         if constraints not in self._known:

@@ -19,7 +19,11 @@ UPDATE task SET state = 'pending', failures = '{}' WHERE run_id = ? AND position
 _IS_OVERDUE: Final = """
 SELECT 1 FROM task WHERE run_id = ? AND position = ? AND wait_due_at IS NOT NULL AND wait_until <= ?
 """
-# An agent removes a run's volumes and networks only if it has an attempt of that run.
+# The "not yet" attempts of the task ?2 in the run ?1, up to number ?3, that can be deleted. Each row has the attempt's
+# id, its fence and the next attempt's fence. Fences are Raft log indexes, so the two enclose the attempt's events.
+# An attempt with artifacts stays. So does the last one on each agent, unless the run has no volumes or networks: an
+# agent removes those only if it has an attempt of that run.
+# The unary `+` keeps SQLite from using an index on `agent_id`.
 _OLD: Final = f"""
 SELECT id, fence, (SELECT MIN(fence) FROM attempt WHERE run_id = ?1 AND position = ?2 AND number > old.number)
 FROM attempt AS old WHERE run_id = ?1 AND position = ?2 AND number <= ?3 AND exit_code = {NOT_YET}

@@ -21,6 +21,8 @@ CROSS JOIN attempt ON attempt.id = task.attempt_id AND attempt.state IN ('queued
 _RESERVED: Final = f"""
 SELECT TOTAL(task.cpus_milli), TOTAL(task.memory_bytes), TOTAL(task.gpus) FROM {RESERVING} WHERE run.project = ?
 """
+# Counts a project's runs that hold a slot. A parked run only waits, and holds none. Runs that are counted separately
+# are included only if the second parameter is true, which it is when the run to be started is untrusted.
 _RUNNING: Final = f"""
 SELECT COUNT(*) FROM run WHERE project = ? AND state = 'running' AND is_parked IS NULL
 AND (? OR NOT {IS_COUNTED_SEPARATELY})
@@ -47,6 +49,7 @@ class RemainingQuota:
         row = db.execute(f"{PROJECTS} WHERE name = ?", (name,)).fetchone()
         self._project = ProjectChanged(name=name, quota=Quota()) if row is None else project_in(row)
         self._is_limited = self._project.quota.limits_resources
+        # The reserved CPU, memory and GPUs, in this order. They are tracked only if the quota limits them.
         self._used = [int(total) for total in db.execute(_RESERVED, (name,)).fetchone()] if self._is_limited else []
 
     def refuse_unless_free(
@@ -64,9 +67,10 @@ class RemainingQuota:
             raise PistageError(Code.CONFLICT, f"the agent takes no tasks of project {name}")
         if self._is_limited and not quota.has_room(self._used, wanted):
             raise PistageError(Code.CONFLICT, f"the quota of project {name} has no room")
-        counted = (name, is_untrusted)
-        if is_first and quota.runs is not None and self._db.execute(_RUNNING, counted).fetchone()[0] >= quota.runs:
-            raise PistageError(Code.CONFLICT, f"{quota.runs} runs of project {name} are running")
+        if is_first and quota.runs is not None:
+            (running,) = self._db.execute(_RUNNING, (name, is_untrusted)).fetchone()
+            if running >= quota.runs:
+                raise PistageError(Code.CONFLICT, f"{quota.runs} runs of project {name} are running")
 
     def take(self, wanted: Sequence[int]) -> None:
         if self._is_limited:

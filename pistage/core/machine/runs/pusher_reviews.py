@@ -17,7 +17,9 @@ from pistage.core.machine.runs.debug_marks import load_mark
 from pistage.core.machine.runs.initiators import starters_of
 from pistage.value import replace
 
-# An equal id at another provider matches too, which costs only a needless review.
+# The approvals of unfinished runs whose `causes` mention an account anywhere, by id or by lowercase login. An equal
+# id at another provider matches too, which costs only a needless review. The unary `+` keeps SQLite from scanning all
+# runs in the order of their ids.
 _CAUSED_BY: Final = """
 SELECT run.id, position, task, approval.state FROM run JOIN approval ON approval.run_id = run.id
 WHERE run.state IN ('pending', 'queued', 'running') AND approval.state IN ('waiting', 'approved') AND EXISTS (
@@ -28,6 +30,7 @@ ORDER BY +run.id, position
 _HAS_SUBJECT: Final = "SELECT 1 FROM user WHERE subject = ?"
 _TERMS: Final = "SELECT terms FROM approval WHERE run_id = ? AND position = ?"
 _SET_TERMS: Final = "UPDATE approval SET terms = ? WHERE run_id = ? AND position = ?"
+# Discards a first approver's approval if that user has turned out to be a starter.
 _DROP_FIRST: Final = """
 UPDATE approval SET first_approver = NULL, inputs = '{}' WHERE run_id = ? AND position = ?
 AND first_approver IN (SELECT value FROM json_each(terms, '$.starters'))
@@ -56,7 +59,10 @@ def around(tx: Transaction, command: c.Command) -> Iterator[None]:
 
 
 def _account_in(tx: Transaction, command: c.Command) -> tuple[str, str] | None:
-    """Return the id and the lowercase login of the account that gets a user by a command, if any."""
+    """Return the id and the lowercase login of the account that the command connects to a user, if any.
+
+    A single sign-on `subject` is "ISSUER ID".
+    """
     match command:
         case c.LinkAccount():
             return command.account_id, command.login.lower()

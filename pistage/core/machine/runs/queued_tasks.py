@@ -12,7 +12,8 @@ from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs.task_slots import SLOT, slot_in
 from pistage.value import replace
 
-#: Selects tasks for `waiting_task`. Append a WHERE clause.
+#: Selects tasks for `waiting_task`. Append a WHERE clause. The two subqueries give the agents that have refused the
+#: task, as a JSON list, and the agent that returned its latest attempt to the queue. Both are NULL without attempts.
 WAITING = f"""
 SELECT task.run_id, task.position, task.name, run.queue, run.owner, run.priority, run.created_at, task.ready_at,
   task.demand, task.queue_timeout_ms, task.gang, run.concurrency, run.concurrency_limit, run.is_untrusted,
@@ -69,7 +70,8 @@ def announce(tx: Transaction, run_id: str, position: int, *, not_before: int = 0
     That time, `not_before`, is held only in memory. A new leader may therefore start the task earlier.
     """
     row = tx.db.execute(WAITING + " WHERE task.run_id = ? AND task.position = ?", (run_id, position)).fetchone()
-    tried_on = _tried_on(tx.db, run_id, position) if row[-1] else ()
+    *_, attempts = row
+    tried_on = _tried_on(tx.db, run_id, position) if attempts else ()
     task = waiting_task(row, tried_on)
     tx.changes.append(TaskQueued(replace(task, ready_at=not_before) if not_before > task.ready_at else task))
 

@@ -90,7 +90,7 @@ def remove_run(tx: Transaction, run_id: str, reason: str) -> None:
     tx.bundles.extend(bundle for (bundle,) in tx.db.execute("SELECT bundle FROM artifact WHERE run_id = ?", (run_id,)))
     for sql in _ROWS:
         tx.db.execute(sql, (run_id,))
-    told = (run_id, tx.at, reason[: limits.REASON_CHARS_MAX])
-    tx.db.execute("INSERT INTO removed_run (id, at, reason) VALUES (?, ?, ?)", told)
+    removal = (run_id, tx.at, reason[: limits.REASON_CHARS_MAX])
+    tx.db.execute("INSERT INTO removed_run (id, at, reason) VALUES (?, ?, ?)", removal)
     tx.dropped.append(run_id)
     tx.subjects.append(Subject("run", project, run_id, is_gone=True, is_private=bool(is_remote)))

@@ -1,4 +1,16 @@
-"""Applies the attempt events that agents report, and finishes or retries the attempts' tasks."""
+"""Applies the attempt events that agents report, and finishes or retries the attempts' tasks.
+
+When an attempt ends, `end` gives its task the first of these outcomes that applies:
+
+1. The task fails, because the volumes that it shares with other tasks were lost.
+2. It is queued again without using a retry, because the agent returned the attempt before any step started.
+3. It waits again, because the attempt was a probe of `wait.every` whose condition is not met yet.
+4. It is queued again without using a retry, because the Git provider is down and `provider_wait_ms` has not passed.
+5. It is retried, if it has retries left for this class of failure. `counted` holds its failures by class.
+6. It finishes with the attempt's result.
+
+A cancelled task is never queued again. A "gang" is a group of tasks that must share one agent.
+"""
 
 from __future__ import annotations
 
@@ -69,10 +81,11 @@ def record(tx: Transaction, command: c.RecordEvents) -> dict[str, object]:
         elif isinstance(event, ImageResolved) and event.is_shared and not State(state).is_terminal:
             digests.append((event.attempt_id, event.name, images.record_image(tx, event)))
         elif not State(state).is_terminal:
-            _take(tx, event, run_id=run_id, task=task)
+            _apply_event(tx, event, run_id=run_id, task=task)
             if is_start:
                 has_deployments = row[4]
-                timings.note_step(tx, row[5:])
+                timing_columns = row[5:]
+                timings.note_step(tx, timing_columns)
                 if has_deployments:
                     deployments.note_step(tx, event.attempt_id)
     result: dict[str, object] = {"refused": list(refused)}
@@ -81,7 +94,7 @@ def record(tx: Transaction, command: c.RecordEvents) -> dict[str, object]:
     return result
 
 
-def _take(tx: Transaction, event: c.AttemptEvent, *, run_id: str, task: str) -> None:
+def _apply_event(tx: Transaction, event: c.AttemptEvent, *, run_id: str, task: str) -> None:
     match event:
         case c.Accepted():
             _accept(tx, event, run_id, task)
@@ -129,7 +142,7 @@ def _wait(tx: Transaction, event: c.AttemptWaits, run_id: str, task: str) -> Non
     the leader is asked to search for another agent.
     """
     message = event.reason[: limits.REASON_CHARS_MAX]
-    reason = stored_reason(tx, message and ReasonCode.AGENT_WAITS.of(message=message))
+    reason = stored_reason(tx, ReasonCode.AGENT_WAITS.of(message=message) if message else "")  # "" ends the wait
     if tx.db.execute(_WAIT, {"reason": reason, "attempt": event.attempt_id, "is_pull": event.is_pull}).rowcount:
         timings.note_wait(tx, event)
         is_unplaced = bool(reason) and not event.is_pull and command_version(tx.db) >= versions.RETURNS_SINCE
@@ -146,6 +159,8 @@ UPDATE task SET reason = :reason
 WHERE (run_id, position) = (SELECT run_id, position FROM attempt WHERE id = :attempt) AND reason != :reason
 AND (:is_pull OR NOT EXISTS (SELECT 1 FROM step WHERE attempt_id = :attempt))
 """
+# Records whether the attempt ?3 waits for capacity (?1), and since when (?2). The last condition skips the update if
+# nothing changes, so that a repeated report keeps the original time.
 _NOTE_PLACE = """
 UPDATE task SET unplaced_at = IIF(?1, ?2, NULL)
 WHERE (run_id, position) = (SELECT run_id, position FROM attempt WHERE id = ?3) AND (unplaced_at IS NULL) = ?1
@@ -176,6 +191,7 @@ def _start_step(tx: Transaction, event: c.StepStarted, run_id: str, task: str) -
 
 def _add_phases(tx: Transaction, event: c.StepStarted | c.Finished) -> None:
     if event.phases:
+        # The column holds the items of a JSON list without its brackets, so that further items can be appended.
         sql = "UPDATE attempt SET phases = COALESCE(phases || ',', '') || ? WHERE id = ?"
         tx.db.execute(sql, (codec.canonical_json(event.phases)[1:-1], event.attempt_id))
 
@@ -258,7 +274,7 @@ def end(
     """Finish a running attempt, and either retry or finish its task."""
     row = tx.db.execute(_ENDING, (attempt_id,)).fetchone()
     *key, state, failures, reuse_state, cancel_reason, unplaced_at, git_event, loss, fatal_loss = row[:11]
-    timings.note_end(tx, row[11:], at or tx.at)
+    timings.note_end(tx, row[11:], at or tx.at)  # the rest of the row is `timings.COLUMNS`
     if unplaced_at is not None:
         tx.db.execute(_NOTE_PLACE, (False, tx.at, attempt_id))
     key = TaskKey(*key)
@@ -270,7 +286,8 @@ def end(
         states.end_task(tx, key, State(state), State.FAILED, Reason.load(loss))
         states.settle(tx, key.run_id, [key.position])
         return
-    if is_returned and (times := returned_attempts.mark_returned(tx, key, attempt_id, result)) is not None:
+    times = returned_attempts.mark_returned(tx, key, attempt_id, result) if is_returned else None
+    if times is not None:
         if cancel_reason is None:
             ready_at, not_before = times
             _queue_again(tx, key, counted, attempt_id=attempt_id, result=result, ready_at=ready_at, is_returned=True)
@@ -282,7 +299,7 @@ def end(
     reason: Reason | str | None = None
     if provider_wait_ms and cancel_reason is None and not probes.is_overdue(tx, key):
         wait = provider_waits.deadline_and_tries(tx, key, attempt_id, provider_wait_ms)
-        if wait is not None and tx.at < wait[0]:
+        if wait is not None and tx.at < wait[0]:  # the deadline has not passed
             _wait_for_provider(tx, key, counted, *wait, attempt_id=attempt_id, result=result)
             return
         cause = _reason_of(tx, key, attempt_id, result)
@@ -326,14 +343,19 @@ def _keep_outputs(tx: Transaction, key: TaskKey, outputs: str) -> None:
 
 
 def _propagate(tx: Transaction, key: TaskKey, result: Result) -> None:
-    if not _is_one_of_many(tx, key, result):
+    """Update the rest of the run after a task has finished."""
+    if not _advance_matrix(tx, key, result):
         states.settle(tx, key.run_id, [key.position])
     if result.state in {State.FAILED, State.LOST}:
         cancellation.cancel_other_items(tx, key)
 
 
 def _fails_for_volumes(tx: Transaction, key: TaskKey, result: Result, *, is_fatal: bool) -> bool:
-    """Return whether the loss of its volumes fails a task. Successful cleanup fails if its result could be used."""
+    """Return whether the loss of its volumes fails a task.
+
+    If the loss is not fatal, the task is cleanup work, which runs without the files. Its success is then unreliable, so
+    it is turned into a failure unless nothing uses that result.
+    """
     if is_fatal:
         return result.state is not State.CANCELLED
     return result.state is State.SUCCEEDED and not tx.db.execute(_IS_RESULT_UNUSED, key.id).fetchone()
@@ -357,14 +379,15 @@ def _reason_of(
         return Reason(cancelled.code, {**cancelled.fields, **of_agent})
     ended = {"failure": result.failure, "exit_code": result.exit_code}
     step = None
-    if result.failure and (task := _load_task(tx.db, key)):
+    task = _load_task(tx.db, key) if result.failure else None
+    if task:
         steps = tx.db.execute(_STEP_RESULTS, (attempt_id,))
         step = failed_step_of(task, ended, {row[0]: sqlite3.Row(steps, tuple(row)) for row in steps})
     advice = {"problem": problem} if problem and result.failure is FailureClass.REFUSED else {}
-    return ReasonCode.ATTEMPT_ENDED.of(message=result.reason, step=step and step.id, **ended, **advice)
+    return ReasonCode.ATTEMPT_ENDED.of(message=result.reason, step=step.id if step else None, **ended, **advice)
 
 
-def _is_one_of_many(tx: Transaction, key: TaskKey, result: Result) -> bool:
+def _advance_matrix(tx: Transaction, key: TaskKey, result: Result) -> bool:
     """Queue the next jobs of a matrix after one job has finished, and return whether the matrix continues.
 
     True means that the caller need not update the rest of the run. Return False if the finished task is not a matrix
@@ -372,9 +395,11 @@ def _is_one_of_many(tx: Transaction, key: TaskKey, result: Result) -> bool:
     return False.
     """
     found = legs.matrix_of(tx, key)
-    if found is None or not found[-1]:
+    if found is None:
         return False
-    matrix, fails_fast, _ = found
+    matrix, fails_fast, has_unfinished_jobs = found
+    if not has_unfinished_jobs:
+        return False
     if fails_fast and result.state in {State.FAILED, State.LOST}:
         cancellation.cancel_matrix_jobs(tx, matrix, ReasonCode.FAIL_FAST.of(job=key.name))
         return False
@@ -384,7 +409,9 @@ def _is_one_of_many(tx: Transaction, key: TaskKey, result: Result) -> bool:
     return True
 
 
-# A co-located task that has not passed keeps the run from passing, and makes every retry repeat this task too.
+# Selects a row if nothing can use the result of task ?2 in run ?1. `own` is that task, or its matrix if it is a job.
+# First, a task of its gang must have been cancelled or failed. The run then cannot pass, and every retry repeats this
+# task too. Second, no pending task, apart from its own call, may be waiting for its success.
 _IS_RESULT_UNUSED = """
 SELECT 1 FROM task AS job JOIN task AS own ON own.run_id = ?1 AND own.position = COALESCE(job.leg_of, job.position)
 WHERE job.run_id = ?1 AND job.position = ?2
@@ -426,7 +453,7 @@ def _retry(
         attempt_id=attempt_id,
         result=result,
         ready_at=ready_at,
-        memory_bytes=grown and grown.resources.memory_bytes,
+        memory_bytes=grown.resources.memory_bytes if grown else None,
     )
     queued_tasks.announce(tx, key.run_id, key.position)
 
@@ -454,7 +481,10 @@ def _queue_again(
     until: int | None = None,
     **more: object,
 ) -> None:
-    """Queue a running task for its next attempt. `until` is the deadline of a wait for the Git provider."""
+    """Queue a running task for its next attempt. `until` is the deadline of a wait for the Git provider.
+
+    `more` has further fields for the event `task_retried`.
+    """
     check_transition(str(key), State.RUNNING, State.QUEUED)
     (number,) = tx.db.execute("SELECT attempts FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()
     cause = _reason_of(tx, key, attempt_id, result) or Reason.load("")
@@ -484,6 +514,7 @@ def _largest_memory(db: sqlite3.Connection) -> int:
 
 
 def _grow(tx: Transaction, key: TaskKey, task: Task) -> None:
+    """Store `task`, whose memory limit was raised after it ran out of memory, and raise its demand to match."""
     (demand,) = tx.db.execute("SELECT demand FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()
     memory_bytes = task.resources.memory_bytes or 0
     demand = demands.to_json(demands.with_memory(demands.from_json(demand), memory_bytes))
@@ -550,6 +581,7 @@ def _close(tx: Transaction, attempt_id: str, result: Result, at: int) -> None:
 
 
 def _delay_ms(backoff: Backoff, number: int, attempt_id: str) -> int:
+    """Return the exponential backoff, with jitter, before the retry `number`. The first retry has the number 0."""
     delay_s = min(backoff.initial_s, backoff.max_s)
     for _ in range(min(number, 64)):  # avoids pow(), whose last bit differs between platforms
         delay_s = min(delay_s * backoff.factor, backoff.max_s)

@@ -30,6 +30,7 @@ from pistage.value import Frozen
 
 #: The prefix of a `CacheOwner.action` that is a digest of further isolation criteria.
 APART: Final = "apart:"
+# The SHA-256 of the registered action whose name and text are those of the run, or NULL.
 _ACTION: Final = """
 (SELECT sha256 FROM action WHERE action.project = run.project AND action.name = run.name AND text = run.source)
 """
@@ -40,6 +41,12 @@ IIF((SELECT CAST(value AS INTEGER) FROM meta WHERE key = 'command_version') >= {
 """
 #: SQL expression that replaces a run's `identity` if the identity of its repository (?1) is in doubt.
 IDENTITY_IN_DOUBT: Final = "(SELECT standing FROM repository WHERE id = ?1 AND standing != 'same')"
+# `cache_owner` names the first ten columns. The last four are the arguments of `_apart_by`:
+# - `unaccepted`: which actions that no admin has accepted influence the run's tasks.
+# - `approver`: who decided the task's approval.
+# - `gated_source`: the pipeline file, if the run has no repository and any of its tasks needs an approval.
+# - `doubted_run`: the run's id in the two cases in which it shares no caches, as the module's docstring lists them.
+# The column `stranger` is the external contributor, or else a key that is unique to the run.
 _OWNER: Final = f"""
 SELECT run.project, {home_pipeline_sql()}, run.is_untrusted, COALESCE(run.stranger, 'run ' || run.id), run.plan,
   {SPEC}, {_ACTION}, (SELECT value FROM meta WHERE key = 'command_version'), {home_repository_sql()},
@@ -85,15 +92,17 @@ def cache_owner(row: Sequence[Any]) -> CacheOwner:
 
     The result separates caches by project, pipeline, external contributor, registered action and ref.
     """
-    project, pipeline, is_untrusted, stranger, plan, spec, whole, version, repository_id, git_ref, *guards = row
+    project, pipeline, is_untrusted, stranger, plan, spec, run_action, version, repository_id, git_ref, *guards = row
     if int(version or versions.FIRST) < versions.CONTRIBUTOR_ISOLATION_SINCE:  # every master must store the same rows
         return CacheOwner(project=project, pipeline=pipeline, is_untrusted=bool(is_untrusted))
     task = json.loads(spec)
-    asking = {use.action for use in secret_uses_of(task, None)}
-    pins = (pin for pin in json.loads(plan)["pins"] if pin["name"] in asking)
-    action = whole or " ".join(pin["sha256"] for pin in pins if not pin["is_predefined"])
-    if int(version) >= versions.GUARDED_CODE_SINCE and (apart := _apart_by(task, *guards, run_key=stranger)):
-        action = APART + hashlib.sha256(json.dumps([action, apart]).encode()).hexdigest()
+    actions_with_secrets = {use.action for use in secret_uses_of(task, None)}
+    pins = (pin for pin in json.loads(plan)["pins"] if pin["name"] in actions_with_secrets)
+    action = run_action or " ".join(pin["sha256"] for pin in pins if not pin["is_predefined"])
+    if int(version) >= versions.GUARDED_CODE_SINCE:
+        apart = _apart_by(task, *guards, run_key=stranger)
+        if apart:
+            action = APART + hashlib.sha256(json.dumps([action, apart]).encode()).hexdigest()
     return CacheOwner(
         project=project,
         pipeline=pipeline,
@@ -127,7 +136,8 @@ def _apart_by(
     therefore share caches only with runs of an identical pipeline file.
     """
     names = {stored_name_of(use.name) for use in secret_uses_of(task, None)}
-    secrets = sorted(name for name in names if ":" not in name)
+    secrets = sorted(name for name in names if ":" not in name)  # a colon marks Pistage's internal secrets
+    # A part that does not apply is None or empty, and is left out of the result.
     parts = {
         "unaccepted": influencing_actions(unaccepted, task["name"]),
         "approved": approver and [approver, secrets],

@@ -1,4 +1,8 @@
-"""Creates the items of a call whose matrix is known only during the run, as copies of the plan's templates."""
+"""Creates the items of a call whose matrix is known only during the run, as copies of the plan's templates.
+
+A call with a matrix runs its pipeline once for each combination of values (a "leg"). Each such copy is an item. The
+plan holds the tasks of one item as templates, starting with the task that stands for the item itself.
+"""
 
 from __future__ import annotations
 
@@ -18,10 +22,13 @@ from pistage.core.plans.plan import Plan, Task, mounted_volumes
 from pistage.core.plans.variants import and_variants
 from pistage.value import replace
 
+# For the call ?2 of run ?1: the run's plan, the call's definition and dependencies, and whether it has items already.
 _CALL: Final = """
 SELECT plan, spec, needs, EXISTS (SELECT 1 FROM task INDEXED BY task_member WHERE run_id = ?1 AND call_of = ?2)
 FROM task JOIN run ON run.id = run_id WHERE run_id = ?1 AND position = ?2
 """
+# For each task of a run: its name and position, its definition (NULL for a matrix job or a task of an item), whether
+# it has an approval, and the size of its definition.
 _TASKS: Final = """
 SELECT name, position, IIF(leg_of IS NULL AND COALESCE(json_extract(spec, '$.item'), 0) = 0, spec, NULL),
   leg_of IS NULL AND instr(spec, '"approval":{'), LENGTH(spec)
@@ -41,20 +48,21 @@ def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
     templates = [replace(one, hold_s=hold_s) for one in plan.tasks if one.name in within]
     size = sum(len(codec.to_json(Task, one)) for one in templates)
     reads = sum(one.text.item_reads for task in and_variants(templates) for one in task.late)
-    of_values = reads * max(len(leg.matrix) for leg in legs)
-    for what, had, each, most in (
+    values_size = reads * max(len(leg.matrix) for leg in legs)  # each read stores a copy of the item's values
+    for what, existing, per_item, limit in (
         ("tasks", len(names), len(templates), limits.RUN_TASKS_MAX),
         ("approvals", sum(approvals), sum(bool(one.approval) for one in templates), limits.APPROVALS_OF_RUN_MAX),
-        ("bytes of task definitions", sum(sizes), size + of_values, limits.RUN_PLAN_BYTES_MAX),
+        ("bytes of task definitions", sum(sizes), size + values_size, limits.RUN_PLAN_BYTES_MAX),
     ):
-        if each and had + each * len(legs) > most:
-            return f"with {len(legs)} items the run would have more than {most} {what}: give each item several values"
+        if per_item and existing + per_item * len(legs) > limit:
+            return f"with {len(legs)} items the run would have more than {limit} {what}: give each item several values"
     plan = replace(plan, tasks=(*templates, *(codec.from_json(Task, one) for one in specs if one)))
     demands = demands_of(plan)
     taken = set(names)
     shared = _gangs_with_external_storage(plan)
     first = positions[-1] + 1
     items = [list(_copies(templates, leg, number, taken, shared)) for number, leg in enumerate(legs, first)]
+    # The templates come first in `plan`, so the first demands belong to the tasks of each item.
     made = [pair for item in items for pair in zip(item, demands, strict=False)]
     submissions.add_tasks(tx, key.run_id, first, made)
     calls.set_needs(tx, key, [*json.loads(needs), *(item[0].name for item in items)])
@@ -74,7 +82,9 @@ def _copies(templates: Sequence[Task], leg: c.Leg, number: int, taken: set[str],
         task = copy_for_item(template, number, names, leg.matrix)
         if task.call is not None and task.name == item:
             task = replace(task, call=replace(task.call, values=leg.matrix), may_fail=leg.may_fail)
-        gang = task.gang if task.gang is None or task.gang in shared else f"{task.gang}.{number}"
+        gang = task.gang
+        if gang is not None and gang not in shared:  # each item gets its own group, so items can use different agents
+            gang = f"{gang}.{number}"
         yield replace(task, gang=gang, skip_reason=leg.skip_reason or task.skip_reason)
 
 

@@ -34,16 +34,21 @@ CALLERS: Final = f"SELECT name, {CALL_NAME} FROM task INDEXED BY task_called WHE
 POSITION_OF: Final = """COALESCE(
   (SELECT position FROM task INDEXED BY task_called WHERE run_id = ?1 AND name = {0} AND call_of IS NOT NULL),
   (SELECT position FROM task WHERE run_id = ?1 AND name = {0} LIMIT 1))"""
+# In the queries that use this, ?1 is the run's id and ?2 is the call's position.
 _MEMBERS: Final = "FROM task INDEXED BY task_member WHERE run_id = ?1 AND call_of = ?2"
 _UNFINISHED: Final = f"SELECT 1 {_MEMBERS} AND state IN ('pending', 'queued', 'running') LIMIT 1"
 _UNSTARTED: Final = f"SELECT position, name, state, call_kind {_MEMBERS} AND state IN ('pending', 'queued') ORDER BY 1"
+# The results of the members in the order in which they finished. An allowed failure counts as a success.
 _ENDS: Final = f"""
 SELECT name, IIF(may_fail IS 1 AND state IN ('failed', 'lost'), 'succeeded', state), reason, is_skip_planned
 {_MEMBERS} AND leg_of IS NULL ORDER BY finished_at, position
 """
+# An item's `late_state` is 'waiting' until it may start. While it is in progress, it is 'due' or 'known'.
 _ITEMS: Final = f"SELECT position, name {_MEMBERS} AND state = 'pending' AND late_state = ?3 ORDER BY position LIMIT ?4"
 _STARTED: Final = f"SELECT COUNT(*) {_MEMBERS} AND state = 'pending' AND late_state IN ('due', 'known')"
 _FAILED_ITEM: Final = f"SELECT name {_MEMBERS} AND state = 'failed' AND may_fail IS NOT 1 ORDER BY position LIMIT 1"
+# Makes the task ?2 a member of the call named ?3, whose cancellation it inherits. `may_fail` is 1 if the task itself
+# may fail, and 2 if only its call may.
 _LINK: Final = f"""
 UPDATE task SET (call_of, cancel_reason, cleanup_until, may_fail) = (
   SELECT position, cancel_reason, cleanup_until, COALESCE(task.may_fail, IIF(may_fail, 2, NULL))
@@ -51,6 +56,7 @@ UPDATE task SET (call_of, cancel_reason, cleanup_until, may_fail) = (
 WHERE run_id = ?1 AND position = ?2
 """
 _MARK: Final = "UPDATE task SET call_kind = ?, legs_max = ?, fails_fast = ? WHERE run_id = ? AND position = ?"
+# The calls of a run whose items are created during the run, from a matrix.
 _EXPANDED: Final = """
 SELECT name, position, needs FROM task INDEXED BY task_matrix
 WHERE run_id = ? AND legs_max IS NOT NULL AND call_kind = 'items' AND json_type(spec, '$.matrix') = 'object' ORDER BY 2
@@ -84,7 +90,9 @@ def unstarted_within(tx: Transaction, call: TaskKey) -> list[tuple[TaskKey, Stat
     found = []
     for position, name, state, kind in tx.db.execute(_UNSTARTED, call.id).fetchall():
         key = TaskKey(call.run_id, position, name)
-        found += [(key, State(state)), *(unstarted_within(tx, key) if kind else ())]
+        found.append((key, State(state)))
+        if kind:  # the member is a call itself
+            found += unstarted_within(tx, key)
     return found
 
 

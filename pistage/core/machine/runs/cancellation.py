@@ -33,6 +33,7 @@ from pistage.errors import Code, PistageError
 CANCEL_REASON: Final = """
 COALESCE(task.cancel_reason, CASE WHEN task.cleanup_until IS NULL THEN run.cancel_reason END)
 """
+# The unfinished tasks of a run. `is_split` is true for a matrix or a call that has started its jobs or members.
 _OPEN_TASKS = """
 SELECT task.position, task.name, task.state, attempt.id, attempt.agent_id, task.leg_of,
   task.legs_max IS NOT NULL AND task.late_state IS 'known' AS is_split FROM task
@@ -45,11 +46,13 @@ UPDATE task SET cancel_reason = COALESCE(cancel_reason, :reason),
   cleanup_until = COALESCE(MIN(cleanup_until, :until), :until)
 WHERE run_id = :run_id AND position = :position
 """
+# The longest grace period of a run's unfinished tasks, or that of one task.
 # NULL for corrupt plans, and for tasks that were planned before `cleanup_s` existed.
 _CLEANUP_S = f"""
 SELECT MAX(CASE WHEN json_valid({SPEC}) THEN json_extract({SPEC}, '$.cleanup_s') END) FROM task
 WHERE run_id = :run_id AND finished_at IS NULL AND (name = :task OR :task IS NULL)
 """
+# The call around a failed task, and whether `fail_fast` must be applied to it. There is no row if the task may fail.
 # `fails_fast` is 2 once it has been applied, so that a later failure does not cancel the item that failed first.
 _FAILING_CALL = """
 SELECT call.position, call.name, call.fails_fast = 1 AND call.state = 'pending'
@@ -113,6 +116,7 @@ def cancel_now(
 def _cancel_tasks(
     tx: Transaction, run_id: str, reason: Reason | str, spared: Container[int], *, is_final: bool
 ) -> None:
+    """Cancel a run's unfinished tasks, except at the positions in `spared`. Cleanup tasks only get a deadline."""
     until = _cleanup_until(tx, run_id, is_final=is_final)
     stored = stored_reason(tx, reason)
     cleaning = frozenset() if until is None or is_final else _cleanup_tasks(tx, run_id, spared)
@@ -215,9 +219,8 @@ def cancel_matrix_jobs(tx: Transaction, matrix: TaskKey, reason: Reason | str, *
     """
     until = _cleanup_until(tx, matrix.run_id, matrix.name, is_final=is_final)
     stored = stored_reason(tx, reason)
-    for position, name, state, attempt_id, agent_id, leg_of, _ in tx.db.execute(
-        _OPEN_TASKS, (matrix.run_id,)
-    ).fetchall():
+    rows = tx.db.execute(_OPEN_TASKS, (matrix.run_id,)).fetchall()
+    for position, name, state, attempt_id, agent_id, leg_of, _ in rows:
         if leg_of != matrix.position:
             continue
         about = {"run_id": matrix.run_id, "position": position, "reason": stored, "until": until}
@@ -230,7 +233,9 @@ def cancel_matrix_jobs(tx: Transaction, matrix: TaskKey, reason: Reason | str, *
 
 
 def _requested(command: c.CancelRun | c.CancelTask) -> Reason | str:
-    return command.reason and ReasonCode.CANCELLED.of(by=command.owner, message=command.reason)
+    if not command.reason:
+        return ""
+    return ReasonCode.CANCELLED.of(by=command.owner, message=command.reason)
 
 
 def _cleanup_until(tx: Transaction, run_id: str, task: str | None = None, *, is_final: bool) -> int | None:
@@ -251,7 +256,8 @@ def _cleanup_until(tx: Transaction, run_id: str, task: str | None = None, *, is_
 def _cleanup_tasks(tx: Transaction, run_id: str, spared: Container[int]) -> frozenset[str]:
     """Return the tasks with `when: always` that depend, directly or indirectly, on a task that has started.
 
-    Such a call counts with all its tasks, unless it is `spared` because the cancellation is meant for those.
+    If one of them is a call, all its tasks are included. Tasks at the positions in `spared` are not being cancelled, so
+    they are left out. Otherwise a spared call would protect the very tasks within it that are to be cancelled.
     """
     rows = tx.db.execute(
         "SELECT name, needs, run_when, attempts, position FROM task WHERE run_id = ? ORDER BY position", (run_id,)

@@ -16,7 +16,7 @@ from pistage.errors import Code, PistageError
 # SQL condition for the runs that count towards a group's `overflow` policy.
 _COUNTS = "concurrency = ?1 AND state IN ('pending', 'queued', 'running') AND cancel_reason IS NULL AND NOT is_backfill"
 _ACTIVE = f"SELECT id, name, number, git_ref FROM run WHERE {_COUNTS} ORDER BY created_at, rowid"
-_OLD_DAY = "SELECT 1 FROM run WHERE concurrency = ? AND state = 'running' AND is_backfill"
+_RUNNING_BACKFILL = "SELECT 1 FROM run WHERE concurrency = ? AND state = 'running' AND is_backfill"
 # Selects two counts: the group's runs that a backfill has delayed, and those of them that were created while another of
 # the active runs was already running.
 _DELAYED = f"""
@@ -24,7 +24,9 @@ SELECT COUNT(*), TOTAL(created_at > (SELECT MIN(started_at) FROM run WHERE {_COU
 FROM run WHERE {_COUNTS} AND is_delayed AND idle_since IS NULL
 """
 _MARK = f"UPDATE run SET is_delayed = ?2 WHERE {_COUNTS} AND is_delayed != ?2"
-# A retry's deployments have the age of the first run in its chain. Without any, the retried run ?3 gives the order.
+# The active runs of group ?1 that have a newer deployment than the retry ?2. A greater `age` is newer, and a retry's
+# deployments have the age of the first run in its chain. If the retry has no deployment, the comparison is NULL, and a
+# run counts as newer if it was created after the retried run ?3.
 _DEPLOYING_LATER = f"""
 SELECT id FROM run WHERE {_COUNTS} AND EXISTS (SELECT 1 FROM deployment WHERE run_id = run.id AND COALESCE(
   age > (SELECT MAX(age) FROM deployment WHERE run_id = ?2), run.rowid > (SELECT rowid FROM run WHERE id = ?3)))
@@ -84,8 +86,9 @@ def cancel_excess(
         if _queue_behind_backfill(tx, project, concurrency) or concurrency.overflow is Overflow.REFUSE:
             continue
         rows = tx.db.execute(_ACTIVE, (stored_group(project, concurrency),)).fetchall()
-        active = [run_id for run_id, _, _, its_ref in rows if ref in {None, its_ref}]
-        for run_id in active[: min(_CANCELS_MAX, max(0, len(active) - concurrency.limit))]:
+        active = [run_id for run_id, _, _, its_ref in rows if ref is None or its_ref == ref]
+        excess = min(_CANCELS_MAX, max(0, len(active) - concurrency.limit))
+        for run_id in active[:excess]:
             if run_id not in spared:
                 cancellation.cancel_outdated(tx, run_id, ReasonCode.SUPERSEDED.of(run=newest, group=concurrency.group))
 
@@ -109,7 +112,9 @@ def _queue_behind_backfill(tx: Transaction, project: str, concurrency: Concurren
     """
     group = stored_group(project, concurrency)
     delayed, overlapping = tx.db.execute(_DELAYED, (group,)).fetchone()
-    is_behind = bool(tx.db.execute(_OLD_DAY, (group,)).fetchone() or (delayed and overlapping < concurrency.limit))
+    is_backfill_running = tx.db.execute(_RUNNING_BACKFILL, (group,)).fetchone() is not None
+    has_backlog = delayed > 0 and overlapping < concurrency.limit
+    is_behind = is_backfill_running or has_backlog
     if is_behind or delayed:
         tx.db.execute(_MARK, (group, is_behind))
     return is_behind

@@ -57,27 +57,30 @@ def transitions_of(
             if states[task.name] is not State.PENDING:
                 continue
             verdict = _verdict(task, states, excused, failed)
-            if verdict is not None and (verdict[0] is not State.QUEUED or held.isdisjoint(task.needs)):
-                states[task.name] = verdict[0]
-                has_changed = has_changed or verdict[0].is_terminal
-                if failed is not None and verdict[0] is State.SKIPPED and not failed.isdisjoint(task.needs):
-                    failed.add(task.name)
-                yield Transition(task.position, task.name, *verdict)
+            # A task can be skipped at once, but is queued only if none of its dependencies is in `held`.
+            if verdict is not None and (verdict.to is not State.QUEUED or held.isdisjoint(task.needs)):
+                states[task.name] = verdict.to
+                has_changed = has_changed or verdict.to.is_terminal
+                if failed is not None and verdict.to is State.SKIPPED and any(need in failed for need in task.needs):
+                    failed.add(task.name)  # the failure propagates through skipped tasks
+                yield verdict
 
 
 def _verdict(
     task: PendingTask, states: dict[str, State], excused: Collection[str], failed: set[str] | None
-) -> tuple[State, Reason | str] | None:
+) -> Transition | None:
+    """Decide from its `when` whether to queue or skip a task. Return None while a dependency is unfinished."""
     if not all(states[name].is_terminal for name in task.needs):
         return None
-    bad = [name for name in task.needs if states[name] is not State.SUCCEEDED and name not in excused]
+    unmet = [name for name in task.needs if states[name] is not State.SUCCEEDED and name not in excused]
     match task.run_when:
-        case When.SUCCESS if bad:
-            return State.SKIPPED, ReasonCode.UNMET_NEED.of(task=bad[0], state=states[bad[0]])
-        case When.FAILURE if not bad or (failed is not None and failed.isdisjoint(task.needs)):
-            return State.SKIPPED, ReasonCode.NO_FAILURE.of()
+        case When.SUCCESS if unmet:
+            reason = ReasonCode.UNMET_NEED.of(task=unmet[0], state=states[unmet[0]])
+            return Transition(task.position, task.name, State.SKIPPED, reason)
+        case When.FAILURE if not unmet or (failed is not None and failed.isdisjoint(task.needs)):
+            return Transition(task.position, task.name, State.SKIPPED, ReasonCode.NO_FAILURE.of())
         case _:
-            return State.QUEUED, ""
+            return Transition(task.position, task.name, State.QUEUED, "")
 
 
 def _failed(states: Mapping[str, State], needs: Mapping[str, Sequence[str]]) -> set[str]:

@@ -10,6 +10,7 @@ from pistage.core.machine.repository_runs import IS_PARTIAL, IS_REMOTE, SHORT_NA
 from pistage.core.model import State, Trigger
 from pistage.core.trigger_settings import AfterRule
 
+# The `after` rules that name the pipeline of a run. Partial and remote runs trigger none.
 _FOLLOWING = f"""
 SELECT after_rule.id, after_rule.spec, after_pipeline.pipeline, run.state, run.started_by
 FROM run
@@ -35,7 +36,7 @@ def mark_due_afters(tx: Transaction, run_id: str) -> list[tuple[str, bool]]:
         rule: AfterRule | None = codec.from_json_or_none(AfterRule, spec)
         trigger: Trigger | None = codec.from_json_or_none(Trigger, started_by)
         depth = 0
-        outcome = ""
+        outcome = ""  # stays empty if the downstream run is due
         reason = ""
         if after_id in noted:
             continue
@@ -44,7 +45,9 @@ def mark_due_afters(tx: Transaction, run_id: str) -> list[tuple[str, bool]]:
             reason = UNREADABLE
         elif not _is_triggered(tx, rule, run_id, name, state):
             continue
-        elif (depth := trigger.depth + 1) > limits.AFTER_DEPTH_MAX:
+        else:
+            depth = trigger.depth + 1
+        if depth > limits.AFTER_DEPTH_MAX:
             outcome = "skipped"
             reason = (
                 f"it would be number {depth} of runs that came after each other; at most {limits.AFTER_DEPTH_MAX} do"

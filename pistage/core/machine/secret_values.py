@@ -12,7 +12,8 @@ from typing import Final
 from pistage.core.machine.environment_scopes import IDENTITY, OF_DEPLOYMENT
 from pistage.core.plans.secrets import SecretRule
 
-#: SQL condition: a row is a value of the secret whose name fills the braces. No name has a character below "-".
+#: SQL condition: a row is a value of the secret whose name fills the braces. "$" directly follows "#", so the range
+#: has NAME and every NAME#NUMBER. It has no other secret, because no name has a character that sorts before "-".
 IS_VALUE_OF: Final = "name BETWEEN {0} AND {0} || '$'"
 _RULE: Final = "IIF(json_valid(one.rule), one.rule, '{}')"
 

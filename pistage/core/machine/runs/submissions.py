@@ -57,6 +57,7 @@ INSERT INTO run ({", ".join(_RUN_COLUMNS)}, identity)
 SELECT *, {IDENTITY_OF_ACTION} FROM (SELECT {", ".join(f"? AS {name}" for name in _RUN_COLUMNS)}) AS run
 """
 _INSERT_TASK = f"INSERT INTO task ({', '.join(_TASK_COLUMNS)}) VALUES ({', '.join('?' * len(_TASK_COLUMNS))})"
+# Links the run ?3 to the repository ?1, which `IDENTITY_IN_DOUBT` also reads, here and in the next statement.
 _MARK_RUN = f"""
 UPDATE run SET repository_id = ?1, needs_approval = ?2, identity = COALESCE({IDENTITY_IN_DOUBT}, identity) WHERE id = ?3
 """
@@ -66,6 +67,7 @@ INSERT INTO pipeline (project, name, last_number) VALUES (:project, :name, :coun
 ON CONFLICT (project, name) DO UPDATE SET last_number = last_number + :count
 RETURNING last_number, short_name
 """
+# Sets the counters of a working tree's pipeline ?3 and of its short name ?4 to ?1, and links the former to the latter.
 _SHARE_NUMBERS = """
 UPDATE pipeline SET last_number = ?1, short_name = IIF(name = ?3, ?4, short_name)
 WHERE project = ?2 AND name IN (?3, ?4)
@@ -138,6 +140,7 @@ def submit_many(tx: Transaction, command: c.SubmitRuns) -> dict[str, object]:
 def _make_once(
     tx: Transaction, command: c.SubmitRun | c.SubmitRuns, plans: Sequence[Plan], runs: Sequence[c.NewRun]
 ) -> tuple[list[tuple[str, int]], bool]:
+    """Create the runs unless the request is a repeat. Return their ids and numbers, and whether they are new."""
     known = load_idempotent_result(tx, command)
     if known is not None:
         return known, False
@@ -235,8 +238,9 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
             cancellation.cancel_unstarted(tx, stale, ReasonCode.TEST_SUPERSEDED.of(environment=None, run=None))
             states.settle(tx, run_id)
     if made:
-        newest = f"{made[-1][2].name}#{made[-1][1]}"
-        ref = ref_of(made[-1][2].plan, origin.repository_id)
+        _, last_number, last_draft = made[-1]
+        newest = f"{last_draft.name}#{last_number}"
+        ref = ref_of(last_draft.plan, origin.repository_id)
         groups.cancel_excess(tx, origin.group_space, [draft.concurrency for _, draft in runs], newest, ref)
     return [(run_id, number) for run_id, number, _ in made]
 
@@ -266,6 +270,7 @@ def _without_private_files(tx: Transaction, draft: Draft) -> Draft:
 
 
 def _confined(tx: Transaction, origin: Origin, draft: Draft) -> Draft:
+    """Restrict an untrusted run to the queues, notification channels and actions that allow such runs."""
     plan, notes = untrusted.confined(tx.db, origin.project, draft.plan)
     submitted = origin.source if origin.repository_id is None and plan.remote is None else None
     if action := untrusted.closed_action(tx.db, origin.project, plan, submitted):
@@ -290,7 +295,9 @@ def take_numbers(tx: Transaction, project: str, name: str, count: int, *, tree: 
     """
     asked = {"project": project, "name": name, "count": count, "counted_from": meta.counted_from(tx.db)}
     last, short_name = tx.db.execute(_TAKE_NUMBERS, asked).fetchone()
-    if short_name := name.removeprefix(f"{tree}/") if tree else short_name:
+    if tree:
+        short_name = name.removeprefix(f"{tree}/")
+    if short_name:
         last = max(last, tx.db.execute(_TAKE_NUMBERS, asked | {"name": short_name}).fetchone()[0])
         tx.db.execute(_SHARE_NUMBERS, (last, project, name, short_name))
     return int(last)
@@ -350,6 +357,7 @@ class Draft(Frozen, kw_only=False):
 
 
 def _run_row(origin: Origin, at: int, run_id: str, number: int, draft: Draft) -> tuple[object, ...]:
+    """Return a new run's values for `_RUN_COLUMNS`, in that order."""
     plan = draft.plan
     trigger = origin.trigger
     head = (run_id, origin.project, plan.name, number, origin.owner)
@@ -358,19 +366,40 @@ def _run_row(origin: Origin, at: int, run_id: str, number: int, draft: Draft) ->
     finished_at, output_bytes = (at, 0) if draft.state.is_terminal else (None, None)
     trust = (1 if origin.is_untrusted else None, origin.stranger)
     notes = codec.canonical_json(draft.notes) if draft.notes else "[]"
-    end: tuple[object, ...]
-    end = (notes, 0, "", at, finished_at, output_bytes, *trust, *_git_columns(plan.git), draft.head, origin.source)
-    end += (origin.timezone, plan.caption and codec.to_json(Caption, plan.caption), plan.is_backfill)
-    end += (known_by_column(origin.known_by),)
-    return (*head, *started_by, draft.state, draft.reason, origin.priority_of(plan), plan.queue, *group, *end)
+    return (
+        *head,
+        *started_by,
+        draft.state,
+        draft.reason,
+        origin.priority_of(plan),
+        plan.queue,
+        *group,
+        notes,
+        0,  # is_pinned
+        "",  # output_dropped_reason
+        at,  # created_at
+        finished_at,
+        output_bytes,
+        *trust,
+        *_git_columns(plan.git),
+        draft.head,  # plan
+        origin.source,
+        origin.timezone,
+        None if plan.caption is None else codec.to_json(Caption, plan.caption),
+        plan.is_backfill,
+        known_by_column(origin.known_by),
+    )
 
 
 def _task_rows(at: int, run_id: str, draft: Draft) -> Iterator[tuple[object, ...]]:
     for state, row in draft.tasks:
-        yield (run_id, at if state is State.QUEUED else 0, at if state.is_terminal else None, *row)
+        ready_at = at if state is State.QUEUED else 0
+        finished_at = at if state.is_terminal else None
+        yield (run_id, ready_at, finished_at, *row)
 
 
 def _git_columns(git: GitFacts | None) -> tuple[object, ...]:
+    """Return the columns repository, git_event, git_file, git_ref, git_commit and pull_request."""
     if git is None:
         return (None,) * 6
     if git.remote is not None:  # no search for a branch or a commit finds a remote run
@@ -412,11 +441,13 @@ def draft_of(tx: Transaction, plan: Plan) -> Draft:
     """
     whole = plan
     plan = _without_templates(whole)
+    # `needs` is None for the rules of command version 1. They are also used if no task has `when: failure`.
     is_plain = all(task.when is not When.FAILURE for task in plan.tasks) or command_version(tx.db) == versions.FIRST
     states = {task.name: State.PENDING for task in plan.tasks}
     needs = None if is_plain else {task.name: task.needs for task in plan.tasks}
     moved = {move.name: move for move in _first_moves(plan, states, needs)}
     ready = {name for name, move in moved.items() if move.to is State.QUEUED}
+    # A ready task that needs the leader is not queued. It stays pending, and is marked as due for the leader.
     due = {task.name for task in plan.tasks if task.name in ready and _needs_leader(task)}
     moved = {name: move for name, move in moved.items() if name not in due}
     for move in moved.values():
@@ -428,7 +459,7 @@ def draft_of(tx: Transaction, plan: Plan) -> Draft:
         state = State.FAILED
         reason = stored_reason(tx, empty_runs.describe((move.name, move.reason) for move in moved.values()))
     events = [_event_of(move, reasons[move.name]) for move in moved.values()]
-    asked = demands_of(whole)
+    demands = demands_of(whole)
     if state is not State.QUEUED:
         check_transition("a new run", State.QUEUED, state)
         events.append(("run_finished", {"state": state, "reason": reason}))
@@ -438,17 +469,18 @@ def draft_of(tx: Transaction, plan: Plan) -> Draft:
         head=codec.to_json(Plan, whole.head),
         state=state,
         tasks=tuple(
-            _task_row(n, task, moved.get(task.name), asked[n], reasons.get(task.name, ""), is_due=task.name in due)
+            _task_row(n, task, moved.get(task.name), demands[n], reasons.get(task.name, ""), is_due=task.name in due)
             for n, task in enumerate(plan.tasks)
         ),
         events=tuple((kind, codec.canonical_json(fields)) for kind, fields in events),
-        queued=tuple(_queued(move, plan, asked) for move in moved.values() if move.to is State.QUEUED),
+        queued=tuple(_queued(move, plan, demands) for move in moved.values() if move.to is State.QUEUED),
         has_due_tasks=bool(due),
         reason=reason,
     )
 
 
 def _without_templates(plan: Plan) -> Plan:
+    """Remove the tasks that are only copied for each item of a call, because they get no rows."""
     templates = {task.name for task in plan.tasks if task.is_template}
     if not templates:
         return plan
@@ -476,7 +508,8 @@ def add_tasks(tx: Transaction, run_id: str, first: int, tasks: Sequence[tuple[Ta
         move = None if task.skip_reason is None else Transition(position, task.name, State.SKIPPED)
         reason = stored_reason(tx, ReasonCode.SKIPPED.of(message=task.skip_reason) if move else "")
         _, row = _task_row(position, task, move, demand, reason, is_due=False)
-        tx.db.execute(_INSERT_TASK, (run_id, 0, move and tx.at, *row))
+        finished_at = None if move is None else tx.at
+        tx.db.execute(_INSERT_TASK, (run_id, 0, finished_at, *row))
     calls.link(tx, run_id, enumerate((task for task, _ in tasks), first))
 
 
@@ -498,7 +531,7 @@ def _first_moves(
 
     The tasks that the plan skips come first. `states` maps each task's name to its state, and is updated in place.
     """
-    excused = set()
+    excused = set()  # the tasks that the plan skips, which do not block their dependents
     codes = {one.task: ReasonCode.UNCHANGED for one in plan.fingerprints if one.relies_on}
     codes |= {one.task: ReasonCode.WITHHELD for one in plan.withheld}
     for position, task in enumerate(plan.tasks):
@@ -507,6 +540,7 @@ def _first_moves(
             excused.add(task.name)
             code = codes.get(task.name, ReasonCode.SKIPPED)
             yield Transition(position, task.name, State.SKIPPED, code.of(message=task.skip_reason))
+    # The members of a call are not queued here. They are only skipped, below, if their call is.
     called = {task.name for task in plan.tasks if task.called_by is not None}
     waiting = []
     for position, task in enumerate(plan.tasks):
@@ -539,14 +573,15 @@ def _task_row(
     state = State.PENDING if move is None else move.to
     needs = codec.canonical_json(task.needs)
     is_skip_planned = int(task.skip_reason is not None)
-    room = task.resources
-    wanted = (room.cpus_milli or 0, room.memory_bytes or 0, room.gpus)
+    resources = task.resources
+    wanted = (resources.cpus_milli or 0, resources.memory_bytes or 0, resources.gpus)
     head = (position, task.name, state, reason, needs, task.when, is_skip_planned, task.gang)
     has_volumes = int(any(mount.kind == "volume" for one in task.containers for mount in one.mounts))
     late_state, reuse_state = _leader_states(task, is_due=is_due)
     matrix = task.matrix
     of_legs = (None, None) if matrix is None else (matrix.max_parallel or limits.LEGS_MAX, int(matrix.fail_fast))
-    end = (0, "{}", *of_legs, 1 if task.may_fail else None, late_state, reuse_state, codec.to_json(Task, task))
+    no_attempts = (0, "{}")  # the columns attempts and failures
+    end = (*no_attempts, *of_legs, 1 if task.may_fail else None, late_state, reuse_state, codec.to_json(Task, task))
     return state, (*head, has_volumes, demand, _timeout_ms(task), *wanted, *end, slot_column(task))
 
 

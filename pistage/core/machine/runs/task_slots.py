@@ -14,7 +14,9 @@ from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.task_slots import TaskSlot, TaskSlots
 from pistage.errors import Code, PistageError
 
-#: SQL expression for queries on `task` and `run`: the argument of `slot_in`.
+#: SQL expression for queries on `task` and `run`: the argument of `slot_in`. It is NULL for a task without a slot, and
+#: otherwise the JSON array [project, stranger, group, limit, holder]. A group that is a runtime expression is read from
+#: the task's evaluated values, at the path that `slot_column` has stored.
 SLOT: Final = """CASE WHEN task.slot IS NOT NULL THEN json_array(run.project, run.stranger,
   COALESCE(json_extract(task.slot, '$.group'), (
     SELECT json_extract(late, json_extract(task.slot, '$.late')) FROM task_values

@@ -26,6 +26,8 @@ _OPEN_RECEIVERS: Final = """
 SELECT name FROM receiver WHERE project = ? AND IIF(json_valid(spec), json_extract(spec, '$.allows_untrusted'), 0)
 """
 _CLOSED_QUEUE: Final = "SELECT 1 FROM queue WHERE name = ? AND NOT allows_untrusted"
+# Selects a row if the action ?2 of the project ?1 is closed to untrusted runs, unless the submitted pipeline file ?3 is
+# the text of a registered action.
 _CLOSED_ACTION: Final = """
 SELECT 1 FROM action WHERE project = ?1 AND name = ?2 AND NOT allows_untrusted
 AND NOT EXISTS (SELECT 1 FROM action WHERE project = ?1 AND text = ?3)

@@ -19,7 +19,7 @@ from pistage.core.machine.stored_reasons import stored_reason
 from pistage.core.plans.waits import Wait
 from pistage.core.reasons import Reason, ReasonCode
 
-#: SQL expression for queries on `task`: the JSON of its `Wait`, or NULL.
+#: SQL expression for queries on `task`: the JSON of its `Wait`, or NULL. `instr` saves parsing the other tasks.
 WAIT: Final = f"""IIF(instr({SPEC}, '"wait":{{') AND json_valid({SPEC}), json_extract({SPEC}, '$.wait'), NULL)"""
 #: SQL expression for queries on `run`: whether its plan has a `run_timeout`.
 HAS_DEADLINE: Final = "IIF(json_valid(plan), json_extract(plan, '$.run_timeout_s'), NULL) NOT NULL"
@@ -35,7 +35,8 @@ UPDATE task SET wait_since = ?, wait_until = ?, wait_due_at = ?, wait_schedules 
 WHERE run_id = ? AND position = ? AND wait_until IS NULL
 """
 _EXPLAIN: Final = "UPDATE task SET reason = ?1 WHERE run_id = ?2 AND position = ?3 AND reason != ?1"
-# A run that deploys keeps its slot: the run that took the slot could wait for an environment that this one has locked.
+# Parks the run ?1 if it has a waiting task and no queued or running one. A run that deploys keeps its slot in the
+# queue: another run that took the slot could then wait for an environment that this one has locked.
 _PARK: Final = """
 UPDATE run SET is_parked = 1 WHERE id = ?1 AND state = 'running' AND is_parked IS NULL
 AND NOT EXISTS (SELECT 1 FROM task WHERE state IN ('queued', 'running') AND run_id = ?1)
@@ -49,11 +50,14 @@ def hold_back(tx: Transaction, key: TaskKey) -> bool:
     if (wait := load_wait(tx.db, key)) is None:
         return False
     until = tx.at + round(1000 * wait.duration_s) if wait.until is None else wait.until
-    tx.db.execute(_BEGIN, (tx.at, until, *((0, "[]") if wait.runs else (until, None)), *key.id))
+    # A wait for runs is checked at once, and "[]" lets any schedule wake it. Any other wait is due at its deadline.
+    due_at = 0 if wait.runs else until
+    schedules = "[]" if wait.runs else None
+    tx.db.execute(_BEGIN, (tx.at, until, due_at, schedules, *key.id))
     tx.has_due_waits = True
     if not (wait.runs or wait.every_s):
         explain(tx, key, ReasonCode.WAITS_FOR_TIME.of(until=time_text(until)))
-    return not wait.every_s
+    return not wait.every_s  # with `every`, the task's steps do the checking, so it is queued now
 
 
 def load_wait(db: sqlite3.Connection, key: TaskKey) -> Wait | None:

@@ -31,7 +31,7 @@ def backfill_in(spec: str, owner: str) -> Backfill | None:
     The owner comes from its own column, because renaming a user does not update the JSON.
     """
     stored: Backfill | None = codec.from_json_or_none(Backfill, spec)
-    return stored and replace(stored, owner=owner)
+    return None if stored is None else replace(stored, owner=owner)
 
 
 def load(db: sqlite3.Connection, schedule_id: str) -> Backfill | None:

@@ -15,11 +15,13 @@ from pistage.core.cron.schedules import Schedule
 from pistage.core.machine.outcome import Transaction
 from pistage.value import Frozen
 
+# A pipeline file's top-level `name` line, such as `name: "Nightly"  # comment`. The group is the name without quotes.
 _NAME_LINE: Final = re.compile(r"^name:[ \t]*[\"']?(.*?)[\"']?(?:[ \t]+#.*)?[ \t\r]*$\n?", re.MULTILINE)
+# The start of a line that does not count when files are compared: an empty line, a comment, or a schedule's time.
 _NOT_WORK: Final = re.compile(r"$|#|(?:- )?(?:schedule|cron|timezone):")
 _LINES_MAX: Final = 200
 _SIMILARITY_MIN: Final = 0.75  # stricter than Git, since a wrong match hides missing days
-_PARTS: Final = ("fire", "time_result", "time_follower", "backfill")
+_HISTORY_TABLES: Final = ("fire", "time_result", "time_follower", "backfill")
 _KEEP: Final = """
 INSERT INTO former_schedule (id, project, at, identity, created_at, decided_until, retimed_at, results, forgotten_until,
                              paused_reason)
@@ -27,6 +29,8 @@ SELECT id, project, ?, ?, created_at, decided_until, retimed_at, results, forgot
 FROM schedule WHERE id = ? RETURNING project
 """
 _OF_PROJECT: Final = "SELECT id, identity, at FROM former_schedule WHERE project = ? ORDER BY at DESC, id DESC"
+# Copies the counters of the removed schedule ?1 to the new one with that id. ?2 is the current time. If the schedule
+# was removed at that very time, and so by the same command, it counts as retimed now.
 _REVIVE: Final = """
 UPDATE schedule SET (created_at, decided_until, retimed_at, results, forgotten_until) = (
   SELECT created_at, MAX(decided_until, schedule.decided_until), IIF(at = ?2, ?2, retimed_at), results, forgotten_until
@@ -98,7 +102,7 @@ def identity_of(name: str, definition: str, spec: str, repository_id: str | None
         parameters=parameters,
         pipeline=named[1] if named else "",
         repository_id=repository_id,
-        content=source and _digest(content),
+        content=_digest(content) if source else "",
         lines=tuple(sorted(lines)[:_LINES_MAX]),
     )
 
@@ -150,7 +154,7 @@ def prune(tx: Transaction, project: str, count: int) -> None:
 
 def delete_history(tx: Transaction, schedule_id: str) -> None:
     """Delete a schedule's occurrences, results and backfill."""
-    for table in _PARTS:
+    for table in _HISTORY_TABLES:
         tx.db.execute(f"DELETE FROM {table} WHERE schedule_id = ?", (schedule_id,))
 
 

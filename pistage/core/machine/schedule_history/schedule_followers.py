@@ -23,16 +23,21 @@ INSERT INTO time_follower (schedule_id, nominal, path, run_id, first_run_id, sta
 ON CONFLICT (schedule_id, nominal, path) DO UPDATE SET run_id = ?4, state = ?5
 """
 _OF_TIME: Final = "SELECT path, run_id, state FROM time_follower WHERE schedule_id = ? AND nominal = ? ORDER BY path"
+# Selects the occurrence that the run ?1 belongs to, and the run's path in it.
 _PLACE: Final = """
 SELECT schedule_id, nominal, path FROM time_follower WHERE run_id = ?1
 UNION ALL SELECT schedule_id, nominal, '' FROM time_result WHERE run_id = ?1
 """
+# Replaces the downstream run or placeholder ?2 with the run ?1. `retried` has ?2 and all runs that it is a retry of, so
+# the row is found even if it names another retry of the same original. ?3 says that ?2 is a placeholder, and so that ?1
+# is the original run.
 _HAND_OVER: Final = f"""
 WITH RECURSIVE retried (id) AS (SELECT ?2 UNION SELECT retry_of FROM retried JOIN run USING (id))
 UPDATE time_follower SET run_id = ?1, first_run_id = IIF(?3, ?1, first_run_id), state = '{TimeState.RUNNING}'
 WHERE (run_id = ?2 OR first_run_id IN (SELECT id FROM retried)) AND path != ''
 RETURNING schedule_id, nominal, path
 """
+# Deletes the followers whose path starts with the given prefix.
 _DELETE_BELOW: Final = "DELETE FROM time_follower WHERE schedule_id = ? AND nominal = ? AND instr(path, ?) = 1"
 _REOPEN: Final = f"UPDATE time_result SET state = '{TimeState.RUNNING}' WHERE schedule_id = ? AND nominal = ?"
 

@@ -1,6 +1,9 @@
 """Stores the data interval and result of each schedule occurrence, even after its runs are deleted.
 
 The result combines the latest run for the occurrence with its downstream runs.
+
+An occurrence is a row of `time_result`, identified by its schedule's id and its scheduled time, `nominal`. Its interval
+runs from `since` to `nominal`, and never changes once it is stored. `since` is NULL if no interval was recorded.
 """
 
 from __future__ import annotations
@@ -26,11 +29,14 @@ _FORGOTTEN: Final = "UPDATE schedule SET results = results - 1, forgotten_until 
 _OF_BACKFILL: Final = """
 SELECT json_extract(plan, '$.scheduled.schedule_id') FROM run WHERE id = ? AND is_backfill AND json_valid(plan)
 """
+# Selects the unfinished run of an occurrence, if that run or the new one (the third parameter) is of a backfill.
 _UNFINISHED: Final = """
 SELECT run.name, run.number FROM time_result JOIN run ON run.id = run_id
 WHERE time_result.schedule_id = ? AND time_result.nominal = ? AND run.finished_at IS NULL AND (? OR run.is_backfill)
 """
 _SET_STATE: Final = "UPDATE time_result SET state = ? WHERE schedule_id = ? AND nominal = ? RETURNING run_id"
+# Stores the interval of the occurrence ?1, ?2 unless it has one. Its cron expression is ?6, or else the one that is
+# already stored, or else the schedule's current one.
 _SET_INTERVAL: Final = """
 UPDATE time_result SET since = ?3, day = ?4, timezone = ?5,
   cron = COALESCE(NULLIF(?6, ''), cron, (
@@ -50,6 +56,9 @@ _PLANNED: Final = """
 SELECT time_result.schedule_id, time_result.nominal, json_extract(plan, '$.scheduled')
 FROM time_result CROSS JOIN run ON run.id = run_id WHERE json_valid(plan) ORDER BY 1, 2
 """
+# The statements of `adopt_earlier`. The first marks every occurrence that had a run as removed. The second replaces
+# that with the state of the latest run or retry that still exists. The third counts each schedule's results, and notes
+# up to which time they may be missing because old rows of `fire` were deleted.
 _ADOPT: Final = (
     f"""
     INSERT INTO time_result (schedule_id, nominal, run_id, state)
@@ -147,8 +156,9 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
 
 
 def _insert(tx: Transaction, run_id: str, key: schedule_followers.TimeKey) -> None:
+    """Add the result of a new occurrence, and keep the number of results within the limit."""
     schedule_id = key[0]
-    for (count,) in tx.db.execute(_COUNT, (schedule_id,)).fetchall():
+    for (count,) in tx.db.execute(_COUNT, (schedule_id,)).fetchall():  # no row if the schedule was deleted
         tx.db.execute(_INSERT, (run_id, TimeState.RUNNING, *key))
         if count > limits.TIME_RESULTS_KEPT:
             _delete_oldest(tx, schedule_id)
@@ -159,7 +169,7 @@ def _delete_oldest(tx: Transaction, schedule_id: str) -> None:
 
     Occurrences that are still running are spared, because a backfill needs their records to track downstream runs.
     """
-    spared = TimeState.RUNNING if backfill_rows.has_intervals(tx.db) else ""
+    spared = TimeState.RUNNING if backfill_rows.has_intervals(tx.db) else ""  # older masters spare no state
     for (oldest,) in tx.db.execute(_OLDEST, (schedule_id, spared)).fetchall():
         tx.db.execute("DELETE FROM time_result WHERE schedule_id = ? AND nominal = ?", (schedule_id, oldest))
         tx.db.execute(_FORGOTTEN, (oldest, schedule_id))
@@ -198,7 +208,8 @@ def run_ended(tx: Transaction, run_id: str, state: State, afters: Sequence[tuple
 def _count_in_backfill(tx: Transaction, schedule_id: str, run_id: str, result: str) -> None:
     if (record := backfill_rows.load(tx.db, schedule_id)) is None:
         return
-    tx.schedules += [schedule_id] if record.has_room else []  # the backfill may be waiting for this occurrence
+    if record.has_room:  # the backfill may be waiting for this occurrence
+        tx.schedules += [schedule_id]
     if run_id in record.running:
         has_failed = result != TimeState.SUCCEEDED
         if has_failed and record.stops_on_failure and record.state is BackfillState.RUNNING:

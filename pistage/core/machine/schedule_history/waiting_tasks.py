@@ -6,6 +6,8 @@ from typing import Final
 
 from pistage.core.machine.outcome import Transaction
 
+# Makes a wait due at once if its `wait_schedules` has the schedule ?1. The empty list stands for all schedules of the
+# task's project.
 _WAKE: Final = """
 UPDATE task INDEXED BY task_waiting SET wait_due_at = 0, wait_version = wait_version + 1
 WHERE wait_due_at IS NOT NULL AND finished_at IS NULL AND (instr(wait_schedules, ?1) OR wait_schedules = '[]'

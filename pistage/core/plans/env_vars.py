@@ -13,7 +13,8 @@ from pistage.core.plans.plan import Parameter, Step
 
 #: The prefix of the variables that hold parameters. Pipeline files cannot use it for their own variables.
 PARAMETER_PREFIX: Final = "PISTAGE_PARAM_"
-_POINTER_BYTES = 8  # each string also has a terminating NUL byte
+#: Toward the total limit, Linux counts each argument and variable with a terminating NUL byte and a pointer to it.
+_POINTER_BYTES = 8
 _VARIABLE_BYTES_MAX = limits.WORD_BYTES_MAX + 1 + _POINTER_BYTES  # the NUL and the pointer count only toward the total
 
 
@@ -41,7 +42,7 @@ def omitted_parameters(step: Step) -> Sequence[Parameter]:
     """
     omitted = []
     kept = []
-    total = _given_bytes(step)
+    total = _required_bytes(step)
     for parameter in step.parameters:
         size = _parameter_bytes(parameter)
         if size > _VARIABLE_BYTES_MAX:
@@ -72,7 +73,7 @@ def oversized_arguments(step: Step) -> Iterator[str]:
     for word in _arguments_of(step):
         if bytes_of(word) > limits.WORD_BYTES_MAX:
             yield f"an argument of the command has {bytes_of(word)} bytes; Linux allows at most {limits.WORD_BYTES_MAX}"
-    size = _given_bytes(step)
+    size = _required_bytes(step)
     if size > limits.ARGUMENTS_BYTES_MAX:
         yield f"the command and its variables have {size} bytes; the limit is {limits.ARGUMENTS_BYTES_MAX}"
 
@@ -86,7 +87,8 @@ def _arguments_of(step: Step) -> tuple[str, ...]:
     return (*(step.entrypoint or ()), *(step.command or ()))
 
 
-def _given_bytes(step: Step) -> int:
+def _required_bytes(step: Step) -> int:
+    """Return the size of a step's script, arguments and `env`, which unlike its parameters cannot be omitted."""
     words = (step.script or "", *_arguments_of(step))
     return sum(map(_word_bytes, words)) + sum(_variable_bytes(name, value) for name, value in step.env.items())
 
@@ -96,7 +98,7 @@ def _parameter_bytes(parameter: Parameter) -> int:
 
 
 def _variable_bytes(name: str, value: str) -> int:
-    return bytes_of(name) + 1 + _word_bytes(value)
+    return bytes_of(name) + len("=") + _word_bytes(value)
 
 
 def _word_bytes(text: str) -> int:

@@ -148,6 +148,7 @@ class GitFacts(Frozen):
         seen = self if self.simulated is None else replace(self, **asdict(self.simulated))
         if self.remote is None:
             return seen
+        # A remote run sees its real repository and default branch, even with a simulated event.
         return replace(seen, repository=self.remote.repository, default_branch=self.default_branch)
 
     @property
@@ -155,7 +156,7 @@ class GitFacts(Frozen):
         """Return the full ref of the run: a branch, a tag or a pull request."""
         if self.is_of_pull_request and self.pull_request is not None:
             return BRANCHES + self.queue_branch if self.queue_branch else self.pull_request.ref
-        return TAGS + self.tag if self.is_of_tag else BRANCHES + self.branch
+        return (TAGS + self.tag) if self.is_of_tag else (BRANCHES + self.branch)
 
     @property
     def is_of_pull_request(self) -> bool:

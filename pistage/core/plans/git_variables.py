@@ -15,7 +15,7 @@ def git_variables(git: GitFacts) -> dict[str, str]:
     Every variable is set, to "" if it does not apply, so that scripts with `set -u` can read it and no image can supply
     its value.
     """
-    about = git.pull_request
+    pull_request = git.pull_request
     facts = {
         "REPOSITORY": git.repository,
         "URL": git.url,
@@ -28,11 +28,11 @@ def git_variables(git: GitFacts) -> dict[str, str]:
         "MESSAGE": git.message,
         "AUTHOR": git.author,
         "SENDER": git.sender,
-        "PULL_REQUEST": str(about.number) if about else "",
-        "PULL_REQUEST_BRANCH": about.branch if about else "",
-        "PULL_REQUEST_BASE": about.base if about else "",
-        "PULL_REQUEST_TITLE": about.title if about else "",
-        "PULL_REQUEST_IS_MERGED": str(about.is_merged).lower() if about else "",
+        "PULL_REQUEST": str(pull_request.number) if pull_request else "",
+        "PULL_REQUEST_BRANCH": pull_request.branch if pull_request else "",
+        "PULL_REQUEST_BASE": pull_request.base if pull_request else "",
+        "PULL_REQUEST_TITLE": pull_request.title if pull_request else "",
+        "PULL_REQUEST_IS_MERGED": str(pull_request.is_merged).lower() if pull_request else "",
     }
     return {f"PISTAGE_GIT_{name}": as_variable(value) for name, value in facts.items()} | {"CI": "true"}
 

@@ -1,6 +1,7 @@
 """The directories in which a task receives the artifacts of matrix jobs.
 
-Up to 0.5.0, a job such as `.NET8` had a hidden directory. A task that mentions this name gets it as an alias.
+A directory is named after its job's values. Up to 0.5.0, a leading dot was kept, so the job `.NET8` had the hidden
+directory `.NET8` instead of `%2ENET8`. A task whose definition mentions that former name also gets it as an alias.
 """
 
 from __future__ import annotations
@@ -50,6 +51,7 @@ def _former_directory_of(matrix: str, leg: str) -> str:
 
 
 def _parts_of(value: object) -> Iterator[str | Parameter]:
+    """Yield all strings and parameters that are nested in `value`."""
     if isinstance(value, str | Parameter):
         yield value
     elif isinstance(value, Frozen):

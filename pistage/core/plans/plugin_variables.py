@@ -1,7 +1,8 @@
 """The environment variables that Woodpecker (CI_…) and Drone (DRONE_…) plugin images expect.
 
 A plugin reads the run and the commit from these variables. In a run of a repository or a working tree, Pistage knows
-both. In other runs, it takes the commit's details from parameters with conventional names.
+both. In other runs, it takes the commit's details from parameters with conventional names. In both cases,
+the details are first collected in a mapping whose keys are those parameter names, such as `commit` and `branch`.
 """
 
 from __future__ import annotations
@@ -35,12 +36,12 @@ FROM_PARAMETERS: Final[tuple[tuple[tuple[str, ...], tuple[str, ...]], ...]] = (
     (("forge",), ("CI_FORGE_TYPE",)),
 )
 #: Parameters that also apply in a run with a Git context, because they are not properties of the commit.
-_CHOSEN: Final = ("deploy_to", "forge")
-_NOT_CHOSEN: Final = [variables for names, variables in FROM_PARAMETERS if names[0] not in _CHOSEN]
+_NOT_OF_COMMIT: Final = ("deploy_to", "forge")
+_OF_COMMIT_ONLY: Final = [variables for names, variables in FROM_PARAMETERS if names[0] not in _NOT_OF_COMMIT]
 #: The variables that a pipeline file cannot set in a run with a Git context.
 OF_COMMITS: Final = frozenset(
     (
-        *(variable for variables in _NOT_CHOSEN for variable in variables),
+        *(variable for variables in _OF_COMMIT_ONLY for variable in variables),
         *("CI_REPO", "CI_REPO_OWNER", "CI_REPO_NAME", "CI_REPO_URL", "CI_REPO_CLONE_URL", "CI_FORGE_URL"),
         *("DRONE_REPO", "DRONE_REPO_OWNER", "DRONE_REPO_NAMESPACE", "DRONE_REPO_NAME", "DRONE_REPO_LINK"),
         *("DRONE_REPO_SCM", "DRONE_REMOTE_URL", "DRONE_GIT_HTTP_URL", "CI_REPO_CLONE_SSH_URL", "DRONE_GIT_SSH_URL"),
@@ -86,12 +87,12 @@ class PluginStepInfo(Frozen):
 def plugin_variables(facts: PluginStepInfo, parameters: Mapping[str, str]) -> dict[str, str]:
     """Return the Woodpecker and Drone variables for a plugin step. Variables with unknown values are omitted."""
     if facts.git is None:
-        given = _with_ref({name: value for name, value in parameters.items() if _is_usable(name, value)})
-        given["event"] = _event(given, is_scheduled=facts.is_scheduled)
+        details = _with_ref({name: value for name, value in parameters.items() if _is_usable(name, value)})
+        details["event"] = _event(details, is_scheduled=facts.is_scheduled)
     else:
-        given = {name: parameters[name] for name in _CHOSEN if name in parameters} | _as_parameters(facts.git)
-    given.setdefault("run_url", facts.run_url)
-    return dict(_of_run(facts)) | dict(_of_commit(given)) | dict(_of_repository(given))
+        details = {name: parameters[name] for name in _NOT_OF_COMMIT if name in parameters} | _as_parameters(facts.git)
+    details.setdefault("run_url", facts.run_url)
+    return dict(_of_run(facts)) | dict(_of_commit(details)) | dict(_of_repository(details))
 
 
 def _is_usable(name: str, value: str) -> bool:
@@ -100,13 +101,13 @@ def _is_usable(name: str, value: str) -> bool:
     return bool(value)
 
 
-def _first_value(given: Mapping[str, str], names: tuple[str, ...]) -> str:
+def _first_value(details: Mapping[str, str], names: tuple[str, ...]) -> str:
     """Return the value of the first of `names` that is not empty, or ""."""
-    return next((given[name] for name in names if given.get(name)), "")
+    return next((details[name] for name in names if details.get(name)), "")
 
 
 def _as_parameters(git: GitFacts) -> dict[str, str]:
-    given = {
+    details = {
         "repository": f"{git.url}.git" if git.url else git.repository,
         "event": _GIT_EVENTS.get(git.event, git.event.value),
         "commit": git.commit,
@@ -118,12 +119,16 @@ def _as_parameters(git: GitFacts) -> dict[str, str]:
         "default_branch": git.default_branch,
         "commit_url": git.commit_url,
     }
-    about = git.pull_request
-    if about is not None:
-        given |= {"pull_request": str(about.number), "source_branch": about.branch, "target_branch": about.base}
+    pull_request = git.pull_request
+    if pull_request is not None:
+        details |= {
+            "pull_request": str(pull_request.number),
+            "source_branch": pull_request.branch,
+            "target_branch": pull_request.base,
+        }
         if git.is_of_pull_request:
-            given["ref"] += "/head"
-    return {name: as_variable(value) for name, value in given.items()}
+            details["ref"] += "/head"
+    return {name: as_variable(value) for name, value in details.items()}
 
 
 def _of_run(facts: PluginStepInfo) -> Iterator[tuple[str, str]]:
@@ -146,50 +151,51 @@ def _of_run(facts: PluginStepInfo) -> Iterator[tuple[str, str]]:
         yield from ((name, value) for name in names.split())
 
 
-def _of_commit(given: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+def _of_commit(details: Mapping[str, str]) -> Iterator[tuple[str, str]]:
     for names, variables in FROM_PARAMETERS:
-        if value := _first_value(given, names):
+        if value := _first_value(details, names):
             yield from ((variable, value) for variable in variables)
 
 
-def _with_ref(given: Mapping[str, str]) -> dict[str, str]:
-    """Complete the Git details in `given` for a plugin's variables, by deriving the missing ones from the others.
+def _with_ref(details: Mapping[str, str]) -> dict[str, str]:
+    """Complete the Git details in `details` for a plugin's variables, by deriving the missing ones from the others.
 
     For example, the branch `main` gives the `ref` `refs/heads/main`. Conversely, a full `ref` gives the branch, tag or
     pull request.
     """
-    ref = given.get("ref", "")
+    ref = details.get("ref", "")
     # With any other event, a `tag` parameter is more likely an image tag.
-    is_of_tag = given.get("event", "tag") in ("tag", "tag_push", "release")
-    if is_of_tag and "tag" in given and ref in ("", given["tag"]):
-        ref = _full_ref(given, "tag")
-    elif "branch" in given and ref in ("", given["branch"]):
-        ref = _full_ref(given, "branch")
-    named = {kind: ref.removeprefix(prefix) for kind, prefix in _PREFIXES.items() if ref.startswith(prefix)}
+    is_of_tag = details.get("event", "tag") in ("tag", "tag_push", "release")
+    # Build the ref if it is missing, or is only the short name of the tag or branch.
+    if is_of_tag and "tag" in details and ref in ("", details["tag"]):
+        ref = _full_ref(details, "tag")
+    elif "branch" in details and ref in ("", details["branch"]):
+        ref = _full_ref(details, "branch")
+    derived = {kind: ref.removeprefix(prefix) for kind, prefix in _PREFIXES.items() if ref.startswith(prefix)}
     found = _PULL_REQUEST.fullmatch(ref)
-    if found and "pr" not in given:
-        named["pull_request"] = found[1]
-    return {**named, **given, "ref": ref}
+    if found and "pr" not in details:
+        derived["pull_request"] = found[1]
+    return {**derived, **details, "ref": ref}
 
 
-def _full_ref(given: Mapping[str, str], kind: str) -> str:
+def _full_ref(details: Mapping[str, str], kind: str) -> str:
     """Return the full Git ref for a branch or tag name, such as `refs/heads/main` for `main`.
 
-    `kind` is the key under which `given` holds the name, and determines the prefix. A value that is already a full ref,
-    as in a webhook's push payload, is returned unchanged.
+    `kind` is the key under which `details` holds the name, and determines the prefix. A value that is already a full
+    ref, as in a webhook's push payload, is returned unchanged.
     """
-    return given[kind] if given[kind].startswith("refs/") else _PREFIXES[kind] + given[kind]
+    return details[kind] if details[kind].startswith("refs/") else _PREFIXES[kind] + details[kind]
 
 
-def _event(given: Mapping[str, str], *, is_scheduled: bool) -> str:
+def _event(details: Mapping[str, str], *, is_scheduled: bool) -> str:
     """Return the event's name in Woodpecker and Drone.
 
     Git providers report a new tag as a push, but release plugins only accept the event `tag`.
     """
-    event = given.get("event", "cron" if is_scheduled else "")
-    if event in ("", "push") and given["ref"].startswith(_PREFIXES["tag"]):
+    event = details.get("event", "cron" if is_scheduled else "")
+    if event in ("", "push") and details["ref"].startswith(_PREFIXES["tag"]):
         return "tag"
-    if not event and given.keys() & {"pull_request", "pr"}:
+    if not event and ("pull_request" in details or "pr" in details):
         return "pull_request"
     return _EVENTS.get(event, event) or "manual"
 
@@ -205,7 +211,7 @@ def _of_repository(parameters: Mapping[str, str]) -> Iterator[tuple[str, str]]:
     yield from ((variable, owner) for variable in ("CI_REPO_OWNER", "DRONE_REPO_OWNER", "DRONE_REPO_NAMESPACE"))
     yield from ((variable, name) for variable in ("CI_REPO_NAME", "DRONE_REPO_NAME"))
     yield "DRONE_REPO_SCM", "git"
-    if ":" in text:
+    if ":" in text:  # a URL, not just `owner/name`
         yield from ((variable, text) for variable in ("CI_REPO_CLONE_URL", "DRONE_REMOTE_URL", "DRONE_GIT_HTTP_URL"))
     if page := _PAGE.fullmatch(text):  # omit credentials, since plugins post this URL
         yield from ((variable, "".join(page.groups())) for variable in ("CI_REPO_URL", "DRONE_REPO_LINK"))

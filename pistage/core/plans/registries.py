@@ -17,15 +17,17 @@ _NAMES_OF_DOCKER_HUB: Final = frozenset(
 )
 #: The URL form of Docker Hub, as used in Docker's own configuration.
 _URL_OF_DOCKER_HUB: Final = re.compile(r"https://([a-z0-9.-]+)(?:/v[12])?/?")
+#: One dot-separated part of a DNS name.
 _LABEL: Final = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 #: A DNS name or an IPv6 address in brackets, and an optional port. The groups are the two parts.
 _HOST: Final = re.compile(rf"({_LABEL}(?:\.{_LABEL})*|\[[0-9a-f:.]+\])(?::([0-9]{{1,5}}))?")
 _HOST_CHARS_MAX: Final = 253 + len(":65535")
 _PORT_MAX: Final = 65_535
+#: One slash-separated part of a repository name: letters and digits, joined by ".", "_", "__" or dashes.
 _PART: Final = r"[a-z0-9]+(?:(?:\.|__?|-+)[a-z0-9]+)*"
 #: The pattern of an image name without its registry and digest. The groups are the repository and the tag.
 NAME_AND_TAG: Final = rf"({_PART}(?:/{_PART})*)(?::([A-Za-z0-9_][A-Za-z0-9_.-]{{0,127}}))?"
-#: Pull policies, ordered by how often they contact the registry.
+#: Pull policies, ordered by how often they contact the registry. None stands for a policy that is not set.
 _POLICIES: Final = (PullPolicy.NEVER, PullPolicy.MISSING, None, PullPolicy.ALWAYS)
 
 
@@ -40,8 +42,8 @@ def registry_host(text: str) -> str:
     if name in _NAMES_OF_DOCKER_HUB:
         return DOCKER_HUB
     if "/" in host:
-        inner = host.partition("://")[2] or host
-        bare = inner.partition("/")[0]
+        _, _, after_scheme = host.partition("://")
+        bare, _, _ = (after_scheme or host).partition("/")
         hint = f"write {bare}" if _HOST.fullmatch(bare) else "write the host as in an image name: ghcr.io"
         raise PistageError(
             Code.INVALID, f"{text[:100]!r} must be only a registry host, without a scheme or path", hint=hint

@@ -41,7 +41,9 @@ class Quota(Frozen):
         it.
         """
         amounts = zip(self.resources, used, wanted, strict=True)
-        return all(most is None or not want or taken + want <= most for most, taken, want in amounts)
+        return all(
+            reserved + requested <= limit for limit, reserved, requested in amounts if limit is not None and requested
+        )
 
 
 def takes_tasks_of(given_to: Collection[str] | None, project: str, *, uses_shared_agents: bool) -> bool:

@@ -11,7 +11,8 @@ from pistage.core import limits
 from pistage.core.reasons import Reason, ReasonCode, Wordings, problem_in
 from pistage.core.wording import displayed, reason_in
 
-#: These are neither stored nor parsed. Released clients match the starts "task ", "needs ", "reused from " and "waits".
+#: The sentence for each code, built from the reason's fields `r`. The sentences are not stored, so their wording may
+#: change. Keep the prefixes "task ", "needs ", "reused from " and "waits", which released clients match.
 SENTENCES: Final[Wordings] = {
     ReasonCode.TASK_ENDED: lambda r: f"task {r.task!r}: {r.cause}",
     ReasonCode.ALLOWED_FAILURES: lambda r: f"allowed failures ({r.count}): {', '.join(r.tasks)}",
@@ -91,8 +92,11 @@ SENTENCES: Final[Wordings] = {
     ReasonCode.ROLLBACK_ONLY: lambda r: f"this run only rolls back {r.task!r}",
     ReasonCode.ROLLBACK_FIRST: lambda r: (
         f"superseded in {r.environment!r} by the rollback {r.run}"
-        + f", which needed the slot of this run; deploy it afterwards with `pistage retry {r.retry} --failed`"
-        * bool(r.retry)
+        + (
+            f", which needed the slot of this run; deploy it afterwards with `pistage retry {r.retry} --failed`"
+            if r.retry
+            else ""
+        )
     ),
 }
 
@@ -133,7 +137,10 @@ def _with_problem(cause: dict[str, Any]) -> dict[str, Any]:
 
 
 def _gap_text(gap: SimpleNamespace) -> str:
-    """Describe the state of a time that a task waits for, with the command that runs it if nothing else will."""
+    """Describe why a scheduled run that a task waits for is missing. `gap` holds the fields of `RUN_MISSING`.
+
+    If nothing will start that run by itself, `gap` has a `schedule`, and the text adds the command that starts it.
+    """
     texts = {
         "missing": "no run",
         "backfilling": "a backfill has still to run it",

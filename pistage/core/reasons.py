@@ -98,7 +98,7 @@ class Reason:
         if stored.startswith(JSON_MARK):
             with suppress(AttributeError, KeyError, RecursionError, TypeError, ValueError):
                 found: Reason = json.loads(stored[1:], object_hook=_decoded)
-                if found.dump() == stored:
+                if found.dump() == stored:  # otherwise it is a user's text that only resembles a stored reason
                     return found
         return ReasonCode.TEXT.of(message=stored)
 
@@ -120,6 +120,8 @@ class Reason:
         return wordings[self.code](SimpleNamespace(**self._with_causes(lambda one: one.worded(wordings, reword))))
 
     def _with_causes(self, convert: Callable[[Reason], object]) -> dict[str, Any]:
+        """Return the fields, with `convert` applied to each nested reason, also inside lists."""
+
         def converted(value: object) -> object:
             if isinstance(value, list):
                 return [converted(one) for one in value]

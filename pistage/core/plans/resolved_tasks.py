@@ -17,7 +17,8 @@ from pistage.core.plans.splits import Share, Split
 from pistage.core.values.json_writer import dumps
 from pistage.value import replace
 
-#: Values keyed by their location: kind, step or container ID, and name.
+#: Values keyed by their location: kind, step or container ID, and name. The ID is "" for the task itself, and the name
+#: is "" where there is only one such setting, as in `(LateKind.IMAGE, container_id, "")`. See `LateKind`.
 _Values = Mapping[tuple[LateKind, str, str], str]
 
 
@@ -41,8 +42,8 @@ def with_runtime_values(task: Task, values: Sequence[str]) -> Task:
         task,
         late=(),
         unchanged_jobs=None,
-        reuse=task.reuse and _reuse(task.reuse, known),
-        split=task.split and _split(task.split, known),
+        reuse=_reuse(task.reuse, known) if task.reuse else None,
+        split=_split(task.split, known) if task.split else None,
         contexts=tuple(
             replace(context, image=known.get((LateKind.IMAGE, context.id, ""), context.image))
             for context in task.contexts
@@ -53,7 +54,7 @@ def with_runtime_values(task: Task, values: Sequence[str]) -> Task:
             replace(one, paths=_patterns(one.paths, "", known), exclude=_patterns(one.exclude, "", known))
             for one in task.artifacts
         ),
-        reports=task.reports and _reports(task.reports, known),
+        reports=_reports(task.reports, known) if task.reports else None,
         body=_block(task.body, known),
     )
 
@@ -91,7 +92,7 @@ def _step(step: Step, known: _Values) -> Step:
         env=env,
         skip_reason=skip_reason,
         parameters=_filled(step.parameters, step.id, known),
-        cache=step.cache and _cache(step.cache, step.id, known),
+        cache=_cache(step.cache, step.id, known) if step.cache else None,
     )
 
 

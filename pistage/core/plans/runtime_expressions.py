@@ -18,12 +18,14 @@ from pistage.core.values.structures import INSIDE
 from pistage.value import Frozen, field
 
 
-def _names_places(late: Mapping[str, object]) -> bool:
+def _has_structure_paths(late: Mapping[str, object]) -> bool:
+    """Return whether `LateText.late` is keyed by paths within a list or mapping, instead of by parameter names."""
     return any(name.startswith(INSIDE) for name in late)
 
 
 def _reads_state(template: str) -> bool:
     """Return whether a template reads `.needs.TASK.state`, which masters before command version 6 leave undefined."""
+    # Each part may be written with a dot or in brackets, as in `needs["build"]["state"]`.
     return re.search(r"needs\s*(?:\.\s*[\w-]+|\[[^]]{1,200}\])\s*(?:\.\s*|\[\W{1,9})state\b", template) is not None
 
 
@@ -42,13 +44,13 @@ class LateText(Frozen):
 
     template: Annotated[str, Since(6, _reads_state)]
     given: str = "{}"
-    late: Annotated[Mapping[str, LateText], Since(4, _names_places)] = field(default_factory=dict)
+    late: Annotated[Mapping[str, LateText], Since(4, _has_structure_paths)] = field(default_factory=dict)
     call: Annotated[str | None, Since(7)] = None
     reads_item: Annotated[bool, Since(7)] = False
 
     @property
     def item_reads(self) -> int:
-        """Return how many copies of an item's values this expression needs."""
+        """Return how many of this expression and its nested ones have `reads_item`. Each needs a copy of the item."""
         return self.reads_item + sum(inner.item_reads for inner in self.late.values())
 
     @property
@@ -58,7 +60,7 @@ class LateText(Frozen):
         For a list or mapping, the field `template` holds the structure as JSON, and the field `late` maps paths within
         the structure to the expressions there.
         """
-        return _names_places(self.late)
+        return _has_structure_paths(self.late)
 
     @property
     def has_structure(self) -> bool:

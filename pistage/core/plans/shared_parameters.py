@@ -32,8 +32,8 @@ class SharedParameters(Mutable, kw_only=False):
     parameters: tuple[Parameter, ...] = ()
     size: int = 0
     spread_bytes: int = 0  # total size in the message to the agent, where each step has a copy
-    _sent: int = 0
-    _known: dict[str, Parameter] = field(default_factory=dict)
+    _sent: int = 0  # size of one copy of `parameters` in that message
+    _known: dict[str, Parameter] = field(default_factory=dict)  # `parameters` by name; empty until a set is shared
 
     def kept(self, step: Step, around: tuple[Parameter, ...]) -> Step:
         """Return the step without the parameters that are stored once for its whole task, to shrink the plan.
@@ -94,8 +94,8 @@ def _spread(block: Block, shared: dict[str, Parameter], all_shared: tuple[Parame
                 children.append(_spread(child, shared, all_shared))
             case Step(shares_parameters=True, parameters=own):
                 merged = shared | {p.name: p for p in own}
-                given = tuple(merged[name] for name in sorted(merged)) if own else all_shared
-                children.append(replace(child, parameters=given, shares_parameters=False))
+                parameters = tuple(merged[name] for name in sorted(merged)) if own else all_shared
+                children.append(replace(child, parameters=parameters, shares_parameters=False))
             case _:
                 children.append(child)
     return replace(block, children=tuple(children))

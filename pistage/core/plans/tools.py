@@ -57,7 +57,10 @@ def with_own_variables(env: Mapping[str, str], names: Iterable[str]) -> Mapping[
 
 
 def own_variables(env: Mapping[str, str]) -> list[str]:
-    """Return the names from `with_own_variables` that a package could set. Tools always add to PATH."""
+    """Return the variables marked by `with_own_variables`, whose values win over those that a package sets.
+
+    PATH is left out, because tools always add to it. So is any name that a shell cannot assign.
+    """
     names = env.get(OWN_VARIABLES, "").split()
     return [name for name in names if _SHELL_NAME.fullmatch(name) and name != "PATH"]
 

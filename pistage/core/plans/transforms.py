@@ -74,7 +74,7 @@ def with_hold(plan: Plan, hold_s: int) -> Plan:
 
 def with_fresh_results(plan: Plan) -> Plan:
     """Return the plan with its tasks set to run even if they have a reusable result."""
-    tasks = (replace(one, reuse=one.reuse and replace(one.reuse, is_fresh=True)) for one in plan.tasks)
+    tasks = (replace(one, reuse=replace(one.reuse, is_fresh=True) if one.reuse else None) for one in plan.tasks)
     return replace(plan, tasks=tuple(tasks))
 
 
@@ -211,8 +211,9 @@ def without_computed_lists(plan: Plan) -> Plan:
     """Return the plan without `Matrix.computed` and `Call.computed`, for masters that do not know them."""
 
     def unmarked(task: Task) -> Task:
-        matrix = task.matrix and replace(task.matrix, computed=())
-        return replace(task, matrix=matrix, call=task.call and replace(task.call, computed=()))
+        matrix = replace(task.matrix, computed=()) if task.matrix else None
+        call = replace(task.call, computed=()) if task.call else None
+        return replace(task, matrix=matrix, call=call)
 
     def is_marked(task: Task) -> bool:
         return any(part.computed for part in (task.matrix, task.call) if part)
@@ -224,7 +225,8 @@ def without_caches(plan: Plan) -> Plan:
     """Return the plan with caches removed, so that its steps neither restore nor save one. Tools are only restored."""
 
     def uncached(step: Step) -> Step:
-        return replace(step, cache=None, build=step.build and replace(step.build, cache=BuildValue(text="false")))
+        build = replace(step.build, cache=BuildValue(text="false")) if step.build else None
+        return replace(step, cache=None, build=build)
 
     return with_each_task(
         plan, lambda task: replace(task, body=with_steps(task.body, uncached), keeps_cached_tools=task.has_tools)
@@ -256,7 +258,7 @@ def _redacted_secret(secret: StepSecret) -> StepSecret:
 
 
 def _redacted_auth(auth: RegistryAuth | None) -> RegistryAuth | None:
-    return auth and RegistryAuth(username="***", password="***", server_address=auth.server_address)
+    return RegistryAuth(username="***", password="***", server_address=auth.server_address) if auth else None
 
 
 def with_more_memory(task: Task, largest: int) -> Task | None:
@@ -265,16 +267,18 @@ def with_more_memory(task: Task, largest: int) -> Task | None:
     `largest` is the memory of the largest agent. It is the default cap, because a larger task would wait forever.
     """
     growth = task.retry.memory
-    had = task.resources.memory_bytes
-    if growth is None or not had:
+    current_bytes = task.resources.memory_bytes
+    if growth is None or not current_bytes:
         return None
-    wanted = min(round(had * growth.factor), largest if growth.most is None else growth.most)
-    if wanted <= had:
+    wanted = min(round(current_bytes * growth.factor), largest if growth.most is None else growth.most)
+    if wanted <= current_bytes:
         return None
-    contexts = tuple(replace(context, resources=_scaled(context.resources, wanted / had)) for context in task.contexts)
+    contexts = tuple(
+        replace(context, resources=_scaled(context.resources, wanted / current_bytes)) for context in task.contexts
+    )
     return replace(task, contexts=contexts, resources=replace(task.resources, memory_bytes=wanted))
 
 
 def _scaled(resources: Resources, factor: float) -> Resources:
-    had = resources.memory_bytes
-    return resources if had is None else replace(resources, memory_bytes=round(had * factor))
+    current_bytes = resources.memory_bytes
+    return resources if current_bytes is None else replace(resources, memory_bytes=round(current_bytes * factor))

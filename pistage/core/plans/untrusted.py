@@ -87,12 +87,12 @@ def confined(plan: Plan, *, receivers: Container[str], is_queue_open: bool) -> t
     if queue != plan.queue:
         notes.append(f"an untrusted run uses the queue {queue} until `pistage queue set {plan.queue} --untrusted`")
     plan = replace(plan, notify=notify, queue=queue)
-    if closed := next(_closed_fields(plan), None):
-        plan = plan.refused(f"an untrusted run may not set {closed}")
+    if forbidden := next(_forbidden_fields(plan), None):
+        plan = plan.refused(f"an untrusted run may not set {forbidden}")
     return plan, tuple(notes)
 
 
-def _closed_fields(plan: Plan) -> Iterator[str]:
+def _forbidden_fields(plan: Plan) -> Iterator[str]:
     parts: list[Plan | Task | Context | Service | Step] = [plan]
     for task in and_variants(plan.tasks):
         parts += [task, *task.containers, *task.steps()]

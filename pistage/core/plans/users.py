@@ -18,8 +18,9 @@ def is_root(user: str | None) -> bool:
 
 
 def numbers_of(user: str) -> tuple[int, int | None] | None:
-    """Return the numeric user ID and the optional group ID, or None if either is a name."""
+    """Return the numeric user ID and the optional group ID, or None if either is a name or too large."""
     found = _NUMBERS.fullmatch(user)
-    if found is None or any(int(one) > _ID_MAX for one in found.groups("0")):
+    if found is None or any(int(one) > _ID_MAX for one in found.groups(default="0")):
         return None
-    return int(found[1]), None if found[2] is None else int(found[2])
+    group_id = None if found[2] is None else int(found[2])
+    return int(found[1]), group_id

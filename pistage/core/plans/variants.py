@@ -2,6 +2,9 @@
 
 A task has variants only if a key that is read during planning, such as `run`, uses `.matrix`. The task itself then has
 placeholders in these keys, and each job runs a variant. A change to the steps of a plan must also reach the variants.
+
+A variant is identified by its `matrix.include`, a JSON list with one row of the values that it was planned for, such as
+`[{"os": "linux"}]`. The row has only the names whose values are written literally in the file.
 """
 
 from __future__ import annotations
@@ -31,7 +34,8 @@ def variant_key(values: Mapping[str, object], names: Iterable[str]) -> str:
 def variant_finder(task: Task) -> Callable[[Mapping[str, object]], int | None]:
     """Return a function that maps a job's matrix values to the index of its variant, or to None."""
     indexes = {one.matrix.include: index for index, one in enumerate(task.variants) if one.matrix}
-    names = loads(next(iter(indexes), "[{}]"))[0]
+    first_key = next(iter(indexes), "[{}]")
+    names = loads(first_key)[0]  # all variants have the same names in their row
     return lambda values: indexes.get(variant_key(values, names))
 
 
@@ -60,6 +64,7 @@ def step_name_for(name: str, values: object) -> str:
     texts = texts_of(values)
 
     def inserted(found: re.Match[str]) -> str:
-        return texts.get("_".join(filter(None, found.groups())), found[0])
+        flattened_name = "_".join(filter(None, found.groups()))  # `.matrix.os.cc` becomes `os_cc`, as in `texts_of`
+        return texts.get(flattened_name, found[0])
 
     return short_line(MATRIX_VALUE.sub(inserted, name), limits.NAME_CHARS_MAX) or name

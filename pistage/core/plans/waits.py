@@ -9,9 +9,14 @@ from pistage.value import Frozen
 
 
 class Wait(Frozen):
-    """A wait for `runs`, for a probe that runs every `every_s`, or with neither, for a time.
+    """What a task waits for. There are three kinds:
 
-    The wait ends at `until` (ms UTC), or else `duration_s` after it began. Only a wait for a time succeeds then.
+    - With `runs`, it waits for runs of those pipelines.
+    - With `every_s`, it waits for a probe: the task's steps run at that interval until they succeed.
+    - With neither, it waits for a time.
+
+    The deadline is `until` (ms UTC), or else `duration_s` after the wait began. At the deadline, a wait for a time
+    succeeds, and the other kinds time out.
     """
 
     runs: tuple[str, ...] = ()

@@ -9,10 +9,13 @@ from typing import Final
 
 from pistage.core.values.text import NoTextError, encoding_of
 
+#: Captures the encoding in `<?xml version="1.0" encoding="UTF-8"?>`.
 _DECLARED: Final = re.compile(rb"""\s*+<\?xml\s[^>]{0,100}?encoding\s*=\s*["']([\w.-]+)""")
 _DECLARATION: Final = re.compile(r"\s*+<\?xml\s[^>]*+>")
+#: The ESC character: raw, or as a decimal or hexadecimal character reference.
 _ESCAPE: Final = r"(?:\x1b|&#0{0,8}27;|&#x0{0,8}1[bB];)"
 #: ANSI colors and other control characters, which tools copy from test output either raw or as character references.
+#: The alternatives are a color sequence, a raw control character, and any numeric reference, which `_allowed` judges.
 _FORBIDDEN: Final = re.compile(
     rf"{_ESCAPE}\[[0-9;]{{0,40}}+m|[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]|&#(?P<code>[0-9]{{1,10}}|x[0-9a-fA-F]{{1,10}});"
 )
@@ -39,9 +42,12 @@ class ReportCleaner:
             self._decoder = codecs.getincrementaldecoder(_encoding(data))("replace")
             text = self._decoder.decode(data).removeprefix("\ufeff")
             if declaration := _DECLARATION.match(text):
-                text = "\n" * declaration[0].count("\n") + text[declaration.end() :]
+                newlines = "\n" * declaration[0].count("\n")
+                text = newlines + text[declaration.end() :]
         begun = _BEGUN.search(text, max(0, len(text) - _BEGUN_CHARS_MAX))
-        text, self._begun = (text[: begun.start()], begun[0]) if begun else (text, "")
+        self._begun = begun[0] if begun else ""
+        if begun:
+            text = text[: begun.start()]
         return _FORBIDDEN.sub(_allowed, text).encode("utf-8", "replace")
 
 

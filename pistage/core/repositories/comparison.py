@@ -74,6 +74,7 @@ def events_between(
     refs_by_git_ref: dict[str, list[str]] = {}
     for ref, head in seen.items():
         refs_by_git_ref.setdefault(head.git_ref, []).append(ref)
+    # Start with the deleted refs.
     events = [
         RepositoryEvent(moves=(HeadMove(ref=ref, before=commit, after=""),))
         for ref, commit in known.items()
@@ -86,7 +87,7 @@ def events_between(
                 moves.append(move_to(ref, seen[ref], known.get(ref, "")))
         if moves:
             opened = _pull_requests_of(seen[ref] for ref in refs)
-            has_new_base = not retargeted.isdisjoint(refs)
+            has_new_base = any(ref in retargeted for ref in refs)
             events.append(
                 RepositoryEvent(moves=tuple(moves), git_ref=git_ref, pull_requests=opened, has_new_base=has_new_base)
             )
@@ -96,7 +97,9 @@ def events_between(
 def edits_between(pull_requests: Iterable[ObservedHead], seen: Mapping[str, ObservedHead]) -> Iterator[RepositoryEvent]:
     """Yield an event for each pull request that has a new title, draft state or labels, but no new commit or base.
 
-    A pull request also gets one if another from its branch was closed, because the push may have seen that one's title.
+    A pull request also gets an event if another pull request from the same branch was closed. The run for the branch's
+    last push may have used the title of the closed one.
+
     The arguments are those of `events_between`.
     """
     known = list(pull_requests)

@@ -97,9 +97,11 @@ class EnvironmentRule(Frozen):
         return f"{refs_text(self.branches, self.tags) or 'any ref'} of {' or '.join(self.repositories)}"
 
     def _has_fewer_repositories(self, other: EnvironmentRule) -> bool:
-        return not other.repositories or not set(other.repositories) <= set(self.repositories)
+        """Return whether `other` allows a repository that this rule does not. A rule without any allows all."""
+        return not other.repositories or any(one not in self.repositories for one in other.repositories)
 
     def _has_fewer_refs(self, other: EnvironmentRule) -> bool:
+        """Return whether `other` may allow a ref that this rule does not. Patterns are compared only as text."""
         if not self.branches and not self.tags:  # any ref
             return False
         if not other.branches and not other.tags:
@@ -108,7 +110,7 @@ class EnvironmentRule(Frozen):
 
 
 def is_environment_name(text: str) -> bool:
-    """Return whether `text` is a valid environment name."""
+    """Return whether `text` is a valid environment name. No part between slashes may be empty or only dots."""
     is_word = len(text) <= limits.NAME_CHARS_MAX and text.isprintable() and " " not in text
     return is_word and all(part.strip(".") for part in text.split("/"))
 

@@ -18,8 +18,13 @@ _RENDERED: Final = (".md", ".markdown", ".mdx", ".rst", ".adoc", ".org", ".csv",
 
 def file_url(kind: ForgeKind, repository_url: str, commit: str, file: str, line: int | None) -> str | None:
     """Return the URL of `file` in `commit`, or None unless `file` is a normalized path inside the repository."""
-    if not repository_url.startswith(("http://", "https://")) or not {"", ".", ".."}.isdisjoint(file.split("/")):
+    if not repository_url.startswith(("http://", "https://")):
+        return None
+    if any(part in {"", ".", ".."} for part in file.split("/")):
         return None
     view, as_source = _VIEWS[kind]
     url = f"{repository_url}/{view}/{commit}/{quote(file, errors='replace')}"
-    return f"{url}{as_source if file.lower().endswith(_RENDERED) else ''}#L{line}" if line else url
+    if not line:
+        return url
+    query = as_source if file.lower().endswith(_RENDERED) else ""
+    return f"{url}{query}#L{line}"

@@ -41,7 +41,8 @@ def head_state_of(runs: Sequence[HeadRun], due: Mapping[str, bool], *, is_lost: 
     """Compute the overall CI result of a branch, tag or pull request from the newest run of each pipeline file.
 
     `due` maps each pipeline file to whether the ref's latest commit should have triggered that pipeline. If an expected
-    run is missing, the result is not a success.
+    run is missing, the result is not a success. Nor is it with `is_lost`, which means that the Git server denies access
+    to the repository, so the ref may have newer commits.
     """
     state = state_of_all([run.state for run in runs])
     current = [run for run in runs if run.is_current]
@@ -53,7 +54,8 @@ def head_state_of(runs: Sequence[HeadRun], due: Mapping[str, bool], *, is_lost: 
     if is_lost:
         return HeadState(None, "unknown")
     passed_files = {run.file for run in current if not run.is_scheduled}
-    if not current or not _expected_files(runs, due) <= passed_files:
+    missing_files = _expected_files(runs, due) - passed_files
+    if not current or missing_files:
         return HeadState(None, "not run")
     is_debugged = any(run.is_debugged for run in current)
     return HeadState(None, "succeeded (debugged)") if is_debugged else HeadState(state, state)

@@ -1,4 +1,4 @@
-"""When the masters believe a webhook, and how often they poll a repository until then."""
+"""Decides when the masters rely on a repository's webhook, and how often they poll a repository until then."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ POLL_S: Final = 30.0
 def hook_state_of(settings: Repository) -> HookState | None:
     """Return the state of a repository's webhook, or None if the repository is meant to be polled.
 
-    Below command version 8, no state was stored. A webhook whose test delivery did not arrive had a `poll_s` beside
-    it, and the webhook of a GitHub App, which has no `hook_id`, was never tested.
+    Below command version 8, no state was stored, so it is inferred. A webhook with a `hook_id` is confirmed unless
+    `poll_s` is also set, which means that its test delivery did not arrive. The webhook of a GitHub App has no
+    `hook_id` and was never tested, so it is unconfirmed.
     """
     is_meant_to_be_polled = settings.poll_s is not None and not settings.hook_id
     if not settings.forge or is_meant_to_be_polled:

@@ -28,7 +28,10 @@ def is_ref_pattern(text: str) -> bool:
 
 def ref_text(ref: str) -> str:
     """Describe a ref for users: "branch main", "tag v1" or "pull request 7"."""
-    return next((f"{word} {ref.removeprefix(kind)}" for kind, word in _KINDS.items() if ref.startswith(kind)), ref)
+    for prefix, word in _KINDS.items():
+        if ref.startswith(prefix):
+            return f"{word} {ref.removeprefix(prefix)}"
+    return ref
 
 
 def ref_options(ref: str) -> list[str]:

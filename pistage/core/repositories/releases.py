@@ -2,6 +2,10 @@
 
 Deployments belong to the same release if their tasks received the same contents. Every `history` lists the started
 deployments, latest first. The rules are in the section "Rollbacks" of `docs/reference/environments.md`.
+
+A rollback is a requested repetition of an earlier release. A revert is an ordinary deployment whose contents equal an
+earlier release. Both reject the releases in between: after A, B, C and A again, B and C are rejected until they are
+deployed again.
 """
 
 from __future__ import annotations
@@ -30,8 +34,9 @@ class OrderedDeployment(Frozen):
     file: str = ""  # the name of its pipeline, without the repository
     task: str = ""
     release: int = 0  # the `age` of its first deployment, or a later number
-    contents: str = ""  # a digest of what it receives apart from its checkout, a dot, and a digest of everything
-    watched_contents: str = ""
+    # "INPUTS.ALL": a digest of what the task receives apart from its checkout, and a digest of everything it receives.
+    contents: str = ""
+    watched_contents: str = ""  # only leaders of 0.5.0 read this
     has_succeeded: bool = False
     run_id: str = ""
     position: int = 0
@@ -136,8 +141,8 @@ def _undone_by_revert(
 ) -> list[OrderedDeployment]:
     """If a deployment returns to an earlier release, return the deployments in between.
 
-    The return to a release that `was_rejected` spares the releases from before it, so that undoing a revert does not
-    reject what the revert had restored.
+    If that release `was_rejected`, the releases that preceded it are left out. For example, in A, B, A, B the last
+    deployment undoes a revert, and must not reject A.
     """
     target = _last_index_of(deployment.release, earlier)
     if target is None:

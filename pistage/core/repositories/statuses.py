@@ -84,7 +84,7 @@ class RunStatusInputs(Frozen):
     warnings: int = 0  # number of warnings about the pipeline file
     failed_tasks: int = 0
     failed_task_names: tuple[str, ...] = ()
-    contradictions: tuple[str, ...] = ()  # what reports hold against tasks that succeeded
+    contradictions: tuple[str, ...] = ()  # problems, such as failed tests, in the reports of tasks that succeeded
     pauses: tuple[str, ...] = ()  # the kinds of pauses that hold a deployment back
 
     def without_gates(self, tasks: Sequence[CheckedTask], failed_before: Collection[str]) -> RunStatusInputs:
@@ -196,7 +196,7 @@ def verdict_of(refs: Sequence[RefStatusInputs]) -> tuple[StatusState, str, str]:
     Anyone can open a pull request from a fork with any commit. A fork's run therefore counts only if it has steps that
     no trusted run has.
     """
-    counted = [one for one in refs if _affects_status(one)] or refs
+    counted = [one for one in refs if _affects_status(one)] or refs  # if none counts, use them all
     newest_first = sorted(counted, key=lambda one: one.run_id, reverse=True)
     worst = min(newest_first, key=_severity_rank)
     state, description = worst.state_and_description

@@ -46,10 +46,16 @@ def redirected_url(url: str, location: str) -> str | None:
     `location` is the redirect's target, either a full URL or a path. Return None if the result would not be an HTTP(S)
     URL.
     """
-    if len(location) > _CHARS_MAX or (base := _HTTP.fullmatch(url)) is None:
+    if len(location) > _CHARS_MAX:
         return None
-    start = f"{base['scheme']}:" if location.startswith("//") else _server(base) if location.startswith("/") else ""
-    return _without_login(start + location)
+    base = _HTTP.fullmatch(url)
+    if base is None:
+        return None
+    if location.startswith("//"):
+        return _without_login(f"{base['scheme']}:{location}")
+    if location.startswith("/"):
+        return _without_login(_server(base) + location)
+    return _without_login(location)
 
 
 def public_url(written: str) -> str:
@@ -57,7 +63,8 @@ def public_url(written: str) -> str:
     if http_url := _without_login(written):
         return http_url
     is_ssh = _SSH.fullmatch(written) or _SCP.fullmatch(written)
-    has_password = "@" in written and ":" in written.removeprefix("ssh://").rpartition("@")[0]
+    login, _, _ = written.removeprefix("ssh://").rpartition("@")
+    has_password = ":" in login
     return written if is_ssh and not has_password else ""
 
 
@@ -80,6 +87,7 @@ def is_same_repository(one: str, other: str, *, ignores_case: bool = False) -> b
 
 
 def _without_login(url: str) -> str | None:
+    """Normalize an HTTP(S) URL and remove its credentials. Return None for any other URL."""
     found = _HTTP.fullmatch(url)
     return None if found is None else _server(found) + found["path"].rstrip("/")
 
@@ -90,4 +98,5 @@ def _server(found: re.Match[str]) -> str:
 
 
 def _name(url: str) -> list[str]:
+    """Return the segments of a repository's path: ["shop", "prices"] for https://example.org/shop/prices.git."""
     return [part for part in url.rstrip("/").removesuffix(".git").split("/")[3:] if part]

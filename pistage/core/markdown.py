@@ -37,8 +37,10 @@ _LANGUAGES: Final = frozenset({"console", "diff", "go", "hcl", "js", "json", "py
 # Short rows are padded and link references are copied, so both could make the tree quadratic in the size of the text.
 _CELLS_PER_CHAR_MAX: Final = 1
 _URL_CHARS_PER_CHAR_MAX: Final = 12  # a character takes up to four percent-encoded bytes
+#: The row below a table's header, such as `|:--|--:|`.
 _DELIMITER_ROW: Final = re.compile(r"^[-|:> \t]+$", re.MULTILINE)
 _SAFE_URL: Final = re.compile(r"(https?://|mailto:)[!-~]+", re.IGNORECASE | re.ASCII)
+#: Control characters other than tab and newline, Unicode's line separators and direction controls, and surrogates.
 _CONTROL: Final = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 #: What plain text may contain: HTML tags that end a line, other common tags, comments, and bare URLs.
 _IN_TEXT: Final = re.compile(
@@ -48,11 +50,17 @@ _IN_TEXT: Final = re.compile(
 )
 #: An invisible character that keeps providers and bots from recognizing a mention, a reference or a command.
 _JOINER: Final = "\u2060"
+#: The start of a mention or a reference, as in `@alice`, `#12`, `!34` or `GH-5`. In `##12`, only the last `#` matches.
 _REFERENCE: Final = re.compile(r"(@|[#!~%&$](?=\S)(?![#!~%&$])|[#!~%&$]$|GH-)", re.IGNORECASE)
 #: A link to an issue is a reference too, which providers record in that issue.
 _ISSUE_URL: Final = re.compile(r"/(issues|pulls?|merge_requests|work_items|epics|discussions)(/+\+?\d)", re.IGNORECASE)
+#: An `@` that does not follow a letter or digit, or the slash of a command such as `/merge` at the start of a line.
 _ACTIVE_IN_CODE: Final = re.compile(r"((?<![A-Za-z0-9])@|^[^\S\n]*/(?=[\w-]+(?:\s|$)))", re.MULTILINE)
+#: What needs a backslash in text: Markdown's special characters, and the `:` of `://` and the `.` of `www.`, which
+#: would start a link.
 _SYNTAX: Final = re.compile(r"[\\`*_\[\]<>&~|$#!{]|:(?=//)|(?<=www)\.", re.IGNORECASE)
+#: Matches up to the character that could make a line a list item or another block: `1. x` is escaped as `1\. x`, and
+#: `- x` as `\- x`.
 _STARTS_BLOCK: Final = re.compile(r"^(\d+(?=[.)])|(?=[-+=:]))")
 
 
@@ -67,7 +75,8 @@ def parse_markdown(text: str) -> list[MarkdownNode]:
     text = _CONTROL.sub("\ufffd", re.sub(r"\r\n?", "\n", text))
     columns = max((row.count("|") for row in _DELIMITER_ROW.findall(text)), default=0)
     parser = MarkdownIt("commonmark", {"html": False}).enable("strikethrough").disable("text_join")
-    if columns * text.count("\n") <= _CELLS_PER_CHAR_MAX * len(text):
+    possible_cells = columns * text.count("\n")
+    if possible_cells <= _CELLS_PER_CHAR_MAX * len(text):
         parser.enable("table")
     builder = _TreeBuilder(parser, _URL_CHARS_PER_CHAR_MAX * len(text))
     builder.add(parser.parse(text))
@@ -104,7 +113,11 @@ def elements_in(nodes: Sequence[MarkdownNode]) -> list[MarkdownElement]:
 
 
 class _TreeBuilder:
-    """Turns markdown-it's tokens into a tree. An element that is not allowed is replaced with its content."""
+    """Turns markdown-it's tokens into a tree. An element that is not allowed is replaced with its content.
+
+    `open` is the stack of unfinished elements, with the root first. For an element that is replaced, its parent is
+    pushed a second time, so that the content goes to the parent.
+    """
 
     def __init__(self, parser: MarkdownIt, url_chars_max: int) -> None:
         self.open = [MarkdownElement(tag="", children=[])]
@@ -131,16 +144,18 @@ class _TreeBuilder:
             element["start"] = int(token.attrs.get("start", 1))
         elif "style" in token.attrs:
             element["align"] = str(token.attrs["style"]).removeprefix("text-align:")
-        # The parser does not limit how deeply emphasis nests, so an emphasis inside its like is merged into it.
+        # The parser does not limit how deeply emphasis nests, so an emphasis within one of the same kind is dropped.
         is_repeated = token.tag in _MARKERS and token.tag in self._inline
         if token.tag in {*_TAGS, "a"} and not is_repeated:
-            self._inline += [token.tag] if token.tag in {*_MARKERS, "a"} else []
+            if token.tag in {*_MARKERS, "a"}:
+                self._inline.append(token.tag)
             self.open.append(element)
         else:
             self.open.append(self.open[-1])
 
     def _leave(self, token: Token) -> None:
-        if (element := self.open.pop()) is self.open[-1]:
+        element = self.open.pop()
+        if element is self.open[-1]:  # `_enter` replaced this element with its content
             return
         if token.tag in self._inline:
             self._inline.remove(token.tag)
@@ -169,15 +184,20 @@ class _TreeBuilder:
                 yield content.replace("\n", " ")
 
     def _text(self, text: str) -> Iterator[MarkdownNode]:
+        """Yield the nodes for plain text, in which bare URLs become links and common HTML tags are dropped."""
         done = 0
         for found in _IN_TEXT.finditer(text):
-            yield from filter(None, [text[done : found.start()], found["cell"] and " "])
+            if found.start() > done:
+                yield text[done : found.start()]
+            if found["cell"]:
+                yield " "
             done = found.end()
             if found["br"]:
                 yield MarkdownElement(tag="br", children=[])
             elif url := found["url"]:
                 yield self._link(self._parser.normalizeLink(url), url)
-        yield from filter(None, [text[done:]])
+        if done < len(text):
+            yield text[done:]
 
     def _link(self, url: str, text: str) -> MarkdownNode:
         self._url_chars_left -= len(url)
@@ -190,7 +210,8 @@ def _strip_breaks(nodes: list[MarkdownNode]) -> None:
     """Remove the empty lines that dropped HTML tags leave in a paragraph."""
     kept: list[MarkdownNode] = []
     for node in nodes:
-        if not _is_break(node) or (kept and not _is_break(kept[-1])):
+        follows_content = bool(kept) and not _is_break(kept[-1])
+        if not _is_break(node) or follows_content:
             kept.append(node)
     nodes[:] = kept[:-1] if kept and _is_break(kept[-1]) else kept
 
@@ -211,7 +232,8 @@ def _block(element: MarkdownElement) -> str:  # noqa: PLR0911 - one branch per e
             escaped = (_STARTS_BLOCK.sub(r"\1\\", line) for line in lines)
             return "  \n".join(_JOINER + line if line.startswith("/") else line for line in escaped)
         case "pre":
-            fence = _backticks_around(code := _inert_code(text_in(element)), 3)
+            code = _inert_code(text_in(element))
+            fence = _backticks_around(code, 3)
             return f"{fence}{element['language']}\n{code}\n{fence}"
         case "blockquote":
             return "> " + _blocks(children).replace("\n", "\n> ")
@@ -250,7 +272,10 @@ def _inline(nodes: Sequence[MarkdownNode]) -> str:
 def _with_joined_text(nodes: Sequence[MarkdownNode]) -> Iterator[MarkdownNode]:
     for is_text, group in groupby(nodes, key=lambda node: isinstance(node, str)):
         run = list(group)
-        yield from ["".join(map(text_in, run))] if is_text else run
+        if is_text:
+            yield "".join(map(text_in, run))
+        else:
+            yield from run
 
 
 def _span(node: MarkdownNode) -> str:
@@ -263,7 +288,8 @@ def _span(node: MarkdownNode) -> str:
         case "a":
             return _link_span(text_in(node), node["href"])
         case "code":
-            if "|" in (code := text_in(node)) or not code.strip():  # parsers disagree on `|` in code in tables
+            code = text_in(node)
+            if "|" in code or not code.strip():  # parsers disagree on `|` in code in tables
                 return _span(code)
             return inert_code_span(code)
         case emphasis:
@@ -280,6 +306,7 @@ def _emphasized(inner: str, marker: str) -> str:
 
 
 def _link_span(label: str, href: str) -> str:
+    """Write a link. The URL of an issue is written as code instead, so that the provider records no reference."""
     url = re.sub(r"[@|\\<>`$]", lambda found: f"%{ord(found[0]):02X}", href)
     if _ISSUE_URL.search(unquote(href)):
         return f"`{url}`" if label == href else f"{_span(label)} (`{url}`)"

@@ -2,6 +2,10 @@
 
 Such a task waits instead of failing, because users can be added, and the members of a single sign-on group are unknown
 until they log in.
+
+`terms` come from the task's `approve`. `demands` are the further requirements that admins set with `--approved-by`: for
+each secret or environment that has one, who may approve. An entry of either is a user name, `role:ROLE` or
+`group:GROUP`.
 """
 
 from __future__ import annotations
@@ -37,8 +41,10 @@ class ApproverPool(Frozen):
 
     def shortage_for(self, terms: ApprovalTerms, demands: Mapping[str, Sequence[str]], *, takes_two: bool) -> str:
         """Explain that too few users can approve a task, and what to do. Return "" if there are enough."""
-        found = list(islice(self.allowed(terms, demands), 1 + takes_two))
-        if len(found) > takes_two or not (self.has_people or demands):  # without users, the cluster token approves
+        needed = 2 if takes_two else 1
+        found = list(islice(self.allowed(terms, demands), needed))
+        cluster_token_approves = not self.has_people and not demands
+        if len(found) >= needed or cluster_token_approves:
             return ""
         remedies = [*self._new_approver_text(terms, demands), *self._rule_changes(terms, demands)]
         what = f"nobody but {found[0].name} can approve it yet" if found else "nobody can approve it yet"
@@ -52,6 +58,7 @@ class ApproverPool(Frozen):
         names = (*filter(is_user_name, entries), "NAME")
         people = [known.get(name) or Approver(name=name, kind=UserKind.LOCAL) for name in names]
         groups = tuple(one.removeprefix(GROUP) for one in entries if one.startswith(GROUP))
+        # Try the smallest changes first: no new group, a user whom the rules name, and the lowest role.
         for joined, who, role in product(((), groups), people, (Role.RUNNER, Role.EDITOR, Role.ADMIN)):
             changed = replace(who, role=role, groups=(*who.groups, *joined))
             if who not in found and any(_allowed([changed], terms, demands)):
@@ -67,12 +74,14 @@ class ApproverPool(Frozen):
         return keys
 
     def _new_approver_text(self, terms: ApprovalTerms, demands: Mapping[str, Sequence[str]]) -> Iterator[str]:
-        if (who := self.new_approver(terms, demands)) is None:
+        who = self.new_approver(terms, demands)
+        if who is None:
             return
         role = who.role
-        if joined := who.groups:
+        if who.groups:
+            groups = " or ".join(GROUP + name for name in who.groups)
             whom = who.name if who.name in _entries_of(terms, demands) else "another user"
-            yield f"have {whom} log in as a member of {GROUP}{f' or {GROUP}'.join(joined)} with the {role} role"
+            yield f"have {whom} log in as a member of {groups} with the {role} role"
         else:
             add = f"`pistage user add {who.name}` if the user is new, then " if who.is_new else ""
             yield f"add an approver ({add}`pistage member add {who.name} --role {role} --project {self.project}`)"

@@ -18,19 +18,20 @@ def with_inner_secrets(variables: Mapping[str, str], *, is_plugin: bool) -> Mapp
     `variables` holds both the step's ordinary variables and its secrets. A nested secret is named after its variable
     and position: PLUGIN_LOGINS/0/1 becomes the second entry of the first item in PLUGIN_LOGINS.
     """
-    inner: dict[str, dict[str, str]] = {}
+    inner: dict[str, dict[str, str]] = {}  # such as {"PLUGIN_LOGINS": {"/0/1": "hunter2"}}
     for name, value in variables.items():
-        outer, sign, place = name.partition(INSIDE)
-        if sign:
-            inner.setdefault(outer, {})[sign + place] = value
+        outer, separator, path = name.partition(INSIDE)
+        if separator:
+            inner.setdefault(outer, {})[separator + path] = value
     if not inner:
         return variables
     from pistage.core.definition.readers.plugin_settings import PREFIX  # noqa: PLC0415 - most agents never need the language
     from pistage.core.definition.templates.values import Fuel, setting_of, text_of  # noqa: PLC0415 - as above
     from pistage.core.values.parameters import loads  # noqa: PLC0415 - as above
 
-    made = {name: value for name, value in variables.items() if INSIDE not in name}
-    for name in inner.keys() & made.keys():  # a parameter that is too long has no variable
-        written = setting_of if is_plugin and name.startswith(PREFIX) else text_of
-        made[name] = written(with_leaves(loads(made[name]), inner[name]), Fuel())
-    return made
+    merged = {name: value for name, value in variables.items() if INSIDE not in name}
+    for name in inner.keys() & merged.keys():  # a parameter that is too long has no variable
+        serialize = setting_of if is_plugin and name.startswith(PREFIX) else text_of
+        with_secrets = with_leaves(loads(merged[name]), inner[name])
+        merged[name] = serialize(with_secrets, Fuel())
+    return merged

@@ -143,6 +143,8 @@ class NoticeState(StrEnum):
     GIVEN_UP = "given_up"
 
 
+#: The error codes and phrases with which chat services reject a message. `explanation_in` returns the first match, so a
+#: phrase must come before any shorter one that it contains.
 _EXPLANATIONS: Final = (
     *("no_service_id", "no_service", "no_active_hooks", "no_team", "no_text", "team_disabled", "invalid_token"),
     *("invalid_payload", "invalid_blocks", "action_prohibited", "channel_not_found", "channel_is_archived"),
@@ -175,14 +177,17 @@ def retry_delay_ms(tries: int, share: float, asked_ms: int | None = None) -> int
     The delay starts at 1 s and quadruples up to 10 minutes, with 20 % jitter in either direction. `share` is a random
     number from 0 to 1. `asked_ms` is the delay that the recipient requested, up to one hour, and is a minimum.
     """
-    longest: int = limits.NOTICE_WAIT_MIN_MS << 2 * min(tries - 1, 30)
-    wait = round(min(limits.NOTICE_WAIT_MAX_MS, longest) * (0.8 + 0.4 * share))
+    quadruplings = min(tries - 1, 30)
+    uncapped_ms: int = limits.NOTICE_WAIT_MIN_MS << (2 * quadruplings)
+    wait = round(min(limits.NOTICE_WAIT_MAX_MS, uncapped_ms) * (0.8 + 0.4 * share))
     return wait if asked_ms is None else max(wait, min(asked_ms, limits.NOTICE_RETRY_AFTER_MAX_MS))
 
 
+#: Anything other than printable ASCII, and the punctuation that a URL must percent-encode.
 _NOT_IN_URL: Final = re.compile(r"[^\x21-\x7e]|[\"<>\\^`{|}]")
-#: Stricter than any URL parser, so that all parsers agree on the host.
-_PLACE: Final = re.compile(r"(?:\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9_.-]+)(?::[0-9]{1,5})?")
+#: A host and an optional port, such as `example.com` or `[::1]:8080`. It is stricter than any URL parser, so that all
+#: parsers agree on the host.
+_HOST_AND_PORT: Final = re.compile(r"(?:\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9_.-]+)(?::[0-9]{1,5})?")
 _FIELD_NAME: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]{1,100}")
 _FIELD_VALUE: Final = re.compile(r"[\x20-\x7e\t]*")
 #: Connection-level headers, which would allow request smuggling. `x-pistage-…` headers are rejected too, because they
@@ -205,19 +210,19 @@ def problem_of_url(url: str) -> str | None:
         parts = urlsplit(url)
         if parts.scheme not in ("http", "https") or not parts.hostname:
             return "is not of the form https://host/path"
-        return _problem_of_place(parts, parts.hostname)
+        return _problem_of_parts(parts, parts.hostname)
     except ValueError:
         return "cannot be read as a URL"
 
 
-def _problem_of_place(parts: SplitResult, host: str) -> str | None:
+def _problem_of_parts(parts: SplitResult, host: str) -> str | None:
     if "@" in parts.netloc:
         return "contains a user name or password; put credentials in a header instead"
     if parts.port == 0:
         return "has the port 0"
     if parts.fragment:
         return "has a fragment, which is never sent to a server"
-    if not _PLACE.fullmatch(parts.netloc) or any(len(label) > 63 for label in host.split(".")):
+    if not _HOST_AND_PORT.fullmatch(parts.netloc) or any(len(label) > 63 for label in host.split(".")):
         return "has no valid host"
     try:
         literal_in(host)

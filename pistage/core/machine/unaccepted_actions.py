@@ -16,6 +16,7 @@ from pistage.core.plans.calls import calls_around
 
 #: For a file of another repository, this prefix and the commit take the place of the SHA-256.
 AT_COMMIT: Final = "commit "
+# The FROM and WHERE clauses for a run's unaccepted pins. A pin is the plan's record of an action that it uses.
 # If several versions of an action have the same text, the latest one determines whether it is accepted. Reverting to an
 # earlier text therefore needs an admin.
 _PINS: Final = """
@@ -27,6 +28,8 @@ AND NOT COALESCE((
 """
 #: SQL expression for queries on `run`: the JSON input for `influencing_actions`, or NULL if all of the run's actions
 #: are accepted. A run whose calls make items has too many tasks to list, so every action influences all of them.
+#: The JSON is a pair of objects, as in `[{"Deploy": "9f86…"}, {"build": {…}}]`. The first has the SHA-256 or the commit
+#: of each unaccepted action. The second has the spec of each task, and is empty if the run's plan contains its tasks.
 UNACCEPTED: Final = f"""
 IIF(EXISTS (SELECT 1 {_PINS}), json_array(
   json((SELECT json_group_object(json_extract(pin.value, '$.name'), COALESCE(
@@ -56,11 +59,15 @@ def influencing_actions(unaccepted: str | None, task: str, *, is_isolated: bool 
     if not is_isolated and any(_has_storage(tasks[name]) for name in sources):
         return dict(sorted(pins.items()))
     actions = {name: set(_actions_in(one["body"])) for name, one in tasks.items()}
-    near = set().union(*(actions[name] for name in sources))
-    near |= {tasks[call]["call"]["pipeline"] for name in sources for call in calls_around(name, callers)}
-    if near:  # an action that contains only `dep` has no steps of its own, so assume that it wraps these actions
-        near |= {name for name in pins if not pins[name].startswith(AT_COMMIT)} - set().union(*actions.values())
-    return {name: pins[name] for name in sorted(near & pins.keys())}
+    # The actions whose steps the sources run, and the called pipelines that the sources are part of.
+    influencing = set().union(*(actions[name] for name in sources))
+    influencing |= {tasks[call]["call"]["pipeline"] for name in sources for call in calls_around(name, callers)}
+    if influencing:
+        # An action that contains only `dep` has no steps, so it appears in no task. Assume that it wraps these actions.
+        registered = {name for name in pins if not pins[name].startswith(AT_COMMIT)}
+        with_steps = set().union(*actions.values())
+        influencing |= registered - with_steps
+    return {name: pins[name] for name in sorted(influencing & pins.keys())}
 
 
 def _with_sources(tasks: Mapping[str, Any], name: str) -> set[str]:

@@ -1,4 +1,11 @@
-"""Stores cron schedules, and processes each occurrence ("fire") exactly once by creating a run or recording why not."""
+"""Stores cron schedules, and processes each occurrence ("fire") exactly once by creating a run or recording why not.
+
+`nominal` is an occurrence's scheduled time. Two columns of `schedule` make the processing happen exactly once:
+
+- `decided_until` is the time up to which occurrences have been processed. It never moves back, so `_CHANGE` and
+  `_ENABLE` leave it as it is when given 0. A decision applies only if it continues from exactly this time.
+- `fence` is the log index of the schedule's last change. A decision that was made for another fence is rejected.
+"""
 
 from __future__ import annotations
 
@@ -66,9 +73,10 @@ _KNOWN = """
 SELECT id, project, name, owner, fence, is_enabled, decided_until, spec, source FROM schedule WHERE id = ?
 """
 _DECIDE = "UPDATE schedule SET decided_until = ? WHERE id = ?"
-_NOTE = """
+_RECORD_FIRE = """
 INSERT INTO fire (schedule_id, nominal, until, count, outcome, run_id, at, reason) VALUES (?, ?, ?, ?, ?, ?, ?, ?)
 """
+#: Deletes the recorded occurrences of a schedule, except the newest `:kept + 1`.
 _FORGET = """
 DELETE FROM fire WHERE schedule_id = :id AND nominal < (
   SELECT nominal FROM fire WHERE schedule_id = :id ORDER BY nominal DESC LIMIT 1 OFFSET :kept)
@@ -110,7 +118,7 @@ def put(
     """
     known = {row[0]: row[1:] for row in tx.db.execute(_OF_DEFINITION, (command.project, command.definition))}
     _refuse_too_many(tx, command, known.keys())
-    what = (command.action, command.start_node, hashlib.sha256(command.source.encode()).hexdigest())
+    what_runs = (command.action, command.start_node, hashlib.sha256(command.source.encode()).hexdigest())
     names = [new.name for new in command.schedules]
     known_by = known_by_column(command.known_by)
     for name, (schedule_id, *_) in known.items():
@@ -119,31 +127,32 @@ def put(
     for new in command.schedules:
         spec = codec.to_json(Schedule, new.schedule)
         is_enabled = int(new.schedule.is_enabled)
-        if (row := known.get(new.name)) is None:
+        row = known.get(new.name)
+        if row is None:
             own = identity or removed_schedules.identity_of(new.name, command.definition, spec, None, "")
             former_id = removed_schedules.find(tx, command.project, own)
             schedule_id = former_id or new.id
             head = (schedule_id, command.project, new.name, command.definition, command.owner, tx.index, is_enabled)
-            tx.db.execute(_INSERT, (*head, command.since, tx.at, tx.at, spec, *what, command.source, known_by))
+            tx.db.execute(_INSERT, (*head, command.since, tx.at, tx.at, spec, *what_runs, command.source, known_by))
             if former_id and removed_schedules.revive(tx, former_id) == PAUSED_BY_HAND:
                 tx.db.execute(_ENABLE, (tx.index, 0, PAUSED_BY_HAND, 0, tx.at, former_id))
             tx.schedules.append(schedule_id)
             continue
-        schedule_id, was_enabled, reason, maker, was_known_by, old_spec, *was = row
+        schedule_id, was_enabled, reason, old_owner, was_known_by, old_spec, *what_ran = row
         is_enabled = 0 if reason == PAUSED_BY_HAND else is_enabled
         # Compared by value, since other versions of Pistage may write the same schedule differently.
-        is_same = codec.from_json_or_none(Schedule, old_spec) == new.schedule and was == [*what]
-        is_taken_over = owners.is_takeover(tx, maker, command.owner) or was_known_by != known_by
+        is_same = codec.from_json_or_none(Schedule, old_spec) == new.schedule and tuple(what_ran) == what_runs
+        is_taken_over = owners.is_takeover(tx, old_owner, command.owner) or was_known_by != known_by
         if _times_of(old_spec) != _times_of(spec):
             backfill_rows.stop(tx, schedule_id, "the cron expression or the time zone of its schedule was changed")
             if backfill_rows.has_intervals(tx.db):
                 tx.db.execute("UPDATE schedule SET retimed_at = ? WHERE id = ?", (command.since, schedule_id))
         if not is_same or is_taken_over or was_enabled != is_enabled:
             # Occurrences that are already due still run, unless the schedule was paused or its times have changed.
-            goes_on = was_enabled and _times_of(old_spec) == _times_of(spec)
-            since = 0 if goes_on else command.since
+            keeps_due_occurrences = was_enabled and _times_of(old_spec) == _times_of(spec)
+            since = 0 if keeps_due_occurrences else command.since
             state = (tx.index, is_enabled, reason if reason == PAUSED_BY_HAND else "", since, tx.at)
-            tx.db.execute(_CHANGE, (command.owner, *state, spec, *what, command.source, known_by, schedule_id))
+            tx.db.execute(_CHANGE, (command.owner, *state, spec, *what_runs, command.source, known_by, schedule_id))
             tx.schedules.append(schedule_id)
     return {"names": names}
 
@@ -252,6 +261,8 @@ def own_group(name: str, overlap: Overlap) -> Concurrency:
 
 
 class _Known(Frozen, kw_only=False):
+    """A stored schedule, as selected by `_KNOWN`."""
+
     id: str
     project: str
     name: str
@@ -264,28 +275,35 @@ class _Known(Frozen, kw_only=False):
 
 
 def _decide(tx: Transaction, known: _Known, one: c.Fire, drafts: Sequence[Draft], sources: Sequence[str]) -> None:
+    """Apply the leader's decision about an occurrence, and record the outcome.
+
+    A decision with a plan creates a run, unless the overlap policy refuses it. A missed occurrence sends notifications.
+    The schedule is paused if its owner has lost access, or if it was to run only once and has run.
+    """
     outcome = _SKIPPED if one.is_covered else str(one.outcome)
     run_id = None
     reason = one.reason[: limits.REASON_CHARS_MAX]
     schedule: Schedule = codec.from_json(Schedule, known.spec)
     until = one.nominal if one.until is None else one.until
     repository = tx.db.execute(_FILE, (known.project, known.name)).fetchone()
-    named = (DependentKind.SCHEDULE, known.name) if repository is None else (DependentKind.REPOSITORY, repository[1])
-    stopped = "" if one.plan is None else owners.refusal_of(tx, known.project, known.owner, named)
+    dependent = (
+        (DependentKind.SCHEDULE, known.name) if repository is None else (DependentKind.REPOSITORY, repository[1])
+    )
+    stop_reason = "" if one.plan is None else owners.refusal_of(tx, known.project, known.owner, dependent)
     made_before = tx.db.execute(_MADE_BEFORE, (known.id, one.nominal)).fetchone()
     if made_before is not None and (until == one.nominal or one.plan is not None):
         outcome = _RAN
         run_id = made_before[0]
         reason = "it ran before its time, when a clock was ahead"
     elif one.plan is not None:
-        draft = owners.refused(tx, drafts[one.plan], stopped) if stopped else drafts[one.plan]
+        draft = owners.refused(tx, drafts[one.plan], stop_reason) if stop_reason else drafts[one.plan]
         is_refused = bool(draft.plan.refusal)  # a rejected run finishes immediately, so it cannot overlap
         draft = draft if is_refused else _in_own_group(draft, known, schedule)
         trigger = Trigger(kind=Starter.SCHEDULE, name=known.name, nominal=one.nominal)
         origin = Origin(
             project=known.project,
             owner=known.owner,
-            known_by=known_by_of(tx, known.project, *named),
+            known_by=known_by_of(tx, known.project, *dependent),
             source=sources[one.plan] or known.source,
             trigger=trigger,
             schedule_id=known.id,
@@ -303,22 +321,22 @@ def _decide(tx: Transaction, known: _Known, one: c.Fire, drafts: Sequence[Draft]
             run_id = one.run_id
             reason = draft.plan.refusal
     tx.db.execute(_DECIDE, (until, known.id))
-    tx.db.execute(_NOTE, (known.id, one.nominal, until, one.count, outcome, run_id, tx.at, reason))
+    tx.db.execute(_RECORD_FIRE, (known.id, one.nominal, until, one.count, outcome, run_id, tx.at, reason))
     tx.db.execute(_FORGET, {"id": known.id, "kept": limits.FIRES_KEPT - 1})
     # A run that fails at creation is also reported as a missed occurrence.
-    is_loss = one.pipeline and outcome == _FAILED
-    if (run_id is None and not one.is_covered) or is_loss:
+    has_failed_at_creation = bool(one.pipeline) and outcome == _FAILED
+    if (run_id is None and not one.is_covered) or has_failed_at_creation:
         plan = None if one.plan is None else drafts[one.plan].plan
         notices.times_missed(tx, known.id, _missed_times(known.name, schedule, one, plan, reason))
-    if stopped or (schedule.is_once and outcome == _RAN):
-        tx.db.execute(_ENABLE, (tx.index, 0, stopped or _ONCE, 0, tx.at, known.id))
+    if stop_reason or (schedule.is_once and outcome == _RAN):
+        tx.db.execute(_ENABLE, (tx.index, 0, stop_reason or _ONCE, 0, tx.at, known.id))
 
 
 def _missed_times(name: str, schedule: Schedule, one: c.Fire, plan: Plan | None, reason: str) -> MissedTimes:
     return MissedTimes(
         schedule=name,
         timezone=schedule.timezone,
-        pipeline=one.pipeline or name if plan is None else plan.name,
+        pipeline=(one.pipeline or name) if plan is None else plan.name,
         first=one.nominal,
         last=one.until or one.nominal,
         count=one.count,
@@ -347,6 +365,7 @@ def _known(tx: Transaction, schedule_id: str) -> _Known | None:
 
 
 def _named(tx: Transaction, project: str, name: str) -> tuple[str, str] | None:
+    """Return the id of the schedule `name` and the name of its pipeline, or None if there is no such schedule."""
     found: tuple[str, str] | None = tx.db.execute(
         "SELECT id, definition FROM schedule WHERE project = ? AND name = ?", (project, name)
     ).fetchone()
@@ -361,6 +380,7 @@ def _required(tx: Transaction, project: str, name: str) -> str:
 
 
 def _refuse_if_of_repository(tx: Transaction, project: str, name: str, hint: str) -> None:
-    if (row := tx.db.execute(_FILE, (project, name)).fetchone()) is not None:
+    row = tx.db.execute(_FILE, (project, name)).fetchone()
+    if row is not None:
         file, repository = row
         raise PistageError(Code.CONFLICT, f"the schedule {name!r} is set by {file} of {repository}", hint=hint)

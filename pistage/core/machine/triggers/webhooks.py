@@ -1,4 +1,8 @@
-"""Stores webhooks, creates runs for their deliveries, and detects repeated deliveries."""
+"""Stores webhooks, creates runs for their deliveries, and detects repeated deliveries.
+
+A delivery has one or more keys, and is a repetition if any of them is still remembered. A webhook's `fence` is the log
+index of its last change, so that a delivery that was checked against older settings is rejected.
+"""
 
 from __future__ import annotations
 
@@ -132,7 +136,8 @@ def delete(tx: Transaction, command: c.DeleteWebhook) -> dict[str, object]:
 def deliver(tx: Transaction, command: c.DeliverWebhook) -> dict[str, object]:
     """Create the run for a webhook delivery. A repeated delivery returns the run of the first one."""
     row = tx.db.execute(_KNOWN, (command.webhook_id,)).fetchone()
-    if row is None or row[3] != command.fence:
+    fence = None if row is None else row[3]
+    if row is None or fence != command.fence:
         raise PistageError(Code.UNAVAILABLE, "the webhook was changed just now", hint="send it again")
     project, name, owner, _, spec, source, known_by = row
     tx.db.execute(_FORGET, (command.at, _FORGOTTEN_AT_ONCE))
@@ -142,7 +147,7 @@ def deliver(tx: Transaction, command: c.DeliverWebhook) -> dict[str, object]:
         run_id, number = earlier
         return {"run_id": run_id, "number": number, "is_new": False}
     trigger = Trigger(kind=Starter.WEBHOOK, name=name)
-    holders = rows.credential_holders(owner, known_by)
+    holders = rows.credential_holders(owner, known_by)  # the owner first, then the others who know the secret
     origin = Origin(
         project=project,
         owner=owner,
@@ -153,8 +158,8 @@ def deliver(tx: Transaction, command: c.DeliverWebhook) -> dict[str, object]:
         stranger=untrusted.of_pull_request(name, command.pull_request),
     )
     draft = draft_of(tx, command.plan)
-    for maker in holders:
-        draft = owners.fail_unless_authorized(tx, project, maker, draft, (DependentKind.WEBHOOK, name))
+    for holder in holders:
+        draft = owners.fail_unless_authorized(tx, project, holder, draft, (DependentKind.WEBHOOK, name))
     ((run_id, number),) = make_runs(tx, origin, [(command.run_id, draft)])
     window_ms = codec.from_json(Webhook, spec).window_ms
     until = command.at + 2 * window_ms + _SLACK_MS

@@ -1,4 +1,8 @@
-"""Stores encrypted secrets and their data keys. A data key is deleted once no secret uses it."""
+"""Stores encrypted secrets and their data keys. A data key is deleted once no secret uses it.
+
+"Sealed" means encrypted. A "given" secret is a value that was supplied with a run or written in a pipeline file. A
+secret can have several values with different rules, such as one per environment. Each value is a row of `secret`.
+"""
 
 from __future__ import annotations
 
@@ -52,8 +56,7 @@ def carry_out(
             _add_key(tx, command.new_key)
             for one in command.secrets:
                 _refuse_unknown_key(tx, one)
-                given = (one.data_key, one.sealed, one.project, one.name, one.version)
-                tx.db.execute(_SEAL_ANEW, given)
+                tx.db.execute(_SEAL_ANEW, (one.data_key, one.sealed, one.project, one.name, one.version))
             tx.db.execute(_FORGET_KEYS)
         case c.KeepGiven():
             _add_key(tx, command.new_key)
@@ -75,7 +78,9 @@ def put(tx: Transaction, secret: SealedSecret, rule: SecretRule, owner: str, new
     known = tx.db.execute(
         "SELECT version FROM secret WHERE project = ? AND name = ?", (secret.project, secret.name)
     ).fetchone()
-    if secret.version != max(0 if known is None else known[0], meta.counted_from(tx.db)) + 1:
+    stored_version = 0 if known is None else known[0]
+    next_version = max(stored_version, meta.counted_from(tx.db)) + 1  # a restore skips versions that may have existed
+    if secret.version != next_version:
         raise PistageError(Code.CONFLICT, f"the secret {secret.name!r} was changed just now", hint="try again")
     if known is None:
         _LIMIT.refuse_unless_room(tx, secret.project, most=limits.SECRETS_MAX)
@@ -94,12 +99,14 @@ def _put_secret(tx: Transaction, command: c.PutSecret) -> None:
     _set(tx, command)
     if command.is_renewal:
         suspensions.renew(tx, *key)
-        # Only repeating a binding vouches for a branch. Adding or dropping one does not.
+        # Renew only the suspended branches that both the old and the new rule name. By adding a branch to the rule or
+        # removing one, the admin does not confirm that it is still the original.
         for repository_id, branch in sorted(suspended & suspensions.branches_of(tx, *key)):
             suspensions.renew_branch(tx, repository_id, branch)
 
 
 def _refuse_unless_new(tx: Transaction, secret: SealedSecret, rule: SecretRule) -> None:
+    """Raise PistageError `conflict` if this value exists, or if a task could get both it and another value."""
     name = name_of_value(secret.name)
     for key, stored in tx.db.execute(_VALUES, (secret.project, name)).fetchall():
         other = codec.from_json_or_none(SecretRule, stored) or SecretRule()

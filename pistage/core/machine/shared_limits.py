@@ -14,7 +14,8 @@ from pistage.errors import Code, PistageError
 from pistage.value import Frozen
 
 _OTHER_PROJECT: Final = "SELECT 1 FROM project WHERE name != ? LIMIT 1"
-# A project from the masters' configuration has no row. It is never lone, because the state does not list the others.
+# Selects a row if ?1 is the only project besides `default`, and no other project has had a run. A project from the
+# masters' configuration has no row in `project`. It never counts as the only one, because others like it may exist.
 _IS_ONLY_ADDED: Final = f"""
 SELECT 1 FROM project WHERE name = ?1 AND NOT EXISTS (SELECT 1 FROM project WHERE name NOT IN (?1, '{DEFAULT_PROJECT}'))
 AND NOT EXISTS (SELECT 1 FROM pipeline WHERE project != ?1)
@@ -35,7 +36,7 @@ class SharedLimit(Frozen):
     def refuse_unless_room(self, tx: Transaction, project: str, *, most: int, more: int = 1) -> None:
         """Raise PistageError `conflict` unless the project may add `more` objects.
 
-        A lone project may use the entire limit.
+        `most` is the cluster-wide limit. If the project is the only one, it may use all of that.
         """
         counts = f"SELECT COUNT(*), COUNT(*) FILTER (WHERE project = ?) FROM {self.rows}"
         total, own = tx.db.execute(counts, (project,)).fetchone()
@@ -45,6 +46,7 @@ class SharedLimit(Frozen):
                 Code.CONFLICT, f"there are {total} {self.things}; a cluster has at most {most}", hint=hint
             )
         share = share_of(most, of_others=total - own, is_lone=own == total and _is_lone(tx, project))
+        # Shares are enforced from the command version that also introduced allow lists.
         if more > 0 and own + more > share and has_allow_list(tx.db):
             message = f"project {project} has {own} {self.things}; its share of the cluster's {most} is {share}"
             raise PistageError(Code.CONFLICT, message, hint=hint)
@@ -59,5 +61,6 @@ def _is_lone(tx: Transaction, project: str) -> bool:
     """Return whether a project is the only one. `default` always exists, so it counts only once it has had a run."""
     if project == DEFAULT_PROJECT:
         return tx.db.execute(_OTHER_PROJECT, (project,)).fetchone() is None
-    is_known = command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE
-    return is_known and tx.db.execute(_IS_ONLY_ADDED, (project,)).fetchone() is not None
+    # Earlier command versions treat only `default` as lone, and every master must decide alike.
+    may_be_lone = command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE
+    return may_be_lone and tx.db.execute(_IS_ONLY_ADDED, (project,)).fetchone() is not None

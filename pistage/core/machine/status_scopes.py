@@ -13,6 +13,7 @@ _OTHERS: Final = """
 SELECT other.status_scope FROM repository AS own JOIN repository AS other ON other.id != own.id AND other.forge != ''
 WHERE own.id = ? AND json_extract(other.spec, '$.url') = json_extract(own.spec, '$.url') COLLATE NOCASE
 """
+# Selects every repository that has the same URL as an older one.
 _LATER_ONES: Final = """
 SELECT id FROM (
   SELECT id, created_at,

@@ -17,10 +17,11 @@ RELEASED_TEXT: Final[Wordings] = {
     ReasonCode.TASK_ENDED: lambda r: f"task {r.task!r}: {r.cause}",
     ReasonCode.ALLOWED_FAILURES: lambda r: f"{r.count} that may fail did: {', '.join(r.tasks)}",
     ReasonCode.NOTHING_RAN: lambda r: (
-        f"no step ran and nothing was reused: {'; '.join(r.causes)}" + f"; and {r.more} more" * bool(r.more)
+        f"no step ran and nothing was reused: {'; '.join(r.causes)}" + (f"; and {r.more} more" if r.more else "")
     )[: limits.REASON_CHARS_MAX],
     ReasonCode.MATRIX_FAILED: lambda r: (
-        f"{len(r.jobs) + r.more} of {r.total} legs failed: {', '.join(r.jobs)}" + f" and {r.more} more" * bool(r.more)
+        f"{len(r.jobs) + r.more} of {r.total} legs failed: {', '.join(r.jobs)}"
+        + (f" and {r.more} more" if r.more else "")
     ),
     ReasonCode.QUEUE_TIMEOUT: lambda r: f"it waited for a place for longer than its queue_timeout of {r.timeout_s:g} s",
     ReasonCode.VOLUMES_LOST: lambda r: f"the volumes that it shares are lost with their agent: {r.cause}",
@@ -33,7 +34,7 @@ RELEASED_TEXT: Final[Wordings] = {
     ReasonCode.REF_CHANGED: lambda r: r.title + (" was reopened" if r.change == "reopened" else f" was {r.change}"),
     ReasonCode.FAIL_FAST: lambda r: f"{r.job!r} failed",
     ReasonCode.RETRYING: lambda r: f"attempt {r.attempt} ended: {r.cause}",
-    ReasonCode.APPROVAL_REJECTED: lambda r: f"rejected by {r.by}{r.comment and ': '}{r.comment}",
+    ReasonCode.APPROVAL_REJECTED: lambda r: f"rejected by {r.by}{': ' if r.comment else ''}{r.comment}",
     ReasonCode.APPROVAL_EXPIRED: lambda _: "nobody approved it in time",
     ReasonCode.COMMIT_NOT_APPROVED: lambda _: "its commit was not approved",
     ReasonCode.ORDER_PENDING: lambda _: "waits for the leader to compare it with the deployments of its environment",
@@ -52,8 +53,11 @@ RELEASED_TEXT: Final[Wordings] = {
     ReasonCode.ROLLBACK_ONLY: lambda r: f"this run only rolls back {r.task!r}",
     ReasonCode.ROLLBACK_FIRST: lambda r: (
         f"superseded in {r.environment!r} by the rollback {r.run}"
-        + f", which needed the slot of this run; deploy it afterwards with `pistage retry {r.retry} --failed`"
-        * bool(r.retry)
+        + (
+            f", which needed the slot of this run; deploy it afterwards with `pistage retry {r.retry} --failed`"
+            if r.retry
+            else ""
+        )
     ),
 }
 

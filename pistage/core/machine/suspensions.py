@@ -8,6 +8,16 @@ A branch that was once protected is suspended while it is not, also for patterns
 branch whose move the Git provider's history does not explain.
 
 Earlier command versions suspend each bound secret instead, in the table `suspension`.
+
+A row of `branch_suspension` is open until `renewed_at` is set. Its `branch` is "" for the whole repository. Its
+`former_id`, which is the parameter `:before` in the SQL, tells the cause:
+
+- "": the branch was deleted, so its name may have been reused.
+- a commit id: the branch moved from that commit to `commit_id` (`:after`), and no recorded push explains it yet.
+- "unprotected": the branch has lost its protection.
+- "unanswered": the Git provider has not confirmed that it is still protected.
+
+Commits that arrived up to `trusted_until` (`:until`) keep their rights.
 """
 
 from __future__ import annotations
@@ -33,6 +43,7 @@ MOVES: Final = "branch_suspension INDEXED BY unconfirmed_move"
 IS_UNCONFIRMED: Final = "repository_id = ?1 AND former_id != '' AND renewed_at IS NULL"
 #: SQL condition: whether a suspension is for a missing protection, or a missing answer about it.
 LACKS_PROTECTION: Final = "(former_id GLOB 'unprotected*' OR former_id GLOB 'unanswered*')"
+# For earlier command versions: suspends each secret whose rule names the repository and the branch.
 _SUSPEND: Final = """
 INSERT INTO suspension (project, secret, repository_id, branch, reason)
 SELECT project, name, :id, :branch, :reason FROM secret
@@ -46,7 +57,8 @@ _OF_BRANCH: Final = "repository_id = :id AND branch = :branch"
 _PROTECT: Final = "INSERT OR IGNORE INTO protected_branch (repository_id, branch) VALUES (:id, :branch)"
 _ANSWER: Final = f"DELETE FROM branch_suspension WHERE {_OPEN} AND former_id = 'unanswered' RETURNING trusted_until"
 _RESUME: Final = f"UPDATE branch_suspension SET renewed_at = :at WHERE {_OPEN} AND {LACKS_PROTECTION}"
-# Each period keeps its own row, so that the commits between two periods keep their rights.
+# Appends the log index to the cause of an ended suspension, so that a new one with that cause gets its own row. The
+# commits between the two suspensions then keep their rights.
 _ARCHIVE: Final = f"""
 UPDATE branch_suspension SET former_id = former_id || ' ' || :index
 WHERE {_OF_BRANCH} AND former_id = :before AND renewed_at IS NOT NULL
@@ -55,17 +67,21 @@ _UNPROTECT: Final = f"""
 DELETE FROM protected_branch WHERE {_OF_BRANCH}
 AND EXISTS (SELECT 1 FROM branch_suspension WHERE {_OPEN} AND former_id = 'unprotected')
 """
+# Selects the secrets that are currently suspended for a branch, by either table.
 _SUSPENDED: Final = f"""
 SELECT project, secret FROM suspension WHERE project = (SELECT project FROM repository WHERE id = :id) AND {_OPEN}
 UNION SELECT project, name FROM secret, branch_suspension
 WHERE project = (SELECT project FROM repository WHERE id = :id) AND {_OPEN} AND former_id = '' AND {NAMES_BRANCH}
 """
+# Whether the branch is the default branch or "", or the rule of a secret or an environment names it exactly.
 _IS_NAMED: Final = f"""
 SELECT branch IN ('', default_branch) OR EXISTS (
   SELECT 1 FROM (SELECT project, rule FROM secret UNION ALL SELECT project, rule FROM environment) AS one
   WHERE one.project = repository.project AND {NAMES_BRANCH})
 FROM repository JOIN (SELECT :id AS repository_id, :branch AS branch) ON id = repository_id
 """
+# Opens a suspension, or reopens one with the same cause. Trust ends at the earliest of :until, the time of the branch's
+# recorded head, and the end that the row already has.
 _SUSPEND_BRANCH: Final = f"""
 INSERT INTO branch_suspension (repository_id, branch, former_id, commit_id, reason, trusted_until, is_named, at)
 VALUES (:id, :branch, :before, :after, :reason, MIN(:until, COALESCE(
@@ -78,6 +94,7 @@ _EXTEND: Final = f"UPDATE branch_suspension SET commit_id = :after WHERE {_OPEN}
 _UNCONFIRMED: Final = f"SELECT branch, former_id, commit_id FROM {MOVES} WHERE {IS_UNCONFIRMED} ORDER BY branch"
 _AWAIT_AGAIN: Final = f"UPDATE {MOVES} SET at = ?2 WHERE {IS_UNCONFIRMED}"
 _CONFIRM: Final = "DELETE FROM branch_suspension WHERE repository_id = ? AND branch = ? AND former_id = ?"
+# Follows the pushes to the ref ?2 of the repository ?1 backwards from the commit ?3.
 _EARLIER: Final = """
 WITH RECURSIVE earlier (id) AS (
   SELECT former_id FROM push WHERE repository_id = ?1 AND ref = ?2 AND commit_id = ?3
@@ -99,33 +116,39 @@ def suspend(tx: Transaction, repository_id: str, ref: str, reason: str, trusted_
     gets an audit log entry.
     """
     if not ref or ref.startswith(BRANCHES):
-        given = {"id": repository_id, "branch": ref.removeprefix(BRANCHES), "reason": reason}
-        before = set(tx.db.execute(_SUSPENDED, given))
+        parameters = {"id": repository_id, "branch": ref.removeprefix(BRANCHES), "reason": reason}
+        before = set(tx.db.execute(_SUSPENDED, parameters))
         if command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE:
-            tx.db.execute(_SUSPEND_BRANCH, given | {"before": "", "after": "", "until": trusted_until, "at": tx.at})
+            tx.db.execute(
+                _SUSPEND_BRANCH, parameters | {"before": "", "after": "", "until": trusted_until, "at": tx.at}
+            )
         else:
-            tx.db.execute(_SUSPEND, given)
-        for project, key in sorted(set(tx.db.execute(_SUSPENDED, given)) - before):
+            tx.db.execute(_SUSPEND, parameters)
+        for project, key in sorted(set(tx.db.execute(_SUSPENDED, parameters)) - before):
             secret = name_of_value(key)
             tx.decide("secrets.suspend", project, secret, repository_id=repository_id, reason=detail_of(reason))
 
 
 def note_protection(tx: Transaction, repository_id: str, branch: str, *, is_protected: bool | None) -> None:
-    """Suspend a branch that was once protected unless it still is, and end that suspension when it is again."""
-    given = {"id": repository_id, "branch": branch, "at": tx.at, "after": "", "until": tx.at - 1}
-    for (until,) in tx.db.execute(_ANSWER, given).fetchall():
-        given["until"] = until
+    """Suspend a branch that was once protected unless it still is, and end that suspension when it is again.
+
+    `is_protected` is None if the Git provider has not answered.
+    """
+    parameters = {"id": repository_id, "branch": branch, "at": tx.at, "after": "", "until": tx.at - 1}
+    # Remove an open "unanswered" suspension. If another takes its place below, trust still ends at the earlier time.
+    for (until,) in tx.db.execute(_ANSWER, parameters).fetchall():
+        parameters["until"] = until
     if is_protected:
-        tx.db.execute(_PROTECT, given)
-        tx.db.execute(_RESUME, given)
-    elif tx.db.execute(f"SELECT 1 FROM protected_branch WHERE {_OF_BRANCH}", given).fetchone():
+        tx.db.execute(_PROTECT, parameters)
+        tx.db.execute(_RESUME, parameters)
+    elif tx.db.execute(f"SELECT 1 FROM protected_branch WHERE {_OF_BRANCH}", parameters).fetchone():
         kind = "unprotected"
         reason = f"branch {branch} lost its protection at the Git provider"
         if is_protected is None:
             kind = "unanswered"
             reason = f"the Git provider has not confirmed that branch {branch} is still protected"
-        tx.db.execute(_ARCHIVE, given | {"before": kind, "index": tx.index})
-        tx.db.execute(_SUSPEND_BRANCH, given | {"before": kind, "reason": reason})
+        tx.db.execute(_ARCHIVE, parameters | {"before": kind, "index": tx.index})
+        tx.db.execute(_SUSPEND_BRANCH, parameters | {"before": kind, "reason": reason})
 
 
 def note_move(tx: Transaction, repository_id: str, move: RefSpan, *, stays_default: bool) -> None:
@@ -137,12 +160,14 @@ def note_move(tx: Transaction, repository_id: str, move: RefSpan, *, stays_defau
     default branch, and a rename changes the default too, so only an admin can have put another branch in its place.
     """
     branch = move.ref.removeprefix(BRANCHES)
-    given = {"id": repository_id, "branch": branch, "before": move.before, "after": move.after}
+    parameters = {"id": repository_id, "branch": branch, "before": move.before, "after": move.after}
     earlier = _earlier_commits(tx, repository_id, branch, move.after)
-    is_explained = move.before in earlier or (stays_default and "" not in earlier)
-    if not is_explained and not tx.db.execute(_EXTEND, given).rowcount:
+    was_created = "" in earlier
+    is_explained = move.before in earlier or (stays_default and not was_created)
+    # If the branch has an open suspension that is not for a deletion, extend that one instead of adding another.
+    if not is_explained and not tx.db.execute(_EXTEND, parameters).rowcount:
         reason = f"the Git provider reports no push that moved branch {branch} from commit {move.before[:7]}"
-        tx.db.execute(_SUSPEND_BRANCH, given | {"reason": reason, "until": tx.at - 1, "at": tx.at})
+        tx.db.execute(_SUSPEND_BRANCH, parameters | {"reason": reason, "until": tx.at - 1, "at": tx.at})
 
 
 def confirm_moves(tx: Transaction, repository_id: str) -> None:
@@ -160,7 +185,7 @@ def await_moves_again(tx: Transaction, repository_id: str) -> None:
 def branches_of(tx: Transaction, project: str, secret: str) -> set[tuple[str, str]]:
     """Return the suspended branches that a secret's rule names, each as a repository id and a branch name.
 
-    Branches that lack their protection are left out, so that rotating a secret does not accept that.
+    Branches that lack their protection are left out, so that rotating a secret does not end their suspension.
     """
     return set(tx.db.execute(_OF_SECRET, (project, secret)))
 
@@ -171,10 +196,10 @@ def renew_branch(tx: Transaction, repository_id: str, branch: str) -> None:
     The records are retained, so that retrying the run of an earlier commit cannot expose a secret. Raises PistageError
     `not_found` if there is no such suspension.
     """
-    given = {"id": repository_id, "branch": branch, "at": tx.at}
-    tx.db.execute(_UNPROTECT, given)  # the admin accepts the branch as it is
+    parameters = {"id": repository_id, "branch": branch, "at": tx.at}
+    tx.db.execute(_UNPROTECT, parameters)  # the admin accepts the branch as it is
     updates = [f"UPDATE {table} SET renewed_at = :at WHERE {_OPEN}" for table in ("branch_suspension", "suspension")]
-    if not sum(tx.db.execute(update, given).rowcount for update in updates):
+    if not sum(tx.db.execute(update, parameters).rowcount for update in updates):
         message = f"branch {branch} is not suspended" if branch else "the repository as a whole is not suspended"
         raise PistageError(Code.NOT_FOUND, message, hint="pistage repo show lists the suspended branches")
 

@@ -21,14 +21,14 @@ def create_tables(db: sqlite3.Connection) -> None:
     Raise PistageError `storage` if this release does not support the schema version.
     """
     if db.execute("SELECT 1 FROM sqlite_master WHERE name = 'meta'").fetchone():
-        for version in range(_known(db) + 1, SCHEMA + 1):
+        for version in range(_supported_version(db) + 1, SCHEMA + 1):
             _run(db, f"migrations/{version}.sql")
     else:
         _run(db, "schema.sql")
     meta.put(db, {"schema": str(SCHEMA)})
 
 
-def _known(db: sqlite3.Connection) -> int:
+def _supported_version(db: sqlite3.Connection) -> int:
     schema = int(meta.get(db, "schema") or 0)
     if schema < _OLDEST:
         raise PistageError(

@@ -6,6 +6,10 @@ reuse key, a digest of the task's inputs.
 
 A record holds only a reference to a run. The record therefore becomes invalid if a user later opens a debug shell in
 that run, and is deleted with the run.
+
+Both kinds are rows of `task_result`: `key` is "" for `paths`, and the reuse key otherwise. For `reuse`, the column
+`file` holds the pipeline's name, and `until` is when the result expires. `task_key` has the reuse key and the input
+digests of each task of a run. In the SQL, `planned` is the matrix if `task` is one of its jobs, and otherwise `task`.
 """
 
 from __future__ import annotations
@@ -30,6 +34,7 @@ _INSERT: Final = """
 INSERT OR REPLACE INTO task_result (repository_id, ref, file, task, run_id, position, commit_id, definitions)
 """
 _RUNS: Final = f"{_INSERT} VALUES (:repository_id, :ref, :file, :task, :run_id, :position, :commit, :definitions)"
+# Copies to :ref the record of the run :relies_on, in which a task that is now skipped has passed.
 _RELIES: Final = f"""{_INSERT}
 SELECT repository_id, :ref, file, task, run_id, position, :commit, :definitions FROM task_result
 WHERE run_id = :relies_on AND task = :task AND key = '' ORDER BY ref LIMIT 1
@@ -38,6 +43,7 @@ _WITH_HEAD: Final = """
 SELECT repository_id, head.commit_id FROM run JOIN head USING (repository_id)
 WHERE run.id = ? AND head.ref = run.git_ref
 """
+# Selects the tasks whose record is neither from the run :retry_of nor from another retry of it.
 _OF_OTHER_RUNS: Final = """
 SELECT task FROM task_result JOIN run ON run.id = run_id
 WHERE (task_result.repository_id, ref, file) = (:repository_id, :ref, :file) AND key = ''
@@ -86,8 +92,10 @@ SELECT result.repository_id, {ref}, result.file, result.task, result.key, result
   '', '[]', result.files_key, result.finished_at, result.agent_id
 """
 _ACCEPT: Final = f"{_COPY.format(ref='reader.git_ref')} {IF_MERGED_RESULTS} AND result.run_id = ?4"
-# Only a verdict is offered. A cache that the ref has stored may come from a commit that is never merged, and may since
-# have been replaced or deleted. A run that is older than its ref may have restored such a cache of the former ref.
+# Copies the result with the key ?3 of the task at ?1 and ?2 to the `IF_MERGED` pseudo-ref. The task must have no
+# artifacts or outputs, so that only the fact that it passed is handed on. A task with a cache is excluded if its ref
+# may have caches of its own: they may come from a commit that is never merged, and may since have been replaced or
+# deleted. The same applies if the run is older than its ref, because it may have restored a cache of the former ref.
 _OFFER: Final = f"""{_COPY.format(ref=f"'{IF_MERGED}' || result.ref")}
 FROM task JOIN run ON run.id = task.run_id JOIN repository ON repository.id = run.repository_id
 JOIN task AS planned ON planned.run_id = task.run_id AND planned.position = COALESCE(task.leg_of, task.position)
@@ -104,7 +112,8 @@ AND NOT ((head.may_have_caches OR run.created_at < head.created_at) AND EXISTS (
 #: SQL expression: whether a step of `task` failed, even if the task itself passed.
 HAS_FAILED_STEP: Final = "EXISTS (SELECT 1 FROM step WHERE attempt_id = task.attempt_id AND step.state = 'failed')"
 # A task that was paused for debugging stores no result, because its files may have been edited. Neither does a run in
-# which a debug shell was opened; that is checked again whenever a result is reused.
+# which a debug shell was opened; that is checked again whenever a result is reused. Neither does a run whose ref was
+# deleted. The sixth column combines these conditions; `note_end` names all columns. ?1 and ?2 identify the task.
 _KEYED: Final = f"""
 SELECT task_key.key, task_key.files, COALESCE(run.repository_id, ''), IIF(run.repository_id IS NULL, '', run.git_ref),
   run.name, run.debugged IS NULL AND NOT EXISTS (SELECT 1 FROM hold WHERE run_id = ?1 AND hold.task = task.name)
@@ -116,6 +125,7 @@ SELECT task_key.key, task_key.files, COALESCE(run.repository_id, ''), IIF(run.re
 FROM task_key JOIN task USING (run_id, position) JOIN run ON run.id = ?1
 WHERE task_key.run_id = ?1 AND task_key.position = ?2 AND task_key.key != '' AND run.is_untrusted IS NULL
 """
+# Stores a reusable result. ?7 and ?8 are the task's run and position, and ?9 is the current time.
 _PASSED: Final = """
 INSERT OR REPLACE INTO task_result
   (repository_id, ref, file, task, key, until, run_id, position, commit_id, definitions, files_key, finished_at,
@@ -142,6 +152,7 @@ FROM task_key JOIN task USING (run_id, position) JOIN run ON run.id = ?1
 WHERE task_key.run_id = ?1 AND task_key.position = ?2 AND NOT COALESCE(run.is_untrusted, 0)
 """
 _WITH_FILES: Final = "DELETE FROM task_result WHERE files_key != '' AND files_key = ?"
+# Deletes all reusable results of the task ?4, in the pipeline ?2 of the project ?1 and the repository ?3.
 _OF_TASK: Final = """
 DELETE FROM task_result INDEXED BY task_result_by_name
 WHERE key != '' AND file = ?2 AND repository_id = ?3 AND task = ?4
@@ -161,9 +172,11 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
     that the new run does not skip. Nothing is recorded for a deleted ref.
 
     Two kinds of run never let a later run skip a task. The retry of an older run must not hide a later failure, and may
-    have undone a later deployment. A manual run has inputs that differ from those of a push.
+    have undone a later deployment. A manual run has inputs that differ from those of a push. Their tasks are
+    `unproven`, and are recorded without `definitions`, so that no later task matches the record.
 
-    `changed` relies on the record to find a failure, so a run of an older commit must not replace it at all.
+    A task with `changed` uses the record to find out whether it last failed. If such a task is unproven and the run is
+    not for the ref's latest commit, the record is therefore not replaced at all.
     """
     if plan.git is None or not plan.fingerprints:
         return
@@ -214,13 +227,13 @@ def note_attempt(tx: Transaction, task: TaskKey, state: State, observed: Observe
         return
     if (row := tx.db.execute(_FAILED, task.id).fetchone()) is None:
         return
-    files_key, *pipeline, has_failed_step = row
+    files_key, project, pipeline, repository_id, has_failed_step = row
     is_unobserved = state is State.SUCCEEDED and observed is None
     if state is State.FAILED or has_failed_step or is_unobserved:
         if files_key:
             tx.db.execute(_WITH_FILES, (files_key,))
         elif has_failed_step:  # require a failed step: any branch without the secrets can get an attempt rejected
-            tx.db.execute(_OF_TASK, (*pipeline, task.name))
+            tx.db.execute(_OF_TASK, (project, pipeline, repository_id, task.name))
         tx.db.execute(_INCOMPLETE, task.id)
 
 
@@ -245,6 +258,7 @@ def note_end(tx: Transaction, task: TaskKey, state: State, observed: ObservedInp
     state = State.FAILED if has_failed_step else state
     if state is State.FAILED:
         tx.db.execute(_WITH_KEY, (key,))
+    # A result is stored only if `_KEYED` allows it (`may_leave`), and the agent has confirmed the expected files.
     if state is not State.SUCCEEDED or not may_leave or observed is None or observed.files != files:
         tx.db.execute(_UNUSED, task.id)
         return

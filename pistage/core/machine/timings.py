@@ -22,7 +22,8 @@ COALESCE(attempt.placed_at, attempt.started_at, attempt.assigned_at), run.queue,
 
 def note_wait(tx: Transaction, event: AttemptWaits) -> None:
     """Record when an attempt stopped waiting for capacity on its agent, such as a pod waiting for a node."""
-    if not event.reason and not event.is_pull and command_version(tx.db) >= versions.METRICS_SINCE:
+    is_wait_over = not event.reason
+    if is_wait_over and not event.is_pull and command_version(tx.db) >= versions.METRICS_SINCE:
         tx.db.execute("UPDATE attempt SET placed_at = ? WHERE id = ?", (event.at, event.attempt_id))
 
 

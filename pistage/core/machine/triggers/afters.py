@@ -1,4 +1,9 @@
-"""Stores `after` triggers, which run a pipeline after other pipelines, and creates each downstream run exactly once."""
+"""Stores `after` triggers, which run a pipeline after other pipelines, and creates each downstream run exactly once.
+
+A row of `after_rule` is the trigger of one downstream pipeline, whose name is its `definition`. `after_pipeline` lists
+the upstream pipelines. When an upstream run finishes, it gets a row in `after_due`, whose `outcome` is "" until the
+downstream run is decided. A rule's `fence` is the log index of its last change, and reveals an outdated command.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +33,7 @@ INSERT INTO after_rule (id, project, definition, owner, fence, created_at, at, s
 VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
 """
 _CHANGE = "UPDATE after_rule SET owner = ?, fence = ?, at = ?, spec = ?, source = ?, known_by = ? WHERE id = ?"
+# Selects the pipelines that run after a given one, except the pipeline whose trigger is being replaced.
 _NEXT = """
 SELECT DISTINCT after_rule.definition FROM after_pipeline JOIN after_rule ON after_rule.id = after_pipeline.after_id
 WHERE after_pipeline.project = ? AND after_pipeline.pipeline = ? AND after_rule.definition <> ?
@@ -72,21 +78,21 @@ def put(tx: Transaction, command: c.PutAfter) -> dict[str, object]:
     Downstream runs that were already triggered, but not created yet, will use the new pipeline file.
     """
     _refuse_circles(tx, command)
-    known = _id_of(tx, command.project, command.definition)
-    _refuse_too_many(tx, command, known)
+    after_id = _id_of(tx, command.project, command.definition)
+    _refuse_too_many(tx, command, after_id)
     content = (codec.to_json(AfterRule, command.rule), command.source, known_by_column(command.known_by))
-    if known is None:
+    if after_id is None:
         head = (command.id, command.project, command.definition, command.owner, tx.index, tx.at, tx.at)
         tx.db.execute(_INSERT, (*head, *content))
-        known = command.id
+        after_id = command.id
     else:
-        tx.db.execute("DELETE FROM after_pipeline WHERE after_id = ?", (known,))
-        tx.db.execute(_CHANGE, (command.owner, tx.index, tx.at, *content, known))
+        tx.db.execute("DELETE FROM after_pipeline WHERE after_id = ?", (after_id,))
+        tx.db.execute(_CHANGE, (command.owner, tx.index, tx.at, *content, after_id))
         tx.has_due_afters = True
     for pipeline in dict.fromkeys(after.pipeline for after in command.rule.afters):
         tx.db.execute(
             "INSERT INTO after_pipeline (project, pipeline, after_id) VALUES (?, ?, ?)",
-            (command.project, pipeline, known),
+            (command.project, pipeline, after_id),
         )
     return {}
 
@@ -96,18 +102,18 @@ def delete(tx: Transaction, command: c.DeleteAfter) -> dict[str, object]:
 
     Downstream runs that the trigger has not created yet are never created.
     """
-    known = _id_of(tx, command.project, command.definition)
-    if known is None:
+    after_id = _id_of(tx, command.project, command.definition)
+    if after_id is None:
         raise PistageError(Code.NOT_FOUND, f"{command.definition!r} comes after nothing", hint="see pistage after ls")
     sql = "SELECT run_id FROM after_due WHERE after_id = ? AND outcome = '' ORDER BY run_id"
-    for (run_id,) in tx.db.execute(sql, (known,)).fetchall():
-        schedule_results.run_ended(tx, schedule_followers.due_key(known, run_id), State.CANCELLED)
+    for (run_id,) in tx.db.execute(sql, (after_id,)).fetchall():
+        schedule_results.run_ended(tx, schedule_followers.due_key(after_id, run_id), State.CANCELLED)
     for sql in (
         "DELETE FROM after_due WHERE after_id = ?",
         "DELETE FROM after_pipeline WHERE after_id = ?",
         "DELETE FROM after_rule WHERE id = ?",
     ):
-        tx.db.execute(sql, (known,))
+        tx.db.execute(sql, (after_id,))
     return {}
 
 
@@ -123,7 +129,7 @@ def fire(tx: Transaction, command: c.FireAfters) -> dict[str, object]:
         row = tx.db.execute(_DUE, (command.after_id, one.after_run)).fetchone()
         if row is None:
             verdicts.append("it was decided before")
-        elif row[4] != command.fence:
+        elif row[4] != command.fence:  # the column is `after_rule.fence`
             verdicts.append("the definition has changed")
         else:
             verdicts.append("")
@@ -136,6 +142,7 @@ def fire(tx: Transaction, command: c.FireAfters) -> dict[str, object]:
 def _decide(
     tx: Transaction, command: c.FireAfters, one: c.AfterFire, draft: Draft | None, row: tuple[object, ...]
 ) -> None:
+    """Create one downstream run, and record the outcome. `draft` is None if planning failed. `row` is from `_DUE`."""
     depth, project, definition, owner, _, source, name, number, is_untrusted, stranger = row
     outcome = _FAILED
     made = None
@@ -176,6 +183,7 @@ def cancel_due(tx: Transaction, placeholder: str, reason: str) -> None:
 
     `placeholder` is the temporary id of that run, from `schedule_followers.due_key`.
     """
+    # The placeholder is `AFTER_ID/UPSTREAM_RUN_ID`.
     tx.db.execute(_DECIDE, (_SKIPPED, None, tx.at, reason, *placeholder.split("/")))
     schedule_results.run_ended(tx, placeholder, State.CANCELLED)
 
@@ -183,18 +191,19 @@ def cancel_due(tx: Transaction, placeholder: str, reason: str) -> None:
 def _refuse_circles(tx: Transaction, command: c.PutAfter) -> None:
     """Reject a trigger that would form a cycle.
 
-    A pipeline that runs after itself, directly or indirectly, would run forever.
+    A pipeline that runs after itself, directly or indirectly, would run forever. The search follows the triggers
+    downstream from the pipeline, and has found a cycle if it reaches one of the pipeline's new upstream pipelines.
     """
     came_from: dict[str, str] = {command.definition: ""}
     waiting = [command.definition]
-    first = {after.pipeline for after in command.rule.afters}
+    upstream = {after.pipeline for after in command.rule.afters}
     while waiting:
         name = waiting.pop()
-        if name in first:
-            chain = [command.definition, name]
-            while name := came_from[name]:
-                chain.insert(1, name)
-            names = " → ".join(chain[1:] if len(chain) > 2 else [command.definition])
+        if name in upstream:
+            chain = [name]
+            while came_from[chain[0]]:  # back to the start, which came from ""
+                chain.insert(0, came_from[chain[0]])
+            names = " → ".join(chain)
             raise PistageError(
                 Code.CONFLICT,
                 f"each would come after the other without end: {names} → {command.definition}",
@@ -207,13 +216,13 @@ def _refuse_circles(tx: Transaction, command: c.PutAfter) -> None:
                 waiting.append(after)
 
 
-def _refuse_too_many(tx: Transaction, command: c.PutAfter, known: str | None) -> None:
-    if known is None:
+def _refuse_too_many(tx: Transaction, command: c.PutAfter, after_id: str | None) -> None:
+    if after_id is None:
         _LIMIT.refuse_unless_room(tx, command.project, most=limits.AFTERS_MAX)
     for after in command.rule.afters:
         (others,) = tx.db.execute(
             "SELECT COUNT(*) FROM after_pipeline WHERE project = ? AND pipeline = ? AND after_id IS NOT ?",
-            (command.project, after.pipeline, known),
+            (command.project, after.pipeline, after_id),
         ).fetchone()
         if others >= limits.AFTERS_OF_PIPELINE_MAX:
             raise PistageError(

@@ -37,7 +37,7 @@ def start(tx: Transaction, command: c.StartBackfill) -> dict[str, object]:
     if last is not None and last.id == new.id:
         return {"is_new": False}
     row = tx.db.execute(_SCHEDULE, (new.schedule_id,)).fetchone()
-    if row is None or row[2] != command.fence:
+    if row is None or row[2] != command.fence:  # the schedule's fence changes whenever the schedule does
         raise PistageError(Code.CONFLICT, "the schedule was changed just now", hint="try again")
     if last is not None and not last.is_over:
         message = f"the backfill by {last.owner} from {last.first_day} to {last.last_day} has not ended"
@@ -51,11 +51,13 @@ def cancel(tx: Transaction, command: c.CancelBackfill) -> dict[str, object]:
     record = backfill_rows.load(tx.db, command.schedule_id)
     if record is None:
         raise PistageError(Code.NOT_FOUND, "the schedule has had no backfill", hint="see pistage schedule show")
+    # A stopped backfill is over, but tasks may still wait for the dates that it has not run. Cancelling it ends that.
     holds_waits = record.state is BackfillState.STOPPED and command_version(tx.db) >= versions.ACCEPTED_RUNS_SINCE
     if holds_waits or not record.is_over:
         reason = f"{command.owner} cancelled the backfill"
         backfill_rows.save(tx, replace(record, state=BackfillState.CANCELLED, reason=reason))
         for scheduled_run in record.running:
+            # If the run has unfinished downstream runs from `after` triggers, cancel those instead.
             for run_id in schedule_followers.unfinished_after(tx, scheduled_run) or [scheduled_run]:
                 if schedule_followers.is_due_key(run_id):
                     afters.cancel_due(tx, run_id, reason)
@@ -67,7 +69,8 @@ def cancel(tx: Transaction, command: c.CancelBackfill) -> dict[str, object]:
 def fire(tx: Transaction, one: c.Fire, draft: Draft | None, source: str) -> str:
     """Apply the leader's decision on a backfill's next scheduled time: create its run, or stop or finish the backfill.
 
-    Return "" if the decision was applied, or else the reason why not.
+    A `one.reason` stops the backfill, and a `draft` of None finishes it. Return "" if the decision was applied, or else
+    the reason why not.
     """
     record = backfill_rows.load(tx.db, one.schedule_id)
     if record is None or not record.has_room or (record.id, record.cursor) != (one.backfill, one.after):

@@ -1,7 +1,7 @@
 """Checks that a trigger may still act on behalf of its creator.
 
 A trigger stops running pipelines once its creator is not an editor of the project. The exception is an
-organization's repository, which outlasts a role that has merely lapsed.
+organization's repository: it keeps running if its creator's role has merely lapsed (see `owners.first_to_stop`).
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ def refusal_of(tx: Transaction, project: str, maker: str, trigger: tuple[Depende
         maker = owners.first_to_stop(tx, project, maker, *trigger)
     if not maker:
         return ""
+    # `maker` is now the user who lacks the role. The message is stored, so its wording depends on the command version.
     is_removed = rows.account_of(tx.db, maker) is None
     is_repository = trigger is not None and trigger[0] is DependentKind.REPOSITORY
     if is_repository and command_version(tx.db) >= versions.ORGANIZATIONS_SINCE:  # views add the remedy

@@ -46,7 +46,7 @@ def kept_when_retrying_failed(tasks: Sequence[RetryCandidate]) -> tuple[str, ...
             "no task of the run has failed, so there is nothing to retry",
             hint="retry the whole run, or start from a task with --from TASK",
         )
-    return _without(tasks, failed)
+    return _kept_when_rerunning(tasks, failed)
 
 
 def kept_when_retrying_from(tasks: Sequence[RetryCandidate], start: str) -> tuple[str, ...]:
@@ -68,7 +68,9 @@ def kept_when_retrying_from(tasks: Sequence[RetryCandidate], start: str) -> tupl
             f"task {start!r} is skipped by the plan, also in a retry",
             hint="submit the pipeline again with other parameters or another start task",
         )
-    return _without(tasks, [*_with_parts(tasks, start), *(task.name for task in tasks if task.state in _FAILED)])
+    return _kept_when_rerunning(
+        tasks, [*_with_parts(tasks, start), *(task.name for task in tasks if task.state in _FAILED)]
+    )
 
 
 def kept_when_rolling_back(
@@ -83,17 +85,19 @@ def kept_when_rolling_back(
     Raise a `conflict` error if the rollback needs artifacts that have been removed. `title` names the earlier run in
     that error.
     """
-    begun = [start, *(task.name for task in tasks if task.leg_of == start)]
-    again = _run_again([replace(task, lacks_files_of=()) for task in tasks], begun)
+    seeds = [start, *(task.name for task in tasks if task.leg_of == start)]
+    # A retry would rebuild removed artifacts, but a rollback must deploy the originals. So their producers are not
+    # rerun for that reason, and the rollback is refused instead.
+    again = _run_again([replace(task, lacks_files_of=()) for task in tasks], seeds)
     repeated = [task for task in tasks if task.name in again]
-    makers = sorted({maker for task in repeated for maker in task.lacks_files_of} - again)
-    if makers:
-        message = f"the artifacts of {makers[0]!r} in {title} were removed, so that run cannot be deployed again"
+    producers = sorted({producer for task in repeated for producer in task.lacks_files_of} - again)
+    if producers:
+        message = f"the artifacts of {producers[0]!r} in {title} were removed, so that run cannot be deployed again"
         raise PistageError(Code.CONFLICT, message, hint="name another run with --to, or revert the commit and push")
-    before = _with_upstream(tasks, {start}) if keeps_failures else set()
+    upstream = _with_upstream(tasks, {start}) if keeps_failures else set()
     kept = []
     for task in tasks:
-        is_kept_failure = task.state in _FAILED and task.name in before
+        is_kept_failure = task.state in _FAILED and task.name in upstream
         if (task.state is State.SUCCEEDED or is_kept_failure) and task.name not in again:
             kept.append(task.name)
     return tuple(kept)
@@ -108,21 +112,26 @@ def kept_when_repeating_rollback(
     """
     if start in kept:
         return tuple(kept)
-    before = _with_upstream(tasks, {start})
+    upstream = _with_upstream(tasks, {start})
     inputs = (
-        name for name in kept_when_rolling_back(tasks, start, title, keeps_failures=keeps_failures) if name in before
+        name for name in kept_when_rolling_back(tasks, start, title, keeps_failures=keeps_failures) if name in upstream
     )
     return tuple(dict.fromkeys((*kept, *inputs)))
 
 
 def also_repeated(tasks: Sequence[RetryCandidate], kept: Sequence[str], start: str | None) -> list[str]:
-    """Return the succeeded tasks and jobs that a partial retry repeats though they follow no failure and no `start`."""
-    begun = [task.name for task in tasks if task.state in _FAILED]
+    """Return the succeeded tasks and jobs that a partial retry reruns although the user would not expect it.
+
+    The user expects the failed tasks, `start` and their dependents. Others rerun, for example, to recreate volumes or
+    removed artifacts. Matrix tasks and calls are left out, because they only stand for their members.
+    """
+    seeds = [task.name for task in tasks if task.state in _FAILED]
     if start:
-        begun += _with_parts(tasks, start)
-    asked = _run_again([replace(task, gang=None, lacks_files_of=()) for task in tasks], begun)
-    others = {*asked, *kept, *(task.leg_of for task in tasks), *(task.called_by for task in tasks)}
-    return [task.name for task in tasks if task.state is State.SUCCEEDED and task.name not in others]
+        seeds += _with_parts(tasks, start)
+    expected = _run_again([replace(task, gang=None, lacks_files_of=()) for task in tasks], seeds)
+    matrices_and_calls = {task.leg_of for task in tasks} | {task.called_by for task in tasks}
+    left_out = {*expected, *kept, *matrices_and_calls}
+    return [task.name for task in tasks if task.state is State.SUCCEEDED and task.name not in left_out]
 
 
 def _with_parts(tasks: Sequence[RetryCandidate], start: str) -> list[str]:
@@ -130,8 +139,9 @@ def _with_parts(tasks: Sequence[RetryCandidate], start: str) -> list[str]:
     return [start, *tasks_within({start}, {task.name: task.leg_of or task.called_by for task in tasks})]
 
 
-def _without(tasks: Sequence[RetryCandidate], begun: Sequence[str]) -> tuple[str, ...]:
-    again = _run_again(tasks, [*begun, *(task.name for task in tasks if task.has_replaced_runs)])
+def _kept_when_rerunning(tasks: Sequence[RetryCandidate], seeds: Sequence[str]) -> tuple[str, ...]:
+    """Return the succeeded tasks that keep their results if the tasks `seeds` are rerun."""
+    again = _run_again(tasks, [*seeds, *(task.name for task in tasks if task.has_replaced_runs)])
     while replaced := _replaced_before(tasks, again):
         again = _run_again(tasks, [*again, *replaced])
     return tuple(task.name for task in tasks if task.state is State.SUCCEEDED and task.name not in again)
@@ -143,8 +153,8 @@ def _replaced_before(tasks: Sequence[RetryCandidate], again: set[str]) -> set[st
     `again` holds the tasks that the retry reruns anyway. A deployment task is returned only if a task in `again`
     depends on it, directly or indirectly, and would otherwise run against the wrong deployed version.
     """
-    before = _with_upstream(tasks, again)
-    return {task.name for task in tasks if task.is_replaced and task.name in before} - again
+    upstream = _with_upstream(tasks, again)
+    return {task.name for task in tasks if task.is_replaced and task.name in upstream} - again
 
 
 def _with_upstream(tasks: Sequence[RetryCandidate], names: set[str]) -> set[str]:
@@ -155,8 +165,8 @@ def _with_upstream(tasks: Sequence[RetryCandidate], names: set[str]) -> set[str]
     return all_needs_of(names, needs)
 
 
-def _run_again(tasks: Sequence[RetryCandidate], begun: Sequence[str]) -> set[str]:
-    """Return all tasks that a retry must rerun if it reruns the tasks in `begun`.
+def _run_again(tasks: Sequence[RetryCandidate], seeds: Sequence[str]) -> set[str]:
+    """Return all tasks that a retry must rerun if it reruns the tasks in `seeds`.
 
     Rerunning a task also requires rerunning:
 
@@ -164,27 +174,27 @@ def _run_again(tasks: Sequence[RetryCandidate], begun: Sequence[str]) -> set[str
     - the tasks that share networks or volumes with it, because the new run gets new networks and empty volumes;
     - the tasks that produced artifacts which it needs and which have since been removed.
     """
-    after: dict[str, list[str]] = {}
+    also_reruns: dict[str, list[str]] = {}
     gangs: dict[str, list[str]] = {}
     gang_of: dict[str, str] = {}
     for task in tasks:
         if task.is_skip_planned:
             continue
         for need in task.needs:
-            after.setdefault(need, []).append(task.name)
-        after.setdefault(task.name, []).extend(task.lacks_files_of)
+            also_reruns.setdefault(need, []).append(task.name)
+        also_reruns.setdefault(task.name, []).extend(task.lacks_files_of)
         if task.leg_of is not None:
-            after.setdefault(task.name, []).append(task.leg_of)
+            also_reruns.setdefault(task.name, []).append(task.leg_of)
         if task.gang is not None:
             gangs.setdefault(task.gang, []).append(task.name)
             gang_of[task.name] = task.gang
 
     def brought_by(name: str) -> Iterator[str]:
-        yield from after.get(name, ())
+        yield from also_reruns.get(name, ())
         yield from gangs.pop(gang_of.get(name, ""), ())  # pop, so that each group of co-located tasks is visited once
 
-    found = set(begun)
-    waiting = deque(begun)
+    found = set(seeds)
+    waiting = deque(seeds)
     while waiting:
         for name in brought_by(waiting.popleft()):
             if name not in found:

@@ -58,7 +58,7 @@ class AttemptTimes(Frozen):
     finished_at: int
     steps: Sequence[tuple[str, int, int]] = ()  # id, start, end
     pauses: Sequence[tuple[int, int]] = ()
-    reported: Sequence[tuple[str, int, int]] = ()  # see `ReportedPhases`
+    reported: Sequence[tuple[str, int, int]] = ()  # phase, start after `started_at`, duration; see `ReportedPhases`
 
 
 def phases_of(
@@ -112,9 +112,12 @@ def _intervals_of(attempt: AttemptTimes, until: int) -> Iterator[PhaseInterval]:
 
     If the agent's clock is off, its times are shifted just enough to lie between the assignment and `until`.
     """
-    if (started_at := attempt.started_at) is None:
+    started_at = attempt.started_at
+    if started_at is None:
         return
-    shift = max(attempt.assigned_at - started_at, min(0, until - attempt.finished_at))
+    shift_to_end_in_time = min(0, until - attempt.finished_at)
+    least_shift = attempt.assigned_at - started_at  # the start must not come before the assignment
+    shift = max(least_shift, shift_to_end_in_time)
     yield PhaseInterval(Phase.SETUP, attempt.assigned_at, min(started_at + shift, until))
     # A newer agent may report phases that this version does not know.
     known = ((Phase(name), started_at + at, ms) for name, at, ms in attempt.reported if name in _RANKS)

@@ -22,5 +22,5 @@ def stays_inside(path: str, target: str) -> bool:
         return False
     depth = path.count("/")
     parts = [part for part in target.split("/") if part not in {"", "."}]
-    ups = next((number for number, part in enumerate(parts) if part != ".."), len(parts))
-    return ups <= depth and ".." not in parts[ups:]
+    leading_dotdots = next((number for number, part in enumerate(parts) if part != ".."), len(parts))
+    return leading_dotdots <= depth and ".." not in parts[leading_dotdots:]

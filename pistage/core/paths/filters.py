@@ -18,9 +18,11 @@ def expression_of_list(patterns: Sequence[str], *, is_whole: bool = False) -> re
 
     The last glob that matches a path decides. If the list starts with an exclusion, all other paths are included.
     """
+    # Start with an expression that matches everything or nothing. Each glob then overrides the expression so far.
     text = ".*" if patterns[0].startswith(NOT) else "(?!)"
     for one in patterns:
         own = expression_of(one.removeprefix(NOT), is_whole=is_whole).pattern
+        # An exclusion means "not this glob, and the earlier ones". An inclusion means "this glob, or the earlier ones".
         text = rf"(?!{own}\Z)(?:{text})" if one.startswith(NOT) else f"{own}|{text}"
     return compile_regex(text, re.DOTALL)
 

@@ -28,9 +28,11 @@ def pattern_for_job(pattern: str, texts: Mapping[str, str]) -> str:
     """
 
     def escaped(found: re.Match[str]) -> str:
-        if not (text := texts.get("_".join(filter(None, found.groups())))):
+        name = "_".join(filter(None, found.groups()))  # `.matrix.os.name` is stored as `os_name`
+        text = texts.get(name)
+        if not text:
             raise PathPatternError(f"has no value for {found[0]}", "give every matrix job a single, non-empty value")
-        return re.sub(r"[*?[]", r"[\g<0>]", text)
+        return re.sub(r"[*?[]", r"[\g<0>]", text)  # a wildcard is literal inside a class: `*` becomes `[*]`
 
     if not MATRIX_VALUE.search(pattern):
         return pattern
@@ -39,8 +41,9 @@ def pattern_for_job(pattern: str, texts: Mapping[str, str]) -> str:
     try:
         if text.startswith("/"):
             raise PathPatternError("is absolute", "write it from the root of the repository")
-        path = clean_pattern(f"./{text}")
+        path = clean_pattern(f"./{text}")  # with `./`, a leading `!` is not rejected
     except PathPatternError as error:
         raise PathPatternError(f"becomes {shortened(text)!r}, which {error}", error.hint) from None
-    # Globs have no escape character, and `[!]` starts a negated class. The reversed range `z-a` matches nothing.
+    # A leading `!` from a value must be escaped, or it would make an exclusion. Globs have no escape character, and
+    # `[!]` would start a negated class. `[z-a!]` matches only `!`, because the reversed range `z-a` is empty.
     return sign + ("**" if path == "." else re.sub("^!", "[z-a!]", path))

@@ -14,7 +14,9 @@ from typing import Final
 from pistage.core.bounded_cache import compile_regex
 
 _SPECIAL: Final = re.compile(r"[*?\[]")
+#: A character class such as `[abc]` or `[!a-z]`. The groups are the negation and the members, which may start with `]`.
 _CLASS: Final = re.compile(r"\[(!?)(\]?[^\]/]*)\]")
+#: One member of a class: a range with its two ends, or a single character.
 _MEMBER: Final = re.compile(r"(.)-(.)|(.)", re.DOTALL)
 _ANY: Final = "**"
 
@@ -32,10 +34,10 @@ class Selection:
         self.starts: Sequence[str] = tuple(map(root_of, clean))
         #: The directories and files that must be scanned, recursively, to find all matches.
         self.roots: Sequence[str] = _outermost(self.starts)
-        self._wanted = _expression(_text(pattern) for pattern in clean)
-        self._unwanted = _expression(_text(pattern) for pattern in unwanted)
+        self._wanted = _expression(_translate(pattern) for pattern in clean)
+        self._unwanted = _expression(_translate(pattern) for pattern in unwanted)
         self._has_unwanted = bool(unwanted)
-        self._way = _expression((part for pattern in clean for part in _ways(pattern)), is_whole=True)
+        self._parents = _expression((part for pattern in clean for part in _parent_expressions(pattern)), is_whole=True)
 
     def takes(self, path: str) -> bool:
         """Return whether the file or directory `path` is selected."""
@@ -45,7 +47,7 @@ class Selection:
         """Return whether `directory` may contain a selected file, and so must be scanned."""
         if self._unwanted.fullmatch(directory) is not None:
             return False
-        return self._wanted.fullmatch(directory) is not None or self._way.fullmatch(directory) is not None
+        return self._wanted.fullmatch(directory) is not None or self._parents.fullmatch(directory) is not None
 
 
 def matches_in_full(patterns: Iterable[str], name: str) -> bool:
@@ -53,7 +55,7 @@ def matches_in_full(patterns: Iterable[str], name: str) -> bool:
 
     Unlike for files, a match of a parent directory does not count.
     """
-    texts = (_text(pattern) for pattern in patterns if pattern)
+    texts = (_translate(pattern) for pattern in patterns if pattern)
     return bool(name) and _expression(texts, is_whole=True).fullmatch(name) is not None
 
 
@@ -62,7 +64,7 @@ def expression_of(pattern: str, *, is_whole: bool) -> re.Pattern[str]:
 
     Unless `is_whole` is set, it also matches everything below a matching directory.
     """
-    return _expression([_text(pattern)], is_whole=is_whole)
+    return _expression([_translate(pattern)], is_whole=is_whole)
 
 
 def root_of(pattern: str) -> str:
@@ -78,14 +80,18 @@ def leaves(pattern: str) -> bool:
 
 
 def _clean(pattern: str) -> str:
+    """Normalize a glob to a relative one. The base directory itself becomes "", which matches everything."""
     path = posixpath.normpath(pattern).lstrip("/")
     return "" if path == "." else path
 
 
 def _outermost(paths: Iterable[str]) -> tuple[str, ...]:
+    """Return the paths that are not inside another of `paths`. The path "" is the base directory, and contains all."""
     kept: list[str] = []
+    # Sorted by components, the paths inside a directory come right after it.
     for path in sorted(set(paths), key=lambda one: one.split("/") if one else []):
-        if not kept or not (kept[-1] == "" or f"{path}/".startswith(f"{kept[-1]}/")):
+        is_inside_previous = bool(kept) and (kept[-1] == "" or f"{path}/".startswith(f"{kept[-1]}/"))
+        if not is_inside_previous:
             kept.append(path)
     return tuple(kept)
 
@@ -95,11 +101,14 @@ def _expression(texts: Iterable[str], *, is_whole: bool = False) -> re.Pattern[s
 
     Unless `is_whole` is set, everything inside a matching directory matches too.
     """
-    known = dict.fromkeys(texts)
-    return compile_regex(f"(?:{'|'.join(known)})" + ("" if is_whole else "(?:/.*)?") if known else r"(?!)", re.DOTALL)
+    alternatives = dict.fromkeys(texts)
+    if not alternatives:
+        return compile_regex(r"(?!)", re.DOTALL)  # matches nothing
+    anything_below = "" if is_whole else "(?:/.*)?"
+    return compile_regex(f"(?:{'|'.join(alternatives)})" + anything_below, re.DOTALL)
 
 
-def _text(pattern: str) -> str:
+def _translate(pattern: str) -> str:
     """Translate a glob to a regular expression."""
     if not pattern:
         return ".+"
@@ -108,16 +117,16 @@ def _text(pattern: str) -> str:
         repeats_any = part == _ANY and parts[-1:] == [_ANY]  # `**/**` means the same as `**`
         if not repeats_any:
             parts.append(part)
-    pieces = [""]
+    pieces = [""]  # the expressions for the directories before, between and after each `**`
     for part in parts[:-1]:
         if part == _ANY:
             pieces.append("")
         else:
-            pieces[-1] += f"{_name(part)}/"
-    return _apart(pieces, "(?:[^/]+/)*") + (".+" if parts[-1] == _ANY else _name(parts[-1]))
+            pieces[-1] += f"{_translate_component(part)}/"
+    return _join_with_wildcard(pieces, "(?:[^/]+/)*") + (".+" if parts[-1] == _ANY else _translate_component(parts[-1]))
 
 
-def _ways(pattern: str) -> Iterable[str]:
+def _parent_expressions(pattern: str) -> Iterable[str]:
     """Yield regular expressions for the directories that must be entered to find the files that match the glob
     `pattern`.
 
@@ -126,19 +135,20 @@ def _ways(pattern: str) -> Iterable[str]:
     parts = pattern.split("/")
     yield ""
     for count in range(1, len(parts)):
-        if _ANY in parts[:count]:
-            yield _text("/".join(parts[: parts.index(_ANY) + 1])) + "(?:/.*)?"
+        if _ANY in parts[:count]:  # every directory below a `**` may lead to a match
+            yield _translate("/".join(parts[: parts.index(_ANY) + 1])) + "(?:/.*)?"
             return
-        yield _text("/".join(parts[:count]))
+        yield _translate("/".join(parts[:count]))
 
 
-def _name(part: str) -> str:
+def _translate_component(part: str) -> str:
     """Translate one path component of a glob to a regular expression."""
-    pieces = [""]
+    pieces = [""]  # the expressions before, between and after each `*`
     at = 0
     while at < len(part):
-        if (found := _CLASS.match(part, at)) is not None and found[2]:
-            pieces[-1] += _one_of(found[2], is_other=bool(found[1]))
+        found = _CLASS.match(part, at)
+        if found is not None and found[2]:  # a `[` without members or without its `]` is an ordinary character
+            pieces[-1] += _translate_class(found[2], is_negated=bool(found[1]))
             at = found.end()
             continue
         if part[at] == "*":
@@ -146,10 +156,10 @@ def _name(part: str) -> str:
         else:
             pieces[-1] += "[^/]" if part[at] == "?" else re.escape(part[at])
         at += 1
-    return _apart(pieces, "[^/]*")
+    return _join_with_wildcard(pieces, "[^/]*")
 
 
-def _apart(pieces: Sequence[str], between: str) -> str:
+def _join_with_wildcard(pieces: Sequence[str], between: str) -> str:
     """Build the regular expression for a glob such as `a*b*c`, avoiding catastrophic backtracking.
 
     `pieces` holds the regular expressions for `a`, `b` and `c`, and `between` is the regular expression for `*`. Each
@@ -159,14 +169,17 @@ def _apart(pieces: Sequence[str], between: str) -> str:
     first, *others = pieces
     if not others:
         return first
-    return first + "".join(f"(?>{between}?{piece})" for piece in others[:-1] if piece) + between + others[-1]
+    # The `?` makes the wildcard lazy, and the atomic group `(?>…)` keeps its first match.
+    middle = "".join(f"(?>{between}?{piece})" for piece in others[:-1] if piece)
+    return first + middle + between + others[-1]
 
 
-def _one_of(members: str, *, is_other: bool) -> str:
-    """Translate a glob character class to a regular expression, negated if `is_other`. A reversed range is empty."""
+def _translate_class(members: str, *, is_negated: bool) -> str:
+    """Translate a glob character class to a regular expression, negated if `is_negated`. A reversed range is empty."""
+    # A single character is treated as a range from itself to itself.
     ranges = [(found[1] or found[3], found[2] or found[3]) for found in _MEMBER.finditer(members)]
     text = "".join(f"{re.escape(first)}-{re.escape(last)}" for first, last in ranges if first <= last)
     if not text:
-        return "[^/]" if is_other else "(?!)"
-    negation = "^" if is_other else ""
+        return "[^/]" if is_negated else "(?!)"
+    negation = "^" if is_negated else ""
     return f"(?!/)[{negation}{text}]"

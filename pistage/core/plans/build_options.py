@@ -64,7 +64,8 @@ def build_options(build: Build, workdir: str, env: Mapping[str, str]) -> BuildOp
     """Resolve a build's options. `env` has the step's variables and secrets."""
     secrets = {name: env[variable] for name, variable in build.secrets}
     logins = dict(_login(one, env) for one in build.logins)
-    # The caller of an action may supply a line of `args`, which must not turn a password into an argument.
+    # Hide the secrets and passwords from here on. An entry of `args` without a value takes it from `env`, and the
+    # caller of an action could use that to turn a password into a build argument.
     private = {*dict(build.secrets).values(), *(one.password for one in build.logins)}
     env = {name: value for name, value in env.items() if name not in private}
     context = workspace_path(workdir, _text(build.context, env))
@@ -124,7 +125,8 @@ def checked_tag(name: str) -> str:
     """Return the name of an image to build, with its host in lower case."""
     rest = without_registry(name)
     if re.fullmatch(NAME_AND_TAG, rest):
-        with suppress(PistageError):  # `shop:feature/login` seems to have a bad host, but has a bad tag
+        # For a bad host, raise the general error below: in `shop:feature/login`, the real mistake is in the tag.
+        with suppress(PistageError):
             return name if rest == name else f"{registry_host(registry_of(name))}/{rest}"
     hint = "write [REGISTRY/]NAME[:TAG], with NAME in lower case and only letters, digits, '_', '.' and '-' in TAG"
     raise PistageError(Code.INVALID, f"{_quoted(name)} is not a valid image tag", hint=hint)
@@ -202,7 +204,8 @@ def _pairs(
 
 def _login(login: BuildLogin, env: Mapping[str, str]) -> tuple[str, RegistryAuth]:
     # As `docker login` does, accept a URL or the name of a repository.
-    host = _text(login.registry, env).strip().rpartition("://")[2].partition("/")[0]
+    without_scheme = _text(login.registry, env).strip().rpartition("://")[2]
+    host = without_scheme.partition("/")[0]
     username = _text(login.username, env).strip()
     if not username:
         raise PistageError(Code.INVALID, "the user name of a login is empty", hint="set 'username'")

@@ -9,7 +9,8 @@ from typing import Final
 from pistage.core.plans.plan import Step, StepSecret, Task
 from pistage.core.plans.secrets import ID_TOKEN
 
-#: Follows the owner in the name of a built image that the masters store. Any other exists only on its agent.
+#: The tag of an unpushed image is its owner followed by its digest (see `builds.built_owner`). This is appended to the
+#: owner if the masters store the image. Without it, the image exists only on the agent that built it.
 STORED: Final = "0"
 #: The prefix of the artifacts that hold images. No pipeline can use such a name.
 IMAGE_ARTIFACT: Final = ".image-"
@@ -44,7 +45,10 @@ def content_secrets(task: Task) -> list[str]:
 
 
 def layers_prefix(task: Task) -> str:
-    """Return the start of the `files_hash` of the layer caches that a task may read and write."""
+    """Return the start of the `files_hash` of the layer caches that a task may read and write.
+
+    Layers can contain secrets, so tasks share a layer cache only if they get the same secrets with the same values.
+    """
     secrets = content_secrets(task)
     if any(name.startswith(ID_TOKEN) for name in secrets):  # what such a token grants depends on its ref and task
         return f"{LAYERS_KEY}{OWN_REF}-{short_hash(secrets, task.deploys, task.name)}"

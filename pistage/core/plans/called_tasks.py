@@ -1,7 +1,7 @@
 """Gives the tasks of a called pipeline their names and their storage in the calling run.
 
 If the items of a call are known only during the run, the plan has templates: the tasks of one item with the label `*`.
-The state machine copies them for each item.
+The state machine copies them for each item. An "item" is one combination of matrix values of a call with a matrix.
 """
 
 from __future__ import annotations
@@ -33,7 +33,11 @@ def renamed(task: Task, rename: Callable[[str], str], change: Callable[[LateText
 
 
 def written_in(call: str, text: LateText, *, reads_item: bool = False) -> LateText:
-    """Mark an expression as written in the pipeline of `call`. What a caller has passed in keeps its own mark."""
+    """Record in a runtime expression, and in those nested in it, that it was written in the pipeline of `call`.
+
+    An expression that already names a call was passed in by a caller, and is left unchanged. `reads_item` means that
+    the expression gets the matrix values of its item.
+    """
     if text.call is not None:
         return text
     inner = {name: written_in(call, one, reads_item=reads_item) for name, one in text.late.items()}
@@ -57,14 +61,19 @@ def with_private_storage(task: Task, call: str, volumes: Sequence[Volume], netwo
 
 
 def copy_for_item(template: Task, item: int, names: Mapping[str, str], values: str) -> Task:
-    """Copy a template for `item`, whose matrix values are the JSON `values`. `names` has the name of each copy."""
+    """Copy a template for `item`, whose matrix values are the JSON `values`.
+
+    `names` maps the name of each template to the name of its copy. Other names stay unchanged.
+    """
 
     def bound(text: LateText) -> LateText:
+        """Give a runtime expression the item's values as `.matrix`, and point it at the copy of its call."""
         given = dumps({"matrix": loads(values), **loads(text.given)}) if text.reads_item else text.given
         inner = {name: bound(one) for name, one in text.late.items()}
-        return replace(text, call=text.call and names.get(text.call, text.call), given=given, late=inner)
+        call = names.get(text.call, text.call) if text.call else text.call
+        return replace(text, call=call, given=given, late=inner)
 
     task = renamed(template, lambda name: names.get(name, name), bound)
-    called_by = task.called_by and names.get(task.called_by, task.called_by)
+    called_by = names.get(task.called_by, task.called_by) if task.called_by else task.called_by
     variants = tuple(copy_for_item(one, item, names, values) for one in task.variants)
     return replace(task, called_by=called_by, is_template=False, item=item, variants=variants)

@@ -40,7 +40,10 @@ def member_name(call: str | None, name: str) -> str:
 
 
 def free_name(name: str, taken: Container[str], endings: Collection[str] = ("",)) -> str:
-    """Return the name for a matrix job or item, with a number if it is taken with any of the `endings`."""
+    """Return an unused name for a matrix job or item: `name`, or else `name (2)`, `name (3)` and so on.
+
+    A name counts as used if `taken` contains it followed by any of the `endings`.
+    """
     free = name
     number = 2
     while any(free + ending in taken for ending in endings):

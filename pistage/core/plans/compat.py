@@ -91,7 +91,7 @@ def _of_github(git: GitFacts, own: Mapping[str, str]) -> dict[str, str | None]:
         "GITHUB_BASE_REF": pull.base if pull else "",
         "GITHUB_EVENT_NAME": EVENTS[GitEvent.PULL_REQUEST if pull else git.event][0],
         "GITHUB_HEAD_REF": pull.branch if pull else "",
-        "GITHUB_JOB": own.get("PISTAGE_TASK", "").partition(":")[0],
+        "GITHUB_JOB": own.get("PISTAGE_TASK", "").partition(":")[0],  # without the label of a matrix job
         "GITHUB_REF": f"{pull.ref}/merge" if pull else git.ref,
         "GITHUB_REF_NAME": f"{pull.number}/merge" if pull else git.tag or git.branch,
         "GITHUB_REF_TYPE": "tag" if git.tag else "branch",
@@ -108,6 +108,7 @@ def _of_github(git: GitFacts, own: Mapping[str, str]) -> dict[str, str | None]:
 
 
 def _of_gitlab(git: GitFacts, own: Mapping[str, str]) -> dict[str, str | None]:
+    """Return GitLab's variables. The slug follows its rule: lower case, `-` for other characters, at most 63 long."""
     pull = git.pull_request if git.is_of_pull_request else None
     ref = pull.branch if pull else git.tag or git.branch
     return {

@@ -19,8 +19,9 @@ def tests_of(
     These are the tasks that need it, directly or indirectly. The search ends at the other `deployments`, so a release
     can still be promoted to production after staging has moved on.
 
-    `callers` maps each called task to its call. A call that contains a deployment is no test, and stands for its
-    last tasks.
+    `callers` maps each called task to its call. A call that contains a deployment is never returned. It normally needs
+    all its members, but here it needs only its last ones. Otherwise the search could bypass a later deployment within
+    the call, and reach the tasks after the call.
     """
     callers = callers or {}
     calls = {call for name in deployments for call in calls_around(name, callers)}
@@ -32,4 +33,5 @@ def tests_of(
     for call in calls:
         members = [one for one in needs.get(call, ()) if callers.get(one) == call]
         last_members[call] = [one for one in members if one not in followed]
-    return dependents_of([deployment], {**needs, **last_members}, lambda name: name not in deployments) - calls
+    dependents = dependents_of([deployment], {**needs, **last_members}, may_pass=lambda name: name not in deployments)
+    return dependents - calls

@@ -16,7 +16,8 @@ from typing import Final
 from pistage.core.plans.plan import Network, Task, Volume
 from pistage.core.values.nodes import shortened
 
-_NON_ASCII: Final = r"[^\x00-\xa0]"  # the equivalent range takes milliseconds to compile
+# Any character above U+00A0. It is written as a negation, because the positive range takes milliseconds to compile.
+_NON_ASCII: Final = r"[^\x00-\xa0]"
 _WORD: Final = r"[A-Za-z0-9_][A-Za-z0-9_.+-]*"
 # Only a port may follow a colon before a slash: Podman's libraries read `dir:some/path` as a directory of the host.
 _REGISTRY: Final = rf"(?:{_WORD}|\[[0-9A-Fa-f:.]+\])(?::[0-9]+)?"
@@ -41,6 +42,7 @@ class Alphabet(Enum):
         "[REGISTRY/]NAME[:TAG][@DIGEST]",
     )
     USER = (rf"{_ACCOUNT}(?::{_ACCOUNT})?", "a name or a number, optionally with a group, as in 1000:1000")
+    # The ranges `!-<` and `>-~` are printable ASCII without the space and `=`.
     VARIABLE = (rf"(?:[!-<>-~]|{_NON_ASCII})+", "a name without spaces or '='")
 
     def __init__(self, pattern: str, expected: str) -> None:
@@ -75,6 +77,7 @@ def _is_placeholder(task: Task, image: str) -> bool:
 
 
 def _strings_of(task: Task) -> Iterator[tuple[str, Alphabet, str]]:
+    """Yield each string to check as (its description for messages, its alphabet, the string)."""
     for mount in (mount for container in task.containers for mount in container.mounts):
         yield "the mount source", Alphabet.MOUNT_PATH if mount.kind == "bind" else Alphabet.NAME, mount.source
         yield "the mount target", Alphabet.MOUNT_PATH, mount.target

@@ -25,7 +25,7 @@ def text_of(content: bytes, label: str) -> str:
     Raise `ValueError` if the content is too long or not UTF-8. `label` names the value at the start of the error
     message.
     """
-    if len(content) > limits.INPUT_VALUE_BYTES_MAX + 1:
+    if len(content) > limits.INPUT_VALUE_BYTES_MAX + 1:  # the final newline does not count
         raise ValueError(f"{label} has more than {limits.INPUT_VALUE_BYTES_MAX} bytes: keep data in a file")
     try:
         return _LAST_NEWLINE.sub("", content.decode())
@@ -86,8 +86,8 @@ def _mentions(step: Step, name: str) -> bool:
 
 def _variable(name: str, content: bytes) -> str:
     if not NAME.fullmatch(name):
-        said = f"the file {name!a} in ${ENV} is not a valid variable name"
-        raise ValueError(f"{said}: start with a letter, followed by letters, digits and '_'")
+        problem = f"the file {name!a} in ${ENV} is not a valid variable name"
+        raise ValueError(f"{problem}: start with a letter, followed by letters, digits and '_'")
     label = f"the variable '{name}' in ${ENV}"
     if _RESERVED.match(name):
         raise ValueError(f"{label} is reserved: Pistage sets variables with such names")

@@ -18,7 +18,7 @@ from pistage.errors import Code, PistageError
 #: The prefix of the input names that denote single files.
 FILE: Final = "the file "
 _ATTRIBUTES: Final = ".gitattributes"
-_SUBMODULE: Final = "160000"
+_SUBMODULE: Final = "160000"  # the mode with which a submodule's line starts; a line is `MODE TYPE HASH<TAB>PATH`
 # Suffixes that bound the sorted range of a path itself, and of everything below it. "0" follows "/" in ASCII.
 _AT_OR_BELOW: Final = (("", "\0"), ("/", "0"))
 _AT_ONCE: Final = 5_000  # lines per call, limited because the call holds the GIL
@@ -75,7 +75,7 @@ class CommitFiles:
         return tuple(term[0] for term in terms if self._is_empty(term))
 
     def _is_empty(self, term: tuple[str, ...]) -> bool:
-        if term in self._digests:
+        if term in self._digests:  # a known digest tells without any matching
             self._empty[term] = self._digests[term] == _hashed(())
         elif term not in self._empty:
             self._empty[term] = not self._selects_a_file(term)
@@ -218,7 +218,7 @@ def named_files(digests: Mapping[str, str]) -> dict[str, str]:
     """
     groups = {path: [path] for path in digests}
     depth = max((path.count("/") for path in digests), default=0)
-    while len(groups) > _NAMED_MAX and depth:
+    while len(groups) > _NAMED_MAX and depth:  # at the depth 2, `a/b/c/file` joins the group `a/b/**`
         merged: defaultdict[str, list[str]] = defaultdict(list)
         for path in sorted(digests):
             names = path.split("/")

@@ -21,7 +21,7 @@ RUN_VARIABLE: Final = re.compile(r"PISTAGE_(?:(?:RUN|GIT)_\w+|ATTEMPT|FENCE|AGEN
 PARAMETER_VARIABLE: Final = re.compile(rf"\b{PARAMETER_PREFIX}[A-Z0-9_]+")
 _VARIABLE: Final = re.compile(r"\b(?:PISTAGE|GITHUB|GITLAB|CI)_[A-Z_]+\b")
 _COMMENT: Final = re.compile(r"^[ \t]*#.*", re.MULTILINE)
-_APART: Final = "move that to a task without 'reuse', and pass files to it as artifacts"
+_SEPARATE_TASK_HINT: Final = "move that to a task without 'reuse', and pass files to it as artifacts"
 
 
 class Obstacle(NamedTuple):
@@ -34,23 +34,23 @@ class Obstacle(NamedTuple):
 def obstacles_of(task: Task) -> Iterator[Obstacle]:
     """Yield the reasons why a task must always run instead of reusing a result, such as that it deploys."""
     if task.deploys is not None:
-        yield Obstacle("it has 'retires'" if task.is_retirement else "it has 'deploys'", _APART)
+        yield Obstacle("it has 'retires'" if task.is_retirement else "it has 'deploys'", _SEPARATE_TASK_HINT)
     if task.wait is not None:
         yield Obstacle("it has 'wait'", "move 'wait' to a task of its own, and list that in 'needs'")
     if task.approval is not None:
-        yield Obstacle("it has 'approve'", _APART)
+        yield Obstacle("it has 'approve'", _SEPARATE_TASK_HINT)
     if any(one.name.startswith(ID_TOKEN) for one in task.secret_uses()):
-        yield Obstacle("it has 'id_tokens'", _APART)
+        yield Obstacle("it has 'id_tokens'", _SEPARATE_TASK_HINT)
     if task.has_build:
         yield Obstacle("it builds an image, which a reused result would not contain", "rely on the layer cache")
     if task.has_publish:
-        yield Obstacle("it has 'publish', and a tag may have moved since an earlier run", _APART)
+        yield Obstacle("it has 'publish', and a tag may have moved since an earlier run", _SEPARATE_TASK_HINT)
     if task.has_docker:
         yield Obstacle(
             "it has 'docker', and the images that it starts are unknown", "use 'services', or remove 'reuse'"
         )
     if any(one.name.startswith(PROVIDER_TOKEN) for one in task.secret_uses()):
-        yield Obstacle("it has 'provider_token'", _APART)
+        yield Obstacle("it has 'provider_token'", _SEPARATE_TASK_HINT)
     if any(one.mounts for one in task.containers):
         hint = "use 'artifacts', 'files' and 'cache'; move the pipeline's 'volumes' to the tasks that need them"
         yield Obstacle("it mounts a volume or a host directory, whose contents are unknown", hint)
@@ -67,7 +67,7 @@ def obstacle_of_action(name: str) -> Obstacle:
     """Explain that a task cannot reuse an earlier result because it calls the action `name`, which declares side
     effects.
     """
-    return Obstacle(f"the action '{name}' has effects, which a reused result would skip", _APART)
+    return Obstacle(f"the action '{name}' has effects, which a reused result would skip", _SEPARATE_TASK_HINT)
 
 
 def absent_parameters(task: Task, names: Iterable[str]) -> list[str]:

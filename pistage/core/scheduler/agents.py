@@ -12,7 +12,7 @@ from pistage.core.plans.plan import Resources
 from pistage.core.wording import is_low_disk
 from pistage.value import Mutable, field
 
-#: Ranks agents for a task; the lowest score is the best.
+#: Ranks agents for a task; the lowest score is the best. Its parts are a rank, the load, and the agent's id for ties.
 Score = tuple[int, float, str]
 
 
@@ -154,7 +154,9 @@ class AgentLoad(Mutable, kw_only=False):
             used.cpus_milli / max(whole.cpus_milli, 1),
             used.memory_bytes / max(whole.memory_bytes, 1),
         )
-        rank = 2 * (whole.gpus > 0 and not want.gpus) + (self.projects is None)
+        wastes_gpus = whole.gpus > 0 and not want.gpus
+        is_shared = self.projects is None
+        rank = (2 if wastes_gpus else 0) + (1 if is_shared else 0)
         return (rank, fill if placing == "spread" else -fill, self.info.id)
 
     def obstacles(self, want: Resources, task: TaskId | None, *, is_pinned: bool = False) -> Iterator[str]:

@@ -9,6 +9,16 @@ isolated, each project offers its first band, and these take turns regardless of
 A task for which no agent has capacity is passed over, so that small tasks fill the gaps that large ones leave. After
 `KEEP_AFTER_MS`, an agent is reserved for such a task until enough of it is free. The same applies within a project's
 quota.
+
+Terms in the identifiers:
+
+- A band has the queued tasks of one project, user, queue and priority.
+- A shape stands for the tasks of a project that have the same requirements on an agent. It is "blocked" while no agent
+  has room for them, and "due" if one of them may have become placeable since the last pass.
+- A gate is the concurrency group that tasks must pass.
+- A line is a queue of the tasks that have the same band, shape and gate.
+- To "keep" an agent or a quota is to reserve it for a starving task.
+- `view.held` has the shapes that a project's quota holds back.
 """
 
 from __future__ import annotations
@@ -75,7 +85,7 @@ def decide(view: View, now: int, *, most: int = PLACED_AT_ONCE_MAX) -> Decision:
     if now >= view.keeping_due:
         view.keeping_due = now + _KEEP_LOOK_EVERY_MS
         _forget_refusals(view, now)
-        placements += _place_on_short_agents(view, now, most - len(placements))
+        placements += _place_on_low_disk_agents(view, now, most - len(placements))
         _keep_agents_for_starving_tasks(view, now)
         _keep_quota_for_starving_tasks(view, now)
     view.due.update(dict.fromkeys(view.held.released()))
@@ -88,7 +98,8 @@ def decide(view: View, now: int, *, most: int = PLACED_AT_ONCE_MAX) -> Decision:
         entry = view.entry(task_at(line.first))
         assert entry is not None, "a task in a waiting line is queued"
         agent = line.shape.best(view.fleet, line.band.queue.placing, entry.task.tried_on)
-        # An agent that handed the task back is worse than one where it failed.
+        # `best` avoids the agents on which the task was tried. If it still chose the one that handed the task back,
+        # choose again and avoid only that one, since an agent on which the task failed is better.
         if agent is not None and agent.info.id == entry.task.returned_by:
             agent = line.shape.best(view.fleet, line.band.queue.placing, {agent.info.id})
         if agent is None:
@@ -109,7 +120,8 @@ def _preferred(view: View, entry: QueuedTask, line: WaitingLine, best: AgentLoad
         return best
     want = line.shape.demand.resources
     placing = line.band.queue.placing
-    return last if last.score(want, placing)[:-1] == best.score(want, placing)[:-1] else best
+    is_as_good = last.score(want, placing)[:-1] == best.score(want, placing)[:-1]  # without the agents' ids
+    return last if is_as_good else best
 
 
 def _placed(view: View, entry: QueuedTask, agent: AgentLoad, now: int) -> Placement:
@@ -133,6 +145,11 @@ class _Turns:
     Tasks with the same project, user, queue and priority form a group (`Band`). The groups take turns, and heaps track
     which group is next. To save time, a group's tasks are sorted only when the group gets a turn, which most groups
     rarely do.
+
+    There are three levels of heaps: the projects, the bands of each project, and the lines of each band. Unless
+    projects are isolated, all bands are under the project "". An entry is a sort key, a serial number that breaks ties,
+    and the item. The key of a project or band is its "turn": (negated level, the user's share, when it was last
+    served). Placements make keys stale, so an entry's key is checked and renewed when it reaches the top.
     """
 
     def __init__(self, view: View, now: int) -> None:
@@ -215,6 +232,7 @@ class _Turns:
         return None
 
     def _due_in(self, band: Band) -> list[tuple[Place, int, WaitingLine]]:
+        """Build the heap of a band's lines whose shapes are due and not blocked."""
         due = self._view.due
         # Discard the task groups (shapes) that the project's quota blocks, so that other bands do not check them again.
         if band.project.quota.limits_resources:
@@ -249,6 +267,7 @@ class _Turns:
 
 
 def _place_on_kept_agents(view: View, now: int) -> list[Placement]:
+    """Place each starving task whose reserved agent has room now, and end the reservations that are no longer valid."""
     placements = []
     for task, agent_id in list(view.fleet.kept.items()):
         entry = view.entry(task)
@@ -281,7 +300,7 @@ def _forget_refusals(view: View, now: int) -> None:
             view.take(TaskQueued(replace(entry.task, refused_by=frozenset())), now)
 
 
-def _place_on_short_agents(view: View, now: int, most: int) -> list[Placement]:
+def _place_on_low_disk_agents(view: View, now: int, most: int) -> list[Placement]:
     """Assign tasks to agents that are low on disk space, if the runs of these tasks have volumes there.
 
     Such agents normally take no work. The exception lets a run finish, which deletes its volumes and frees space. A
@@ -369,7 +388,8 @@ def _could_run(view: View, shape: Shape) -> bool:
 
     The task must be within its project's quota, and a suitable agent must exist.
     """
-    is_within = shape.project.quota.has_room((0, 0, 0), amounts_of(shape.demand.resources))
+    nothing_reserved = (0, 0, 0)
+    is_within = shape.project.quota.has_room(nothing_reserved, amounts_of(shape.demand.resources))
     return is_within and _has_agent(view, shape)
 
 

@@ -108,7 +108,8 @@ def _shortage(view: View, line: WaitingLine, count: int, gangs: set[tuple[str, s
     agent of a task that was already counted. The set `gangs` remembers, across calls, the groups of tasks that share an
     agent.
     """
-    followers = begun = 0
+    followers = 0
+    begun = 0
     for run_id, position in map(task_at, islice(line, min(count, examined))):
         if run_id in view.gates.begun:
             begun += 1
@@ -135,9 +136,10 @@ def _shortage(view: View, line: WaitingLine, count: int, gangs: set[tuple[str, s
 
 
 def _open_lines(view: View, shape: Shape) -> Iterator[WaitingLine]:
+    """Yield the lines of `shape` whose first task no concurrency limit holds back."""
     for key in shape.bands:
         band = view.bands[key]
-        may_begin = view.gates.is_open(band, _UNGROUPED)
+        may_begin = view.gates.is_open(band, _UNGROUPED)  # whether the band's queue and project allow another run
         for gate, line in band.lines[shape].items():
             if (may_begin or gate.is_begun) and view.gates.is_open(band, gate):
                 yield line
@@ -161,6 +163,6 @@ def _let_through(gates: RunLimits, line: WaitingLine, most: int, begun: list[str
                 return count
             gates.hold(run_id, band.queue.name, gate.group, band.project.name)
             begun.append(run_id)
-            if band.is_untrusted or band.is_backfill:
+            if band.is_untrusted or band.is_backfill:  # the limits count such runs separately
                 gates.apart.add(run_id)
     return most

@@ -73,7 +73,7 @@ class Explanation(Frozen):
                 "no agent has registered (`pistage agent token` adds one; an agent's log shows why it has "
                 "not connected)"
             )
-        if not all(one.reasons for one in self.agents):
+        if any(not one.reasons for one in self.agents):  # some agent could take the task
             return "waits for its turn" if self.turn is None else _position_text(self.turn)
         text = _obstacles_text(self.agents)
         return text + _SHARED if self.is_colocated and not self.is_placeable else text
@@ -108,6 +108,7 @@ class Explainer:
     def __init__(self, view: View, now: int) -> None:
         self._view = view
         self._now = now
+        # The results of `_obstacles_on_agents`, by shape. A task for which an agent is reserved has its own entry.
         self._obstacles: dict[tuple[Shape, TaskId | None], tuple[tuple[Obstacles, ...], bool]] = {}
         # Keyed by `id(band)`; the value keeps the band alive, so that the id stays unique.
         self._standings: dict[int, tuple[Band, tuple[int, float, int]]] = {}
@@ -134,6 +135,7 @@ class Explainer:
         )
 
     def _obstacles_on_agents(self, shape: Shape, task: TaskId | None) -> tuple[tuple[Obstacles, ...], bool]:
+        """Return the obstacles on each agent that the project may use, and whether any agent could run the task."""
         found = []
         is_placeable = False
         agents = filter(shape.project.may_use, self._view.fleet.agents.values())
@@ -163,9 +165,10 @@ class Explainer:
         return list(agent.obstacles(shape.demand.resources, task, is_pinned=shape.pin is not None))
 
     def _holds(self, entry: QueuedTask) -> list[str]:
+        """Return the reasons for the wait that do not depend on an agent."""
         task = entry.task
         line = entry.line
-        if line is None:
+        if line is None:  # the task joins a line only after its retry delay
             return [f"retries in {max(0.0, (task.ready_at - self._now) / 1000):.1f} s"]
         holds = [] if self._view.gates.is_open(line.band, line.gate) else self._reached_limits(task, line)
         shape = line.shape
@@ -185,13 +188,15 @@ class Explainer:
         queue = line.band.queue
         project = line.band.project
         holds = []
-        if (slot := task.slot) is not None and not gates.slots.count_free(slot.group, slot.limit):
+        slot = task.slot
+        if slot is not None and not gates.slots.count_free(slot.group, slot.limit):
             holders = {one.holder for one in gates.slots.groups[slot.group].values()}
             taken = f"{len(holders)} of {gates.slots.limit_of(slot.group, slot.limit)} slots taken"
             holds.append(f"concurrency group {slot.group.partition('/')[2]}: {taken} ({_named(holders)})")
-        if line.gate.is_begun:
+        if line.gate.is_begun:  # the remaining limits apply only to runs that have not started
             return holds
-        if line.gate.group is not None and len(runs := gates.groups.get(line.gate.group, set())) >= task.group_limit:
+        runs = set[str]() if line.gate.group is None else gates.groups.get(line.gate.group, set())
+        if line.gate.group is not None and len(runs) >= task.group_limit:
             group = line.gate.group.partition("/")[2]
             holds.append(f"concurrency group {group}: {len(runs)} of {task.group_limit} running ({_named(runs)})")
         elif task.is_backfill and line.gate.group in gates.awaited:
@@ -206,6 +211,11 @@ class Explainer:
         return holds
 
     def _turn(self, entry: QueuedTask) -> QueuePosition | None:
+        """Estimate a task's position in the queue.
+
+        Ahead of it are the earlier tasks of its own band (`before`), and all tasks of more urgent bands. A band of the
+        same urgency takes turns with its own, so it adds `before` tasks, and one more if that band goes first.
+        """
         line = entry.line
         if line is None:
             return None
@@ -228,7 +238,7 @@ class Explainer:
             if other_level > level:
                 ahead[whose] += length
             elif other_level == level:  # bands of one level take turns
-                ahead[whose] += min(length, before + is_first)
+                ahead[whose] += min(length, before + 1 if is_first else before)
         behind = own.owner if before else None
         if ahead:
             [(whose, count)] = ahead.most_common(1)

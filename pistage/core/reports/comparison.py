@@ -29,6 +29,7 @@ def is_conclusive(same: Mapping[str, _Summary], succeeded: Container[str]) -> bo
             return False
         if summary["tests"]["failed"] or summary["tests"].get("is_incomplete"):
             return False
-        if summary.get("split", {}).get("jobs", 1) != len(same):  # a job has no summary
+        job_count = summary.get("split", {}).get("jobs", 1)
+        if job_count != len(same):  # the summary of some job is missing
             return False
     return bool(same)

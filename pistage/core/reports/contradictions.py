@@ -1,4 +1,4 @@
-"""Contradictions: what the reports of a successful attempt hold against that success."""
+"""Contradictions: signs in an attempt's reports that it should not have succeeded, such as failed tests."""
 
 from __future__ import annotations
 
@@ -27,6 +27,7 @@ class Contradiction(TypedDict):
     names: list[str]
 
 
+#: For each code: the noun for what it counts, and a template in which `{}` becomes the count with the first names.
 _TEXTS: Final[dict[str, tuple[str, str]]] = {
     ContradictionCode.FAILED_TESTS: (
         "test",

@@ -22,8 +22,12 @@ _MARKS_BYTES_MAX: Final = 64 << 20  # total for all source files, at one byte pe
 _BLOCKS_MAX: Final = 500_000  # code blocks in Go profiles
 _TEXT_LINE_BYTES_MAX: Final = 1 << 16
 _BASES_MAX: Final = 100  # <source> elements of a report
-_KNOWN, _COVERED = 0b01, 0b11  # so that marks merge with a bitwise or
+# Each source line has a one-byte "mark": 0 if it is not executable, or one of these. They merge with a bitwise or.
+_KNOWN = 0b01  # executable, but not covered
+_COVERED = 0b11
+# A block of a Go profile, such as `a/b.go:10.2,12.16 3 1`. Captures its place, its statements and its hits.
 _GO: Final = re.compile(rb"(.+:\d+\.\d+,\d+\.\d+) (\d{1,9}) (\d{1,20})")
+# A line record of lcov, such as `DA:12,3`. Captures the line number and the hits.
 _LCOV: Final = re.compile(rb"DA:(\d{1,8}),(-?\d{1,20})")
 
 
@@ -65,19 +69,26 @@ class CoverageReport:
 
     def namesakes(self) -> list[ToolPath]:
         """Return the source files whose name occurs in several reports, and which may therefore be the same."""
-        reports = Counter(name for name, _ in {(posixpath.basename(one.path), one.report) for one in self._marks})
-        return [one for one in self._marks if reports[posixpath.basename(one.path)] > 1]
+        names_and_reports = {(posixpath.basename(one.path), one.report) for one in self._marks}
+        report_counts = Counter(name for name, _ in names_and_reports)
+        return [one for one in self._marks if report_counts[posixpath.basename(one.path)] > 1]
 
     def merge_files(self, resolve: Callable[[ToolPath], str | None]) -> list[str]:
-        """Merge the namesakes that resolve to the same file. Return the unresolved paths, which stay separate."""
+        """Merge the namesakes that resolve to the same file. Return the unresolved paths, which stay separate.
+
+        If a path does not resolve but its report states source directories, it is merged with the same path of other
+        reports that state the same directories.
+        """
         unresolved = set()
         for named in self.namesakes():
-            if (path := resolve(named)) is None and not named.bases:
+            path = resolve(named)
+            if path is None and not named.bases:
                 unresolved.add(named.path)
                 continue
             file = ToolPath(named.path, bases=named.bases) if path is None else ToolPath(path)
             marks = self._marks.pop(named)
             known = self._marks.get(file, b"")
+            # As integers, the marks of all lines merge in one bitwise or.
             merged = int.from_bytes(marks, "little") | int.from_bytes(known, "little")
             self._marks[file] = bytearray(merged.to_bytes(max(len(marks), len(known)), "little"))
         return sorted(unresolved)
@@ -126,7 +137,7 @@ class CoverageReader:
             self._format.feed(data)
             return
         self._head += data
-        if len(self._head.lstrip()) >= 8:
+        if len(self._head.lstrip()) >= 8:  # enough for a byte-order mark and `mode:`
             self._begin()
 
     def close(self) -> None:
@@ -139,8 +150,9 @@ class CoverageReader:
             raise ReportError("lists no lines of code")
 
     def _begin(self) -> None:
-        begin = self._head.removeprefix(b"\xef\xbb\xbf").lstrip()
-        if begin.startswith((b"<", b"\xff\xfe", b"\xfe\xff")):
+        """Detect the format from the buffered first bytes, and pass them to its parser."""
+        begin = self._head.removeprefix(b"\xef\xbb\xbf").lstrip()  # without UTF-8's byte-order mark
+        if begin.startswith((b"<", b"\xff\xfe", b"\xfe\xff")):  # a tag, or a byte-order mark of UTF-16
             self._format = _Xml(self._report)
         elif begin.startswith(b"mode:"):
             self._format = _GoProfile(self._report)
@@ -171,21 +183,22 @@ class _Xml:
     def close(self) -> None:
         self._events.close()
 
-    def _begin(self, name: str, about: Mapping[str, str]) -> None:
+    def _begin(self, name: str, attributes: Mapping[str, str]) -> None:
         if not self._open and name not in {"coverage", "report"}:
             raise ReportError(f"is XML, but not Cobertura, JaCoCo or Clover: it starts with <{truncate_end(name, 40)}>")
-        self._open.append((name, about))
-        match name, [above for above, _ in self._open[:2]]:
+        self._open.append((name, attributes))
+        outermost = [element for element, _ in self._open[:2]]  # the root and its child, which tell the formats apart
+        match name, outermost:
             case "line", _:
-                self._line(about)
+                self._line(attributes)
             case _, [_, "testproject"]:  # Clover lists the lines of the tests themselves here
                 self._file = None
-            case "file", [_, "project"]:
-                self._file = about.get("path") or about.get("name", "")
-            case "sourcefile", ["report", _]:  # inside a package, which may be nested in groups
+            case "file", [_, "project"]:  # Clover
+                self._file = attributes.get("path") or attributes.get("name", "")
+            case "sourcefile", ["report", _]:  # JaCoCo: inside a package, which may be nested in groups
                 self._file = "/".join(one.get("name", "") for _, one in self._open[1:])
-            case "class", ["coverage", below] if below != "project":
-                self._file = about.get("filename") or about.get("name", "")
+            case "class", ["coverage", below] if below != "project":  # Cobertura
+                self._file = attributes.get("filename") or attributes.get("name", "")
 
     def _end(self, name: str) -> None:
         self._open.pop()
@@ -197,14 +210,15 @@ class _Xml:
         if self._open[-1][0] == "source":
             self._source = (self._source + text)[:PATH_CHARS_MAX]
 
-    def _line(self, about: Mapping[str, str]) -> None:
-        number = about.get("number") or about.get("nr") or about.get("num", "")
+    def _line(self, attributes: Mapping[str, str]) -> None:
+        number = attributes.get("number") or attributes.get("nr") or attributes.get("num", "")
         # Clover also lists the first line of each method, and for Java it has true and false counts for a condition
         # instead of one count.
         is_line_number = number.isdecimal() and len(number) < 9
-        if self._file is not None and is_line_number and about.get("type") != "method":
-            hits = next((about[key] for key in ("hits", "ci", "count") if key in about), None)
-            counts = [about.get("truecount", ""), about.get("falsecount", "")] if hits is None else [hits]
+        if self._file is not None and is_line_number and attributes.get("type") != "method":
+            hits = next((attributes[key] for key in ("hits", "ci", "count") if key in attributes), None)
+            counts = [attributes.get("truecount", ""), attributes.get("falsecount", "")] if hits is None else [hits]
+            # The counts are compared as text: one that is empty, zero or -1 means that the line is not covered.
             is_covered = any(count.strip("0") not in {"", "-1"} for count in counts)
             self._report.mark(self._file, int(number), is_covered=is_covered)
 

@@ -10,17 +10,25 @@ from pistage.value import Frozen
 
 PATH_CHARS_MAX: Final = 500
 _LINE: Final = r"(?P<line>[1-9]\d{0,8})"
+# Each pattern for a frame follows an example of the lines that it matches.
+# tests/test_cart.py:18: AssertionError
 _PYTEST: Final = re.compile(rf"^(?P<file>[^\s>][^\n:]*\.py):{_LINE}:(?: |$)", re.MULTILINE)
+# File "tests/test_cart.py", line 18, in test_total
 _PYTHON: Final = re.compile(rf'^ *File "(?P<file>[^\n"]+\.py)", line {_LINE}, in ', re.MULTILINE)
+# at total (file:///app/cart.test.ts:18:5). Vitest writes an arrow, U+276F, instead of "at".
 _JAVASCRIPT: Final = re.compile(
     rf"^[ \t]*(?:at|\u276f) (?:[^\n(]* \(|async )?(?:file://)?(?P<file>[^\s(][^\n():]*\.[cm]?[jt]sx?):{_LINE}:\d+\)?$",
     re.MULTILINE,
 )
+# The path of a test file, such as cart.test.ts, __tests__/a/cart.js or test/cart.js.
 _JAVASCRIPT_TEST: Final = re.compile(r"[._-](?:test|spec)\.\w+$|(?:^|/)(?:__tests__/|tests?/[^/]+$)")
+# at app//com.shop.CartTest.total(CartTest.java:18)
 _JVM: Final = re.compile(
     rf"^[ \t]*at (?:\S*/)?(?P<class>[\w.$]+)\.[^\n.(]+\((?P<file>\w+\.(?:java|kt|scala|groovy)):{_LINE}\)", re.MULTILINE
 )
+# /src/shop/cart_test.go:18 +0x1d
 _GO_PANIC: Final = re.compile(rf"^\t(?P<file>/[^\n:]+_test\.go):{_LINE}(?: \+0x|$)", re.MULTILINE)
+# cart_test.go:18: got 2, want 3
 _GO_LOG: Final = re.compile(rf"^[ \t]*(?P<file>[\w.-]+_test\.go):{_LINE}: ", re.MULTILINE)
 
 
@@ -51,11 +59,20 @@ def _in_python(text: str, group: str) -> FailurePlace | None:
 
 
 def _is_in_module(file: str, group: str) -> bool:
-    """Return whether the path and the dotted name agree, as far as both go back from the module's name."""
+    """Return whether `file` is the module in the dotted name `group`, which may continue with class names.
+
+    Both are compared backward from the module's name, until either ends. For example, `/app/tests/test_cart.py` matches
+    `tests.test_cart.TestTotal`, but not `unit.test_cart.TestTotal`.
+    """
     parts = file.removesuffix(".py").replace(".", "/").split("/")
     names = group.split(".")
-    ends = (names[: at + 1] for at, name in enumerate(names) if name == parts[-1])
-    return any(all(map(str.__eq__, reversed(parts), reversed(module))) for module in ends)
+    for index, name in enumerate(names):
+        if name != parts[-1]:
+            continue
+        module = names[: index + 1]
+        if all(in_path == in_name for in_path, in_name in zip(reversed(parts), reversed(module), strict=False)):
+            return True
+    return False
 
 
 def _in_javascript(text: str) -> FailurePlace | None:
@@ -67,7 +84,8 @@ def _in_javascript(text: str) -> FailurePlace | None:
 def _in_jvm(text: str, group: str) -> FailurePlace | None:
     """Return the innermost frame in the test's own class."""
     for frame in _JVM.finditer(text):
-        if (name := frame["class"].partition("$")[0]) == group.partition("$")[0]:
+        name = frame["class"].partition("$")[0]  # the outer class of `Outer$Inner`
+        if name == group.partition("$")[0]:
             package = name.rpartition(".")[0].replace(".", "/")
             return FailurePlace(file=posixpath.join(package, frame["file"]), line=int(frame["line"]), package=package)
     return None
@@ -83,8 +101,9 @@ def _in_go(text: str, group: str) -> FailurePlace | None:
     places = {(one["file"], int(one["line"])) for one in _GO_LOG.finditer(text)}
     if len({file for file, _ in places}) != 1:
         return None
+    has_one_line = len(places) == 1
     file, line = places.pop()
-    return FailurePlace(file=file, line=None if places else line, package=group)
+    return FailurePlace(file=file, line=line if has_one_line else None, package=group)
 
 
 def _place(frame: re.Match[str]) -> FailurePlace:

@@ -3,6 +3,9 @@
 There is no standard for the format. Tests are counted as their own tool counts them, as far as the file shows: from
 child elements, from attributes, and from the totals of the suite. A test that fails and then also fails in teardown
 counts once; it has both a failure and an error or, with pytest, a separate element for each.
+
+Whether two elements with the same name are tries of one test depends on their whole suite. Tests are therefore buffered
+until their suite ends, and counted only then. Throughout, `about` holds the attributes of an XML element.
 """
 
 from __future__ import annotations
@@ -27,12 +30,14 @@ NAME_CHARS_MAX: Final = 300
 MESSAGE_CHARS_MAX: Final = 500
 TEXT_CHARS_MAX: Final = 4_000
 _TIME_MAX_S: Final = 1e9
-_HELD_MAX: Final = 50_000  # tests buffered until their suite ends; larger suites are counted in batches
+_BUFFERED_MAX: Final = 50_000  # tests buffered until their suite ends; larger suites are counted in batches
 _SUITES: Final = frozenset({"testsuite", "testsuites"})
 _FAILED: Final = frozenset({"failure", "error"})
 #: Values of the attributes `status` and `result` that mean failure. Some tools write no other sign of it.
-_SAID_FAILED: Final = frozenset({"fail", "failed", "failure", "error", "timeout", "timedout", "panicked", "aborted"})
-_SAID_SKIPPED: Final = frozenset(
+_FAILED_STATUSES: Final = frozenset(
+    {"fail", "failed", "failure", "error", "timeout", "timedout", "panicked", "aborted"}
+)
+_SKIPPED_STATUSES: Final = frozenset(
     {"notrun", "disabled", "suppressed", "skip", "skipped", "ignored", "pending", "untested"}
 )
 #: CTest reports tests that it could not start as skipped, with these messages, but counts them as failed.
@@ -74,6 +79,7 @@ class JUnitResults(Mutable, kw_only=False):
     is_incomplete: bool = False  # a report is missing or was only partly read
     #: Receives the attributes of each suite, and its tests.
     on_suite: Callable[[Mapping[str, str], Sequence[ReportedTest]], None] | None = None
+    # A heap of (duration, negated position among the tests, name), with the first one to drop on top.
     _slowest: list[tuple[float, int, str]] = field(default_factory=list)
     _outcomes: list[ReportOutcomes] = field(default_factory=lambda: [ReportOutcomes()])  # by report
     _path: str = ""  # of the current report
@@ -100,11 +106,12 @@ class JUnitResults(Mutable, kw_only=False):
 
     def merge_reruns(self) -> None:
         """Count a test once if one report repeats it from another. Call this once, after the last report."""
-        repeated = set()
-        fixed = set()
+        # Both hold values of `FailedTest.origin`.
+        repeated = set()  # failures in a rerun, which the first report has already counted
+        fixed = set()  # failures in the first report of tests that passed in a rerun
         for test, first, again, has_passed in reruns_in(self._outcomes):
             if has_passed:
-                self.passed -= 1
+                self.passed -= 1  # it is added again below, only once even if several reruns passed
                 fixed.add((first, test))
             else:
                 repeated.add((again, test))
@@ -117,8 +124,10 @@ class JUnitResults(Mutable, kw_only=False):
         """Add one test to the totals."""
         time_s = seconds_in(test.time)
         self.time_s += time_s
-        if test.identity and (test.has_failed or not test.is_skipped):
-            (self.outcomes.failed if test.has_failed else self.outcomes.passed).append(test.identity)
+        if test.identity and test.has_failed:
+            self.outcomes.failed.append(test.identity)
+        elif test.identity and not test.is_skipped:
+            self.outcomes.passed.append(test.identity)
         if test.has_failed:
             self.failed += test.stands_for
             if len(self.failures) < FAILURES_MAX:
@@ -161,7 +170,7 @@ class ReportedTest(Mutable, kw_only=False):
     """The result of one test, as parsed from one XML element."""
 
     name: str
-    identity: int = 0  # hash of the full test name
+    identity: int = 0  # hash of the full test name, or 0 for a failure of a whole suite
     time: str = ""
     group: str = ""  # the attribute `classname`
     file: str = ""
@@ -230,6 +239,7 @@ class JUnitReader:
 
     @contextmanager
     def _counting_at_error(self) -> Iterator[None]:
+        """If parsing fails, count the buffered tests, and any unfinished element that has already shown a failure."""
         try:
             yield
         except ReportError:
@@ -240,7 +250,7 @@ class JUnitReader:
             raise
 
     def _begin(self, name: str, about: Mapping[str, str]) -> None:
-        if self._may_be_empty is None:
+        if self._may_be_empty is None:  # this is the root element
             self._may_be_empty = name in _SUITES and not _Suite(about).number("tests")
             self._is_of_jest = about.get("name") == "jest tests"
             self._reports.outcomes.suite = about.get("name", "")
@@ -252,12 +262,14 @@ class JUnitReader:
         elif self._tests:
             self._begin_in(self._tests[-1], name, about)
         elif name in _FAILED and len(self._suites) > 1:  # the suite itself failed to load or set up
-            self._hold(test := ReportedTest(name=_title(suite.about)))
+            test = ReportedTest(name=_title(suite.about))
+            self._buffer(test)
             self._begin_in(test, name, about)
         suite.shows_failure |= name in _FAILED or name in _REPEATED
         suite.is_of_go |= name == "property" and about.get("name") == "go.version"
 
     def _begin_in(self, test: ReportedTest, name: str, about: Mapping[str, str]) -> None:
+        """Apply a child element of a test, such as <failure> or <skipped>."""
         if name in _FAILED and not test.has_failed:  # only the first of several failures is shown
             test.fail(about, is_error=name == "error")
             self._failures += test.has_failed
@@ -276,7 +288,7 @@ class JUnitReader:
         elif name == "testcase":
             test = self._tests.pop()
             test.has_failed |= test.is_said_to_fail
-            self._hold(test)
+            self._buffer(test)
         elif name in _SUITES:
             suite = self._suites.pop()
             self._count(suite)
@@ -291,9 +303,9 @@ class JUnitReader:
         if self._in_failure is not None:
             self._in_failure.text.write(text)
 
-    def _hold(self, test: ReportedTest) -> None:
+    def _buffer(self, test: ReportedTest) -> None:
         suite = self._suites[-1]
-        if len(suite.tests) >= _HELD_MAX:
+        if len(suite.tests) >= _BUFFERED_MAX:
             self._count(suite)
         suite.tests.append(test)
         suite.shows_failure |= test.has_failed
@@ -324,6 +336,7 @@ def _tests_of(suite: _Suite, *, is_of_jest: bool) -> Iterator[ReportedTest]:
         has_tries = counted != elements
     else:  # Maven counts only the tests of its last rerun, so its count can be below the number of distinct names
         has_tries = counted is not None and len({one.identity for one in suite.tests}) <= counted < elements
+    # If the suite's total covers all failed elements, each is a final failure, and not a try that was repeated.
     counts_failures = suite.number("failures") is None or suite.failures >= sum(one.has_failed for one in suite.tests)
     by_name: defaultdict[int, list[ReportedTest]] = defaultdict(list)
     for test in suite.tests:
@@ -332,7 +345,8 @@ def _tests_of(suite: _Suite, *, is_of_jest: bool) -> Iterator[ReportedTest]:
             same[-1].is_torn_down = True
             continue
         is_retry = has_tries and bool(same)
-        if is_retry and not (counts_failures and same[-1].has_failed):  # a counted failure was final
+        follows_final_failure = is_retry and counts_failures and same[-1].has_failed
+        if is_retry and not follows_final_failure:
             same.pop()
             test.is_repeated = True
         same.append(test)
@@ -360,7 +374,7 @@ def _tests_of_go(suite: _Suite) -> Iterator[ReportedTest]:
     for test in suite.tests:
         tries[test.identity].append(test)
     for same in tries.values():
-        best = min(same, key=lambda one: (one.is_skipped, one.has_failed))
+        best = min(same, key=lambda one: (one.is_skipped, one.has_failed))  # a pass, else a failure, else a skip
         best.is_repeated = any(one.has_failed for one in same)
         yield best
 
@@ -377,8 +391,8 @@ def _test_of(about: Mapping[str, str], suite: _Suite) -> ReportedTest:
         group=about.get("classname", ""),
         file=about.get("file", ""),
         line=line,
-        is_said_to_fail=not statuses.isdisjoint(_SAID_FAILED),
-        is_skipped=not statuses.isdisjoint(_SAID_SKIPPED),
+        is_said_to_fail=any(status in _FAILED_STATUSES for status in statuses),
+        is_skipped=any(status in _SKIPPED_STATUSES for status in statuses),
     )
 
 

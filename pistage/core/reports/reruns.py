@@ -29,6 +29,7 @@ def reruns_in(reports: Sequence[ReportOutcomes]) -> Iterator[tuple[int, int, int
     A report repeats an older and larger one of its directory if all its tests failed there, as with `pytest --lf`.
     So do the reports of one Java class and its nested classes, among which Surefire divides the tries.
     """
+    # Smallest first, so that larger reports overwrite them below. On a tie, the newer wins, then the one read first.
     by_size = sorted(range(len(reports)), key=lambda at: (reports[at].count, reports[at].written_ns, -at))
     # For each failed test of a directory, the largest report in which it failed.
     failed_in = {(reports[at].directory, test): at for at in by_size for test in reports[at].failed}
@@ -49,7 +50,7 @@ def reruns_in(reports: Sequence[ReportOutcomes]) -> Iterator[tuple[int, int, int
 class _Repeat(NamedTuple):
     test: int
     first: int  # the index of the report in which the test failed
-    again: int
+    again: int  # the index of the report that repeats it
     has_passed: bool
 
 

@@ -26,6 +26,7 @@ class SourcePaths:
         self._roots = roots
         self._files = set(files)
         self._workdirs = {self.relative(one) for one in workdirs}
+        # Lists the file a/b/c.py under "a/b/c.py", "b/c.py" and "c.py".
         self._by_ending: defaultdict[str, list[str]] = defaultdict(list)
         for file in self._files:
             parts = file.split("/")
@@ -35,11 +36,15 @@ class SourcePaths:
     def relative(self, *parts: str) -> str:
         """Join and normalize a path, and make it relative if it is inside the workspace."""
         path = posixpath.normpath(posixpath.join(*parts))
-        return next((posixpath.relpath(path, root) for root in self._roots if f"{path}/".startswith(f"{root}/")), path)
+        for root in self._roots:
+            if f"{path}/".startswith(f"{root}/"):
+                return posixpath.relpath(path, root)
+        return path
 
     def in_directory(self, base: str, path: str) -> str:
         """Resolve a path from `base` if the file exists there, and otherwise from the workspace."""
-        return near if (near := self.relative(base, path)) in self._files else self.relative(path)
+        from_base = self.relative(base, path)
+        return from_base if from_base in self._files else self.relative(path)
 
     def resolve(self, named: ToolPath) -> str | None:
         """Return the path in the workspace, or None if it is unknown which file is meant.
@@ -55,11 +60,15 @@ class SourcePaths:
         matches = self._by_ending.get(path, [])
         if named.package is not None:
             return _in_package(matches, named.package, nearest)
-        for bases in (named.bases, *([one] for one in nearest), workdirs, ["."]):
-            if found := {self.relative(base, path) for base in bases} & self._files:
+        # The first group of bases that has the file decides. Several different files in one group are ambiguous.
+        groups: list[Sequence[str]] = [named.bases, *([one] for one in nearest), workdirs, ["."]]
+        for bases in groups:
+            found = {self.relative(base, path) for base in bases} & self._files
+            if found:
                 return _only(list(found))
         if matches:
             return _in_package(matches, None, nearest)
+        # No such file exists. Use the report's first base, if it has one, unless that leads outside the workspace.
         stated = self.relative(*named.bases[:1], path)
         return path if leaves(stated) else stated
 
@@ -75,12 +84,24 @@ class SourcePaths:
 
 
 def _in_package(matches: Sequence[str], package: str | None, bases: Sequence[str]) -> str | None:
-    """Choose among the files below the first base that has any, by the end of the package's name."""
-    for prefix in (*(f"{base}/" for base in bases), ""):
-        if below := [file for file in matches if file.startswith(prefix)]:
-            named = [one for one in below if f"/{package}".endswith(f"/{posixpath.dirname(one[len(prefix) :])}")]
-            return _only(below) or (_only(named) if package else None)
+    """Choose one of the files `matches`, or return None if the choice is ambiguous.
+
+    The candidates are those below the first base that has any, or else all. Among several, the package must end with
+    the file's directory below that base: `example.com/shop/cart` selects `BASE/cart/total_test.go`.
+    """
+    prefixes = [*(f"{base}/" for base in bases), ""]
+    for prefix in prefixes:
+        below = [file for file in matches if file.startswith(prefix)]
+        if below:
+            in_package = [file for file in below if _ends_with_directory(package, file.removeprefix(prefix))]
+            return _only(below) or _only(in_package)
     return None
+
+
+def _ends_with_directory(package: str | None, file: str) -> bool:
+    if not package:
+        return False
+    return f"/{package}".endswith(f"/{posixpath.dirname(file)}")
 
 
 def _only(files: Sequence[str]) -> str | None:

@@ -62,7 +62,10 @@ def _failure(test: FailedTest) -> dict[str, Any]:
 def _fitted(summary: dict[str, Any]) -> str:
     """Encode the summary within the size limit, first by shortening failure output and then by dropping failures."""
     chars_max = 4_000
-    while len((text := json.dumps(summary, ensure_ascii=False)).encode("utf-8", "replace")) > limits.REPORT_BYTES_MAX:
+    while True:
+        text = json.dumps(summary, ensure_ascii=False)
+        if len(text.encode("utf-8", "replace")) <= limits.REPORT_BYTES_MAX:
+            return text
         failures = summary["failures"]
         if chars_max > 100:
             chars_max //= 2
@@ -70,7 +73,6 @@ def _fitted(summary: dict[str, Any]) -> str:
         else:
             summary["failures"] = failures[: len(failures) // 2]
             summary["flaky"] = summary["flaky"][: len(summary["flaky"]) // 2]
-    return text
 
 
 def shortened(text: str, chars_max: int) -> str:

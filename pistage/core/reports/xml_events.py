@@ -50,7 +50,8 @@ class XmlEvents:
             piece = data[begin : begin + _PIECE_BYTES]
             self._fed += len(piece)
             self._parse(piece, is_last=False)
-            if self._fed - max(0, self._parser.CurrentByteIndex) > _TOKEN_BYTES_MAX + _PIECE_BYTES:
+            buffered_bytes = self._fed - max(0, self._parser.CurrentByteIndex)  # the index is -1 before the first token
+            if buffered_bytes > _TOKEN_BYTES_MAX + _PIECE_BYTES:
                 raise ReportError(f"has an element of more than {_TOKEN_BYTES_MAX >> 20} MiB")
 
     def close(self) -> None:

@@ -51,7 +51,9 @@ def checked_path(text: str, kind: ForgeKind) -> str:
 def check_pattern(pattern: str) -> None:
     """Raise an `invalid` error unless a pattern of repositories names one owner, so that no stranger can match it."""
     *owner, name = pattern.split("/")
-    if not (owner and all(map(_PART.fullmatch, (*owner, name.replace("*", "x"))))) or "**" in name:
+    example_name = name.replace("*", "x")
+    has_valid_parts = all(map(_PART.fullmatch, (*owner, example_name)))
+    if not owner or not has_valid_parts or "**" in name:
         message = f"expected a pattern with * only in the repository's name, got {pattern[:100]!r}"
         raise PistageError(
             Code.INVALID, message, hint="use one for each owner or subgroup, such as shop/* or shop/api-*"

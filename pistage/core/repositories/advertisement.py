@@ -15,6 +15,7 @@ from pistage.errors import Code, PistageError
 from pistage.value import Frozen
 
 _LENGTH: Final = re.compile(rb"[0-9a-f]{4}")
+#: A line `COMMIT refs/heads/NAME` or `COMMIT refs/tags/NAME`, where `^{}` may follow. Captures the commit and the ref.
 #: Does not match names that are not UTF-8 or contain characters that git-check-ref-format(1) forbids.
 _HEAD: Final = re.compile(rf"([0-9a-f]{{40}}) ((?:{BRANCHES}|{TAGS})[^\x00-\x20\x7f~^:?*\[\\\ufffd]+)(?:\^\{{\}})?")
 _DEFAULT: Final = f"symref=HEAD:{BRANCHES}"
@@ -60,6 +61,7 @@ def _packets(answer: bytes) -> Iterator[bytes]:
     """
     at = flushes = 0
     while flushes < 2:
+        # A packet starts with its length as four hex digits, which it includes. -1 stands for an invalid length.
         length = int(answer[at : at + 4], 16) if _LENGTH.match(answer, at) else -1
         if length == 0:
             at = at + 4

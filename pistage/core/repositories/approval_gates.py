@@ -80,6 +80,8 @@ def check_without_gates(tasks: Sequence[CheckedTask], failed_before: Collection[
     unfinished = {task.name for task in tasks if _is_undecided(task)}
     cancelled_unrun = {task.name for task in tasks if task.is_cancelled_unrun}
     replaced = _replaced_alone(tasks)
+    # The tasks to ignore: those that still wait behind a gate, those that will never run because a gate was called off,
+    # and superseded deployments.
     unrun = behind & unfinished
     unrun |= called_off & cancelled_unrun
     unrun |= replaced
@@ -96,6 +98,7 @@ def check_without_gates(tasks: Sequence[CheckedTask], failed_before: Collection[
         skips_failure = task.state == State.SKIPPED and _is_among(task, failed_before)
         if skips_failure and (is_rollback or task.name in called_off):
             return State.FAILED, f"task {task.name!r} has not passed in an earlier run"
+    # Success needs evidence: a task outside the gates has passed, or only superseded deployments are ignored.
     has_proof = any(_has_passed(task) for task in tasks if task.name not in behind)
     has_nothing_to_run = unrun == replaced
     if ignores_tasks and (has_proof or has_nothing_to_run):

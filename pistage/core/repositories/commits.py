@@ -13,7 +13,7 @@ from pistage.value import Frozen, field, replace
 #: The directory of a repository's pipeline files. Files in its subdirectories can only be called with `dep`.
 DIRECTORY: Final = ".pistage"
 ENDINGS: Final = (".yaml", ".yml")
-UNREADABLE: Final = "@unreadable: "
+UNREADABLE: Final = "@unreadable: "  # the start of the placeholder content that `unreadable` returns
 IS_A_LINK: Final = "it is a symbolic link; put the file itself there"
 _BYTES: Final = "latin-1"
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 from pistage.core import codec
 from pistage.value import Frozen, default_of
 
-_KEPT: Final = object()  # the default of a field that is never omitted
+_NEVER_OMITTED: Final = object()  # the default of a field that is never omitted
 _Fields = tuple[tuple[str, object], ...]  # the name of each field, and the value at which it is omitted
 
 
@@ -53,4 +53,5 @@ def _defaults_of(kind: type[Frozen]) -> _Fields:
 
 @cache
 def _empty_defaults_of(kind: type[Frozen]) -> _Fields:
-    return tuple((name, default and _KEPT) for name, default in _defaults_of(kind))
+    """Return each field with its default if that is empty, and otherwise with a value that no field can have."""
+    return tuple((name, _NEVER_OMITTED if default else default) for name, default in _defaults_of(kind))

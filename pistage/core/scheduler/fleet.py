@@ -20,6 +20,9 @@ class Fleet:
     """The scheduler's pool of agents, by ID, with the resources that tasks have reserved on them.
 
     Reserved resources are totaled per agent, per user and per project.
+
+    An agent has "grown" if it may now take a task that it could not take before, for example because it freed capacity
+    or connected. Every such change must call `_note_growth`, or blocked tasks are not tried again.
     """
 
     def __init__(self) -> None:
@@ -27,12 +30,12 @@ class Fleet:
         self.projects: dict[str, ProjectLoad] = {}
         self.ranked = 0  # how often all agents were ranked for a group of similar tasks
         self._kinds: WeakValueDictionary[Demand, AgentKind] = WeakValueDictionary()
-        self._growths = AgentChangeLog()
-        self._moves = AgentChangeLog()
+        self._growths = AgentChangeLog()  # agents that have grown
+        self._moves = AgentChangeLog()  # agents that have grown or taken a task
         self.kept: dict[TaskId, str] = {}  # starving task -> the agent that is reserved for it
-        self._owners: dict[str, Amounts] = {}
-        self._whole = Amounts()
-        self._grown: dict[str, None] = {}
+        self._owners: dict[str, Amounts] = {}  # the resources that each user has reserved
+        self._whole = Amounts()  # the total capacity of the agents that are up
+        self._grown: dict[str, None] = {}  # an ordered set of the agents that have grown since `grown` was last called
 
     def kind_of(self, demand: Demand) -> AgentKind:
         """Return the group of agents that meet a task's requirements (`demand`), ignoring their capacity."""
@@ -75,13 +78,13 @@ class Fleet:
         changed.
         """
         agent = self.agents.get(change.info.id)
-        is_other = agent is None or agent.info != change.info
+        is_other = agent is None or agent.info != change.info  # it may now meet other requirements than before
         if agent is None:
             agent = self.agents[change.info.id] = AgentLoad(change.info, change.epoch)
         else:
-            self._count(agent, -1)
+            self._adjust_total_capacity(agent, -1)
         agent.change(change)
-        self._count(agent, 1)
+        self._adjust_total_capacity(agent, 1)
         if is_other:
             for kind in list(self._kinds.values()):
                 kind.consider(agent)
@@ -103,7 +106,7 @@ class Fleet:
         """Remove an agent. Do nothing if it is unknown."""
         agent = self.agents.pop(agent_id, None)
         if agent is not None:
-            self._count(agent, -1)
+            self._adjust_total_capacity(agent, -1)
             for kind in list(self._kinds.values()):
                 kind.agents.discard(agent_id)
             if agent.kept_for is not None:
@@ -180,7 +183,7 @@ class Fleet:
         self._moves.add(agent_id)
         self._grown[agent_id] = None
 
-    def _count(self, agent: AgentLoad, sign: int) -> None:
+    def _adjust_total_capacity(self, agent: AgentLoad, sign: int) -> None:
         if agent.is_up:
             offered = agent.info.capacity
             self._whole.cpus_milli += sign * offered.cpus_milli

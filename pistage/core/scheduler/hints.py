@@ -1,4 +1,8 @@
-"""Scheduling hints from earlier runs of a pipeline: where each task ran, and how long its remaining path was."""
+"""Scheduling hints from earlier runs of a pipeline: where each task ran, and how long its remaining path was.
+
+A task's "path" is its duration plus that of the longest chain of tasks that wait for it. Within a run, the task with
+the longest path is placed first.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,11 @@ _SAMPLES: Final = 3  # a single run underestimates a path if later tasks failed,
 
 
 class PastTask(Frozen):
-    """A task of a finished run. A job has its `matrix`. A task has an agent and a duration if it ran and passed."""
+    """A task of a finished run.
+
+    For a matrix job, `matrix` is the name of its matrix task. `agent_id` and `duration_ms` are set only if the task ran
+    and passed.
+    """
 
     name: str
     needs: Sequence[str] = ()
@@ -43,7 +51,7 @@ def hints_of(tasks: Sequence[PastTask]) -> RunHints:
         for need in task.needs:
             if need in dependents:
                 dependents[need].append(node)
-    after_ms: dict[str, int] = {}
+    after_ms: dict[str, int] = {}  # the longest chain after each task; the order below visits dependents first
     for name in TopologicalSorter(dependents).static_order():
         after_ms[name] = max((durations_ms[one] + after_ms[one] for one in dependents[name]), default=0)
     hints = {}

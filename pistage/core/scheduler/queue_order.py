@@ -9,8 +9,10 @@ from pistage.core.changes import TaskId, WaitingTask
 
 #: The sort key of a queued task: its run's creation time, the run ID, and its rank in the run.
 Place = tuple[int, str, int]
-_GAP_MAX = 512
-_POSITIONS = 1 << 32  # a rank is the task's position, minus this for each second of its path
+_GAP_MAX = 512  # removed entries stay at the front of the list until they exceed both this and half of the list
+#: A rank packs two sort criteria into one number: `position - path_s * _POSITIONS`. A longer path (see `hints`) sorts
+#: first, and `rank % _POSITIONS` gives the position back, because every position is less than this.
+_POSITIONS = 1 << 32
 
 
 class SortedTaskQueue:
@@ -61,4 +63,5 @@ def sort_key_of(task: WaitingTask, path_s: int = 0) -> Place:
 
 def task_at(place: Place) -> TaskId:
     """Return the task that has this sort key."""
-    return place[1], place[2] % _POSITIONS
+    _, run_id, rank = place
+    return run_id, rank % _POSITIONS

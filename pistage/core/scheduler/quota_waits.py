@@ -16,8 +16,9 @@ class QuotaBlockedShapes:
     """
 
     def __init__(self) -> None:
-        self._held: dict[ProjectLoad, dict[Shape, None]] = {}
-        self._grown: dict[ProjectLoad, None] = {}
+        # The dicts with None values are ordered sets.
+        self._held: dict[ProjectLoad, dict[Shape, None]] = {}  # the groups that each project's quota blocks
+        self._grown: dict[ProjectLoad, None] = {}  # projects that may have gained free quota since the last `released`
         # Per project, the group of similar tasks for which the quota of one task is reserved.
         self._kept: dict[ProjectLoad, Shape] = {}
 

@@ -42,11 +42,12 @@ def to_recall(view: View, unplaced: Sequence[UnplacedAttempt], now: int) -> list
     order, is chosen if another agent still has capacity for it. Attempts that must share an agent with a chosen attempt
     are chosen too.
     """
-    held: list[Reservation] = []
+    held: list[Reservation] = []  # temporary reservations, so that two attempts do not count on the same capacity
     gangs = set()
     for one in unplaced:
-        task = replace(one.task, gang=None)
-        if (agent := _other_agent(view, one, task, now)) is not None:
+        task = replace(one.task, gang=None)  # a gang would pin the task to its current agent
+        agent = _other_agent(view, one, task, now)
+        if agent is not None:
             held.append(reservation_for(view.shape_of(task).demand, agent.info.id, task.owner, task.id, task.project))
             view.fleet.reserve(held[-1])
             gangs.add(_gang_of(one))
@@ -61,6 +62,7 @@ def _gang_of(attempt: UnplacedAttempt) -> tuple[str, str | int]:
 
 
 def _other_agent(view: View, one: UnplacedAttempt, task: WaitingTask, now: int) -> AgentLoad | None:
+    """Return another agent that has capacity for a stuck attempt, or None if there is none or it is too early."""
     patience_ms = RECALL_AFTER_MS << (one.number - 1)
     if now - one.since < patience_ms:
         return None

@@ -91,7 +91,11 @@ class Band(Mutable, kw_only=False):
 
 
 class RunLimits(Mutable, kw_only=False):
-    """Tracks the active runs per concurrency group, queue and project, to enforce their limits."""
+    """Tracks the active runs per concurrency group, queue and project, to enforce their limits.
+
+    `groups`, `queues` and `projects` hold sets of run ids. A "parked" run has started but only waits, for example for
+    an approval. It still counts in its concurrency group, but not in its queue or project.
+    """
 
     groups: dict[str, set[str]] = field(default_factory=dict)
     queues: dict[str, dict[str, set[str]]] = field(default_factory=dict)  # by queue, then by project
@@ -172,4 +176,7 @@ class RunLimits(Mutable, kw_only=False):
         return band.queue.limit is None or self.count_in_queue(band) < band.queue.limit
 
     def _count(self, runs: set[str], band: Band) -> int:
-        return len(runs) if band.is_untrusted or band.is_backfill else len(runs) - len(runs & self.apart)
+        """Count the `runs` that limit `band`. Untrusted and backfill runs never take a slot from an ordinary run."""
+        if band.is_untrusted or band.is_backfill:
+            return len(runs)
+        return len(runs) - len(runs & self.apart)

@@ -2,6 +2,12 @@
 
 It follows the replicated state through `take`. It also tracks which agents are connected, and which placements are
 decided but not yet committed.
+
+`shapes` defines shape, band and line. A "gate" is the concurrency limit that a line's tasks must pass. A "gang" is a
+group of tasks that must share an agent, and a "place" is a task's sort key in its line.
+
+A scheduling pass looks only at the shapes in `due`. Every change that could make a queued task placeable must therefore
+add its shape there, usually through `_note_due_if_open`.
 """
 
 from __future__ import annotations
@@ -25,7 +31,8 @@ from pistage.value import Mutable, replace
 
 _IDLE_BANDS_MAX = 1_000
 _STALE_MAX = 4_096
-_LEAVE_DATA = frozenset((Feature.CHECKOUT, Feature.FILES, Feature.BUILD))  # on the agent, for later runs
+#: A task with one of these features leaves data on its agent, which later runs can use there.
+_FEATURES_WITH_LOCAL_DATA = frozenset((Feature.CHECKOUT, Feature.FILES, Feature.BUILD))
 _OPEN = ConcurrencyGate()
 _BEGUN = ConcurrencyGate(is_begun=True)
 
@@ -72,11 +79,11 @@ class View:
         self.keeping_due = 0  # when to check for starving tasks again
         self.wants_history: dict[str, None] = {}  # runs in which hints could matter; answer with `remember`
         self._history: dict[str, Sequence[RunHints]] = {}  # by unfinished run
-        self._waiting: dict[str, dict[int, QueuedTask]] = {}
+        self._waiting: dict[str, dict[int, QueuedTask]] = {}  # by run id, then by position
         self._count = 0
         self._lines_of_group: dict[str, dict[WaitingLine, None]] = {}
         self._lines_of_task_group: dict[str, dict[WaitingLine, None]] = {}
-        # Run -> co-location group -> the agent with its networks and volumes.
+        # Run -> co-location group -> the agent with its networks and volumes, or "" if it has none.
         self._gangs: dict[str, dict[str, str]] = {}
         self._gangs_to_be: dict[tuple[str, str], str] = {}  # like `_gangs`, for placements that are not committed yet
         self._volumes: dict[str, dict[str, str]] = {}  # run -> attempt with volumes -> its agent
@@ -84,8 +91,8 @@ class View:
         self._tentative: dict[TaskId, TentativePlacement] = {}
         self._begun: set[str] = set()  # runs whose start is committed
         self._bands_max = _IDLE_BANDS_MAX
-        self._later: list[tuple[int, str, int]] = []
-        self._expiring: list[tuple[int, str, int]] = []
+        self._later: list[tuple[int, str, int]] = []  # heap of (ready_at, run id, position)
+        self._expiring: list[tuple[int, str, int]] = []  # heap of (expires_at, run id, position)
         self._now = 0
 
     def __len__(self) -> int:
@@ -156,7 +163,7 @@ class View:
             case ch.RunReprioritised(run_id=run_id, priority=priority):
                 self._reprioritise(run_id, priority)
             case ch.AttemptPlaced():
-                self._begin(change)
+                self._commit_placement(change)
             case ch.AttemptEnded(attempt_id=attempt_id):
                 if held := self._attempts.pop(attempt_id, None):
                     self._free(held)
@@ -168,14 +175,14 @@ class View:
             case ch.RunActivated(run_id=run_id, queue=queue, group=group, project=project):
                 self._begun.add(run_id)
                 self.gates.parked.pop(run_id, None)
-                self._hold_place(run_id, queue, group, project)
+                self._hold_run_slot(run_id, queue, group, project)
                 if change.is_apart:
                     self.gates.apart.add(run_id)
-                    self._note_free_place(queue, group, project)
+                    self._note_free_run_slot(queue, group, project)
             case ch.RunParked(run_id=run_id):
                 self._begun.discard(run_id)
                 self.gates.parked[run_id] = self.gates.begun[run_id]
-                self._release_place(run_id)
+                self._release_run_slot(run_id)
             case ch.RunEnded(run_id=run_id):
                 self._end_run(run_id)
             case ch.AgentChanged():
@@ -257,7 +264,7 @@ class View:
         self.fleet.reserve(held)
         self.held.note_placed(shape)
         self.gates.slots.take(task.id, task.slot)
-        self._hold_place(task.run_id, task.queue, task.group, task.project)
+        self._hold_run_slot(task.run_id, task.queue, task.group, task.project)
         if gang is not None and self.gang_agent(task) is None:
             self._gangs_to_be[gang] = agent.info.id
             self._move_gang(gang)
@@ -272,7 +279,7 @@ class View:
         self._free(tentative.held)
         if task[0] not in self._begun:
             # Release the run's slot even if it has other uncommitted placements: those are likely to be rejected too.
-            self._release_place(task[0])
+            self._release_run_slot(task[0])
         gang = tentative.gang
         if gang in self._gangs_to_be and not any(other.gang == gang for other in self._tentative.values()):
             del self._gangs_to_be[gang]
@@ -319,10 +326,10 @@ class View:
         An entry is stale if its task has left the queue, which most tasks do long before they would time out.
         """
         if len(self._expiring) > 2 * self._count + _STALE_MAX:
-            waiting = ((task, entry) for of_run in self._waiting.values() for task, entry in of_run.items())
+            waiting = ((position, entry) for of_run in self._waiting.values() for position, entry in of_run.items())
             self._expiring = [
-                (entry.task.expires_at, entry.task.run_id, task)
-                for task, entry in waiting
+                (entry.task.expires_at, entry.task.run_id, position)
+                for position, entry in waiting
                 if entry.task.expires_at is not None
             ]
             heapify(self._expiring)
@@ -351,6 +358,7 @@ class View:
                 tentative.task = replace(tentative.task, priority=priority)
 
     def _enqueue(self, entry: QueuedTask) -> None:
+        """Put a ready task into the line for its band, shape and gate, and create that line if necessary."""
         task = entry.task
         band = self._band(task)
         shape = self.shape_of(task)
@@ -360,7 +368,8 @@ class View:
         line = band.lines.setdefault(shape, {}).get(gate)
         if line is None:
             line = band.lines[shape][gate] = WaitingLine(band, shape, gate)
-            shape.lines[line] = shape.bands[_band_key(task)] = None
+            shape.lines[line] = None
+            shape.bands[_band_key(task)] = None
             if gate.task_group is not None:
                 self._lines_of_task_group.setdefault(gate.task_group, {})[line] = None
             if gate.group is not None:
@@ -369,8 +378,10 @@ class View:
                     self.gates.awaited.setdefault(gate.group, set()).add(line)
         line.add(entry.place)
         entry.line = line
-        has_choice = len(self._waiting[task.run_id]) > 1 or not _LEAVE_DATA.isdisjoint(shape.demand.features)
-        if has_choice and task.run_id not in self._history:
+        # Hints matter only if there are several tasks to order, or if the task's earlier agent may have useful data.
+        has_siblings = len(self._waiting[task.run_id]) > 1
+        can_use_hints = has_siblings or bool(_FEATURES_WITH_LOCAL_DATA.intersection(shape.demand.features))
+        if can_use_hints and task.run_id not in self._history:
             self.wants_history[task.run_id] = None
         self._note_due_if_open((line,))
 
@@ -454,19 +465,19 @@ class View:
 
     # --- runs -----------------------------------------------------------------------------------------------------
 
-    def _hold_place(self, run_id: str, queue: str, group: str | None, project: str) -> None:
+    def _hold_run_slot(self, run_id: str, queue: str, group: str | None, project: str) -> None:
         if run_id not in self.gates.begun:
             self.gates.hold(run_id, queue, group, project)
             self._requeue(self._waiting.get(run_id, {}).values())
 
-    def _release_place(self, run_id: str) -> None:
+    def _release_run_slot(self, run_id: str) -> None:
         held = self.gates.release(run_id)
         if held is None:
             return
         self._requeue(self._waiting.get(run_id, {}).values())
-        self._note_free_place(*held)
+        self._note_free_run_slot(*held)
 
-    def _note_free_place(self, queue: str, group: str | None, name: str) -> None:
+    def _note_free_run_slot(self, queue: str, group: str | None, name: str) -> None:
         waiting = list(self._lines_of_group.get(group, {})) if group is not None else []
         settings = self.queues.get(queue)
         if settings is not None and settings.limit is not None:
@@ -480,13 +491,13 @@ class View:
         if held := self.gates.parked.pop(run_id, None):
             self.gates.hold(run_id, *held)  # so that its group is released too
         self._begun.discard(run_id)
-        self._release_place(run_id)
+        self._release_run_slot(run_id)
         self._gangs.pop(run_id, None)
         self._volumes.pop(run_id, None)
         self._history.pop(run_id, None)
         self.wants_history.pop(run_id, None)
 
-    def _begin(self, change: ch.AttemptPlaced) -> None:
+    def _commit_placement(self, change: ch.AttemptPlaced) -> None:
         task = (change.run_id, change.position)
         self._remove(task)
         held = Reservation(
@@ -562,6 +573,7 @@ class View:
         self._note_due_if_open(self._lines_of(project))
 
     def _change_stored(self, project: ProjectLoad, change: ch.StorageUseChanged) -> None:
+        """Update a project's storage use, and retry its tasks if trusted or untrusted runs are no longer blocked."""
         full_for = [one for one in (False, True) if project.is_full_for(is_untrusted=one)]
         project.stored_bytes = change.stored_bytes
         project.untrusted_bytes = change.untrusted_bytes
